@@ -25,7 +25,7 @@ COURSE := tests/teach/test_notebooks.py tests/teach/test_gradescope.py
 # What has a target of its own.
 APART := $(addprefix tests/,test_pages.py clusters pages/browser $(COURSE:tests/%=%) test_install.py kernels/test_nvrtc.py against_torch frameworks recipes)
 # Plain tests by the thousand that vary a few: for `make test-all`.
-THOROUGH := $(addprefix tests/,analysis/test_mutations.py fuzz parallel/test_meshes.py parallel/strategies/test_bytes.py parallel/strategies/test_grid.py parallel/strategies/test_quadratic.py virtual/test_soak.py virtual/test_training.py)
+THOROUGH := $(addprefix tests/,analysis/test_estimate.py analysis/test_mutations.py fuzz parallel/test_meshes.py parallel/strategies/test_bytes.py parallel/strategies/test_grid.py parallel/strategies/test_quadratic.py virtual/test_parallel.py virtual/test_soak.py virtual/test_training.py)
 MPI4PY   := $(addprefix test-mpi4py-,1 2 3 5)
 
 .PHONY: help train test test-all test-thorough test-busy soak fuzz test-plain test-docs test-jobs test-install test-slurm test-cuda test-torch against-torch test-frameworks with-frameworks test-course test-pages test-recipes test-mpich test-mpi4py test-mpi4py-virtual test-mpi4py-exec $(LAUNCHES) $(MPI4PY) lint bench gpu-check clean

@@ -144,12 +144,6 @@ class Plan:
         raise NotImplementedError
 
 
-def _round_of(algorithm: str | Algorithm, number: int | None, size: int) -> Algorithm:
-    """Of a gossip; None: all of them."""
-    found = gossip_named(algorithm) if isinstance(algorithm, str) else algorithm
-    return found if number is None else found.with_given(round=index(number) % _rounds(found, size))
-
-
 @lru_cache(maxsize=64)
 def _rounds(gossip: Algorithm, size: int) -> int:
     """After which it begins anew: so a call of a later round is one that has been made before."""
@@ -368,12 +362,17 @@ class World:
     ) -> Array:
         """`buffer` becomes a mean of this rank's and of those that the algorithm lets it hear in that round, from 0;
         None: in all its rounds, one after the other. No rank waits for any but those that it hears."""
-        return self._run("gossip", buffer, _round_of(algorithm, round, self.size))
+        return self._run("gossip", buffer, self._round_of(algorithm, round))
 
     def start_gossip(
         self, buffer: Array, round: int | None = None, *, algorithm: str | Algorithm = "one_peer_exponential"
     ) -> Work:
-        return self._start("gossip", buffer, _round_of(algorithm, round, self.size))
+        return self._start("gossip", buffer, self._round_of(algorithm, round))
+
+    def _round_of(self, algorithm: str | Algorithm, number: int | None) -> Algorithm:
+        """Of a gossip; None: all of them."""
+        found = gossip_named(algorithm) if isinstance(algorithm, str) else algorithm
+        return found if number is None else found.with_given(round=index(number) % _rounds(found, self.size))
 
     def barrier(self, *, algorithm: AlgorithmLike = "auto") -> None:
         """Returns once every rank has called it."""

@@ -321,6 +321,51 @@ def test_a_rank_may_end_while_others_work_without_it(launch, tmp_path):
     assert process.returncode == 0
 
 
+ONE_THREAD = """
+import mpi4py
+mpi4py.rc.thread_level = "funneled"
+import mpitrain, numpy as np
+one, other = mpitrain.init(), mpitrain.init()
+for call in (other.barrier, lambda: other.allreduce(np.ones(3))):
+    for early in range(2):  # the rank that starts before it calls
+        work = one.start_allreduce(np.ones(50_000)) if one.rank == early else None
+        call()
+        assert ((work or one.start_allreduce(np.ones(50_000))).wait() == one.size).all()
+        if one.rank == early:
+            one.start_allreduce(np.ones(9)).wait()
+            call()
+        else:
+            work = one.start_allreduce(np.ones(9))
+            call()
+            work.wait()
+"""
+
+
+def test_worlds_go_on_beside_each_other_where_mpi_allows_one_thread(launch, tmp_path):
+    (tmp_path / "script.py").write_text(ONE_THREAD)
+    process = launch(2, "script.py")
+    assert process.communicate(timeout=30) == ("", "")
+    assert process.returncode == 0
+
+
+def test_virtual_ranks_wait_for_no_real_one(launch, tmp_path):
+    """Even if the real world has made fewer calls than theirs."""
+    own = """
+from mpitrain import virtual
+world.close()
+if world.rank == 0:
+    def main(ranks):
+        for _ in range(10_000):
+            ranks.barrier()
+    virtual.run(main, 2)
+    print("ready")
+"""
+    (tmp_path / "script.py").write_text(SCRIPT + own)
+    process = launch(2, "script.py")
+    assert process.communicate(timeout=60) == ("ready\n", "")
+    assert process.returncode == 0
+
+
 def test_a_rank_that_has_ended_ends_the_job_once_others_wait_for_it(launch, tmp_path):
     program = AT_WORK.format(ends="world.rank == 0 and sys.exit(3)", goes_on="print('worked')\nworld.barrier()")
     (tmp_path / "script.py").write_text(SCRIPT + program)

@@ -216,7 +216,7 @@ def test_ctrl_z_stops_a_run_on_a_terminal_and_ctrl_c_saves_it(launch, tmp_path):
     process = launch(0, "terminal.py", "--model", "gpt", "--global-batch", "128", "--folder", "it")
     out, _ = process.communicate(timeout=60)
     assert "stopped: True" in out
-    assert out.count("asked the ranks to save their work and to end") == 1
+    assert out.count("asked the ranks to save the run and to end") == 1
     assert re.search(r"mpitrain: saved at step \d+; continue with --resume it", out)
     assert process.returncode == 130
 
@@ -247,6 +247,35 @@ def test_what_mpitrain_has_launched_is_saved_on_any_signal(launch, tmp_path, end
     assert process.returncode == 128 + ending, out + err
     assert re.search(r"mpitrain: saved at step \d+", out + err)
     assert any(tmp_path.glob("runs/*/checkpoints/*/manifest.json"))
+
+
+SAVES = """
+import os, signal, sys, time
+from mpi4py import MPI
+
+def save(number, frame):
+    open(f"saved{MPI.COMM_WORLD.rank}", "w").write("all")
+    sys.exit()
+signal.signal(signal.Signals[sys.argv[1]], save)
+open(f"ready{MPI.COMM_WORLD.rank}", "w").close()
+while True:
+    time.sleep(0.02)
+"""
+
+
+@pytest.mark.parametrize(
+    ("ending", "own"), [(signal.SIGTERM, "SIGTERM"), (signal.SIGINT, "SIGTERM"), (signal.SIGINT, "SIGINT")]
+)
+def test_a_program_that_saves_itself_on_a_signal_does_so(launch, tmp_path, ending, own):
+    if not by_open_mpi():
+        pytest.skip("other launchers pass signals on")
+    (tmp_path / "saves.py").write_text(SAVES)
+    process = launch(0, "-m", "mpitrain", "run", "-n", "2", "saves.py", own)
+    assert wait_until(lambda: len([*tmp_path.glob("ready*")]) == 2, 30)
+    process.send_signal(ending)
+    out, err = process.communicate(timeout=30)
+    assert process.returncode == 0, out + err
+    assert [(tmp_path / f"saved{rank}").read_text() for rank in range(2)] == ["all"] * 2
 
 
 SLOW = """

@@ -10,8 +10,9 @@ import termios
 import pytest
 
 from mpitrain.errors import UsageError
-from mpitrain.launch.environment import LaunchedRank, environment_rank, mismatch, ranks_on_host, stdout_terminal
+from mpitrain.launch.environment import LaunchedRank, environment_rank, ranks_on_host, stdout_terminal
 from mpitrain.launch.launcher import plan, survey
+from mpitrain.launch.wrong_launcher import wrong_launcher
 
 # As seen in real launches, without what does not matter here.
 OPENMPI = {"OMPI_COMM_WORLD_RANK": "2", "OMPI_COMM_WORLD_SIZE": "8", "PMIX_RANK": "2"}
@@ -76,7 +77,7 @@ MPICH_TEXT = "MPICH Version:      5.0.2\nMPICH Release date: unreleased developm
     ],
 )
 def test_wrong_launcher_is_named(environment, library, expected):
-    assert mismatch(environment, library, size=1) == expected
+    assert wrong_launcher(environment, library, size=1) == expected
 
 
 @pytest.mark.parametrize(
@@ -95,9 +96,9 @@ def test_wrong_launcher_is_named(environment, library, expected):
     ],
 )
 def test_launcher_that_mpich_dies_under_is_named_before_mpi_starts(environment, expected):
-    assert mismatch(environment, MPICH_TEXT, size=None) == expected
-    assert mismatch(environment, MPICH_TEXT + "\nMPICH configure: --with-pmix=/usr", size=None) is None
-    assert mismatch(environment, OPENMPI_TEXT, size=None) is None
+    assert wrong_launcher(environment, MPICH_TEXT, size=None) == expected
+    assert wrong_launcher(environment, MPICH_TEXT + "\nMPICH configure: --with-pmix=/usr", size=None) is None
+    assert wrong_launcher(environment, OPENMPI_TEXT, size=None) is None
 
 
 @pytest.mark.parametrize(
@@ -114,7 +115,7 @@ def test_launcher_that_mpich_dies_under_is_named_before_mpi_starts(environment, 
     ],
 )
 def test_right_launcher_is_no_mismatch(environment, size):
-    assert mismatch(environment, OPENMPI_TEXT, size) is None
+    assert wrong_launcher(environment, OPENMPI_TEXT, size) is None
 
 
 @pytest.mark.parametrize(("told", "expected"), [("120x40", (120, 40)), ("no", None), ("", None), ("wide", None)])

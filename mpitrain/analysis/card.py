@@ -132,7 +132,11 @@ def measured(algorithm: Algorithm, sizes: Sequence[int]) -> dict[str, str]:
     proofs = [prove(schedule) for size in sizes if size <= MOST for schedule in algorithm.schedules(size)]
     counted = [costs(proof) for proof in proofs]
     return {
-        **{name: _formula(name, proofs, [costs[name] for costs in counted]) for name in counted[0]},
+        **{
+            name: _formula(name, proofs, [costs[name] for costs in counted])
+            for name in counted[0]
+            if name != "steps" or not algorithm.parameters  # such as the number of segments, on which they depend
+        },
         "paper": "none: my own",
     }
 
@@ -157,7 +161,10 @@ def _pipeline(proofs: Sequence[Proof], found: Sequence[Fraction]) -> str:
     above = {size: at[last] - slope * (last - size) - cost for size, cost in at.items() if size > 1}
     if not above or min(above.values()) < 0 or any(above[size] for size in above if size > last // 2):
         return ""
-    formula = f"{slope} * p + {at[last] - slope * last} if p > 1 else 0".replace("+ -", "- ")
+    grows = {0: "", 1: "p"}.get(int(slope) if slope.denominator == 1 else -1, f"{slope} * p")
+    fixed = at[last] - slope * last
+    line = f"{grows} + {fixed}".replace("+ -", "- ") if grows and fixed else grows or str(fixed)
+    formula = f"{line} if p > 1 else 0"
     return AT_MOST * any(above.values()) + formula
 
 

@@ -66,6 +66,7 @@ def takes_means(algorithm: Algorithm, size: int) -> bool:
     return catalogued(algorithm) or prove(algorithm.schedule(size)).mean
 
 
+@lru_cache(maxsize=64)
 def consensus(algorithm: Algorithm, size: int) -> Consensus:
     """Of a gossip, round after round."""
     count = rounds_of(algorithm, size)

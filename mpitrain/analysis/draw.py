@@ -142,10 +142,10 @@ def in_words(action: Send | Copy | Reduce | Move | Combine) -> str:
             return f"send {_share(weight)}{_named(chunks)} to rank {peer}"
         case Copy(peer, chunks):
             return f"replace {_named(chunks)} by what rank {peer} sent"
-        case Reduce(peer, chunks, _, None):
+        case Reduce(peer, chunks, _, Fraction() as weight):
+            return f"{_named(chunks)} becomes {1 - weight} of itself and {weight} of what rank {peer} sent"
+        case Reduce(peer, chunks):
             return f"add what rank {peer} sent to {_named(chunks)}"
-        case Reduce(peer, chunks, _, weight):
-            return f"take the mean of {_named(chunks)} and what rank {peer} sent, which counts {weight}"
         case Move(source, target, weight):
             return f"replace {_named(target)} by {_share(weight)}{_named(source)}"
         case Combine(source, target):

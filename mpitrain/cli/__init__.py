@@ -7,7 +7,7 @@ import time
 from difflib import get_close_matches
 from typing import NoReturn
 
-from cyclopts import App, ArgumentCollection, CycloptsError, Group, UnknownOptionError, UnusedCliTokensError
+from cyclopts import App, ArgumentCollection, CycloptsError, Group, Parameter, UnknownOptionError, UnusedCliTokensError
 
 from mpitrain import __version__
 from mpitrain.errors import CollectiveMismatch, Deadlock, Diverged, RankFailed, ScheduleError, UsageError
@@ -68,6 +68,7 @@ app = App(
     version=__version__,
     config=options_from_files,
     suppress_keyboard_interrupt=False,
+    default_parameter=Parameter(allow_repeating=True),  # the last one counts, as scripts with "$@" at the end expect
 )
 for title, names in COMMANDS.items():
     group = Group.create_ordered(title)
@@ -118,7 +119,8 @@ def main(arguments: list[str] | None = None) -> NoReturn:
         if option in HABITS and "--mesh" in known:
             _fail(UsageError(f"{option}: {HABITS[option]}"))
         if option in (*RANK_OPTIONS, "--ranks"):
-            _fail(UsageError(f"{option}: for several ranks use mpitrain run -n N {' '.join(arguments[:1])} ..."))
+            command = " ".join(one for one in arguments[:1] if one != "run")
+            _fail(UsageError(f"{option}: for several ranks use mpitrain run -n N {command} ..."))
         near = get_close_matches(option[2:], [name[2:] for name in known], 1, 0.7)  # dashes are alike in all
         near = [MEANT[option][2:]] if MEANT.get(option) in known else near
         _fail(UsageError(f"Unknown option: {option}." + "".join(f" Did you mean --{name}?" for name in near)))

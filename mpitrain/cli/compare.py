@@ -9,7 +9,7 @@ from cyclopts import Parameter
 from mpitrain.collectives.catalogue import listed
 from mpitrain.errors import UsageError
 from mpitrain.training.config import Config
-from mpitrain.training.summary import terminal
+from mpitrain.training.display import terminal
 from mpitrain.world import World
 
 DEFAULTS = Config()

@@ -19,7 +19,8 @@ from mpitrain.doctor.trial import try_launch
 from mpitrain.engines.watch.starting import limited
 from mpitrain.errors import UsageError
 from mpitrain.files import write_json
-from mpitrain.launch.environment import environment_rank, mismatch, stdout_terminal
+from mpitrain.launch.environment import environment_rank, stdout_terminal
+from mpitrain.launch.wrong_launcher import wrong_launcher
 
 PATIENCE = 45.0
 """Seconds within which all ranks must have told what they see."""
@@ -82,7 +83,7 @@ def _report_of_ranks() -> Report | None:
             here["trap"] = str(trap)
             return Report(here, [here], None)
         world = MPI.COMM_WORLD
-        here["trap"] = mismatch(os.environ, MPI.Get_library_version(), world.size)
+        here["trap"] = wrong_launcher(os.environ, MPI.Get_library_version(), world.size)
         here |= {"rank": world.rank, "size": world.size, "threads": MPI.Query_thread() == MPI.THREAD_MULTIPLE}
         ours = look({"window": lambda: _window(MPI)})
         here |= {"window": ours["window"], "faults": here["faults"] | ours["faults"]}

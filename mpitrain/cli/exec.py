@@ -9,7 +9,7 @@ import traceback
 from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
-from types import TracebackType
+from types import FrameType, TracebackType
 from typing import Annotated, Any
 
 from cyclopts import Parameter
@@ -148,7 +148,6 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
     from mpitrain.programs.real_ranks import Meter, stand_in  # isort: skip - starts MPI, before what ends it
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
-    from mpitrain.engines.watch.endings import interrupt
     from mpitrain.programs.run import program_of
 
     launched = environment_rank(os.environ)
@@ -160,7 +159,7 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
             tell({"ranks": world.size, **costs(found)}, report, json)
 
     world = init("mpi")
-    signal.signal(signal.SIGUSR1, interrupt)  # by which `mpitrain run` asks a program to end
+    signal.signal(signal.SIGUSR1, end_program)  # with which `mpitrain run` asks for it
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
     program, sys.argv = agreed(world, lambda: program_of(command))
     if launched is None:
@@ -179,6 +178,18 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
         sys.excepthook(type(error), error, of_program(error))  # ours ends the job; the program may have its own
         return 1
     return 0
+
+
+def end_program(number: int, frame: FrameType | None) -> None:
+    """As its own handler of SIGTERM does it, or of Ctrl-C; without one by KeyboardInterrupt."""
+    from mpitrain.engines.watch.endings import interrupt
+
+    for asked in (signal.SIGTERM, signal.SIGINT):
+        own = signal.getsignal(asked)
+        if callable(own) and own not in (signal.default_int_handler, interrupt):
+            own(asked, frame)
+            return
+    interrupt(number, frame)
 
 
 def instead_of_gloo() -> None:
@@ -278,10 +289,11 @@ def in_words(message: dict[str, Any]) -> str:
 
 def show(told: dict[str, Any]) -> None:
     """As tables."""
-    from rich.console import Console
     from rich.table import Table
 
-    console = Console()
+    from mpitrain.training.display import terminal
+
+    console = terminal("auto")
     for title, rows in (("by rank", told["by_rank"]), ("by line, all ranks", told["by_line"])):
         table = Table(title=title, title_justify="left", title_style="bold")
         for name in rows[0] if rows else ():

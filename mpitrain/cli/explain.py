@@ -33,6 +33,8 @@ def explain(
     from mpitrain.engines.init import init
 
     with init(tuning=tuning) as world:
+        if world.size == 1:
+            raise UsageError("explain: one rank sends nothing: expected several, as in mpitrain run -n 4 explain")
         print(explained(world, dict.fromkeys(names, sizes)))
 
 

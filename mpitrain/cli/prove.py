@@ -66,5 +66,5 @@ def prove(collective: str | None = None, *, algorithm: str | None = None, ranks:
     print(f"\n{card.NAMES}")
     print(
         "alike: do all ranks get exactly the same bits? "
-        "order: rank = data are added in the order of the ranks, any = in any other"
+        "order: rank = data are added in the order of the ranks, any = in some other order"
     )

@@ -132,8 +132,8 @@ def saved_on_interrupt(command: Sequence[str], environment: Mapping[str, str], r
         def hear(number: int, frame: object) -> None:
             if number != signal.SIGUSR1 and not ending:
                 ending.append(number)
-                told = "mpitrain: asked the ranks to save their work and to end; a second signal ends them at once"
-                print(told, file=sys.stderr, flush=True)
+                told = f"mpitrain: asked the ranks to {'' if reads else 'save the run and to '}end"
+                print(f"{told}; a second signal ends them at once", file=sys.stderr, flush=True)
                 number = signal.SIGUSR1
             launcher.send_signal(number)
 

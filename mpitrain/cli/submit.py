@@ -29,7 +29,7 @@ def submit(
     ranks_per_node: Annotated[int | None, Parameter(alias="--ntasks-per-node")] = None,
     time: Annotated[str | None, Parameter(alias="-t")] = None,
     gpus_per_node: int | None = None,
-    array: str | None = None,
+    array: Annotated[str | None, Parameter(allow_repeating=False)] = None,
     partition: Annotated[str | None, Parameter(alias="-p")] = None,
     account: Annotated[str | None, Parameter(alias="-A")] = None,
     preflight: bool = True,
@@ -83,6 +83,14 @@ def submit(
     config.load()  # before it waits in the queue
     if shutil.which("sbatch") is None:
         raise UsageError("sbatch is not on the PATH: expected a login node of a SLURM cluster; --dry-run shows the job")
+    tasks = [f"--ntasks-per-node={ranks_per_node}"] * (ranks_per_node is not None)
+    tried = subprocess.run(["sbatch", "--test-only", *tasks], input=text, capture_output=True, text=True)
+    if NEVER in tried.stderr:  # it would wait in the queue for ever, or have more ranks than cores
+        cores = f" with cores for {ranks_per_node} ranks each" * (ranks_per_node is not None)
+        raise UsageError(
+            f"sbatch: no partition has {site['nodes']} nodes{cores}: `sinfo -o '%P %D %c'` lists partitions, their "
+            f"nodes and cores"
+        )
     done = subprocess.run(["sbatch", "--parsable"], input=text, capture_output=True, text=True)
     if done.returncode:
         told = " ".join(done.stderr.replace("sbatch: error: ", "").split())
@@ -96,6 +104,9 @@ def submit(
         print(f"its time limit, {site['time']}, is a few minutes: for hours write 2:00:00")
     return 0
 
+
+NEVER = "Requested node configuration is not available"
+"""What SLURM says of a job that none of its nodes can run."""
 
 JOB, TASK = "$SLURM_JOB_ID", "$SLURM_ARRAY_JOB_ID-$SLURM_ARRAY_TASK_ID"
 """By what runs are named."""

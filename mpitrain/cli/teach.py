@@ -85,13 +85,14 @@ def check(path: Path, html: Path | None) -> int:
         check_writable("--html", html)
     marks = mark(path, lesson.tasks)
     print(f"{lesson.title}: {path}")
-    width, drawn = max(len(found.task) for found in marks), False
+    width, drawn, before = max(len(found.task) for found in marks), False, ""
     for found in marks:
         full, text = found.points == found.most, found.text.splitlines()
         sign = "✓" if full else "✗"
         print(f"\n{sign} {found.task:{width}}  {found.points:g} of {found.most}{f'  {text[0]}' * full}")
-        for line in [] if full else text:
+        for line in [] if full else ["as above"] if found.text == before else text:
             print(f"    {line}")
+        before = found.text
         printed = found.printed.splitlines()
         if printed:
             print("    it prints:", *printed[:PRINTED], *["..."] * (len(printed) > PRINTED), sep="\n      ")
@@ -116,10 +117,16 @@ def show(found: Mark, html: Path | None) -> None:
     if found.failed.size <= 8 and any(found.failed.programs):
         print("\n" + "\n".join(f"    {line}".rstrip() for line in grid.splitlines()[1:]))
     if html is not None:
-        from mpitrain.cli.draw import as_page
+        from mpitrain.cli.draw import write_page
+        from mpitrain.interconnect import read
+        from mpitrain.pages.film import film
+        from mpitrain.pages.page import films
 
         schedule = found.failed
-        as_page([schedule.algorithm], schedule.size, schedule.root, None, html)
+        made, _ = film(schedule.algorithm, schedule.size, read("flat"), schedule.root)
+        if made["fault"] is not None:
+            made["fault"]["text"] = found.text  # with the hint of this exercise
+        write_page(html, films(made["name"], [made]))
 
 
 class Graded(NamedTuple):

@@ -10,7 +10,7 @@ from inspect import signature
 from pkgutil import iter_modules
 from typing import NamedTuple
 
-from mpitrain.collectives.author import begins, told
+from mpitrain.collectives.author import last_use, told
 from mpitrain.collectives.schedule import PARTS_OF_A_STEP, ROUND, Schedule, Value, named, spell
 from mpitrain.collectives.steps import Step
 from mpitrain.errors import ScheduleError
@@ -92,7 +92,7 @@ class Algorithm:
         if isinstance(steps, PARTS_OF_A_STEP) or not isinstance(steps, Iterable):
             found = f"expected a function that yields steps, found one that returns {named(steps)}"
             remedy = "write `yield Step(...)`, or `yield from` to do the steps of another function"
-            raise told(self.schedule(size, **parameters), f"{found}: {remedy}", rank, at=begins(self.steps))
+            raise told(self.schedule(size, **parameters), f"{found}: {remedy}", rank, at=last_use(self.steps, "Step"))
         if number is None:
             return steps
         rounds = list(steps)

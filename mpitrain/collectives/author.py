@@ -4,6 +4,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from difflib import get_close_matches
+from dis import get_instructions
 from inspect import isgenerator, isgeneratorfunction, unwrap
 from itertools import islice
 from pathlib import Path
@@ -57,6 +58,14 @@ def begins(function: Callable[..., object]) -> str:
     """Where a function was written; nothing if it is none of Python's."""
     code = getattr(unwrap(function), "__code__", None)
     return spot(code.co_filename, code.co_firstlineno) if code else ""
+
+
+def last_use(function: Callable[..., object], name: str) -> str:
+    """The last line of a function that uses a name, or else where it begins."""
+    if (code := getattr(unwrap(function), "__code__", None)) is None:
+        return ""
+    uses = [one.positions.lineno for one in get_instructions(code) if one.argval == name and one.positions]
+    return spot(code.co_filename, (uses and uses[-1]) or code.co_firstlineno)
 
 
 def lines(steps: Iterable[object], function: Callable[..., object]) -> list[int | None]:

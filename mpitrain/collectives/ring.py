@@ -58,7 +58,7 @@ def allreduce(rank: int, size: int) -> Iterator[Step]:
 
 @collective("gossip", chunks=whole)
 def gossip(rank: int, size: int) -> Iterator[Step]:
-    """In each round the mean of one's own value and of both neighbours'.
+    """In each round a rank takes the mean of three values: its own and its two neighbours'.
 
     steps      1 if p > 1 else 0
     bytes      n * min(p - 1, 2)

@@ -83,7 +83,7 @@ PARTS = {"send": (Send,), "recv": (Copy, Reduce), "local": (Move, Combine)}
 def _check_step(schedule: Schedule, rank: int, number: int, step: object) -> None:
     """A slip of the pen is named here, before it confuses a proof."""
     if not isinstance(step, Step):
-        several = " To do its steps here, write `yield from`." if isgenerator(step) else ""
+        several = " To do its steps here, write `yield from`." if isgenerator(step) or isinstance(step, list) else ""
         if isinstance(step, PARTS_OF_A_STEP):
             several = " Write `yield Step(send=[Send(...)], recv=[...])`"
         raise told(schedule, f"rank {rank} yields {named(step)}: expected a Step.{several}".rstrip("."), rank, number)

@@ -15,7 +15,7 @@ from mpitrain.engines.binding import schedule_of
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.progress import NONE, THREAD
 from mpitrain.engines.scheduled import SHARED, ScheduledWorld
-from mpitrain.engines.watch.mismatch import Called
+from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Choice
 from mpitrain.tuning.candidates import size_in_words
@@ -223,7 +223,7 @@ class Calls:
         if self.checked and not started:  # a call that only starts must not wait for the others
             assert self.world.check is not None
             combination = description.combination
-            self.world.check.agree(Called.of(description.collective, {
+            self.world.check.agree(Signature.of(description.collective, {
                 "nbytes": description.nbytes, "algorithm": LIBRARY, "root": description.root,
                 "op": None if combination is None else getattr(combination.op, "name", combination.op),
                 "dtype": None if combination is None else combination.dtype,

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.communicator.describe import Collective
-from mpitrain.engines.mpi.mover import WORKS
+from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
 
 Method = Callable[..., Any]

@@ -4,7 +4,7 @@ from mpitrain.data.catalogue import NAMES, load
 from mpitrain.data.images import read_idx
 from mpitrain.data.labelled import Features, Images, Series
 from mpitrain.data.samples import Form, Indices, Inputs, SampleKind, Samples
-from mpitrain.data.split import epoch_order, share
+from mpitrain.data.shuffle import epoch_order, share
 
 __all__ = [
     "NAMES",

@@ -306,7 +306,8 @@ def _most(where: str, labels: np.ndarray) -> int:
 def _check_finite(where: str, targets: np.ndarray) -> None:
     for start in range(0, len(targets), AT_ONCE):
         part = targets[start : start + AT_ONCE]
-        wrong = ~np.isfinite(part).reshape(len(part), -1).all(axis=1)
+        with np.errstate(over="ignore"):  # as large numbers are, too, once they are float32
+            wrong = ~np.isfinite(part.astype(np.float32)).reshape(len(part), -1).all(axis=1)
         if wrong.any():
             place = int(wrong.argmax())
             raise UsageError(f"{where}: the target of sample {start + place} is not a finite number, expected one")

@@ -136,6 +136,8 @@ class Labelled:
         for part, inputs, targets in (
             ("to train on", self.train_inputs, self.train_targets), ("held out", self.test_inputs, self.test_targets)
         ):  # fmt: skip
+            if isinstance(inputs, list) or isinstance(targets, list):
+                raise UsageError(f"{self.name}: a list {part}: expected arrays, as np.array(...) makes them")
             if len(inputs.shape) != 1 + len(self.axes):
                 last = "; x[..., None] adds the last one" if len(inputs.shape) == len(self.axes) > 1 else ""
                 raise UsageError(
@@ -143,9 +145,12 @@ class Labelled:
                 )
             if len(inputs) != len(targets):
                 raise UsageError(f"{self.name}: {len(inputs)} inputs {part}, but {len(targets)} targets")
-            if isinstance(targets, np.ndarray) and targets.dtype.kind == "f" and not np.isfinite(targets).all():
-                place = int(np.argwhere(~np.isfinite(targets))[0][0])
-                raise UsageError(f"{self.name}: target {place} {part} is not a finite number, expected one")
+            if isinstance(targets, np.ndarray) and targets.dtype.kind == "f":
+                with np.errstate(over="ignore"):
+                    infinite = ~np.isfinite(targets.astype(np.float32, copy=False))
+                if infinite.any():
+                    place = int(np.argwhere(infinite)[0][0])
+                    raise UsageError(f"{self.name}: target {place} {part} is not a finite float32 number, expected one")
             if self.classes is None or not isinstance(targets, np.ndarray) or not len(targets):
                 continue
             whole = targets.ndim == 1 and targets.dtype.kind in "iub"

@@ -25,7 +25,7 @@ from mpitrain.collectives.steps import (
     Step,
     scratch_chunks,
 )
-from mpitrain.engines.call import scratch_cuts
+from mpitrain.engines.chunks import scratch_cuts
 from mpitrain.engines.reductions import HOST, Action, Arithmetic, Op, copying, is_float
 
 # What is worked out from an algorithm once, and kept, since training calls the same collectives again and again.

@@ -9,7 +9,7 @@ import numpy as np
 from mpitrain.engines.binding import Stage
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.reductions import Action
-from mpitrain.engines.watch.mismatch import Called
+from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import CollectiveFailed
 from mpitrain.world import Event, Operation, Plan, Work
 
@@ -27,7 +27,7 @@ class EnginePlan(Plan):
         self.algorithm, self.engine = operation.algorithm, operation.engine
         self.note = progress.tally.note(operation)
         self.freed = self.failed = False
-        self.called: Called | None = None  # what must be alike on all ranks
+        self.called: Signature | None = None  # what must be alike on all ranks
         self.found: object = None  # its algorithm, with all parameters
         self.work: Any = None
 
@@ -126,6 +126,8 @@ class EngineWork(Work):
     def end(self) -> None:
         self.event.ended = self.progress.now()
         self._note.end(self._noted)
+        if self._error is not None:
+            self.progress.unheard.append(self)
         try:
             self.progress.ended(self, self.event)
         finally:
@@ -133,6 +135,7 @@ class EngineWork(Work):
 
     def _raise_error(self) -> None:
         if self._error is not None:
+            self.progress.hear(self)
             raise self._error
 
 

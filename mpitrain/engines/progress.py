@@ -19,100 +19,9 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Protocol
 
-from mpitrain.engines.watch.recorder import RECORDER, Note
+from mpitrain.engines.watch.tally import Tally
 from mpitrain.errors import UsageError
-from mpitrain.world import Event, Operation, Work
-
-# How many calls this process has made, world by world.
-#
-# To count is all that a call pays for the reports of `watch`: what a rank waits in, and from where it was called, is
-# read off the stack of its main thread, once it has waited for long.
-
-Name = tuple[int, int]
-"""Of a world: alike on all its ranks, and no other world's in the job."""
-
-
-class Tally:
-    """Counts of one world, which only grow.
-
-    `collectives` were called, alike on ranks in step; `messages` are the caller's own; works have `begun` and `ended`.
-    `rank` is this process's in that world.
-    """
-
-    __slots__ = ("_notes", "begun", "collectives", "ended", "messages", "name", "rank")
-
-    def __init__(self) -> None:
-        self.collectives = self.messages = self.begun = self.ended = self.rank = 0
-        self.name: Name | None = None
-        self._notes: dict[tuple[str, int | None], Note] = {}
-
-    def open(self, name: Name, rank: int) -> None:
-        """From now on other ranks can ask for it."""
-        self.name, self.rank = name, rank
-        OPEN[name] = self
-        RECORDER.world(name)
-
-    def note(self, operation: Operation) -> "Note | Count":
-        """What notes, and counts, each call of this kind."""
-        if OPEN.get(self.name) is not self:
-            return Count(self)
-        if operation.collective == "barrier":
-            return Note(self, operation.collective)
-        kind = operation.algorithm, operation.engine, operation.op, operation.dtype, operation.root
-        return Note(self, operation.collective, kind, operation.count)
-
-    def note_message(self, call: str, peer: int | None, nbytes: int) -> Note:
-        """The same for one that is sent to a rank or comes from one, or from any (None)."""
-        self.messages += 1
-        note = self._notes.get((call, peer))
-        if note is None:
-            note = self._notes[call, peer] = Note(self, call, (peer,), collective=0)
-        note.count = nbytes
-        return note
-
-    def count_anew(self) -> None:
-        """The program begins: what was called until now was none of its. Collective."""
-        self.collectives = 0
-        RECORDER.forget(self.name)
-
-    def close(self) -> None:
-        """No call will be counted any more."""
-        if self.name is not None:
-            CLOSED[self.name] = OPEN.pop(self.name)
-
-
-class Count:
-    """In the place of a `Note`, where ranks are not those of a job."""
-
-    __slots__ = ("tally",)
-
-    def __init__(self, tally: Tally):
-        self.tally = tally
-
-    def begin(self) -> int:
-        self.tally.collectives += 1
-        return 0
-
-    start = begin
-
-    def end(self, at: int) -> None:
-        pass
-
-
-OPEN: dict[Name | None, Tally] = {}
-CLOSED: dict[Name, Tally] = {}
-
-
-def stamp() -> tuple[object, ...]:
-    """Another one whenever the process has got somewhere."""
-    counts = [(tally.collectives, tally.messages, tally.begun, tally.ended) for tally in list(OPEN.values())]
-    return len(CLOSED), counts
-
-
-def new_name(rank: int) -> Name:
-    """For one rank of a new world to tell the others; `rank` is its own in the job."""
-    return rank, len(OPEN) + len(CLOSED)
-
+from mpitrain.world import Event, Operation
 
 Observer = Callable[[Event], None]
 
@@ -233,6 +142,7 @@ class Progress:
         self.now, self.works, self.tally = now, works, Tally()
         self.lock, self.under_way = works.lock, works.under_way
         self.observers: list[Observer] = []
+        self.unheard: list[Any] = []  # works that failed, and whose error nobody has waited for
         self.mode = NONE
 
     def begun(self, work: Moving) -> None:
@@ -251,6 +161,11 @@ class Progress:
             self.tell(event)
         finally:
             self.under_way.remove(work)  # last: where nothing is under way, the thread is done with everything
+
+    def hear(self, work: object) -> None:
+        """Its error is raised now."""
+        if work in self.unheard:
+            self.unheard.remove(work)
 
     def observe(self, observer: Observer) -> Callable[[], None]:
         self.observers.append(observer)
@@ -271,36 +186,11 @@ class Progress:
             self.works.move_on()
 
     def wait_for_all(self) -> None:
-        """Return once nothing of this world is under way."""
+        """Return once nothing of this world is under way; an error that nobody has heard of is raised."""
         for work in tuple(self.under_way):
             if work.progress is self:
                 work.wait()
-
-
-# Work of a thread: a function that runs beside the program.
-
-
-class ThreadWork(Work):
-    """`wait` returns what the function returned, or raises what it raised."""
-
-    def __init__(self, function: Callable[[], Any]):
-        self._function = function
-        self._result: Any = None
-        self._error: BaseException | None = None
-        self._thread = threading.Thread(target=self._run, name=f"mpitrain {function!r}", daemon=True)
-        self._thread.start()
-
-    def _run(self) -> None:
-        try:
-            self._result = self._function()
-        except BaseException as error:
-            self._error = error
-
-    def test(self) -> bool:
-        return not self._thread.is_alive()
-
-    def wait(self) -> Any:
-        self._thread.join()
-        if self._error is not None:
-            raise self._error
-        return self._result
+        if self.unheard:
+            first, *_ = self.unheard
+            self.unheard.clear()
+            first.wait()

@@ -62,6 +62,8 @@ def check_dtype(op: Op, dtype: np.dtype) -> None:
     """`TypeError` where the operation does not fit the type."""
     if op is OPS["mean"] and not is_float(dtype):
         raise TypeError(f"op 'mean' needs floats: found {dtype}; use op='sum' and divide")
+    if dtype.kind == "b" and op in (OPS["sum"], OPS["prod"]):
+        raise TypeError(f"op {op.name!r} needs numbers: found bool; for `or` use op='max', for `and` op='min'")
     if op is OPS.get(op.name) and dtype.kind not in "iub" and not is_float(dtype):
         raise TypeError(f"op {op.name!r} needs numbers: found {dtype}")
 

@@ -6,6 +6,7 @@ A subclass brings a `Messenger`, tags for its messages, and what to do for algor
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache, partial
 from typing import TYPE_CHECKING, Any
@@ -20,9 +21,10 @@ from mpitrain.collectives.steps import INPUT, OUTPUT, Step
 from mpitrain.engines.binding import Piece, Stage, bind, check_weights, program_of, schedule_of
 from mpitrain.engines.call import Call
 from mpitrain.engines.plan import BoundStep, EnginePlan, Messenger, StagedPlan
-from mpitrain.engines.progress import Observer, ThreadWork
+from mpitrain.engines.progress import Observer
 from mpitrain.engines.reductions import HOST, Action, copying
-from mpitrain.engines.watch.mismatch import Called
+from mpitrain.engines.thread_work import ThreadWork
+from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Choice
 from mpitrain.tuning.candidates import Allowed
@@ -45,7 +47,7 @@ def fitted(algorithm: Algorithm, nbytes: int, node_sizes: tuple[int, ...] | None
 
 
 if TYPE_CHECKING:
-    from mpitrain.engines.watch.comparison import Check, ComparedPlan
+    from mpitrain.engines.watch.check import Check, ComparedPlan
 
 SHARED = "shared"
 """The engine that works in memory of all ranks, and needs no tags."""
@@ -72,6 +74,7 @@ class ScheduledWorld(World):
         self._plans: list[EnginePlan] = []
 
     def close(self) -> None:
+        self.progress.wait_for_all()
         for plan in self._plans:
             if not plan.freed:
                 plan.free()
@@ -90,7 +93,7 @@ class ScheduledWorld(World):
         time.sleep(seconds)
 
     def background(self, function: Callable[[], Any]) -> Work:
-        return ThreadWork(function)
+        return ThreadWork(function, self.progress)
 
     def explain(self, collective: str, nbytes: int, once: bool = False) -> Choice:
         if collective not in KINDS or nbytes < 0:
@@ -120,7 +123,7 @@ class ScheduledWorld(World):
         **named: Any,
     ) -> "EnginePlan | ComparedPlan":
         """`own_counts`: this rank knows no counts but its own, so that counts are not compared."""
-        try:
+        with self._telling(f"plan of {collective}" if kept else collective):
             self._check_open()
             if engine not in ("auto", "mpi", SHARED):
                 raise ValueError(f"engine {engine!r}: expected auto, mpi or shared")
@@ -128,19 +131,15 @@ class ScheduledWorld(World):
             found, choice = self._chosen(call, algorithm, engine, once=not kept)
             if isinstance(found, Algorithm):
                 check_weights(partial(self._program, found, call.root), call.dtype)
-        except Exception as error:
-            if self.check is not None:
-                self.check.failed(f"plan of {collective}" if kept else collective, error)
-            raise
         operation = Operation(
             collective, choice.algorithm, choice.engine, call.op.name if call.reduces else None,
             call.dtype.name, call.count, call.nbytes, call.root if call.kind.rooted else None,
         )  # fmt: skip
         call.called = _called(call, operation, own_counts, started)
         if kept:
-            self.progress.tally.collectives += 1
             if self.check is not None:
                 self.check.agree(replace(call.called, call=f"plan of {collective}"))
+            self.progress.tally.collectives += 1
         if isinstance(found, Opaque):
             plan = self._opaque(call, operation, choice.reason)
         else:
@@ -153,6 +152,20 @@ class ScheduledWorld(World):
         if self.check is not None and (self.check.every or (plan.engine == "mpi" and compared)):
             return self.check.plan(plan, call.called, kept)
         return plan
+
+    @contextmanager
+    def _telling(self, call: str) -> Iterator[None]:
+        """An error of this rank alone, before its call, reaches the others if they compare theirs."""
+        try:
+            yield
+        except Exception as error:
+            if self.check is not None:
+                self.check.failed(call, error)
+            raise
+
+    def _round_of(self, algorithm: str | Algorithm, number: int | None) -> Algorithm:
+        with self._telling("gossip"):
+            return super()._round_of(algorithm, number)
 
     def _chosen(
         self, call: Call, algorithm: AlgorithmLike, engine: str, once: bool
@@ -273,7 +286,7 @@ class ScheduledWorld(World):
         """Whether the MPI library, if there is one, can do this call too."""
         return False
 
-    def _tag(self, called: Called | None, kept: bool) -> Any:
+    def _tag(self, called: Signature | None, kept: bool) -> Any:
         """The tag of a call's messages, which holds what must be alike on all ranks, so that calls that differ never
         meet; that of a plan, which is kept, belongs to it alone."""
         raise NotImplementedError
@@ -286,9 +299,9 @@ class ScheduledWorld(World):
 _priced = lru_cache(maxsize=4096)(priced)  # calls without a plan ask each time
 
 
-def _called(call: Call, operation: Operation, own_counts: bool, started: bool) -> Called:
+def _called(call: Call, operation: Operation, own_counts: bool, started: bool) -> Signature:
     """What must be alike on all ranks."""
-    called = Called.of_operation(operation)
+    called = Signature.of_operation(operation)
     if started:  # as in MPI, it does not meet a call that waits
         called = replace(called, call=f"start_{called.call}")
     if own_counts:

@@ -5,11 +5,12 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.engines.call import Call, flat
+from mpitrain.engines.buffers import flat
+from mpitrain.engines.call import Call
 from mpitrain.engines.plan import NoMessages, StagedPlan
 from mpitrain.engines.progress import Progress, Works
 from mpitrain.engines.scheduled import ScheduledWorld
-from mpitrain.engines.watch.mismatch import Called
+from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.window_checks import check_access, check_number, operation
 from mpitrain.errors import Deadlock, ScheduleError
 from mpitrain.tuning import Choice, JobShape, Tuning, choose
@@ -161,7 +162,7 @@ class SoloWorld(ScheduledWorld):
         choice = choose(collective, nbytes, self.tuning, engines=("mpi",), **call | {"library": False, "once": False})
         return choice._replace(engine=self.engine, runner_up="none")
 
-    def _tag(self, called: Called | None, kept: bool) -> int:
+    def _tag(self, called: Signature | None, kept: bool) -> int:
         return 0
 
     def _opaque(self, call: Call, operation: Operation, why: str) -> StagedPlan:

@@ -5,10 +5,12 @@ from importlib import metadata
 from pathlib import Path
 from zlib import crc32
 
+PACKAGE = Path(__file__).parents[1]
+
 
 def installation() -> dict[str, str]:
     """Python, mpitrain and what carries the ranks. Copies of mpitrain may differ under one version: all is compared."""
-    checksum, files = 0, sorted(Path(__file__).parent.rglob("*.py"))
+    checksum, files = 0, sorted(PACKAGE.rglob("*.py"))
     for file in files:
         checksum = crc32(file.read_bytes(), checksum)
     return {

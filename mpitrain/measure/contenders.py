@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, listed
-from mpitrain.engines.call import even_cuts
+from mpitrain.engines.chunks import even_cuts
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.measure.alternating import take_turns
 from mpitrain.world import World

@@ -26,7 +26,8 @@ class Page(str):
     """The text of a page. A notebook shows it."""
 
     def _repr_html_(self) -> str:
-        return f'<iframe srcdoc="{escape(self)}" style="width: 100%; height: 820px; border: 0"></iframe>'
+        fit = "this.style.height = this.contentDocument.documentElement.scrollHeight + 20 + 'px'"
+        return f'<iframe srcdoc="{escape(self)}" onload="{fit}" style="width: 100%; height: 820px; border: 0"></iframe>'
 
 
 def page(title: str, body: str, figures: Mapping[str, Figure] | None = None) -> Page:

@@ -78,9 +78,10 @@ def _summaries(sheet: Sheet, runs: Sequence[RunData]) -> None:
         return run.summary.get("shown_score") or "".join(last(run, key) for key in keys)
 
     first = min(runs, key=lambda run: run.ranks)
+    kinds = {run.summary.get("score", "score") for run in runs}
     rows = {
         "state": [run.state for run in runs],
-        "held-out score": [score(run) for run in runs],
+        f"held-out {kinds.pop() if len(kinds) == 1 else 'score'}": [score(run) for run in runs],
         "held-out loss": [last(run, "test_loss") for run in runs],
         "training loss": [last(run, "train_loss") for run in runs],
         "samples/s": [last(run, "samples_per_second", "{:,.0f}") for run in runs],
@@ -203,7 +204,7 @@ def _time(sheet: Sheet, part: Part) -> None:
         return
     traced = times.computing.size == 0
     sheet.text("h2", "Time of each rank")
-    title = "seconds of all that is in the file" if traced else "seconds of all steps"
+    title = "time of all that is in the file" if traced else "time of all steps"
     sheet.figure("columns", title=title, unit="seconds", names=times.names, columns=times.seconds.tolist())
     if not traced and part.ranks > 1:
         for sentence in list(slowest(times))[:SENTENCES] or ["No rank was slow for long."]:
@@ -225,7 +226,7 @@ def _exchanges(sheet: Sheet, part: Part, run: RunData, network: Network | None) 
                 "ranks with --trace t.json, then: mpitrain report t.json",
             )
         else:
-            title = f"bytes from rank (down) to rank (across){', a step' if part.steps_seen else ''}"
+            title = f"bytes sent{' in one step' if part.steps_seen else ''}; row: sender, column: receiver"
             sheet.figure("heat", title=title, x="to rank", y="rank", unit="bytes", values=sent.tolist())
     rows = [
         (call.what, f"{len(call.ranks)}", f"{call.nbytes:,}", f"{seen:,}", f"{1e6 * call.seconds:,.1f}",

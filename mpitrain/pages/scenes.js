@@ -92,6 +92,7 @@ class Scene {
 }
 
 const MOST_ARROWS = 600, GAP = 24; // messages that are drawn at one time; pixels between the spaces
+const IN_FLIGHT = 0.6; // of its size, a chunk on its way
 
 /** Every rank a column of chunks, which show whose data they hold. */
 class ChunksScene extends Scene {
@@ -109,7 +110,7 @@ class ChunksScene extends Scene {
     this.fit(430);
     this.legend = this.few
       ? "The numbers in a chunk say whose data it holds."
-      : this.whole > 1 ? "A chunk is as full as the share of ranks whose data it holds." : "The colour of a chunk says whose data it holds.";
+      : this.whole > 1 ? "The longer the bar, the more ranks' data are in the chunk. A full bar has the data of all." : "The colour of a chunk says whose data it holds.";
   }
 
   /** Into so many pixels, if the chunks stay visible. */
@@ -250,8 +251,12 @@ class ChunksScene extends Scene {
     for (const { path, share, waits, from, row, count, step } of flying) {
       if (share > 1 - 1e-6 && !waits) continue;
       const [x, y] = along(path, clock === "rounds" ? smooth(share) : share);
+      pen.save(); // small, so that the chunks below can be seen
+      pen.translate(x, y);
+      pen.scale(IN_FLIGHT, IN_FLIGHT);
       for (let at = 0; at < count; at++)
-        this.chunk(pen, x, y + (at - (count - 1) / 2) * this.rowHeight, this.held(from, row + at, step), from, true);
+        this.chunk(pen, 0, (at - (count - 1) / 2) * this.rowHeight, this.held(from, row + at, step), from, true);
+      pen.restore();
     }
     if (note) {
       pen.fillStyle = "white";

@@ -1,8 +1,8 @@
 """Programs that others wrote for mpi4py, unchanged.
 
-run          a script or a module on virtual ranks: in one process, without a launcher
-mpi/         mpi4py's names, with virtual ranks behind them
-process      what a virtual rank has of its own, as a process has: main module, arguments, random numbers, printed lines
-real_ranks   mpi4py's communicator under mpirun, so that a report can say for which message a rank waits
-plugin       pytest --ranks: tests on virtual ranks
+run             a script or a module on virtual ranks: in one process, without a launcher
+mpi/            mpi4py's names, with virtual ranks behind them
+process         what a virtual rank has of its own: main module, arguments, random numbers, printed lines
+real_ranks      mpi4py's communicator under mpirun, so that a report can say for which message a rank waits
+pytest_plugin   pytest --ranks: tests on virtual ranks
 """

@@ -13,11 +13,12 @@ from mpitrain.communicator import Communicator
 from mpitrain.communicator.calls import Algorithms
 from mpitrain.communicator.describe import COLLECTIVES, begun
 from mpitrain.communicator.methods import size_of
-from mpitrain.engines.mpi.mover import WORKS
+from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import LEAVING, MPI
-from mpitrain.engines.progress import OPEN, Progress
-from mpitrain.engines.watch.mismatch import Called
+from mpitrain.engines.progress import Progress
 from mpitrain.engines.watch.recorder import Notes
+from mpitrain.engines.watch.signature import Signature
+from mpitrain.engines.watch.tally import OPEN
 from mpitrain.engines.watch.watch import QUIET
 from mpitrain.engines.watch.whereabouts import ANYBODY, TELLERS, Told
 from mpitrain.programs.mpi.place import StandIn
@@ -213,7 +214,7 @@ def told(values: Mapping[str, Any]) -> Told | None:
     if name in OF_OBJECTS:
         place, args = OF_OBJECTS[name], values["args"]
         root = None if place is None else args[place] if len(args) > place else values["named"].get("root", 0)
-        return name, None, Called.of(name, {"root": root})
+        return name, None, Signature.of(name, {"root": root})
     if name in ENDS:
         return *Call(name, values["args"], values["named"]).told(), None
     calls = [request.call for request in values.get("requests", ()) if getattr(request, "call", None) is not None]

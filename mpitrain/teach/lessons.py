@@ -30,7 +30,8 @@ class Lesson(NamedTuple):
 # What functions are given: numbers that tell ranks apart, the same each time.
 
 
-def vectors(size: int, length: int = 3) -> list[list[np.ndarray]]:
+def vectors(size: int) -> list[list[np.ndarray]]:
+    length = 3 if size == 3 else 2 + size % 4  # another one for nearly every size
     return [[np.arange(length) + 10.0 ** (rank % 3) * (rank + 1)] for rank in range(size)]
 
 
@@ -67,6 +68,8 @@ WAITS = {
     "send first, or all receive first, nobody continues. Sendrecv does both at once.",
 }
 NO_RESULT = {
+    "arrays to stack|expecting buffer": "gather and Allreduce work on arrays: np.array([number]) is one. And gather "
+    "returns something at rank 0 only: allgather does so at all ranks.",
     "which has ended": "All ranks must make the same calls, also those without samples.",
     "mismatch in send and receive": "Both arrays must have one type. To sum in place: "
     "comm.Allreduce(MPI.IN_PLACE, array).",
@@ -125,7 +128,7 @@ TREES = (
         "my_bcast", "bcast", 5, ("ceil_log2(p)", DOUBLE),
         hints={
             "root=[1-9]": OTHER_ROOT, "holds nothing yet": NOT_THERE,
-            "sends to .* whose program has ended": "In the last round there may be no rank left to send to.",
+            "sends to .*(has ended|but ranks are)": "In the last round there may be no rank left to send to.",
         },
     ),
     Steps(
@@ -134,7 +137,7 @@ TREES = (
             "root=[1-9]": OTHER_ROOT,
             "waits for .* whose program has ended": "A rank that has sent its sum is finished: return.",
             "sends to .* whose program has ended": "A rank sends its sum once, and is finished then: return.",
-            "^.* 3 ranks.* never sends": "With 3 ranks, not every rank has a partner in each round.",
+            "^.* 3 ranks.* never sends|but ranks are": "Not every rank has a partner in each round.",
             "second time": "Each rank sends its sum once, and only after it has added all that came.",
             "lacks the data": "Copy replaces what is there. To add, use Reduce; and add before the sum is sent on.",
         },
@@ -208,7 +211,8 @@ PRICES = (
         hints={
             "second time": "The partner must know nothing that this rank knows: take 1, 2, 4, ... ranks apart.",
             "lacks the data": "Go on until the distance is half of the ranks.",
-            "waits for": "Both partners must name each other: rank ^ distance is the same pair seen from both sides.",
+            "waits for|but ranks are": "Both partners must name each other: rank ^ distance is the same pair seen from "
+            "both sides.",
         },
     ),
     Alone(
@@ -331,7 +335,11 @@ SGD = (
     ),
     OnRanks(
         "train", 3, own_parts, lambda given: [trained(*whole_set(len(given)), 5, 0.1)] * len(given),
-        hints={"nan": "A rank knows its own samples only: compute with x[first:stop], as part() gives them."},
+        hints={
+            "does not have enough dimensions|array is 0-dimensional": "w has a number for each column of x: "
+            "np.zeros(x.shape[1]).",
+            "nan": "A rank knows its own samples only: compute with x[first:stop], as part() gives them.",
+        },
         slips=[
             Slip(lambda g: [trained(*whole_set(len(g)), 5, -0.1)] * len(g),
                  "The error grows: go against the gradient, w - lr * gradient."),

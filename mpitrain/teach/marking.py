@@ -91,7 +91,7 @@ def _faulty(task: Task, answer: Answer) -> Mark:
 def hinted(fault: str, hints: Mapping[str, str]) -> str:
     """With the hint of the first pattern that is found in the fault, in the place of one for all programs."""
     hint = next((hint for pattern, hint in hints.items() if re.search(pattern, fault)), "")
-    return with_hint(re.split(" (?:If every rank|To replace what) ", fault)[0] if hint else fault, hint)
+    return with_hint(re.split(" (?:If every rank|To replace what|In a ring, take) ", fault)[0] if hint else fault, hint)
 
 
 def with_hint(text: str, hint: str) -> str:

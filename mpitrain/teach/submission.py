@@ -9,6 +9,7 @@ import builtins
 import importlib
 import json
 import os
+import re
 import resource
 import runpy
 import signal
@@ -145,7 +146,8 @@ def _told(error: Exception, path: str) -> str:
         return f"{spot(path, error.lineno or 1)}: {error.msg}"
     fault = str(error) if type(error).__module__.startswith("mpitrain") else in_words(error)
     notes = [note for note in getattr(error, "__notes__", []) if not note.startswith("on virtual rank")]
-    return ": ".join([*([where] if where else []), fault, *notes])
+    told = not where or re.match(rf"{re.escape(Path(path).name)}:\d+", fault)  # it says where by itself
+    return ": ".join([*([] if told else [where]), fault, *notes])
 
 
 # What a student's file may import of mpitrain: the vocabulary, and nothing finished.

@@ -21,7 +21,7 @@ import torch.distributed as dist
 from torch.futures import Future
 
 import mpitrain
-from mpitrain.engines.mpi.mover import WORKS
+from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.world import without_library
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.watch.whereabouts import HIDDEN_WAITS, LIBRARIES, TELLERS, Told

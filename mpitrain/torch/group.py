@@ -18,13 +18,13 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import ReduceOp
 from torch.distributed import distributed_c10d
 
-from mpitrain.engines.mpi.mover import WORKS
+from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.mpi.world import MPIWorld, without_library
 from mpitrain.engines.watch.whereabouts import ANYBODY
 from mpitrain.errors import UsageError
-from mpitrain.torch.buckets import asked_by_autograd, share
 from mpitrain.torch.engine import ENGINE, WORLD, Operation
+from mpitrain.torch.shared_buckets import asked_by_autograd, share
 from mpitrain.world import Work, World
 
 # Tensors as flat arrays over the same memory.

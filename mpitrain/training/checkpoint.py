@@ -251,8 +251,8 @@ def _manifest(path: Path) -> tuple[Origin, dict[str, int]]:
     expected = "expected that of a checkpoint of this version of mpitrain"
     with parsing(f"{path / MANIFEST}: unknown", expected, KeyError, TypeError, AttributeError):
         sizes, form = content.pop("files"), content.pop("samples")
-        values: list[Any] = [tuple(value) if isinstance(value, list) else value for value in form.values()]
-        return Origin(**content, samples=Form(*values)), sizes
+        values: dict[str, Any] = {name: tuple(v) if isinstance(v, list) else v for name, v in form.items()}
+        return Origin(**content, samples=Form(**values)), sizes
 
 
 def verify(path: Path, rank: int = 0, size: int = 1) -> None:

@@ -245,7 +245,7 @@ class Config:
     microbatches
         Cut each rank's samples into this many parts, which go through the network one after the other; their gradients
         are added. This needs less memory. Batch normalisation sees one part at a time. Default: 1, and 4 for each stage
-        of a pipeline.
+        of a pipeline if there are enough samples.
     epochs
         Passes over the training data. The schedule of the learning rate ends with the last one.
     steps
@@ -271,7 +271,7 @@ class Config:
     init_weights
         Start from the weights in this .safetensors file, or in the folder of another run, instead of random ones.
     seed
-        Seed of the initial values and of the order of samples. `array`: the number of the job in its SLURM array.
+        Seed of the initial values and of the order of samples. `--seed array`: the job's number in its SLURM array.
     device
         cpu; cuda (or gpu): one GPU for each rank, through CuPy; emulated: the code for GPUs, run on the CPU for tests.
     precision
@@ -406,6 +406,7 @@ class Config:
     def completed(self) -> "Config":
         """The same with the model's recipe filled in, checked. `UsageError` names the first value that is wrong."""
         recipe, stages = self.recipe, self._stages
+        samples = recipe.global_batch or recipe.batch * stages  # of a step, at least
         config = replace(
             self,
             **{name: getattr(recipe, name) for name in RECIPE_OPTIONS},
@@ -413,7 +414,7 @@ class Config:
             device="cuda" if self.device == "gpu" else self.device,
             shard=None if self.shard == "none" else self.shard,
             compress=None if self.compress == "none" else self.compress,
-            microbatches=self.microbatches or (1 if stages == 1 else 4 * stages),
+            microbatches=self.microbatches or (1 if stages == 1 else min(4 * stages, samples)),
             network=None if self.network is None else located(self.network),
             algorithm=located(self.algorithm) if own_file(self.algorithm) else self.algorithm,
             strategy=re.sub(r"[^\s(),=:]+\.py", lambda file: located(file[0]), self.strategy),

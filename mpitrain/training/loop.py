@@ -26,9 +26,10 @@ from mpitrain.nn.layer import described
 from mpitrain.training.build import build
 from mpitrain.training.checkpoint import Checkpoint, Origin, Weights, Writer, newest, read, write_weights
 from mpitrain.training.config import Config, every
+from mpitrain.training.display import display, terminal
 from mpitrain.training.run_folder import RunFolder, tensorboard_writer
 from mpitrain.training.signals import Asked, Questions, Signals
-from mpitrain.training.summary import apart, display, ranks_as, show, summarise, terminal
+from mpitrain.training.summary import apart, ranks_as, show, summarise
 from mpitrain.training.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.timeline import Timeline
 from mpitrain.training.trainer import Evaluation, StepDone, Trainer

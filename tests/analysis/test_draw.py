@@ -62,7 +62,7 @@ EXPLAINED = {
     ],
     ring.gossip: [
         "  0→1: send chunk 0 to rank 1",
-        "  0~1/2←2: take the mean of chunk 0 and what rank 2 sent, which counts 1/2",
+        "  0~1/2←2: chunk 0 becomes 1/2 of itself and 1/2 of what rank 2 sent",
     ],
 }
 

@@ -148,7 +148,7 @@ def test_a_measured_card_knows_pipelines():
             if rank < size - 1:
                 yield Step(send=[Send(rank + 1, segment)])
 
-    assert card.measured(pipeline, range(1, 12))["steps"] == "at most 1 * p + 11 if p > 1 else 0"
+    assert card.measured(pipeline, range(1, 12))["steps"] == "at most p + 11 if p > 1 else 0"
 
 
 def test_a_measured_card_holds_where_no_formula_fits():

@@ -130,12 +130,8 @@ def test_rank_0_reads_for_all_and_for_worlds_that_are_split_off(launch, tmp_path
 
 
 def test_explain_in_a_world_of_one(mpitrain):
-    code, out, err = mpitrain("explain", "bcast", "--nbytes", "64K,1K")
-    assert (code, err) == (0, "")
-    assert [line.split("  ")[-1] for line in out.splitlines()] == [
-        "solo binomial_tree: built-in table: up to 32 KiB, a core for each rank; next best: none",
-        "solo scatter_allgather: built-in table: above 32 KiB, a core for each rank; next best: none",
-    ]
+    told = "mpitrain: explain: one rank sends nothing: expected several, as in mpitrain run -n 4 explain\n"
+    assert mpitrain("explain", "bcast", "--nbytes", "64K,1K") == (2, "", told)
 
 
 def test_a_broken_table_is_one_line_of_rank_0(mpitrain, tmp_path):

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shlex
 import shutil
 import sys
 
@@ -71,6 +72,18 @@ def test_a_job_from_the_login_node_to_a_trained_model(cluster, submit):
     cluster.wait(lambda: cluster.state(job), 60, log)
     assert cluster.state(job) == "COMPLETED", log.read_text()
     assert (again, summary(run)["ranks"], summary(run)["steps"]) == (run, 2, 20)
+
+
+@pytest.mark.parametrize(
+    ("options", "fault"),
+    [
+        (("--nodes", "9"), "sbatch: no partition has 9 nodes with cores for 2 ranks each"),
+        (("--nodes", "1", "--ranks-per-node", "64"), "sbatch: no partition has 1 nodes with cores for 64 ranks each"),
+    ],
+)
+def test_what_no_nodes_could_ever_run_is_refused(cluster, options, fault):
+    command = shlex.join([*PROGRAM, "submit", "--ranks-per-node", "2", *options])
+    assert fault in cluster("sh", "-c", f"{command} 2>&1; true")
 
 
 def test_an_array_of_runs(cluster, submit):

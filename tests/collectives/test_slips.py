@@ -50,7 +50,7 @@ RETURNS = "2 ranks: expected a function that yields steps, found one that return
 SLIPS = {
     no_yield: f"{{file}}:{no_yield.__code__.co_firstlineno}, {RETURNS} None: {YIELD}",
     no_yield_inside: f"{{file}}:{no_yield.__code__.co_firstlineno}, {RETURNS} None: {YIELD}",
-    a_step_returned: f"{{file}}:{a_step_returned.__code__.co_firstlineno}, {RETURNS} a Step: {YIELD}",
+    a_step_returned: f"{{line}}, {RETURNS} a Step: {YIELD}",
     a_send_for_a_step: "{line}, 2 ranks: rank 0 yields a Send: expected a Step. "
     "Write `yield Step(send=[Send(...)], recv=[...])`",
     no_list: "{line}, 2 ranks: expected send=[Send(...)], a list of Send: are the brackets missing?",

@@ -7,7 +7,7 @@ import pytest
 from mpitrain.collectives import bruck, recursive_doubling, ring
 from mpitrain.collectives.steps import RIGHT, Copy, Reduce, Send, Step
 from mpitrain.engines.binding import Piece, bind
-from mpitrain.engines.call import even_cuts, even_lengths
+from mpitrain.engines.chunks import even_cuts, even_lengths
 from mpitrain.engines.reductions import OPS, Op, as_op, combining, divide
 
 SUM = OPS["sum"]

@@ -5,7 +5,8 @@ import pytest
 
 from mpitrain.collectives.algorithm import collective, per_segment
 from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH
-from mpitrain.engines.call import Call, ChunkLengths
+from mpitrain.engines.call import Call
+from mpitrain.engines.chunks import ChunkLengths
 from mpitrain.engines.placement import placement
 from mpitrain.engines.scheduled import fitted, segments_of
 from mpitrain.errors import ScheduleError

@@ -1,10 +1,17 @@
 """What is said of the nodes and links of a job, and that all of them meet."""
 
+import os
+import shutil
+import subprocess
+import sys
+
 import pytest
 
 pytest.importorskip("mpi4py.MPI", reason="needs an MPI library")
 
 from mpitrain.engines.mpi.preflight import Link, differences, judged, partners
+from mpitrain.engines.watch.whereabouts import PACKAGE
+from mpitrain.launch.installation import installation
 
 
 @pytest.mark.parametrize("nodes", range(1, 34))
@@ -32,3 +39,16 @@ def test_ranks_that_differ_are_named():
     one, other = {"host": "a", "numpy": "2.1", "data": "3 files"}, {"host": "b", "numpy": "2.3", "data": "3 files"}
     assert differences([one, one, {**one, "host": "b"}]) == ""
     assert differences([one, one, other]) == "numpy: 2.1 on ranks 0, 1, 2.3 on rank 2"
+
+
+def test_a_copy_of_mpitrain_that_differs_in_any_file_is_another(tmp_path):
+    shutil.copytree(PACKAGE, tmp_path / "mpitrain", ignore=shutil.ignore_patterns("__pycache__"))
+    (tmp_path / "mpitrain" / "training" / "trainer.py").write_text("# changed\n")
+    program = "from mpitrain.launch.installation import installation; print(installation()['mpitrain'])"
+    told = subprocess.run(
+        [sys.executable, "-P", "-c", program], env=os.environ | {"PYTHONPATH": str(tmp_path)}, cwd=tmp_path,
+        capture_output=True, text=True, check=True,
+    ).stdout.strip()  # fmt: skip
+    own = installation()["mpitrain"]
+    assert told.partition(",")[0] == own.partition(",")[0]  # the version, and the number of files
+    assert told != own

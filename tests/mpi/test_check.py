@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 from mpi4py import MPI
 
-from mpitrain import CollectiveMismatch, UsageError
+from mpitrain import CollectiveMismatch, ScheduleError, UsageError
 from mpitrain.engines.mpi.world import MPIWorld
-from mpitrain.engines.watch.mismatch import numbered
+from mpitrain.rank_names import numbered
 
 pytestmark = pytest.mark.mpi
 
@@ -27,6 +27,8 @@ def expect(world, usual, odd, difference):
 
 def in_step(world):
     assert (world.allreduce(np.ones(3)) == world.size).all()
+    counts = MPI.COMM_WORLD.allgather(world.progress.tally.collectives)
+    assert len(set(counts)) == 1  # by which later reports know who is missing
 
 
 CALLS = {
@@ -117,6 +119,41 @@ def test_an_error_of_one_rank_reaches_the_others(world):
     in_step(world)
 
 
+def test_an_error_of_one_rank_reaches_the_others_whatever_it_does_next(world):
+    if world.rank == world.size - 1:
+        with pytest.raises(ValueError, match=r"^op 'summ'"):
+            world.allreduce(np.ones(3), "summ")
+    else:
+        with pytest.raises(CollectiveMismatch, match="raised ValueError: op 'summ'"):
+            world.allreduce(np.ones(3))
+    MPI.COMM_WORLD.Barrier()  # in which the last rank waits for the others
+    in_step(world)
+
+
+WRONG = {
+    "bcast": (lambda world: world.bcast(np.ones(3), 0), lambda world: world.bcast(np.ones(3), None)),
+    "allreduce": (
+        lambda world: world.allreduce(np.ones(3), algorithm="ring"),
+        lambda world: world.allreduce(np.ones(3), algorithm=["ring"]),
+    ),
+    "gossip": (lambda world: world.gossip(np.ones(3)), lambda world: world.gossip(np.ones(3), algorithm="exponentail")),
+    "split": (lambda world: world.split(0), lambda world: world.split(-1)),
+    "window": (lambda world: world.window(3), lambda world: world.window(3, "flot32")),
+}
+
+
+@pytest.mark.parametrize("name", WRONG)
+def test_arguments_that_are_wrong_on_one_rank(world, name):
+    right, wrong = WRONG[name]
+    if world.rank == world.size - 1:
+        with pytest.raises((TypeError, ValueError, ScheduleError)):
+            wrong(world)
+    else:
+        with pytest.raises(CollectiveMismatch, match=f"rank {world.size - 1}: {name} raised "):
+            right(world)
+    in_step(world)
+
+
 def test_an_error_of_all_ranks_is_each_ones_own(world):
     with pytest.raises(ValueError, match=f"^reduce: root {world.size + world.rank}: expected a rank below"):
         world.reduce(np.ones(3), root=world.size + world.rank)
@@ -166,6 +203,27 @@ def test_without_checked_mode_nothing_is_checked(monkeypatch):
     with pytest.raises(UsageError) as refusal:
         MPIWorld(MPI.COMM_WORLD)
     assert str(refusal.value) == "MPITRAIN_CHECK=maybe: expected 1 to check every collective call, or 0"
+
+
+@pytest.mark.parametrize("checked", "01")
+@pytest.mark.parametrize("finishes", [False, True])
+def test_what_nobody_has_waited_for_is_told_at_the_end(monkeypatch, checked, finishes):
+    monkeypatch.setenv("MPITRAIN_CHECK", checked)
+    world = MPIWorld(MPI.COMM_WORLD)
+    world.start_allreduce(np.ones(4 + (world.rank == world.size - 1)), algorithm="ring")
+    if finishes:
+        world.barrier()
+    if world.size > 1:
+        with pytest.raises(CollectiveMismatch, match="in count; "):
+            world.close()
+    world.close()
+    world = MPIWorld(MPI.COMM_WORLD)
+    world.background(lambda: 1 / 0)
+    world.barrier()
+    with pytest.raises(ZeroDivisionError):
+        while True:
+            world.progress.wait_for_all()  # as `close` does
+    world.close()
 
 
 # Without checked mode: where calls that differ would else give wrong sums.

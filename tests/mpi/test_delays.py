@@ -15,7 +15,7 @@ from mpi4py import MPI
 from mpitrain.analysis.consensus import mixed
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.engines.mpi.world import MPIWorld
-from mpitrain.engines.shared import chunks as tiles
+from mpitrain.engines.shared import binding as tiles
 
 pytestmark = pytest.mark.mpi
 

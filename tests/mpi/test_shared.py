@@ -10,7 +10,7 @@ from mpi4py import MPI
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.engines.shared import arena
-from mpitrain.engines.shared import chunks as segments
+from mpitrain.engines.shared import binding as segments
 from mpitrain.errors import UsageError
 
 pytestmark = pytest.mark.mpi

@@ -12,7 +12,7 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import mlp
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.pieces import Part
-from mpitrain.parallel.strategies.data_parallel import cut_buckets
+from mpitrain.parallel.strategies.buckets import cut_buckets
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from mpitrain.array import to_host
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY
-from mpitrain.engines.call import even_cuts
+from mpitrain.engines.chunks import even_cuts
 
 EVERY = [(c, name) for c, family in CATALOGUE.items() if c != "barrier" for name in family]
 """All that has a result to compare: (collective, algorithm)."""

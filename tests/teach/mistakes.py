@@ -589,7 +589,7 @@ def my_reduce(rank, size, root):
         distance *= 2
 """, """\
 my_trees.py:38, 3 ranks, root=0, round 1: rank 2 waits for a message from rank 0, which never sends it. Every Copy and Reduce needs a Send at the other rank.
-Hint: With 3 ranks, not every rank has a partner in each round.
+Hint: Not every rank has a partner in each round.
 """),
     Mistake(5, "my_allreduce", """
 @collective("allreduce", chunks=whole)

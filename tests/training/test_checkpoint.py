@@ -132,7 +132,7 @@ def test_killed_while_writing_the_newest_whole_one_loads(tmp_path):
         assert found.origin.step >= loaded
         loaded = found.origin.step
         assert (Weights(found)["w"] == loaded).all()
-    assert loaded > KILLS
+    assert loaded > 4  # some saves came to their end between the kills
 
 
 @pytest.mark.parametrize("precision", ["fp32", "bf16", "fp16"])

@@ -7,7 +7,7 @@ import pytest
 
 from mpitrain import virtual
 from mpitrain.engines.solo import SoloWorld
-from mpitrain.parallel.strategies.data_parallel import Exchanged
+from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.training.time_shares import TOGETHER, TimeShares, divide_time
 from mpitrain.training.timeline import Timeline, place
 from mpitrain.training.trainer import StepDone

@@ -16,8 +16,8 @@ from mpi4py import MPI
 def part(comm, count):
     """Which of `count` samples this rank gets: return (first, stop), so that it takes samples[first:stop].
 
-    The parts follow each other in the order of the ranks. No rank gets more than one sample more than another; if there
-    is a rest, the first ranks have one more.
+    The parts follow each other in the order of the ranks. They differ by at most one sample: the first ranks get the
+    larger parts.
     """
     raise NotImplementedError
 

@@ -28,8 +28,8 @@ def by_rows(comm, x, w):
 def my_pipeline(stage, stages, microbatches):
     """The layers are cut into stages, one for each rank. Yield what this stage does, in order.
 
-        yield "F3"      forward of microbatch 3, after the stage before has done the same
-        yield "B3"      backward of microbatch 3, after the next stage has done the same
+        yield "F3"      forward of microbatch 3; the previous stage must have finished its F3
+        yield "B3"      backward of microbatch 3; the next stage must have finished its B3
 
     A backward takes twice as long as a forward. All stages together are to be as fast as possible. And a stage keeps a
     microbatch from its forward until its backward: it may never keep more of them than there are stages.

@@ -15,7 +15,7 @@ from mpitrain.engines.call import Call
 from mpitrain.engines.devices.streams import DeviceQueue, Mark, StreamWorld
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.engines.plan import BoundStep, EnginePlan, Messages, Messenger, Requests, StagedPlan, StagedWork, Strand
-from mpitrain.engines.watch.mismatch import Called
+from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Choice
 from mpitrain.world import Operation
@@ -139,7 +139,7 @@ class AwareWorld(StreamWorld):
         self.set_out()
         self.queue.stream.synchronize()
 
-    def _tag(self, called: Called | None, kept: bool) -> int:
+    def _tag(self, called: Signature | None, kept: bool) -> int:
         return self.host._tag(called, kept)
 
     def _plan(  # type: ignore[override]

@@ -15,7 +15,9 @@ import numpy as np
 
 from mpitrain.collectives.catalogue import LIBRARY
 from mpitrain.engines.binding import Stage
-from mpitrain.engines.call import Call, address, cuts_of
+from mpitrain.engines.buffers import address
+from mpitrain.engines.call import Call
+from mpitrain.engines.chunks import cuts_of
 from mpitrain.engines.devices.streams import DevicePlan, StreamWorld
 from mpitrain.engines.plan import BoundStep, Messages, NoMessages, Requests
 from mpitrain.engines.progress import Progress

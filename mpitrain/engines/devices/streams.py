@@ -5,6 +5,7 @@ For one rank this is all there is, since nothing travels; `nccl` and `cuda_aware
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from operator import itemgetter
 from types import ModuleType
 from typing import Any
 
@@ -16,7 +17,7 @@ from mpitrain.engines.plan import BoundStep, EnginePlan, EngineWork, NoMessages
 from mpitrain.engines.progress import LAYERS, Progress
 from mpitrain.engines.reductions import OPS, Action, Arithmetic, Op
 from mpitrain.engines.scheduled import ScheduledWorld
-from mpitrain.engines.watch.mismatch import Called
+from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect.topology import Wire
 from mpitrain.ops import reduce
@@ -26,11 +27,14 @@ from mpitrain.world import Operation
 # When a device reached a mark in one of its streams, in seconds on the world's clock.
 #
 # A mark is an event of the device's, whose time is known only relative to another's. One mark, the anchor, is waited
-# for once; from then on nobody waits to learn a time. CUDA gives differences as float32 milliseconds, so the anchor
-# follows.
+# for, the one of a few that took least; from then on nobody waits to learn a time. CUDA gives differences as float32
+# milliseconds, so the anchor follows.
 
 FRESH = 10.0
 """Seconds up to which a difference is known to a microsecond."""
+
+TRIES = 5
+"""Marks that are waited for: between one and the host's clock another process may run."""
 
 Mark = Any
 
@@ -40,9 +44,13 @@ class DeviceClock:
 
     def __init__(self, xp: ModuleType, stream: Any, now: Callable[[], float]):
         self._xp = xp
-        self._anchor = self.mark(stream)
-        self._anchor.synchronize()
-        self._anchored = now()
+        tries = []
+        for _ in range(TRIES):
+            began, anchor = now(), self.mark(stream)
+            anchor.synchronize()
+            tries.append((now() - began, began, anchor))
+        took, began, self._anchor = min(tries, key=itemgetter(0))
+        self._anchored = began + took / 2
 
     def mark(self, stream: Any) -> Mark:
         """Here, in this stream."""
@@ -254,7 +262,7 @@ class StreamWorld(ScheduledWorld):
     def _engine_for(self, algorithm: Algorithm | Opaque, engine: str) -> str:
         return self.engine
 
-    def _tag(self, called: Called | None, kept: bool) -> int:
+    def _tag(self, called: Signature | None, kept: bool) -> int:
         return 0  # in a stream, what is sent first arrives first
 
     def _plan(self, call: Call, algorithm: Algorithm, operation: Operation, choice: Choice, kept: bool) -> DevicePlan:

@@ -2,18 +2,19 @@
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.collectives.algorithm import KINDS
-from mpitrain.engines.call import Call, cuts_of, finish
+from mpitrain.engines.call import Call, finish
+from mpitrain.engines.chunks import cuts_of
 from mpitrain.engines.mpi.messages import MPIMessenger, as_words
-from mpitrain.engines.mpi.start import MPI
+from mpitrain.engines.mpi.start import MANY_THREADS, MPI
 from mpitrain.engines.mpi.window import BY_NAME
-from mpitrain.engines.plan import Again, BoundStep, Messages, Requests, StagedPlan
-from mpitrain.engines.progress import Progress
+from mpitrain.engines.plan import Again, BoundStep, Messages, Requests, StagedPlan, StagedWork
 from mpitrain.engines.reductions import MPI_TYPES, OPS, Op, is_float
 from mpitrain.errors import ScheduleError
 from mpitrain.world import Operation
@@ -34,20 +35,23 @@ class LibraryCall(Messages):
 class AlikeLibraryCalls:
     """The library's blocking calls that are alike but for their buffers. `shows(array)` is what MPI is given."""
 
-    def __init__(self, progress: Progress, comm: MPI.Intracomm, call: Call, operation: Operation):
-        method = _method(call)
+    def __init__(self, messenger: MPIMessenger, comm: MPI.Intracomm, call: Call, operation: Operation):
+        self.method, progress = (method := _method(call)), messenger.progress
         self._progress, self.operation, self._note = progress, operation, progress.tally.note(operation)
         self._blocking, self.shows = method.of(comm), method.shows
-        self._plain, self._finish = method.shown is None, finish(call, blocks_come_first=True)
+        if not MANY_THREADS:  # no thread moves on meanwhile what others may wait for
+            start = method.of(comm, blocking=False)
+            self._blocking = lambda given: messenger.wait([start(given)])
+        self._plain, self.finish = method.shown is None, finish(call, blocks_come_first=True)
 
     def make(self, given: Any, array: np.ndarray) -> Any:
         """One of them, whose result lies in `array`; it leaves no record."""
-        if self._progress.under_way:
+        if self._progress.under_way and MANY_THREADS:
             with self._progress.works.blocked():
                 self._blocking(given)
         else:
             self._blocking(given)
-        return array if self._finish is None else self._finish(array)
+        return array if self.finish is None else self.finish(array)
 
     def make_recorded(self, given: Any, array: np.ndarray) -> Any:
         progress, noted = self._progress, self._note.begin()
@@ -70,19 +74,25 @@ class AlikeLibraryCalls:
             self._blocking(array)
         finally:
             self._note.end(noted)
-        return array if self._finish is None else self._finish(array)
+        return array if self.finish is None else self.finish(array)
 
 
 class LibraryPlan(StagedPlan):
     """`run` is the library's blocking call, `start` the one that returns a request."""
 
     def __init__(self, messenger: MPIMessenger, comm: MPI.Intracomm, call: Call, operation: Operation, why: str):
-        self.alike = AlikeLibraryCalls(messenger.progress, comm, call, operation)
+        self.alike = AlikeLibraryCalls(messenger, comm, call, operation)
         self._array, self._given = call.array, self.alike.shows(call.array)
-        finished = finish(call, blocks_come_first=True)
-        after = [partial(finished, call.array)] if finished else []
-        starting = partial(_method(call).of(comm, blocking=False), self._given)
+        after = [partial(self.alike.finish, call.array)] if self.alike.finish else []
+        starting = partial(self.alike.method.of(comm, blocking=False), self._given)
         super().__init__(messenger, [[BoundStep((), LibraryCall(starting), after)]], operation, why, call.result)
+
+    def begin(self) -> StagedWork:
+        work = super().begin()
+        if self.called is not None and not self.called.call.startswith("start_"):
+            self.called = replace(self.called, call=f"start_{self.called.call}")
+        work.called = self.called  # reports tell it from a call that blocks, which it never meets
+        return work
 
     def run(self) -> Any:
         self.check_may_start()

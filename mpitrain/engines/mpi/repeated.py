@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mpitrain.engines.call import even_cuts
+from mpitrain.engines.chunks import even_cuts
 from mpitrain.engines.plan import Again
 
 if TYPE_CHECKING:

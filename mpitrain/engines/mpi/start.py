@@ -17,7 +17,8 @@ import mpi4py
 from mpitrain.engines.watch.endings import unlink_startup_segments
 from mpitrain.engines.watch.starting import starting
 from mpitrain.errors import UsageError
-from mpitrain.launch.environment import SURVIVE, environment_rank, mismatch, ranks_on_host
+from mpitrain.launch.environment import SURVIVE, environment_rank, ranks_on_host
+from mpitrain.launch.wrong_launcher import wrong_launcher
 
 
 def _cores_of_host() -> int:
@@ -44,7 +45,7 @@ STARTING = 60
 """Seconds that MPI may take to start, where ranks survive others."""
 
 if not MPI.Is_initialized():
-    trap = mismatch(os.environ, MPI.Get_library_version(), None)
+    trap = wrong_launcher(os.environ, MPI.Get_library_version(), None)
     if trap:
         raise UsageError(trap, agreed=True)
     with warnings.catch_warnings():

@@ -17,7 +17,7 @@ from contextlib import suppress
 from types import TracebackType
 from typing import NoReturn
 
-from mpitrain.engines.mpi.mover import WORKS
+from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.watch.endings import TELLING, say_last
 

@@ -4,8 +4,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.engines.call import flat
-from mpitrain.engines.mpi.mover import WORKS
+from mpitrain.engines.buffers import flat
+from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.window_checks import check_access, check_number, operation
 from mpitrain.world import Array, Window

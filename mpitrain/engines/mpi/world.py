@@ -9,28 +9,35 @@ import numpy as np
 
 from mpitrain.collectives.algorithm import KINDS, Algorithm, Opaque
 from mpitrain.engines.agreement import rows
-from mpitrain.engines.call import Call, Counts, flat
+from mpitrain.engines.buffers import flat
+from mpitrain.engines.call import Call, Counts
+from mpitrain.engines.mpi.clock import clock_offset
 from mpitrain.engines.mpi.library import AlikeLibraryCalls, LibraryPlan, library_can
 from mpitrain.engines.mpi.messages import Message, MessageWork, MPIMessenger, envelope, wildcards
-from mpitrain.engines.mpi.mover import WORKS
-from mpitrain.engines.mpi.nodes import File, Tables, agreed_tables, offset, place, tuning_of
+from mpitrain.engines.mpi.nodes import File, Tables, agreed_tables, place, tuning_of
+from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.repeated import COPIED_BYTES, Copied, Repeated
-from mpitrain.engines.mpi.start import CROWDED, MPI
+from mpitrain.engines.mpi.start import CROWDED, MANY_THREADS, MPI
 from mpitrain.engines.mpi.survivors import survivors_of
 from mpitrain.engines.mpi.tags import Tags
 from mpitrain.engines.mpi.window import MPIWindow
 from mpitrain.engines.plan import EnginePlan
-from mpitrain.engines.progress import Progress, new_name
+from mpitrain.engines.progress import Progress
 from mpitrain.engines.scheduled import SHARED, SMALL, ScheduledWorld
 from mpitrain.engines.shared import arena
 from mpitrain.engines.shared.calls import AlikeCalls, CallPlan
 from mpitrain.engines.shared.engine import SharedEngine
-from mpitrain.engines.watch.comparison import Check, wanted
-from mpitrain.engines.watch.mismatch import Called
+from mpitrain.engines.watch.check import Check, wanted
+from mpitrain.engines.watch.signature import Signature
+from mpitrain.engines.watch.tally import new_name
 from mpitrain.errors import UsageError
-from mpitrain.launch.environment import SURVIVE, mismatch
+from mpitrain.launch.environment import SURVIVE
+from mpitrain.launch.wrong_launcher import wrong_launcher
 from mpitrain.tuning import Choice, choose
 from mpitrain.world import AlgorithmLike, Array, Envelope, Operation, Window, Work, World
+
+NAMES = (str, Algorithm)
+"""What algorithms are asked for by."""
 
 
 class MPIWorld(ScheduledWorld):
@@ -64,7 +71,6 @@ class MPIWorld(ScheduledWorld):
         self.engine = self.engines[0]
         self._repeated = Repeated()
         self.tags = Tags(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767, self.progress)  # others may not say
-        self._sent = 0  # the sum of the signatures of calls that nobody has compared: a root's may be over before
         self.progress.tally.open(names[0], self.rank)
         self._barrier = self.progress.tally.note(Operation("barrier", "library", "mpi", None, "", 0, 0))
 
@@ -73,7 +79,7 @@ class MPIWorld(ScheduledWorld):
         """All ranks that the launcher started. `UsageError` if it was another MPI's launcher."""
         check_launcher()
         job = MPI.Intracomm(MPI.COMM_WORLD)
-        return cls(job, offset(job), engine, agreed_tables(job, tuning))
+        return cls(job, clock_offset(job), engine, agreed_tables(job, tuning))
 
     def _shared_engine(self, asked: str) -> SharedEngine | None:
         """The engine of one node, if the ranks are on one, and may reach each other's memory."""
@@ -123,9 +129,11 @@ class MPIWorld(ScheduledWorld):
             return super().barrier(algorithm=algorithm)
         self._check_open()
         if self.check is not None and self.check.every:
-            self.check.agree(Called("barrier", {}))
+            self.check.agree(Signature("barrier", {}))
         noted = self._barrier.begin()
-        if WORKS.under_way:
+        if not MANY_THREADS:
+            self.messenger.wait([self._comm.Ibarrier()])
+        elif WORKS.under_way:
             with WORKS.blocked():
                 self._comm.Barrier()
         else:
@@ -136,9 +144,9 @@ class MPIWorld(ScheduledWorld):
     def _agree(self, call: str, **arguments: Any) -> None:
         """All ranks are about to make this call, which is none of the catalogue's."""
         self._check_open()
-        self.progress.tally.collectives += 1
         if self.check is not None:
-            self.check.agree(replace(Called.of(call, arguments), earlier=self._sent))
+            self.check.agree(replace(Signature.of(call, arguments), earlier=self.progress.tally.uncompared))
+        self.progress.tally.collectives += 1
 
     def start_send(self, buffer: Array, peer: int, tag: int = 0) -> Work:
         self._check_peer("send", peer, tag)
@@ -159,15 +167,18 @@ class MPIWorld(ScheduledWorld):
         return envelope(status) if self._talk.Iprobe(*wildcards(peer, tag), status) else None
 
     def window(self, count: int, dtype: Any = "float32") -> Window:
-        self._agree("window", count=count, dtype=np.dtype(dtype).name)
+        with self._telling("window"):
+            kind = np.dtype(dtype)
+        self._agree("window", count=count, dtype=kind.name)
         with WORKS.blocked():
-            return MPIWindow(self._talk, count, np.dtype(dtype), one_node=self.node_size == self.size)
+            return MPIWindow(self._talk, count, kind, one_node=self.node_size == self.size)
 
     def now(self) -> float:
         return time.perf_counter() + self._clock_offset
 
     def split(self, color: int | None, key: int = 0) -> World | None:
-        self._check_color(color)
+        with self._telling("split"):
+            self._check_color(color)
         self._agree("split")
         with WORKS.blocked():
             part = self._talk.Split(MPI.UNDEFINED if color is None else color, key)
@@ -180,7 +191,6 @@ class MPIWorld(ScheduledWorld):
     def close(self) -> None:
         if not self.closed:
             self._agree("close")
-            self.progress.wait_for_all()
             super().close()
             self._repeated.clear()
             with WORKS.blocked():
@@ -218,7 +228,8 @@ class MPIWorld(ScheduledWorld):
         received_counts: Counts = None,
     ) -> Any:
         """A call like an earlier one is made without finding out anew what to do: most calls of a program are."""
-        if type(buffer) is not np.ndarray or type(op) is not str or counts is not None or received is not None:
+        known = type(op) is str and type(root) is int and type(algorithm) in NAMES  # others may be wrong, or no keys
+        if type(buffer) is not np.ndarray or not known or counts is not None or received is not None:
             return super()._run(collective, buffer, algorithm, op, root, counts, received, received_counts)
         kind = (collective, algorithm, op, root, buffer.dtype, buffer.size)
         again = self._repeated.get(kind)
@@ -244,29 +255,33 @@ class MPIWorld(ScheduledWorld):
         buffer: Array | None,
         algorithm: AlgorithmLike,
         op: Any = "sum",
-        *rest: Any,
-        **others: Any,
+        root: int = 0,
+        counts: Counts = None,
+        received: Array | None = None,
+        received_counts: Counts = None,
     ) -> Work:
-        if type(buffer) is not np.ndarray or type(op) is not str or others.keys() - {"root"}:
-            return super()._start(collective, buffer, algorithm, op, *rest, **others)
-        kind = ("start", collective, algorithm, op, rest, others.get("root"), buffer.dtype, buffer.size)
+        known = type(op) is str and type(root) is int and type(algorithm) in NAMES  # others may be wrong, or no keys
+        if type(buffer) is not np.ndarray or not known or counts is not None or received is not None:
+            return super()._start(collective, buffer, algorithm, op, root, counts, received, received_counts)
+        kind = ("start", collective, algorithm, op, root, buffer.dtype, buffer.size)
         again = self._repeated.get(kind)
         if again is not None and buffer.flags.carray:
             self._check_open()
             return again(buffer)
-        plan = self._bound(collective, buffer, algorithm, op, *rest, started=True, **others)
+        plan = self._bound(collective, buffer, algorithm, op, root, started=True)
         work = plan.start()
         again = plan.again(started=True)
         if again is not None:
             self._repeated.remember(kind, again)
         return work
 
-    def _tag(self, called: Called | None, kept: bool) -> int:
+    def _tag(self, called: Signature | None, kept: bool) -> int:
         if kept:
             return self.tags.of_plan()
         assert called is not None
         if self.check is not None and not self.check.every:
-            self._sent = (self._sent + called.number) % (1 << 32)
+            tally = self.progress.tally
+            tally.uncompared = (tally.uncompared + called.number) % (1 << 32)
         return self.tags.of_call(called.number)
 
     def _choose(self, collective: str, nbytes: int, engine: str = "auto", **call: bool) -> Choice:
@@ -294,7 +309,7 @@ class MPIWorld(ScheduledWorld):
         elsewhere, by_library = choice.elsewhere, None
         if elsewhere is not None:
             other = replace(operation, algorithm=elsewhere.algorithm, engine=elsewhere.engine)
-            by_library = AlikeLibraryCalls(self.progress, self._comm, call, other)
+            by_library = AlikeLibraryCalls(self.messenger, self._comm, call, other)
         alike = AlikeCalls(self.shared, call, algorithm, operation, self.check.mismatch, by_library, once=not kept)
         if not kept:
             return CallPlan(alike, call.buffers, choice.reason, call.result)
@@ -318,5 +333,5 @@ def without_library(world: World) -> World:
 
 def check_launcher() -> None:
     """`UsageError` if another MPI's launcher started us, so that every process believes itself alone."""
-    if trap := mismatch(os.environ, MPI.Get_library_version(), MPI.COMM_WORLD.Get_size()):
+    if trap := wrong_launcher(os.environ, MPI.Get_library_version(), MPI.COMM_WORLD.Get_size()):
         raise UsageError(trap, agreed=True)

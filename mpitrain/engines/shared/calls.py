@@ -16,7 +16,7 @@ from mpitrain.engines.mpi.library import AlikeLibraryCalls
 from mpitrain.engines.plan import Again, EnginePlan
 from mpitrain.engines.reductions import Action
 from mpitrain.engines.shared.arena import LINE
-from mpitrain.engines.shared.chunks import (
+from mpitrain.engines.shared.binding import (
     ELSEWHERE,
     Arrays,
     BoundGroup,
@@ -29,7 +29,7 @@ from mpitrain.engines.shared.chunks import (
 from mpitrain.engines.shared.engine import LANES, SharedEngine, SharedPlan, SharedWork
 from mpitrain.engines.shared.lanes import STRIDE, Lane, Room, Shown
 from mpitrain.engines.shared.lowering import Wait
-from mpitrain.engines.watch.mismatch import Called, Mismatch
+from mpitrain.engines.watch.signature import Mismatch, Signature
 from mpitrain.engines.watch.whereabouts import call_site
 from mpitrain.world import Operation
 
@@ -185,7 +185,7 @@ class AlikeCalls:
             view, calls = self.shared.arena.view, []
             for rank, at in enumerate(lane.said()):
                 length = int(view(rank, at, 1, np.int64)[0])
-                calls.append(Called.decoded(view(rank, at + 8, length).tobytes()))
+                calls.append(Signature.decoded(view(rank, at + 8, length).tobytes()))
             raise self._mismatch(calls)
 
         others = tuple(Wait(rank, 1) for rank in range(self._call.size) if rank != self._call.rank)

@@ -22,7 +22,7 @@ from mpitrain.engines.progress import Progress
 from mpitrain.engines.reductions import Action
 from mpitrain.engines.shared import arena
 from mpitrain.engines.shared.arena import Arena
-from mpitrain.engines.shared.chunks import Arrays, BoundGroup
+from mpitrain.engines.shared.binding import Arrays, BoundGroup
 from mpitrain.engines.shared.lanes import LANE, STRIDE, Lane, Room, Shown
 from mpitrain.engines.shared.lowering import Wait
 from mpitrain.errors import CollectiveFailed, CollectiveMismatch

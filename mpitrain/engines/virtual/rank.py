@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.engines.progress import Works
+from mpitrain.engines.progress import Progress, Works
 from mpitrain.engines.virtual.kernel import Kernel, Pace, Task, TaskLock, bursts
 from mpitrain.engines.watch.whereabouts import call_site
 from mpitrain.errors import Deadlock
@@ -202,8 +202,8 @@ class BackgroundWork(Work):
     """`wait` returns what the function returned, or raises what it raised. What it computes takes no time of the
     program's: it has a core of its own."""
 
-    def __init__(self, rank: Rank, function: Callable[[], Any]):
-        self._rank, self._function = rank, function
+    def __init__(self, rank: Rank, function: Callable[[], Any], progress: Progress):
+        self._rank, self._function, self._progress = rank, function, progress
         self._done = False
         self._result: Any = None
         self._error: Exception | None = None
@@ -215,6 +215,7 @@ class BackgroundWork(Work):
             self._result = self._function()
         except Exception as error:
             self._error = error
+            self._progress.unheard.append(self)
         self._done = True
         for task in self._waiting:
             self._rank.kernel.at(self._rank.kernel.now, task.resume)
@@ -229,6 +230,7 @@ class BackgroundWork(Work):
             self._waiting.append(self._rank.kernel.task)
             self._rank.kernel.wait()
         if self._error is not None:
+            self._progress.hear(self)
             raise self._error
         return self._result
 

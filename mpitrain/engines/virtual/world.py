@@ -11,7 +11,8 @@ import numpy as np
 from mpitrain.collectives.algorithm import Algorithm, Opaque
 from mpitrain.collectives.steps import Step
 from mpitrain.engines.binding import Stage, schedule_of
-from mpitrain.engines.call import Call, flat
+from mpitrain.engines.buffers import flat
+from mpitrain.engines.call import Call
 from mpitrain.engines.plan import BoundStep, EnginePlan, Messages, Requests
 from mpitrain.engines.progress import Progress, mode_of
 from mpitrain.engines.reductions import Action
@@ -19,7 +20,8 @@ from mpitrain.engines.scheduled import ScheduledWorld
 from mpitrain.engines.virtual.fabric import Fabric, Message, Own
 from mpitrain.engines.virtual.job import Group, Job
 from mpitrain.engines.virtual.rank import BackgroundWork, Rank, Request
-from mpitrain.engines.watch.mismatch import Called
+from mpitrain.engines.watch.signature import Signature
+from mpitrain.engines.watch.tally import VIRTUAL
 from mpitrain.engines.watch.whereabouts import call_site
 from mpitrain.engines.window_checks import check_access, check_number, operation
 from mpitrain.errors import Deadlock, ScheduleError, UsageError
@@ -258,7 +260,7 @@ class VirtualWorld(ScheduledWorld):
         self.rank, self.size = rank, len(group.members)
         self.node, self.node_rank, self.node_size, self.node_sizes, _ = group.placement(rank)
         self.tuning = group.tuning
-        progress.tally.name = (0, group.context)
+        progress.tally.name = (VIRTUAL, group.context)
         progress.mode = mode_of(environ, group.several_nodes, threads=True)
         self._call_tags, self._plan_tags, self._parts = count(), count(-1, -1), count()
         if job.activities is not None:
@@ -335,7 +337,7 @@ class VirtualWorld(ScheduledWorld):
         self._rank.compute(flops / self._rank.speed if seconds is None else seconds)  # type: ignore[operator]
 
     def background(self, function: Callable[[], Any]) -> Work:
-        return BackgroundWork(self._rank, function)
+        return BackgroundWork(self._rank, function, self.progress)
 
     def split(self, color: int | None, key: int = 0) -> "VirtualWorld | None":
         self._check_color(color)
@@ -352,7 +354,6 @@ class VirtualWorld(ScheduledWorld):
 
     def close(self) -> None:
         if not self.closed:
-            self.progress.wait_for_all()
             super().close()
 
     def abort(self, code: int = 1) -> NoReturn:
@@ -382,7 +383,7 @@ class VirtualWorld(ScheduledWorld):
             return stage.after
         return (partial(self._rank.reduce, stage.combined), *stage.after)
 
-    def _tag(self, called: Called | None, kept: bool) -> tuple[int, int]:
+    def _tag(self, called: Signature | None, kept: bool) -> tuple[int, int]:
         assert called is not None
         return next(self._plan_tags if kept else self._call_tags), called.number
 

@@ -17,9 +17,9 @@ from operator import itemgetter
 from pathlib import Path
 from typing import NamedTuple
 
-from mpitrain.engines.progress import Name
-from mpitrain.engines.watch.mismatch import Called, headline
 from mpitrain.engines.watch.recorder import ENTRIES, RING, STARTED, WORDS
+from mpitrain.engines.watch.signature import Signature, headline
+from mpitrain.engines.watch.tally import Name
 from mpitrain.errors import UsageError
 from mpitrain.files import parsing
 from mpitrain.rank_names import grouped, listed, numbered
@@ -35,7 +35,7 @@ class Record(NamedTuple):
 
     world: Name
     number: int
-    called: Called
+    called: Signature
     begun: float
     ended: float | None
     is_message: bool
@@ -85,10 +85,10 @@ class Flight(NamedTuple):
                 if begun == 0:
                     continue
                 world, call, arguments = kinds[what & (STARTED - 1)]
-                called = Called.of(str(call), _arguments(arguments, count))
+                called = Signature.of(str(call), _arguments(arguments, count))
                 site = told["line"][what >> 32]
                 records.append(
-                    Record(_name(*world), counted, Called(called.call, called.arguments, site=site), begun / 1e9,
+                    Record(_name(*world), counted, Signature(called.call, called.arguments, site=site), begun / 1e9,
                            ended / 1e9 if ended else None, len(arguments) == 1, bool(what & STARTED))
                 )  # fmt: skip
             ends, stalls = (
@@ -169,7 +169,7 @@ def _in_world(world: Name, flights: Mapping[int, Flight]) -> Divergence | None:
             rank for rank, latest in last.items()
             if (ranks[rank].reaches(begun) if latest is None else latest < number)
         )  # fmt: skip
-        if missing or len({record.called.signature for record in calls.values()}) > 1:
+        if missing or len({record.called.text for record in calls.values()}) > 1:
             return Divergence(number, calls, missing)
     return None
 
@@ -215,7 +215,7 @@ def report(flights: Mapping[int, Flight]) -> Iterator[str]:
     calls = {} if parting is None else {rank: record.called for rank, record in parting.calls.items()}
     if parting is None:
         yield f"{numbered(list(flights))} of {size} made the same collectives"
-    elif len({called.signature for called in calls.values()}) > 1:
+    elif len({called.text for called in calls.values()}) > 1:
         yield f"collective {parting.number}: {headline(calls, size)}"
     else:
         has = "have" if len(parting.missing) > 1 else "has"

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from mpitrain.engines.watch.autopsy import Flight, apart
-from mpitrain.engines.watch.mismatch import Called, headline
+from mpitrain.engines.watch.signature import Signature, headline
 from mpitrain.engines.watch.whereabouts import Waiting
 from mpitrain.errors import UsageError
 from mpitrain.rank_names import listed, numbered
@@ -81,12 +81,12 @@ def _apart(states: Mapping[int, State | None]) -> str:
 
 def disagreement(waits: Mapping[int, Waiting | None], size: int) -> str:
     """Who differs among ranks that wait in the same call of one world, and in what; "" if none does."""
-    meetings: defaultdict[object, dict[int, Called]] = defaultdict(dict)
+    meetings: defaultdict[object, dict[int, Signature]] = defaultdict(dict)
     for rank, waiting in sorted(waits.items()):
         if waiting is not None and waiting.called is not None and waiting.world is not None:
             meetings[waiting.world, waiting.number][rank] = waiting.called
     for calls in meetings.values():
-        if len({call.signature for call in calls.values()}) > 1:
+        if len({call.text for call in calls.values()}) > 1:
             return headline(calls, size)
     return ""
 

@@ -29,9 +29,8 @@ import threading
 import time
 from collections.abc import Mapping, Sequence
 
-from mpitrain.engines.mpi.mover import WORKS
+from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import LEAVING, LEAVING_ENDS_THE_JOB, MPI
-from mpitrain.engines.progress import CLOSED, OPEN, Name, stamp
 from mpitrain.engines.watch.endings import say, say_last
 from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.engines.watch.reports import (
@@ -42,6 +41,7 @@ from mpitrain.engines.watch.reports import (
     report_of_ended,
 )
 from mpitrain.engines.watch.starting import Limits
+from mpitrain.engines.watch.tally import CLOSED, OPEN, Name, stamp
 from mpitrain.engines.watch.whereabouts import Waiting, place_of, waiting_of
 from mpitrain.errors import CollectiveMismatch
 
@@ -173,12 +173,16 @@ class Watch:
         if next(differ, None) == self._rank:
             text = f"{disagreement(waits, self._size)}\n{everyone(states)}"
             speaker = min(rank for rank, waiting in waits.items() if waiting is not None)
+            own = waits[self._rank]
+            told = text, speaker, None if own is None else own.world
             for rank in self._others:
-                self._send((text, speaker), rank, MISMATCH)
-            self._stop(text, speaker)
+                self._send(told, rank, MISMATCH)
+            self._stop(*told)
 
-    def _stop(self, text: str, speaker: int) -> None:
+    def _stop(self, text: str, speaker: int, world: Name | None) -> None:
         """Raise a mismatch in the main thread, now or when it next waits; end the job if that is inside MPI."""
+        if (tally := OPEN.get(world)) is not None:
+            tally.uncompared = 0  # now all know
         WORKS.stopped = error = CollectiveMismatch(text, speaker == self._rank)
         deadline = time.monotonic() + STOPPING * (1 if error.first else 4)  # one text is enough
         while WORKS.stopped is not None and self._waiting() is not None:

@@ -3,6 +3,7 @@
 Read off the thread's stack from another thread, so that calls need not note anything.
 """
 
+import contextlib
 import sys
 import sysconfig
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -11,8 +12,9 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from mpitrain.collectives.author import spot
-from mpitrain.engines.progress import Name, Tally, ThreadWork
-from mpitrain.engines.watch.mismatch import Called
+from mpitrain.engines.thread_work import ThreadWork
+from mpitrain.engines.watch.signature import Signature
+from mpitrain.engines.watch.tally import VIRTUAL, Name, Tally
 from mpitrain.world import Operation
 
 # Where in the user's program a call was made, as `file.py:line`.
@@ -24,7 +26,7 @@ INSIDE = tuple(
 )
 """Where a World's own code lies."""
 
-LIBRARIES: list[str] = []
+LIBRARIES: list[str] = [contextlib.__file__]
 """Where other libraries lie that call us for the user's program."""
 
 COMMAND_LINE = str(PACKAGE / "cli")
@@ -69,6 +71,9 @@ STRANGERS = (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), syscon
 MPI4PY = str(PACKAGE / "programs" / "mpi" / "place.py")
 """Calls that are named as the program names them, whatever they consist of."""
 
+VIRTUAL_RANKS = str(PACKAGE / "engines" / "virtual" / "run.py")
+"""What runs them, in a thread that waits for no other rank."""
+
 ANYBODY = -1
 """The peer of a receive that takes anybody's message."""
 
@@ -88,7 +93,7 @@ class Waiting(NamedTuple):
     counted: bool
     world: Name | None = None
     number: int = 0
-    called: Called | None = None
+    called: Signature | None = None
 
 
 HIDDEN_WAITS: list[Callable[[int], Any]] = []
@@ -97,9 +102,11 @@ HIDDEN_WAITS: list[Callable[[int], Any]] = []
 
 
 def waiting_of(thread: int) -> Waiting | None:
-    """The call of a World that a thread is in, None if in none."""
+    """The call of a World that a thread is in, None if in none. Virtual ranks wait for nobody but each other."""
     frame = sys._current_frames().get(thread)
     found = waiting_at(frame)
+    if found is not None and found.world is not None and found.world[0] == VIRTUAL:
+        return None
     behind = next(filter(None, (tell(thread) for tell in HIDDEN_WAITS)), None) if found is None else None
     if behind is None:
         return found
@@ -113,18 +120,20 @@ def waiting_at(innermost: FrameType | None) -> Waiting | None:
     for frame in list(_stack(innermost)):  # at once, before its thread goes on
         if frame.f_code.co_filename.startswith(INSIDE) and frame.f_code.co_name != "<module>":  # which is imported
             inside.append(frame)
-        elif inside:
+        elif inside and frame.f_code.co_filename != contextlib.__file__:
             break
     if not inside or inside[-1].f_code.co_name in NO_WAIT or isinstance(_owner(inside[-1]), ThreadWork):
+        return None
+    if inside[-1].f_code.co_filename == VIRTUAL_RANKS:
         return None
     method = inside[-1].f_locals.get("name") or inside[-1].f_code.co_name  # `communicator.methods` has one for all
     inwards = inside[::-1]  # what the program waits for comes first; further in, other works may only be moved on
     text, peer, called = next(filter(None, map(_described, inwards)), (None, None, None))
     if text is None:
         text = "close" if method == "__exit__" else method
-        called = Called(text, {}) if text in COLLECTIVE else None
+        called = Signature(text, {}) if text in COLLECTIVE else None
     elif inside[-1].f_code.co_filename == MPI4PY and called is not None:
-        text, called = method, Called(method, {} if method.islower() else called.arguments)
+        text, called = method, Signature(method, {} if method.islower() else called.arguments)
     elif method in COLLECTIVE and text != method:
         text = f"{method}, in {text}"
     counted = _counted({frame.f_code.co_name: frame for frame in inside})
@@ -152,13 +161,9 @@ def _stack(frame: FrameType | None) -> Iterator[FrameType]:
 
 
 def _counted(frames: Mapping[str, FrameType]) -> bool:
-    """Whether the call is in the tally; `frames` by their functions. One that is still prepared or compared is not,
-    unless all ranks meet in just that."""
-    if "_agree" in frames:
-        return True
-    if "_bound" in frames:
-        return bool(frames["_bound"].f_locals.get("kept"))
-    return "agree" not in frames
+    """Whether the call is in the tally; `frames` by their functions. One that is still compared or prepared is not,
+    unless it is a plan that all ranks make together."""
+    return "agree" not in frames and ("_bound" not in frames or bool(frames["_bound"].f_locals.get("kept")))
 
 
 def _tally(frames: Iterable[FrameType]) -> Tally:
@@ -174,7 +179,7 @@ def _owner(frame: FrameType) -> Any:
     return frame.f_locals.get("self")
 
 
-Told = tuple[str, int | None, Called | None]
+Told = tuple[str, int | None, Signature | None]
 """A call in words, and the peer if it is a message, else what must be alike on all ranks."""
 
 TELLERS: dict[str, Callable[[Mapping[str, Any]], Told | None]] = {}
@@ -190,13 +195,13 @@ def _described(frame: FrameType) -> Told | None:
     message: Any = getattr(owner, "message", None)
     if hasattr(message, "peer"):
         return str(message), ANYBODY if message.peer is None else message.peer, None
-    if isinstance(called := values.get("called"), Called):
-        return f"the check of {called.signature}" if called.arguments else called.call, None, called
+    if isinstance(called := values.get("called"), Signature):
+        return f"the check of {called.text}" if called.arguments else called.call, None, called
     event = getattr(owner, "event", None)
     operation = getattr(owner, "operation", None) or getattr(event, "operation", None)
     if not isinstance(operation, Operation):
         return None
-    called = getattr(owner, "called", None) or Called.of_operation(operation)
+    called = getattr(owner, "called", None) or Signature.of_operation(operation)
     if operation.collective == "barrier":
         return called.call, None, called
     how = f"algorithm {operation.algorithm}, engine {operation.engine}"

@@ -14,18 +14,20 @@ draw gossip` shows each, and how fast it brings all ranks to one value. Each ste
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from math import isinf
 from typing import Any
 
 import numpy as np
 
-from mpitrain.analysis.consensus import mixed, rounds_of, takes_means
+from mpitrain.analysis.consensus import consensus, mixed, rounds_of, takes_means
 from mpitrain.array import Array
-from mpitrain.collectives.catalogue import gossip_named
+from mpitrain.collectives.author import WATCHED
+from mpitrain.collectives.catalogue import catalogued, gossip_named
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast
 from mpitrain.parallel.compression import Compressor
-from mpitrain.parallel.strategies.data_parallel import HEADER
+from mpitrain.parallel.strategies.buckets import HEADER
 from mpitrain.parallel.strategies.own_models import OwnModels
 from mpitrain.parallel.strategies.strategy import wide
 from mpitrain.parallel.update import Update
@@ -40,12 +42,18 @@ class Gossip(OwnModels):
 
     def mix_by(self, buffer: Array, graph: str, average: int) -> bool:
         """Make the plans; gives whether all ranks take means."""
-        found, self.average = gossip_named(graph), average
+        found, self.average, size = gossip_named(graph), average, self.world.size
+        if size <= WATCHED and not (average or catalogued(found)) and isinf(consensus(found, size).rounds):
+            raise UsageError(
+                f"graph {graph}: on {size} ranks some never hear of others, so that their models do not come together: "
+                f"expected a graph that joins all, or average=100, for the mean of all every 100 steps",
+                agreed=True,
+            )
         self.plans = [
             self.world.plan("gossip", buffer, algorithm=found.with_given(round=number))
-            for number in range(rounds_of(found, self.world.size))
+            for number in range(rounds_of(found, size))
         ]
-        return takes_means(found, self.world.size)
+        return takes_means(found, size)
 
     @property
     def nbytes(self) -> float:

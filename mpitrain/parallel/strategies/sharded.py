@@ -31,7 +31,7 @@ from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import add_up
 from mpitrain.parallel.pieces import Part, pieces
-from mpitrain.parallel.strategies.data_parallel import Bucket, Bucketed, cut_buckets
+from mpitrain.parallel.strategies.buckets import Bucket, Bucketed, cut_buckets
 from mpitrain.parallel.strategies.strategy import Exchanged, sent, wide
 from mpitrain.parallel.update import Update
 from mpitrain.world import Work, World

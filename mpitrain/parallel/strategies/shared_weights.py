@@ -24,7 +24,7 @@ from mpitrain.memory import empty
 from mpitrain.nn.layout import Layout
 from mpitrain.ops import flat
 from mpitrain.parallel.pieces import Part
-from mpitrain.parallel.strategies.data_parallel import HEADER
+from mpitrain.parallel.strategies.buckets import HEADER
 from mpitrain.parallel.strategies.sharded import drawn, gathered, own_piece
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy, wide
 from mpitrain.parallel.update import Update

@@ -3,14 +3,14 @@
 import pytest
 
 from mpitrain.engines.watch.autopsy import Flight, Record, divergence, report
-from mpitrain.engines.watch.mismatch import Called
 from mpitrain.engines.watch.recorder import ENTRIES
+from mpitrain.engines.watch.signature import Signature
 
 WORLD, PART = (0, 0), (0, 1)
 
 
 def call(number, at, world=WORLD, name="allreduce", site="a.py:5", message=False, ended=True):
-    return Record(world, number, Called(name, {}, site=site), at, at + 0.5 if ended else None, message, False)
+    return Record(world, number, Signature(name, {}, site=site), at, at + 0.5 if ended else None, message, False)
 
 
 def flights(*records, worlds=(WORLD, PART)):

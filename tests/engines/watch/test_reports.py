@@ -2,9 +2,10 @@
 
 from dataclasses import replace
 
-from mpitrain.engines.watch.mismatch import Called, mismatch_text, numbered
 from mpitrain.engines.watch.reports import State, report
+from mpitrain.engines.watch.signature import Signature, mismatch_text
 from mpitrain.engines.watch.whereabouts import Waiting
+from mpitrain.rank_names import numbered
 
 IN_STEP = "; expected the same calls in the same order on every rank\n"
 
@@ -16,7 +17,7 @@ def test_ranks_are_listed_as_people_do():
 
 
 def call(count, **others):
-    return Called("allreduce", {"count": str(count), "op": "sum"} | others, None, "a.py:1")
+    return Signature("allreduce", {"count": str(count), "op": "sum"} | others, None, "a.py:1")
 
 
 def test_a_minority_is_odd_and_a_half_is_not():
@@ -29,7 +30,7 @@ def test_a_minority_is_odd_and_a_half_is_not():
     text = mismatch_text([call(3), call(4, op="max"), call(3), call(4, op="max")], [1, 3, 5, 7])
     assert text.startswith(f"the 4 ranks differ in count, op{IN_STEP}")
     assert text.endswith("\n  (this world consists of the job's ranks 1, 3, 5, 7)")
-    text = mismatch_text([call(3), *[Called("close", {})] * 2, call(3), call(3)], range(5))
+    text = mismatch_text([call(3), *[Signature("close", {})] * 2, call(3), call(3)], range(5))
     assert text.startswith(f"ranks 1, 2 of 5 make other calls than the others{IN_STEP}")
 
 

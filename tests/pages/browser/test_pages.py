@@ -241,7 +241,7 @@ def test_a_report_shows_where_the_time_went(page, runs):
     for title in ("Time of each rank", "Traffic", "Collectives", "Timeline"):
         expect(page.get_by_role("heading", name=title, exact=True)).to_have_count(2)
     expect(page.locator("svg[aria-label='distance from consensus'] polyline").first).to_be_visible()
-    columns = page.locator("svg[aria-label='seconds of all steps'] rect").count()
+    columns = page.locator("svg[aria-label='time of all steps'] rect").count()
     assert columns == (4 + 1) * 3 + (4 + 1) * 2, "with a legend; for gossip, waiting is no part of its own"
 
 

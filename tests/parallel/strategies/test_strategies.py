@@ -218,6 +218,18 @@ def test_a_strategy_from_a_file_of_ones_own(tmp_path):
         strategy_named(f"{path}:Other")
 
 
+def test_an_exchange_that_the_network_would_not_hear_of_is_refused(tmp_path):
+    path = tmp_path / "mine.py"
+    path.write_text(
+        "from mpitrain.parallel.strategies.own_models import OwnModels\n"
+        "class Mean(OwnModels):\n    def learn(self, lr):\n        self.world.allreduce(self.masters, 'mean')\n"
+    )
+    with pytest.raises(
+        UsageError, match=r"mine\.py:3: learn calls allreduce by itself: .* `with self.exchanging\(\):`"
+    ):
+        run(config(tmp_path / "runs", strategy=str(path)), 2)
+
+
 @pytest.mark.parametrize("name", ["adpsgd", "server"])
 def test_a_batch_with_fewer_samples_than_ranks(tmp_path, name):
     """A step without samples is a step; it is not the end of the epoch."""

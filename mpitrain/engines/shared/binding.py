@@ -1,5 +1,5 @@
-"""Where the chunks of one call lie in the arena: in the callers' buffers, in stand-ins for those that lie elsewhere,
-and in the room that each rank has in its lane.
+"""Bind a lowered program to the arena. Its chunks lie in the callers' buffers, in stand-ins for those that lie
+elsewhere, and in the room that each rank has in its lane.
 
     room:  output of ranks whose caller's memory must stay | scratch | stand-in of the input | of the output
 """
@@ -13,7 +13,8 @@ import numpy as np
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Combine, Reduce, Space
 from mpitrain.engines.binding import Piece, schedule_of
-from mpitrain.engines.call import Call, cuts_of, scratch_cuts
+from mpitrain.engines.call import Call
+from mpitrain.engines.chunks import cuts_of, scratch_cuts
 from mpitrain.engines.reductions import Action, Op, combining, copying, mix, scale
 from mpitrain.engines.shared import arena
 from mpitrain.engines.shared.arena import LINE, Arena
@@ -103,6 +104,7 @@ class CallMemory:
         self._spaces = (in_place,) if algorithm.kind.in_place else (INPUT, OUTPUT)
         given, gotten = (max(sum(layout.of(rank, space)) for rank in range(call.size)) for space in (INPUT, OUTPUT))
         parts = (gotten if self.lowered.kept else 0, self._scratch[-1], given, 0 if algorithm.kind.in_place else gotten)
+        self._stand_ins: dict[tuple[Space, int, bool], tuple[np.ndarray, list[slice], list[slice]]] = {}
         self._room = cuts_of([-(-part * self.dtype.itemsize // LINE) * LINE for part in parts])
 
     def room_bytes(self, stand_ins: bool) -> int:
@@ -129,17 +131,23 @@ class CallMemory:
         back: list[Action] = []
         if None not in own:
             return there, back
-        caller = self.lowered.callers[self._rank]
         for space, buffer, position, at in zip(self._spaces, buffers, own, self.positions(own, room), strict=False):
             if position is None:
-                cuts = self._layout.cuts(self._rank, space)
-                stand_in = self._memories.view(self._rank, at, cuts[-1], self.dtype)
-                for cells, actions, source, target in (
-                    (caller.read, there, buffer, stand_in), (caller.written, back, stand_in, buffer)
-                ):  # fmt: skip
-                    parts = _runs(cuts, space, cells if whole else cells & caller.shared)
-                    actions += [copying(source[part], target[part]) for part in parts]
+                place = space, at, whole
+                if place not in self._stand_ins:
+                    self._stand_ins[place] = self._stand_in(*place)
+                stand_in, read, written = self._stand_ins[place]
+                there += [copying(buffer[part], stand_in[part]) for part in read]
+                back += [copying(stand_in[part], buffer[part]) for part in written]
         return there, back
+
+    def _stand_in(self, space: Space, at: int, whole: bool) -> tuple[np.ndarray, list[slice], list[slice]]:
+        """Its memory, and which parts are copied there and back."""
+        cuts, caller = self._layout.cuts(self._rank, space), self.lowered.callers[self._rank]
+        read, written = (
+            _runs(cuts, space, cells if whole else cells & caller.shared) for cells in (caller.read, caller.written)
+        )
+        return self._memories.view(self._rank, at, cuts[-1], self.dtype), read, written
 
     def view(self, everyone: Sequence[Shown], private: Mapping[Space, np.ndarray]) -> Callable[[Location], np.ndarray]:
         """From a place to its elements. `private` are buffers elsewhere, used themselves where no other rank does."""

@@ -1,4 +1,4 @@
-"""What ranks are told that call different things: who is odd, in what, and where each call stands."""
+"""What a rank calls, with all that must be alike on every rank; and where it is not, who is odd, and in what."""
 
 import json
 from collections.abc import Callable, Mapping, Sequence
@@ -13,7 +13,7 @@ from mpitrain.world import Operation
 
 
 @dataclass(frozen=True)
-class Called:
+class Signature:
     """What one rank calls. `arguments` are those that must be alike on all ranks; `error`: what it raised instead;
     `site`: where in the program, None if nowhere. `earlier` stands for the calls that it made before, as far as nobody
     has compared them; `exchanged`: how much it gives to each rank, and wants from each."""
@@ -26,18 +26,18 @@ class Called:
     exchanged: tuple[Sequence[int], Sequence[int]] | None = None
 
     @classmethod
-    def of(cls, call: str, arguments: Mapping[str, Any]) -> "Called":
+    def of(cls, call: str, arguments: Mapping[str, Any]) -> "Signature":
         """Arguments that are None do not count."""
         return cls(call, {name: str(value) for name, value in arguments.items() if value is not None})
 
     @classmethod
-    def of_operation(cls, operation: Operation) -> "Called":
+    def of_operation(cls, operation: Operation) -> "Signature":
         return cls.of(operation.collective, {
             "count": operation.count, "dtype": operation.dtype, "op": operation.op, "algorithm": operation.algorithm,
             "engine": operation.engine, "root": operation.root,
         })  # fmt: skip
 
-    def once_told(self, given: Sequence[int]) -> "Called":
+    def once_told(self, given: Sequence[int]) -> "Signature":
         """The same, once the others have said how much they give: alike on all ranks if it is what each wants."""
         assert self.exchanged is not None
         wanted = self.exchanged[1]
@@ -50,7 +50,7 @@ class Called:
         return json.dumps([self.call, dict(self.arguments), self.error, self.site, self.earlier]).encode()
 
     @classmethod
-    def decoded(cls, text: bytes) -> "Called":
+    def decoded(cls, text: bytes) -> "Signature":
         return cls(*json.loads(text))
 
     @cached_property
@@ -58,24 +58,24 @@ class Called:
         """A hash of the signature, from 1 up; 0 for errors, which need not be alike."""
         if self.error is not None:
             return 0
-        return 1 + int.from_bytes(blake2b(self.signature.encode(), digest_size=7).digest(), "little") + self.earlier
+        return 1 + int.from_bytes(blake2b(self.text.encode(), digest_size=7).digest(), "little") + self.earlier
 
     @property
-    def signature(self) -> str:
+    def text(self) -> str:
         """Alike on all ranks if they call the same."""
         if self.error is not None:
             return f"{self.call} raised {self.error}"
         return f"{self.call}({', '.join(f'{name}={value}' for name, value in self.arguments.items())})"
 
     def __str__(self) -> str:
-        return self.signature if self.site is None else f"{self.signature} at {self.site}"
+        return self.text if self.site is None else f"{self.text} at {self.site}"
 
 
-Mismatch = Callable[[list[Called]], CollectiveMismatch]
+Mismatch = Callable[[list[Signature]], CollectiveMismatch]
 """Makes the error of what every rank calls."""
 
 
-def mismatch_text(calls: Sequence[Called], job_ranks: Sequence[int]) -> str:
+def mismatch_text(calls: Sequence[Signature], job_ranks: Sequence[int]) -> str:
     """For ranks that differ: one line that names the odd ones, and a line for each call with its ranks.
 
     `job_ranks` are the ranks' numbers in the whole job.
@@ -87,15 +87,15 @@ def mismatch_text(calls: Sequence[Called], job_ranks: Sequence[int]) -> str:
     return "\n".join(lines)
 
 
-def headline(calls: Mapping[int, Called], size: int) -> str:
+def headline(calls: Mapping[int, Signature], size: int) -> str:
     """Who of `size` ranks differs, and in what. `calls` are those of some ranks, or all."""
     return f"{_who_differs(calls, size)}; expected the same calls in the same order on every rank"
 
 
-def _who_differs(calls: Mapping[int, Called], size: int) -> str:
+def _who_differs(calls: Mapping[int, Signature], size: int) -> str:
     groups: dict[tuple[str, int], list[int]] = {}
     for rank, call in calls.items():
-        groups.setdefault((call.signature, call.earlier), []).append(rank)
+        groups.setdefault((call.text, call.earlier), []).append(rank)
     usual = next((ranks for ranks in groups.values() if 2 * len(ranks) > len(calls)), None)
     names = _differences([calls[ranks[0]] for ranks in groups.values()])
     if usual is None:
@@ -108,7 +108,7 @@ def _who_differs(calls: Mapping[int, Called], size: int) -> str:
     return f"{who} {'make other calls' if many else 'makes another call'} than the others"
 
 
-def _differences(calls: Sequence[Called]) -> str:
+def _differences(calls: Sequence[Signature]) -> str:
     """The names of the arguments that differ; none if the calls do."""
     if len({call.call for call in calls}) > 1 or any(call.error is not None for call in calls):
         return ""

@@ -160,7 +160,7 @@ def test_a_wrong_number(launch, tmp_path):
 
 
 def test_it_costs_nothing_to_others(launch):
-    program = "import sys, mpitrain.programs.plugin; print({'numpy', 'mpi4py'} & {*sys.modules})"
+    program = "import sys, mpitrain.programs.pytest_plugin; print({'numpy', 'mpi4py'} & {*sys.modules})"
     assert launch(0, "-c", program).communicate(timeout=60)[0] == "set()\n"
 
 

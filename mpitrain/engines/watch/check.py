@@ -19,12 +19,13 @@ import numpy as np
 from mpitrain.engines.mpi.messages import MPIMessenger, testing
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.plan import Again, EnginePlan, EngineWork, Requests
-from mpitrain.engines.watch.mismatch import Called, mismatch_text
+from mpitrain.engines.progress import THREAD, Progress
+from mpitrain.engines.watch.signature import Signature, mismatch_text
 from mpitrain.engines.watch.whereabouts import call_site
 from mpitrain.errors import CollectiveMismatch, UsageError
 from mpitrain.world import Event, Plan, Work
 
-Comparison = Generator[Requests, None, list[Called] | None]
+Comparison = Generator[Requests, None, list[Signature] | None]
 """Yields requests, to be continued once they are done; returns what every rank calls, None if all call the same."""
 
 
@@ -50,7 +51,7 @@ class Check:
         self._extremes = array("q", [0, 0])
         self._find_extremes = _starting(comm, self._extremes)
 
-    def agree(self, called: Called) -> None:
+    def agree(self, called: Signature) -> None:
         """Return once all ranks are about to make this call; `CollectiveMismatch` on every rank if some are not."""
         if self.latest is not None:
             self.settle()
@@ -75,9 +76,9 @@ class Check:
     def failed(self, call: str, error: Exception) -> None:
         """This rank raises `error` in the place of its call: the others, which may not, hear of it."""
         if self.every:
-            Compared(self, Called(call, {}, f"{type(error).__name__}: {error}", call_site()), None)
+            Compared(self, Signature(call, {}, f"{type(error).__name__}: {error}", call_site()), None)
 
-    def plan(self, plan: EnginePlan, called: Called, kept: bool) -> "ComparedPlan":
+    def plan(self, plan: EnginePlan, called: Signature, kept: bool) -> "ComparedPlan":
         """The same plan; its runs will be compared. Those that are kept are numbered as they are made."""
         if not kept:
             return ComparedPlan(self, plan, called, called)
@@ -87,17 +88,17 @@ class Check:
             self, plan, *(replace(called, call=f"{verb} of {name}") for verb in ("run", "start", "free"))
         )
 
-    def mismatch(self, calls: list[Called]) -> CollectiveMismatch:
+    def mismatch(self, calls: list[Signature]) -> CollectiveMismatch:
         """The error of what every rank calls."""
         raising = [rank for rank, call in enumerate(calls) if call.error is None]
         return CollectiveMismatch(mismatch_text(calls, self._job_ranks), self.comm.rank == raising[0])
 
-    def comparison(self, called: Called) -> Comparison:
+    def comparison(self, called: Signature) -> Comparison:
         """Of calls, and then of the counts of those that exchange blocks of different lengths."""
         yield self._show(called)
         return (yield from self._rest(called))
 
-    def _show(self, called: Called) -> Requests:
+    def _show(self, called: Signature) -> Requests:
         self._extremes[0], self._extremes[1] = called.number, -called.number
         return self._find_extremes()
 
@@ -106,7 +107,7 @@ class Check:
         """Whether all ranks have shown the same."""
         return self._extremes[0] == -self._extremes[1]
 
-    def _rest(self, called: Called) -> Comparison:
+    def _rest(self, called: Signature) -> Comparison:
         """What follows once all have shown theirs."""
         if self._alike:
             if called.exchanged is None:
@@ -119,7 +120,7 @@ class Check:
         yield [self.comm.Iallgather(np.array([len(own)]), lengths)]
         texts = np.empty((self.comm.size, lengths.max()), np.uint8)
         yield [self.comm.Iallgather(np.frombuffer(own.ljust(lengths.max()), np.uint8), texts)]
-        return [Called.decoded(text.tobytes()) for text in texts]
+        return [Signature.decoded(text.tobytes()) for text in texts]
 
 
 def _starting(comm: MPI.Intracomm, extremes: array) -> Callable[[], Requests]:
@@ -143,9 +144,12 @@ class Compared(Work):
     Without a plan there is nothing to begin: this rank has raised an error.
     """
 
-    def __init__(self, check: Check, called: Called, plan: EnginePlan | None):
+    def __init__(self, check: Check, called: Signature, plan: EnginePlan | None):
         self._check, self._called, self._plan = check, called, plan
         self.progress = check.messenger.progress
+        if plan is None:  # nobody will wait for it: the thread moves it on, if MPI allows one
+            self.progress = Progress(self.progress.now, self.progress.works)
+            self.progress.mode = THREAD
         self._event = None if plan is None else Event(plan.operation, self.progress.now())
         self._earlier, check.latest = check.latest, self
         self._comparison = check.comparison(called)
@@ -171,15 +175,18 @@ class Compared(Work):
 
     def test(self) -> bool:
         self.progress.works.poll()
-        if self._error is not None:
-            raise self._error
+        self._raise_error()
         return self._begun is not None and self._begun.test()
 
     def wait(self) -> Any:
         self.wait_until_compared()
-        if self._error is not None:
-            raise self._error
+        self._raise_error()
         return None if self._begun is None else self._begun.wait()
+
+    def _raise_error(self) -> None:
+        if self._error is not None:
+            self.progress.hear(self)
+            raise self._error
 
     def wait_until_compared(self) -> None:
         with self.progress.lock:
@@ -198,13 +205,15 @@ class Compared(Work):
             return self._earlier is None or self._earlier.compared
         return testing(self._requests)()
 
-    def _end(self, calls: list[Called] | None) -> None:
+    def _end(self, calls: list[Signature] | None) -> None:
         """Begin; those that were started later do so after that."""
-        if calls is not None and self._plan is not None:
-            self._error = self._check.mismatch(calls)
-        elif self._plan is not None:
-            self._plan.progress.tally.collectives -= 1  # where it is counted again
-            self._begun = self._plan.start()
+        if self._plan is not None:
+            self._plan.progress.tally.collectives -= 1  # it is counted again if it begins
+            if calls is not None:
+                self._error = self._check.mismatch(calls)
+                self.progress.unheard.append(self)
+            else:
+                self._begun = self._plan.start()
         self.progress.under_way.remove(self)
         self.compared, self._earlier = True, None
         if self._check.latest is self:
@@ -214,7 +223,7 @@ class Compared(Work):
 class ComparedPlan(Plan):
     """A plan whose ranks compare each run. Whatever else it is asked, the plan itself answers."""
 
-    def __init__(self, check: Check, plan: EnginePlan, run: Called, start: Called, free: Called | None = None):
+    def __init__(self, check: Check, plan: EnginePlan, run: Signature, start: Signature, free: Signature | None = None):
         self._check, self._plan = check, plan
         self._run, self._start, self._free = run, start, free
         self._started: Compared | None = None
@@ -253,7 +262,7 @@ class ComparedPlan(Plan):
         if self._started is not None and not self._started.done:
             raise self._plan.under_way(purpose)
 
-    def _check_may_start(self, called: Called) -> None:
+    def _check_may_start(self, called: Signature) -> None:
         try:
             self._plan.check_may_start()
             self._check_idle("it starts again")
