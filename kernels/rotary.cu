@@ -2,7 +2,7 @@
 // 2021, equation 34). A thread turns one pair of all heads at its position: the angle, in double precision since float
 // would lose a thousandth of a turn at position 10,000, is computed once for all of them.
 //
-// Row r of `rows` starts at x + r * stride and stands at position r % length. The NumPy twin is mpitrain/ops/attention.py.
+// Row r of `rows` starts at x + r * stride and stands at position r % length. The NumPy twin is mpitrain/ops/rotary.py.
 
 #include "numbers.cuh"
 

@@ -13,7 +13,7 @@ import pytest
 from wrong_programs import RING, source
 
 from mpitrain.cli import main
-from mpitrain.collectives.catalogue import algorithms_in
+from mpitrain.collectives.load import algorithms_in
 
 ROOT = Path(__file__).parents[1]
 PAGES = {path.name: path.read_text(encoding="utf-8") for path in (*ROOT.glob("docs/*.md"), ROOT / "README.md")}

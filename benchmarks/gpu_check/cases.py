@@ -11,7 +11,7 @@ import numpy as np
 
 from mpitrain.array import namespace
 from mpitrain.ops import batch_norm, reduce
-from mpitrain.ops.attention import attention, attention_backward, rotate
+from mpitrain.ops.attention import attention, attention_backward
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, keeps_slope
 from mpitrain.ops.cast import cast
 from mpitrain.ops.compress import dequantise, pack_signs, quantise, top_k, unpack_signs
@@ -23,6 +23,7 @@ from mpitrain.ops.matmul import matmul, row_sum
 from mpitrain.ops.max_pool import max_pool, max_pool_gradient
 from mpitrain.ops.norm import clip_factor, sum_of_squares
 from mpitrain.ops.normalise import normalise, normalise_backward
+from mpitrain.ops.rotary import rotate
 from mpitrain.optim import OPTIMISERS, Average
 
 Array = Any

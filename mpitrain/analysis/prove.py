@@ -29,9 +29,9 @@ from mpitrain.analysis.values import (
     spell,
 )
 from mpitrain.collectives.algorithm import Algorithm, Opaque
-from mpitrain.collectives.author import place, told
 from mpitrain.collectives.catalogue import catalogued
 from mpitrain.collectives.schedule import Schedule, check_schedule
+from mpitrain.collectives.source_lines import place, told
 from mpitrain.collectives.steps import OUTPUT, Copy, Reduce, Send, Step
 from mpitrain.errors import ScheduleError
 from mpitrain.rank_names import numbered

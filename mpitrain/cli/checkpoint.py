@@ -71,7 +71,7 @@ def _export(run: Path, output: Path, layout: Layout) -> int:
         if not RunFolder(run).config.exists():
             raise UsageError(
                 f"{run}: no config.toml, expected a run of one of our models; for a network of your own use --layout "
-                f"mpitrain, then mpitrain.nn.in_torch(model, arrays)"
+                f"mpitrain, then mpitrain.nn.torch_export(model, arrays)"
             )
         network = trained(run)
         arrays = dict(in_torch(network.model, network.weights, network.form.shape[-1]))

@@ -31,7 +31,8 @@ def eval(
     """
     import numpy as np
 
-    from mpitrain.data.labelled import Labelled, Statistics
+    from mpitrain.data.labelled import Labelled
+    from mpitrain.data.normalise import Statistics
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
     from mpitrain.training.build import build

@@ -10,8 +10,8 @@ from inspect import signature
 from pkgutil import iter_modules
 from typing import NamedTuple
 
-from mpitrain.collectives.author import last_use, told
 from mpitrain.collectives.schedule import PARTS_OF_A_STEP, ROUND, Schedule, Value, named, spell
+from mpitrain.collectives.source_lines import last_use, told
 from mpitrain.collectives.steps import Step
 from mpitrain.errors import ScheduleError
 

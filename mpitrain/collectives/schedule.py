@@ -5,7 +5,7 @@ from functools import cached_property
 from inspect import isgenerator
 from typing import TYPE_CHECKING
 
-from mpitrain.collectives.author import all_steps, told
+from mpitrain.collectives.source_lines import all_steps, told
 from mpitrain.collectives.steps import Combine, Copy, Move, Program, Reduce, Send, Step
 
 if TYPE_CHECKING:

@@ -2,9 +2,10 @@
 
     comm = mpitrain.Communicator(MPI.COMM_WORLD)
 
-arguments, memory            what mpi4py's arguments mean, and the caller's memory as flat arrays
-describe, operations         a call in our engines' words
-calls, requests, methods     who makes it, an algorithm or the library: at once, in the background, many times
+arguments, datatypes, memory   what mpi4py's arguments mean, and the caller's memory as flat arrays
+describe, operations           a call in our engines' words
+choice                         who makes it, an algorithm or the library
+calls, requests, methods       how it is made: at once, in the background, many times
 """
 
 import sys
@@ -13,7 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.communicator.calls import Algorithms, Calls, algorithms_of
+from mpitrain.communicator.calls import Calls
+from mpitrain.communicator.choice import Algorithms, algorithms_of
 from mpitrain.communicator.describe import COLLECTIVES, begun
 from mpitrain.communicator.methods import blocking, nonblocking, persistent
 from mpitrain.engines.mpi.start import MPI

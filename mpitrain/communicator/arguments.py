@@ -15,7 +15,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.communicator.memory import BOTTOM, NO_FORM, Form, Memory, Region, form_of, form_of_dtype, memory_of
+from mpitrain.communicator.datatypes import NO_FORM, Form, form_of, form_of_dtype
+from mpitrain.communicator.memory import BOTTOM, Memory, Region, memory_of
 from mpitrain.engines.mpi.start import MPI
 
 

@@ -3,87 +3,13 @@
 import ctypes
 from collections.abc import Sequence
 from functools import cache, cached_property, partial
-from threading import Lock
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.communicator.datatypes import Form, convert
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.reductions import Action
-
-# MPI's datatypes: how their elements lie in memory, and how to pack those that have gaps or another order.
-
-
-class Form(NamedTuple):
-    """`size` bytes of data to an element, `extent` bytes from one to the next.
-
-    `dtype`: NumPy's type over the whole extent, None for derived types, whose parts may lie anywhere. `dense`: bytes of
-    memory are bytes of data, in order.
-    """
-
-    size: int
-    extent: int
-    dtype: np.dtype | None
-    dense: bool
-
-
-NO_FORM = Form(0, 0, None, dense=False)
-"""Of the null type: an error, but mpi4py looks for others first."""
-
-_FORMS: dict[int, Form] = {}
-"""Of predefined types, by handle."""
-
-
-def form_of(datatype: MPI.Datatype) -> Form:
-    handle = datatype.handle
-    form = _FORMS.get(handle)
-    if form is None:
-        if datatype == MPI.DATATYPE_NULL:
-            return NO_FORM
-        predefined = datatype.is_predefined
-        size, extent = datatype.Get_size(), datatype.Get_extent()[1]
-        dtype = _dtype(datatype, extent) if predefined else None
-        form = Form(size, extent, dtype, predefined and size == extent)
-        if predefined:
-            _FORMS[handle] = form
-    return form
-
-
-def _dtype(datatype: MPI.Datatype, extent: int) -> np.dtype:
-    """That of a number; plain bytes for pairs and characters."""
-    found = np.dtype(datatype.typestr)
-    return found if found.kind in "biufc" and found.itemsize == extent else np.dtype((np.void, max(extent, 1)))
-
-
-def form_of_dtype(dtype: np.dtype) -> Form:
-    """Of a number that this MPI does not know."""
-    return Form(dtype.itemsize, dtype.itemsize, dtype, True)
-
-
-_PACKING = Lock()  # of several threads, one must not receive what another has sent
-
-
-@cache
-def _alone() -> MPI.Intracomm:
-    return MPI.COMM_SELF.Dup()
-
-
-def convert(source: Any, target: Any) -> None:
-    """Copy a message specification to another one, of which one is of PACKED bytes. Every type and BOTTOM will do."""
-    with _PACKING:
-        _alone().Sendrecv(source, 0, 0, target, 0, 0)
-
-
-def packed(source: Any) -> np.ndarray:
-    """The bytes of a message specification."""
-    with _PACKING:
-        status, request = MPI.Status(), _alone().Isend(source, 0)
-        found = _alone().Mprobe(0, 0, status)
-        data = np.empty(status.Get_count(MPI.BYTE), np.uint8)
-        found.Recv([data, MPI.PACKED])
-        request.Wait()
-    return data
-
 
 # The type of a DLPack tensor's elements, read from its header: NumPy itself refuses some, such as long doubles.
 #

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.communicator.memory import Form, convert
+from mpitrain.communicator.datatypes import Form, convert
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.reductions import Op
 

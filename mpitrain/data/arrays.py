@@ -26,10 +26,10 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
+from mpitrain.data.holdout import Split, Subset
 from mpitrain.data.images import MOST_CLASSES
 from mpitrain.data.labelled import Features, Images, Series
 from mpitrain.data.samples import Rows, check_size, described, sides_of
-from mpitrain.data.split import Split, Subset
 from mpitrain.errors import UsageError
 from mpitrain.files import check_folder, check_room, parsing, size, unreadable
 

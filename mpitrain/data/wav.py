@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from mpitrain.data.holdout import Split, Subset
 from mpitrain.data.labelled import Series
 from mpitrain.data.samples import Indices, positions
-from mpitrain.data.split import Split, Subset
 from mpitrain.errors import UsageError
 from mpitrain.files import check_folder, parsing, unreadable
 

@@ -1,7 +1,7 @@
 """A device like CuPy's that is no GPU: the whole path of a GPU on a machine without one.
 
 The module has CuPy's face: `asarray`, `asnumpy`, `empty`, NumPy's functions, `RawModule`, `cuda`. Arrays are NumPy's
-inside and never mix with them (ndarray.py); CUDA sources are built by g++ and run on the CPU (module.py,
+inside and never mix with them (ndarray.py); CUDA sources are built by g++ and run on the CPU (compiler.py,
 kernels/cuda_on_cpu.h). It is for tests: nothing here is fast, and what CuPy refuses is refused.
 """
 

@@ -7,9 +7,9 @@ import numpy as np
 
 from mpitrain.engines.buffers import flat
 from mpitrain.engines.call import Call
-from mpitrain.engines.plan import NoMessages, StagedPlan
+from mpitrain.engines.execute import NoMessages, StagedPlan
 from mpitrain.engines.progress import Progress, Works
-from mpitrain.engines.scheduled import ScheduledWorld
+from mpitrain.engines.scheduled_world import ScheduledWorld
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.window_checks import check_access, check_number, operation
 from mpitrain.errors import Deadlock, ScheduleError

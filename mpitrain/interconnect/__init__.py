@@ -2,7 +2,8 @@
 goes wrong when. Pure Python; prices and the virtual world read it.
 """
 
-from mpitrain.interconnect.network import Fault, Network, Number, Straggler
+from mpitrain.interconnect.faults import Fault, Straggler
+from mpitrain.interconnect.network import Network, Number
 from mpitrain.interconnect.read import read
 from mpitrain.interconnect.topology import Route, Wire
 

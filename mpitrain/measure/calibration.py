@@ -14,7 +14,7 @@ from mpitrain.analysis.price import price
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import find
 from mpitrain.collectives.schedule import Schedule
-from mpitrain.engines.scheduled import fitted
+from mpitrain.engines.scheduled_world import fitted
 from mpitrain.errors import UsageError
 from mpitrain.interconnect import Network
 from mpitrain.measure.alternating import QUANTILE, calls_in_a_row, take_turns

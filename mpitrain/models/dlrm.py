@@ -18,7 +18,8 @@ from mpitrain.memory import empty
 from mpitrain.models.mlp import fully_connected
 from mpitrain.nn.container import Container, Sequential
 from mpitrain.nn.embedding import Embedding
-from mpitrain.nn.layer import Call, Finished, Later, normal
+from mpitrain.nn.initialise import normal
+from mpitrain.nn.layer import Call, Finished, Later
 from mpitrain.ops.matmul import matmul
 
 

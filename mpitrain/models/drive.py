@@ -8,7 +8,8 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.activation import ReLU
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.convolution import Conv2d
-from mpitrain.nn.layer import Layer, lecun_normal
+from mpitrain.nn.initialise import lecun_normal
+from mpitrain.nn.layer import Layer
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.shape import Flatten
 

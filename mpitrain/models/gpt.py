@@ -14,7 +14,8 @@ from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import Residual, Sequential
 from mpitrain.nn.dropout import Dropout
 from mpitrain.nn.embedding import Embedding, LearnedPositions
-from mpitrain.nn.layer import Layer, normal
+from mpitrain.nn.initialise import normal
+from mpitrain.nn.layer import Layer
 from mpitrain.nn.layer_norm import LayerNorm
 from mpitrain.nn.linear import Linear
 

@@ -15,7 +15,8 @@ from mpitrain.nn.activation import ReLU
 from mpitrain.nn.batch_norm import NORMALISATIONS
 from mpitrain.nn.container import Residual, Sequential
 from mpitrain.nn.convolution import Conv2d
-from mpitrain.nn.layer import Call, Layer, lecun_normal
+from mpitrain.nn.initialise import lecun_normal
+from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.pooling import GlobalAveragePool
 

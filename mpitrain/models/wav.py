@@ -8,7 +8,8 @@ from mpitrain.nn.activation import ReLU
 from mpitrain.nn.batch_norm import NORMALISATIONS
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.convolution import Conv1d
-from mpitrain.nn.layer import Layer, lecun_normal
+from mpitrain.nn.initialise import lecun_normal
+from mpitrain.nn.layer import Layer
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.pooling import GlobalAveragePool
 

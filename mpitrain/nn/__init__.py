@@ -7,7 +7,6 @@ from mpitrain.nn.container import Branches, Container, Identity, Residual, Seque
 from mpitrain.nn.convolution import Conv1d, Conv2d, ConvTranspose2d
 from mpitrain.nn.dropout import Dropout
 from mpitrain.nn.embedding import Embedding, LearnedPositions
-from mpitrain.nn.in_torch import in_torch
 from mpitrain.nn.layer import Buffer, Call, Layer, Parameter
 from mpitrain.nn.layer_norm import LayerNorm, RMSNorm
 from mpitrain.nn.layout import Layout, Slot
@@ -16,6 +15,7 @@ from mpitrain.nn.loss import Scored, binary_cross_entropy, huber, mean_squared_e
 from mpitrain.nn.pooling import AveragePool1d, AveragePool2d, GlobalAveragePool, MaxPool1d, MaxPool2d
 from mpitrain.nn.recurrent import LSTM
 from mpitrain.nn.shape import Flatten
+from mpitrain.nn.torch_export import in_torch
 
 __all__ = [
     "GELU",

@@ -6,10 +6,12 @@ from typing import Any
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.nn.layer import Call, Halved, Parameter, lecun_normal, take_product, take_row_sum, zeros
-from mpitrain.ops.attention import attention, attention_backward, rotate
+from mpitrain.nn.initialise import lecun_normal, zeros
+from mpitrain.nn.layer import Call, Halved, Parameter, take_product, take_row_sum
+from mpitrain.ops.attention import attention, attention_backward
 from mpitrain.ops.bias_activation import bias_activation
 from mpitrain.ops.matmul import as_rows, matmul
+from mpitrain.ops.rotary import rotate
 
 
 class Attention(Halved):

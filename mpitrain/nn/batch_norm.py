@@ -9,7 +9,8 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from mpitrain.array import Array
-from mpitrain.nn.layer import Buffer, Call, Halved, Parameter, Reduce, ones, zeros
+from mpitrain.nn.initialise import ones, zeros
+from mpitrain.nn.layer import Buffer, Call, Halved, Parameter, Reduce
 from mpitrain.ops import batch_norm as ops
 from mpitrain.ops.matmul import as_rows
 

@@ -12,7 +12,8 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.nn.layer import Call, Layer, Parameter, he_normal, take_product, take_row_sum, zeros
+from mpitrain.nn.initialise import he_normal, zeros
+from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
 from mpitrain.nn.shape import AsImage
 from mpitrain.ops.convolution import (
     Pair,

@@ -5,7 +5,8 @@ from typing import Any
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.nn.layer import Call, Layer, Parameter, normal, take_row_sum
+from mpitrain.nn.initialise import normal
+from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
 from mpitrain.ops.bias_activation import bias_activation
 from mpitrain.ops.embedding import gather, scatter_add
 

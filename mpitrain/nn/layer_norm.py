@@ -3,7 +3,8 @@
 from typing import Any
 
 from mpitrain.array import Array
-from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter, ones, zeros
+from mpitrain.nn.initialise import ones, zeros
+from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter
 from mpitrain.ops.matmul import as_rows
 from mpitrain.ops.normalise import normalise, normalise_backward
 

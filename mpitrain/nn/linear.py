@@ -9,7 +9,8 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.activation import activated
-from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter, he_normal, take_product, take_row_sum, zeros
+from mpitrain.nn.initialise import he_normal, zeros
+from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter, take_product, take_row_sum
 from mpitrain.ops.bias_activation import activation_backward, check_activation
 from mpitrain.ops.matmul import as_rows, matmul
 

@@ -14,7 +14,8 @@ from typing import Any
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.nn.layer import Call, Halved, Parameter, take_product, take_row_sum, uniform
+from mpitrain.nn.initialise import uniform
+from mpitrain.nn.layer import Call, Halved, Parameter, take_product, take_row_sum
 from mpitrain.ops.cast import widened
 from mpitrain.ops.matmul import as_rows, matmul
 

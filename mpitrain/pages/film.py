@@ -27,15 +27,15 @@ from typing import Any, Generic, NamedTuple
 from mpitrain.analysis.card import claims
 from mpitrain.analysis.consensus import consensus
 from mpitrain.analysis.draw import in_words
-from mpitrain.analysis.price.costs import Costs, Envelope, Lines
 from mpitrain.analysis.price.curve import nodes_of
+from mpitrain.analysis.price.message_times import Costs, Envelope, Lines
 from mpitrain.analysis.price.walk import flows_of, times
 from mpitrain.analysis.prove import prove
 from mpitrain.analysis.replay import Waiting, replay, rounds_so_far
 from mpitrain.analysis.values import Contribution, Memory, Payload, Sum, Value, domain_of
 from mpitrain.collectives.algorithm import Algorithm
-from mpitrain.collectives.author import file_of, lines
 from mpitrain.collectives.schedule import Schedule
+from mpitrain.collectives.source_lines import file_of, lines
 from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Chunks, Side, Space, Step, scratch_chunks
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.interconnect import Network, read

@@ -10,7 +10,7 @@ from functools import partial, wraps
 from typing import Any, NamedTuple
 
 from mpitrain.communicator import Communicator
-from mpitrain.communicator.calls import Algorithms
+from mpitrain.communicator.choice import Algorithms
 from mpitrain.communicator.describe import COLLECTIVES, begun
 from mpitrain.communicator.methods import size_of
 from mpitrain.engines.mpi.progress_thread import WORKS

@@ -31,8 +31,8 @@ import numpy as np
 
 from mpitrain.collectives import steps
 from mpitrain.collectives.algorithm import Algorithm, collective, per_rank, per_segment, whole
-from mpitrain.collectives.author import file_of, in_words, line_raised, lines, spot
 from mpitrain.collectives.schedule import Schedule
+from mpitrain.collectives.source_lines import file_of, in_words, line_raised, lines, spot
 from mpitrain.collectives.steps import Chunks, Combine, Copy, Move, Reduce, Send, Side, Space, Step
 from mpitrain.errors import ScheduleError
 

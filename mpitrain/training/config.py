@@ -27,7 +27,7 @@ from mpitrain.parallel import SHARDED, SharedWeights, Strategy
 from mpitrain.parallel.mesh import sides_of
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
 from mpitrain.parallel.strategies.catalogue import strategy_named
-from mpitrain.training.replica import PRECISIONS
+from mpitrain.training.precision import PRECISIONS
 
 # How options look on the command line: whole numbers, several widths, names.
 

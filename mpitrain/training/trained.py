@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from mpitrain.data.labelled import Statistics
+from mpitrain.data.normalise import Statistics
 from mpitrain.errors import UsageError
 from mpitrain.models import MODELS
 from mpitrain.nn.layer import Call

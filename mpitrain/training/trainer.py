@@ -30,8 +30,10 @@ from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy
 from mpitrain.parallel.update import Update
 from mpitrain.rank_names import numbered
 from mpitrain.training.batches import Batches
+from mpitrain.training.cuda_graph import GraphedPass
 from mpitrain.training.own_pace import OwnPace
-from mpitrain.training.replica import PRECISIONS, GraphedPass, Replica, placed
+from mpitrain.training.precision import PRECISIONS
+from mpitrain.training.replica import Replica, placed
 from mpitrain.world import World
 
 EVALUATED_AT_ONCE = 64

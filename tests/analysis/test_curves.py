@@ -7,7 +7,7 @@ import pytest
 
 from mpitrain.analysis.price import best, bound, curves, reigns
 from mpitrain.analysis.price.bound import LEAST
-from mpitrain.analysis.price.costs import highest
+from mpitrain.analysis.price.message_times import highest
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.interconnect import Network
 

@@ -10,7 +10,7 @@ from mpitrain.analysis.price.curve import SEGMENTS
 from mpitrain.collectives.algorithm import Algorithm, per_rank, whole
 from mpitrain.collectives.catalogue import CATALOGUE, find
 from mpitrain.collectives.steps import Copy, Reduce, Send, Step
-from mpitrain.engines.scheduled import segments_of
+from mpitrain.engines.scheduled_world import segments_of
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect import Network
 

@@ -12,7 +12,8 @@ from mpitrain.analysis.draw import draw
 from mpitrain.analysis.prove import applicable, prove, proved
 from mpitrain.collectives import ring
 from mpitrain.collectives.algorithm import collective, per_rank, whole
-from mpitrain.collectives.catalogue import CATALOGUE, algorithms_in, find
+from mpitrain.collectives.catalogue import CATALOGUE, find
+from mpitrain.collectives.load import algorithms_in
 from mpitrain.collectives.steps import LEFT, Reduce, Send, Step
 from mpitrain.errors import ScheduleError
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from wrong_programs import DOUBLING, HEAD, RING, WRONG, source
 
-from mpitrain.collectives.catalogue import algorithms_in
+from mpitrain.collectives.load import algorithms_in
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "own_algorithm.py"
 

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from mpitrain.data import labelled as normalise
-from mpitrain.data.labelled import Statistics
+from mpitrain.data import normalise
+from mpitrain.data.normalise import Statistics
 from mpitrain.errors import UsageError
 
 

@@ -8,7 +8,7 @@ from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH
 from mpitrain.engines.call import Call
 from mpitrain.engines.chunks import ChunkLengths
 from mpitrain.engines.placement import placement
-from mpitrain.engines.scheduled import fitted, segments_of
+from mpitrain.engines.scheduled_world import fitted, segments_of
 from mpitrain.errors import ScheduleError
 
 ONES = np.ones(3)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from mpitrain.nn import Call, Layout, Linear, ReLU, Sequential, Slot
-from mpitrain.nn.layer import he_normal
+from mpitrain.nn.initialise import he_normal
 
 
 def network(**more):

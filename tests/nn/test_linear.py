@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from mpitrain.nn import GELU, Layout, Linear, ReLU, Sequential, Sigmoid, SiLU, Tanh
-from mpitrain.nn.layer import he_normal
+from mpitrain.nn.initialise import he_normal
 from mpitrain.nn.linear import FEW_ROWS
 
 sides = st.integers(1, 5)

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 
 from mpitrain.ops import attention as module
-from mpitrain.ops.attention import attention, attention_backward, rotate
+from mpitrain.ops.attention import attention, attention_backward
+from mpitrain.ops.rotary import rotate
 
 
 def written_out(q, k, v, scale, causal=False, mask=None):

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
-from mpitrain.analysis.price.costs import ZERO, Costs, Crowds, Envelope, Line, highest, later, plus
+from mpitrain.analysis.price.message_times import ZERO, Costs, Crowds, Envelope, Line, highest, later, plus
 from mpitrain.analysis.price.walk import HEAVY, LIGHT, Sample, StepCost, Work, alone, one_after_the_other, works_of
 
 # All ranks turned: what rank r does, rank 0 does r places before, as in a ring.

@@ -11,8 +11,8 @@ from itertools import pairwise
 from math import inf
 from typing import NamedTuple
 
-from mpitrain.analysis.price.costs import Lines, Straight
 from mpitrain.analysis.price.estimate import Begun, Estimate, estimate
+from mpitrain.analysis.price.message_times import Lines, Straight
 from mpitrain.collectives.algorithm import SEGMENTS, Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.errors import ScheduleError

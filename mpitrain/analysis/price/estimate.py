@@ -20,7 +20,7 @@ from typing import NamedTuple
 
 from mpitrain.analysis.price import classes
 from mpitrain.analysis.price.classes import Turned
-from mpitrain.analysis.price.costs import ZERO, Costs, Crowd, Crowds, Envelope, Lines, highest, numbers_of, plus
+from mpitrain.analysis.price.message_times import ZERO, Costs, Crowd, Crowds, Envelope, Lines, highest, numbers_of, plus
 from mpitrain.analysis.price.walk import (
     ProgramCost,
     Sample,

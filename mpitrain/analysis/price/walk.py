@@ -11,7 +11,7 @@ from functools import cached_property
 from itertools import repeat
 from typing import NamedTuple
 
-from mpitrain.analysis.price.costs import (
+from mpitrain.analysis.price.message_times import (
     ZERO,
     Costs,
     Crowd,

@@ -13,8 +13,9 @@ from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.engines.binding import Stage
 from mpitrain.engines.call import Call
 from mpitrain.engines.devices.streams import DeviceQueue, Mark, StreamWorld
+from mpitrain.engines.execute import BoundStep, Messages, Messenger, Requests, StagedPlan, StagedWork, Strand
 from mpitrain.engines.mpi.world import MPIWorld
-from mpitrain.engines.plan import BoundStep, EnginePlan, Messages, Messenger, Requests, StagedPlan, StagedWork, Strand
+from mpitrain.engines.plan import EnginePlan
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Choice

@@ -19,10 +19,10 @@ from mpitrain.engines.buffers import address
 from mpitrain.engines.call import Call
 from mpitrain.engines.chunks import cuts_of
 from mpitrain.engines.devices.streams import DevicePlan, StreamWorld
-from mpitrain.engines.plan import BoundStep, Messages, NoMessages, Requests
+from mpitrain.engines.execute import BoundStep, Messages, NoMessages, Requests
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.reductions import OPS, Action
-from mpitrain.engines.scheduled import ScheduledWorld
+from mpitrain.engines.scheduled_world import ScheduledWorld
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Choice
 from mpitrain.world import Operation, World

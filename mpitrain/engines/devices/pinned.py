@@ -24,7 +24,7 @@ from mpitrain.engines.call import Call
 from mpitrain.engines.devices.streams import DeviceQueue, Mark, StreamWork, stream_works
 from mpitrain.engines.plan import EnginePlan
 from mpitrain.engines.progress import LAYERS, Observer, Progress
-from mpitrain.engines.scheduled import ScheduledWorld
+from mpitrain.engines.scheduled_world import ScheduledWorld
 from mpitrain.tuning import Choice
 from mpitrain.world import AlgorithmLike, Array, Operation, Plan, Work, World
 

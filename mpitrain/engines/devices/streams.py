@@ -13,10 +13,11 @@ from mpitrain.analysis.price.quick import Links
 from mpitrain.array import Array
 from mpitrain.collectives.algorithm import Algorithm, Opaque
 from mpitrain.engines.call import Call
-from mpitrain.engines.plan import BoundStep, EnginePlan, EngineWork, NoMessages
+from mpitrain.engines.execute import BoundStep, NoMessages
+from mpitrain.engines.plan import EnginePlan, EngineWork
 from mpitrain.engines.progress import LAYERS, Progress
 from mpitrain.engines.reductions import OPS, Action, Arithmetic, Op
-from mpitrain.engines.scheduled import ScheduledWorld
+from mpitrain.engines.scheduled_world import ScheduledWorld
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect.topology import Wire

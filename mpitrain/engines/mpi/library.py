@@ -11,10 +11,11 @@ import numpy as np
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.engines.call import Call, finish
 from mpitrain.engines.chunks import cuts_of
+from mpitrain.engines.execute import BoundStep, Messages, Requests, StagedPlan, StagedWork
 from mpitrain.engines.mpi.messages import MPIMessenger, as_words
 from mpitrain.engines.mpi.start import MANY_THREADS, MPI
 from mpitrain.engines.mpi.window import BY_NAME
-from mpitrain.engines.plan import Again, BoundStep, Messages, Requests, StagedPlan, StagedWork
+from mpitrain.engines.plan import Again
 from mpitrain.engines.reductions import MPI_TYPES, OPS, Op, is_float
 from mpitrain.errors import ScheduleError
 from mpitrain.world import Operation

@@ -19,8 +19,8 @@ import numpy as np
 from mpitrain.array import namespace
 from mpitrain.engines.binding import Stage
 from mpitrain.engines.buffers import address
+from mpitrain.engines.execute import Messages, Requests
 from mpitrain.engines.mpi.start import HOGGING, MANY_THREADS, MPI
-from mpitrain.engines.plan import Messages, Requests
 from mpitrain.engines.progress import Progress, mode_of
 from mpitrain.engines.reductions import MPI_TYPES
 from mpitrain.errors import CollectiveMismatch, UsageError

@@ -23,7 +23,7 @@ from mpitrain.engines.mpi.tags import Tags
 from mpitrain.engines.mpi.window import MPIWindow
 from mpitrain.engines.plan import EnginePlan
 from mpitrain.engines.progress import Progress
-from mpitrain.engines.scheduled import SHARED, SMALL, ScheduledWorld
+from mpitrain.engines.scheduled_world import SHARED, SMALL, ScheduledWorld
 from mpitrain.engines.shared import arena
 from mpitrain.engines.shared.calls import AlikeCalls, CallPlan
 from mpitrain.engines.shared.engine import SharedEngine

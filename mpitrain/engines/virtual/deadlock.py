@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 from itertools import pairwise
 
-from mpitrain.collectives.author import spot
+from mpitrain.collectives.source_lines import spot
 from mpitrain.engines.virtual.fabric import Message, Own
 from mpitrain.engines.virtual.kernel import Task
 from mpitrain.engines.virtual.rank import Rank
-from mpitrain.engines.watch.reports import disagreement
+from mpitrain.engines.watch.hang_report import disagreement
 from mpitrain.engines.watch.whereabouts import waiting_at
 from mpitrain.errors import CollectiveMismatch, Deadlock
 from mpitrain.interconnect import Fault

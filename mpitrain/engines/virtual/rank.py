@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 
 from mpitrain.engines.progress import Progress, Works
-from mpitrain.engines.virtual.kernel import Kernel, Pace, Task, TaskLock, bursts
+from mpitrain.engines.virtual.kernel import Kernel, Task, TaskLock
+from mpitrain.engines.virtual.stragglers import Pace, bursts
 from mpitrain.engines.watch.whereabouts import call_site
 from mpitrain.errors import Deadlock
 from mpitrain.interconnect import Network, Number

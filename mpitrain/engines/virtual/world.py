@@ -13,221 +13,22 @@ from mpitrain.collectives.steps import Step
 from mpitrain.engines.binding import Stage, schedule_of
 from mpitrain.engines.buffers import flat
 from mpitrain.engines.call import Call
-from mpitrain.engines.plan import BoundStep, EnginePlan, Messages, Requests
+from mpitrain.engines.execute import BoundStep
+from mpitrain.engines.plan import EnginePlan
 from mpitrain.engines.progress import Progress, mode_of
 from mpitrain.engines.reductions import Action
-from mpitrain.engines.scheduled import ScheduledWorld
-from mpitrain.engines.virtual.fabric import Fabric, Message, Own
+from mpitrain.engines.scheduled_world import ScheduledWorld
+from mpitrain.engines.virtual.fabric import Own
 from mpitrain.engines.virtual.job import Group, Job
-from mpitrain.engines.virtual.rank import BackgroundWork, Rank, Request
+from mpitrain.engines.virtual.messages import VirtualMessageWork, VirtualMessenger
+from mpitrain.engines.virtual.rank import BackgroundWork
+from mpitrain.engines.virtual.window import VirtualWindow
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.tally import VIRTUAL
 from mpitrain.engines.watch.whereabouts import call_site
-from mpitrain.engines.window_checks import check_access, check_number, operation
 from mpitrain.errors import Deadlock, ScheduleError, UsageError
 from mpitrain.tuning import Choice
 from mpitrain.world import Activity, Array, Envelope, Event, Operation, Window, Work
-
-# The messages of schedules, and the caller's own, between virtual ranks.
-
-
-class VirtualMessages(Messages):
-    """The messages of a stage, to be posted as often as one likes, in a `context`: a world and a tag. Those of
-    different lengths never meet."""
-
-    __slots__ = ("_context", "_messenger", "_stage")
-
-    def __init__(self, messenger: "VirtualMessenger", stage: Stage, context: Any):
-        self._messenger, self._stage, self._context = messenger, stage, context
-
-    def post(self) -> Requests:
-        fabric, rank, members = self._messenger.fabric, self._messenger.rank.number, self._messenger.members
-        world, tag = self._context
-        return [
-            post(rank, members[peer], (world, tag, array.nbytes), array)
-            for post, messages in ((fabric.recv, self._stage.recv), (fabric.send, self._stage.send))
-            for peer, array in messages
-        ]
-
-
-class VirtualMessenger:
-    """The `Messenger` of a virtual rank; `members` are the ranks of its world, by their numbers in the whole job."""
-
-    failures: tuple[type[Exception], ...] = (Exception,)
-
-    def __init__(self, rank: Rank, fabric: Fabric, members: Sequence[int], world: Any, progress: Progress):
-        self.rank, self.fabric, self.members, self.progress = rank, fabric, members, progress
-        self.world = world
-
-    def prepare(self, stage: Stage, tag: int, kept: bool) -> VirtualMessages:
-        return VirtualMessages(self, stage, (self.world, tag))
-
-    def test(self, requests: Requests) -> bool:
-        for request in requests:
-            if not request.done:
-                return False
-        self._raise_error(requests)
-        return True
-
-    def wait(self, requests: Requests) -> None:
-        with self.progress.lock:
-            if self.progress.works.all_busy:
-                self.wait_for(requests)
-            else:
-                self.wait_moving(requests)
-
-    def wait_for(self, requests: Requests) -> None:
-        """While nothing else of this rank's need move."""
-        kernel = self.rank.kernel
-        task = kernel.task
-        task.missing = 0
-        for request in requests:
-            if not request.done:
-                request.task = task
-                task.missing += 1
-        if task.missing:
-            task.requests, begun = requests, kernel.now
-            kernel.wait()
-            task.requests = ()
-            for request in requests:
-                request.task = None
-            self.rank.waited(begun, requests)
-        self._raise_error(requests)
-
-    def wait_moving(self, requests: Requests) -> None:
-        """While the works under way move on."""
-        self.rank.until(lambda: self.test(requests), lambda: requests)
-
-    def pause(self) -> None:
-        raise AssertionError("data between virtual ranks go in one strand")
-
-    def envelope(self, message: Message) -> Envelope:
-        return Envelope(self.members.index(message.source), message.context.tag, message.send.array.nbytes)
-
-    def _raise_error(self, requests: Requests) -> None:
-        if self.rank.failures:
-            for request in requests:
-                if request.error is not None:
-                    raise request.error
-
-
-class VirtualMessageWork(Work):
-    """One message from the caller's hands."""
-
-    def __init__(self, messenger: VirtualMessenger, request: Request, buffer: Array):
-        self._messenger, self._request, self._buffer = messenger, request, buffer
-
-    @property
-    def envelope(self) -> Envelope | None:
-        return None if self._request.message is None else self._messenger.envelope(self._request.message)
-
-    def test(self) -> bool:
-        self._messenger.progress.works.poll()
-        if self._messenger.test([self._request]):
-            return True
-        self._messenger.progress.works.polled()
-        return False
-
-    def wait(self) -> Array:
-        self._messenger.wait([self._request])
-        return self._buffer
-
-
-# One-sided access to the memory of other virtual ranks: what is written arrives when its message would.
-
-
-class VirtualWindow(Window):
-    """Memory of every rank of a world. To put and to accumulate take the time of a message, to get that of two; the
-    target's program does not take part."""
-
-    def __init__(
-        self, messenger: VirtualMessenger, name: Any, job: Job, memory: np.ndarray, barrier: Callable[[], None]
-    ):
-        self.local, self._barrier = memory, barrier
-        self._messenger, self._name, self._memories, self._ranks = messenger, name, job.windows, job.ranks
-        self._number = count()
-        self._pending: dict[int, list[Request]] = {}
-        self._memories[name, messenger.rank.number] = memory
-
-    def put(self, data: Array, peer: int, offset: int = 0) -> None:
-        self._write(flat("put", data, written=False), peer, offset, np.copyto)
-
-    def accumulate(self, data: Array, peer: int, offset: int = 0, op: Any = "sum") -> None:
-        how = operation(op, self.local.dtype)
-        self._write(
-            flat("accumulate", data, written=False), peer, offset,
-            lambda target, arrived: how.combine(target, arrived, out=target),
-        )  # fmt: skip
-
-    def get(self, buffer: Array, peer: int, offset: int = 0) -> None:
-        array = flat("get", buffer)
-        source, target = self._part(peer, offset, array), self._rank(peer)
-        self._messenger.rank.kernel.task.looked[target] = target.written
-        self._ask(peer, np.empty(0), lambda: source, array)
-
-    def fetch_add(self, number: float, peer: int, offset: int = 0) -> Any:
-        check_number(self.local.dtype, number)
-        before, added = np.empty(1, self.local.dtype), np.array([number], self.local.dtype)
-        target = self._part(peer, offset, added)
-
-        def exchanged() -> np.ndarray:
-            found = target.copy()
-            target[...] = found + added
-            self._rank(peer).note_write()
-            return found
-
-        self._ask(peer, added, exchanged, before)
-        self.flush(peer)
-        return before[0].item()
-
-    def _ask(self, peer: int, question: np.ndarray, answer: Callable[[], np.ndarray], array: np.ndarray) -> None:
-        """A message there, and when it arrives another one back, into `array`."""
-        there, back = self._message(peer, question), self._context()
-        own, other = self._messenger.rank.number, self._messenger.members[peer]
-        fabric = self._messenger.fabric
-        self._pending.setdefault(peer, []).append(fabric.recv(own, other, back, array))
-        there.then = lambda: fabric.send(other, own, back, answer())
-
-    def flush(self, peer: int | None = None) -> None:
-        peers = list(self._pending) if peer is None else [peer]
-        self._messenger.wait([request for each in peers for request in self._pending.pop(each, ())])
-
-    def free(self) -> None:
-        self.flush()
-        self.local = np.empty(0, self.local.dtype)
-        self._barrier()  # the others may still reach this rank's
-        self._memories.pop((self._name, self._messenger.rank.number), None)
-
-    def _write(self, array: np.ndarray, peer: int, offset: int, how: Callable[[np.ndarray, np.ndarray], Any]) -> None:
-        target = self._part(peer, offset, array)
-        arriving = self._message(peer, array)
-
-        def write() -> None:
-            how(target, arriving.array)
-            self._rank(peer).note_write()
-
-        arriving.then = write
-        self._pending.setdefault(peer, []).append(arriving)
-
-    def _rank(self, peer: int) -> Rank:
-        return self._ranks[self._messenger.members[peer]]
-
-    def _message(self, peer: int, array: np.ndarray) -> Request:
-        """A message that the target's port receives by itself; its arrival there."""
-        fabric, own, other = self._messenger.fabric, self._messenger.rank.number, self._messenger.members[peer]
-        context = self._context()
-        arriving = fabric.recv(other, own, context, np.empty_like(array))
-        arriving.rank = self._messenger.rank  # who waits for it
-        fabric.send(own, other, context, array)
-        return arriving
-
-    def _context(self) -> Any:
-        return (self._name, self._messenger.rank.number, next(self._number))
-
-    def _part(self, peer: int, offset: int, array: np.ndarray) -> np.ndarray:
-        check_access(len(self._messenger.members), self.local, peer, offset, array)
-        return self._memories[self._name, self._messenger.members[peer]][offset : offset + array.size]
-
 
 ENGINE = "virtual"
 

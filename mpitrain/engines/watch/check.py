@@ -16,9 +16,10 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.engines.execute import Requests
 from mpitrain.engines.mpi.messages import MPIMessenger, testing
 from mpitrain.engines.mpi.start import MPI
-from mpitrain.engines.plan import Again, EnginePlan, EngineWork, Requests
+from mpitrain.engines.plan import Again, EnginePlan, EngineWork
 from mpitrain.engines.progress import THREAD, Progress
 from mpitrain.engines.watch.signature import Signature, mismatch_text
 from mpitrain.engines.watch.whereabouts import call_site

@@ -32,14 +32,14 @@ from collections.abc import Mapping, Sequence
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import LEAVING, LEAVING_ENDS_THE_JOB, MPI
 from mpitrain.engines.watch.endings import say, say_last
-from mpitrain.engines.watch.recorder import RECORDER
-from mpitrain.engines.watch.reports import (
+from mpitrain.engines.watch.hang_report import (
     State,
     disagreement,
     everyone,
     report,
     report_of_ended,
 )
+from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.engines.watch.starting import Limits
 from mpitrain.engines.watch.tally import CLOSED, OPEN, Name, stamp
 from mpitrain.engines.watch.whereabouts import Waiting, place_of, waiting_of

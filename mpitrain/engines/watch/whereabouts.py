@@ -11,7 +11,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
 
-from mpitrain.collectives.author import spot
+from mpitrain.collectives.source_lines import spot
 from mpitrain.engines.thread_work import ThreadWork
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.tally import VIRTUAL, Name, Tally

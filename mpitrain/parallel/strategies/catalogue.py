@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from mpitrain.collectives.author import in_words, line_raised
 from mpitrain.collectives.catalogue import listed
+from mpitrain.collectives.source_lines import in_words, line_raised
 from mpitrain.errors import UsageError
 from mpitrain.parallel.compression import COMPRESSORS, Compressor
 from mpitrain.parallel.strategies.adpsgd import ADPSGD

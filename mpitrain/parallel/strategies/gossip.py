@@ -21,8 +21,8 @@ import numpy as np
 
 from mpitrain.analysis.consensus import consensus, mixed, rounds_of, takes_means
 from mpitrain.array import Array
-from mpitrain.collectives.author import WATCHED
 from mpitrain.collectives.catalogue import catalogued, gossip_named
+from mpitrain.collectives.source_lines import WATCHED
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast

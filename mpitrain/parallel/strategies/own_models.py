@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.array import Array
-from mpitrain.collectives.author import begins
+from mpitrain.collectives.source_lines import begins
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout

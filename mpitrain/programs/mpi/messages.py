@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from mpitrain.communicator.memory import convert, packed
+from mpitrain.communicator.datatypes import convert, packed
 from mpitrain.communicator.methods import KNOWN, NUMBERS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.virtual.fabric import Message as Found

@@ -8,7 +8,7 @@ import streams
 
 from mpitrain.engines.devices.pinned import Piece, PinnedPlan, Stand
 from mpitrain.engines.devices.streams import FRESH, DeviceClock, DevicePlan, DeviceQueue
-from mpitrain.engines.plan import BoundStep
+from mpitrain.engines.execute import BoundStep
 from mpitrain.engines.progress import Progress, Works
 from mpitrain.world import Operation
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from virtual_worlds import each, nothing
 
 from mpitrain import virtual
-from mpitrain.engines.virtual.fabric import fair_rates
+from mpitrain.engines.virtual.link_sharing import fair_rates
 from mpitrain.interconnect import Network
 
 HALF, THIRD = Fraction(1, 2), Fraction(1, 3)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from virtual_worlds import compute, each, flat, recv, send, slow
 
-from mpitrain.engines.virtual.kernel import Pace, bursts
+from mpitrain.engines.virtual.stragglers import Pace, bursts
 from mpitrain.interconnect import Fault, Network, Straggler
 from mpitrain.virtual import Deadlock
 

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mpitrain.data.split import Split, Subset
+from mpitrain.data.holdout import Split, Subset
 
 
 @given(samples=st.integers(0, 300), period=st.integers(1, 40), data=st.data())

@@ -16,11 +16,13 @@ import numpy as np
 from mpitrain.analysis.price.quick import Links
 from mpitrain.analysis.prove import proved
 from mpitrain.collectives.algorithm import KINDS, Algorithm, Opaque, segments_of
-from mpitrain.collectives.catalogue import LIBRARY, find, how
+from mpitrain.collectives.catalogue import LIBRARY, find
+from mpitrain.collectives.load import how
 from mpitrain.collectives.steps import INPUT, OUTPUT, Step
 from mpitrain.engines.binding import Piece, Stage, bind, check_weights, program_of, schedule_of
 from mpitrain.engines.call import Call
-from mpitrain.engines.plan import BoundStep, EnginePlan, Messenger, StagedPlan
+from mpitrain.engines.execute import BoundStep, Messenger, StagedPlan
+from mpitrain.engines.plan import EnginePlan
 from mpitrain.engines.progress import Observer
 from mpitrain.engines.reductions import HOST, Action, copying
 from mpitrain.engines.thread_work import ThreadWork

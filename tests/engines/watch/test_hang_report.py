@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from mpitrain.engines.watch.reports import State, report
+from mpitrain.engines.watch.hang_report import State, report
 from mpitrain.engines.watch.signature import Signature, mismatch_text
 from mpitrain.engines.watch.whereabouts import Waiting
 from mpitrain.rank_names import numbered

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 import mpitrain.emulated as xp
-from mpitrain.emulated import module as compile
+from mpitrain.emulated import compiler
 from mpitrain.errors import UsageError
 from mpitrain.ops.launch import expand, source
 
@@ -24,7 +24,7 @@ def test_built_once(cache, monkeypatch):
     xp.RawModule(code=EMPTY).get_function("nothing")((1,), (1,), ())
     (built,) = cache.glob("*.so")
     assert {file.suffix for file in cache.iterdir()} == {".so", ".lock"}
-    monkeypatch.setattr(compile, "_build", None)  # not again
+    monkeypatch.setattr(compiler, "_build", None)  # not again
     xp.RawModule(code=EMPTY).get_function("nothing")((2,), (3,), ())
     with pytest.raises(TypeError, match="'NoneType' object is not callable"):
         xp.RawModule(code=EMPTY + "// another source").compile()
@@ -47,10 +47,10 @@ def test_many_processes_build_once(cache, tmp_path):
 def test_where_it_keeps_them(monkeypatch, tmp_path):
     monkeypatch.delenv("MPITRAIN_KERNEL_CACHE", raising=False)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    assert compile.cache() == tmp_path / "cache" / "mpitrain" / "kernels"
+    assert compiler.cache() == tmp_path / "cache" / "mpitrain" / "kernels"
     monkeypatch.delenv("XDG_CACHE_HOME")
     monkeypatch.setenv("HOME", str(tmp_path))
-    assert compile.cache() == tmp_path / ".cache" / "mpitrain" / "kernels"
+    assert compiler.cache() == tmp_path / ".cache" / "mpitrain" / "kernels"
 
 
 def test_no_place_to_keep_them(cache):
