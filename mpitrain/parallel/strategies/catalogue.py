@@ -18,7 +18,6 @@ from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.diloco import DiLoCo
 from mpitrain.parallel.strategies.gossip import DPSGD, SGP, Choco
 from mpitrain.parallel.strategies.local import Local
-from mpitrain.parallel.strategies.own_models import OWN_FILE
 from mpitrain.parallel.strategies.robust import Median, TrimmedMean
 from mpitrain.parallel.strategies.server import Server
 from mpitrain.parallel.strategies.strategy import Strategy
@@ -113,7 +112,7 @@ def _own(name: str) -> type[Strategy]:
     """The strategy in a file, such as my.py, or my.py:Mine if it has several."""
     path, _, wanted = name.partition(":")
     try:
-        content = runpy.run_path(path, run_name=OWN_FILE)
+        content = runpy.run_path(path, run_name="own_strategy")
     except OSError as error:
         raise UsageError(f"--strategy {path}: cannot be read: {error.strerror}") from None
     except Exception as error:
@@ -121,7 +120,7 @@ def _own(name: str) -> type[Strategy]:
         raise UsageError(f"--strategy {where}: {in_words(error)}") from error
     found = {
         key: kind for key, kind in content.items()
-        if isinstance(kind, type) and issubclass(kind, Strategy) and kind.__module__ == OWN_FILE
+        if isinstance(kind, type) and issubclass(kind, Strategy) and kind.__module__ == "own_strategy"
     }  # fmt: skip
     if wanted and wanted in found:
         return _made_as_ours(path, found[wanted])

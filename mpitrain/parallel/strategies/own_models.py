@@ -23,10 +23,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
-from mpitrain.world import Event, World
-
-OWN_FILE = "own_strategy"
-"""The module of strategies that a user's file defines."""
+from mpitrain.world import World
 
 
 class OwnModels(Strategy):
@@ -52,21 +49,15 @@ class OwnModels(Strategy):
         self.hold(updating, seed, dtype, masters, world=SoloWorld())
         self.number = 0  # of the step
         self.seconds = 0.0  # that this step has spent on others
-        self._learns = self._exchanges = False
-        self._of_a_file = type(self).__module__ == OWN_FILE
-        if self._of_a_file:
-            world.observe(self._check_exchange)
 
     def begin(self, step: int) -> None:
         self.number = step
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
         loss_sum, score_sum = map(float, self.sums)
-        self._learns = True
         moved = math.isfinite(loss_sum) and self.learn(lr)
-        self._learns = False
-        if self._of_a_file:
-            self.publish()  # it may have changed the masters by itself
+        if not type(self).__module__.startswith("mpitrain."):
+            self.publish()  # a user's strategy may change the masters outside of `exchanging`
         if moved is None:
             where = begins(type(self).learn)
             raise UsageError(f"{where}: learn returned None: expected True, or False if it has not learnt")
@@ -80,19 +71,10 @@ class OwnModels(Strategy):
     @contextmanager
     def exchanging(self) -> Iterator[None]:
         """While it lasts this rank deals with others, and may change its model; then the network reads the new one."""
-        began, self._exchanges = self.world.now(), True
+        began = self.world.now()
         yield
-        self._exchanges = False
         self.publish()
         self.seconds += self.world.now() - began
-
-    def _check_exchange(self, event: Event) -> None:
-        if self._learns and not self._exchanges:
-            raise UsageError(
-                f"{begins(type(self).learn)}: learn calls {event.operation.collective} by itself: expected it inside "
-                f"`with self.exchanging():`, which counts its time, and after which the network reads the new model",
-                agreed=True,
-            )
 
     @contextmanager
     def consensus(self) -> Iterator[None]:

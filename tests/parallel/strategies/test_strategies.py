@@ -218,16 +218,34 @@ def test_a_strategy_from_a_file_of_ones_own(tmp_path):
         strategy_named(f"{path}:Other")
 
 
-def test_an_exchange_that_the_network_would_not_hear_of_is_refused(tmp_path):
-    path = tmp_path / "mine.py"
-    path.write_text(
-        "from mpitrain.parallel.strategies.own_models import OwnModels\n"
-        "class Mean(OwnModels):\n    def learn(self, lr):\n        self.world.allreduce(self.masters, 'mean')\n"
-    )
-    with pytest.raises(
-        UsageError, match=r"mine\.py:3: learn calls allreduce by itself: .* `with self.exchanging\(\):`"
-    ):
-        run(config(tmp_path / "runs", strategy=str(path)), 2)
+MEANS = """
+from mpitrain.parallel.strategies.own_models import OwnModels
+
+class Blocking(OwnModels):
+    def learn(self, lr):
+        moved = super().learn(lr)
+        self.world.allreduce(self.masters, "mean")
+        return moved
+
+class Started(OwnModels):
+    def learn(self, lr):
+        moved = super().learn(lr)
+        with self.exchanging():
+            work = self.world.start_allreduce(self.masters, "mean")
+        work.wait()
+        return moved
+"""
+
+
+@pytest.mark.parametrize("name", ["Blocking", "Started"])
+def test_the_network_reads_what_a_strategy_of_ones_own_has_changed(tmp_path, name):
+    """In half precision it computes with a copy. The mean after each step is local SGD, wherever the exchange ends."""
+    (tmp_path / "mine.py").write_text(MEANS)
+    weights = []
+    for folder, strategy in (("own", f"{tmp_path}/mine.py:{name}"), ("local", "local(every=1)")):
+        run(config(tmp_path / folder, strategy=strategy, precision="bf16", steps=4), 2)
+        weights.append(load_file(next((tmp_path / folder).glob("*/weights.safetensors")))["fc1.weight"])
+    np.testing.assert_array_equal(*weights)
 
 
 @pytest.mark.parametrize("name", ["adpsgd", "server"])
