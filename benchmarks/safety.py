@@ -14,7 +14,7 @@ import numpy as np
 import mpitrain
 from mpitrain.data import Form
 from mpitrain.engines.agreement import texts
-from mpitrain.engines.trace import as_text, events_of
+from mpitrain.engines.perfetto import as_text, events_of
 from mpitrain.engines.watch.tally import Count, Tally
 from mpitrain.training.checkpoint import Origin, Writer
 from mpitrain.world import Activity, Event, Operation

@@ -15,7 +15,7 @@ from playwright.sync_api import sync_playwright
 
 import mpitrain
 from mpitrain.collectives import binomial_tree, hierarchical, linear, one_peer_exponential, recursive_doubling, ring
-from mpitrain.engines.trace import write_trace
+from mpitrain.engines.perfetto import write_trace
 from mpitrain.pages.report import report_page
 from mpitrain.pages.run_data import RunData
 from mpitrain.programs.run import run, with_comm

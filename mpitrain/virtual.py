@@ -11,7 +11,7 @@ virtual.run(main, ranks=64, network="cluster").results
     np.float64(8.0)
 """
 
-from mpitrain.engines.trace import write_trace
+from mpitrain.engines.perfetto import write_trace
 from mpitrain.engines.virtual.run import Outcome, run
 from mpitrain.errors import Deadlock, RankFailed
 from mpitrain.interconnect import Fault, Network, Straggler

@@ -92,7 +92,7 @@ def exec(
         Write what every rank did, and when, to this file. Open it in ui.perfetto.dev.
     """
     from mpitrain.engines.cores import limit_blas_threads
-    from mpitrain.engines.trace import write_trace
+    from mpitrain.engines.perfetto import write_trace
     from mpitrain.programs.run import program_of, run
 
     if command and command[0].startswith("-") and command[0] != "-m":

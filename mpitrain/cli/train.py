@@ -103,7 +103,7 @@ def train_virtual(config: Config, resumed: Path | None, folder: Path | None = No
         outcome = on_virtual_ranks(config, lambda world: train_all(world, config, resumed, signals, folder))
     print(outcome, flush=True)
     if config.trace is not None:
-        from mpitrain.engines.trace import write_trace
+        from mpitrain.engines.perfetto import write_trace
 
         write_trace(config.trace, outcome.activities)
     return 0 if any(outcome.results) else signals.code

@@ -69,7 +69,7 @@ def init(
         unlink_startup_segments,
     )
     from mpitrain.engines.watch.recorder import RECORDER
-    from mpitrain.engines.watch.watch import watch
+    from mpitrain.engines.watch.watchdog import watch
 
     world = MPIWorld.of_job("mpi" if SURVIVE in os.environ else engine, tuning)
     unlink_startup_segments(world.size)  # which the program's own start of MPI has left

@@ -6,7 +6,7 @@ from html import escape
 from statistics import median
 from typing import Any
 
-from mpitrain.engines.trace import ROWS, name_of
+from mpitrain.engines.perfetto import ROWS, name_of
 from mpitrain.interconnect import Network, read
 from mpitrain.pages.page import Figure, Page, page
 from mpitrain.pages.run_data import Part, RunData, slowest

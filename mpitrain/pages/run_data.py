@@ -21,7 +21,7 @@ from mpitrain.analysis.price import price
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import find
 from mpitrain.collectives.schedule import Schedule
-from mpitrain.engines.trace import Counter, read_trace
+from mpitrain.engines.perfetto import Counter, read_trace
 from mpitrain.engines.watch.autopsy import Flight, report
 from mpitrain.engines.watch.autopsy import read as read_flights
 from mpitrain.errors import ScheduleError, UsageError

@@ -19,7 +19,7 @@ from mpitrain.engines.progress import Progress
 from mpitrain.engines.watch.recorder import Notes
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.tally import OPEN
-from mpitrain.engines.watch.watch import QUIET
+from mpitrain.engines.watch.watchdog import QUIET
 from mpitrain.engines.watch.whereabouts import ANYBODY, TELLERS, Told
 from mpitrain.programs.mpi.place import StandIn
 from mpitrain.programs.mpi.report import Report

@@ -17,7 +17,7 @@ from pathlib import Path
 import numpy as np
 
 from mpitrain.engines.agreement import rows
-from mpitrain.engines.trace import Counter, TraceFile, as_text, event_of, events_of
+from mpitrain.engines.perfetto import Counter, TraceFile, as_text, event_of, events_of
 from mpitrain.training.trainer import StepDone
 from mpitrain.world import Activity, Event, World
 

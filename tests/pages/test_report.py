@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from mpitrain import virtual
-from mpitrain.engines.trace import Counter, TraceFile, as_text, events_of
+from mpitrain.engines.perfetto import Counter, TraceFile, as_text, events_of
 from mpitrain.errors import UsageError
 from mpitrain.interconnect import Network
 from mpitrain.pages.report import report_page

@@ -1,10 +1,11 @@
-"""The report of a deadlock among virtual ranks: who waits for whom in a circle, and where every rank is."""
+"""Find a deadlock among virtual ranks, and report who waits for whom in a cycle, and where every rank is."""
 
 from collections.abc import Sequence
 from itertools import pairwise
 
 from mpitrain.collectives.source_lines import spot
 from mpitrain.engines.virtual.fabric import Message, Own
+from mpitrain.engines.virtual.job import Job
 from mpitrain.engines.virtual.kernel import Task
 from mpitrain.engines.virtual.rank import Rank
 from mpitrain.engines.watch.hang_report import disagreement
@@ -17,6 +18,25 @@ SHOWN = 8
 """Of a longer circle only the ends are shown."""
 
 
+def check_all_ended(job: Job, mains: list[Task]) -> None:
+    """Once no event is left: raise if a rank's program still waits, or a collective's message was never received."""
+    waiting = {task.rank: task for task in mains if not task.ended}
+    if waiting:
+        # Of a collective's messages, those whose receiver waits for one of another length from the same rank.
+        awaited = {(request.peer, rank) for rank, task in waiting.items() for request in task.requests}
+        sent = [
+            message for message in job.fabric.left_over()
+            if message.send.done and (type(message.context) is Own or (message.source, message.target) in awaited)
+        ]  # fmt: skip
+        raise _report(job.ranks, waiting, sent, job.faults)
+    lost = next((message for message in job.fabric.left_over() if type(message.context) is not Own), None)
+    if lost is not None:
+        raise CollectiveMismatch(
+            f"all ranks have ended, but no rank received {lost.send.array.nbytes:,} bytes from rank {lost.source} to "
+            f"rank {lost.target}: the ranks made different calls"
+        )
+
+
 def told(message: Message) -> str:
     """One that nobody has received; those of collectives have no tag that a user knows."""
     site = message.send.site
@@ -25,7 +45,7 @@ def told(message: Message) -> str:
     return f"{message.send.array.nbytes:,} bytes from rank {message.source}{tag}{sent}"
 
 
-def report(
+def _report(
     ranks: Sequence[Rank], waiting: dict[int, Task], lost_messages: Sequence[Message], faults: Sequence[Fault]
 ) -> Deadlock | CollectiveMismatch:
     """`waiting`: the ranks whose programs have not ended, and the tasks in which they wait."""

@@ -13,13 +13,11 @@ from typing import Any
 
 from greenlet import GreenletExit
 
-from mpitrain.engines.virtual.deadlock import report
-from mpitrain.engines.virtual.fabric import Own
+from mpitrain.engines.virtual.deadlock import check_all_ended
 from mpitrain.engines.virtual.job import Job
-from mpitrain.engines.virtual.kernel import RankCrashed, Task
+from mpitrain.engines.virtual.kernel import RankCrashed
 from mpitrain.engines.virtual.rank import Rank
 from mpitrain.engines.virtual.world import VirtualWorld
-from mpitrain.errors import CollectiveMismatch
 from mpitrain.interconnect import Network, read
 from mpitrain.world import Activity, World
 
@@ -78,7 +76,7 @@ def run(
     mains = [rank.spawn(_program(main, job, rank, outcome)) for rank in job.ranks]
     try:
         job.kernel.run()
-        _check_all_ended(job, mains)
+        check_all_ended(job, mains)
     finally:
         job.close()
     for rank, main_task in zip(job.ranks, mains, strict=True):
@@ -104,21 +102,3 @@ def _program(main: Callable[[World], Any], job: Job, rank: Rank, outcome: Outcom
             job.kernel.stop(error)
 
     return program
-
-
-def _check_all_ended(job: Job, mains: list[Task]) -> None:
-    waiting = {task.rank: task for task in mains if not task.ended}
-    if waiting:
-        # Of a collective's messages, those whose receiver waits for one of another length from the same rank.
-        awaited = {(request.peer, rank) for rank, task in waiting.items() for request in task.requests}
-        sent = [
-            message for message in job.fabric.left_over()
-            if message.send.done and (type(message.context) is Own or (message.source, message.target) in awaited)
-        ]  # fmt: skip
-        raise report(job.ranks, waiting, sent, job.faults)
-    lost = next((message for message in job.fabric.left_over() if type(message.context) is not Own), None)
-    if lost is not None:
-        raise CollectiveMismatch(
-            f"all ranks have ended, but no rank received {lost.send.array.nbytes:,} bytes from rank {lost.source} to "
-            f"rank {lost.target}: the ranks made different calls"
-        )

@@ -1,6 +1,6 @@
 """How many calls this process has made, world by world.
 
-To count is all that a call pays for the reports of `watch`: what a rank waits in, and from where it was called, is read
+To count is all that a call pays for the reports of hangs: what a rank waits in, and from where it was called, is read
 off the stack of its main thread, once it has waited for long.
 """
 

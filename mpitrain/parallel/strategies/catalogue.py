@@ -11,7 +11,7 @@ from typing import Any
 from mpitrain.collectives.catalogue import listed
 from mpitrain.collectives.source_lines import in_words, line_raised
 from mpitrain.errors import UsageError
-from mpitrain.parallel.compression import COMPRESSORS, Compressor
+from mpitrain.parallel.compressors import COMPRESSORS, Compressor
 from mpitrain.parallel.strategies.adpsgd import ADPSGD
 from mpitrain.parallel.strategies.compressed import CompressedGradients
 from mpitrain.parallel.strategies.data_parallel import DataParallel

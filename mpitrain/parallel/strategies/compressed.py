@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 
 from mpitrain.nn.layout import Layout
-from mpitrain.parallel.compression import Compressor, Feedback
+from mpitrain.parallel.compressors import Compressor
+from mpitrain.parallel.error_feedback import Feedback
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
 from mpitrain.world import World

@@ -18,7 +18,8 @@ from typing import Any, ClassVar
 from mpitrain.array import Array
 from mpitrain.data import share
 from mpitrain.nn.layout import Layout
-from mpitrain.parallel.compression import Compressor, Feedback
+from mpitrain.parallel.compressors import Compressor
+from mpitrain.parallel.error_feedback import Feedback
 from mpitrain.parallel.strategies.own_models import OwnModels
 from mpitrain.parallel.update import Update
 from mpitrain.world import Work, World

@@ -26,7 +26,7 @@ from mpitrain.collectives.source_lines import WATCHED
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast
-from mpitrain.parallel.compression import Compressor
+from mpitrain.parallel.compressors import Compressor
 from mpitrain.parallel.strategies.buckets import HEADER
 from mpitrain.parallel.strategies.own_models import OwnModels
 from mpitrain.parallel.strategies.strategy import wide

@@ -10,7 +10,8 @@ from collections.abc import Callable
 from typing import Any
 
 from mpitrain.nn.layout import Layout
-from mpitrain.parallel.compression import Compressor, Feedback
+from mpitrain.parallel.compressors import Compressor
+from mpitrain.parallel.error_feedback import Feedback
 from mpitrain.parallel.strategies.own_models import OwnModels
 from mpitrain.parallel.update import Update
 from mpitrain.world import World

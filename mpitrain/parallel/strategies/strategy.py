@@ -27,7 +27,7 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast
 from mpitrain.optim.optimiser import load_arrays
-from mpitrain.parallel.compression import Feedback
+from mpitrain.parallel.error_feedback import Feedback
 from mpitrain.parallel.pieces import Part
 from mpitrain.parallel.update import Update
 from mpitrain.world import Plan, World

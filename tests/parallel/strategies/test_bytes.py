@@ -4,7 +4,7 @@ import pytest
 
 from mpitrain import virtual
 from mpitrain.data import load
-from mpitrain.parallel.compression import COMPRESSORS
+from mpitrain.parallel.compressors import COMPRESSORS
 from mpitrain.parallel.strategies.catalogue import COMPRESSED, STRATEGIES
 from mpitrain.training.build import build
 from mpitrain.training.config import Config

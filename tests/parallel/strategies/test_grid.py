@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from mpitrain import virtual
-from mpitrain.parallel.compression import COMPRESSORS
+from mpitrain.parallel.compressors import COMPRESSORS
 from mpitrain.parallel.strategies.catalogue import COMPRESSED, STRATEGIES
 from mpitrain.training.config import Config
 from mpitrain.training.loop import train

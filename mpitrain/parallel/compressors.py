@@ -1,8 +1,4 @@
-"""To send less of a vector: fewer bits, fewer numbers, or two thin matrices; and to send the rest later.
-
-What a compressor leaves out is not lost. It is kept as the error, and added to the next vector:
-
-    vector + error = sent + new error
+"""To send less of a vector: fewer bits, fewer numbers, or two thin matrices. The rest is for `error_feedback`.
 
 | name                  | sends, of n numbers                        | paper                                          |
 | --------------------- | ------------------------------------------ | ---------------------------------------------- |
@@ -15,7 +11,6 @@ What a compressor leaves out is not lost. It is kept as the error, and added to 
 
 from collections.abc import Callable, Iterator, Mapping
 from math import prod
-from typing import Any
 
 import numpy as np
 
@@ -233,25 +228,3 @@ class PowerSGD(Compressor):
 COMPRESSORS: Mapping[str, type[Compressor]] = {
     "bf16": Half, "fp16": Float16, "topk": TopK, "qsgd": QSGD, "sign": Sign, "powersgd": PowerSGD,
 }  # fmt: skip
-
-
-class Feedback:
-    """A compressor, and the error: what this rank has not sent yet."""
-
-    def __init__(self, world: World, compressor: Compressor, like: Array):
-        self.world, self.compressor = world, compressor
-        self.error = np.zeros_like(like)
-
-    def mean(self, vector: Array) -> Array:
-        """The mean over all ranks of what they send of `vector` and the error. Collective."""
-        if not vector.size:  # a stage without parameters
-            return vector
-        self.error += vector
-        return self.compressor.mean(self.world, self.error)
-
-    def state(self) -> dict[str, Array]:
-        return {"error": self.error} | self.compressor.state()
-
-    def load_state(self, state: Mapping[str, Any]) -> None:
-        for name, array in self.state().items():
-            array[...] = state[name]

@@ -6,7 +6,8 @@ import pytest
 from mpitrain import virtual
 from mpitrain.models import mlp
 from mpitrain.nn.layout import Layout
-from mpitrain.parallel.compression import QSGD, Feedback, PowerSGD, Sign, TopK
+from mpitrain.parallel.compressors import QSGD, PowerSGD, Sign, TopK
+from mpitrain.parallel.error_feedback import Feedback
 from mpitrain.parallel.strategies.catalogue import compressor_named
 
 LAYOUT = Layout.of(mlp(50, 10, (40,)))

@@ -1,0 +1,35 @@
+"""Error feedback: what a compressor omits is not lost. It is kept as the error, and added to the next vector.
+
+vector + error = sent + new error
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from mpitrain.array import Array
+from mpitrain.parallel.compressors import Compressor
+from mpitrain.world import World
+
+
+class Feedback:
+    """A compressor, and the error: what this rank has not sent yet."""
+
+    def __init__(self, world: World, compressor: Compressor, like: Array):
+        self.world, self.compressor = world, compressor
+        self.error = np.zeros_like(like)
+
+    def mean(self, vector: Array) -> Array:
+        """The mean over all ranks of what they send of `vector` and the error. Collective."""
+        if not vector.size:  # a stage without parameters
+            return vector
+        self.error += vector
+        return self.compressor.mean(self.world, self.error)
+
+    def state(self) -> dict[str, Array]:
+        return {"error": self.error} | self.compressor.state()
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        for name, array in self.state().items():
+            array[...] = state[name]
