@@ -517,7 +517,8 @@ class World:
         self._has_no("split")
 
     def close(self) -> None:
-        """Free plans, memory and communicators. Collective; a second call does nothing."""
+        """Wait for all that was started, then free plans, memory and communicators. Collective; on a closed world it
+        does nothing. It raises the error of a work that nobody has waited for: then call it again."""
         self._has_no("close")
 
     def survivors(self, error: Exception) -> "World | None":

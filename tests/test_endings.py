@@ -322,8 +322,10 @@ def test_a_rank_may_end_while_others_work_without_it(launch, tmp_path):
 
 
 ONE_THREAD = """
-import mpi4py
-mpi4py.rc.thread_level = "funneled"
+import os, sys, mpi4py
+if os.environ.get("OMPI_COMM_WORLD_RANK", os.environ.get("PMI_RANK")) in sys.argv[1]:
+    mpi4py.rc.thread_level = "funneled"
+from mpi4py import MPI
 import mpitrain, numpy as np
 one, other = mpitrain.init(), mpitrain.init()
 for call in (other.barrier, lambda: other.allreduce(np.ones(3))):
@@ -341,9 +343,10 @@ for call in (other.barrier, lambda: other.allreduce(np.ones(3))):
 """
 
 
-def test_worlds_go_on_beside_each_other_where_mpi_allows_one_thread(launch, tmp_path):
+@pytest.mark.parametrize("ranks", ["0,1", "1"])
+def test_worlds_go_on_beside_each_other_where_mpi_allows_one_thread(launch, tmp_path, ranks):
     (tmp_path / "script.py").write_text(ONE_THREAD)
-    process = launch(2, "script.py")
+    process = launch(2, "script.py", ranks)
     assert process.communicate(timeout=30) == ("", "")
     assert process.returncode == 0
 

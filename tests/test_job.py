@@ -278,6 +278,24 @@ def test_a_program_that_saves_itself_on_a_signal_does_so(launch, tmp_path, endin
     assert [(tmp_path / f"saved{rank}").read_text() for rank in range(2)] == ["all"] * 2
 
 
+ASYNCIO = """
+import asyncio, os, signal
+
+async def main():
+    asked = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asked.set)
+    os.kill(os.getpid(), signal.SIGUSR1)  # as `mpitrain run` does
+    await asked.wait()
+    print("saved")
+asyncio.run(main())
+"""
+
+
+def test_an_event_loop_hears_that_it_is_asked_to_end(launch, tmp_path):
+    (tmp_path / "loop.py").write_text(ASYNCIO)
+    assert launch(1, "-m", "mpitrain", "exec", "loop.py").communicate(timeout=30) == ("saved\n", "")
+
+
 SLOW = """
 import os, signal, sys, time
 from mpitrain.cli import main

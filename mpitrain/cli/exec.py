@@ -187,7 +187,7 @@ def end_program(number: int, frame: FrameType | None) -> None:
     for asked in (signal.SIGTERM, signal.SIGINT):
         own = signal.getsignal(asked)
         if callable(own) and own not in (signal.default_int_handler, interrupt):
-            own(asked, frame)
+            signal.raise_signal(asked)  # asyncio's handler does nothing: its loop hears of real signals only
             return
     interrupt(number, frame)
 

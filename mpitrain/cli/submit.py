@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
@@ -115,8 +116,7 @@ JOB, TASK = "$SLURM_JOB_ID", "$SLURM_ARRAY_JOB_ID-$SLURM_ARRAY_TASK_ID"
 def _without(arguments: Sequence[str], name: str) -> list[str]:
     """The same, but for an option and its value."""
     joined = [argument for argument in arguments if not argument.startswith(f"{name}=")]
-    at = joined.index(name) if name in joined else len(joined)
-    return [*joined[:at], *joined[at + 2 :]]
+    return [argument for before, argument in pairwise(["", *joined]) if name not in (before, argument)]
 
 
 def read_site(path: Path) -> dict[str, Any]:

@@ -142,7 +142,7 @@ class Progress:
         self.now, self.works, self.tally = now, works, Tally()
         self.lock, self.under_way = works.lock, works.under_way
         self.observers: list[Observer] = []
-        self.unheard: list[Any] = []  # works that failed, and whose error nobody has waited for
+        self.unheard: list[Any] = []  # works whose error nobody has waited for, and functions that still run
         self.mode = NONE
 
     def begun(self, work: Moving) -> None:
@@ -163,7 +163,7 @@ class Progress:
             self.under_way.remove(work)  # last: where nothing is under way, the thread is done with everything
 
     def hear(self, work: object) -> None:
-        """Its error is raised now."""
+        """Its error is raised now, or it has ended without one."""
         if work in self.unheard:
             self.unheard.remove(work)
 
@@ -190,7 +190,5 @@ class Progress:
         for work in tuple(self.under_way):
             if work.progress is self:
                 work.wait()
-        if self.unheard:
-            first, *_ = self.unheard
-            self.unheard.clear()
-            first.wait()
+        for work in tuple(self.unheard):
+            work.wait()

@@ -33,12 +33,14 @@ from mpitrain.tuning.candidates import Allowed
 from mpitrain.tuning.choose import priced
 from mpitrain.world import AlgorithmLike, Array, Operation, Work, World
 
-# Fit an algorithm's parameters to the data and the machine, where nobody has asked for others.
+if TYPE_CHECKING:
+    from mpitrain.engines.watch.check import Check, ComparedPlan
 
 
 def fitted(algorithm: Algorithm, nbytes: int, node_sizes: tuple[int, ...] | None) -> Algorithm:
-    """`nbytes` are those of the whole; `node_sizes` as in `Placement`. Alike on all ranks, since these are.
+    """With parameters that fit the data and the machine, where nobody has asked for others. Alike on all ranks.
 
+    `nbytes` are those of the whole; `node_sizes` as in `Placement`.
     `ScheduleError` for an algorithm of nodes where a node's ranks do not follow each other.
     """
     if node_sizes is None and "ranks_per_node" in dict(algorithm.parameters).keys() - algorithm.given:
@@ -47,9 +49,6 @@ def fitted(algorithm: Algorithm, nbytes: int, node_sizes: tuple[int, ...] | None
         )
     return algorithm.fitted(segments=segments_of(nbytes), ranks_per_node=node_sizes or ())
 
-
-if TYPE_CHECKING:
-    from mpitrain.engines.watch.check import Check, ComparedPlan
 
 SHARED = "shared"
 """The engine that works in memory of all ranks, and needs no tags."""

@@ -16,6 +16,7 @@ class ThreadWork(Work):
         self._result: Any = None
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name=f"mpitrain {function!r}", daemon=True)
+        progress.unheard.append(self)
         self._thread.start()
 
     def _run(self) -> None:
@@ -23,7 +24,8 @@ class ThreadWork(Work):
             self._result = self._function()
         except BaseException as error:
             self._error = error
-            self._progress.unheard.append(self)
+        else:
+            self._progress.hear(self)
 
     def test(self) -> bool:
         return not self._thread.is_alive()

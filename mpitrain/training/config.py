@@ -61,7 +61,7 @@ Seed = Annotated[int, Parameter(converter=_seed)]
 Engine = Literal["auto", "mpi", "shared", "solo"]
 """The engine of a world."""
 
-Several = Parameter(converter=_whole, consume_multiple=(1, None), negative="")
+Several = Parameter(converter=_whole, consume_multiple=(1, None), negative="", allow_repeating=False)
 """Of an option that takes several integers."""
 
 

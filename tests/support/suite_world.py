@@ -108,6 +108,16 @@ def test_background_work(world):
         world.background(lambda: 1 / 0).wait()
 
 
+def test_close_waits_for_a_function_and_raises_its_error_once(world):
+    part = world.split(0)
+    if part.rank == 0:
+        part.background(lambda: (part.sleep(0.02), 1 / 0))
+        with pytest.raises(ZeroDivisionError):
+            part.close()
+    part.close()
+    world.barrier()
+
+
 def test_windows(world):
     """Every rank writes its number into all, adds to rank 0's sums, and reads its right neighbour's."""
     window = world.window(world.size + 2, "float64")

@@ -13,7 +13,7 @@ from mpitrain.engines.call import Call, finish
 from mpitrain.engines.chunks import cuts_of
 from mpitrain.engines.execute import BoundStep, Messages, Requests, StagedPlan, StagedWork
 from mpitrain.engines.mpi.messages import MPIMessenger, as_words
-from mpitrain.engines.mpi.start import MANY_THREADS, MPI
+from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.mpi.window import BY_NAME
 from mpitrain.engines.plan import Again
 from mpitrain.engines.reductions import MPI_TYPES, OPS, Op, is_float
@@ -40,14 +40,15 @@ class AlikeLibraryCalls:
         self.method, progress = (method := _method(call)), messenger.progress
         self._progress, self.operation, self._note = progress, operation, progress.tally.note(operation)
         self._blocking, self.shows = method.of(comm), method.shows
-        if not MANY_THREADS:  # no thread moves on meanwhile what others may wait for
+        self._blocks = messenger.may_block
+        if not self._blocks:
             start = method.of(comm, blocking=False)
             self._blocking = lambda given: messenger.wait([start(given)])
         self._plain, self.finish = method.shown is None, finish(call, blocks_come_first=True)
 
     def make(self, given: Any, array: np.ndarray) -> Any:
         """One of them, whose result lies in `array`; it leaves no record."""
-        if self._progress.under_way and MANY_THREADS:
+        if self._progress.under_way and self._blocks:
             with self._progress.works.blocked():
                 self._blocking(given)
         else:

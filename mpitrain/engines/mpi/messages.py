@@ -74,6 +74,9 @@ class MPIMessenger:
     """The `Messenger` of real ranks."""
 
     failures: tuple[type[Exception], ...] = (MPI.Exception, CollectiveMismatch)
+    may_block = True
+    """In the library's collectives: every rank has a thread that moves its works on meanwhile. Alike on all ranks,
+    since a call that blocks never meets one that does not."""
 
     def __init__(self, comm: MPI.Intracomm, progress: Progress):
         self._comm, self.progress = comm, progress

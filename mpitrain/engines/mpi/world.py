@@ -59,9 +59,9 @@ class MPIWorld(ScheduledWorld):
             ranks = place(self._comm)
             self.node, self.node_rank, self.node_size, self.node_sizes, nodes = ranks
             self.messenger.know_nodes(nodes)
-            told = self._comm.allgather((CROWDED, wanted(os.environ), new_name(MPI.COMM_WORLD.Get_rank())))
-            crowded, checked, names = zip(*told, strict=True)
-            self.crowded = any(crowded)
+            own = CROWDED, MANY_THREADS, wanted(os.environ), new_name(MPI.COMM_WORLD.Get_rank())
+            crowded, threads, checked, names = zip(*self._comm.allgather(own), strict=True)
+            self.crowded, self.messenger.may_block = any(crowded), all(threads)
             self.tuning = tuning_of(comm, ranks, self.crowded, tables)
             self.shared = self._shared_engine(engine)
             if self.size > 1:
@@ -69,7 +69,7 @@ class MPIWorld(ScheduledWorld):
         self.strands_from = self.messenger.strands_from
         self.engines = ("mpi",) if self.shared is None else (SHARED,) if engine == SHARED else (SHARED, "mpi")
         self.engine = self.engines[0]
-        self._repeated = Repeated()
+        self._repeated, self._closing = Repeated(), False
         self.tags = Tags(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767, self.progress)  # others may not say
         self.progress.tally.open(names[0], self.rank)
         self._barrier = self.progress.tally.note(Operation("barrier", "library", "mpi", None, "", 0, 0))
@@ -131,7 +131,7 @@ class MPIWorld(ScheduledWorld):
         if self.check is not None and self.check.every:
             self.check.agree(Signature("barrier", {}))
         noted = self._barrier.begin()
-        if not MANY_THREADS:
+        if not self.messenger.may_block:
             self.messenger.wait([self._comm.Ibarrier()])
         elif WORKS.under_way:
             with WORKS.blocked():
@@ -190,7 +190,9 @@ class MPIWorld(ScheduledWorld):
 
     def close(self) -> None:
         if not self.closed:
-            self._agree("close")
+            if not self._closing:  # else a work's error has ended the first try, and the others wait below
+                self._agree("close")
+                self._closing = True
             super().close()
             self._repeated.clear()
             with WORKS.blocked():

@@ -209,6 +209,7 @@ class BackgroundWork(Work):
         self._result: Any = None
         self._error: Exception | None = None
         self._waiting: list[Task] = []
+        progress.unheard.append(self)
         rank.spawn(self._run)
 
     def _run(self) -> None:
@@ -216,7 +217,8 @@ class BackgroundWork(Work):
             self._result = self._function()
         except Exception as error:
             self._error = error
-            self._progress.unheard.append(self)
+        else:
+            self._progress.hear(self)
         self._done = True
         for task in self._waiting:
             self._rank.kernel.at(self._rank.kernel.now, task.resume)

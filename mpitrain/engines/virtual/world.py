@@ -153,10 +153,6 @@ class VirtualWorld(ScheduledWorld):
         members = [self._members[rank] for rank in chosen]
         return VirtualWorld(self._job, self._job.group((self._context, part, color), members), chosen.index(self.rank))
 
-    def close(self) -> None:
-        if not self.closed:
-            super().close()
-
     def abort(self, code: int = 1) -> NoReturn:
         end = SystemExit(code)
         end.add_note(f"by rank {self._rank.number}")
