@@ -63,8 +63,9 @@ def draw(ranks, path, collective, algorithms, taken):
 
     figure, panels = pyplot.subplots(1, 3, figsize=(11, 3.4), sharey=True, layout="constrained")
     for (name, algorithm), mark in zip(algorithms.items(), "osD^vP*X" * 9, strict=False):
-        proof, card = mpitrain.prove(algorithm.schedule(VIRTUAL)), measured(algorithm, range(1, VIRTUAL + 1))
-        print(proof, *(f"{line}: {card[line]}" for line in LINES[:2]), sep="\n    ")
+        proofs = [mpitrain.prove(algorithm.schedule(size)) for size in range(1, VIRTUAL + 1)]
+        card = measured(proofs)
+        print(proofs[-1], *(f"{line}: {card[line]}" for line in LINES[:2]), sep="\n    ")
         prices = curve(
             name, algorithm, RANKS, CLUSTER, nodes_of(CLUSTER, RANKS)
         )  # parameters fit the size, as in a run

@@ -47,6 +47,7 @@ trap 'kill -USR1 $training' USR1
 while wait $training; code=$?; kill -0 $training 2>/dev/null; do :; done  # a signal ends `wait`, too
 
 if [ $code = 75 ]; then  # saved, but not finished
+    echo "job $SLURM_JOB_ID goes back into the queue, and will continue by itself"
     scontrol requeue "$SLURM_JOB_ID"
 elif [ $code = 138 ]; then
     echo "SIGUSR1 came before the run had begun: expected a --time that is longer than the two minutes of --signal"

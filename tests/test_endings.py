@@ -479,3 +479,10 @@ def test_calls_are_counted_alike_however_a_program_is_started(launch, tmp_path):
         out, err = launch(2, *command, MPITRAIN_CHECK="0").communicate(timeout=20)
         told.append(re.findall(r"collective \d+|after \d+ collective", out + err))
     assert told[0] == told[1] != []
+
+
+def test_an_error_that_nobody_has_waited_for_ends_a_job_whose_world_stays_open(launch, tmp_path):
+    (tmp_path / "script.py").write_text(SCRIPT + "work = world.background(lambda: 1 / 0)\nwhile not work.test(): pass")
+    process = launch(2, "script.py")
+    assert "ZeroDivisionError" in process.communicate(timeout=30)[1]
+    assert process.returncode != 0

@@ -246,6 +246,7 @@ def test_what_mpitrain_has_launched_is_saved_on_any_signal(launch, tmp_path, end
     out, err = process.communicate(timeout=60)
     assert process.returncode == 128 + ending, out + err
     assert re.search(r"mpitrain: saved at step \d+", out + err)
+    assert "non-zero status" not in out + err
     assert any(tmp_path.glob("runs/*/checkpoints/*/manifest.json"))
 
 

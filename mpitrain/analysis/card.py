@@ -20,7 +20,7 @@ from functools import partial
 from inspect import isfunction, unwrap
 from math import prod
 
-from mpitrain.analysis.prove import Proof, prove
+from mpitrain.analysis.prove import Proof
 from mpitrain.analysis.replay import rounds
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE
@@ -123,13 +123,9 @@ BOUNDS = ("{}", "{} * ceil_log2(p)", "{} * p", "{} * p * p")
 """From the slowest to the fastest that grows."""
 
 
-MOST = 16
-"""Ranks up to which is measured: with every root, more would take long."""
-
-
-def measured(algorithm: Algorithm, sizes: Sequence[int]) -> dict[str, str]:
-    """The lines of the card, as proofs at these sizes say."""
-    proofs = [prove(schedule) for size in sizes if size <= MOST for schedule in algorithm.schedules(size)]
+def measured(proofs: Sequence[Proof]) -> dict[str, str]:
+    """The lines of the card, as these proofs of one algorithm say."""
+    algorithm = proofs[0].schedule.algorithm
     counted = [costs(proof) for proof in proofs]
     return {
         **{

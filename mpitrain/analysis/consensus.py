@@ -67,6 +67,19 @@ def takes_means(algorithm: Algorithm, size: int) -> bool:
 
 
 @lru_cache(maxsize=64)
+def joins_all(algorithm: Algorithm, size: int) -> bool:
+    """Whether every rank hears of every other one in the end: rank 0 reaches all, and all reach rank 0."""
+    programs = algorithm.schedule(size).programs
+    for side in ("send", "recv"):
+        reached, new = {0}, {0}
+        while new:
+            new = {action.peer for rank in new for step in programs[rank] for action in getattr(step, side)} - reached
+            reached |= new
+        if len(reached) < size:
+            return False
+    return True
+
+
 def consensus(algorithm: Algorithm, size: int) -> Consensus:
     """Of a gossip, round after round."""
     count = rounds_of(algorithm, size)

@@ -5,6 +5,7 @@ import signal
 import sys
 import time
 from difflib import get_close_matches
+from importlib import import_module
 from typing import NoReturn
 
 from cyclopts import App, ArgumentCollection, CycloptsError, Group, Parameter, UnknownOptionError, UnusedCliTokensError
@@ -38,7 +39,7 @@ HABITS = {
     "--gradient-accumulation-steps": "use --microbatches", **dict.fromkeys(("-H", "--hostfile"), "use --hosts a:8,b:8"),
     "--tp": "use --mesh tensor=N", "--pp": "use --mesh pipeline=N",
     **dict.fromkeys(("--mem", "--ntasks", "--qos", "--constraint", "--cpus-per-task"), SITE),
-    "--gres": "use --gpus-per-node N",
+    "--gres": "use --gpus-per-node N", "--mpi": "mpitrain run chooses it for srun; --dry-run shows which",
 }  # fmt: skip
 """What people type who know other programs, and how to train so here."""
 
@@ -80,11 +81,9 @@ def main(arguments: list[str] | None = None) -> NoReturn:
     """Run a command and exit: 0, 1 if training failed, 2 for what the user can mend (one line, from rank 0 only)."""
     launched = environment_rank(os.environ)
     arguments = sys.argv[1:] if arguments is None else arguments
-    if arguments[:1] == ["exec"]:
-        from mpitrain.cli.exec import with_delimiter
-
-        arguments = with_delimiter(arguments)
-    elif launched is not None and launched.rank != 0:
+    if arguments[:1] in (["exec"], ["run"]):
+        arguments = import_module(f"mpitrain.cli.{arguments[0]}").with_delimiter(arguments)
+    if arguments[:1] != ["exec"] and launched is not None and launched.rank != 0:
         sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - as long as the process
     try:
         names = [name for names in COMMANDS.values() for name in names]

@@ -21,6 +21,7 @@ def draw(
     microbatches: Whole = 8,
     html: Annotated[Path | None, Parameter(negative="")] = None,
     network: str | None = None,
+    code: bool = True,
 ) -> None:
     """Draw an algorithm: what each rank sends to which other rank, round by round. Or a pipeline: what each stage does.
 
@@ -44,13 +45,15 @@ def draw(
         Write a page for a browser to this file instead: play the rounds one by one, or two algorithms side by side.
     network
         For the page, on which network: a TOML file, or one that is included, such as cluster. Default: flat.
+    code
+        Show the code on the page. Use --no-code for students who will write it.
     """
     if network is not None and (html is None or collective == "pipeline"):
         raise UsageError("draw --network: expected --html too, and no pipeline: it sets the times that a page shows")
     if html is not None:
         check_writable("--html", html)
     if collective == "pipeline":
-        draw_pipelines(algorithm, ranks, microbatches, html)
+        draw_pipelines(algorithm, ranks, microbatches, html, code)
         return
     from mpitrain.analysis.prove import applicable
 
@@ -68,7 +71,7 @@ def draw(
             missing.append(error)
     if not known:
         raise missing[0]
-    faults = as_text(known, ranks, root) if html is None else as_page(known, ranks, root, network, html)
+    faults = as_text(known, ranks, root) if html is None else as_page(known, ranks, root, network, html, code)
     for refusal in missing:
         print(f"left out: {refusal}", flush=True)
     if faults:
@@ -91,7 +94,9 @@ def as_text(found: list[Algorithm], ranks: int, root: int) -> list[ScheduleError
     return faults
 
 
-def as_page(found: list[Algorithm], ranks: int, root: int, network: str | None, path: Path) -> list[ScheduleError]:
+def as_page(
+    found: list[Algorithm], ranks: int, root: int, network: str | None, path: Path, code: bool
+) -> list[ScheduleError]:
     """The same as a page."""
     from mpitrain.cli.price import network_of
     from mpitrain.pages.film import film
@@ -99,11 +104,11 @@ def as_page(found: list[Algorithm], ranks: int, root: int, network: str | None, 
 
     on = network_of(network)
     made = [film(one, ranks, on, root) for one in found]
-    write_page(path, films(", ".join(str(one) for one in found[:3]), [picture for picture, _ in made]))
+    write_page(path, films(", ".join(str(one) for one in found[:3]), [picture for picture, _ in made], code))
     return [fault for _, fault in made if fault]
 
 
-def draw_pipelines(name: str | None, stages: int, microbatches: int, html: Path | None) -> None:
+def draw_pipelines(name: str | None, stages: int, microbatches: int, html: Path | None, code: bool) -> None:
     from mpitrain.pages.film import pipeline
     from mpitrain.pages.page import films
     from mpitrain.parallel.pipeline_schedules import SCHEDULES
@@ -113,7 +118,7 @@ def draw_pipelines(name: str | None, stages: int, microbatches: int, html: Path 
     if html is None:
         print("\n\n".join(drawn(name, stages, microbatches) for name in names))
     else:
-        write_page(html, films("pipelines", [pipeline(name, stages, microbatches) for name in names]))
+        write_page(html, films("pipelines", [pipeline(name, stages, microbatches) for name in names], code))
 
 
 def write_page(path: Path, text: str, option: str = "--html") -> None:

@@ -27,6 +27,7 @@ def gallery(folder: Path, /, *, ranks: Ranks = 8, network: str | None = None) ->
     on = network_of(network)
     try:
         folder.mkdir(parents=True, exist_ok=True)
+        print("proving, pricing and drawing all algorithms: this takes half a minute", flush=True)
         for name, text in pages(ranks, on):
             (folder / name).write_text(text, encoding="utf-8")
     except OSError as error:

@@ -27,6 +27,7 @@ def prove(collective: str | None = None, *, algorithm: str | None = None, ranks:
     """
     from mpitrain.analysis import card
     from mpitrain.analysis.card import measured
+    from mpitrain.analysis.consensus import joins_all
     from mpitrain.analysis.prove import applicable, shown, with_sizes
     from mpitrain.analysis.prove import prove as proved
 
@@ -53,12 +54,14 @@ def prove(collective: str | None = None, *, algorithm: str | None = None, ranks:
             seconds = time.perf_counter() - began
             roots = ", all roots" if found.rooted else ""
             print(f"{found!s:34} proved at sizes {shown(sizes)}{roots} ({seconds:.2f} s)")
+            if family == "gossip" and (apart := [size for size in sizes if not joins_all(found, size)]):
+                print(f"    but at sizes {shown(apart)} some ranks never hear of others")
             claims = card.claims(found)
             if not claims.keys() >= set(card.LINES):
                 lacks = "its card lacks lines" if claims else "it has no card yet"
                 chosen = "".join(f", with {name}={spell(value)}" for name, value in found.parameters)
                 print(f"    {lacks}: this one was measured{chosen}; you can copy it into the docstring\n")
-                claims = measured(found, sizes) | claims
+                claims = measured(proofs) | claims
             claims["alike"] = "yes" if all(proof.alike for proof in proofs) else "no"
             claims["order"] = "rank" if all(proof.ordered for proof in proofs) else "any"
             for name, claim in claims.items():

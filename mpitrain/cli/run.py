@@ -9,17 +9,42 @@ import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain
+from itertools import chain, pairwise
 from pathlib import Path
+from tempfile import gettempdir
 from typing import IO, Annotated
+from uuid import uuid4
 
 from cyclopts import Parameter
 
 from mpitrain.cli import COMMANDS
 from mpitrain.cli.options import train_options
 from mpitrain.errors import UsageError
+from mpitrain.launch.environment import SAVED
 from mpitrain.launch.hosts import check_alike, hosts_of
 from mpitrain.launch.launcher import plan, survey
+
+FLAGS = ("--survive", "--dry-run")
+"""Options without a value."""
+
+
+def with_delimiter(arguments: list[str]) -> list[str]:
+    """What follows a program is the program's, even -n. Options of training may stand among ours."""
+    for place, (before, word) in enumerate(pairwise(arguments), 1):
+        if word == "--" or (word != "exec" and word in chain(*COMMANDS.values())):
+            break
+        is_value = before.startswith("-") and "=" not in before and before not in FLAGS and not before[2:].isdigit()
+        if not is_value and (word == "exec" or is_python(word) or is_program(word)):
+            return [*arguments[:place], "--", *arguments[place:]]
+    return arguments
+
+
+def is_python(word: str) -> bool:
+    return Path(word).name in ("python", "python3")
+
+
+def is_program(word: str) -> bool:
+    return word == "-m" or (word.endswith(".py") and not word.startswith("-"))
 
 
 def run(
@@ -33,7 +58,8 @@ def run(
 ) -> int:
     """Train under the MPI launcher that fits this machine: mpitrain run -n 8 [train options]
 
-    Other programs, too: mpitrain run -n 8 program.py. They run as with `mpitrain exec`.
+    Other programs, too: mpitrain run -n 8 program.py. They run as with `mpitrain exec`; all that follows the
+    name of a program goes to it.
 
     The launcher is srun in a SLURM job, else the mpirun of the installed MPI wheel, else the machine's own. Options
     that it needs are added, such as permission for root or for more ranks than cores.
@@ -55,10 +81,10 @@ def run(
         Only print the command, and why it was chosen.
     """
     interpreter = list[str]()
-    if Path(next(iter(arguments), "")).name in ("python", "python3"):
+    if arguments and is_python(arguments[0]):
         interpreter, program = options_of_python(arguments[1:])
         arguments = ("exec", *program)
-    elif arguments and (arguments[0] == "-m" or arguments[0].endswith(".py")):
+    elif arguments and is_program(arguments[0]):
         if arguments[0] != "-m" and not Path(arguments[0]).exists():
             raise UsageError(f"{arguments[0]}: no such file, expected a program")
         arguments = ("exec", *arguments)
@@ -122,6 +148,8 @@ def saved_on_interrupt(command: Sequence[str], environment: Mapping[str, str], r
     """Run Open MPI's launcher where no signal reaches it but ours. On Ctrl-C, SIGTERM or SIGHUP it would end its ranks
     before they could save the run; so the first of these becomes SIGUSR1, which asks the ranks to do so. The next ones
     are passed on. Gives the exit code. `reads`: the ranks' program may read what is typed."""
+    saved = Path(gettempdir()) / f"mpitrain-saved-{uuid4().hex}"
+    environment = {**environment, SAVED: str(saved)}
     typed = reads and sys.stdin is not None and sys.stdin.isatty()
     with subprocess.Popen(
         command, env=environment, stdin=subprocess.PIPE if typed else None if reads else subprocess.DEVNULL,
@@ -132,6 +160,8 @@ def saved_on_interrupt(command: Sequence[str], environment: Mapping[str, str], r
         def hear(number: int, frame: object) -> None:
             if number != signal.SIGUSR1 and not ending:
                 ending.append(number)
+                with suppress(OSError):
+                    saved.touch()
                 told = f"mpitrain: asked the ranks to {'' if reads else 'save the run and to '}end"
                 print(f"{told}; a second signal ends them at once", file=sys.stderr, flush=True)
                 number = signal.SIGUSR1
@@ -144,9 +174,12 @@ def saved_on_interrupt(command: Sequence[str], environment: Mapping[str, str], r
         if typed:
             threading.Thread(target=pass_on_typed, args=(launcher.stdin,), daemon=True).start()
         code = launcher.wait()
+        if saved.exists():
+            code = code or (os.EX_TEMPFAIL if saved.read_text() else 0)
+            saved.unlink()
         if code in (128 + signal.SIGKILL, -signal.SIGKILL):
-            saved = "" if reads else "; `mpitrain runs` shows what is saved, --resume RUN continues it"
-            print(f"mpitrain: {'a rank' if code > 0 else 'the launcher'} was killed{saved}")
+            remedy = "" if reads else "; `mpitrain runs` shows what is saved, --resume RUN continues it"
+            print(f"mpitrain: {'a rank' if code > 0 else 'the launcher'} was killed{remedy}")
         if code and ending:
             return 128 + ending[0]
         return code if code >= 0 else 128 - code

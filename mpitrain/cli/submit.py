@@ -217,6 +217,7 @@ exit $code
 
 REQUEUE = """
 if [ $code = 75 ]; then  # saved, but not finished
+    echo "job $SLURM_JOB_ID goes back into the queue, and will continue by itself"
     scontrol requeue "$SLURM_JOB_ID"
 fi"""
 
@@ -230,4 +231,6 @@ trap 'scontrol show job "$SLURM_JOB_ID" | grep -q JobState=CANCELLED && scancel 
 CHAINED = """
 if [ $code != 75 ]; then  # finished, or wrong: not to be continued
     scancel "$next"
+else
+    echo "job $next will continue this run"
 fi"""

@@ -179,7 +179,10 @@ def grade(folder: Path, out: Path | None) -> int:
         print(f"\nLesson {number}: {LESSONS[number].title}")
         table(folder, [one for one in found if one.lesson == number])
     if others:
-        print(f"\nNo exercises, by their names and first lines: {', '.join(others)}")
+        print(f"\nNot marked, since the lesson is unknown: {', '.join(others)}")
+    students = {path.name for path in folder.iterdir() if path.is_dir() and not path.name.startswith((".", "__"))}
+    if absent := students - {one.student for one in found}:
+        print(f"\nStudents without an exercise, and so without marks: {', '.join(sorted(absent))}")
     if out is not None:
         write_asked("--json", out, f"{json.dumps([one.as_json() for one in found], indent=2)}\n")
     return 0

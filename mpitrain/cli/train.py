@@ -19,7 +19,7 @@ from mpitrain.launch.environment import SURVIVE, environment_rank
 from mpitrain.training.config import Config
 from mpitrain.training.loop import train as train_all
 from mpitrain.training.run_folder import RunFolder
-from mpitrain.training.signals import Signals
+from mpitrain.training.signals import Signals, for_launcher
 from mpitrain.world import World
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ def train(
         from mpitrain.engines.mpi.survivors import leave
 
         leave(code)
-    return code
+    return for_launcher(code)
 
 
 def train_virtual(config: Config, resumed: Path | None, folder: Path | None = None) -> int:

@@ -1,5 +1,6 @@
 """How it begins: `init` picks the world of this process, and the engine that moves its data."""
 
+import atexit
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -54,7 +55,9 @@ def init(
         from mpitrain.tuning.measured import read_tables
 
         read_tables(tuning)  # nothing to choose from it here, but what is wrong with it is said
-        return SoloWorld()
+        solo = SoloWorld()
+        atexit.register(solo.progress.report_unheard)
+        return solo
     from mpitrain.engines.watch import starting
 
     limits = starting.limits_of(os.environ, stall_warn, stall_abort)
@@ -82,6 +85,7 @@ def init(
     end_waits_on_interrupt(world)
     end_with_launcher()
     watch(limits)
+    atexit.register(world.progress.report_unheard)
     world.progress.tally.count_anew()
     RECORDER.of(world.rank, world.size)
     if folder := os.environ.get("MPITRAIN_RECORD"):

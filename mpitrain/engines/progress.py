@@ -13,6 +13,7 @@ works move on in one of these ways, which MPITRAIN_PROGRESS chooses:
 A call that blocks inside the MPI library moves nothing of ours. The thread does so meanwhile, whatever is chosen.
 """
 
+import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -192,3 +193,12 @@ class Progress:
                 work.wait()
         for work in tuple(self.unheard):
             work.wait()
+
+    def report_unheard(self) -> None:
+        """The program ends with this world open: an error that nobody has heard of is one that nobody has caught."""
+        for work in tuple(self.unheard):
+            try:
+                if work.test():
+                    work.wait()
+            except Exception as error:
+                sys.excepthook(type(error), error, error.__traceback__)

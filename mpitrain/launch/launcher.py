@@ -174,7 +174,7 @@ def survey(environment: Mapping[str, str]) -> Machine:
         root=os.geteuid() == 0,
         launcher=_wheel_launcher() or _path_launcher(environment),
         slurm_kinds=_slurm_kinds() if "SLURM_JOB_ID" in environment else frozenset(),
-        terminal=terminal_size(sys.stdout.fileno()),
+        terminal=terminal_size(1),
     )
 
 

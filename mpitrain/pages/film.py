@@ -361,4 +361,4 @@ def play(
         pipeline(one, ranks, microbatches) if isinstance(one, str) else film(one, ranks, on, root)[0]
         for one in algorithms
     ]
-    return films(", ".join(map(str, algorithms)), found if code else [one | {"code": []} for one in found])
+    return films(", ".join(map(str, algorithms)), found, code)

@@ -51,6 +51,7 @@ def page(title: str, body: str, figures: Mapping[str, Figure] | None = None) -> 
 """)
 
 
-def films(title: str, found: Sequence[Mapping[str, Any]]) -> Page:
-    """A page of films, of which one is shown, or two on one clock."""
+def films(title: str, found: Sequence[Mapping[str, Any]], code: bool = True) -> Page:
+    """A page of films, of which one is shown, or two on one clock; with their `code`, or without."""
+    found = found if code else [{**one, "code": []} for one in found]
     return page(title, '<main id="films"></main>', {"films": Figure("films", found)})

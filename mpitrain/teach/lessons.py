@@ -153,31 +153,32 @@ RING = {
     "adds to .* holds nothing yet": "There is nothing to add to: use Copy.",
     "second time": "In the first lap sums grow: Reduce. In the second lap finished sums go around: Copy.",
     "lacks the data": LAP,
-    "holds nothing yet": "In step k a rank sends on the chunk that it has received in the step before.",
+    "holds nothing yet": "In step k a rank forwards the chunk that it has received in the step before.",
     "Both must name": "If you send chunk 3, your right neighbour must receive into chunk 3.",
     "yields a generator|'Algorithm' object": "To do the steps of another function: "
     "yield from my_reduce_scatter(rank, size).",
 }
 
 ONE_CHUNK = "Send one chunk in each step."
+NEIGHBOUR = ("1", "In a ring, a rank sends to its right neighbour only.")
 ELSEWHERE = r"; rank \d+ had the full sum"
 
 RINGS = (
     Steps(
-        "my_reduce_scatter", "reduce_scatter", 4, ("p - 1", LAP), ("n * (p - 1) / p", ONE_CHUNK),
+        "my_reduce_scatter", "reduce_scatter", 4, ("p - 1", LAP), ("n * (p - 1) / p", ONE_CHUNK), peers=NEIGHBOUR,
         hints={ELSEWHERE: "The sum is complete, but at another rank: start with another chunk."} | RING | {
-            "second time": "Send on the chunk that you have received in the step before: it holds the sum so far.",
-            "lacks the data": "Check three things. A rank sends on the chunk that it has received in the step before. "
+            "second time": "Forward the chunk that you have received in the step before: it holds the sum so far.",
+            "lacks the data": "Check three things. A rank forwards the chunk that it has received in the step before. "
             "It adds what comes: Reduce, not Copy. There are size - 1 steps.",
         },
     ),
     Steps(
-        "my_allgather", "allgather", 3, ("p - 1", LAP), ("n * (p - 1) / p", ONE_CHUNK),
-        hints=RING | {"lacks the data": "Send on what has come in the step before, size - 1 times."},
+        "my_allgather", "allgather", 3, ("p - 1", LAP), ("n * (p - 1) / p", ONE_CHUNK), peers=NEIGHBOUR,
+        hints=RING | {"lacks the data": "Forward what has come in the step before, size - 1 times."},
     ),
     Steps(
         "my_allreduce", "allreduce", 3, ("2 * (p - 1)", "Two laps are enough: one to sum, one to tell all."),
-        ("2 * n * (p - 1) / p", ONE_CHUNK),
+        ("2 * n * (p - 1) / p", ONE_CHUNK), peers=NEIGHBOUR,
         hints={ELSEWHERE: "The sum is complete, but not everywhere: let it go around once more."} | RING | {
             "second time": "First comes the lap that sums, by Reduce, then the one that hands out the sums, by Copy: "
             "my_reduce_scatter, then my_allgather.",

@@ -112,6 +112,8 @@ class Steps:
     rounds: tuple[str, str] | None = None
     bytes: tuple[str, str] | None = None
     far: tuple[str, str] | None = None
+    peers: tuple[str, str] | None = None
+    """The same for the ranks that one rank sends to."""
     weights: Callable[[int], np.ndarray] | None = None
     """Of a gossip, for so many ranks: row r says how much of each rank's value is in what rank r ends with."""
     hints: Mapping[str, str] = field(default_factory=dict)
@@ -149,6 +151,7 @@ class Steps:
                 (_at_one_rank(schedule), None if self.weights else self.rounds, "messages at one rank"),
                 (sent, self.bytes, "times the data from one rank"),
                 (_into_nodes(schedule), self.far, f"messages into a node of {NODE} ranks"),
+                (_receivers(schedule), self.peers, "receivers for one rank"),
             ):
                 if limit is not None and costs > (least := evaluate(limit[0], schedule)):
                     enough = f"{float(least):.3g} {'is' if least == 1 else 'are'} enough"
@@ -178,6 +181,11 @@ def _at_one_rank(schedule: Schedule) -> int:
     return max(
         sum(len(getattr(step, part)) for step in program) for program in schedule.programs for part in ("send", "recv")
     )
+
+
+def _receivers(schedule: Schedule) -> int:
+    """The most ranks that one sends to."""
+    return max(len({send.peer for step in program for send in step.send}) for program in schedule.programs)
 
 
 def _into_nodes(schedule: Schedule) -> int:

@@ -56,6 +56,7 @@ class Origin(NamedTuple):
     blas_threads: int
     configuration: str  # `Config.mathematics`
     samples: Form
+    data: str = ""  # a checksum of some samples
 
     @property
     def global_batch(self) -> int | None:

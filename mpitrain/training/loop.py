@@ -23,12 +23,13 @@ from mpitrain.errors import Diverged, UsageError
 from mpitrain.files import read_json
 from mpitrain.launch.environment import SURVIVE
 from mpitrain.nn.layer import described
+from mpitrain.optim import SCALINGS
 from mpitrain.training.build import build
 from mpitrain.training.checkpoint import Checkpoint, Origin, Weights, Writer, newest, read, write_weights
 from mpitrain.training.config import Config, every
 from mpitrain.training.display import display, terminal
 from mpitrain.training.run_folder import RunFolder, tensorboard_writer
-from mpitrain.training.signals import Asked, Questions, Signals
+from mpitrain.training.signals import Asked, Questions, Signals, for_launcher
 from mpitrain.training.summary import apart, ranks_as, show, summarise
 from mpitrain.training.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.timeline import Timeline
@@ -198,6 +199,12 @@ def fit(
                 agreed=True,
             )
         totals = _loaded(trainer, saved)
+        if saved is not None and trainer.done > trainer.batches.last:
+            raise UsageError(
+                f"{path} is at step {trainer.done}, and this run ends at {trainer.batches.last}: choose another "
+                f"folder, or remove that one",
+                agreed=True,
+            )
         if saved is not None and trainer.done == trainer.batches.last:
             whole = folder is not None and folder.weights.exists() and folder.summary.exists()
             told = texts(world, folder.summary.read_text() if folder is not None and whole else "")[0]
@@ -218,7 +225,7 @@ def fit(
         )  # fmt: skip
         summary = run.to_the_end(began)
     if summary is None:
-        sys.exit(signals.code)
+        sys.exit(for_launcher(signals.code))
     return summary
 
 
@@ -226,11 +233,20 @@ def _about(trainer: Trainer) -> str:
     """What a run is known by that `fit` may continue, one thing a line."""
     network = hashlib.sha256(repr(trainer.model).encode()).hexdigest()[:8]
     return (
-        f"data {trainer.samples.name} {' '.join(f'{number:.4g}' for number in trainer.shown)}\n"
+        f"data {trainer.samples.name} (checksum {_fingerprint(trainer)})\n"
         f"a network of {trainer.portion.whole.count} parameters ({network})\n"
         f"{described(trainer.update.optimiser)}, lr {trainer.lr(0):g}, clip {trainer.update.clip:g}\n"
         f"global batch {trainer.global_batch}, seed {trainer.seed}, {trainer.precision}\n"
     )
+
+
+def _fingerprint(trainer: Trainer) -> str:
+    """By which other data are noticed: what ranks compare of them, and some 256 targets from all over the samples."""
+    samples, digest = trainer.samples, hashlib.sha256(" ".join(f"{number:.4g}" for number in trainer.shown).encode())
+    spread = np.arange(0, samples.count, -(-samples.count // 256))
+    for start in range(0, len(spread), 16):  # inputs may be large
+        digest.update(samples.batch(spread[start : start + 16])[1].tobytes())
+    return digest.hexdigest()[:8]
 
 
 def _reopened(world: World, resumed: Path | None, into: Path | None) -> RunFolder | None:
@@ -256,6 +272,8 @@ def _loaded(trainer: Trainer, saved: Checkpoint | None) -> EpochTotals:
             left = trainer.load_state(*saved.states)
             if left and trainer.world.rank == 0:
                 print(f"{saved.path}: not carried over, since this strategy has none: {', '.join(left)}", flush=True)
+            if trainer.world.rank == 0 and saved.origin.data not in ("", _fingerprint(trainer)):
+                print(f"{saved.path}: the data have changed since; the run continues on the new ones", flush=True)
             totals = EpochTotals.of(saved.states[0].get("epoch", np.empty(0)))
             theirs = not trainer.strategy.alike and trainer.mesh.at["data"] > 0  # the first replica has all
             return EpochTotals(seconds=totals.seconds) if theirs else totals
@@ -279,6 +297,10 @@ def _begun(world: World, config: Config, folder: RunFolder | None, trainer: Trai
         if config.progress != "none":
             ranks = ranks_as(world.size, str(trainer.mesh))
             print(f"{config.model} on {trainer.samples.name}, ranks: {ranks}, in {folder.path}", flush=True)
+            recipe, batch = config.recipe, trainer.global_batch
+            scaled = SCALINGS[recipe.scaling](recipe.lr, batch, recipe.base_batch)
+            if recipe.lr not in (scaled, replace(config, lr=None).recipe.lr):  # not what was typed
+                print(f"--lr {recipe.lr:g} is for a batch of {recipe.base_batch}: {scaled:.3g} for this one of {batch}")
         return folder
     print(f"{folder.path} continues at step {trainer.done} of {trainer.batches.last}", flush=True)
     folder.write_config(config)
@@ -308,6 +330,7 @@ class Run:
             agreed(trainer.world, lambda: RECORDER.keep(self.path.calls, trainer.world.rank, trainer.world.size))
         self.writer = Writer(trainer.world, self.path.checkpoints, keep, since=trainer.done)
         self.form = Form.of(trainer.samples)
+        self.data = _fingerprint(trainer) if trainer.world.rank == 0 else ""  # which writes the manifests
         self.written = 0.0  # by so many ranks
         epochs = trainer.batches.epochs - trainer.done // trainer.steps_an_epoch
         self.timeline = Timeline(trainer.mesh.worlds, folder.timeline if folder else None, max(1, epochs))
@@ -479,7 +502,8 @@ class Run:
         state, totals = trainer.state(), self._all_totals()
         if trainer.world.rank == 0:
             state["epoch"] = totals.state()
-        self.writer.begin(Origin(trainer.done, trainer.world.size, blas_threads(), self.about, self.form), state)
+        origin = Origin(trainer.done, trainer.world.size, blas_threads(), self.about, self.form, self.data)
+        self.writer.begin(origin, state)
         if self.network is not None or trainer.pace is not None:
             self.writer.finish()
         self.written = 0.0

@@ -109,7 +109,7 @@ def show(console: Console, summary: dict[str, Any], folder: str, score: Score) -
     table = Table(show_header=False, title=f"summary{since}", title_justify="left", title_style="bold")
     alike = "identical on all ranks" if summary["replicas_alike"] else "NOT identical on all ranks"
     if "apart" in summary:
-        alike = f"the mean of all models (distance from it: {summary['apart']:.2g} of its length)"
+        alike = f"the mean of all models (they differ from it by {100 * summary['apart']:.3g} %)"
     network, timed = summary["network"], summary["step_seconds"] is not None
     slowest, waiting = f"rank {summary['slowest_rank']}", summary["waiting_seconds"]
     if waiting is None:

@@ -186,6 +186,7 @@ class Trainer:
         # The ranks whose samples make one gradient.
         self.together = self.mesh["pipeline", "tensor"] if self.strategy.of_own_samples else world
         self.update = self.strategy.update
+        self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
         self._lr = lr
         self.graphed = GraphedPass(self.device, self._whole_pass, self.replica.buffers) if graphs else None
         self.collected = Gradients(self.portion, self.strategy, microbatches)
@@ -216,6 +217,7 @@ class Trainer:
             self.world.sleep((self.slowdown - 1) * (self.world.now() - begun))
         lr, skipping = self.lr(self.done), self.update.loss_scale is not None
         exchanged, moved = self.strategy.step(lr)
+        self._check_vectors()
         exchanged, waits = self._of_all(exchanged, asked), self.portion.waits()
         exchanged = exchanged._replace(overlapped=exchanged.overlapped + sum(ended - begun for begun, ended in waits))
         samples = samples if self.strategy.alike else own
@@ -229,6 +231,15 @@ class Trainer:
         score = self.task.score.of(loss, exchanged.score_sum / predictions)
         ended = self.world.now()
         return StepDone(self.done, epoch + 1, loss, score, samples, lr, begun, ended, exchanged, waits=tuple(waits))
+
+    def _check_vectors(self) -> None:
+        """Network and optimiser are bound to the strategy's vectors: they would never hear of new ones."""
+        for name, vector in self._vectors.items():
+            if getattr(self.strategy, name) is not vector:
+                raise UsageError(
+                    f"strategy {type(self.strategy).__name__}: self.{name} is another array now: expected a change in "
+                    f"place, as in self.{name}[...] = new"
+                )
 
     def _meet(self, pace: OwnPace, begun: float) -> StepDone:
         """Wait for all others: from here on they are at one step."""

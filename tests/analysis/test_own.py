@@ -129,10 +129,14 @@ def test_a_debugger_is_not_sent_away():
     assert seen == [debugger]
 
 
+def measured(algorithm, sizes):
+    return card.measured([prove(schedule) for size in sizes for schedule in algorithm.schedules(size)])
+
+
 @pytest.mark.parametrize("known", [CATALOGUE["allreduce"]["ring"], CATALOGUE["bcast"]["binomial_tree"], ring.allgather])
 def test_a_measured_card_is_the_one_that_the_author_wrote(known):
     """For algorithms whose cards their authors found in papers."""
-    found, written = card.measured(known, range(1, 17)), card.read(known)
+    found, written = measured(known, range(1, 17)), card.read(known)
     assert {name: found[name] for name in found if name != "paper"} == {
         name: written[name] for name in found if name != "paper"
     }
@@ -149,7 +153,7 @@ def test_a_measured_card_knows_pipelines():
             if rank < size - 1:
                 yield Step(send=[Send(rank + 1, segment)])
 
-    assert card.measured(pipeline, range(1, 12))["steps"] == "at most p + 11 if p > 1 else 0"
+    assert measured(pipeline, range(1, 12))["steps"] == "at most p + 11 if p > 1 else 0"
 
 
 def test_a_measured_card_holds_where_no_formula_fits():
@@ -161,7 +165,7 @@ def test_a_measured_card_holds_where_no_formula_fits():
             yield from CATALOGUE["barrier"]["dissemination"](rank, size)
         yield from CATALOGUE["barrier"]["dissemination"](rank, size)
 
-    lines = card.measured(odd, range(1, 17))
+    lines = measured(odd, range(1, 17))
     assert lines["steps"].startswith("at most ")
     odd.steps.__doc__ = "\n".join(f"    {name}  {claim}" for name, claim in lines.items())
     for size in (1, 2, 3, 16, 17, 24, 40):

@@ -215,3 +215,28 @@ def test_proving_needs_neither_mpi_nor_numpy():
         "[m for m in ('mpi4py', 'numpy') if m in sys.modules])"
     )
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "True []\n"
+
+
+@pytest.mark.parametrize("program", ["pi.py", "python -u pi.py", "exec --report pi.py", "-m pi", "-- pi.py"])
+def test_run_leaves_a_program_its_options(here, tmp_path, program):
+    (tmp_path / "pi.py").touch()
+    _, out, _ = here("run", "-n", 2, "--dry-run", *program.split(), "-n", 1000, "--hosts", "a", "--help")
+    assert " -n 2 " in out and out.endswith(" -n 1000 --hosts a --help\n")
+
+
+def test_run_finds_its_options_among_those_of_a_command(here):
+    _, out, _ = here("run", "bench", "allreduce", "--algorithm", "my_ring.py", "-n", 3, "--dry-run")
+    assert " -n 3 " in out and out.endswith(" my_ring.py\n")
+
+
+def test_a_learning_rate_that_was_typed_is_not_scaled_in_silence(here):
+    assert "--lr" not in here("--steps", 1)[1]
+    assert "--lr 0.008 is for a batch of 256: 0.001 for this one of 32\n" in here("--steps", 1, "--lr", 0.008)[1]
+
+
+def test_a_run_says_that_its_data_have_changed(here):
+    inputs, labels = np.random.default_rng(0).random((100, 3), np.float32), np.arange(100) % 2
+    for steps, targets, changed in ((1, labels, False), (2, labels, False), (3, 1 - labels, True)):
+        np.savez("a.npz", features=inputs, labels=targets, test_features=inputs, test_labels=labels)
+        code, out, err = here("--data", "arrays", "--data-dir", "a.npz", "--folder", "it", "--steps", steps)
+        assert (code, "the data have changed since" in out) == (0, changed), err

@@ -145,3 +145,28 @@ def test_the_example_runs_with_and_without_mpi(launch, ranks, total):
     process = launch(ranks, str(EXAMPLE))
     out, err = process.communicate(timeout=60)
     assert (process.returncode, out, err) == (0, f"ranks: {total}\n", "")
+
+
+PAIRS = """
+from mpitrain.collectives.algorithm import collective, whole
+from mpitrain.collectives.mixing import mean_of
+
+@collective("gossip", chunks=whole)
+def pairs(rank, size):
+    other = [rank ^ 1] if rank ^ 1 < size else []
+    yield mean_of(to=other, heard=other)
+"""
+
+
+def test_a_gossip_that_does_not_join_all_ranks_is_named_and_refused(command):
+    _, out, _ = command(PAIRS, "prove", "--algorithm", "my_ring.py", "-n", 6)
+    assert "but at sizes 3-6 some ranks never hear of others" in out
+    for ranks, *more in ((66,), (4, "--compress", "sign")):
+        code, _, err = command(PAIRS, "--strategy", "dpsgd(graph=my_ring.py)", "--hidden", 8, "--virtual", ranks, *more)
+        assert code == 2 and f"on {ranks} ranks some never hear of others" in err
+
+
+@pytest.mark.parametrize("option", ["--code", "--no-code"])
+def test_a_page_may_keep_the_code_to_itself(command, option):
+    command(source(RING), "draw", "--algorithm", "my_ring.py", "--html", "ring.html", option)
+    assert ("yield Step" in Path("ring.html").read_text()) == (option == "--code")

@@ -37,6 +37,7 @@ while wait $training; code=$?; kill -0 $training 2>/dev/null; do :; done  # a si
 [ $code = 0 ] || [ $code = 75 ] || [ ! -d "$run/checkpoints" ] || echo "to continue: mpitrain submit --resume $run"
 
 if [ $code = 75 ]; then  # saved, but not finished
+    echo "job $SLURM_JOB_ID goes back into the queue, and will continue by itself"
     scontrol requeue "$SLURM_JOB_ID"
 fi
 exit $code

@@ -217,13 +217,6 @@ def test_what_nobody_has_waited_for_is_told_at_the_end(monkeypatch, checked, fin
         with pytest.raises(CollectiveMismatch, match="in count; "):
             world.close()
     world.close()
-    world = MPIWorld(MPI.COMM_WORLD)
-    world.background(lambda: 1 / 0)
-    world.barrier()
-    with pytest.raises(ZeroDivisionError):
-        while True:
-            world.progress.wait_for_all()  # as `close` does
-    world.close()
 
 
 # Without checked mode: where calls that differ would else give wrong sums.

@@ -13,6 +13,15 @@ class Mistake(NamedTuple):
 
 
 MISTAKES = (
+    Mistake(3, "my_allgather", """
+@collective("allgather", chunks=per_rank)
+def my_allgather(rank, size):
+    for k in range(1, size):
+        yield Step(send=[Send((rank + k) % size, rank)], recv=[Copy((rank - k) % size, (rank - k) % size)])
+""", """\
+right, but it takes 2 receivers for one rank, with 3 ranks: 1 is enough
+Hint: In a ring, a rank sends to its right neighbour only.
+"""),
     Mistake(2, "my_bcast", """
 @collective("bcast", chunks=whole)
 def my_bcast(rank, size, root):
@@ -74,7 +83,7 @@ def my_reduce_scatter(rank, size):
         )
 """, """\
 my_ring.py:33, 3 ranks, at the end: rank 0's chunk 0 lacks the data of rank 1; no rank ever had the full sum
-Hint: Check three things. A rank sends on the chunk that it has received in the step before. It adds what comes: Reduce, not Copy. There are size - 1 steps.
+Hint: Check three things. A rank forwards the chunk that it has received in the step before. It adds what comes: Reduce, not Copy. There are size - 1 steps.
 """),
     Mistake(3, "my_allreduce", """
 @collective("reduce_scatter", chunks=per_rank)
@@ -279,7 +288,7 @@ def my_reduce_scatter(rank, size):
         yield Step(send=[Send(right, (rank - k) % size)], recv=[Reduce(left, (rank - k - 1) % size)])
 """, """\
 my_ring.py:30, 2 ranks, at the end: rank 0's chunk 0 lacks the data of rank 1; no rank ever had the full sum
-Hint: Check three things. A rank sends on the chunk that it has received in the step before. It adds what comes: Reduce, not Copy. There are size - 1 steps.
+Hint: Check three things. A rank forwards the chunk that it has received in the step before. It adds what comes: Reduce, not Copy. There are size - 1 steps.
 """),
     Mistake(3, "my_allgather", """
 @collective("allgather", chunks=per_rank)
@@ -289,7 +298,7 @@ def my_allgather(rank, size):
         yield Step(send=[Send(right, (rank + k) % size)], recv=[Copy(left, (rank + k - 1) % size)])
 """, """\
 my_ring.py:34, 3 ranks, round 2: rank 1 sends chunk 2, which holds nothing yet: expected a Copy into it before
-Hint: In step k a rank sends on the chunk that it has received in the step before.
+Hint: In step k a rank forwards the chunk that it has received in the step before.
 """),
     Mistake(3, "my_allreduce", """
 @collective("allreduce", chunks=per_rank)

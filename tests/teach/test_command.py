@@ -26,7 +26,7 @@ Ring allreduce: my_ring.py
 
 ✗ my_allgather       0 of 3
     my_ring.py:30, 3 ranks, at the end: rank 0's chunk 1 lacks the data of rank 1
-    Hint: Send on what has come in the step before, size - 1 times.
+    Hint: Forward what has come in the step before, size - 1 times.
 
       0→1: send chunk 0 to rank 1
       2←2: replace chunk 2 by what rank 2 sent
@@ -87,13 +87,17 @@ def test_a_folder_is_graded(capsys):
         (folder / LESSONS[number].file).write_bytes((COURSE / LESSONS[number].folder / file).read_bytes())
     (Path("all") / "eve_my_ring.py").write_text('"""Lesson 3"""\nimport nothing_like_this\n')
     (Path("all") / "Joe_My_Ring (1).py").write_text("")  # as browsers and people name them
+    (Path("all") / "kim").mkdir()
     (Path("all") / "notes.py").write_text("")
     assert teach("grade", "all", json=Path("marks.json")) == 0
     marks = {(one["student"], one["lesson"]): one["points"] for one in json.loads(Path("marks.json").read_text())}
     assert marks == {("ann", 3): 10, ("bob", 3): 0, ("ann", 6): 10, ("eve", 3): 0, ("Joe", 3): 0}
     out = capsys.readouterr().out
     assert "│ ann/my_ring.py " in out and " reduce_ ┃" in out and "…" not in out
-    assert out.endswith("\nNo exercises, by their names and first lines: all/notes.py\n")
+    assert out.endswith(
+        "\nNot marked, since the lesson is unknown: all/notes.py\n"
+        "\nStudents without an exercise, and so without marks: kim\n"
+    )
 
 
 def test_what_is_wrong_is_one_line():

@@ -51,7 +51,8 @@ def test_it_continues_where_it_stopped(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("change", "told"),
     [
-        ({"samples": disc(0.5)}, "data disc"), ({"width": 9}, "a network of 47 parameters"),
+        ({"samples": disc(0.5)}, "data disc"), ({"samples": disc(0.81)}, "data disc"),
+        ({"width": 9}, "a network of 47 parameters"),
         ({"activation": Tanh()}, "a network of "), ({"lr": 0.1}, r"SGD\(.*\), lr 0.1"),
         ({"optimiser": partial(SGD, momentum=0)}, r"SGD\(momentum=0, "), ({"global_batch": 60}, "global batch 60"),
     ],
@@ -61,6 +62,12 @@ def test_another_run_is_not_continued(tmp_path, change, told):
     expected = f"run holds another run, with .*; this one has {told}.*: choose another folder"
     with pytest.raises(UsageError, match=expected):
         fit(trainer(**change), tmp_path / "run")
+
+
+def test_a_longer_run_is_not_taken_for_a_shorter_one(tmp_path):
+    fit(trainer(epochs=2), tmp_path / "run")
+    with pytest.raises(UsageError, match="run is at step 20, and this run ends at 10: choose another folder"):
+        fit(trainer(epochs=1), tmp_path / "run")
 
 
 def test_what_does_not_fit_is_said_once():

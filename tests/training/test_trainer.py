@@ -51,7 +51,7 @@ def test_a_gradient_whose_square_is_none_does_not(step_with, number):
 
 
 class Slow:
-    """Streamed data that take their time; from the third read on they fail, or are no numbers."""
+    """Streamed data that take their time; from the third batch on they fail, or are no numbers."""
 
     streamed = True
 
@@ -62,6 +62,8 @@ class Slow:
         return getattr(self.dataset, name)
 
     def batch(self, indices):
+        if len(indices) < 32:  # no batch, but a look at the data
+            return self.dataset.batch(indices)
         self.reads += 1
         time.sleep(0.1)
         images, labels = self.dataset.batch(indices)

@@ -21,6 +21,6 @@ def my_bcast(rank, size, root):
 
 @collective("allreduce", chunks=whole)
 def my_allreduce(rank, size):
-    """All ranks are to have the sum. Each other node may send one message to the node of rank 0, and get one back."""
+    """All ranks are to have the sum. Every node except the first may send one message to it, and get one back."""
     raise NotImplementedError
     yield Step(send=[Send(0, 0)], recv=[Reduce(0, 0)])

@@ -14,15 +14,14 @@ draw gossip` shows each, and how fast it brings all ranks to one value. Each ste
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from math import isinf
 from typing import Any
 
 import numpy as np
 
-from mpitrain.analysis.consensus import consensus, mixed, rounds_of, takes_means
+from mpitrain.analysis.consensus import joins_all, mixed, rounds_of, takes_means
 from mpitrain.array import Array
+from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import catalogued, gossip_named
-from mpitrain.collectives.source_lines import WATCHED
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast
@@ -40,15 +39,21 @@ class Gossip(OwnModels):
 
     collectives = ("gossip",)
 
-    def mix_by(self, buffer: Array, graph: str, average: int) -> bool:
-        """Make the plans; gives whether all ranks take means."""
+    def graph_named(self, graph: str, average: int) -> Algorithm:
+        """`UsageError` for one on which the models never come together."""
         found, self.average, size = gossip_named(graph), average, self.world.size
-        if size <= WATCHED and not (average or catalogued(found)) and isinf(consensus(found, size).rounds):
+        takes_means(found, size)  # by a proof, which says first if it is wrong
+        if not (average or catalogued(found) or joins_all(found, size)):
             raise UsageError(
                 f"graph {graph}: on {size} ranks some never hear of others, so that their models do not come together: "
                 f"expected a graph that joins all, or average=100, for the mean of all every 100 steps",
                 agreed=True,
             )
+        return found
+
+    def mix_by(self, buffer: Array, graph: str, average: int) -> bool:
+        """Make the plans; gives whether all ranks take means."""
+        found, size = self.graph_named(graph, average), self.world.size
         self.plans = [
             self.world.plan("gossip", buffer, algorithm=found.with_given(round=number))
             for number in range(rounds_of(found, size))
@@ -181,7 +186,7 @@ class Choco(Gossip):
     ):
         """`gamma`: how much of the way to the neighbours' copies it goes in each step."""
         super().__init__(world, layout, updating, **options)
-        found, self.average, self.gamma = gossip_named(graph), average, gamma
+        found, self.gamma = self.graph_named(graph, average), gamma
         if rounds_of(found, world.size) > 1:
             raise UsageError(f"dpsgd(graph={graph}): expected one round with --compress, such as ring", agreed=True)
         if not takes_means(found, world.size):

@@ -218,7 +218,7 @@ def test_a_strategy_from_a_file_of_ones_own(tmp_path):
         strategy_named(f"{path}:Other")
 
 
-MEANS = """
+OWN = """
 from mpitrain.parallel.strategies.own_models import OwnModels
 
 class Blocking(OwnModels):
@@ -234,18 +234,50 @@ class Started(OwnModels):
             work = self.world.start_allreduce(self.masters, "mean")
         work.wait()
         return moved
+
+class Rebinds(OwnModels):
+    def learn(self, lr):
+        self.masters = self.masters - lr * self.gradients
+        return True
+
+class Counts(OwnModels):
+    total, kept = 0, ("total",)
+    def learn(self, lr):
+        assert self.total == self.number / 4
+        self.total += 0.25
+        return True
+
+class KeepsNothingYet(OwnModels):
+    centre, kept = None, ("centre",)
 """
 
 
 @pytest.mark.parametrize("name", ["Blocking", "Started"])
 def test_the_network_reads_what_a_strategy_of_ones_own_has_changed(tmp_path, name):
     """In half precision it computes with a copy. The mean after each step is local SGD, wherever the exchange ends."""
-    (tmp_path / "mine.py").write_text(MEANS)
+    (tmp_path / "mine.py").write_text(OWN)
     weights = []
     for folder, strategy in (("own", f"{tmp_path}/mine.py:{name}"), ("local", "local(every=1)")):
-        run(config(tmp_path / folder, strategy=strategy, precision="bf16", steps=4), 2)
+        summary = run(config(tmp_path / folder, strategy=strategy, precision="bf16", steps=4), 2)
+        assert summary["communicating_seconds"] >= 4 * 1.5e-6  # the latency of a message in each step
         weights.append(load_file(next((tmp_path / folder).glob("*/weights.safetensors")))["fc1.weight"])
     np.testing.assert_array_equal(*weights)
+
+
+@pytest.mark.parametrize(
+    ("name", "told"), [("Rebinds", r"as in self\.masters\[\.\.\.\] = new"), ("KeepsNothingYet", "self.centre is None")]
+)
+def test_a_strategy_that_would_lose_its_numbers_is_refused(tmp_path, name, told):
+    (tmp_path / "mine.py").write_text(OWN)
+    with pytest.raises(UsageError, match=told):
+        run(config(tmp_path / "runs", strategy=f"{tmp_path}/mine.py:{name}"), 2)
+
+
+def test_a_kept_number_may_begin_as_an_integer(tmp_path):
+    (tmp_path / "mine.py").write_text(OWN)
+    settings = config(tmp_path / "runs", strategy=f"{tmp_path}/mine.py:Counts", steps=3)
+    run(settings, 2)
+    assert run(replace(settings, steps=5), 2, *(tmp_path / "runs").iterdir())["steps"] == 5
 
 
 @pytest.mark.parametrize("name", ["adpsgd", "server"])
