@@ -21,11 +21,11 @@ AS_RANK  := --with-mpi $(addprefix -p no:,cacheprovider hypothesispytest xdist)
 JOBS := $(if $(filter mpich,$(MPI)),tests/cli/test_doctor.py,tests/cli tests/benchmarks/test_gpu_check.py) tests/programs $(addprefix tests/test_,autopsy.py endings.py job.py mpi_harness.py stall.py survive.py)
 # Of those the ones whose ranks measure, or move much: one at a time, since a rank that shares its core spins in vain.
 BUSY := $(addprefix tests/,cli/test_bench.py cli/test_bench_plot.py cli/test_bench_step.py cli/test_calibrate.py cli/test_tune.py benchmarks/test_gpu_check.py)
-COURSE := tests/teach/test_notebooks.py tests/teach/test_gradescope.py
+COURSE := tests/programs/test_assignments.py tests/teach/test_notebooks.py tests/teach/test_gradescope.py
 # What has a target of its own.
 APART := $(addprefix tests/,test_pages.py clusters pages/browser $(COURSE:tests/%=%) test_install.py kernels/test_nvrtc.py against_torch frameworks recipes)
 # Plain tests by the thousand that vary a few: for `make test-all`.
-THOROUGH := $(addprefix tests/,analysis/test_estimate.py analysis/test_mutations.py fuzz parallel/test_meshes.py parallel/strategies/test_bytes.py parallel/strategies/test_grid.py parallel/strategies/test_quadratic.py virtual/test_parallel.py virtual/test_soak.py virtual/test_training.py)
+THOROUGH := $(addprefix tests/,analysis/test_effect.py analysis/test_estimate.py analysis/test_mutations.py fuzz parallel/test_meshes.py parallel/strategies/test_bytes.py parallel/strategies/test_grid.py parallel/strategies/test_quadratic.py teach/test_lessons.py virtual/test_collectives.py virtual/test_parallel.py virtual/test_soak.py virtual/test_training.py)
 MPI4PY   := $(addprefix test-mpi4py-,1 2 3 5)
 
 .PHONY: help train test test-all test-thorough test-busy soak fuzz test-plain test-docs test-jobs test-install test-slurm test-cuda test-torch against-torch test-frameworks with-frameworks test-course test-pages test-recipes test-mpich test-mpi4py test-mpi4py-virtual test-mpi4py-exec $(LAUNCHES) $(MPI4PY) lint bench gpu-check clean
@@ -44,13 +44,13 @@ test-all: test test-thorough test-docs test-busy $(filter-out test-mpi-3,$(LAUNC
 
 # What starts no jobs, on all cores at once.
 test-plain: $(VENV)/installed-test
-	$(BIN)/python -m pytest --numprocesses auto $(addprefix --ignore=,$(APART) $(JOBS) $(THOROUGH))
+	$(BIN)/python -m pytest --numprocesses auto --dist worksteal $(addprefix --ignore=,$(APART) $(JOBS) $(THOROUGH))
 
 test-docs: $(VENV)/installed-test  ## what the pages show, and what they tell people to type
 	$(strip $(ROOT) $(BIN)/python -m pytest --numprocesses 4 tests/test_pages.py)
 
 test-thorough: $(VENV)/installed-test
-	$(BIN)/python -m pytest --numprocesses auto $(THOROUGH)
+	$(BIN)/python -m pytest --numprocesses auto --dist worksteal $(THOROUGH)
 
 $(LAUNCHES): test-mpi-%: $(VENV)/installed-test
 	@echo "=== $(ON_RANKS) on $* ranks"
@@ -62,14 +62,14 @@ test-install: $(VENV)/installed-test
 	$(BIN)/python -m pytest tests/test_install.py
 
 test-cuda: $(VENV)/installed-test $(VENV)/installed-test-cuda  ## the CUDA sources by NVIDIA's compiler, without a GPU
-	$(BIN)/python -m pytest --numprocesses auto tests/kernels/test_nvrtc.py
+	$(BIN)/python -m pytest --numprocesses auto --dist worksteal tests/kernels/test_nvrtc.py
 
 # PyTorch, whose usual wheel brings gigabytes of CUDA along, has an environment of its own.
 test-torch:  ## layers, losses and optimisers against PyTorch's
 	$(MAKE) VENV=.venv-torch against-torch
 
 against-torch: $(VENV)/installed-test $(VENV)/installed-test-torch
-	$(BIN)/python -m pytest --numprocesses auto tests/against_torch
+	$(BIN)/python -m pytest --numprocesses auto --dist worksteal tests/against_torch
 
 test-frameworks:  ## Keras and JAX over our ranks
 	$(MAKE) VENV=.venv-frameworks with-frameworks
@@ -85,15 +85,15 @@ test-recipes: $(VENV)/installed-test  ## what the recipes promise, by training: 
 test-asan: $(VENV)/installed-test  ## the kernels on the CPU under AddressSanitizer: reads and writes beside their arrays
 	LD_PRELOAD=$$(g++ -print-file-name=libasan.so) ASAN_OPTIONS=detect_leaks=0:detect_stack_use_after_return=0 \
 	    MPITRAIN_KERNEL_FLAGS='-fsanitize=address -g1' \
-	    $(BIN)/python -m pytest --numprocesses auto tests/kernels --ignore tests/kernels/test_nvrtc.py
+	    $(BIN)/python -m pytest --numprocesses auto --dist worksteal tests/kernels --ignore tests/kernels/test_nvrtc.py
 
 MINUTES ?= 10
 soak: $(VENV)/installed-test  ## random programs, and ranks that are killed and frozen, for MINUTES=10; SEED=1000 goes on elsewhere
 	KILLS=200 $(BIN)/python -m pytest tests/training/test_checkpoint.py -k killed
 	$(BIN)/python tests/soak/soak.py --minutes $(MINUTES) $(addprefix --seed=,$(SEED))
 
-test-course: $(VENV)/installed-test $(VENV)/installed-test-course  ## the course's notebooks, and its zip for Gradescope
-	$(BIN)/python -m pytest $(COURSE)
+test-course: $(VENV)/installed-test $(VENV)/installed-test-course  ## the course's notebooks and assignments, and its zip for Gradescope
+	$(BIN)/python -m pytest --numprocesses 2 $(COURSE)
 
 # Debian's browser, where it can be had; others find theirs on the PATH.
 test-pages: $(VENV)/installed-test $(VENV)/installed-test-pages  ## the pages that mpitrain writes, in a browser
@@ -116,7 +116,7 @@ test-mpich:  ## the tests that need MPI, with MPICH in an environment of its own
 
 # Jobs start and wait most of their time: four at once on two cores. MPICH's ranks spin while they wait: one at a time.
 test-jobs: $(VENV)/installed-test
-	$(BIN)/python -m pytest --numprocesses $(if $(filter mpich,$(MPI)),0,4) $(filter-out $(BUSY),$(JOBS)) $(addprefix --ignore=,$(BUSY))
+	$(BIN)/python -m pytest --numprocesses $(if $(filter mpich,$(MPI)),0,4) $(filter-out $(BUSY),$(JOBS)) $(addprefix --ignore=,$(BUSY) $(COURSE))
 
 test-busy: $(VENV)/installed-test
 	$(BIN)/python -m pytest $(BUSY)
