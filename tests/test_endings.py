@@ -481,8 +481,10 @@ def test_calls_are_counted_alike_however_a_program_is_started(launch, tmp_path):
     assert told[0] == told[1] != []
 
 
-def test_an_error_that_nobody_has_waited_for_ends_a_job_whose_world_stays_open(launch, tmp_path):
-    (tmp_path / "script.py").write_text(SCRIPT + "work = world.background(lambda: 1 / 0)\nwhile not work.test(): pass")
-    process = launch(2, "script.py")
+@pytest.mark.parametrize("how", [(2,), (0, "-m", "mpitrain", "exec", "--virtual", "2")])
+def test_an_error_that_nobody_has_waited_for_ends_a_job_whose_world_stays_open(launch, tmp_path, how):
+    own = "work = world.split(0).background(lambda: 1 / 0)\nwhile not work.test(): pass"
+    (tmp_path / "script.py").write_text(SCRIPT + own)
+    process = launch(*how, "script.py")
     assert "ZeroDivisionError" in process.communicate(timeout=30)[1]
     assert process.returncode != 0

@@ -40,6 +40,8 @@ HABITS = {
     "--tp": "use --mesh tensor=N", "--pp": "use --mesh pipeline=N",
     **dict.fromkeys(("--mem", "--ntasks", "--qos", "--constraint", "--cpus-per-task"), SITE),
     "--gres": "use --gpus-per-node N", "--mpi": "mpitrain run chooses it for srun; --dry-run shows which",
+    **dict.fromkeys(("--oversubscribe", "--allow-run-as-root"), "omit it: mpitrain run adds it where it is needed"),
+    "-x": "set the variable before the command, as in NAME=1 mpitrain run ...",
 }  # fmt: skip
 """What people type who know other programs, and how to train so here."""
 

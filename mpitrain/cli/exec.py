@@ -22,6 +22,7 @@ from mpitrain.errors import CollectiveMismatch, Deadlock, RankFailed, UsageError
 from mpitrain.files import check_writable, write_json
 from mpitrain.launch.environment import environment_rank
 from mpitrain.training.config import Config
+from mpitrain.training.signals import TRY_AGAIN, for_launcher
 
 FLAGS = ("--label", "--report", "--timed", "--torch", "--help", "-h")
 """Options without a value."""
@@ -173,6 +174,10 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
         instead_of_gloo()
     try:
         program()
+    except SystemExit as exiting:
+        if exiting.code != TRY_AGAIN:
+            raise
+        return for_launcher(TRY_AGAIN)
     except Exception as error:
         check_environment(error, command)
         sys.excepthook(type(error), error, of_program(error))  # ours ends the job; the program may have its own

@@ -58,9 +58,10 @@ def prove(collective: str | None = None, *, algorithm: str | None = None, ranks:
                 print(f"    but at sizes {shown(apart)} some ranks never hear of others")
             claims = card.claims(found)
             if not claims.keys() >= set(card.LINES):
-                lacks = "its card lacks lines" if claims else "it has no card yet"
+                missing = ", ".join(line for line in card.LINES if line not in claims)
+                lacks = f"its card lacks {missing}" if claims else "it has no card yet"
                 chosen = "".join(f", with {name}={spell(value)}" for name, value in found.parameters)
-                print(f"    {lacks}: this one was measured{chosen}; you can copy it into the docstring\n")
+                print(f"    {lacks}: a guess for the docstring, which fits these sizes{chosen}; -n tries more\n")
                 claims = measured(proofs) | claims
             claims["alike"] = "yes" if all(proof.alike for proof in proofs) else "no"
             claims["order"] = "rank" if all(proof.ordered for proof in proofs) else "any"

@@ -2,6 +2,7 @@
 
 import ctypes
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -40,7 +41,7 @@ def with_delimiter(arguments: list[str]) -> list[str]:
 
 
 def is_python(word: str) -> bool:
-    return Path(word).name in ("python", "python3")
+    return bool(re.fullmatch(r"python[\d.]*", Path(word).name))
 
 
 def is_program(word: str) -> bool:
@@ -178,7 +179,7 @@ def saved_on_interrupt(command: Sequence[str], environment: Mapping[str, str], r
             code = code or (os.EX_TEMPFAIL if saved.read_text() else 0)
             saved.unlink()
         if code in (128 + signal.SIGKILL, -signal.SIGKILL):
-            remedy = "" if reads else "; `mpitrain runs` shows what is saved, --resume RUN continues it"
+            remedy = "" if reads else "; --resume with the run's folder continues from its last checkpoint"
             print(f"mpitrain: {'a rank' if code > 0 else 'the launcher'} was killed{remedy}")
         if code and ending:
             return 128 + ending[0]

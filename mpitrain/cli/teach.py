@@ -154,7 +154,7 @@ def grade(folder: Path, out: Path | None) -> int:
     """A student is a subfolder, or the first part of a file's name."""
     files, others = list[Path](), list[str]()
     for path in sorted(folder.rglob("*.py")):
-        if path.name.startswith("._"):  # what a Mac adds to its archives
+        if any(part.startswith(".") for part in path.relative_to(folder).parts):  # what Macs and Jupyter add
             continue
         try:
             lesson_of(path)

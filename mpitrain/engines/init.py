@@ -2,6 +2,7 @@
 
 import atexit
 import os
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -56,7 +57,7 @@ def init(
 
         read_tables(tuning)  # nothing to choose from it here, but what is wrong with it is said
         solo = SoloWorld()
-        atexit.register(solo.progress.report_unheard)
+        atexit.register(_as_uncaught, solo.progress.works.raise_unheard)
         return solo
     from mpitrain.engines.watch import starting
 
@@ -85,9 +86,17 @@ def init(
     end_waits_on_interrupt(world)
     end_with_launcher()
     watch(limits)
-    atexit.register(world.progress.report_unheard)
+    atexit.register(_as_uncaught, world.progress.works.raise_unheard)
     world.progress.tally.count_anew()
     RECORDER.of(world.rank, world.size)
     if folder := os.environ.get("MPITRAIN_RECORD"):
         RECORDER.keep(Path(folder), world.rank, world.size)
     return world
+
+
+def _as_uncaught(check: Callable[[], None]) -> None:
+    """What it raises goes to the hook that ends the job, which `atexit` would not call."""
+    try:
+        check()
+    except Exception as error:
+        sys.excepthook(type(error), error, error.__traceback__)

@@ -122,7 +122,7 @@ class EngineWork(Work):
         self.event.ended = self.progress.now()
         self._note.end(self._noted)
         if self._error is not None:
-            self.progress.unheard.append(self)
+            self.progress.unheard[self] = self.progress
         try:
             self.progress.ended(self, self.event)
         finally:

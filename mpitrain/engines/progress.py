@@ -13,7 +13,6 @@ works move on in one of these ways, which MPITRAIN_PROGRESS chooses:
 A call that blocks inside the MPI library moves nothing of ours. The thread does so meanwhile, whatever is chosen.
 """
 
-import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -77,10 +76,17 @@ class Works:
         """`lock`, which its holder may take again: of threads, unless other tasks than those share the works."""
         self.lock = threading.RLock() if lock is None else lock
         self.under_way: list[Moving] = []
+        self.unheard: dict[Any, Progress] = {}  # works whose error nobody has waited for, and functions that still run
         self.mover: Mover | None = None
         self.looked_after = False
         self.stopped: Exception | None = None
         self._blocked = 0  # calls, one within the other
+
+    def raise_unheard(self) -> None:
+        """At the end of the program: an error that nobody has heard of, in a world that is still open."""
+        for work in tuple(self.unheard):
+            if work.test():
+                work.wait()
 
     def move_on(self) -> None:
         """All that nobody moves on already."""
@@ -142,8 +148,8 @@ class Progress:
     def __init__(self, now: Callable[[], float], works: Works):
         self.now, self.works, self.tally = now, works, Tally()
         self.lock, self.under_way = works.lock, works.under_way
+        self.unheard = works.unheard
         self.observers: list[Observer] = []
-        self.unheard: list[Any] = []  # works whose error nobody has waited for, and functions that still run
         self.mode = NONE
 
     def begun(self, work: Moving) -> None:
@@ -165,8 +171,7 @@ class Progress:
 
     def hear(self, work: object) -> None:
         """Its error is raised now, or it has ended without one."""
-        if work in self.unheard:
-            self.unheard.remove(work)
+        self.unheard.pop(work, None)
 
     def observe(self, observer: Observer) -> Callable[[], None]:
         self.observers.append(observer)
@@ -191,14 +196,6 @@ class Progress:
         for work in tuple(self.under_way):
             if work.progress is self:
                 work.wait()
-        for work in tuple(self.unheard):
-            work.wait()
-
-    def report_unheard(self) -> None:
-        """The program ends with this world open: an error that nobody has heard of is one that nobody has caught."""
-        for work in tuple(self.unheard):
-            try:
-                if work.test():
-                    work.wait()
-            except Exception as error:
-                sys.excepthook(type(error), error, error.__traceback__)
+        while own := [work for work, progress in self.unheard.copy().items() if progress is self]:
+            own[0].wait()
+            self.hear(own[0])

@@ -110,8 +110,8 @@ class SoloWorld(ScheduledWorld):
     engines = (engine,)
     tuning = Tuning(JobShape("none", ranks=1, nodes=1, ranks_per_node=1, crowded=False))
 
-    def __init__(self) -> None:
-        super().__init__(NoMessages(Progress(time.perf_counter, Works())))
+    def __init__(self, works: Works | None = None) -> None:
+        super().__init__(NoMessages(Progress(time.perf_counter, works or Works())))
         self._sent: list[tuple[Envelope, np.ndarray]] = []
         self._awaited: list[Taken] = []
 
@@ -156,7 +156,7 @@ class SoloWorld(ScheduledWorld):
 
     def split(self, color: int | None, key: int = 0) -> World | None:
         self._check_color(color)
-        return None if color is None else SoloWorld()
+        return None if color is None else SoloWorld(self.progress.works)
 
     def _choose(self, collective: str, nbytes: int, engine: str = "auto", **call: bool) -> Choice:
         choice = choose(collective, nbytes, self.tuning, engines=("mpi",), **call | {"library": False, "once": False})

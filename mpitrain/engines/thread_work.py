@@ -16,7 +16,7 @@ class ThreadWork(Work):
         self._result: Any = None
         self._error: BaseException | None = None
         self._thread = threading.Thread(target=self._run, name=f"mpitrain {function!r}", daemon=True)
-        progress.unheard.append(self)
+        progress.unheard[self] = progress
         self._thread.start()
 
     def _run(self) -> None:

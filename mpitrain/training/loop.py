@@ -29,7 +29,7 @@ from mpitrain.training.checkpoint import Checkpoint, Origin, Weights, Writer, ne
 from mpitrain.training.config import Config, every
 from mpitrain.training.display import display, terminal
 from mpitrain.training.run_folder import RunFolder, tensorboard_writer
-from mpitrain.training.signals import Asked, Questions, Signals, for_launcher
+from mpitrain.training.signals import Asked, Questions, Signals
 from mpitrain.training.summary import apart, ranks_as, show, summarise
 from mpitrain.training.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.timeline import Timeline
@@ -212,8 +212,9 @@ def fit(
                 if world.rank == 0:
                     print(f"{path} is finished: nothing left to train; remove the folder to start again", flush=True)
                 return dict(read_json(told)) | {"folder": str(path)}
+        if folder is not None:
+            folder.forget_after(trainer.done)  # also of a run that died before it had saved itself
         if folder is not None and saved is not None:
-            folder.forget_after(trainer.done)
             print(f"{path} continues at step {trainer.done} of {trainer.batches.last}", flush=True)
             folder.summary.unlink(missing_ok=True)  # by which an ended run is known
         virtual = getattr(world, "engine", "") == "virtual"  # ranks of one process
@@ -225,7 +226,7 @@ def fit(
         )  # fmt: skip
         summary = run.to_the_end(began)
     if summary is None:
-        sys.exit(for_launcher(signals.code))
+        sys.exit(signals.code)
     return summary
 
 
@@ -297,16 +298,25 @@ def _begun(world: World, config: Config, folder: RunFolder | None, trainer: Trai
         if config.progress != "none":
             ranks = ranks_as(world.size, str(trainer.mesh))
             print(f"{config.model} on {trainer.samples.name}, ranks: {ranks}, in {folder.path}", flush=True)
-            recipe, batch = config.recipe, trainer.global_batch
-            scaled = SCALINGS[recipe.scaling](recipe.lr, batch, recipe.base_batch)
-            if recipe.lr not in (scaled, replace(config, lr=None).recipe.lr):  # not what was typed
-                print(f"--lr {recipe.lr:g} is for a batch of {recipe.base_batch}: {scaled:.3g} for this one of {batch}")
+            _say_rate(config, trainer.global_batch)
         return folder
     print(f"{folder.path} continues at step {trainer.done} of {trainer.batches.last}", flush=True)
+    if config.progress != "none":
+        _say_rate(config, trainer.global_batch)
     folder.write_config(config)
     folder.forget_after(trainer.done)
     folder.summary.unlink(missing_ok=True)  # by which an ended run is known
     return folder
+
+
+def _say_rate(config: Config, batch: int) -> None:
+    """Where the learning rate is not what the options suggest."""
+    recipe, usual = config.recipe, replace(config, lr=None, optimiser=None).recipe
+    scaled = SCALINGS[recipe.scaling](recipe.lr, batch, recipe.base_batch)
+    if recipe.lr not in (scaled, usual.lr):
+        print(f"--lr {recipe.lr:g} is for a batch of {recipe.base_batch}: {scaled:.3g} for this one of {batch}")
+    elif recipe.lr == usual.lr and recipe.optimiser != usual.optimiser:
+        print(f"--lr {recipe.lr:g} is the recipe's for {usual.optimiser}: {recipe.optimiser} may need another one")
 
 
 class Run:

@@ -231,6 +231,7 @@ def test_run_finds_its_options_among_those_of_a_command(here):
 
 def test_a_learning_rate_that_was_typed_is_not_scaled_in_silence(here):
     assert "--lr" not in here("--steps", 1)[1]
+    assert "for sgd: adam may need another one" in here("--steps", 1, "--optimiser", "adam")[1]
     assert "--lr 0.008 is for a batch of 256: 0.001 for this one of 32\n" in here("--steps", 1, "--lr", 0.008)[1]
 
 

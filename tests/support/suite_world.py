@@ -111,7 +111,7 @@ def test_background_work(world):
 def test_close_waits_for_a_function_and_raises_its_error_once(world):
     part = world.split(0)
     if part.rank == 0:
-        part.background(lambda: (part.sleep(0.02), 1 / 0))
+        part.background(lambda: (part.sleep(0.02), part.background(lambda: 1 / 0)))
         with pytest.raises(ZeroDivisionError):
             part.close()
     part.close()

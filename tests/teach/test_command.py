@@ -87,7 +87,8 @@ def test_a_folder_is_graded(capsys):
         (folder / LESSONS[number].file).write_bytes((COURSE / LESSONS[number].folder / file).read_bytes())
     (Path("all") / "eve_my_ring.py").write_text('"""Lesson 3"""\nimport nothing_like_this\n')
     (Path("all") / "Joe_My_Ring (1).py").write_text("")  # as browsers and people name them
-    (Path("all") / "kim").mkdir()
+    (Path("all") / "kim/.ipynb_checkpoints").mkdir(parents=True)
+    (Path("all") / "kim/.ipynb_checkpoints/my_ring-checkpoint.py").touch()
     (Path("all") / "notes.py").write_text("")
     assert teach("grade", "all", json=Path("marks.json")) == 0
     marks = {(one["student"], one["lesson"]): one["points"] for one in json.loads(Path("marks.json").read_text())}

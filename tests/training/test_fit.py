@@ -64,6 +64,12 @@ def test_another_run_is_not_continued(tmp_path, change, told):
         fit(trainer(**change), tmp_path / "run")
 
 
+def test_the_metrics_of_a_run_that_never_saved_itself_are_forgotten(tmp_path):
+    (tmp_path / "metrics.jsonl").write_text('{"step": 999}\n')
+    fit(trainer(), tmp_path)
+    assert '"step": 999' not in (tmp_path / "metrics.jsonl").read_text()
+
+
 def test_a_longer_run_is_not_taken_for_a_shorter_one(tmp_path):
     fit(trainer(epochs=2), tmp_path / "run")
     with pytest.raises(UsageError, match="run is at step 20, and this run ends at 10: choose another folder"):

@@ -209,7 +209,7 @@ class BackgroundWork(Work):
         self._result: Any = None
         self._error: Exception | None = None
         self._waiting: list[Task] = []
-        progress.unheard.append(self)
+        progress.unheard[self] = progress
         rank.spawn(self._run)
 
     def _run(self) -> None:

@@ -95,6 +95,7 @@ def _program(main: Callable[[World], Any], job: Job, rank: Rank, outcome: Outcom
         try:
             outcome.results[rank.number] = main(VirtualWorld(job, everybody, rank.number))
             outcome.seconds = max(outcome.seconds, job.kernel.now)  # type: ignore[assignment]
+            rank.works.raise_unheard()
         except (RankCrashed, GreenletExit):
             pass
         except BaseException as error:

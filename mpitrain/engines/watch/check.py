@@ -212,7 +212,7 @@ class Compared(Work):
             self._plan.progress.tally.collectives -= 1  # it is counted again if it begins
             if calls is not None:
                 self._error = self._check.mismatch(calls)
-                self.progress.unheard.append(self)
+                self.progress.unheard[self] = self.progress
             else:
                 self._begun = self._plan.start()
         self.progress.under_way.remove(self)

@@ -12,6 +12,7 @@ them changes nothing.
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
+from numbers import Integral, Real
 from typing import Any
 
 import numpy as np
@@ -52,8 +53,6 @@ class OwnModels(Strategy):
         self._counted = 0.0  # until when
 
     def begin(self, step: int) -> None:
-        if step == 0:
-            self._kept()  # what could not be continued is refused now
         self.number = step
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
@@ -81,19 +80,24 @@ class OwnModels(Strategy):
 
     @contextmanager
     def _watched(self) -> Iterator[None]:
-        """A user's `learn` may omit `exchanging`: its collectives are timed all the same, and its model is read."""
+        """A user's `learn` may omit `exchanging`: its collectives are timed all the same, and its model is read. What
+        it keeps must fit the values of `__init__`, into which a resumed run reads it."""
 
         def count(event: Event) -> None:
             now = self.world.now()
             self.seconds += now - max(event.begun, self._counted)
             self._counted = now
 
+        before = {name: self._saved(name) for name in self.kept}
         self._counted, end = self.world.now(), self.world.observe(count)
         try:
             yield
         finally:
             end()
         self.publish()
+        for name, was in before.items():
+            if ((new := self._saved(name)).shape, new.dtype) != (was.shape, was.dtype):
+                raise self._cannot_keep(name, f"has changed from {was.shape} {was.dtype} to {new.shape} {new.dtype}")
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
@@ -110,25 +114,29 @@ class OwnModels(Strategy):
         return {}
 
     def own_state(self) -> dict[str, Array]:
-        return super().state() | super().own_state() | self._kept()
+        return super().state() | super().own_state() | {name: self._saved(name) for name in self.kept}
 
-    def _kept(self) -> dict[str, Array]:
+    def _saved(self, name: str) -> np.ndarray:
         """Numbers are all saved as floats: one that begins as 0 may be 0.9 later."""
-        values: dict[str, Any] = {name: getattr(self, name, None) for name in self.kept}
-        for name, value in values.items():
-            if np.asarray(value).dtype.hasobject:
-                raise UsageError(
-                    f"strategy {type(self).__name__}: self.{name} is {value!r:.40}, and is in `kept`: expected a "
-                    f"number or an array from __init__ on, such as np.zeros_like(self.masters)"
-                )
-        return {name: np.asarray(value, float if np.ndim(value) == 0 else None) for name, value in values.items()}
+        value = getattr(self, name, None)
+        if isinstance(value, np.ndarray):
+            return value
+        if not isinstance(value, Real | np.bool_) or (isinstance(value, Integral) and float(value) != int(value)):
+            raise self._cannot_keep(name, f"is {value!r:.40}")
+        return np.asarray(value, float)
+
+    def _cannot_keep(self, name: str, fault: str) -> UsageError:
+        return UsageError(
+            f"strategy {type(self).__name__}: self.{name} {fault}, and is in `kept`: expected a number that a float "
+            f"holds, or an array of one shape and type from __init__ on, such as np.zeros_like(self.masters)"
+        )
 
     def load_state(self, state: Mapping[str, Array]) -> None:
         for name in self.kept:
             value = getattr(self, name)
             if isinstance(value, np.ndarray):
                 value[...] = state[name]
-            elif isinstance(value, int) and state[name] % 1:
+            elif isinstance(value, Integral) and state[name] % 1:
                 setattr(self, name, float(state[name]))
             else:
                 setattr(self, name, type(value)(state[name]))

@@ -249,6 +249,11 @@ class Counts(OwnModels):
 
 class KeepsNothingYet(OwnModels):
     centre, kept = None, ("centre",)
+
+class Grows(Counts):
+    def learn(self, lr):
+        self.total = self.total + self.gradients
+        return True
 """
 
 
@@ -265,7 +270,8 @@ def test_the_network_reads_what_a_strategy_of_ones_own_has_changed(tmp_path, nam
 
 
 @pytest.mark.parametrize(
-    ("name", "told"), [("Rebinds", r"as in self\.masters\[\.\.\.\] = new"), ("KeepsNothingYet", "self.centre is None")]
+    ("name", "told"),
+    [("Rebinds", r"masters\[\.\.\.\] = new"), ("KeepsNothingYet", "self.centre is None"), ("Grows", "has changed")],
 )
 def test_a_strategy_that_would_lose_its_numbers_is_refused(tmp_path, name, told):
     (tmp_path / "mine.py").write_text(OWN)
