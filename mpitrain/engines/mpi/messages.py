@@ -9,8 +9,7 @@ that exchange long messages take turns instead of sending at the same time (`doc
 
 import math
 import os
-from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from collections.abc import Iterator, Sequence
 from math import gcd
 from typing import Any, NamedTuple
 
@@ -106,20 +105,24 @@ class MPIMessenger:
                 yield peer, array[start : start + count]
 
     def test(self, requests: Requests) -> bool:
-        return testing(requests)()
+        """One is asked by itself: that is quicker, and MPICH 5's Testall fails for a persistent collective."""
+        return requests[0].Test() if len(requests) == 1 else MPI.Request.Testall(requests)
 
     def wait(self, requests: Requests) -> None:
         """Never inside MPI, where the watch could not stop a wait that is in vain."""
-        test = testing(requests)
+        works = self.progress.works
         try:
-            if not self.progress.under_way:
-                while not test():
-                    self._idle()
+            if not works.under_way:
+                for request in requests:  # a test of one moves all on, and costs less than Testall
+                    while not request.Test():
+                        if HOGGING or works.stopped:
+                            self._idle()
                 return
-            with self.progress.lock:
-                alone = self.progress.works.all_busy
-                while not test():
-                    self._idle() if alone else self.pause()
+            with works.lock:
+                meanwhile = self._idle if works.all_busy else self.pause
+                for request in requests:
+                    while not request.Test():
+                        meanwhile()
         except BaseException:
             self.leave(requests)
             raise
@@ -131,7 +134,7 @@ class MPIMessenger:
     def forget(self) -> None:
         """Those that are done by now."""
         if self._left:
-            self._left = [requests for requests in self._left if not testing(requests)()]
+            self._left = [requests for requests in self._left if not self.test(requests)]
 
     def _idle(self) -> None:
         self.progress.works.raise_if_stopped()
@@ -208,12 +211,6 @@ class MessageWork(Work):
     def envelope(self) -> Envelope | None:
         arrived = self.message.call == "recv" and self._request == MPI.REQUEST_NULL
         return envelope(self._status) if arrived else None
-
-
-def testing(requests: Requests) -> Callable[[], bool]:
-    """Whether all are done. One is asked by itself: that is quicker, and MPICH 5's Testall fails for a persistent
-    collective."""
-    return requests[0].Test if len(requests) == 1 else partial(MPI.Request.Testall, requests)
 
 
 def segment_of(asked: str | None) -> int:

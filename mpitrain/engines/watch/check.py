@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.engines.execute import Requests
-from mpitrain.engines.mpi.messages import MPIMessenger, testing
+from mpitrain.engines.mpi.messages import MPIMessenger
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.plan import Again, EnginePlan, EngineWork
 from mpitrain.engines.progress import THREAD, Progress
@@ -204,7 +204,7 @@ class Compared(Work):
     def _may_go_on(self) -> bool:
         if self._requests is None:
             return self._earlier is None or self._earlier.compared
-        return testing(self._requests)()
+        return self._check.messenger.test(self._requests)
 
     def _end(self, calls: list[Signature] | None) -> None:
         """Begin; those that were started later do so after that."""
