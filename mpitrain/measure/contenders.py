@@ -16,7 +16,7 @@ from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, listed
 from mpitrain.engines.chunks import even_cuts
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.measure.alternating import take_turns
-from mpitrain.world import World
+from mpitrain.world import Event, World
 
 # What to measure: a line for each collective. A new one needs no more than its line here.
 #
@@ -182,11 +182,18 @@ def our_contender(world: World, collective: str, memory: Memory, algorithm: str,
         plan = world.plan(collective, memory.given, received=memory.received, algorithm=algorithm, engine=engine)
     except ScheduleError as error:
         raise UsageError(str(error), agreed=True) from None
-    # The plan of a call without one says what it takes: both choose alike.
+    way = Contender(plan.algorithm, plan.engine, plan.why, plan.run, memory, None, plan.free)
+    if not adhoc:
+        return way
     kind, both = BENCHED[collective], (memory.given, memory.received)
     arguments = both[: (kind.gives is not Share.NOTHING) + (kind.gets is not Share.NOTHING)]
-    run = partial(getattr(world, collective), *arguments, algorithm=algorithm) if adhoc else plan.run
-    return Contender(plan.algorithm, plan.engine, plan.why, run, memory, None, plan.free)
+    run, heard = partial(getattr(world, collective), *arguments, algorithm=algorithm), list[Event]()
+    clear(memory)
+    stop = world.observe(heard.append)  # without a plan `auto` may choose otherwise
+    run()
+    stop()
+    taken = heard[0].operation if heard else plan
+    return way._replace(algorithm=taken.algorithm, engine=taken.engine, why="a call without a plan", run=run)
 
 
 def our_contenders(

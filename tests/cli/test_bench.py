@@ -151,6 +151,11 @@ def test_every_algorithm_on_every_engine(mpitrain, tmp_path):
     assert "\nthe library's own call " in out
 
 
+def test_calls_without_a_plan_are_named_by_what_they_took(mpitrain, tmp_path):
+    _, out, _ = mpitrain("bench", "allreduce", *QUICK, "--call", "adhoc", "--json", "x.json", ranks=2)
+    assert measured(tmp_path, out)[1][-1]["algorithm"] == "library", "a plan of 64 KiB takes shared memory"
+
+
 def test_calls_without_a_plan_in_ordinary_memory(mpitrain, tmp_path):
     options = ("--call", "adhoc", "--memory", "foreign", "--engine", "mpi", "--algorithm", "ring", "--dtype", "int8")
     code, out, err = mpitrain("bench", "reduce_scatter", *QUICK, *options, "--json", "x.json", ranks=2)
