@@ -9,7 +9,7 @@ from mpitrain.collectives.catalogue import LIBRARY, find
 from mpitrain.engines.scheduled_world import SHARED, ScheduledWorld
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Choice
-from mpitrain.tuning.candidates import size_in_words
+from mpitrain.tuning.candidates import MIB, size_in_words
 from mpitrain.world import AlgorithmLike
 
 AUTO = "auto"
@@ -102,10 +102,11 @@ class Choices:
         choice = self._world._choose(collective, nbytes, engine, library=library, commutative=commutative, once=once)
         if self.lent or choice.engine != SHARED:
             return choice
-        if once and library and collective != "allreduce":
+        # A world compares its calls of the library. A communicator does not, so the library wins more often here.
+        if choice.elsewhere or (once and library and (collective != "allreduce" or nbytes <= MIB)):
             reason = "our algorithms would copy the data twice"
             return Choice(collective, LIBRARY, "mpi", reason, str(choice.way))
-        return choice.elsewhere or choice
+        return choice
 
     def explained(self, collective: str, nbytes: int) -> Choice:
         """What a blocking call runs."""

@@ -104,16 +104,25 @@ MORE_RANKS_THAN_CORES: Table = A_CORE_EACH | {
     ),
 }
 
+UNCOMPARED = row(64 * KIB, "library", "shared direct")
+"""Above it ranks compare each call of the library first. Our own messages save that time: their tags are compared."""
+
 ELSEWHERE: Table = {
     "allreduce": (
-        row(512 * KIB, "shared direct", "library"),
+        row(MIB, "shared direct", "library"),
+        row(4 * MIB, "mpi ring", "library"),
         row(8 * MIB, "library", "shared direct"),
         row(None, "shared direct", "library"),
     ),
     "reduce_scatter": (row(None, "shared direct", "library"),),
-    "allgather": (row(None, "library", "shared direct"),),
-    "bcast": (row(None, "library", "shared direct"),),
-    "reduce": (row(8 * MIB, "library", "shared direct"), row(None, "shared direct", "library")),
+    "allgather": (UNCOMPARED, row(4 * MIB, "mpi direct", "library"), row(None, "library", "shared direct")),
+    "bcast": (UNCOMPARED, row(4 * MIB, "mpi linear", "library"), row(None, "library", "shared direct")),
+    "reduce": (
+        UNCOMPARED,
+        row(4 * MIB, "mpi binomial_tree", "library"),
+        row(8 * MIB, "library", "shared direct"),
+        row(None, "shared direct", "library"),
+    ),
     "gather": (row(MIB, "shared linear", "library"), row(None, "library", "shared linear")),
     "scatter": (row(MIB, "shared linear", "library"), row(None, "library", "shared linear")),
     "alltoall": (row(MIB, "shared pairwise", "library"), row(None, "library", "shared pairwise")),
@@ -121,10 +130,21 @@ ELSEWHERE: Table = {
 """Where the tables above take shared memory, but data must be copied there and back: what a plan takes instead."""
 
 ONCE_ELSEWHERE: Table = ELSEWHERE | {
-    "allreduce": (row(32 * MIB, "library", "shared direct"), row(None, "shared direct", "library")),
-    "reduce_scatter": (row(2 * MIB, "library", "shared direct"), row(None, "shared direct", "library")),
+    "allreduce": (
+        row(MIB, "shared direct", "library"),
+        row(32 * MIB, "library", "shared direct"),
+        row(None, "shared direct", "library"),
+    ),
+    "reduce_scatter": (
+        row(MIB, "shared direct", "library"),
+        row(2 * MIB, "library", "shared direct"),
+        row(None, "shared direct", "library"),
+    ),
+    "allgather": (row(None, "library", "shared direct"),),
+    "bcast": (row(None, "library", "shared direct"),),
+    "reduce": (row(8 * MIB, "library", "shared direct"), row(None, "shared direct", "library")),
 }
-"""The same for a call without a plan, which must bind its steps anew to data that lie elsewhere."""
+"""The same for a call without a plan. It takes no messages of ours: it would have to bind them anew each time."""
 
 IN_RANK_ORDER = {"allreduce": "recursive_doubling", "reduce_scatter": "direct", "reduce": "direct"}
 """For operations that do not commute."""
@@ -144,7 +164,7 @@ def default(collective: str, nbytes: int, crowded: bool, allowed: Allowed) -> Ch
 def default_elsewhere(collective: str, nbytes: int, once: bool, allowed: Allowed) -> Choice | None:
     """What to take instead of shared memory where data would have to be copied there and back; None: nothing better."""
     table = ONCE_ELSEWHERE if once else ELSEWHERE
-    if collective not in table:
+    if collective not in table or not allowed.library:  # half types: adding takes far longer than copying
         return None
     choice = looked_up(table, collective, nbytes, allowed, "memory that ranks do not share")
     return None if choice.engine == "shared" else choice

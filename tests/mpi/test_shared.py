@@ -121,11 +121,11 @@ def test_what_others_cannot_reach_as_it_is():
 def test_memory_of_one_world_is_reached_in_all():
     """A call on it goes to shared memory there too; the same call on ordinary memory would go to the library."""
     world = MPIWorld(MPI.COMM_WORLD)
-    array, part, heard = world.empty(1 << 18), world.split(0, key=-world.rank), []
+    array, part, heard = world.empty(1 << 19), world.split(0, key=-world.rank), []
     array[:] = world.rank
     part.observe(heard.append)
     assert (part.allreduce(array) == sum(range(world.size))).all()
-    assert (part.allreduce(np.full(1 << 18, world.rank, np.float32)) == sum(range(world.size))).all()
+    assert (part.allreduce(np.full(1 << 19, world.rank, np.float32)) == sum(range(world.size))).all()
     assert [event.operation.engine for event in heard] == ["shared", "mpi"]
     part.close()
     world.close()
@@ -173,21 +173,18 @@ def test_auto_takes_shared_memory_for_much_data_and_the_library_for_little():
     world = MPIWorld(MPI.COMM_WORLD)
     if world.size > 1:
         assert [world.explain("allreduce", 40_000, once).engine for once in (False, True)] == ["shared", "mpi"]
-        choice = world.explain("allreduce", 1 << 20)
+        choice = world.explain("allreduce", 8 << 20)
         assert choice[:3] == ("allreduce", "direct", "shared")
         assert choice.elsewhere.algorithm == "library"
 
-        def way(array, collective="allreduce"):
-            plan = world.plan(collective, array)
+        def way(array):
+            plan = world.plan("allreduce", array)
             return plan.algorithm, plan.engine
 
         assert way(world.empty(1 << 18)) == ("direct", "shared")
-        assert way(np.ones(1 << 18, np.float32)) == ("library", "mpi")
-        window = world.empty(1 << 18)
-        assert way(window if world.rank else np.ones(1 << 18, np.float32)) == ("library", "mpi")
-        assert way(np.ones(1 << 16, np.float32)) == ("direct", "shared")
-        assert way(np.ones(1 << 16, np.float32), "bcast") == ("library", "mpi")
-        assert way(np.ones(1 << 18, np.float16)) == ("direct", "shared"), "the library cannot add halves"
+        assert way(np.ones(1 << 21, np.float32)) == ("library", "mpi")
+        assert way(np.ones(1 << 18, np.float32)) == ("direct", "shared")
+        assert way(np.ones(1 << 20, np.float16)) == ("direct", "shared"), "the library cannot add halves"
         assert way(np.ones(10)) == ("library", "mpi")
         assert way(np.ones(10, np.float16)) == ("direct", "shared")
     world.close()
@@ -198,7 +195,7 @@ def test_ranks_agree_without_a_word_where_to_go(collective):
     """Call after call some ranks' buffers lie in the window and others' elsewhere; a root may run ahead of all."""
     world, heard = MPIWorld(MPI.COMM_WORLD), []
     world.observe(heard.append)
-    count, root = 30_000, 0
+    count, root, copied = 30_000, 0, collective in ("allreduce", "reduce_scatter")
     window, ordinary = world.empty(count), np.empty(count, np.float32)
     chance = np.random.default_rng(5)
     for number in range(60):
@@ -214,5 +211,20 @@ def test_ranks_agree_without_a_word_where_to_go(collective):
         assert world.progress.tally.collectives == counted + 1
         assert len(heard) == number + 1
         if world.size > 1:
-            assert heard[-1].operation.engine == ("shared" if in_window.all() else "mpi")
+            assert heard[-1].operation.engine == ("shared" if in_window.all() or copied else "mpi")
+    world.close()
+
+
+@pytest.mark.parametrize("collective", ["allreduce", "bcast", "reduce", "allgather"])
+def test_a_plan_takes_our_messages_if_one_rank_has_an_ordinary_array(collective):
+    world, count = MPIWorld(MPI.COMM_WORLD), 270_001
+    buffer = world.empty(count) if world.rank else np.empty(count, np.float32)
+    data = np.random.default_rng(6).integers(-50, 50, (world.size, count), np.int8).astype(np.float32)
+    given, _, arguments, expected = case(collective, data, world.rank, world.size - 1)
+    plan = world.plan(collective, buffer, **arguments)
+    assert world.size == 1 or (plan.engine == "mpi" and plan.algorithm != "library")
+    for run in (plan.run, lambda: plan.start().wait()):
+        buffer[:] = given
+        got = run()
+        assert_same(*((buffer, given) if expected is None else (got, expected)))
     world.close()

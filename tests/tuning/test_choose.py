@@ -136,7 +136,8 @@ def test_where_memory_lies_elsewhere_and_calls_without_a_plan():
     choice = choose("allgather", 1 << 20, slow)
     assert choice.way == Candidate("shared", "ring")
     assert choice.elsewhere is not None
-    assert choice.elsewhere.way == Candidate("mpi", "library")
+    assert choice.elsewhere.way == Candidate("mpi", "direct")
+    assert choose("allgather", 1 << 20, slow, once=True).elsewhere.way == Candidate("mpi", "library")
     once = choose("allreduce", 16384, HERE, once=True)
     assert (once.way, once.reason) == (Candidate("mpi", "library"), "built-in table: up to 64 KiB without a plan")
     assert choose("allreduce", 65536, HERE, once=True, engines=("shared",)).way == Candidate("shared", "direct")

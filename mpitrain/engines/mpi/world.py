@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 import numpy as np
 
 from mpitrain.collectives.algorithm import KINDS, Algorithm, Opaque
+from mpitrain.collectives.catalogue import find
 from mpitrain.engines.agreement import rows
 from mpitrain.engines.buffers import flat
 from mpitrain.engines.call import Call, Counts
@@ -308,18 +309,20 @@ class MPIWorld(ScheduledWorld):
         if operation.engine != SHARED:
             return super()._plan(call, algorithm, operation, choice, kept)
         assert self.shared is not None and self.check is not None
-        elsewhere, by_library = choice.elsewhere, None
-        if elsewhere is not None:
-            other = replace(operation, algorithm=elsewhere.algorithm, engine=elsewhere.engine)
-            by_library = AlikeLibraryCalls(self.messenger, self._comm, call, other)
-        alike = AlikeCalls(self.shared, call, algorithm, operation, self.check.mismatch, by_library, once=not kept)
+        alike = AlikeCalls(self.shared, call, algorithm, operation, self.check.mismatch, once=not kept)
+        elsewhere = choice.elsewhere or choice
+        other = replace(operation, algorithm=elsewhere.algorithm, engine=elsewhere.engine)
+        alike.arena_only = other.engine != SHARED
         if not kept:
+            if alike.arena_only:
+                alike.library = AlikeLibraryCalls(self.messenger, self._comm, call, other)
             return CallPlan(alike, call.buffers, choice.reason, call.result)
-        plan = alike.plan(choice.reason)
-        if plan is None:
-            assert elsewhere is not None
-            plan = self._opaque(call, other, elsewhere.reason)
-        return plan
+        if plan := alike.plan(choice.reason):
+            return plan
+        found = find(call.collective, other.algorithm)
+        if isinstance(found, Opaque):
+            return self._opaque(call, other, elsewhere.reason)
+        return super()._plan(call, found, other, elsewhere, kept)
 
     def _opaque(self, call: Call, operation: Operation, why: str) -> LibraryPlan:
         comm = self._large if call.nbytes > SMALL or call.exchanged is not None else self._comm

@@ -16,7 +16,6 @@ from mpitrain.engines.binding import Piece, schedule_of
 from mpitrain.engines.call import Call
 from mpitrain.engines.chunks import cuts_of, scratch_cuts
 from mpitrain.engines.reductions import Action, Op, combining, copying, mix, scale
-from mpitrain.engines.shared import arena
 from mpitrain.engines.shared.arena import LINE, Arena
 from mpitrain.engines.shared.lanes import Shown
 from mpitrain.engines.shared.lowering import Action as LoweredAction
@@ -87,6 +86,20 @@ def lowered_of(algorithm: Algorithm, size: int, root: int) -> Lowered:
 Arrays = tuple[np.ndarray, ...]
 """What a rank's caller gave: one flat array, or an input and an output."""
 
+StandIn = tuple[int, slice, np.ndarray]
+"""The number of a caller's buffer, a part of it, and the memory in the arena that stands in for this part."""
+
+
+class Copies(NamedTuple):
+    """What is copied to stand-ins before a rank enters, and back once it has left. Keeps no caller's buffer alive."""
+
+    there: Sequence[StandIn] = ()
+    back: Sequence[StandIn] = ()
+
+    def bound(self, buffers: Arrays) -> tuple[list[Action], list[Action]]:
+        there = [copying(buffers[number][part], stand_in) for number, part, stand_in in self.there]
+        return there, [copying(stand_in, buffers[number][part]) for number, part, stand_in in self.back]
+
 
 class CallMemory:
     """The memory of calls that are alike but for their buffers, as one rank sees it."""
@@ -104,50 +117,30 @@ class CallMemory:
         self._spaces = (in_place,) if algorithm.kind.in_place else (INPUT, OUTPUT)
         given, gotten = (max(sum(layout.of(rank, space)) for rank in range(call.size)) for space in (INPUT, OUTPUT))
         parts = (gotten if self.lowered.kept else 0, self._scratch[-1], given, 0 if algorithm.kind.in_place else gotten)
-        self._stand_ins: dict[tuple[Space, int, bool], tuple[np.ndarray, list[slice], list[slice]]] = {}
         self._room = cuts_of([-(-part * self.dtype.itemsize // LINE) * LINE for part in parts])
 
     def room_bytes(self, stand_ins: bool) -> int:
         """How much room a rank must have, with stand-ins or without."""
         return self._room[4 if stand_ins else 2]
 
-    def own_positions(self, buffers: Arrays) -> list[int | None]:
-        """Where each of this rank's buffers lies in the arena, None if elsewhere."""
-        return [arena.position_of(buffer) for buffer in buffers]
-
     def positions(self, own: Sequence[int | None], room: int) -> tuple[int, int]:
         """Where a rank's input and output lie, or their stand-ins, if its room is at `room`."""
         found = [room + self._room[2 + number] if position is None else position for number, position in enumerate(own)]
         return found[0], found[-1]  # which are one, unless the output has memory of its own
 
-    def copies(
-        self, buffers: Arrays, own: Sequence[int | None], room: int, whole: bool
-    ) -> tuple[list[Action], list[Action]]:
-        """What to copy to stand-ins before this rank enters, and back once it has left.
-
-        All that the caller's value matters of, or gets a value, if `whole`; else only as far as other ranks use it.
-        """
-        there: list[Action] = []
-        back: list[Action] = []
-        if None not in own:
-            return there, back
-        for space, buffer, position, at in zip(self._spaces, buffers, own, self.positions(own, room), strict=False):
-            if position is None:
-                place = space, at, whole
-                if place not in self._stand_ins:
-                    self._stand_ins[place] = self._stand_in(*place)
-                stand_in, read, written = self._stand_ins[place]
-                there += [copying(buffer[part], stand_in[part]) for part in read]
-                back += [copying(stand_in[part], buffer[part]) for part in written]
-        return there, back
-
-    def _stand_in(self, space: Space, at: int, whole: bool) -> tuple[np.ndarray, list[slice], list[slice]]:
-        """Its memory, and which parts are copied there and back."""
-        cuts, caller = self._layout.cuts(self._rank, space), self.lowered.callers[self._rank]
-        read, written = (
-            _runs(cuts, space, cells if whole else cells & caller.shared) for cells in (caller.read, caller.written)
-        )
-        return self._memories.view(self._rank, at, cuts[-1], self.dtype), read, written
+    def copies(self, own: Sequence[int | None], room: int, whole: bool) -> Copies:
+        """All that the caller's value matters of, or gets a value, if `whole`; else only as far as others use it."""
+        there: list[StandIn] = []
+        back: list[StandIn] = []
+        caller = self.lowered.callers[self._rank]
+        for number, (space, at) in enumerate(zip(self._spaces, self.positions(own, room), strict=False)):
+            if own[number] is None:
+                cuts = self._layout.cuts(self._rank, space)
+                memory = self._memories.view(self._rank, at, cuts[-1], self.dtype)
+                for copies, cells in ((there, caller.read), (back, caller.written)):
+                    parts = _runs(cuts, space, cells if whole else cells & caller.shared)
+                    copies.extend((number, part, memory[part]) for part in parts)
+        return Copies(there, back)
 
     def view(self, everyone: Sequence[Shown], private: Mapping[Space, np.ndarray]) -> Callable[[Location], np.ndarray]:
         """From a place to its elements. `private` are buffers elsewhere, used themselves where no other rank does."""
@@ -231,7 +224,7 @@ def segmented_groups(
             for shown, position in zip(everyone, own, strict=True)
         ]
         mine, room = [own[call.rank]], everyone[call.rank].room
-        there, back = memory.copies(part.buffers, mine, room, whole=False)
+        there, back = memory.copies(mine, room, whole=False).bound(part.buffers)
         entry, *others, leave = bind_groups(
             memory.groups, memory.view(places, memory.private(part.buffers, mine)), call.op
         )

@@ -6,7 +6,7 @@ call, and all raise `CollectiveMismatch`, before any data is touched.
 
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -14,13 +14,14 @@ from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.engines.call import Call, finish
 from mpitrain.engines.mpi.library import AlikeLibraryCalls
 from mpitrain.engines.plan import Again, EnginePlan
-from mpitrain.engines.reductions import Action
-from mpitrain.engines.shared.arena import LINE
+from mpitrain.engines.shared.arena import LINE, position_of
 from mpitrain.engines.shared.binding import (
     ELSEWHERE,
+    STAND_IN_BYTES,
     Arrays,
     BoundGroup,
     CallMemory,
+    Copies,
     bind_groups,
     may_be_segmented,
     segment_room,
@@ -33,69 +34,84 @@ from mpitrain.engines.watch.signature import Mismatch, Signature
 from mpitrain.engines.watch.whereabouts import call_site
 from mpitrain.world import Operation
 
-WHOLE = 256 << 10
+WHOLE = STAND_IN_BYTES
 """Bytes up to which a buffer elsewhere is copied to its stand-in as a whole, rather than as far as others use it: that
 costs less than binding the groups to the buffer itself."""
 
 KEPT = 64
-"""For how many combinations of buffers the bound groups of one kind of call are kept."""
+"""For how many combinations of buffers the copies and the bound groups of one kind of call are kept."""
 
 Groups = list[BoundGroup] | None
+Kept = TypeVar("Kept")
+
+
+def _keep(known: dict[Any, Kept], key: object, value: Kept) -> Kept:
+    if len(known) >= KEPT:
+        known.clear()
+    known[key] = value
+    return value
 
 
 class AlikeCalls:
     """Calls that are alike but for their buffers: most calls of a program are made by the thousand.
 
-    `elsewhere` is the library's call, made instead if some rank's buffer is not in the arena. `mismatch` makes the
-    error of what all ranks call.
+    `arena_only`: if some rank's buffer is not in the arena, no `plan` is made, and `run` makes the `library`'s call.
+    `mismatch` makes the error of what all ranks call.
     """
+
+    arena_only = False
+    library: AlikeLibraryCalls
 
     def __init__(
         self, shared: SharedEngine, call: Call, algorithm: Algorithm, operation: Operation, mismatch: Mismatch,
-        elsewhere: AlikeLibraryCalls | None, once: bool,
+        once: bool,
     ):  # fmt: skip
         """`once`: to run without a plan."""
         assert call.called is not None
-        self.shared, self.operation, self.elsewhere, self.finish = shared, operation, elsewhere, finish(call)
+        self.shared, self.operation, self.finish = shared, operation, finish(call)
         self._call, self._algorithm, self._called, self._mismatch = call, algorithm, call.called, mismatch
         self._call_on = partial(
             Call, call.collective, call.rank, call.size, op=call.op, root=call.root, counts=None, received=None
         )
         self._signature, self._once = call.called.number, once
         self._note = shared.progress.tally.note(operation)
-        self._away = Shown(self._signature, ELSEWHERE, ELSEWHERE, 0)
+        self._away = Shown(self._signature, ELSEWHERE, ELSEWHERE, 0), Copies()
         self._whole, self._segmented = once and call.nbytes <= WHOLE, may_be_segmented(call)
         self._memory = CallMemory(call, algorithm, shared.arena)
         self._room_bytes = self._memory.room_bytes(stand_ins=not self._segmented)
         if self._segmented:
             self._room_bytes = max(self._room_bytes, segment_room(call, algorithm, shared.arena))
         self._bound: dict[tuple[Shown, ...], Groups] = {}
+        self._prepared: dict[tuple[object, ...], tuple[Shown, Copies]] = {}
 
-    def prepare(self, room: Room, buffers: Arrays) -> tuple[Shown, list[Action], list[Action]]:
-        """What this rank shows, what it must do before it enters, and what once it has left."""
-        own = self._memory.own_positions(buffers)
-        if None in own and self.elsewhere is not None:
-            return self._away, [], []
+    def prepare(self, room: Room, buffers: Arrays) -> tuple[Shown, Copies]:
+        """What this rank shows, and what it must copy."""
+        own = tuple(map(position_of, buffers))
+        if None in own and self.arena_only:
+            return self._away
         counts = self._call.exchanged
         at = 0 if counts is None else -(-np.size(counts) * 8 // LINE) * LINE
         room.widen(at + self._room_bytes)
         if counts is not None:
             room.memory[: 8 * np.size(counts)].view(np.int64)[:] = np.ravel(counts)
+        if known := self._prepared.get((own, room.position)):
+            return known
         if None in own and self._segmented:
-            return Shown(self._signature, ELSEWHERE, ELSEWHERE, room.position), [], []
+            return Shown(self._signature, ELSEWHERE, ELSEWHERE, room.position), Copies()
         shown = Shown(self._signature, *self._memory.positions(own, room.position + at), room.position)
-        return shown, *self._memory.copies(buffers, own, room.position + at, self._whole)
+        copies = self._memory.copies(own, room.position + at, self._whole)
+        return _keep(self._prepared, (own, room.position), (shown, copies))
 
     def groups(self, buffers: Arrays, lane: Lane, everyone: tuple[Shown, ...], site: str = "") -> Groups:
-        """What this rank does once it knows what all show; after their entry, for calls that run `once`. None: the
-        library does it. What is kept saves time only: no rank depends on it."""
+        """What this rank does once it knows what all show; after their entry, for calls that run `once`. None:
+        another engine does it. What is kept saves time only: no rank depends on it."""
         if everyone in self._bound:
             return self._bound[everyone]
         if any(signature != self._signature for signature, *_ in everyone):
             return self._disagreement(lane, site)
         if any(given == ELSEWHERE for _, given, *_ in everyone):
-            if self.elsewhere is not None:
-                return self._keep(everyone, None)
+            if self.arena_only:
+                return _keep(self._bound, everyone, None)
             call = self._call_on(buffer=buffers[0])
             return segmented_groups(call, self._algorithm, self.shared.arena, everyone, first=int(self._once))
         memory = self._memory
@@ -106,9 +122,9 @@ class AlikeCalls:
                 return self._disagreement(lane, site)
             self._call.known = list(zip(given.tolist(), wanted.tolist(), strict=True))
             memory = CallMemory(self._call, self._algorithm, self.shared.arena)
-        private = {} if self._whole else memory.private(buffers, memory.own_positions(buffers))
+        private = {} if self._whole else memory.private(buffers, tuple(map(position_of, buffers)))
         groups = bind_groups(memory.groups, memory.view(everyone, private), self._call.op)[int(self._once) :]
-        return groups if private or self._call.exchanged is not None else self._keep(everyone, groups)
+        return groups if private or self._call.exchanged is not None else _keep(self._bound, everyone, groups)
 
     def run(self, buffers: Arrays) -> Any:
         """One blocking call; the result as `finish` gives it."""
@@ -120,20 +136,19 @@ class AlikeCalls:
             while not lane.may_enter():
                 shared.pause()
             lane.base += STRIDE
-            shown, before, after = self.prepare(lane.room, buffers)
-            for action in before:
-                action()
+            shown, copies = self.prepare(lane.room, buffers)
+            for number, part, stand_in in copies.there:
+                stand_in[...] = buffers[number][part]
             lane.show(shown)
             shared.replay(lane, shared.entry)
             groups = self.groups(buffers, lane, lane.shown())
             if groups is None:
-                assert self.elsewhere is not None
-                operation = self.elsewhere.operation
-                result = self.elsewhere.make(self.elsewhere.shows(first), first)
+                operation = self.library.operation
+                result = self.library.make(self.library.shows(first), first)
             else:
                 shared.replay(lane, groups)
-                for action in after:
-                    action()
+                for number, part, stand_in in copies.back:
+                    buffers[number][part] = stand_in
                 result = first if self.finish is None else self.finish(first)
         finally:
             self._note.end(noted)
@@ -145,14 +160,11 @@ class AlikeCalls:
         """Of the first call: they are the caller's, and may be large."""
         self._call.array = self._call.received = self._call.returned = np.empty(0, self._call.dtype)
 
-    def only_start(self) -> None:
-        """Never by the library, which would block."""
-        self.elsewhere = None
-
     def plan(self, why: str) -> EnginePlan | None:
-        """A plan to keep; None if the library does better. Collective."""
+        """A plan to keep; None if another engine does better. Collective."""
         call, room = self._call, Room()
-        shown, before, after = self.prepare(room, call.buffers)
+        shown, copies = self.prepare(room, call.buffers)
+        before, after = copies.bound(call.buffers)
         lane, everyone = self.shared.plan_lane(room, shown)
         groups = self.groups(call.buffers, lane, everyone)
         if groups is None:
@@ -161,12 +173,6 @@ class AlikeCalls:
         plan = SharedPlan(self.shared, lane, call.buffers, self.operation, why, call.result)
         plan.before, plan.groups, plan.after = before, groups, [*after, *call.epilogue()]
         return plan
-
-    def _keep(self, everyone: tuple[Shown, ...], groups: Groups) -> Groups:
-        if len(self._bound) >= KEPT:
-            self._bound.clear()
-        self._bound[everyone] = groups
-        return groups
 
     def _all_counts(self, everyone: tuple[Shown, ...]) -> tuple[np.ndarray, np.ndarray]:
         """Of an alltoall: what every rank gives and wants. Each has it at the beginning of its room."""
@@ -206,7 +212,7 @@ class CallPlan(SharedPlan):
     def begin(self) -> SharedWork:
         """In the next lane, once what was started there before is done."""
         shared = self.shared
-        self._alike.only_start()
+        self._alike.arena_only = False  # the library's call would block
         number = shared.calls % LANES
         shared.calls += 1
         self.lane, self._site = shared.call_lanes[1 + number], call_site()
@@ -216,7 +222,8 @@ class CallPlan(SharedPlan):
 
     def set_out(self) -> None:
         self.lane.base += STRIDE
-        shown, before, after = self._alike.prepare(self.lane.room, self.buffers)
+        shown, copies = self._alike.prepare(self.lane.room, self.buffers)
+        before, after = copies.bound(self.buffers)
         for action in before:
             action()
         self.lane.show(shown)
