@@ -55,6 +55,11 @@ def test_what_cannot_be_asked(run, capfdbinary, options, told):
     assert generated(run, capfdbinary, *options) == (2, b"", f"mpitrain: {told}\n")
 
 
+def test_a_checkpoint_in_the_place_of_its_run(run, capfdbinary):
+    code, _, err = generated(next((run / "checkpoints").iterdir()), capfdbinary)
+    assert code == 2 and f"found one of its checkpoints: give {run}, " in err
+
+
 def test_what_is_no_run(tmp_path, capfdbinary):
     code, out, err = generated(tmp_path, capfdbinary)
     assert (code, out) == (2, b"")
