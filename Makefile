@@ -149,7 +149,7 @@ lint: $(VENV)/installed-lint  ## ruff, the layers of imports, types
 	$(BIN)/lint-imports
 	$(BIN)/mypy
 
-bench: $(VENV)/installed  ## measure anew what docs/performance.md tells: a quarter of an hour on a quiet machine
+bench: $(VENV)/installed  ## measure anew what docs/performance.md tells: some 40 minutes on a quiet machine
 	$(BIN)/python benchmarks/performance.py $(ARGS)
 
 gpu-check:  ## all that only a GPU can tell, with PYTHON=python3 as it is; writes docs/gpu-results.md

@@ -67,6 +67,10 @@ work.wait()
 
 
 DIFFER = {
+    "plans that are alike": (
+        "world = mpitrain.init()\n[world.plan('allreduce', np.ones(200_000)) for _ in 'ab'][world.rank == 1].run()",
+        "rank 1 of 3 differs from the others in plan",
+    ),
     "different calls": (
         """
 world = mpitrain.init()

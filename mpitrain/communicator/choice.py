@@ -104,7 +104,7 @@ class Choices:
             return choice
         # A world compares its calls of the library. A communicator does not, so the library wins more often here.
         if choice.elsewhere or (once and library and (collective != "allreduce" or nbytes <= MIB)):
-            reason = "our algorithms would copy the data twice"
+            reason = "other ranks cannot reach ordinary arrays"
             return Choice(collective, LIBRARY, "mpi", reason, str(choice.way))
         return choice
 

@@ -145,8 +145,11 @@ class ScheduledWorld(World):
             plan = self._opaque(call, operation, choice.reason)
         else:
             plan = self._plan(call, found, operation, choice, kept)
+        if choice.elsewhere is not None and plan.engine != SHARED:  # it was taken
+            found, call.called = find(collective, plan.algorithm), _called(call, plan.operation, own_counts, started)
         plan.called, plan.found = call.called, found
-        if kept:
+        if kept:  # two plans never meet, however alike: the watch tells them apart by the call that made them
+            plan.called = Signature.of(collective, {**call.called.arguments, "plan": self.progress.tally.collectives})
             self._plans = [other for other in self._plans if not other.freed] + [plan]
         large = plan.algorithm == LIBRARY and call.nbytes > SMALL
         compared = large or call.exchanged is not None  # of which no rank knows the whole

@@ -105,7 +105,7 @@ MORE_RANKS_THAN_CORES: Table = A_CORE_EACH | {
 }
 
 UNCOMPARED = row(64 * KIB, "library", "shared direct")
-"""Above it ranks compare each call of the library first. Our own messages save that time: their tags are compared."""
+"""The library's calls that ranks do not compare first. Larger ones lose more time by that than our messages do."""
 
 ELSEWHERE: Table = {
     "allreduce": (

@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 import numpy as np
 
 from mpitrain.collectives.algorithm import KINDS, Algorithm, Opaque
-from mpitrain.collectives.catalogue import find
+from mpitrain.collectives.catalogue import LIBRARY
 from mpitrain.engines.agreement import rows
 from mpitrain.engines.buffers import flat
 from mpitrain.engines.call import Call, Counts
@@ -309,17 +309,18 @@ class MPIWorld(ScheduledWorld):
         if operation.engine != SHARED:
             return super()._plan(call, algorithm, operation, choice, kept)
         assert self.shared is not None and self.check is not None
-        alike = AlikeCalls(self.shared, call, algorithm, operation, self.check.mismatch, once=not kept)
-        elsewhere = choice.elsewhere or choice
-        other = replace(operation, algorithm=elsewhere.algorithm, engine=elsewhere.engine)
-        alike.arena_only = other.engine != SHARED
+        elsewhere, library = choice.elsewhere, None
+        if elsewhere is not None:
+            other = replace(operation, algorithm=elsewhere.algorithm, engine=elsewhere.engine)
+            assert kept or other.algorithm == LIBRARY, "only plans can turn to our messages"
+            library = None if kept else AlikeLibraryCalls(self.messenger, self._comm, call, other)
+        alike = AlikeCalls(self.shared, call, algorithm, operation, self.check.mismatch, library, once=not kept)
         if not kept:
-            if alike.arena_only:
-                alike.library = AlikeLibraryCalls(self.messenger, self._comm, call, other)
             return CallPlan(alike, call.buffers, choice.reason, call.result)
-        if plan := alike.plan(choice.reason):
+        if plan := alike.plan(choice.reason, arena_only=elsewhere is not None):
             return plan
-        found = find(call.collective, other.algorithm)
+        assert elsewhere is not None
+        found, _ = self._chosen(call, other.algorithm, other.engine, once=False)
         if isinstance(found, Opaque):
             return self._opaque(call, other, elsewhere.reason)
         return super()._plan(call, found, other, elsewhere, kept)

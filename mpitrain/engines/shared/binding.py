@@ -190,7 +190,7 @@ def _runs(cuts: Sequence[int], space: Space, cells: frozenset[tuple[Space, int]]
 # the same flags, its groups numbered on from the last; so ranks whose buffers lie in the arena and others go together.
 
 STAND_IN_BYTES = 1 << 20
-"""Bytes."""
+"""The most that is expected to stay in the cache."""
 
 ELSEWHERE = -1
 """What a rank shows in the place of a position if its buffer is not in the arena."""

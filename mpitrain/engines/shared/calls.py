@@ -55,20 +55,18 @@ def _keep(known: dict[Any, Kept], key: object, value: Kept) -> Kept:
 class AlikeCalls:
     """Calls that are alike but for their buffers: most calls of a program are made by the thousand.
 
-    `arena_only`: if some rank's buffer is not in the arena, no `plan` is made, and `run` makes the `library`'s call.
-    `mismatch` makes the error of what all ranks call.
+    `library` is the call that `run` makes instead if some rank's buffer is not in the arena. `mismatch` makes the error
+    of what all ranks call.
     """
-
-    arena_only = False
-    library: AlikeLibraryCalls
 
     def __init__(
         self, shared: SharedEngine, call: Call, algorithm: Algorithm, operation: Operation, mismatch: Mismatch,
-        once: bool,
+        library: AlikeLibraryCalls | None, once: bool,
     ):  # fmt: skip
         """`once`: to run without a plan."""
         assert call.called is not None
         self.shared, self.operation, self.finish = shared, operation, finish(call)
+        self.library, self._arena_only = library, library is not None
         self._call, self._algorithm, self._called, self._mismatch = call, algorithm, call.called, mismatch
         self._call_on = partial(
             Call, call.collective, call.rank, call.size, op=call.op, root=call.root, counts=None, received=None
@@ -87,7 +85,7 @@ class AlikeCalls:
     def prepare(self, room: Room, buffers: Arrays) -> tuple[Shown, Copies]:
         """What this rank shows, and what it must copy."""
         own = tuple(map(position_of, buffers))
-        if None in own and self.arena_only:
+        if None in own and self._arena_only:
             return self._away
         counts = self._call.exchanged
         at = 0 if counts is None else -(-np.size(counts) * 8 // LINE) * LINE
@@ -110,7 +108,7 @@ class AlikeCalls:
         if any(signature != self._signature for signature, *_ in everyone):
             return self._disagreement(lane, site)
         if any(given == ELSEWHERE for _, given, *_ in everyone):
-            if self.arena_only:
+            if self._arena_only:
                 return _keep(self._bound, everyone, None)
             call = self._call_on(buffer=buffers[0])
             return segmented_groups(call, self._algorithm, self.shared.arena, everyone, first=int(self._once))
@@ -143,6 +141,7 @@ class AlikeCalls:
             shared.replay(lane, shared.entry)
             groups = self.groups(buffers, lane, lane.shown())
             if groups is None:
+                assert self.library is not None
                 operation = self.library.operation
                 result = self.library.make(self.library.shows(first), first)
             else:
@@ -160,9 +159,13 @@ class AlikeCalls:
         """Of the first call: they are the caller's, and may be large."""
         self._call.array = self._call.received = self._call.returned = np.empty(0, self._call.dtype)
 
-    def plan(self, why: str) -> EnginePlan | None:
-        """A plan to keep; None if another engine does better. Collective."""
-        call, room = self._call, Room()
+    def only_start(self) -> None:
+        """Never by the library, which would block."""
+        self._arena_only = False
+
+    def plan(self, why: str, arena_only: bool) -> EnginePlan | None:
+        """A plan to keep; if it is for the `arena_only`, None where some rank's buffer lies elsewhere. Collective."""
+        call, room, self._arena_only = self._call, Room(), arena_only
         shown, copies = self.prepare(room, call.buffers)
         before, after = copies.bound(call.buffers)
         lane, everyone = self.shared.plan_lane(room, shown)
@@ -212,7 +215,7 @@ class CallPlan(SharedPlan):
     def begin(self) -> SharedWork:
         """In the next lane, once what was started there before is done."""
         shared = self.shared
-        self._alike.arena_only = False  # the library's call would block
+        self._alike.only_start()
         number = shared.calls % LANES
         shared.calls += 1
         self.lane, self._site = shared.call_lanes[1 + number], call_site()
