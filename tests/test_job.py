@@ -343,7 +343,8 @@ def test_a_job_that_is_told_to_end_saves_itself_and_is_found_again(launch, tmp_p
 
 
 def test_run_passes_on_what_is_for_python(launch, tmp_path):
-    (tmp_path / "program.py").write_text("import sys\nprint(sys.flags.optimize, sys.argv)\n")
+    """The line is one write: with -u, the pieces of two ranks' `print` may mix."""
+    (tmp_path / "program.py").write_text("import sys\nsys.stdout.write(f'{sys.flags.optimize} {sys.argv}\\n')\n")
     process = launch(0, "-m", "mpitrain", "run", "-n", "2", "python", "-u", "-O", "program.py", "-x")
     assert process.communicate(timeout=60)[0].splitlines() == ["1 ['program.py', '-x']"] * 2
     process = launch(0, "-m", "mpitrain", "run", "-n", "2", "python", "-c", "1")
