@@ -31,7 +31,7 @@ PICTURES = {
     "5_nodes/hierarchical.png": ([hierarchical.allreduce.with_given(ranks_per_node=4)], 8, 2),
     "7_parallel/gpipe.png": (["gpipe"], 4, 99),
     "7_parallel/1f1b.png": (["1f1b"], 4, 99),
-    "8_gossip/exponential.png": ([one_peer_exponential.gossip], 16, 2),
+    "8_gossip/exponential.png": ([one_peer_exponential.gossip], 16, 4),
 }
 """The file, what is played on how many ranks, and after how many steps."""
 
