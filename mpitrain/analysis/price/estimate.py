@@ -11,9 +11,7 @@ On a network with shared links every link is free in `lower`, but for what passe
 who may share a link in a step do. Where the two are equal, as for a ring through nodes, that is exact, too.
 """
 
-import gc
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from fractions import Fraction
 from itertools import chain
 from typing import NamedTuple
@@ -33,6 +31,7 @@ from mpitrain.analysis.price.walk import (
     works_of,
 )
 from mpitrain.collectives.schedule import Schedule, check_schedule
+from mpitrain.garbage import collector_paused
 from mpitrain.interconnect import Network, Number, read
 from mpitrain.interconnect.topology import Flat, Nodes
 
@@ -253,7 +252,7 @@ def estimate(
     if quick is None:
         quick = max(QUICK, PER_RANK * schedule.size) if flat else QUICK // 2
     limits = Limits(quick, most, most) if flat else Limits(quick, min(most, MOST_SHARED), min(most, FIRST_SHARED))
-    with _no_garbage():
+    with collector_paused():  # millions of tuples, none in a cycle: to search them takes longer than all else
         sample = Sample(schedule)
         free = Costs(network, schedule.size)
         lower, upper, how = _bounds(sample, free, limits, begun)
@@ -342,15 +341,3 @@ def price(schedule: Schedule, nbytes: Number, network: Network | str = "flat") -
     found = estimate(schedule, network)
     seconds = (found.upper or found.lower).at(Fraction(nbytes))
     return float(seconds) if any(isinstance(number, float) for number in numbers_of(network)) else seconds
-
-
-@contextmanager
-def _no_garbage() -> Iterator[None]:
-    """Millions of small tuples, none in a circle: looking for garbage among them takes longer than all else."""
-    was = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was:
-            gc.enable()

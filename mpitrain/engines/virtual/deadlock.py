@@ -50,7 +50,7 @@ def _report(
 ) -> Deadlock | CollectiveMismatch:
     """`waiting`: the ranks whose programs have not ended, and the tasks in which they wait."""
     now = ranks[0].kernel.now
-    differ = disagreement({rank: waiting_at(task.frame) for rank, task in waiting.items()}, len(ranks))
+    differ = disagreement({rank: waiting_at(task.stack) for rank, task in waiting.items()}, len(ranks))
     when = f"{float(now * 1e6):.3g} us" if 0 < now < 1e-3 else f"{float(now):.3g} s"
     lines = [differ or f"deadlock at {when}: no rank can continue; {_circle(ranks, waiting)}"]
     lines += listed({number: _told(ranks[number], task) for number, task in sorted(waiting.items())})
@@ -98,7 +98,7 @@ def _state(rank: Rank, waiting: bool) -> str:
 def _told(rank: Rank, task: Task) -> str:
     if rank.stands_still:
         return "is frozen by a fault"
-    found = waiting_at(task.frame)
+    found = waiting_at(task.stack)
     awaited = [request for request in task.requests if not request.done]
     what = ", ".join(map(str, awaited)) or "something that is not a message"
     if found is None:

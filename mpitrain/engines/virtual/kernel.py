@@ -10,11 +10,13 @@ from contextlib import suppress
 from heapq import heappop, heappush
 from math import inf
 from random import Random
+from types import FrameType
 from typing import Any
 
 from greenlet import getcurrent, greenlet
 
 from mpitrain.engines.virtual.stragglers import Pace
+from mpitrain.engines.watch.stacks import outwards
 from mpitrain.interconnect import Number
 
 
@@ -43,9 +45,9 @@ class Task:
         return self.ending is not None or self._greenlet.dead
 
     @property
-    def frame(self) -> Any:
-        """Where it waits."""
-        return self._greenlet.gr_frame
+    def stack(self) -> list[FrameType]:
+        """Where it waits, the innermost frame first."""
+        return list(outwards(self._greenlet.gr_frame))
 
     def resume(self) -> None:
         """By the hub: run until it waits. A rank that stands still just now runs once it moves again."""

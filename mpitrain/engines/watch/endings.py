@@ -19,6 +19,7 @@ from functools import cache
 from pathlib import Path
 from types import TracebackType
 
+from mpitrain.engines.watch.stacks import stack_of
 from mpitrain.errors import CollectiveMismatch, Diverged, ScheduleError, UsageError
 from mpitrain.launch.environment import launcher_on_host
 from mpitrain.world import World
@@ -150,8 +151,8 @@ def _hear(heard: int, world: World) -> None:
         while _answered[0] < came - LATELY and time.monotonic() < came + PATIENCE:
             time.sleep(0.05)
         if _answered[0] < came - LATELY:
-            frame = sys._current_frames().get(main)
-            place = f" at {frame.f_code.co_filename}:{frame.f_lineno}" if frame else ""
+            stack = stack_of(main)
+            place = f" at {stack[0].f_code.co_filename}:{stack[0].f_lineno}" if stack else ""
             say(f"mpitrain: rank {world.rank} of {world.size}: {signal.Signals(number).name} while it waited{place}")
             os._exit(128 + number)
 

@@ -6,7 +6,7 @@ Read off the thread's stack from another thread, so that calls need not note any
 import contextlib
 import sys
 import sysconfig
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from mpitrain.collectives.source_lines import spot
 from mpitrain.engines.thread_work import ThreadWork
 from mpitrain.engines.watch.signature import Signature
+from mpitrain.engines.watch.stacks import outwards, stack_of, variables_of
 from mpitrain.engines.watch.tally import VIRTUAL, Name, Tally
 from mpitrain.world import Operation
 
@@ -32,14 +33,13 @@ LIBRARIES: list[str] = [contextlib.__file__]
 COMMAND_LINE = str(PACKAGE / "cli")
 
 
-def call_site(frame: FrameType | None = None) -> str:
-    """The first frame of the user's program, from `frame` (by default: the caller's) outwards.
+def call_site(stack: Iterable[FrameType] | None = None) -> str:
+    """The first frame of the user's program, in `stack` (by default: the caller's), the innermost first.
 
     Under our own command line that is none of the user's, and the first outside the World's own code says more.
     """
     first = nearest = None
-    here: FrameType | None = frame or sys._getframe(1)
-    while here is not None:
+    for here in outwards(sys._getframe(1)) if stack is None else stack:
         name = here.f_code.co_filename
         if nearest is None and not name.startswith((*INSIDE, *LIBRARIES)):
             nearest = here
@@ -48,7 +48,6 @@ def call_site(frame: FrameType | None = None) -> str:
             break
         if first is None and not name.startswith((str(PACKAGE), *LIBRARIES)):
             first = here
-        here = here.f_back
     found = first or nearest
     return "nowhere" if found is None else place(found)
 
@@ -103,21 +102,21 @@ HIDDEN_WAITS: list[Callable[[int], Any]] = []
 
 def waiting_of(thread: int) -> Waiting | None:
     """The call of a World that a thread is in, None if in none. Virtual ranks wait for nobody but each other."""
-    frame = sys._current_frames().get(thread)
-    found = waiting_at(frame)
+    stack = stack_of(thread)
+    found = waiting_at(stack)
     if found is not None and found.world is not None and found.world[0] == VIRTUAL:
         return None
     behind = next(filter(None, (tell(thread) for tell in HIDDEN_WAITS)), None) if found is None else None
     if behind is None:
         return found
     world = None if behind.progress is None else behind.progress.tally.name
-    return Waiting(behind.name, call_site(frame), behind.peer, True, world, behind.number)
+    return Waiting(behind.name, call_site(stack), behind.peer, True, world, behind.number)
 
 
-def waiting_at(innermost: FrameType | None) -> Waiting | None:
-    """The call of a World that a stack is in, None if in none."""
+def waiting_at(stack: Sequence[FrameType]) -> Waiting | None:
+    """The call of a World that a stack is in, None if in none. Its innermost frame comes first."""
     inside: list[FrameType] = []
-    for frame in list(_stack(innermost)):  # at once, before its thread goes on
+    for frame in stack:
         if frame.f_code.co_filename.startswith(INSIDE) and frame.f_code.co_name != "<module>":  # which is imported
             inside.append(frame)
         elif inside and frame.f_code.co_filename != contextlib.__file__:
@@ -126,7 +125,7 @@ def waiting_at(innermost: FrameType | None) -> Waiting | None:
         return None
     if inside[-1].f_code.co_filename == VIRTUAL_RANKS:
         return None
-    method = inside[-1].f_locals.get("name") or inside[-1].f_code.co_name  # `communicator.methods` has one for all
+    method = variables_of(inside[-1]).get("name") or inside[-1].f_code.co_name  # `communicator` has one for all
     inwards = inside[::-1]  # what the program waits for comes first; further in, other works may only be moved on
     text, peer, called = next(filter(None, map(_described, inwards)), (None, None, None))
     if text is None:
@@ -141,29 +140,22 @@ def waiting_at(innermost: FrameType | None) -> Waiting | None:
     number = getattr(_owner(inside[-1]), "number", None)  # of a work
     if number is None:
         number = tally.collectives + (not counted)
-    return Waiting(text, call_site(inside[-1]), peer, counted, tally.name, number, called)
+    return Waiting(text, call_site(stack[stack.index(inside[-1]) :]), peer, counted, tally.name, number, called)
 
 
 def place_of(thread: int) -> str:
     """`file.py:line in function` of the innermost frame that is the program's own."""
-    frames = list(_stack(sys._current_frames().get(thread)))
+    frames = stack_of(thread)
     if not frames:
         return "its end"
     own = next((frame for frame in frames if not frame.f_code.co_filename.startswith(STRANGERS)), frames[0])
     return f"{place(own)} in {own.f_code.co_name}"
 
 
-def _stack(frame: FrameType | None) -> Iterator[FrameType]:
-    """From this frame outwards."""
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
-
-
 def _counted(frames: Mapping[str, FrameType]) -> bool:
     """Whether the call is in the tally; `frames` by their functions. One that is still compared or prepared is not,
     unless it is a plan that all ranks make together."""
-    return "agree" not in frames and ("_bound" not in frames or bool(frames["_bound"].f_locals.get("kept")))
+    return "agree" not in frames and ("_bound" not in frames or bool(variables_of(frames["_bound"]).get("kept")))
 
 
 def _tally(frames: Iterable[FrameType]) -> Tally:
@@ -176,7 +168,7 @@ def _tally(frames: Iterable[FrameType]) -> Tally:
 
 
 def _owner(frame: FrameType) -> Any:
-    return frame.f_locals.get("self")
+    return variables_of(frame).get("self")
 
 
 Told = tuple[str, int | None, Signature | None]
@@ -188,7 +180,7 @@ TELLERS: dict[str, Callable[[Mapping[str, Any]], Told | None]] = {}
 
 def _described(frame: FrameType) -> Told | None:
     """What a frame of the engines works on, if it tells; the peer if that is a message, else what is called."""
-    values, owner = frame.f_locals, _owner(frame)
+    values, owner = variables_of(frame), _owner(frame)
     teller = TELLERS.get(frame.f_code.co_filename)
     if teller is not None and (told := teller(values)) is not None:
         return told

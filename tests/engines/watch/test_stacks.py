@@ -1,0 +1,55 @@
+"""The watch reads the stack of a thread that runs. A finaliser that lets that thread return must not crash Python."""
+
+import subprocess
+import sys
+
+import pytest
+
+from mpitrain.engines.watch.stacks import variables_of
+
+WATCHED = """
+import gc, queue, threading
+from mpitrain.engines.watch.stacks import stack_of, variables_of
+
+class Tensor:
+    def __del__(self):
+        given.put(None)
+        thread.join()
+
+def call(depth):  # so deep that Python unmaps its stack when it returns
+    if depth:
+        return call(depth - 1)
+    while (value := given.get()) is not None:
+        later = given.task_done()
+
+given = queue.Queue()
+(thread := threading.Thread(target=call, args=(900,), daemon=True)).start()
+"""
+
+COLLECTED = """
+given.put(0); given.join(); gc.collect()
+tensor = Tensor(); tensor.cycle = tensor; del tensor
+gc.set_threshold(100)
+assert len(stack_of(thread.ident)) > 900 and gc.isenabled()
+"""
+
+REPLACED = """
+given.put(Tensor()); given.join()
+frame = next(frame for frame in stack_of(thread.ident) if frame.f_code is call.__code__)
+assert isinstance(variables_of(frame)["value"], Tensor)
+given.put(0); given.join()
+assert variables_of(frame)["value"] == 0
+"""
+
+
+@pytest.mark.parametrize("watch", [COLLECTED, REPLACED], ids=["collected", "replaced"])
+def test_finalisers_do_not_crash_the_watch(watch):
+    done = subprocess.run([sys.executable, "-c", WATCHED + watch], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_a_class_that_is_being_defined_gets_no_attribute():
+    class Watched:
+        variables_of(sys._getframe())
+
+    assert all(name.startswith("__") for name in vars(Watched))
