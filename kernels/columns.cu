@@ -22,13 +22,8 @@ __device__ void im2col(const T *x, T *matrix, Window window, int groups, unsigne
     Unit *const out = (Unit *)matrix + ((long long)group * count * places + place) * of_group + unit - group * of_group;
     for (unsigned row = blockIdx.y * blockDim.y + threadIdx.y; row < count; row += gridDim.y * blockDim.y) {
         const Place at(row, window.windows_down, window.windows_across);
-        const int i = at.down * window.stride_down - window.padding_down + a * window.dilation_down;
-        const int j = at.across * window.stride_across - window.padding_across + b * window.dilation_across;
-        Unit found = {};
-        if (i >= 0 && i < window.height && j >= 0 && j < window.width)
-            found = ((const Unit *)x)[((long long)at.image * window.height + i) * window.width * units +
-                                      (long long)j * units + unit];
-        out[(long long)row * places * of_group] = found;
+        const long long pixel = pixel_of(window, at, a, b);
+        out[(long long)row * places * of_group] = pixel < 0 ? Unit{} : ((const Unit *)x)[pixel * units + unit];
     }
 }
 

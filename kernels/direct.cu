@@ -19,12 +19,10 @@ __device__ void direct(const T *x, const T *weight, T *y, Window window, int inp
         const Place at(row, window.windows_down, window.windows_across);
         wide<T> sum = 0;
         for (int a = 0; a < window.kernel_down; ++a) {
-            const int i = at.down * window.stride_down - window.padding_down + a * window.dilation_down;
             for (int b = 0; b < window.kernel_across; ++b) {
-                const int j = at.across * window.stride_across - window.padding_across + b * window.dilation_across;
-                if (i < 0 || i >= window.height || j < 0 || j >= window.width)
+                const long long pixel = pixel_of(window, at, a, b);
+                if (pixel < 0)
                     continue;
-                const long long pixel = ((long long)at.image * window.height + i) * window.width + j;
                 const T *const seen = x + pixel * window.channels + first;
                 const T *const kernel = weight + (a * window.kernel_across + b) * inputs * outputs + o;
                 for (int c = 0; c < inputs; ++c)
@@ -76,12 +74,9 @@ __device__ void direct_weight_gradient(const T *x, const T *dy, wide<T> *parts, 
     wide<T> sum = 0;
     for (unsigned row = blockIdx.y * 8 + threadIdx.y; o < outputs && row < count; row += gridDim.y * 8) {
         const Place at(row, window.windows_down, window.windows_across);
-        const int i = at.down * window.stride_down - window.padding_down + a * window.dilation_down;
-        const int j = at.across * window.stride_across - window.padding_across + b * window.dilation_across;
-        if (i < 0 || i >= window.height || j < 0 || j >= window.width)
-            continue;
-        const long long pixel = ((long long)at.image * window.height + i) * window.width + j;
-        sum += widen(x[pixel * window.channels + channel]) * widen(dy[(long long)row * outputs + o]);
+        const long long pixel = pixel_of(window, at, a, b);
+        if (pixel >= 0)
+            sum += widen(x[pixel * window.channels + channel]) * widen(dy[(long long)row * outputs + o]);
     }
     sums[threadIdx.y][threadIdx.x] = sum;
     __syncthreads();

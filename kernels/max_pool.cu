@@ -17,13 +17,10 @@ __device__ void max_pool(const T *x, T *y, unsigned char *winner, Window window,
         wide<T> largest = -infinity();
         int number = 0;
         for (int place = 0; place < window.places(); ++place) {
-            const int a = place / window.kernel_across, b = place - a * window.kernel_across;
-            const int i = at.down * window.stride_down - window.padding_down + a * window.dilation_down;
-            const int j = at.across * window.stride_across - window.padding_across + b * window.dilation_across;
-            if (i < 0 || i >= window.height || j < 0 || j >= window.width)
+            const long long pixel = pixel_of(window, at, place / window.kernel_across, place % window.kernel_across);
+            if (pixel < 0)
                 continue;
-            const wide<T> found =
-                widen(x[(((long long)at.image * window.height + i) * window.width + j) * window.channels + channel]);
+            const wide<T> found = widen(x[pixel * window.channels + channel]);
             if (found > largest) {
                 largest = found;
                 number = place;

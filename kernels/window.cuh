@@ -36,6 +36,13 @@ struct Place {
     }
 };
 
+// The pixel of the batch in place (a, b) of the window `at`, or -1 if that is padding.
+__device__ __forceinline__ long long pixel_of(const Window &w, const Place &at, int a, int b) {
+    const int i = at.down * w.stride_down - w.padding_down + a * w.dilation_down;
+    const int j = at.across * w.stride_across - w.padding_across + b * w.dilation_across;
+    return i < 0 || i >= w.height || j < 0 || j >= w.width ? -1 : ((long long)at.image * w.height + i) * w.width + j;
+}
+
 // The window that has a pixel in its place number `place` along one side, or -1 if there is none.
 __device__ __forceinline__ int window_of(int pixel, int place, int stride, int padding, int dilation, int windows) {
     const int start = pixel + padding - place * dilation;
