@@ -7,11 +7,11 @@ from contextlib import contextmanager
 
 @contextmanager
 def collector_paused() -> Iterator[None]:
-    """In all threads. It stays off afterwards if the program had switched it off."""
-    was = gc.isenabled()
-    gc.disable()
+    """In all threads. By a threshold of 0, so that what the program sets meanwhile stays, such as `gc.disable()`."""
+    if threshold := gc.get_threshold()[0]:
+        gc.set_threshold(0)
     try:
         yield
     finally:
-        if was:
-            gc.enable()
+        if threshold and not gc.get_threshold()[0]:
+            gc.set_threshold(threshold)

@@ -32,7 +32,7 @@ def stack_of(thread: int) -> list[FrameType]:
 
 
 def variables_of(frame: FrameType) -> dict[str, Any]:
-    """Those of a function. Reading `f_locals` drops the values of the last reading, so the frame keeps them twice."""
+    """Those of a function; for one reading thread. Its last reading stays alive, so that `f_locals` frees nothing."""
     if not frame.f_code.co_flags & CO_OPTIMIZED:  # the body of a class, whose variables become its attributes
         return {}
     with collector_paused():

@@ -1,11 +1,13 @@
 """The watch reads the stack of a thread that runs. A finaliser that lets that thread return must not crash Python."""
 
+import gc
 import subprocess
 import sys
 
 import pytest
 
 from mpitrain.engines.watch.stacks import variables_of
+from mpitrain.garbage import collector_paused
 
 WATCHED = """
 import gc, queue, threading
@@ -30,7 +32,14 @@ COLLECTED = """
 given.put(0); given.join(); gc.collect()
 tensor = Tensor(); tensor.cycle = tensor; del tensor
 gc.set_threshold(100)
-assert len(stack_of(thread.ident)) > 900 and gc.isenabled()
+assert len(stack_of(thread.ident)) > 900 and gc.get_threshold()[0] == 100
+"""
+
+FIRST_READ = """
+given.put(0); given.join(); frame = stack_of(thread.ident)[20]; gc.collect()
+tensor = Tensor(); tensor.cycle = tensor; del tensor
+gc.set_threshold(1)
+assert variables_of(frame)["depth"] > 0
 """
 
 REPLACED = """
@@ -42,7 +51,7 @@ assert variables_of(frame)["value"] == 0
 """
 
 
-@pytest.mark.parametrize("watch", [COLLECTED, REPLACED], ids=["collected", "replaced"])
+@pytest.mark.parametrize("watch", [COLLECTED, FIRST_READ, REPLACED], ids=["collected", "first read", "replaced"])
 def test_finalisers_do_not_crash_the_watch(watch):
     done = subprocess.run([sys.executable, "-c", WATCHED + watch], capture_output=True, text=True, timeout=60)
     assert (done.returncode, done.stderr) == (0, "")
@@ -53,3 +62,10 @@ def test_a_class_that_is_being_defined_gets_no_attribute():
         variables_of(sys._getframe())
 
     assert all(name.startswith("__") for name in vars(Watched))
+
+
+def test_a_program_may_switch_the_collector_off_while_the_watch_reads(request):
+    request.addfinalizer(gc.enable)
+    with collector_paused():
+        gc.disable()
+    assert not gc.isenabled()
