@@ -14,7 +14,7 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
-from mpitrain.nn.container import Sequential
+from mpitrain.nn.container import Identity, Sequential
 from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter
 from mpitrain.nn.loss import Scored
 from mpitrain.parallel.pipeline_schedules import Action, Backward, BackwardInput, Forward, Schedule, Weights
@@ -25,7 +25,7 @@ TYPES = ("float32", "float64", "float16", "bfloat16", "int64", "int32", "uint8")
 """Of what goes from stage to stage."""
 
 
-class Held(Layer):
+class Held(Identity):
     """A parameter of another stage that this one uses, too: data pass it as they are."""
 
     def __init__(self, parameters: tuple[Parameter, ...]):
@@ -33,15 +33,6 @@ class Held(Layer):
 
     def parameters(self) -> tuple[Parameter, ...]:
         return self._parameters
-
-    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
-        return 0
-
-    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
-        return x, None
-
-    def backward_input(self, context: Any, dy: Array) -> Array:
-        return dy
 
 
 def cuts(costs: Sequence[float], stages: int) -> list[int]:
