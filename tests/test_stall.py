@@ -34,8 +34,8 @@ if world.rank == 1:
     os.kill(os.getpid(), signal.SIGSTOP)
 plan.run()
 """,
-        "in allreduce of 80 bytes (algorithm ring, engine mpi); rank 1 has not arrived\n"
-        "  ranks 0, 2: waiting in allreduce of 80 bytes (algorithm ring, engine mpi), collective 2, called at "
+        "in allreduce of 80 bytes (algorithm ring, engine mpi, plan 1); rank 1 has not arrived\n"
+        "  ranks 0, 2: waiting in allreduce of 80 bytes (algorithm ring, engine mpi, plan 1), collective 2, called at "
         "program.py:9\n"
         "  rank 1: no answer: ended, stopped, or holding Python's lock\n",
     ),

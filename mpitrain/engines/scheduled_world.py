@@ -3,6 +3,7 @@
 A subclass brings a `Messenger`, tags for its messages, and what to do for algorithms that are not ours.
 """
 
+import itertools
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -31,6 +32,7 @@ from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Choice
 from mpitrain.tuning.candidates import Allowed
 from mpitrain.tuning.choose import priced
+from mpitrain.tuning.defaults import UNCOMPARED_BYTES
 from mpitrain.world import AlgorithmLike, Array, Operation, Work, World
 
 if TYPE_CHECKING:
@@ -54,10 +56,6 @@ SHARED = "shared"
 """The engine that works in memory of all ranks, and needs no tags."""
 
 
-SMALL = 64 << 10
-"""Bytes up to which the MPI library's own calls are compared in checked mode only: it would cost them much."""
-
-
 class ScheduledWorld(World):
     """A world whose collectives run the catalogue's schedules."""
 
@@ -73,6 +71,7 @@ class ScheduledWorld(World):
         self.progress = messenger.progress
         self.closed = False
         self._plans: list[EnginePlan] = []
+        self._plan_numbers = itertools.count(1)
 
     def close(self) -> None:
         self.progress.wait_for_all()
@@ -148,13 +147,14 @@ class ScheduledWorld(World):
         if choice.elsewhere is not None and plan.engine != SHARED:  # it was taken
             found, call.called = find(collective, plan.algorithm), _called(call, plan.operation, own_counts, started)
         plan.called, plan.found = call.called, found
-        if kept:  # two plans never meet, however alike: the watch tells them apart by the call that made them
-            plan.called = Signature.of(collective, {**call.called.arguments, "plan": self.progress.tally.collectives})
+        number = next(self._plan_numbers) if kept else None
+        if kept:  # by its number the watch tells a plan from others that are alike
+            plan.called = Signature.of(collective, {**call.called.arguments, "plan": number})
             self._plans = [other for other in self._plans if not other.freed] + [plan]
-        large = plan.algorithm == LIBRARY and call.nbytes > SMALL
+        large = plan.algorithm == LIBRARY and call.nbytes > UNCOMPARED_BYTES
         compared = large or call.exchanged is not None  # of which no rank knows the whole
         if self.check is not None and (self.check.every or (plan.engine == "mpi" and compared)):
-            return self.check.plan(plan, call.called, kept)
+            return self.check.plan(plan, call.called, number)
         return plan
 
     @contextmanager

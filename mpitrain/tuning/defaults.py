@@ -104,8 +104,10 @@ MORE_RANKS_THAN_CORES: Table = A_CORE_EACH | {
     ),
 }
 
-UNCOMPARED = row(64 * KIB, "library", "shared direct")
-"""The library's calls that ranks do not compare first. Larger ones lose more time by that than our messages do."""
+UNCOMPARED_BYTES = 64 * KIB
+"""Up to it the MPI library's own calls are compared in checked mode only. Larger ones lose time by the comparison."""
+
+UNCOMPARED = row(UNCOMPARED_BYTES, "library", "shared direct")
 
 ELSEWHERE: Table = {
     "allreduce": (

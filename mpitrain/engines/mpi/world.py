@@ -24,7 +24,7 @@ from mpitrain.engines.mpi.tags import Tags
 from mpitrain.engines.mpi.window import MPIWindow
 from mpitrain.engines.plan import EnginePlan
 from mpitrain.engines.progress import Progress
-from mpitrain.engines.scheduled_world import SHARED, SMALL, ScheduledWorld
+from mpitrain.engines.scheduled_world import SHARED, ScheduledWorld
 from mpitrain.engines.shared import arena
 from mpitrain.engines.shared.calls import AlikeCalls, CallPlan
 from mpitrain.engines.shared.engine import SharedEngine
@@ -35,6 +35,7 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.environment import SURVIVE
 from mpitrain.launch.wrong_launcher import wrong_launcher
 from mpitrain.tuning import Choice, choose
+from mpitrain.tuning.defaults import UNCOMPARED_BYTES
 from mpitrain.world import AlgorithmLike, Array, Envelope, Operation, Window, Work, World
 
 NAMES = (str, Algorithm)
@@ -326,7 +327,7 @@ class MPIWorld(ScheduledWorld):
         return super()._plan(call, found, other, elsewhere, kept)
 
     def _opaque(self, call: Call, operation: Operation, why: str) -> LibraryPlan:
-        comm = self._large if call.nbytes > SMALL or call.exchanged is not None else self._comm
+        comm = self._large if call.nbytes > UNCOMPARED_BYTES or call.exchanged is not None else self._comm
         return LibraryPlan(self.messenger, comm, call, operation, why)
 
 

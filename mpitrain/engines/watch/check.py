@@ -47,7 +47,6 @@ class Check:
     def __init__(self, comm: MPI.Intracomm, messenger: MPIMessenger, every: bool):
         self.comm, self.messenger, self.every = comm, messenger, every
         self._job_ranks = comm.Get_group().Translate_ranks(None, MPI.COMM_WORLD.Get_group())
-        self._plans = 0
         self.latest: Compared | None = None  # the last that was started
         self._extremes = array("q", [0, 0])
         self._find_extremes = _starting(comm, self._extremes)
@@ -79,12 +78,11 @@ class Check:
         if self.every:
             Compared(self, Signature(call, {}, f"{type(error).__name__}: {error}", call_site()), None)
 
-    def plan(self, plan: EnginePlan, called: Signature, kept: bool) -> "ComparedPlan":
-        """The same plan; its runs will be compared. Those that are kept are numbered as they are made."""
-        if not kept:
+    def plan(self, plan: EnginePlan, called: Signature, number: int | None) -> "ComparedPlan":
+        """The same plan; its runs will be compared. Only those that are kept have a `number`."""
+        if number is None:
             return ComparedPlan(self, plan, called, called)
-        self._plans += 1
-        name = f"plan {self._plans}, {called.call}"
+        name = f"plan {number}, {called.call}"
         return ComparedPlan(
             self, plan, *(replace(called, call=f"{verb} of {name}") for verb in ("run", "start", "free"))
         )

@@ -180,7 +180,8 @@ TELLERS: dict[str, Callable[[Mapping[str, Any]], Told | None]] = {}
 
 def _described(frame: FrameType) -> Told | None:
     """What a frame of the engines works on, if it tells; the peer if that is a message, else what is called."""
-    values, owner = variables_of(frame), _owner(frame)
+    values = variables_of(frame)
+    owner = values.get("self")
     teller = TELLERS.get(frame.f_code.co_filename)
     if teller is not None and (told := teller(values)) is not None:
         return told
@@ -197,4 +198,6 @@ def _described(frame: FrameType) -> Told | None:
     if operation.collective == "barrier":
         return called.call, None, called
     how = f"algorithm {operation.algorithm}, engine {operation.engine}"
+    if "plan" in called.arguments:
+        how += f", plan {called.arguments['plan']}"
     return f"{called.call} of {operation.nbytes:,} bytes ({how})", None, called
