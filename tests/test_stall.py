@@ -244,7 +244,7 @@ def test_a_rank_that_never_starts(launch, tmp_path):
     """The others wait inside MPI_Init."""
     (tmp_path / "program.py").write_text(NEVER)
     process = launch(3, "program.py", MPITRAIN_STALL_WARN="1", MPITRAIN_STALL_ABORT="2")
-    out, err = process.communicate(timeout=20)
+    out, err = process.communicate(timeout=40)
     assert process.returncode != 0
-    late = "mpitrain: rank 0 of 3 has waited for more than 1 s for all ranks to start: is one of them stopped, or "
+    late = "mpitrain: rank 0 of 3 has waited for more than 11 s for all ranks to start: is one of them stopped, or "
     assert late in out + err and "mpitrain: the job ends because stall-abort is 2 s\n" in out + err

@@ -64,16 +64,20 @@ def limits_of(environment: Mapping[str, str], warn: float, abort: float | None) 
 asked: list[Limits] = []
 """Those of this process, once it has said so."""
 
+START = 10.0
+"""Seconds that the start may take beyond the limits: ranks load Python and MPI at different speeds."""
+
 
 def starting(launched: LaunchedRank | None) -> AbstractContextManager[None]:
     """Around the start of MPI. Two ranks speak: one of them may be the one that is missing."""
     if launched is None or launched.size in (None, 1) or launched.rank > 1:
         return nullcontext()
     warn, abort = asked[0] if asked else limits_of(os.environ, 30, None)
+    first = min(warn, abort) + START
     late = (
-        f"mpitrain: rank {launched.rank} of {launched.size} has waited for more than {min(warn, abort):g} s for all "
+        f"mpitrain: rank {launched.rank} of {launched.size} has waited for more than {first:g} s for all "
         f"ranks to start: is one of them stopped, or its host stuck?"
     )
     return limited(
-        (min(warn, abort), late), (max(0.0, abort - warn), f"mpitrain: the job ends because stall-abort is {abort:g} s")
+        (first, late), (max(0.0, abort - warn), f"mpitrain: the job ends because stall-abort is {abort:g} s")
     )
