@@ -5,6 +5,7 @@ from types import ModuleType, SimpleNamespace
 
 import numpy as np
 import pytest
+from refusals import refused
 
 from mpitrain import emulated
 from mpitrain.array import namespace
@@ -73,9 +74,7 @@ def test_ranks_take_turns_at_the_gpus_of_a_node(cupy, local_rank, index):
 
 def test_no_cupy(monkeypatch):
     monkeypatch.setitem(sys.modules, "cupy", None)
-    with pytest.raises(UsageError) as error:
-        find("cuda")
-    assert str(error.value) == (
+    assert refused(find, "cuda") == (
         "device cuda needs CuPy, which cannot be imported: import of cupy halted; None in sys.modules; "
         "pip install 'mpitrain[cuda]'"
     )
@@ -90,15 +89,11 @@ def test_no_cupy(monkeypatch):
 )
 def test_no_gpu(cupy, count, what):
     cupy.count = count
-    with pytest.raises(UsageError) as error:
-        find("cuda")
-    assert str(error.value) == f"device cuda finds no GPU: {what}; {NO_GPU}"
+    assert refused(find, "cuda") == f"device cuda finds no GPU: {what}; {NO_GPU}"
 
 
 def test_unknown():
-    with pytest.raises(UsageError) as error:
-        find("tpu")
-    assert str(error.value) == "no device 'tpu': expected one of cpu, cuda, emulated"
+    assert refused(find, "tpu") == "no device 'tpu': expected one of cpu, cuda, emulated"
 
 
 def test_two_ranks_on_one_gpu(monkeypatch):
@@ -117,8 +112,6 @@ def test_two_ranks_on_one_gpu(monkeypatch):
 
 @pytest.mark.parametrize("name", ["cpu", "emulated"])
 def test_tensor_cores_are_a_gpus(name):
-    with pytest.raises(UsageError) as error:
-        find(name).allow_tf32()
-    assert str(error.value) == (
+    assert refused(find(name).allow_tf32) == (
         f"precision tf32 needs tensor cores of compute capability 8.0 or later, {name} has none"
     )

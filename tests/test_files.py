@@ -3,6 +3,7 @@
 import gzip
 
 import pytest
+from refusals import refused
 
 from mpitrain import files
 from mpitrain.errors import UsageError
@@ -16,9 +17,7 @@ def test_a_small_file_that_unpacks_to_much_is_refused(tmp_path, monkeypatch, fil
     path.write_bytes(gzip.compress(content))
     assert files.read(path, "zeros") == content
     monkeypatch.setattr(files, "ROOM", 1_000_000)
-    with pytest.raises(UsageError) as error:
-        files.read(path, "zeros")
-    assert str(error.value) == (
+    assert refused(files.read, path, "zeros") == (
         f"{path}: would take more than {max(1_000_000, 100 * path.stat().st_size) >> 20} MiB of memory, expected at "
         f"most 100 times the file's size; is it the right file?"
     )

@@ -4,8 +4,9 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from random_weights import bound
 
-from mpitrain.nn import GELU, Call, Layout, Linear, ReLU, Sigmoid, SiLU, Tanh
+from mpitrain.nn import GELU, Call, Linear, ReLU, Sigmoid, SiLU, Tanh
 
 torch = pytest.importorskip("torch")
 
@@ -52,14 +53,11 @@ def test_activations(shape, seed):
 def test_linear(leading, inputs, outputs, bias, transposed, activation, seed):
     generator = np.random.default_rng(seed)
     layer = Linear(inputs, outputs, bias=bias, transposed=transposed, activation=activation)
-    layout = Layout.of(layer)
-    values, gradients = generator.standard_normal(layout.count), np.empty(layout.count)
-    layout.bind(layer, values, gradients)
+    ours, slopes = bound(layer, generator)
     x, dy = generator.standard_normal((*leading, inputs)), generator.standard_normal((*leading, outputs))
     y, context = layer.forward(x, Call(True))
     dx = layer.backward(context, dy)
 
-    ours = layout.named(values)
     weight = torch.tensor(ours["weight"] if transposed else ours["weight"].T, requires_grad=True)
     offset = torch.tensor(ours["bias"], requires_grad=True) if bias else None
     theirs = torch.tensor(x, requires_grad=True)
@@ -67,7 +65,6 @@ def test_linear(leading, inputs, outputs, bias, transposed, activation, seed):
     result.backward(torch.tensor(dy))
     close(y, result)
     close(dx, theirs.grad)
-    slopes = layout.named(gradients)
     close(slopes["weight"], weight.grad if transposed else weight.grad.T)
     if bias:
         close(slopes["bias"], offset.grad)

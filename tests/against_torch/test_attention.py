@@ -4,8 +4,9 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from random_weights import bound
 
-from mpitrain.nn import Attention, Call, Layout
+from mpitrain.nn import Attention, Call
 
 torch = pytest.importorskip("torch")
 
@@ -18,10 +19,7 @@ torch = pytest.importorskip("torch")
 def test_attention(heads, head, causal, masked, batch, length, seed):
     width, generator = heads * head, np.random.default_rng(seed)
     layer = Attention(width, heads, causal)
-    layout = Layout.of(layer)
-    values, gradients = generator.standard_normal((2, layout.count))
-    layout.bind(layer, values, gradients)
-    named, slopes = layout.named(values), layout.named(gradients)
+    named, slopes = bound(layer, generator)
     x, dy = generator.standard_normal((2, batch, length, width))
     mask = generator.random((batch, length)) < 0.7
     mask[:, 0] = True  # PyTorch gives NaN for a position that sees nothing
@@ -59,14 +57,12 @@ def test_rotary_attention(heads, half, causal, base, batch, length, seed):
     head = 2 * half
     width, generator = heads * head, np.random.default_rng(seed)
     layer = Attention(width, heads, causal, rotary=base, bias=False)
-    layout = Layout.of(layer)
-    values, gradients = generator.standard_normal((2, layout.count))
-    layout.bind(layer, values, gradients)
+    named, slopes = bound(layer, generator)
     x, dy = generator.standard_normal((2, batch, length, width))
     y, context = layer.forward(x, Call(True))
     dx = layer.backward(context, dy)
 
-    tensors = {name: torch.tensor(array, requires_grad=True) for name, array in layout.named(values).items()}
+    tensors = {name: torch.tensor(array, requires_grad=True) for name, array in named.items()}
     tensor = torch.tensor(x, requires_grad=True)
     q, k, v = (tensor @ tensors["qkv.weight"]).reshape(batch, length, 3, heads, head).permute(2, 0, 3, 1, 4)
     angles = torch.outer(torch.arange(length), base ** (-2 * torch.arange(half, dtype=torch.float64) / head))
@@ -82,7 +78,6 @@ def test_rotary_attention(heads, half, causal, base, batch, length, seed):
     result = mixed @ tensors["out.weight"]
     result.backward(torch.tensor(dy))
     np.testing.assert_allclose(y, result.detach().numpy(), rtol=0, atol=1e-10)
-    slopes = layout.named(gradients)
     for found, expected in [(dx, tensor.grad)] + [(slopes[name], tensors[name].grad) for name in tensors]:
         expected = expected.numpy()
         np.testing.assert_allclose(found, expected, rtol=0, atol=1e-9 * np.abs(expected).max() + 1e-12)

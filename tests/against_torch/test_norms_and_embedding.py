@@ -4,18 +4,11 @@ import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from random_weights import bound
 
-from mpitrain.nn import Call, Embedding, LayerNorm, Layout, RMSNorm
+from mpitrain.nn import Call, Embedding, LayerNorm, RMSNorm
 
 torch = pytest.importorskip("torch")
-
-
-def bound(layer, generator):
-    """The layer's numbers and gradients by name, on random values."""
-    layout = Layout.of(layer)
-    values, gradients = generator.standard_normal((2, layout.count))
-    layout.bind(layer, values, gradients)
-    return layout.named(values), layout.named(gradients)
 
 
 @given(

@@ -4,6 +4,7 @@ import numpy as np
 import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
+from random_weights import bound
 
 from mpitrain.nn import (
     AveragePool1d,
@@ -14,7 +15,6 @@ from mpitrain.nn import (
     Conv2d,
     ConvTranspose2d,
     GlobalAveragePool,
-    Layout,
     MaxPool1d,
     MaxPool2d,
 )
@@ -27,14 +27,6 @@ small = st.tuples(st.integers(0, 2), st.integers(0, 2))
 dilations = st.tuples(st.integers(1, 3), st.integers(1, 3))
 sides = st.tuples(st.integers(1, 9), st.integers(1, 9))
 groups, channels, batches = st.integers(1, 3), st.integers(1, 3), st.integers(1, 4)
-
-
-def bound(layer):
-    """The layer's numbers and gradients by name, on random values."""
-    layout = Layout.of(layer)
-    values, gradients = np.random.default_rng(layout.count).standard_normal((2, layout.count))
-    layout.bind(layer, values, gradients)
-    return layout.named(values), layout.named(gradients)
 
 
 def images(*shape):
@@ -65,7 +57,7 @@ def close(found, expected):
 
 def check_convolution(ours, theirs, x, turn):
     """`turn` has the axes of our weight in the order of theirs."""
-    values, gradients = bound(ours)
+    values, gradients = bound(ours, np.random.default_rng(0))
     with torch.no_grad():
         theirs.weight.copy_(torch.tensor(turn(values["weight"])))
         if "bias" in values:
@@ -150,7 +142,7 @@ def test_batch_norm(batch, shape, channels, shift, momentum):
     ours = BatchNorm(channels, 1e-3, momentum)
     kind = (torch.nn.BatchNorm1d, torch.nn.BatchNorm1d, torch.nn.BatchNorm2d)[len(shape)]
     theirs = kind(channels, 1e-3, momentum, dtype=torch.float64)
-    values, gradients = bound(ours)
+    values, gradients = bound(ours, np.random.default_rng(0))
     with torch.no_grad():
         theirs.weight.copy_(torch.tensor(values["gain"]))
         theirs.bias.copy_(torch.tensor(values["bias"]))

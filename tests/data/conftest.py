@@ -1,6 +1,5 @@
 """Writers of IDX files, written from the format's description and apart from the reader."""
 
-import gzip
 import struct
 
 import numpy as np
@@ -40,8 +39,3 @@ def folder(tmp_path):
     )
     write.path = tmp_path
     return write
-
-
-@pytest.fixture(scope="session")
-def gzipped():
-    return gzip.compress

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from refusals import refused
 from safetensors.numpy import save_file
 
 from mpitrain.data import load
@@ -106,12 +107,6 @@ def test_infinite_numbers_are_refused(stored):
         stored(features=table, labels=LABELS).batch(slice(None))
 
 
-def refused(name, path):
-    with pytest.raises(UsageError) as error:
-        load(name, path)
-    return str(error.value)
-
-
 BESIDE = "expected images, series or features, and labels, targets or angles, and optionally the same as test_..."
 
 
@@ -152,15 +147,15 @@ BESIDE = "expected images, series or features, and labels, targets or angles, an
 @pytest.mark.parametrize("write", [as_folder, as_npz, as_safetensors], ids=lambda write: write.__name__)
 def test_arrays_that_do_not_fit(tmp_path, write, arrays, line):
     name, path = write(tmp_path / "data", arrays)
-    assert refused(name, path) == f"{path}: {line}"
+    assert refused(load, name, path) == f"{path}: {line}"
 
 
 def test_folders_and_files_that_are_none(tmp_path):
     (tmp_path / "file").touch()
-    assert refused("arrays", tmp_path / "file") == (
+    assert refused(load, "arrays", tmp_path / "file") == (
         f"{tmp_path}/file: broken archive (File is not a zip file), expected a .npz; fetch it again"
     )
-    assert refused("arrays", tmp_path) == f"{tmp_path}: arrays none, {BESIDE}"
-    assert refused("arrays", tmp_path / "gone") == (
+    assert refused(load, "arrays", tmp_path) == f"{tmp_path}: arrays none, {BESIDE}"
+    assert refused(load, "arrays", tmp_path / "gone") == (
         f"{tmp_path}/gone: no such folder, expected a folder of .npy files; check --data-dir"
     )

@@ -5,27 +5,23 @@ import os
 
 import numpy as np
 import pytest
+from refusals import refused
 
 from mpitrain.data import NAMES, load
 from mpitrain.data.catalogue import EMBEDDED, EMBEDDED_FOLDER, READERS
-from mpitrain.errors import UsageError
 from mpitrain.training.config import Config
 
 
-def refused(*arguments):
-    with pytest.raises(UsageError) as error:
-        load(*arguments)
-    return str(error.value)
-
-
 def test_names():
-    assert refused("mnist") == "data mnist needs a folder of IDX files; give it with --data-dir"
-    assert refused("ratings") == "data ratings needs a CSV file of user, item, rating; give it with --data-dir"
-    assert refused("cifar") == f"no data named cifar, expected one of {', '.join(NAMES)}; files are for --data-dir"
-    assert refused("fashion", "here") == (
+    assert refused(load, "mnist") == "data mnist needs a folder of IDX files; give it with --data-dir"
+    assert refused(load, "ratings") == "data ratings needs a CSV file of user, item, rating; give it with --data-dir"
+    assert (
+        refused(load, "cifar") == f"no data named cifar, expected one of {', '.join(NAMES)}; files are for --data-dir"
+    )
+    assert refused(load, "fashion", "here") == (
         "data fashion is embedded and needs no folder, found here; to read your own files, use data arrays"
     )
-    assert refused("road", "here") == (
+    assert refused(load, "road", "here") == (
         "data road is generated and needs no folder, found here; to read your own files, use data arrays"
     )
     assert NAMES[0] == "fashion" and not set(EMBEDDED) & set(READERS)
@@ -39,7 +35,7 @@ def test_the_command_line_takes_every_name():
 
 @pytest.mark.parametrize("name", READERS)
 def test_every_reader_says_that_nothing_is_there(tmp_path, name):
-    line = refused(name, tmp_path / "nothing")
+    line = refused(load, name, tmp_path / "nothing")
     assert line.startswith(f"{tmp_path}/nothing: no such f") and ", expected " in line and "\n" not in line
 
 

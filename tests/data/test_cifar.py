@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from refusals import refused
 
 from mpitrain.data import load
 from mpitrain.errors import UsageError
@@ -67,18 +68,17 @@ def cut(content):
 def test_damaged_files(tmp_path, file, damage, line):
     write(tmp_path, "cifar10")
     (tmp_path / file).write_bytes(damage((tmp_path / file).read_bytes()))
-    with pytest.raises(UsageError) as error:
-        load("cifar10", tmp_path)
-    assert str(error.value) == f"{tmp_path}/{file}: {line}"
+    assert refused(load, "cifar10", tmp_path) == f"{tmp_path}/{file}: {line}"
 
 
 def test_files_that_are_missing(tmp_path):
     write(tmp_path, "cifar100")
     (tmp_path / "test.bin").unlink()
     for name, file in (("cifar100", "test.bin"), ("cifar10", "data_batch_1.bin")):
-        with pytest.raises(UsageError) as error:
-            load(name, tmp_path)
-        assert str(error.value) == f"{tmp_path}/{file}: no such file, expected a file of CIFAR's binary version"
+        assert (
+            refused(load, name, tmp_path)
+            == f"{tmp_path}/{file}: no such file, expected a file of CIFAR's binary version"
+        )
     with pytest.raises(UsageError) as error:
         load("cifar10", tmp_path / "gone")
     assert (

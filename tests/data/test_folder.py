@@ -1,27 +1,23 @@
 """Folders of IDX files: the names that are found, and every fault word by word."""
 
+import gzip
+
 import numpy as np
 import pytest
+from refusals import refused
 
 from mpitrain.data import load
-from mpitrain.errors import UsageError
-
-
-def refused(folder, name="idx"):
-    with pytest.raises(UsageError) as error:
-        load(name, folder)
-    return str(error.value)
 
 
 @pytest.mark.parametrize("separator", ["-idx", ".idx"])
 @pytest.mark.parametrize("suffix", ["", ".gz"])
-def test_usual_names(folder, gzipped, separator, suffix):
+def test_usual_names(folder, separator, suffix):
     expected = load("idx", folder.path)
     for path in list(folder.path.iterdir()):
         content = path.read_bytes()
         path.unlink()
         name = path.name.replace("-idx", separator) + suffix
-        (folder.path / name).write_bytes(gzipped(content) if suffix else content)
+        (folder.path / name).write_bytes(gzip.compress(content) if suffix else content)
     found = load("idx", str(folder.path))
     np.testing.assert_array_equal(found.train_inputs, expected.train_inputs)
     np.testing.assert_array_equal(found.test_targets, expected.test_targets)
@@ -43,11 +39,11 @@ def test_mnist_is_ten_classes_of_28_by_28(folder):
     folder(train_images=images, train_labels=labels, test_images=images, test_labels=labels)
     assert load("mnist", folder.path).classes == 10
     folder(test_labels=np.array([10], np.uint8))
-    assert refused(folder.path, "mnist") == (
+    assert refused(load, "mnist", folder.path) == (
         f"{folder.path}/t10k-labels-idx1-ubyte: label 10 of image 0 is out of range, expected 0 to 9"
     )
     folder(train_images=np.zeros((1, 28, 27), np.uint8))
-    assert refused(folder.path, "mnist") == (
+    assert refused(load, "mnist", folder.path) == (
         f"{folder.path}/train-images-idx3-ubyte: images of 28 x 27 pixels, expected 28 x 28"
     )
 
@@ -94,7 +90,7 @@ def test_mnist_is_ten_classes_of_28_by_28(folder):
     ],
 )
 def test_contents_that_do_not_fit(folder, arrays, line):
-    assert refused(folder(**arrays)) == f"{folder.path}/{line}"
+    assert refused(load, "idx", folder(**arrays)) == f"{folder.path}/{line}"
 
 
 @pytest.mark.parametrize(
@@ -116,10 +112,12 @@ def test_contents_that_do_not_fit(folder, arrays, line):
 )
 def test_a_file_that_is_missing(folder, prefix, content, names):
     next(folder.path.glob(f"{prefix}-{content}*")).unlink()
-    assert refused(folder.path) == f"{folder.path}: no {prefix} {content}, expected a file {names}"
+    assert refused(load, "idx", folder.path) == f"{folder.path}: no {prefix} {content}, expected a file {names}"
 
 
 def test_a_folder_that_is_missing_or_none(folder):
     missing, file = folder.path / "missing", folder.path / "t10k-labels-idx1-ubyte"
-    assert refused(missing) == f"{missing}: no such folder, expected a folder of IDX files; check --data-dir"
-    assert refused(file) == f"{file}: not a folder, expected a folder of IDX files; check --data-dir"
+    assert (
+        refused(load, "idx", missing) == f"{missing}: no such folder, expected a folder of IDX files; check --data-dir"
+    )
+    assert refused(load, "idx", file) == f"{file}: not a folder, expected a folder of IDX files; check --data-dir"

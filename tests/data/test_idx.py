@@ -1,11 +1,13 @@
 """IDX files: every type there and back, and every fault word by word."""
 
+import gzip
 import struct
 
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from refusals import refused
 
 from mpitrain.data import read_idx
 from mpitrain.errors import UsageError
@@ -15,10 +17,10 @@ DTYPES = ("u1", "i1", "i2", "i4", "f4", "f8")
 
 @given(dtype=st.sampled_from(DTYPES), shape=st.lists(st.integers(0, 4), min_size=1, max_size=4), packed=st.booleans())
 @settings(max_examples=40, deadline=None)
-def test_there_and_back(to_idx, gzipped, tmp_path_factory, dtype, shape, packed):
+def test_there_and_back(to_idx, tmp_path_factory, dtype, shape, packed):
     array = (np.arange(np.prod(shape)) * 3 - 5).astype(dtype).reshape(shape)
     path = tmp_path_factory.mktemp("idx") / "misnamed.gz"
-    path.write_bytes(gzipped(to_idx(array)) if packed else to_idx(array))
+    path.write_bytes(gzip.compress(to_idx(array)) if packed else to_idx(array))
     found = read_idx(path)
     assert found.dtype == array.dtype and found.dtype.isnative
     np.testing.assert_array_equal(found, array)
@@ -60,13 +62,11 @@ MAGIC = (
     ],
 )
 @pytest.mark.parametrize("packed", [False, True])
-def test_damaged_files(to_idx, gzipped, tmp_path, damage, line, packed):
+def test_damaged_files(to_idx, tmp_path, damage, line, packed):
     path = tmp_path / "train-images-idx3-ubyte"
     damaged = damage(to_idx(IMAGES))
-    path.write_bytes(gzipped(damaged) if packed else damaged)
-    with pytest.raises(UsageError) as error:
-        read_idx(path)
-    assert str(error.value) == f"{path}: {line}"
+    path.write_bytes(gzip.compress(damaged) if packed else damaged)
+    assert refused(read_idx, path) == f"{path}: {line}"
 
 
 @pytest.mark.parametrize(
@@ -80,9 +80,9 @@ def test_damaged_files(to_idx, gzipped, tmp_path, damage, line, packed):
         (lambda good: good + b"more", "Not a gzipped file (b'mo')"),
     ],
 )
-def test_broken_gzip(to_idx, gzipped, tmp_path, damage, fault):
+def test_broken_gzip(to_idx, tmp_path, damage, fault):
     path = tmp_path / "train-images-idx3-ubyte.gz"
-    path.write_bytes(damage(gzipped(to_idx(IMAGES))))
+    path.write_bytes(damage(gzip.compress(to_idx(IMAGES))))
     with pytest.raises(UsageError) as error:
         read_idx(path)
     line = str(error.value)
@@ -93,19 +93,16 @@ def test_broken_gzip(to_idx, gzipped, tmp_path, damage, fault):
 
 
 def test_missing_file(tmp_path):
-    with pytest.raises(UsageError) as error:
-        read_idx(tmp_path / "nothing")
-    assert str(error.value) == f"{tmp_path}/nothing: no such file, expected an IDX file"
+    assert refused(read_idx, tmp_path / "nothing") == f"{tmp_path}/nothing: no such file, expected an IDX file"
 
 
 def test_folder_in_place_of_a_file(tmp_path):
-    with pytest.raises(UsageError) as error:
-        read_idx(tmp_path)
-    assert str(error.value) == f"{tmp_path}: a folder, expected an IDX file"
+    assert refused(read_idx, tmp_path) == f"{tmp_path}: a folder, expected an IDX file"
 
 
 def test_file_below_a_file(tmp_path):
     (tmp_path / "file").touch()
-    with pytest.raises(UsageError) as error:
-        read_idx(tmp_path / "file" / "more")
-    assert str(error.value) == f"{tmp_path}/file/more: cannot be read (Not a directory), expected an IDX file"
+    assert (
+        refused(read_idx, tmp_path / "file" / "more")
+        == f"{tmp_path}/file/more: cannot be read (Not a directory), expected an IDX file"
+    )

@@ -7,11 +7,11 @@ import zipfile
 
 import numpy as np
 import pytest
+from refusals import refused
 from safetensors.numpy import save
 
 from mpitrain import files
 from mpitrain.data.arrays import open_npy, open_npz, open_safetensors
-from mpitrain.errors import UsageError
 
 ARRAY = np.arange(24, dtype=np.int16).reshape(2, 3, 4)
 
@@ -28,11 +28,9 @@ def npz_bytes(save=np.savez, **arrays):
     return file.getvalue()
 
 
-def refused(read, path, content):
+def refused_file(read, path, content):
     path.write_bytes(content)
-    with pytest.raises(UsageError) as error:
-        read(path)
-    return str(error.value)
+    return refused(read, path)
 
 
 @pytest.mark.parametrize("dtype", ["?", "u1", "i2", ">i4", "f2", ">f8"])
@@ -74,44 +72,42 @@ NO_HEADER = "no .npy header ({}), expected a complete file from np.save"
 )  # fmt: skip
 def test_damaged_npy(tmp_path, content, line):
     path = tmp_path / "images.npy"
-    assert refused(open_npy, path, content) == f"{path}: {line}"
+    assert refused_file(open_npy, path, content) == f"{path}: {line}"
     archive = tmp_path / "data.npz"
     with zipfile.ZipFile(archive, "w") as members:
         members.writestr("images.npy", content)
-    with pytest.raises(UsageError) as error:
-        open_npz(archive)
-    assert str(error.value) == f"{archive}: images.npy: {line}"
+    assert refused(open_npz, archive) == f"{archive}: images.npy: {line}"
 
 
 @pytest.mark.parametrize("header", [b"[", b"(" * 118, b"{'a", b"\0", b"1" * 118])
 def test_a_header_that_python_cannot_read(tmp_path, header):
     """NumPy has Python read it, which has many ways to complain."""
     path = tmp_path / "images.npy"
-    line = refused(open_npy, path, GOOD[:10] + header + GOOD[10 + len(header) :])
+    line = refused_file(open_npy, path, GOOD[:10] + header + GOOD[10 + len(header) :])
     assert line.startswith(f"{path}: no .npy header (") and line.endswith(NO_HEADER.partition("{}")[2])
 
 
 def test_damaged_npz(tmp_path, monkeypatch):
     path = tmp_path / "data.npz"
     no_zip = f"{path}: broken archive (File is not a zip file), expected a .npz; fetch it again"
-    assert refused(open_npz, path, b"") == refused(open_npz, path, npz_bytes(a=ARRAY)[:-5]) == no_zip
+    assert refused_file(open_npz, path, b"") == refused_file(open_npz, path, npz_bytes(a=ARRAY)[:-5]) == no_zip
     file = io.BytesIO()
     with zipfile.ZipFile(file, "w") as archive:
         archive.writestr("notes.txt", "hello")
-    assert refused(open_npz, path, file.getvalue()) == (
+    assert refused_file(open_npz, path, file.getvalue()) == (
         f"{path}: notes.txt is not an array, expected only .npy files in a .npz"
     )
     packed = npz_bytes(np.savez_compressed, a=ARRAY)
     damaged = packed[:60] + b"\xff" * 10 + packed[70:]
-    assert refused(open_npz, path, damaged).startswith(f"{path}: a.npy: broken (")
+    assert refused_file(open_npz, path, damaged).startswith(f"{path}: a.npy: broken (")
     monkeypatch.setattr(files, "ROOM", 100)
     zeros = npz_bytes(np.savez_compressed, a=np.zeros(100_000))
-    assert refused(open_npz, path, zeros).startswith(f"{path}: would take more than 0 MiB of memory, expected at most ")
+    assert refused_file(open_npz, path, zeros).startswith(
+        f"{path}: would take more than 0 MiB of memory, expected at most "
+    )
     (tmp_path / "packed.npz").write_bytes(packed)
     assert len(open_npz(tmp_path / "packed.npz")["a"]) == len(ARRAY)
-    with pytest.raises(UsageError) as error:
-        open_npz(tmp_path)
-    assert str(error.value) == f"{tmp_path}: a folder, expected a .npz archive"
+    assert refused(open_npz, tmp_path) == f"{tmp_path}: a folder, expected a .npz archive"
 
 
 def test_safetensors_stay_in_their_file(tmp_path):
@@ -167,4 +163,4 @@ BEGIN = len(tensors({"a": entry()}, 0))
 )  # fmt: skip
 def test_damaged_safetensors(tmp_path, content, line):
     path = tmp_path / "data.safetensors"
-    assert refused(open_safetensors, path, content) == f"{path}: {line}"
+    assert refused_file(open_safetensors, path, content) == f"{path}: {line}"

@@ -8,19 +8,13 @@ from collections import Counter
 
 import numpy as np
 import pytest
+from refusals import refused
 
 from mpitrain.data import load
 from mpitrain.data.catalogue import EMBEDDED_FOLDER
 from mpitrain.data.ratings import held_out
-from mpitrain.errors import UsageError
 
 LECTURES = EMBEDDED_FOLDER / "lectures" / "lectures.csv.gz"
-
-
-def refused(path):
-    with pytest.raises(UsageError) as error:
-        load("ratings", path)
-    return str(error.value)
 
 
 def test_lectures():
@@ -108,9 +102,11 @@ def test_damaged_files(tmp_path, content, line):
     file.write_bytes(content.encode() if isinstance(content, str) else content)
     if "{crc" in line:
         line = line.format(crc=zlib.crc32(GOOD.encode()))
-    assert refused(file) == f"{file}: {line}"
+    assert refused(load, "ratings", file) == f"{file}: {line}"
 
 
 def test_paths_that_are_no_file(tmp_path):
-    assert refused(tmp_path) == f"{tmp_path}: a folder, expected a CSV file of ratings"
-    assert refused(tmp_path / "gone") == f"{tmp_path}/gone: no such file, expected a CSV file of ratings"
+    assert refused(load, "ratings", tmp_path) == f"{tmp_path}: a folder, expected a CSV file of ratings"
+    assert (
+        refused(load, "ratings", tmp_path / "gone") == f"{tmp_path}/gone: no such file, expected a CSV file of ratings"
+    )

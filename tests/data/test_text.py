@@ -3,20 +3,13 @@
 import pydoc_data.topics
 
 import numpy as np
-import pytest
+from refusals import refused
 
 from mpitrain.data import load
-from mpitrain.errors import UsageError
 
 
 def text_of(windows):
     return bytes(windows.astype(np.uint8).ravel())
-
-
-def refused(*arguments, **options):
-    with pytest.raises(UsageError) as error:
-        load(*arguments, **options)
-    return str(error.value)
 
 
 def test_topics_are_the_help_that_this_python_has():
@@ -61,7 +54,7 @@ def test_files_of_a_folder_are_one_text_in_order_of_their_paths(tmp_path):
 
 
 def test_text_that_is_none(tmp_path):
-    assert refused("text", tmp_path) == (
+    assert refused(load, "text", tmp_path) == (
         f"{tmp_path}: no files, expected a text file or a folder of text files; check --data-dir"
     )
     file = tmp_path / "file"
@@ -70,14 +63,14 @@ def test_text_that_is_none(tmp_path):
         "expected at least 1290, since the last tenth must hold a sequence of 128 and one byte more; "
         "use more text or a shorter sequence"
     )
-    assert refused("text", file) == f"{file}: 0 bytes of text, {least}"
+    assert refused(load, "text", file) == f"{file}: 0 bytes of text, {least}"
     file.write_bytes(bytes(1289))
-    assert refused("text", file) == f"{file}: 1289 bytes of text, {least}"
+    assert refused(load, "text", file) == f"{file}: 1289 bytes of text, {least}"
     file.write_bytes(bytes(1290))
     assert load("text", file).test_count == 1
     for stride in (0, 129):
-        assert refused("text", file, stride=stride) == f"stride {stride}, expected 1 to the sequence's 128 bytes"
-    assert refused("text", tmp_path / "gone") == f"{tmp_path}/gone: no such file, expected a text file"
+        assert refused(load, "text", file, stride=stride) == f"stride {stride}, expected 1 to the sequence's 128 bytes"
+    assert refused(load, "text", tmp_path / "gone") == f"{tmp_path}/gone: no such file, expected a text file"
 
 
 def test_text_that_goes_meanwhile(tmp_path):
@@ -85,10 +78,9 @@ def test_text_that_goes_meanwhile(tmp_path):
     file.write_bytes(bytes(100))
     data = load("text", file, sequence=4)
     file.write_bytes(bytes(50))
-    with pytest.raises(UsageError) as error:
-        data.batch(np.array([12]))
-    assert str(error.value) == f"{file}: 50 bytes, expected more: the file has become shorter; start again"
+    assert (
+        refused(data.batch, np.array([12]))
+        == f"{file}: 50 bytes, expected more: the file has become shorter; start again"
+    )
     file.unlink()
-    with pytest.raises(UsageError) as error:
-        data.batch(np.array([12]))
-    assert str(error.value) == f"{file}: no such file, expected a text file"
+    assert refused(data.batch, np.array([12])) == f"{file}: no such file, expected a text file"

@@ -4,9 +4,9 @@ import gzip
 
 import numpy as np
 import pytest
+from refusals import refused
 
 from mpitrain.data import load
-from mpitrain.errors import UsageError
 
 HEAD = "# made up\n@problemName Waves\n@timeStamps false\n@classLabel true up down\n@data\n"
 TRAIN = HEAD + "1,2,3:4,5,6:up\n7,?:8,9:down\n\n"
@@ -21,12 +21,6 @@ def pair(tmp_path):
         return tmp_path
 
     return write
-
-
-def refused(folder):
-    with pytest.raises(UsageError) as error:
-        load("series", folder)
-    return str(error.value)
 
 
 def test_vowels_are_as_published():
@@ -106,7 +100,7 @@ def test_damaged_files(pair, train, line):
     if "expected 2" in line:
         train = train.replace("@timeStamps false", "@dimensions 2")
     folder = pair(train)
-    assert refused(folder) == f"{folder}/Waves_TRAIN.ts: {line}"
+    assert refused(load, "series", folder) == f"{folder}/Waves_TRAIN.ts: {line}"
 
 
 @pytest.mark.parametrize(
@@ -118,13 +112,13 @@ def test_damaged_files(pair, train, line):
 )
 def test_a_pair_that_does_not_fit(pair, test, line):
     folder = pair(test=test)
-    assert refused(folder) == f"{folder}/Waves_TEST.ts: {line}, as in Waves_TRAIN.ts"
+    assert refused(load, "series", folder) == f"{folder}/Waves_TEST.ts: {line}, as in Waves_TRAIN.ts"
 
 
 def test_a_small_file_that_asks_for_much_memory_is_refused(pair):
     """16,000 series of one number beside one of 100,000: 6 GiB, if all were as long."""
     folder = pair(HEAD + f"{'1,' * 99_999}1:up\n" + "1:down\n" * 16_000, HEAD + "1:up\n")
-    assert refused(folder) == (
+    assert refused(load, "series", folder) == (
         f"{folder}/Waves_TRAIN.ts: would take more than 256 MiB of memory, expected at most 100 times the file's size; "
         "is it the right file?"
     )
@@ -133,13 +127,17 @@ def test_a_small_file_that_asks_for_much_memory_is_refused(pair):
 def test_files_that_are_missing_too_many_or_no_text(pair):
     folder = pair()
     (folder / "Other_TEST.ts").touch()
-    assert refused(folder) == (
+    assert refused(load, "series", folder) == (
         f"{folder}: files Other_TEST.ts, Waves_TEST.ts, expected one that ends in _TEST.ts or _TEST.ts.gz"
     )
     (folder / "Waves_TRAIN.ts").unlink()
-    assert refused(folder) == f"{folder}: files none, expected one that ends in _TRAIN.ts or _TRAIN.ts.gz"
+    assert (
+        refused(load, "series", folder) == f"{folder}: files none, expected one that ends in _TRAIN.ts or _TRAIN.ts.gz"
+    )
     (folder / "Waves_TRAIN.ts").write_bytes(b"@data\n\xff")
     (folder / "Other_TEST.ts").unlink()
-    assert refused(folder) == (f"{folder}/Waves_TRAIN.ts: not text (invalid start byte at byte 6), expected a .ts file")
+    assert refused(load, "series", folder) == (
+        f"{folder}/Waves_TRAIN.ts: not text (invalid start byte at byte 6), expected a .ts file"
+    )
     path = folder / "Waves_TRAIN.ts"
-    assert refused(path) == f"{path}: not a folder, expected a folder of .ts files; check --data-dir"
+    assert refused(load, "series", path) == f"{path}: not a folder, expected a folder of .ts files; check --data-dir"

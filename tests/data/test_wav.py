@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from refusals import refused
 
 from mpitrain.data import load
 from mpitrain.errors import UsageError
@@ -37,12 +38,6 @@ def write(path, numbers, rate=11025):
 def real_sound():
     with wave.open(str(PLUCK / "pluck-pcm16.wav")) as sound:
         return np.frombuffer(sound.readframes(LENGTH), "<i2").reshape(-1, 2)
-
-
-def refused(folder):
-    with pytest.raises(UsageError) as error:
-        load("wav", folder)
-    return str(error.value)
 
 
 def test_contents(folder):
@@ -91,7 +86,7 @@ WHOLE = (PLUCK / "pluck-pcm16.wav").read_bytes()
 )
 def test_damaged_files(folder, content, line):
     (folder / PATH).write_bytes(content)
-    found = refused(folder)
+    found = refused(load, "wav", folder)
     if "truncated" in line:
         nbytes = 4 * LENGTH
         line = line.replace("13126", str(nbytes - 200 + len(WHOLE) - WHOLE.index(b"data") - 8 - nbytes))
@@ -101,23 +96,29 @@ def test_damaged_files(folder, content, line):
 
 def test_sounds_that_do_not_fit(folder):
     write(folder / PATH, real_sound()[:, :1].copy())
-    assert refused(folder) == (f"{folder}/{PATH}: 1 channels at 11025 Hz, expected 2 at 11025 Hz, as in 0.wav")
+    assert refused(load, "wav", folder) == (
+        f"{folder}/{PATH}: 1 channels at 11025 Hz, expected 2 at 11025 Hz, as in 0.wav"
+    )
     write(folder / PATH, real_sound(), rate=8000)
-    assert refused(folder) == f"{folder}/{PATH}: 2 channels at 8000 Hz, expected 2 at 11025 Hz, as in 0.wav"
+    assert (
+        refused(load, "wav", folder) == f"{folder}/{PATH}: 2 channels at 8000 Hz, expected 2 at 11025 Hz, as in 0.wav"
+    )
     write(folder / PATH, real_sound()[:0])
-    assert refused(folder) == f"{folder}/{PATH}: 0 samples of 16 bits, expected at least one of 8 to 32 bits"
+    assert (
+        refused(load, "wav", folder) == f"{folder}/{PATH}: 0 samples of 16 bits, expected at least one of 8 to 32 bits"
+    )
 
 
 def test_folders_that_are_none(folder):
     classes = "expected two folders or more, one for each class, and nothing else"
     shutil.rmtree(folder / "low")
-    assert refused(folder) == f"{folder}: 1 folders, {classes}"
+    assert refused(load, "wav", folder) == f"{folder}: 1 folders, {classes}"
     (folder / "low").mkdir()
-    assert refused(folder) == f"{folder}/low: no files, expected WAV files of class low"
+    assert refused(load, "wav", folder) == f"{folder}/low: no files, expected WAV files of class low"
     shutil.copy(folder / PATH, folder / "low" / "a.wav")
-    assert refused(folder) == f"{folder}: 7 WAV files, expected at least 10, of which one is held out"
+    assert refused(load, "wav", folder) == f"{folder}: 7 WAV files, expected at least 10, of which one is held out"
     shutil.copy(folder / PATH, folder / "z.wav")
-    assert refused(folder) == f"{folder}: z.wav, {classes}"
+    assert refused(load, "wav", folder) == f"{folder}: z.wav, {classes}"
 
 
 def test_a_sound_that_changes_meanwhile(folder):

@@ -5,10 +5,10 @@ import subprocess
 import sys
 
 import pytest
+from refusals import refused
 
 import mpitrain.emulated as xp
 from mpitrain.emulated import compiler
-from mpitrain.errors import UsageError
 from mpitrain.ops.launch import expand, source
 
 EMPTY = 'extern "C" __global__ void nothing() {}\n'
@@ -55,18 +55,14 @@ def test_where_it_keeps_them(monkeypatch, tmp_path):
 
 def test_no_place_to_keep_them(cache):
     cache.write_text("a file")
-    with pytest.raises(UsageError) as error:
-        xp.RawModule(code=EMPTY).compile()
-    assert str(error.value) == (
+    assert refused(xp.RawModule(code=EMPTY).compile) == (
         f"the emulated device keeps its kernels in {cache}: File exists; name another folder by MPITRAIN_KERNEL_CACHE"
     )
 
 
 def test_no_compiler(cache, monkeypatch):
     monkeypatch.setenv("PATH", "")
-    with pytest.raises(UsageError) as error:
-        xp.RawModule(code=EMPTY).compile()
-    assert str(error.value) == (
+    assert refused(xp.RawModule(code=EMPTY).compile) == (
         "the emulated device builds its kernels with g++, which is not there; install GCC's C++ compiler"
     )
 

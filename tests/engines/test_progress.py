@@ -1,9 +1,9 @@
 """How works move while the program computes: what the environment may ask for, and what is taken by itself."""
 
 import pytest
+from refusals import refused
 
 from mpitrain.engines.progress import mode_of
-from mpitrain.errors import UsageError
 
 
 @pytest.mark.parametrize(
@@ -33,6 +33,4 @@ def test_a_thread_looks_after_works_that_cross_a_network(asked, several_nodes, t
     ],
 )
 def test_what_cannot_be(asked, text):
-    with pytest.raises(UsageError) as refusal:
-        mode_of({"MPITRAIN_PROGRESS": asked}, True, False)
-    assert str(refusal.value) == f"MPITRAIN_PROGRESS={asked}: {text}"
+    assert refused(mode_of, {"MPITRAIN_PROGRESS": asked}, True, False) == f"MPITRAIN_PROGRESS={asked}: {text}"

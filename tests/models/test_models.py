@@ -2,10 +2,10 @@
 
 import numpy as np
 import pytest
+from refusals import refused
 from small_data import SmallData
 
 from mpitrain.data import Form
-from mpitrain.errors import UsageError
 from mpitrain.models import MODELS, cnn, gpt, mlp
 from mpitrain.models.recipe import SIZES, Size
 from mpitrain.models.resnet import resnet
@@ -100,8 +100,6 @@ def test_float32_all_the_way(name):
 
 
 def test_images_too_small_for_cnn():
-    with pytest.raises(UsageError) as error:
-        cnn((28, 3, 1), 10)
-    assert str(error.value) == (
+    assert refused(cnn, (28, 3, 1), 10) == (
         "cnn halves the image 2 times, which needs at least 4 x 4 pixels, found 28 x 3; use fewer channels, or mlp"
     )

@@ -1,9 +1,8 @@
 """The moving average of the weights."""
 
 import numpy as np
-import pytest
+from refusals import refused
 
-from mpitrain.errors import UsageError
 from mpitrain.optim import Average
 
 
@@ -41,6 +40,4 @@ def test_going_on_from_a_saved_state_is_never_having_stopped():
 
 
 def test_a_decay_of_one_would_never_move():
-    with pytest.raises(UsageError) as error:
-        Average(np.zeros(3), decay=1.0)
-    assert str(error.value) == "decay must be at least 0 and less than 1, found 1.0"
+    assert refused(Average, np.zeros(3), decay=1.0) == "decay must be at least 0 and less than 1, found 1.0"

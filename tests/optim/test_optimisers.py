@@ -3,8 +3,8 @@
 import ml_dtypes
 import numpy as np
 import pytest
+from refusals import refused
 
-from mpitrain.errors import UsageError
 from mpitrain.ops import flat
 from mpitrain.optim import LAMB, LARS, OPTIMISERS, SGD, Adagrad, Adam, AdamW, Lion
 from mpitrain.optim.sgd import SGD as SGD_AS_NAMED
@@ -131,9 +131,7 @@ def test_a_state_of_another_kind_is_refused(kind):
             "resume with the model that was saved",
         ),
     ):
-        with pytest.raises(UsageError) as error:
-            optimiser.load_state(state)
-        assert str(error.value) == line
+        assert refused(optimiser.load_state, state) == line
     for array in optimiser.state().values():
         np.testing.assert_array_equal(array, 0)
 
@@ -180,6 +178,4 @@ NAN = float("nan")
     ],
 )
 def test_options_out_of_range_are_refused(kind, options, line):
-    with pytest.raises(UsageError) as error:
-        kind(np.zeros(3), **options)
-    assert str(error.value) == line
+    assert refused(kind, np.zeros(3), **options) == line

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from refusals import refused
 
 from mpitrain import virtual
 from mpitrain.data import Form
@@ -102,9 +103,7 @@ def test_the_one_before_a_damaged_one_is_taken(tmp_path, capfd, told):
 
 def test_a_configuration_that_has_changed_is_refused():
     ORIGIN.check("lr = 0.1\nseed = 3\n")
-    with pytest.raises(UsageError) as failure:
-        ORIGIN.check("lr = 0.1\nseed = 4\n")
-    assert str(failure.value) == (
+    assert refused(ORIGIN.check, "lr = 0.1\nseed = 4\n") == (
         "the run was saved with other options: expected seed = 3, found seed = 4; omit what differs, or start a new "
         "run in another folder"
     )

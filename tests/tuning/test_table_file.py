@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from refusals import refused
 
 from mpitrain.errors import UsageError
 from mpitrain.tuning import Candidate, JobShape, Measured
@@ -103,9 +104,7 @@ FAULTS = {
 
 @pytest.mark.parametrize("text", FAULTS)
 def test_what_is_wrong_is_one_line(text):
-    with pytest.raises(UsageError) as error:
-        parsed(text, "--tuning t.json")
-    assert str(error.value) == f"--tuning t.json: {FAULTS[text]}{AGAIN}"
+    assert refused(parsed, text, "--tuning t.json") == f"--tuning t.json: {FAULTS[text]}{AGAIN}"
 
 
 def test_an_algorithm_that_is_not_there_is_named():
@@ -127,12 +126,8 @@ def test_what_cannot_be_read_is_one_line(tmp_path, monkeypatch):
                       "tuning table",
         "deep.json": "not JSON (brackets are nested too deeply), expected a tuning table",
     }.items():  # fmt: skip
-        with pytest.raises(UsageError) as error:
-            read_tables(name)
-        assert str(error.value) == f"--tuning {name}: {fault}{AGAIN}"
+        assert refused(read_tables, name) == f"--tuning {name}: {fault}{AGAIN}"
         monkeypatch.setenv("MPITRAIN_TUNING", name)
-        with pytest.raises(UsageError) as error:
-            read_tables(None)
-        assert str(error.value) == f"MPITRAIN_TUNING={name}: {fault}{AGAIN}"
+        assert refused(read_tables, None) == f"MPITRAIN_TUNING={name}: {fault}{AGAIN}"
     monkeypatch.setenv("MPITRAIN_TUNING", "")
     assert read_tables(None) == ()

@@ -4,6 +4,7 @@ import ml_dtypes
 import numpy as np
 import pytest
 from cases import check_calls
+from refusals import refused
 
 import mpitrain.emulated as xp
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY
@@ -11,7 +12,7 @@ from mpitrain.device import Device, find
 from mpitrain.engines.devices import pinned, transport
 from mpitrain.engines.devices.transport import obstacle, reach_devices
 from mpitrain.engines.solo import SoloWorld
-from mpitrain.errors import ScheduleError, UsageError
+from mpitrain.errors import ScheduleError
 
 EMULATED = find("emulated")
 MOVED = [collective for collective in CATALOGUE if collective not in ("gossip", "barrier")]
@@ -93,13 +94,9 @@ REFUSED = [
 
 @pytest.mark.parametrize(("name", "text"), REFUSED)
 def test_what_cannot_be(name, text, monkeypatch):
-    with pytest.raises(UsageError) as refused:
-        reach_devices(SoloWorld(), EMULATED, name)
-    assert str(refused.value) == text
+    assert refused(reach_devices, SoloWorld(), EMULATED, name) == text
     monkeypatch.setenv("MPITRAIN_TRANSPORT", name)
-    with pytest.raises(UsageError) as refused:
-        reach_devices(SoloWorld(), EMULATED)
-    assert str(refused.value) == text
+    assert refused(reach_devices, SoloWorld(), EMULATED) == text
 
 
 def test_the_host_needs_no_transport():

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from refusals import refused
 from safetensors.numpy import load_file
 
 from mpitrain import virtual
@@ -186,9 +187,7 @@ WRONG = {
 
 @pytest.mark.parametrize("text", WRONG)
 def test_wrong_names_say_what_was_expected(text):
-    with pytest.raises(UsageError) as error:
-        strategy_named(text)
-    assert str(error.value) == WRONG[text]
+    assert refused(strategy_named, text) == WRONG[text]
 
 
 def test_what_cannot_be_combined_is_refused_by_name(tmp_path):
@@ -199,9 +198,7 @@ def test_what_cannot_be_combined_is_refused_by_name(tmp_path):
         ({"compress": "topk", "precision": "bf16"}, "--precision bf16: expected fp32 with --compress"),
         ({"slow": "1"}, "--slow 1: expected a rank and a factor of 1 or more, such as 1:4.0"),
     ):
-        with pytest.raises(UsageError) as error:
-            config(tmp_path, **options)
-        assert str(error.value).startswith(text)
+        assert refused(config, tmp_path, **options).startswith(text)
     with pytest.raises(UsageError, match="mesh data=2,tensor=2: expected data parallel ranks alone"):
         run(config(tmp_path, strategy="adpsgd", mesh="data=2,tensor=2"), 4)
 
