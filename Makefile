@@ -17,15 +17,15 @@ LAUNCHES := $(addprefix test-mpi-,1 2 3 4 5 7 8)
 ON_RANKS := tests/mpi
 # Without what every rank would load for nothing.
 AS_RANK  := --with-mpi $(addprefix -p no:,cacheprovider hypothesispytest xdist)
-# Plain tests that start jobs, or ask for the MPI library; of the commands MPICH's take doctor, which looks at it.
-JOBS := $(if $(filter mpich,$(MPI)),tests/cli/test_doctor.py,tests/cli tests/benchmarks/test_gpu_check.py) tests/programs $(addprefix tests/test_,autopsy.py endings.py job.py mpi_harness.py stall.py survive.py)
-# Of those the ones whose ranks measure, or move much: one at a time, since a rank that shares its core spins in vain.
-BUSY := $(addprefix tests/,cli/test_bench.py cli/test_bench_plot.py cli/test_bench_step.py cli/test_calibrate.py cli/test_tune.py benchmarks/test_gpu_check.py)
+# Tests of the life of a job, and others that depend on the MPI library.
+JOBS := tests/cli/test_doctor.py tests/programs $(addprefix tests/test_,autopsy.py endings.py job.py mpi_harness.py stall.py survive.py)
+# Tests that measure, move much or have short time limits: one at a time. A rank that shares its core spins in vain.
+BUSY := $(addprefix tests/,cli/test_bench.py cli/test_bench_plot.py cli/test_bench_step.py cli/test_calibrate.py cli/test_tune.py benchmarks/test_gpu_check.py teach/test_lessons.py)
 COURSE := tests/programs/test_assignments.py tests/teach/test_notebooks.py tests/teach/test_gradescope.py
 # What has a target of its own.
 APART := $(addprefix tests/,test_pages.py clusters pages/browser $(COURSE:tests/%=%) test_install.py kernels/test_nvrtc.py against_torch frameworks recipes)
-# Plain tests by the thousand that vary a few: for `make test-all`.
-THOROUGH := $(addprefix tests/,analysis/test_effect.py analysis/test_estimate.py analysis/test_mutations.py fuzz parallel/test_meshes.py parallel/strategies/test_bytes.py parallel/strategies/test_grid.py parallel/strategies/test_quadratic.py teach/test_lessons.py virtual/test_collectives.py virtual/test_parallel.py virtual/test_soak.py virtual/test_training.py)
+# Plain tests by the thousand that vary a few. CI runs them beside other work, so they may have no short time limits.
+THOROUGH := $(addprefix tests/,analysis/test_effect.py analysis/test_estimate.py analysis/test_hierarchical.py analysis/test_mutations.py analysis/test_shared_ports.py fuzz kernels parallel/test_meshes.py parallel/strategies/test_bytes.py parallel/strategies/test_grid.py parallel/strategies/test_quadratic.py parallel/strategies/test_strategies.py virtual/test_collectives.py virtual/test_parallel.py virtual/test_soak.py virtual/test_training.py)
 MPI4PY   := $(addprefix test-mpi4py-,1 2 3 5)
 
 .PHONY: help train test test-all test-thorough test-busy soak fuzz test-plain test-docs test-jobs test-install test-slurm test-cuda test-torch against-torch test-frameworks with-frameworks test-course test-pages test-recipes test-mpich test-mpi4py test-mpi4py-virtual test-mpi4py-exec $(LAUNCHES) $(MPI4PY) lint bench gpu-check clean
@@ -38,19 +38,18 @@ help:  ## this list
 train: $(VENV)/installed  ## train on RANKS=8 processes; ARGS="--model cnn --epochs 20" are passed on
 	$(strip $(ROOT) $(BIN)/mpirun -n $(RANKS) $(BIN)/python -m mpitrain $(ARGS))
 
-test: test-plain test-jobs test-mpi-3  ## the tests, in some minutes: plain ones, jobs, and 3 real ranks
+test: test-plain test-mpi-3  ## the tests, in some minutes: plain ones, commands, and 3 real ranks
 
-test-all: test test-thorough test-docs test-busy $(filter-out test-mpi-3,$(LAUNCHES)) test-install  ## all of them, on 1 to 8 ranks; one launch alone: make test-mpi-5
+test-all: test test-jobs test-thorough test-docs test-busy $(filter-out test-mpi-3,$(LAUNCHES)) test-install  ## many more, on 1 to 8 ranks; one launch alone: make test-mpi-5; a quarter of the cases: SAMPLE=1/4
 
-# What starts no jobs, on all cores at once.
 test-plain: $(VENV)/installed-test
-	$(BIN)/python -m pytest --numprocesses auto --dist worksteal $(addprefix --ignore=,$(APART) $(JOBS) $(THOROUGH))
+	$(BIN)/python -m pytest --numprocesses auto --dist worksteal $(addprefix --ignore=,$(APART) $(JOBS) $(BUSY) $(THOROUGH))
 
 test-docs: $(VENV)/installed-test  ## what the pages show, and what they tell people to type
 	$(strip $(ROOT) $(BIN)/python -m pytest --numprocesses 4 tests/test_pages.py)
 
 test-thorough: $(VENV)/installed-test
-	$(BIN)/python -m pytest --numprocesses auto --dist worksteal $(THOROUGH)
+	$(BIN)/python -m pytest --numprocesses auto --dist worksteal $(THOROUGH) $(addprefix --ignore=,$(APART))
 
 $(LAUNCHES): test-mpi-%: $(VENV)/installed-test
 	@echo "=== $(ON_RANKS) on $* ranks"
@@ -77,9 +76,8 @@ test-frameworks:  ## Keras and JAX over our ranks
 with-frameworks: $(VENV)/installed-test $(VENV)/installed-test-frameworks
 	$(BIN)/python -m pytest --numprocesses 2 tests/frameworks
 
-RECIPES ?=
 test-recipes: $(VENV)/installed-test  ## what the recipes promise, by training: 8 minutes; RECIPES=4: some of them
-	$(BIN)/python -m pytest tests/recipes $(addprefix -k ,$(RECIPES))
+	$(BIN)/python -m pytest tests/recipes -k '$(RECIPES)'
 
 # The library must be loaded before Python. Fibers change stacks, which it takes for a fault unless told not to look.
 test-asan: $(VENV)/installed-test  ## the kernels on the CPU under AddressSanitizer: reads and writes beside their arrays
@@ -116,7 +114,7 @@ test-mpich:  ## the tests that need MPI, with MPICH in an environment of its own
 
 # Jobs start and wait most of their time: four at once on two cores. MPICH's ranks spin while they wait: one at a time.
 test-jobs: $(VENV)/installed-test
-	$(BIN)/python -m pytest --numprocesses $(if $(filter mpich,$(MPI)),0,4) $(filter-out $(BUSY),$(JOBS)) $(addprefix --ignore=,$(BUSY) $(COURSE))
+	$(BIN)/python -m pytest --numprocesses $(if $(filter mpich,$(MPI)),0,4) $(JOBS) $(addprefix --ignore=,$(COURSE))
 
 test-busy: $(VENV)/installed-test
 	$(BIN)/python -m pytest $(BUSY)
@@ -167,9 +165,9 @@ $(VENV)/installed: setup.cfg pyproject.toml | $(BIN)/python
 	$(SETTINGS_OF_$(MPI))
 	@touch $@
 
-$(VENV)/installed-%: $(VENV)/installed
+$(VENV)/installed-%: $(VENV)/installed  # of one extra, or of several at once: installed-test,lint
 	$(BIN)/python -m pip install --quiet --editable '.[$*]'
-	@touch $@
+	@touch $@ $(addprefix $(VENV)/installed-,$(shell echo $* | tr , ' '))
 
 # Open MPI's own settings, so that a plain `mpirun` in this environment may run more ranks than there are cores, and
 # does not look for networks that are not there: for one of them each process would sleep a second. MPICH needs none.

@@ -1,7 +1,8 @@
-"""What all tests share: one thread of BLAS in every process, and starting mpitrain as a user would."""
+"""What all tests share: one thread of BLAS in each process, samples of cases, and starting mpitrain as a user would."""
 
 import contextlib
 import os
+import random
 import shutil
 import subprocess
 import sys
@@ -15,6 +16,29 @@ from mpitrain.launch.launcher import plan, survey
 # Before NumPy is loaded, and for what tests launch: several processes share the cores, and a thread that waits spins.
 for library in ("OPENBLAS", "OMP", "MKL"):
     os.environ.setdefault(f"{library}_NUM_THREADS", "1")
+
+
+@pytest.hookimpl(trylast=True)  # of what -k has left
+def pytest_collection_modifyitems(config, items):
+    """SAMPLE=2/4: the second quarter of each test's cases, and at least one. The four quarters together are all."""
+    sample = os.environ.get("SAMPLE") or "1/1"
+    if sample not in (f"{turn}/{turns}" for turns in range(100) for turn in range(1, turns + 1)):
+        raise pytest.UsageError(f"SAMPLE={sample}: expected one of several parts, such as 2/4")
+    turn, turns = map(int, sample.split("/"))
+    tests, kept = {}, set()
+    for item in items:
+        tests.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    for name, cases in tests.items():
+        random.Random(name).shuffle(cases)  # alike on all ranks; every fourth case in order could be one engine's alone
+        kept.update(cases[(turn - 1) % len(cases) :: turns])
+    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+    items[:] = [item for item in items if item in kept]
+
+
+@pytest.fixture
+def folder(tmp_path):
+    """The same folder on all virtual ranks. Real ranks have to agree on one."""
+    return tmp_path
 
 
 @pytest.fixture

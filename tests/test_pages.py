@@ -53,8 +53,9 @@ def test_what_is_shown_is_printed(tmp_path, monkeypatch, capsys, command, own, o
 # Commands, shortened, and each in a folder of its own; and the programs in examples/.
 
 SHORTER = {
-    r"mpitrain (run -n \w+ )?(checkpoint|doctor|explain|mesh|models|prove|price|draw|scale|gallery|report|teach)\b": "",
+    r"mpitrain (run -n \w+ )?(checkpoint|doctor|explain|mesh|models|prove|price|draw|scale|report|teach)\b": "",
     "--help": "",
+    "gallery": "-n 3",
     "submit": "--dry-run",
     "bench step": "--steps 1",
     "bench": "--rounds 2",

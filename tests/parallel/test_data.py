@@ -20,11 +20,6 @@ def world():
     return SoloWorld()
 
 
-@pytest.fixture
-def folder(tmp_path):
-    return tmp_path
-
-
 @given(hidden=st.lists(st.integers(1, 40), max_size=6), bucket_bytes=st.integers(1, 20_000))
 def test_buckets_are_whole_units_back_to_back(hidden, bucket_bytes):
     layout = Layout.of(mlp(20, 10, tuple(hidden)))

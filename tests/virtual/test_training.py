@@ -31,12 +31,6 @@ ROUGH = Network.nodes(
 """Nodes of 5 of 64 ranks, none of them as fast as the next."""
 
 
-@pytest.fixture
-def folder(tmp_path):
-    """All ranks are of one process."""
-    return tmp_path
-
-
 def trained(world, fashion, options, steps=5):
     """Losses, and the parameters' digest."""
     trainer = build(world, options, fashion)
