@@ -98,9 +98,9 @@ def test_operations_that_do_not_commute(algorithm, size):
 @given(data=st.data())
 def test_any_size_any_root_any_lengths(algorithm, data):
     """Lengths as a caller may give them to a v-form: some empty, some long."""
-    size = data.draw(st.integers(1, 12), "size")
-    schedule = data.draw(st.sampled_from(algorithm.schedules(size)), "schedule")
-    lengths = data.draw(st.lists(st.integers(0, 5), min_size=schedule.chunks, max_size=schedule.chunks), "lengths")
+    size = data.draw(st.integers(1, 12))
+    schedule = data.draw(st.sampled_from(algorithm.schedules(size)))
+    lengths = data.draw(st.lists(st.integers(0, 5), min_size=schedule.chunks, max_size=schedule.chunks))
     check(schedule, numbers(size, sum(lengths)), lengths)
 
 
