@@ -165,8 +165,9 @@ $(VENV)/installed: setup.cfg pyproject.toml | $(BIN)/python
 	$(SETTINGS_OF_$(MPI))
 	@touch $@
 
-$(VENV)/installed-%: $(VENV)/installed  # of one extra, or of several at once: installed-test,lint
-	$(BIN)/python -m pip install --quiet --editable '.[$*]'
+# Of one extra, or of several at once: installed-test,lint. Few of their modules are used: Python compiles those itself.
+$(VENV)/installed-%: $(VENV)/installed
+	$(BIN)/python -m pip install --quiet --no-compile --editable '.[$*]'
 	@touch $@ $(addprefix $(VENV)/installed-,$(shell echo $* | tr , ' '))
 
 # Open MPI's own settings, so that a plain `mpirun` in this environment may run more ranks than there are cores, and

@@ -3,6 +3,7 @@
 import contextlib
 import os
 import random
+import re
 import shutil
 import subprocess
 import sys
@@ -22,9 +23,9 @@ for library in ("OPENBLAS", "OMP", "MKL"):
 def pytest_collection_modifyitems(config, items):
     """SAMPLE=2/4: the second quarter of each test's cases, and at least one. The four quarters together are all."""
     sample = os.environ.get("SAMPLE") or "1/1"
-    if sample not in (f"{turn}/{turns}" for turns in range(100) for turn in range(1, turns + 1)):
+    turn, turns = map(int, sample.split("/")) if re.fullmatch(r"\d+/\d+", sample) else (0, 0)
+    if not 1 <= turn <= turns:
         raise pytest.UsageError(f"SAMPLE={sample}: expected one of several parts, such as 2/4")
-    turn, turns = map(int, sample.split("/"))
     tests, kept = {}, set()
     for item in items:
         tests.setdefault(item.nodeid.partition("[")[0], []).append(item)

@@ -5,7 +5,6 @@ import pytest
 from refusals import refused
 
 from mpitrain.data import load
-from mpitrain.errors import UsageError
 
 FILES = {
     "cifar10": [*(f"data_batch_{i}.bin" for i in range(1, 6)), "test_batch.bin"],
@@ -79,9 +78,5 @@ def test_files_that_are_missing(tmp_path):
             refused(load, name, tmp_path)
             == f"{tmp_path}/{file}: no such file, expected a file of CIFAR's binary version"
         )
-    with pytest.raises(UsageError) as error:
-        load("cifar10", tmp_path / "gone")
-    assert (
-        str(error.value)
-        == f"{tmp_path}/gone: no such folder, expected a folder of cifar10's .bin files; check --data-dir"
-    )
+    line = refused(load, "cifar10", tmp_path / "gone")
+    assert line == f"{tmp_path}/gone: no such folder, expected a folder of cifar10's .bin files; check --data-dir"

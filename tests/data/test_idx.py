@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 from refusals import refused
 
 from mpitrain.data import read_idx
-from mpitrain.errors import UsageError
 
 DTYPES = ("u1", "i1", "i2", "i4", "f4", "f8")
 
@@ -83,12 +82,9 @@ def test_damaged_files(to_idx, tmp_path, damage, line, packed):
 def test_broken_gzip(to_idx, tmp_path, damage, fault):
     path = tmp_path / "train-images-idx3-ubyte.gz"
     path.write_bytes(damage(gzip.compress(to_idx(IMAGES))))
-    with pytest.raises(UsageError) as error:
-        read_idx(path)
-    line = str(error.value)
-    assert line.startswith(f"{path}: broken gzip ({fault}") and line.endswith(
-        "), expected a whole file; fetch it again"
-    )
+    line = refused(read_idx, path)
+    assert line.startswith(f"{path}: broken gzip ({fault}")
+    assert line.endswith("), expected a whole file; fetch it again")
     assert "\n" not in line
 
 

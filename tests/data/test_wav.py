@@ -9,7 +9,6 @@ import pytest
 from refusals import refused
 
 from mpitrain.data import load
-from mpitrain.errors import UsageError
 
 PLUCK = Path(__file__).parent / "pluck"
 LENGTH = 3307  # moments
@@ -124,6 +123,5 @@ def test_folders_that_are_none(folder):
 def test_a_sound_that_changes_meanwhile(folder):
     data = load("wav", folder)
     (folder / PATH).write_bytes(WHOLE[:-200])
-    with pytest.raises(UsageError) as error:
-        data.train_inputs[np.array([8])]
-    assert str(error.value) == (f"{folder}/{PATH}: the file has changed since training began; start again")
+    line = refused(lambda: data.train_inputs[np.array([8])])
+    assert line == f"{folder}/{PATH}: the file has changed since training began; start again"

@@ -14,6 +14,8 @@ import unittest
 from collections.abc import Iterator
 from itertools import zip_longest
 
+from sample import tests_in
+
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.communicator import Communicator
@@ -23,14 +25,7 @@ from mpitrain.errors import ScheduleError
 
 WORLD, SELF = MPI.COMM_WORLD, MPI.COMM_SELF
 
-COLLECTIVES = (
-    "test_cco_buf",
-    "test_cco_vec",
-    "test_cco_nb_buf",
-    "test_cco_nb_vec",
-    "test_cco_pr_buf",
-    "test_cco_pr_vec",
-)
+COLLECTIVES = tuple(f"test_cco_{form}{blocks}" for form in ("", "nb_", "pr_") for blocks in ("buf", "vec"))
 OTHERS = ("test_cco_obj", "test_comm", "test_msgspec")
 
 NOT_OURS = ("testPickle",)  # of MPI's own COMM_WORLD and COMM_SELF, which are not to be found in their places
@@ -48,7 +43,7 @@ ENGINES = {1: ("mpi",), 2: ("mpi",), 5: ("shared",)}
 def main(folder: str) -> None:
     sys.path.insert(0, folder)
     MPI.COMM_WORLD, MPI.COMM_SELF = Communicator(WORLD), Communicator(SELF)
-    every = {name: tests_of(unittest.defaultTestLoader.loadTestsFromName(name)) for name in (*COLLECTIVES, *OTHERS)}
+    every = {name: tests_in(name, but=NOT_OURS) for name in (*COLLECTIVES, *OTHERS)}
     import arrayimpl
 
     if WORLD.size > 2:
@@ -93,13 +88,6 @@ def run(what: str, tests: list[unittest.TestCase]) -> None:
     WORLD.Barrier()
     if WORLD.rank == 0:
         print(f"{len(tests):4} tests in {time.perf_counter() - begun:5.1f} s, {what}", flush=True)
-
-
-def tests_of(suite: unittest.TestSuite) -> list[unittest.TestCase]:
-    found = []
-    for test in suite:
-        found += tests_of(test) if isinstance(test, unittest.TestSuite) else [test]
-    return [test for test in found if test.id().rpartition(".")[2] not in NOT_OURS]
 
 
 def collective_of(name: str) -> str | None:

@@ -9,11 +9,12 @@ and the others go on in a new one. Every test passes or stands in one of the tab
 import sys
 import time
 import unittest
-from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
+
+from sample import tests_in
 
 from mpitrain.programs.run import run
 
@@ -76,11 +77,6 @@ class Results:
         self.failed: dict[str, str] = {}
 
 
-def tests_of(suite: unittest.TestSuite) -> Iterator[unittest.TestCase]:
-    for test in suite:
-        yield from tests_of(test) if isinstance(test, unittest.TestSuite) else [test]
-
-
 def few_types(ranks: int) -> None:
     """Three types of numbers in NumPy's arrays, one on many ranks: what depends on them is the library's."""
     import arrayimpl
@@ -99,8 +95,7 @@ def run_module(name: str, ranks: int) -> Results:
         from mpi4py import MPI
 
         few_types(ranks)
-        every = tests_of(unittest.defaultTestLoader.loadTestsFromName(name))
-        tests = [test for test in every if not any(part in test.id() for part in EXCEPT)]
+        tests = tests_in(name, but=EXCEPT)
         results.names = [test.id() for test in tests]
         for number, test in enumerate(tests[first:], first):
             results.begun[MPI.COMM_WORLD.rank] = number
