@@ -48,7 +48,7 @@ test-plain: $(VENV)/installed-test
 test-docs: $(VENV)/installed-test  ## what the pages show, and what they tell people to type
 	$(strip $(ROOT) $(BIN)/python -m pytest --numprocesses 4 tests/test_pages.py)
 
-test-thorough: $(VENV)/installed-test
+test-thorough: $(VENV)/installed-test  ## kernels, strategies, meshes and algorithms, in thousands of cases
 	$(BIN)/python -m pytest --numprocesses auto --dist worksteal $(THOROUGH) $(addprefix --ignore=,$(APART))
 
 $(LAUNCHES): test-mpi-%: $(VENV)/installed-test
@@ -113,7 +113,7 @@ test-mpich:  ## the tests that need MPI, with MPICH in an environment of its own
 	$(MAKE) MPI=mpich test-jobs test-mpi-3
 
 # Jobs start and wait most of their time: four at once on two cores. MPICH's ranks spin while they wait: one at a time.
-test-jobs: $(VENV)/installed-test
+test-jobs: $(VENV)/installed-test  ## how jobs start, hang and end
 	$(BIN)/python -m pytest --numprocesses $(if $(filter mpich,$(MPI)),0,4) $(JOBS) $(addprefix --ignore=,$(COURSE))
 
 test-busy: $(VENV)/installed-test

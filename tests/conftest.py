@@ -2,14 +2,13 @@
 
 import contextlib
 import os
-import random
-import re
 import shutil
 import subprocess
 import sys
 import tempfile
 
 import pytest
+from samples import sample
 
 from mpitrain.errors import UsageError
 from mpitrain.launch.launcher import plan, survey
@@ -21,19 +20,9 @@ for library in ("OPENBLAS", "OMP", "MKL"):
 
 @pytest.hookimpl(trylast=True)  # of what -k has left
 def pytest_collection_modifyitems(config, items):
-    """SAMPLE=2/4: the second quarter of each test's cases, and at least one. The four quarters together are all."""
-    sample = os.environ.get("SAMPLE") or "1/1"
-    turn, turns = map(int, sample.split("/")) if re.fullmatch(r"\d+/\d+", sample) else (0, 0)
-    if not 1 <= turn <= turns:
-        raise pytest.UsageError(f"SAMPLE={sample}: expected one of several parts, such as 2/4")
-    tests, kept = {}, set()
-    for item in items:
-        tests.setdefault(item.nodeid.partition("[")[0], []).append(item)
-    for name, cases in tests.items():
-        random.Random(name).shuffle(cases)  # alike on all ranks; every fourth case in order could be one engine's alone
-        kept.update(cases[(turn - 1) % len(cases) :: turns])
-    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
-    items[:] = [item for item in items if item in kept]
+    kept = sample(items, lambda item: item.nodeid.partition("[")[0])
+    config.hook.pytest_deselected(items=list(set(items) - set(kept)))
+    items[:] = kept
 
 
 @pytest.fixture

@@ -4,10 +4,11 @@ from fractions import Fraction
 
 import pytest
 from clocked_price import clocked
+from written import written
 
 from mpitrain.analysis.price import curve, curves, estimate, nodes_of
 from mpitrain.analysis.price.curve import SEGMENTS
-from mpitrain.collectives.algorithm import Algorithm, per_rank, whole
+from mpitrain.collectives.algorithm import per_rank
 from mpitrain.collectives.catalogue import CATALOGUE, find
 from mpitrain.collectives.steps import Copy, Reduce, Send, Step
 from mpitrain.engines.scheduled_world import segments_of
@@ -74,14 +75,11 @@ def test_a_chain_with_a_root_in_the_middle():
         assert holds(estimate(schedule, NETWORK, quick=0), schedule).exact
 
 
-def written(*programs, chunks=whole):
-    return Algorithm("allreduce", "written", lambda rank, size: iter(programs[rank]), chunks).schedule(len(programs))
-
-
 def test_who_is_later_may_depend_on_the_size():
     """Rank 2 waits for a rank that waits for much data, then for one that has sent four times: many messages are later
     if they are small, much data if it is much."""
     schedule = written(
+        "allreduce",
         [Step(recv=[Reduce(4, range(4))]), Step(send=[Send(2, 0)])],
         [*[Step(send=[Send(3, 0)])] * 4, Step(send=[Send(2, 1)])],
         [Step(recv=[Copy(0, 0)]), Step(recv=[Copy(1, 1)])],
@@ -96,6 +94,7 @@ def test_who_is_later_may_depend_on_the_size():
 
 def test_where_the_order_at_a_port_depends_on_the_size_it_is_bounded():
     schedule = written(
+        "allreduce",
         [Step(recv=[Reduce(4, range(4))]), Step(send=[Send(2, 0)])],
         [*[Step(send=[Send(3, 0)])] * 4, Step(send=[Send(2, 1)])],
         [Step(recv=[Copy(0, 0), Copy(1, 1)])],
@@ -108,7 +107,7 @@ def test_where_the_order_at_a_port_depends_on_the_size_it_is_bounded():
 
 def test_whom_nobody_sends_to():
     with pytest.raises(ScheduleError) as error:
-        estimate(written([Step(recv=[Copy(1, 0)])], []), NETWORK)
+        estimate(written("allreduce", [Step(recv=[Copy(1, 0)])], []), NETWORK)
     assert str(error.value) == ("written.allreduce(size=2): rank 0 waits for ever for a message from rank 1")
 
 

@@ -23,12 +23,13 @@ from fractions import Fraction
 from math import ceil, log
 
 import pytest
+from written import written
 
 from mpitrain.analysis.card import bytes_sent
 from mpitrain.analysis.price import price
 from mpitrain.analysis.prove import prove
 from mpitrain.analysis.replay import rounds
-from mpitrain.collectives.algorithm import Algorithm, per_rank, whole
+from mpitrain.collectives.algorithm import per_rank
 from mpitrain.collectives.catalogue import find
 from mpitrain.collectives.steps import Copy, Reduce, Send, Step
 from mpitrain.interconnect import Network
@@ -270,29 +271,26 @@ def test_bruck_sends_the_blocks_whose_bit_is_set():
         assert price(find("alltoall", "bruck").schedule(p), BYTES, NETWORK) == expected
 
 
-def written(*programs, chunks=whole):
-    return Algorithm("allreduce", "written", lambda rank, size: iter(programs[rank]), chunks).schedule(len(programs))
-
-
 def test_a_port_carries_one_message_at_a_time_each_way():
     """Two senders, one receiver: the second message waits at the receiver's port. An exchange is full duplex."""
     message = ALPHA + BETA * BYTES
-    two_into_one = written([Step(recv=[Copy(1, 0), Copy(2, 0)])], *[[Step(send=[Send(0, 0)])]] * 2)
+    two_into_one = written("allreduce", [Step(recv=[Copy(1, 0), Copy(2, 0)])], *[[Step(send=[Send(0, 0)])]] * 2)
     assert price(two_into_one, BYTES, NETWORK) == 2 * message
-    one_into_two = written([Step(send=[Send(1, 0), Send(2, 0)])], *[[Step(recv=[Copy(0, 0)])]] * 2)
+    one_into_two = written("allreduce", [Step(send=[Send(1, 0), Send(2, 0)])], *[[Step(recv=[Copy(0, 0)])]] * 2)
     assert price(one_into_two, BYTES, NETWORK) == 2 * message
-    exchange = written(*([Step(send=[Send(1 - r, 0)], recv=[Copy(1 - r, 0)])] for r in range(2)))
+    exchange = written("allreduce", *([Step(send=[Send(1 - r, 0)], recv=[Copy(1 - r, 0)])] for r in range(2)))
     assert price(exchange, BYTES, NETWORK) == message
 
 
 def test_combining_follows_arrival_and_copies_are_free():
     message = ALPHA + BETA * BYTES
     for receive, expected in ((Copy(0, 0), message), (Reduce(0, 0), message + GAMMA * BYTES)):
-        assert price(written([Step(send=[Send(1, 0)])], [Step(recv=[receive])]), BYTES, NETWORK) == expected
+        schedule = written("allreduce", [Step(send=[Send(1, 0)])], [Step(recv=[receive])])
+        assert price(schedule, BYTES, NETWORK) == expected
 
 
 def test_bytes_sent_are_a_multiple_of_the_data():
-    dealt = written([Step(send=[Send(1, 1), Send(2, range(1, 3))])], [], [], chunks=per_rank)
+    dealt = written("allreduce", [Step(send=[Send(1, 1), Send(2, range(1, 3))])], [], [], chunks=per_rank)
     assert [bytes_sent(dealt, rank) for rank in range(3)] == [1, 0, 0]
     assert bytes_sent(find("allreduce", "ring").schedule(4), 2) == Fraction(3, 2)
 

@@ -17,11 +17,11 @@ SHARED = 48 << 10  # bytes
 
 
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
-@pytest.mark.parametrize("file", SOURCES)
-def test_compiles_without_spills(file, architecture):
-    kernels = compile_(source(file), options(file), architecture)
-    assert kernels, "no kernel in it"
-    assert [name for name, memory in kernels.items() if memory.spilled or memory.shared > SHARED] == []
+def test_compiles_without_spills(architecture):
+    for file in SOURCES:  # in one case, so that every sample has them all
+        kernels = compile_(source(file), options(file), architecture)
+        assert kernels, f"no kernel in {file}"
+        assert [name for name, memory in kernels.items() if memory.spilled or memory.shared > SHARED] == [], file
 
 
 def test_an_error_names_file_and_line():

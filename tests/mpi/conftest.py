@@ -108,6 +108,12 @@ def plain(mpi):
     return mpi.COMM_WORLD
 
 
+@pytest.fixture
+def folder(tmp_path, plain):
+    """The same folder on all ranks."""
+    return plain.bcast(tmp_path)
+
+
 @pytest.fixture(scope="module", params=["auto", "shared", "mpi"])
 def comm(request, mpi):
     """Ours, by `auto`, and by algorithms of ours on each engine."""

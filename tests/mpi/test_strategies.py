@@ -1,11 +1,9 @@
 """Strategies on real ranks."""
 
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 import pytest
-from mpi4py import MPI
 
 from mpitrain.parallel.strategies.catalogue import STRATEGIES
 from mpitrain.training.config import Config
@@ -15,9 +13,7 @@ pytestmark = pytest.mark.mpi
 
 
 @pytest.fixture
-def settings(tmp_path):
-    """With one folder for all ranks."""
-    folder = Path(MPI.COMM_WORLD.bcast(str(tmp_path)))
+def settings(folder):
     return Config(hidden=(8,), global_batch=500, epochs=2, progress="none", run_dir=folder / "runs").completed()
 
 

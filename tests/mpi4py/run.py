@@ -14,7 +14,7 @@ import unittest
 from collections.abc import Iterator
 from itertools import zip_longest
 
-from sample import tests_in
+from suites import in_sample, tests_in
 
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.collectives.catalogue import CATALOGUE
@@ -77,7 +77,7 @@ def few(types: dict) -> dict:
 
 
 def run(what: str, tests: list[unittest.TestCase]) -> None:
-    begun = time.perf_counter()
+    begun, tests = time.perf_counter(), in_sample(tests)
     for test in tests:
         result = unittest.TestResult()
         test.run(result)
