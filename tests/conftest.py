@@ -20,7 +20,8 @@ for library in ("OPENBLAS", "OMP", "MKL"):
 
 @pytest.hookimpl(trylast=True)  # of what -k has left
 def pytest_collection_modifyitems(config, items):
-    kept = sample(items, lambda item: item.nodeid.partition("[")[0])
+    """With POOLED=1 all tests count as one: those with few cases wait for their turn, too."""
+    kept = sample(items, lambda item: "" if os.environ.get("POOLED") else item.nodeid.partition("[")[0])
     config.hook.pytest_deselected(items=list(set(items) - set(kept)))
     items[:] = kept
 
