@@ -1,14 +1,14 @@
-"""What all tests share: one thread of BLAS in each process, samples of cases, and starting mpitrain as a user would."""
+"""What all tests share: suites, seeds, one thread of BLAS in each process, and starting mpitrain as a user would."""
 
 import contextlib
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
 
 import pytest
-from samples import sample
 
 from mpitrain.errors import UsageError
 from mpitrain.launch.launcher import plan, survey
@@ -17,13 +17,60 @@ from mpitrain.launch.launcher import plan, survey
 for library in ("OPENBLAS", "OMP", "MKL"):
     os.environ.setdefault(f"{library}_NUM_THREADS", "1")
 
+PLAIN = "plain"
 
-@pytest.hookimpl(trylast=True)  # of what -k has left
+
+def pytest_addoption(parser):
+    parser.addoption("--suite", help="run the tests with this marker of a suite; plain: those that have none")
+
+
+def pytest_configure(config):
+    if config.getoption("--suite") not in (None, PLAIN, *suites(config)):
+        raise pytest.UsageError(f"--suite: expected one of {', '.join((PLAIN, *suites(config)))}")
+    if config.pluginmanager.has_plugin("hypothesispytest") and not config.getoption("--hypothesis-profile"):
+        seed_hypothesis()
+
+
+def suites(config):
+    """Return the markers that setup.cfg calls suites."""
+    return [line.partition(":")[0] for line in config.getini("markers") if ": (suite) " in line]
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Import no file of another suite: it may need packages that are not installed, or start MPI."""
+    suite = config.getoption("--suite")
+    if suite is None or not collection_path.match("test_*.py"):
+        return None
+    text = collection_path.read_text(encoding="utf-8")
+    if suite != PLAIN:
+        return None if f"mark.{suite}" in text else True
+    first_mark = re.search(r"^pytestmark = \[?\s*pytest\.mark\.(\w+)", text, re.MULTILINE)
+    return True if first_mark and first_mark[1] in suites(config) else None
+
+
 def pytest_collection_modifyitems(config, items):
-    """With POOLED=1 all tests count as one: those with few cases wait for their turn, too."""
-    kept = sample(items, lambda item: "" if os.environ.get("POOLED") else item.nodeid.partition("[")[0])
-    config.hook.pytest_deselected(items=list(set(items) - set(kept)))
+    """Keep the tests of the suite. A test belongs to the suite whose marker is closest to it."""
+    suite, known = config.getoption("--suite"), suites(config)
+    if suite is None:
+        return
+    kept, others = [], []
+    for item in items:
+        own = next((mark.name for mark in item.iter_markers() if mark.name in known), PLAIN)
+        (kept if own == suite else others).append(item)
+    config.hook.pytest_deselected(items=others)
     items[:] = kept
+
+
+def seed_hypothesis():
+    """Make property tests draw the same examples in every run. `--hypothesis-profile default` draws new ones."""
+    from hypothesis import settings
+    from hypothesis.internal.conjecture import providers
+
+    settings.load_profile("ci")  # seeds from each test's source, no database of earlier failures, no deadlines
+    # Hypothesis also draws constants from all modules of ours that are imported by then. Which these are depends on the
+    # tests that a worker has run before, and no setting turns that off.
+    none = providers.Constants()
+    providers._get_local_constants = lambda: none
 
 
 @pytest.fixture
@@ -75,5 +122,21 @@ def mpitrain(launch):
         process = launch(ranks, "-m", "mpitrain", *map(str, arguments), **environment)
         out, err = process.communicate(timeout=60)
         return process.returncode, out, err
+
+    return run
+
+
+@pytest.fixture
+def here(tmp_path, monkeypatch, capsys):
+    """Runs a command in this process, in an empty folder; gives (exit code, stdout, stderr)."""
+    from mpitrain.cli import main  # here, since real ranks would load it for nothing
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("COLUMNS", "100")
+
+    def run(*arguments):
+        with pytest.raises(SystemExit) as ending:
+            main([*map(str, arguments)])
+        return ending.value.code, *capsys.readouterr()
 
     return run

@@ -11,6 +11,8 @@ from mpitrain.cli import main
 from mpitrain.engines.watch.autopsy import read
 from mpitrain.engines.watch.recorder import Recorder
 
+pytestmark = pytest.mark.jobs
+
 HEAD = """\
 import os, signal, sys, time
 import numpy as np

@@ -15,6 +15,8 @@ from watching import alive, shared_files, wait_until
 
 from mpitrain.launch.launcher import survey
 
+pytestmark = pytest.mark.jobs
+
 QUICK = ("--epochs", "1", "--batch", "100", "--hidden", "8", "--progress", "plain")
 
 FAILS_IN_THE_MIDDLE = """

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.install
+
 ROOT = Path(__file__).parent.parent
 INGREDIENTS = ["pyproject.toml", "setup.cfg", "README.md", "LICENSE", "mpitrain", "kernels", "docs"]
 

@@ -13,6 +13,8 @@ from watching import wait_until
 
 from mpitrain.launch.launcher import survey
 
+pytestmark = pytest.mark.jobs
+
 QUICK = ("--epochs", "1", "--batch", "100", "--hidden", "8", "--progress", "plain")
 
 

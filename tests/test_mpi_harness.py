@@ -4,6 +4,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.jobs
+
 CONFTEST = Path(__file__).parent / "mpi" / "conftest.py"
 HEAD = "import ctypes\nimport pytest\nfrom mpi4py import MPI\nworld = MPI.COMM_WORLD\n"
 

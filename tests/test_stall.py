@@ -2,6 +2,8 @@
 
 import pytest
 
+pytestmark = pytest.mark.jobs
+
 HEAD = """\
 import ctypes, os, signal, sys, time
 import numpy as np

@@ -14,6 +14,8 @@ from mpitrain.engines.watch.recorder import RING
 from mpitrain.errors import UsageError
 from mpitrain.launch.launcher import plan, survey
 
+pytestmark = pytest.mark.jobs
+
 OPTIONS = ("--hidden", "32", "--global-batch", "50", "--epochs", "4", "--progress", "plain", "--save-every", "1h")
 
 

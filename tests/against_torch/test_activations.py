@@ -8,6 +8,8 @@ from random_weights import bound
 
 from mpitrain.nn import GELU, Call, Linear, ReLU, Sigmoid, SiLU, Tanh
 
+pytestmark = pytest.mark.torch
+
 torch = pytest.importorskip("torch")
 
 FUNCTIONS = {

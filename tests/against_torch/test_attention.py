@@ -8,6 +8,8 @@ from random_weights import bound
 
 from mpitrain.nn import Attention, Call
 
+pytestmark = pytest.mark.torch
+
 torch = pytest.importorskip("torch")
 
 

@@ -10,6 +10,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+pytestmark = pytest.mark.torch
+
 SUPPORT = Path(__file__).parents[1] / "support"
 BIN = Path(sys.executable).parent
 

@@ -31,6 +31,8 @@ from mpitrain.nn import (
     in_torch,
 )
 
+pytestmark = pytest.mark.torch
+
 torch = pytest.importorskip("torch")
 nn = torch.nn
 

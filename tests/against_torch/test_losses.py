@@ -7,6 +7,8 @@ from hypothesis import strategies as st
 
 from mpitrain.nn import binary_cross_entropy, huber, mean_squared_error, softmax_cross_entropy
 
+pytestmark = pytest.mark.torch
+
 torch = pytest.importorskip("torch")
 
 sides = st.lists(st.integers(1, 6), min_size=1, max_size=3)

@@ -8,6 +8,8 @@ from random_weights import bound
 
 from mpitrain.nn import Call, Embedding, LayerNorm, RMSNorm
 
+pytestmark = pytest.mark.torch
+
 torch = pytest.importorskip("torch")
 
 

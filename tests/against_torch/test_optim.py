@@ -12,6 +12,8 @@ from mpitrain.ops import flat  # noqa: E402
 from mpitrain.optim import schedule  # noqa: E402
 from mpitrain.optim.loss_scale import LossScale  # noqa: E402
 
+pytestmark = pytest.mark.torch
+
 SHAPES = [(7, 5), (7,), (3, 7), (3,), (11, 1), (1,)]  # weights, which decay, and biases, which do not
 STEPS = 20
 TOLERANCE = {"float32": {"rtol": 3e-6, "atol": 1e-7}, "float64": {"rtol": 1e-12, "atol": 1e-13}}

@@ -7,6 +7,8 @@ from hypothesis import strategies as st
 
 from mpitrain.nn import LSTM, Call, Layout
 
+pytestmark = pytest.mark.torch
+
 torch = pytest.importorskip("torch")
 
 # Where each of our gates stands in PyTorch's order, and our parameters' names there.

@@ -6,6 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+pytestmark = pytest.mark.torch
+
 SUITE = Path(__file__).parents[1] / "support/torch_suite.py"
 
 FAIL = {

@@ -19,6 +19,8 @@ from mpitrain.nn import (
     MaxPool2d,
 )
 
+pytestmark = pytest.mark.torch
+
 torch = pytest.importorskip("torch")
 torch.set_num_threads(1)
 

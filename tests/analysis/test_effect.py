@@ -18,6 +18,8 @@ from mpitrain.collectives import one_peer_exponential
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.collectives.steps import LEFT
 
+pytestmark = pytest.mark.thorough
+
 ALGORITHMS = [
     pytest.param(algorithm, id=str(algorithm))
     for collective, family in CATALOGUE.items()

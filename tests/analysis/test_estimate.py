@@ -15,6 +15,8 @@ from mpitrain.engines.scheduled_world import segments_of
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect import Network
 
+pytestmark = pytest.mark.thorough
+
 ALPHA, BETA, GAMMA = Fraction(1009, 7), Fraction(3, 1013), Fraction(11, 1019)
 NETWORK = Network.flat(ALPHA, BETA, GAMMA)
 SIZES = (2, 3, 4, 5, 6, 7, 8, 9, 12, 13, 16, 17, 33)

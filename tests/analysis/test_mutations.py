@@ -26,6 +26,8 @@ from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.collectives.steps import LEFT
 from mpitrain.errors import ScheduleError
 
+pytestmark = pytest.mark.thorough
+
 ALGORITHMS = [algorithm for family in CATALOGUE.values() for algorithm in family.values()]
 SIZES = (2, 3, 5, 8)
 PER_SCHEDULE = 3  # mutants of one kind of one schedule: a sample, drawn by a seed

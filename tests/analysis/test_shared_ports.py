@@ -10,6 +10,8 @@ from mpitrain.analysis.price import estimate, nodes_of
 from mpitrain.collectives.catalogue import find
 from mpitrain.interconnect import Network
 
+pytestmark = pytest.mark.thorough
+
 NEAR, FAR, GAMMA = (Fraction(1), Fraction(1, 50)), (Fraction(3), Fraction(1, 16)), Fraction(1, 100)
 NETWORK = Network.nodes(4, NEAR, FAR, GAMMA)
 ELEMENTS = 3 << 9

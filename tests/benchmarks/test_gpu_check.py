@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.busy
+
 FOLDER = Path(__file__).parents[2] / "benchmarks" / "gpu_check"
 
 

@@ -4,9 +4,12 @@ import json
 from dataclasses import replace
 
 import numpy as np
+import pytest
 
 from mpitrain.cli.bench_step import MEASURED, TURN, in_turns, lasting
 from mpitrain.engines.solo import SoloWorld
+
+pytestmark = pytest.mark.busy
 
 
 def test_numbers_on_file_and_one_table(mpitrain, tmp_path):

@@ -8,6 +8,8 @@ from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.interconnect import Network, read
 from mpitrain.measure.calibration import Sample, flat_network
 
+pytestmark = pytest.mark.busy
+
 
 def test_what_is_calibrated_is_a_network(mpitrain, tmp_path):
     code, out, err = mpitrain("calibrate", "--rounds", 1, "--nbytes", "1K,64K", "--out", "c.toml", ranks=2)

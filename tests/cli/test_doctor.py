@@ -8,6 +8,8 @@ import pytest
 from mpitrain.errors import UsageError
 from mpitrain.launch.launcher import survey
 
+pytestmark = pytest.mark.jobs
+
 
 def found_in(path):
     content = json.loads(path.read_text())

@@ -15,7 +15,10 @@ from watching import wait_until
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks" / "hosts"))
 import hosts as emulated
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="needs root and iproute2")
+pytestmark = [
+    pytest.mark.slurm,
+    pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="needs root and iproute2"),
+]
 SHORT = ("--hidden", "8", "--global-batch", "500", "--epochs", "1", "--progress", "plain")
 
 

@@ -10,10 +10,13 @@ import sys
 import pytest
 from slurm_cluster import Cluster
 
-pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0 or shutil.which("slurmd", path=f"{os.environ['PATH']}:/usr/sbin") is None,
-    reason="needs root and slurm-wlm, munge, libpmix-dev",
-)
+pytestmark = [
+    pytest.mark.slurm,
+    pytest.mark.skipif(
+        os.geteuid() != 0 or shutil.which("slurmd", path=f"{os.environ['PATH']}:/usr/sbin") is None,
+        reason="needs root and slurm-wlm, munge, libpmix-dev",
+    ),
+]
 PROGRAM = (sys.executable, "-m", "mpitrain")
 SHORT = ("--hidden", "8", "--global-batch", "500", "--epochs", "1", "--progress", "plain")
 LONG = ("--hidden", "8", "--global-batch", "5", "--progress", "plain", "--save-every", "50", "--epochs", "1")

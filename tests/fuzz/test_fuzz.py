@@ -4,6 +4,9 @@ import subprocess
 import sys
 
 import fuzz
+import pytest
+
+pytestmark = pytest.mark.thorough
 
 
 def test_damaged_files_are_one_line_or_valid():

@@ -7,6 +7,8 @@ from kernels import SEEDS, dtype_of, guarded, thread_order, unwritten
 from mpitrain.emulated.cuda import Device
 from mpitrain.ops.attention import attention, attention_backward
 
+pytestmark = pytest.mark.kernels
+
 TOLERANCE = {"float32": 1e-5, "float16": 4e-3, "bfloat16": 3e-2}
 
 # batch, queries, keys, heads, width: one of each, tiles that end halfway, every width of the kernel, in packs and not.

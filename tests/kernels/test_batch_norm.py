@@ -8,6 +8,8 @@ from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import batch_norm
 from mpitrain.ops.batch_norm import Running
 
+pytestmark = pytest.mark.kernels
+
 SHAPES = [(1, 1), (7, 3), (300, 8), (70, 65), (9, 264)]
 TOLERANCE = {"float32": 2e-6, "float64": 1e-14, "float16": 2e-3, "bfloat16": 2e-2}  # a half type's last bit
 

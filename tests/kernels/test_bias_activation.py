@@ -8,6 +8,8 @@ import mpitrain.emulated as xp
 from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, keeps_slope
 
+pytestmark = pytest.mark.kernels
+
 ACTIVATIONS = ("identity", "relu", "gelu", "silu", "tanh", "sigmoid")
 # (rows, width): whole 16-byte packs, odd ones, more columns than a block has threads, more rows than blocks.
 SHAPES = [(5, 16), (3, 7), (2, 1100), (700, 1), (0, 4)]

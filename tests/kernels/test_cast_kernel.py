@@ -6,6 +6,8 @@ import pytest
 from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 from mpitrain.ops.cast import cast
 
+pytestmark = pytest.mark.kernels
+
 PAIRS = [(source, target) for source in DTYPES for target in DTYPES]
 # Ties to even, the ends of float16, its subnormals, what has no place in it.
 EDGES = [

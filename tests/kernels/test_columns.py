@@ -8,6 +8,8 @@ from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 from mpitrain.ops import convolution as columns
 from mpitrain.ops.convolution import Window
 
+pytestmark = pytest.mark.kernels
+
 # Window, height and width, channels, groups
 CASES = {
     "plain": (Window.of(3), (4, 5), 5, 1),

@@ -8,6 +8,8 @@ from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 from mpitrain.ops import compress as topk
 from mpitrain.ops.compress import Quantised, Signs, dequantise, pack_signs, quantise, top_k, unpack_signs
 
+pytestmark = pytest.mark.kernels
+
 TYPES = pytest.mark.parametrize("name", DTYPES)
 COUNTS = (0, 1, 3, 8, 1003)
 

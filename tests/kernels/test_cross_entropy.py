@@ -12,6 +12,8 @@ from mpitrain.memory import empty
 from mpitrain.ops import cross_entropy as op
 from mpitrain.ops.cross_entropy import cross_entropy
 
+pytestmark = pytest.mark.kernels
+
 FILE = "cross_entropy.cu"
 CLASSES = (1, 3, 8, 10, 257, 1040)  # one, less than a pack, one pack, ..., several warps
 

@@ -8,6 +8,8 @@ from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import convolution as direct
 from mpitrain.ops.convolution import Window, inside, pad
 
+pytestmark = pytest.mark.kernels
+
 # Window, height and width, inputs and outputs of a group, groups
 CASES = {
     "depthwise": (Window.of(3, 1, 1), (4, 5), 1, 1, 40),

@@ -8,6 +8,8 @@ from kernels import DTYPES, SEEDS, dtype_of, guarded, kernel, thread_order, unwr
 from mpitrain.ops.dropout import dropout, dropout_backward, philox
 from mpitrain.ops.launch import source
 
+pytestmark = pytest.mark.kernels
+
 KEY, STEP, LEVEL = (0xA4093822, 0x299F31D0), 11, 20000
 # (batch, ...): whole 16-byte packs, a last block of half a pack's numbers, odd widths, no numbers
 SHAPES = [(3, 16), (2, 3, 4), (5, 7), (4,), (2, 1001), (0, 8)]

@@ -7,6 +7,8 @@ from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops.embedding import PLACES, gather, scatter_add
 from mpitrain.ops.rotary import rotate
 
+pytestmark = pytest.mark.kernels
+
 EPSILON = {"float32": 1e-6, "float64": 1e-14, "float16": 1e-3, "bfloat16": 1e-2}
 every_dtype = pytest.mark.parametrize("dtype", DTYPES)
 

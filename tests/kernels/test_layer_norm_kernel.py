@@ -7,6 +7,8 @@ from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import normalise as module
 from mpitrain.ops.normalise import normalise, normalise_backward
 
+pytestmark = pytest.mark.kernels
+
 # Rows shorter than a warp, a warp's, a block's; in packs and not; and so long that they do not fit the registers.
 SHAPES = [(1, 1), (3, 7), (9, 128), (5, 516), (3, 1001), (2, 8448)]
 # Sums of thousands of numbers come in another order than NumPy's.

@@ -9,6 +9,8 @@ from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import max_pool
 from mpitrain.ops.convolution import Window
 
+pytestmark = pytest.mark.kernels
+
 # Window, height and width, channels
 CASES = {
     "side by side": (Window.of(2, 2), (4, 6), 5),

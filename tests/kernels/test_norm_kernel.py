@@ -11,6 +11,8 @@ from mpitrain.ops import norm
 from mpitrain.ops.norm import sum_of_squares
 from mpitrain.optim import clip_norm
 
+pytestmark = pytest.mark.kernels
+
 
 @pytest.mark.parametrize("name", DTYPES)
 @pytest.mark.parametrize("size", [0, 1, 3, 1003, 5000])

@@ -9,7 +9,7 @@ from nvrtc import ARCHITECTURES, compile_, installed
 from mpitrain.emulated import RawModule
 from mpitrain.ops.launch import expand, options, source
 
-pytestmark = pytest.mark.skipif(not installed(), reason="NVRTC is not installed; make test-cuda")
+pytestmark = [pytest.mark.cuda, pytest.mark.skipif(not installed(), reason="NVRTC is not installed; make test-cuda")]
 
 FOLDER = Path(mpitrain.kernels.__file__).parent
 SOURCES = sorted(str(path.relative_to(FOLDER)) for path in FOLDER.rglob("*.cu"))
@@ -18,7 +18,7 @@ SHARED = 48 << 10  # bytes
 
 @pytest.mark.parametrize("architecture", ARCHITECTURES)
 def test_compiles_without_spills(architecture):
-    for file in SOURCES:  # in one case, so that every sample has them all
+    for file in SOURCES:
         kernels = compile_(source(file), options(file), architecture)
         assert kernels, f"no kernel in {file}"
         assert [name for name, memory in kernels.items() if memory.spilled or memory.shared > SHARED] == [], file

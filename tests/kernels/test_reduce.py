@@ -6,6 +6,8 @@ import pytest
 from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import reduce
 
+pytestmark = pytest.mark.kernels
+
 COUNTS = (0, 1, 7, 8, 9, 1003)
 STARTS = ((0, 0), (1, 0), (0, 1), (1, 1))  # elements behind a 16-byte boundary: chunks start anywhere
 UFUNCS = {"sum": np.add, "prod": np.multiply, "min": np.minimum, "max": np.maximum}

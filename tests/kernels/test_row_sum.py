@@ -9,6 +9,8 @@ from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import matmul as op
 from mpitrain.ops.matmul import row_sum
 
+pytestmark = pytest.mark.kernels
+
 # (rows, width): none, one, whole packs, odd widths, several blocks across and down.
 SHAPES = [(0, 3), (1, 1), (5, 16), (700, 10), (300, 37), (3, 1100), (40, 264)]
 

@@ -8,6 +8,8 @@ from mpitrain.emulated import module
 from mpitrain.ops import launch
 from mpitrain.optim import SGD
 
+pytestmark = pytest.mark.kernels
+
 
 @pytest.mark.parametrize(("blocks", "threads"), [(1, 1), (1, 32), (3, 7), (40, 64)])
 def test_any_grid_will_do(blocks, threads):

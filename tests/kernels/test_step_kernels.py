@@ -10,6 +10,8 @@ from kernels import SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import flat
 from mpitrain.optim import LAMB, LARS, SGD, Adagrad, Adam, AdamW, Lion
 
+pytestmark = pytest.mark.kernels
+
 COUNTS = (0, 1, 3, 4, 1003)
 TYPES = [  # of values, gradients and the copy
     ("float32", "float32", None),

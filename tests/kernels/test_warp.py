@@ -6,6 +6,8 @@ import pytest
 import mpitrain.emulated as xp
 from kernels import SEEDS, kernel, thread_order
 
+pytestmark = pytest.mark.kernels
+
 # Two sums in a row: the second may not overwrite what somebody still reads of the first.
 SOURCE = """
 #include "numbers.cuh"

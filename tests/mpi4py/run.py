@@ -14,7 +14,7 @@ import unittest
 from collections.abc import Iterator
 from itertools import zip_longest
 
-from suites import in_sample, tests_in
+from suites import tests_in
 
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.collectives.catalogue import CATALOGUE
@@ -77,7 +77,7 @@ def few(types: dict) -> dict:
 
 
 def run(what: str, tests: list[unittest.TestCase]) -> None:
-    begun, tests = time.perf_counter(), in_sample(tests)
+    begun = time.perf_counter()
     for test in tests:
         result = unittest.TestResult()
         test.run(result)

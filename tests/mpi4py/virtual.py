@@ -14,7 +14,7 @@ from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 
-from suites import in_sample, tests_in
+from suites import tests_in
 
 from mpitrain.programs.run import run
 
@@ -95,7 +95,7 @@ def run_module(name: str, ranks: int) -> Results:
         from mpi4py import MPI
 
         few_types(ranks)
-        tests = in_sample(tests_in(name, but=EXCEPT))
+        tests = tests_in(name, but=EXCEPT)
         results.names = [test.id() for test in tests]
         for number, test in enumerate(tests[first:], first):
             results.begun[MPI.COMM_WORLD.rank] = number

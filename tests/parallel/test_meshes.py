@@ -28,6 +28,8 @@ from mpitrain.training.config import Config
 from mpitrain.training.replica import Replica
 from mpitrain.training.trainer import Trainer
 
+pytestmark = pytest.mark.thorough
+
 POINTS = np.random.default_rng(0).standard_normal((60, 6)).astype(np.float32)
 LABELS = (POINTS[:, 0] > POINTS[:, 1]) * 1
 

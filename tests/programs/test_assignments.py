@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.course
+
 ASSIGNMENTS = Path(__file__).parents[2] / "docs/course/assignments"
 
 

@@ -10,6 +10,8 @@ from mpi4py import MPI
 
 from mpitrain.programs.mpi.module import OF_ONE_RANK, OURS, module
 
+pytestmark = pytest.mark.jobs
+
 OF_THE_PROCESS = {
     "Get_error_class", "Get_error_string", "Add_error_class", "Remove_error_class", "Add_error_code",
     "Remove_error_code", "Add_error_string", "Remove_error_string", "Get_address", "Aint_add", "Aint_diff",

@@ -2,6 +2,10 @@
 
 import re
 
+import pytest
+
+pytestmark = pytest.mark.jobs
+
 TESTS = """
 import helper
 import numpy as np

@@ -16,6 +16,8 @@ from mpitrain.errors import Deadlock
 from mpitrain.interconnect import Network, Straggler
 from mpitrain.programs.run import on_ranks, program_of, run, with_comm
 
+pytestmark = pytest.mark.jobs
+
 
 def results(program, ranks, *args, **named):
     return run(program, ranks, *args, **named).outcome.results

@@ -10,6 +10,8 @@ import pytest
 
 from mpitrain.data import load
 
+pytestmark = pytest.mark.recipes
+
 RANKS = (1, 4)
 
 

@@ -7,7 +7,11 @@ import sys
 import zipfile
 from pathlib import Path
 
+import pytest
+
 from mpitrain.teach.gradescope import results, write_autograder
+
+pytestmark = pytest.mark.course
 
 COURSE = Path(__file__).parents[2] / "docs/course"
 

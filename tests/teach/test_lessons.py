@@ -11,6 +11,8 @@ from mpitrain.teach.lessons import LESSONS, lesson_of
 from mpitrain.teach.marking import mark
 from mpitrain.teach.submission import Limits
 
+pytestmark = pytest.mark.busy
+
 COURSE = Path(__file__).parents[2] / "docs/course"
 
 

@@ -3,6 +3,8 @@
 import pytest
 from soak_virtual import play
 
+pytestmark = pytest.mark.thorough
+
 SEEDS = range(60)
 
 

@@ -13,6 +13,8 @@ from mpitrain.training.build import build
 from mpitrain.training.summary import digest
 from mpitrain.virtual import Fault, Network, RankFailed, Straggler
 
+pytestmark = pytest.mark.thorough
+
 RANKS = (1, 2, 3, 5, 8)
 MANY = 64
 ROUGH = Network.nodes(

@@ -8,7 +8,11 @@ import sys
 from itertools import pairwise
 
 import pytest
-from playwright.sync_api import expect, sync_playwright
+
+pytestmark = pytest.mark.pages
+
+pytest.importorskip("playwright")
+from playwright.sync_api import expect, sync_playwright  # noqa: E402
 
 OWN = """\
 from mpitrain.collectives.algorithm import collective, per_rank

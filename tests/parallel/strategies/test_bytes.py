@@ -9,6 +9,8 @@ from mpitrain.parallel.strategies.catalogue import COMPRESSED, STRATEGIES
 from mpitrain.training.build import build
 from mpitrain.training.config import Config
 
+pytestmark = pytest.mark.thorough
+
 RANKS = 4
 CASES = [(name, None, {}) for name in STRATEGIES] + [(name, how, {}) for name in COMPRESSED for how in COMPRESSORS]
 CASES += [("sync", None, {"shard": "optimiser"}), ("sgp(graph=ring, average=5)", None, {})]

@@ -23,6 +23,8 @@ from mpitrain.parallel.strategies import gossip
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.update import Update
 
+pytestmark = pytest.mark.thorough
+
 SIZES = [4, 8]
 RATE = 0.1
 

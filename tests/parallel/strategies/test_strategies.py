@@ -20,6 +20,8 @@ from mpitrain.training.config import Config
 from mpitrain.training.loop import train
 from mpitrain.training.run_folder import RunFolder
 
+pytestmark = pytest.mark.thorough
+
 
 def config(tmp_path, **options):
     common = {"hidden": (8,), "global_batch": 500, "epochs": 2, "progress": "plain", "run_dir": tmp_path, "virtual": 1}

@@ -1,0 +1,49 @@
+"""mpi4py's own tests pass on our communicator, on virtual ranks and under `mpitrain exec`."""
+
+import subprocess
+import sys
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.mpi4py
+
+HERE = Path(__file__).parent
+
+
+@pytest.fixture(scope="module")
+def their_tests():
+    """The folder `test` of the mpi4py that is installed. Its wheels have none: the source goes into the environment."""
+    release = version("mpi4py")
+    folder = Path(sys.prefix) / "src"
+    if not (folder / f"mpi4py-{release}").exists():
+        download = sys.executable, "-m", "pip", "download", "--quiet", "--no-deps", "--no-build-isolation"
+        subprocess.run([*download, "--no-binary", "mpi4py", "--dest", folder, f"mpi4py=={release}"], check=True)
+        subprocess.run(["tar", "-xzf", f"mpi4py-{release}.tar.gz"], cwd=folder, check=True)
+    return folder / f"mpi4py-{release}/test"
+
+
+def finish(job):
+    """Return the exit code of a job, and all that it has printed."""
+    printed = "".join(job.communicate(timeout=1200))
+    return job.returncode, printed
+
+
+@pytest.mark.parametrize("ranks", [1, 2, 3])
+def test_on_our_communicator(launch, their_tests, ranks):
+    code, printed = finish(launch(ranks, HERE / "run.py", their_tests, MPITRAIN_CHECK="0"))
+    assert code == 0, printed
+
+
+def test_on_virtual_ranks(launch, their_tests):
+    code, printed = finish(launch(0, HERE / "virtual.py", their_tests, "1", "2", "3"))
+    assert code == 0, printed
+
+
+def test_under_exec(launch, their_tests):
+    """Without one test that looks into mpi4py's own table of locks, where our communicators come, too."""
+    included = [f"--include={name}" for name in ("p2p", "pkl5", "request", "test_status", "test_cco_obj")]
+    program = their_tests / "main.py", *included, "--exclude=testCommLock"
+    code, printed = finish(launch(2, "-m", "mpitrain", "exec", *program, MPITRAIN_CHECK="0"))
+    assert code == 0, printed
