@@ -1,0 +1,147 @@
+"""Make the stored runs of a release or a new format, and note the numbers that later versions must get from them.
+
+    python tests/released/stored_runs.py FOLDER [RUN ...]
+
+Runs that FOLDER/runs does not have yet are trained and killed. FOLDER/runs.json gets what the installed mpitrain makes
+of each run. So use this only with the version that the folder is named after.
+"""
+
+import hashlib
+import json
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import NamedTuple
+
+from safetensors.numpy import load_file
+
+HERE = Path(__file__).parent
+
+
+class Recipe(NamedTuple):
+    """How a run is made: `arguments` are options of mpitrain, or a program that calls `fit`."""
+
+    ranks: int
+    killed_after: int | None  # the step of its last checkpoint
+    arguments: str
+
+
+MLP = "--hidden 8 8 --epochs 3 --global-batch 250 --lr 0.05"
+SHORT = "--epochs 2 --save-every 13"  # in the middle of an epoch
+TINY = f"--hidden 4 --global-batch 250 --lr 0.02 {SHORT}"
+WAV = f"--model wav --channels 8 8 --global-batch 30 {SHORT}"
+CNN = f"--model cnn --channels 4 4 --hidden 8 --global-batch 500 {SHORT}"
+
+RECIPES = {
+    "finished": Recipe(2, None, MLP),
+    "data_parallel": Recipe(2, 20, MLP),
+    "mesh_sharded": Recipe(4, 20, f"{MLP} --mesh data=2,tensor=2 --shard parameters"),
+    "gossip": Recipe(3, 20, f"{MLP} --strategy sgp"),
+    "batch_norm": Recipe(2, 13, f"{WAV} --epochs 3"),
+    "batch_norm_local": Recipe(3, 13, f"{WAV} --epochs 3 --batch-norm local"),
+    "adamw": Recipe(2, 13, f"{CNN} --optimiser adamw --lr 0.002 --clip 1 --average 0.9"),
+    "powersgd": Recipe(2, 13, f"{TINY} --compress powersgd(rank=1)"),
+    "topk": Recipe(2, 13, f"{TINY} --compress topk(share=0.1)"),
+    "ratings": Recipe(2, 13, f"--model dlrm --hidden 8 --data ratings --data-dir inputs/ratings.csv --batch 8 {SHORT}"),
+    "numbers": Recipe(2, 13, f"--hidden 8 --data arrays --data-dir inputs/numbers.npz --batch 10 --lr 0.01 {SHORT}"),
+    "fit": Recipe(2, 13, "inputs/disc.py"),
+    "fit_transformer": Recipe(2, 13, "inputs/transformer.py"),
+}
+
+KILLED = """
+import os, runpy, signal, sys
+
+def kill_after_manifest(event, arguments):
+    if event == "os.rename" and str(arguments[1]).endswith("/{step}/manifest.json") and not renaming:
+        renaming.append(True)
+        os.replace(*arguments[:2])
+        os.kill(os.getpid(), signal.SIGKILL)
+
+renaming = []
+sys.addaudithook(kill_after_manifest)
+del sys.argv[0]
+if sys.argv[0] == "-m":
+    del sys.argv[0]
+    runpy.run_module(sys.argv[0], run_name="__main__")
+else:
+    runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
+def weights_digest(path):
+    """Return a checksum of the names, types, shapes and numbers in a safetensors file."""
+    digest = hashlib.sha256()
+    for name, array in sorted(load_file(path).items()):
+        digest.update(f"{name} {array.dtype} {array.shape}".encode() + array.tobytes())
+    return digest.hexdigest()[:16]
+
+
+def parse_eval(line):
+    """Return the numbers in the line that `mpitrain eval` prints."""
+    found = re.search(r"([\d,]+) held-out samples: loss ([\d.]+), \D+([\d.]+).*\(step (\d+)\)", line)
+    assert found, line
+    samples, loss, score, step = found.groups()
+    return {"step": int(step), "samples": int(samples.replace(",", "")), "loss": float(loss), "score": float(score)}
+
+
+def final_metrics(run):
+    """Return the step, the losses and the held-out score of a run's last epoch."""
+    last = json.loads((run / "metrics.jsonl").read_text().splitlines()[-1])
+    return {key: value for key, value in last.items() if key in ("step", "train_loss") or key.startswith("test_")}
+
+
+def python(work, *arguments, ranks=0, check=True):
+    """Run Python in the folder `work`, and return what it prints."""
+    launcher = (Path(sys.executable).parent / "mpirun", "--allow-run-as-root", "-n", str(ranks)) if ranks else ()
+    command = (*launcher, sys.executable, *arguments)
+    return subprocess.run(command, cwd=work, check=check, text=True, stdout=subprocess.PIPE).stdout
+
+
+def make_run(work, name):
+    """Train and kill a run in work/runs, and take the paths of this machine out of it."""
+    ranks, step, arguments = RECIPES[name]
+    run = f"runs/{name}"
+    if arguments.endswith(".py"):
+        command = (arguments, run)
+    else:
+        command = ("-m", "mpitrain", *shlex.split(arguments), "--progress", "plain", "--folder", run)
+    python(work, "-c", KILLED.format(step=step), *command, ranks=ranks, check=step is None)
+    assert step is None or (work / run / f"checkpoints/{step}/manifest.json").exists(), f"{name} has failed"
+    shutil.rmtree(work / run / "calls", ignore_errors=True)
+    if (config := work / run / "config.toml").exists():
+        config.write_text(config.read_text().replace(f"{work}/", ""))
+
+
+def measure(work, name):
+    """Export, evaluate and resume a run in work/runs, which changes it. Return its entry of runs.json."""
+    ranks, step, arguments = RECIPES[name]
+    run, own = f"runs/{name}", arguments.endswith(".py")
+    python(work, "-m", "mpitrain", "checkpoint", "export", run, "--layout", "mpitrain", "-o", "exported")
+    entry = {"made_by": arguments, "ranks": ranks, "killed_after": step, "weights": weights_digest(work / "exported")}
+    if not own:
+        entry["eval"] = parse_eval(python(work, "-m", "mpitrain", "eval", run))
+    python(work, *((arguments, run) if own else ("-m", "mpitrain", "--resume", run)), ranks=ranks)
+    return entry | {"final": final_metrics(work / run)}
+
+
+def main(folder, *names):
+    folder, entries = Path(folder), {}
+    for name in names or RECIPES:
+        with tempfile.TemporaryDirectory() as temporary:
+            work, stored = Path(temporary).resolve(), folder / "runs" / name
+            shutil.copytree(HERE / "inputs", work / "inputs")
+            if stored.exists():
+                shutil.copytree(stored, work / "runs" / name)
+            else:
+                make_run(work, name)
+                shutil.copytree(work / "runs" / name, stored)
+            entries[name] = measure(work, name)
+    (folder / "runs.json").write_text(json.dumps(entries, indent=2) + "\n")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,99 @@
+"""Programs keep working: the names, parameters, commands and flags of every release, and its examples as they were."""
+
+import inspect
+import subprocess
+import sys
+from pathlib import Path
+
+import command_lines
+import pytest
+from python_names import broken_call, fault, parse_signature
+
+HERE = Path(__file__).parent
+RELEASES = sorted(path.parent.name for path in HERE.glob("*/names.txt"))
+
+
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(
+    "module",
+    [
+        pytest.param([], id="core"),
+        pytest.param(["mpitrain.torch"], id="torch", marks=[pytest.mark.torch, pytest.mark.gate]),
+        pytest.param(["mpitrain.keras"], id="keras", marks=pytest.mark.frameworks),
+        pytest.param(["mpitrain.jax"], id="jax", marks=pytest.mark.frameworks),
+    ],
+)
+def test_python_names_work(release, module):
+    """In a process of its own, since some modules start MPI."""
+    command = sys.executable, HERE / "python_names.py", HERE / release / "names.txt", *module
+    done = subprocess.run(command, text=True, capture_output=True, timeout=120)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert int(done.stdout.split()[0]) > 0
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_commands_and_flags_are_accepted(release):
+    released = (HERE / release / "commands.txt").read_text().splitlines()
+    assert command_lines.missing(released, command_lines.listing()) == []
+
+
+@pytest.mark.parametrize(
+    ("example", "arguments", "printed"),
+    [
+        ("own_algorithm.py", (), "ranks: 3, sum: [6. 6. 6. 6. 6.]"),
+        ("own_loop.py", (), "step 400: loss 0.0"),
+        ("own_network.py", (), "runs/disc"),
+        ("own_strategy.py", ("--hidden", "8", "--steps", "11"), "accuracy"),
+        ("paper_figure.py", ("ring,swing", "figure.svg"), "figure.svg"),
+        ("virtual_ranks.py", (), "rank 3: crashed"),
+        pytest.param("jax_training.py", (), "epoch 5", marks=pytest.mark.frameworks),
+    ],
+)
+def test_the_examples_of_dc2c79a_run(launch, example, arguments, printed):
+    job = launch(0 if example.startswith(("virtual", "paper")) else 3, HERE / "dc2c79a/examples" / example, *arguments)
+    out, err = job.communicate(timeout=120)
+    assert job.returncode == 0, err
+    assert printed in out
+
+
+# The guards themselves.
+
+
+@pytest.mark.parametrize(
+    "new", ["(a, b=1, *, c=2)", "(a=0, b=1, d=3, *, c=2, e=4)", "(a, b=1, c=2)", "(a, b=1, **others)"]
+)
+def test_a_signature_may_grow(new):
+    assert broken_call(parse_signature("(a, b=..., *, c=...)"), parse_signature(new)) is None
+
+
+@pytest.mark.parametrize(
+    "new",
+    [
+        "(a, b=1)",  # one is gone
+        "(x, b=1, *, c=2)",  # renamed
+        "(a, b, *, c=2)",  # no longer optional
+        "(a, b=1, *, c=2, d)",  # a new one must be given
+        "(a, d=3, b=1, *, c=2)",  # moved
+        "(a, *, b=1, c=2)",  # by name only
+        "(a, /, b=1, *, c=2)",  # by position only
+    ],
+)
+def test_a_signature_that_breaks_a_call_is_noticed(new):
+    assert broken_call(parse_signature("(a, b=..., *, c=...)"), parse_signature(new))
+
+
+def test_any_number_of_arguments_stays_so():
+    assert broken_call(parse_signature("(*layers)"), inspect.Signature())
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["mpitrain.gone", "mpitrain.nn:Gone", "mpitrain.nn:Layout.gone", "mpitrain.nn:Layout.of(network)"],
+)
+def test_a_name_that_is_gone_is_noticed(line):
+    assert fault(line)
+
+
+def test_a_flag_or_a_choice_that_is_gone_is_noticed():
+    gone = ["gone", "train --gone", "train --model = gone", "train --lr", "eval #2 = --run", "eval --run optional"]
+    assert command_lines.missing([*gone, "train --lr = 0.1"], command_lines.listing()) == gone

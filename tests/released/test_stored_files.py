@@ -1,0 +1,96 @@
+"""Stored files open, whole: what a release wrote gives the numbers that this release got from it."""
+
+import json
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+from stored_runs import final_metrics, parse_eval, weights_digest
+
+from mpitrain.tuning import Tuning, choose
+from mpitrain.tuning.measured import read_tables
+
+HERE = Path(__file__).parent
+RUNS = {
+    f"{path.parent.name}/runs/{name}": entry
+    for path in sorted(HERE.glob("*/runs.json"))
+    for name, entry in json.loads(path.read_text()).items()
+}
+KILLED = [run for run, entry in RUNS.items() if entry["killed_after"]]
+
+LOSS = 1e-4  # other kernels and processors round differently
+SCORE = 0.01  # relative; rounding may put a sample into another class
+
+
+@pytest.fixture
+def expected(stored, tmp_path):
+    """The numbers of a stored run. A copy of it is in runs/stored."""
+    shutil.copytree(HERE / stored, tmp_path / "runs/stored")
+    shutil.copytree(HERE / "inputs", tmp_path / "inputs")
+    return RUNS[stored]
+
+
+def files_in(folder):
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
+def test_every_stored_run_has_its_numbers():
+    assert RUNS
+    assert set(RUNS) == {str(path.relative_to(HERE)) for path in HERE.glob("*/runs/*")}
+
+
+@pytest.mark.parametrize("stored", RUNS)
+def test_a_run_is_listed_reported_verified_and_exported_without_a_change(here, expected, tmp_path):
+    before = files_in(tmp_path / "runs")
+    state = f"stopped, saved at step {expected['killed_after']}" if expected["killed_after"] else "finished"
+    code, out, err = here("runs")
+    assert (code, err) == (0, "") and out.endswith(f"  {state}\n")
+    assert here("report", "runs/stored")[::2] == (0, "")
+    assert state in (tmp_path / "report.html").read_text()
+    assert here("checkpoint", "verify", "runs/stored")[::2] == (0, "")
+    assert here("checkpoint", "export", "runs/stored", "--layout", "mpitrain", "-o", "exported")[::2] == (0, "")
+    assert weights_digest(tmp_path / "exported") == expected["weights"]
+    assert files_in(tmp_path / "runs") == before
+
+
+@pytest.mark.parametrize("stored", [run for run, entry in RUNS.items() if "eval" in entry])
+def test_a_run_evaluates_as_it_did(here, expected):
+    code, out, err = here("eval", "runs/stored")
+    assert (code, err) == (0, "")
+    assert parse_eval(out) == expected["eval"] | {
+        "loss": pytest.approx(expected["eval"]["loss"], abs=1.5 * LOSS),  # by one in the last digit that is printed
+        "score": pytest.approx(expected["eval"]["score"], rel=SCORE),
+    }
+
+
+@pytest.mark.parametrize("stored", KILLED)
+def test_a_run_resumes_to_the_same_end(launch, expected, tmp_path):
+    made_by, run = expected["made_by"], tmp_path / "runs/stored"
+    first_step = (run / "metrics.jsonl").read_text().partition("\n")[0]
+    command = (made_by, "runs/stored") if made_by.endswith(".py") else ("-m", "mpitrain", "--resume", "runs/stored")
+    job = launch(expected["ranks"], *command)
+    out, err = job.communicate(timeout=60)
+    assert job.returncode == 0, err
+    assert out.startswith(f"runs/stored continues at step {expected['killed_after']} of ")  # nothing was dropped
+    assert (run / "metrics.jsonl").read_text().startswith(first_step)
+    assert final_metrics(run) == {
+        key: pytest.approx(value, abs=LOSS) if key.endswith(("loss", "step")) else pytest.approx(value, rel=SCORE)
+        for key, value in expected["final"].items()
+    }
+
+
+def test_the_tuning_table_decides_as_it_did():
+    (table,) = read_tables(HERE / "dc2c79a/tuning.json")
+    assert len(table.collectives["allreduce"].seconds) == 29
+    choice = choose("allreduce", 1024, Tuning(table.place, table.collectives))
+    assert (choice.algorithm, choice.engine) == ("library", "mpi")
+    assert "measured at 1 KiB, 2 ranks on 1 node, a core for each rank, Open MPI v5.0.11" in str(choice)
+    assert "(4.7 us)" in str(choice) and "next best: shared binomial_tree (5.9 us)" in str(choice)
+
+
+def test_the_calibration_prices_as_it_did(here):
+    network = HERE / "dc2c79a/calibration.toml"
+    code, out, err = here("price", "allreduce", "-n", 4, "--nbytes", "1M", "--network", network)
+    assert (code, err) == (0, "")
+    assert re.search(r"halving_doubling +│ +2,788 ", out)
