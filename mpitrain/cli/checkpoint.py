@@ -41,6 +41,7 @@ def checkpoint(
 def _verify(run: Path) -> int:
     """1 if one is damaged."""
     folder, damaged = RunFolder(run), 0
+    folder.check_format()
     if not folder.saved_steps:
         newest_in(run)  # says what is missing
     for step in folder.saved_steps:

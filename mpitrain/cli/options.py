@@ -34,6 +34,8 @@ def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection
     if config is not None:
         _give(app, arguments, Path(config), f"--config {config}")
     begun = resume or folder
+    if begun is not None:
+        RunFolder(Path(begun)).check_format()
     if begun is not None and ((path := RunFolder(Path(begun)).config).exists() or resume is not None):
         asked = "--folder" if resume is None else "--resume"
         _give(app, arguments, path, f"{asked} {begun}: expected the folder of a run", ASKED_ANEW)
@@ -113,7 +115,8 @@ def trained(run: Path) -> "Trained":
 
 
 def options_of(run: Path) -> dict[str, Any]:
-    """What its configuration says."""
+    """Return the options in a run's configuration. Raise `UsageError` if this version cannot read the run."""
+    RunFolder(run).check_format()
     return read_options(RunFolder(run).config, f"{run}: expected the folder of a run")
 
 

@@ -43,6 +43,7 @@ def report(
         if path.is_file():
             found.append(RunData.of_trace(path))
         elif folder.metrics.exists() or folder.config.exists():
+            folder.check_format()
             options = read_options(folder.config, str(path)) if folder.config.exists() else {}
             found.append(RunData.of_run(path, options, look(folder).state))
         else:

@@ -57,6 +57,10 @@ DAMAGED: tuple[type[Exception], ...] = (
 
 def look(run: RunFolder) -> Found:
     try:
+        run.check_format()
+    except UsageError:
+        return Found("", None, "", None, "stored by a newer mpitrain")
+    try:
         options = {"model": "own network"}  # by `fit`
         if run.config.exists():
             options = read_options(run.config, str(run.path))

@@ -3,7 +3,7 @@
     checkpoints/1200/                  after step 1200
         0-9f8a7b6c.safetensors         of rank 0; the name ends in the checksum of the content
         3-00c4d1e2.safetensors         of rank 3, the first that has these layers
-        manifest.json                  written last: which files there are, and of what run
+        manifest.json                  written last: its format (formats.py), which files there are, and of what run
 
 It holds numbers, arrays, and `Piece`s of parameters, which ranks of any mesh can take: it knows nothing of ranks. No
 pickle. A step waits for a copy of all this; a thread writes it while the run goes on.
@@ -36,6 +36,7 @@ from mpitrain.nn.layer import Cut, Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.pieces import Piece, gathered
 from mpitrain.training.config import lasting
+from mpitrain.training.formats import FORMAT, migrate, refuse_newer
 from mpitrain.training.run_folder import MANIFEST, RunFolder, cannot_write, write_whole
 from mpitrain.training.trainer import STATISTICS, vector_of
 from mpitrain.world import World
@@ -139,7 +140,7 @@ class Writer:
                     f"cannot save: rank 0 does not see {path / name}, which another rank wrote: expected a --run-dir "
                     f"on a disk that all nodes share"
                 )
-        content = origin._asdict() | {"samples": origin.samples._asdict()}
+        content = {"format": FORMAT} | origin._asdict() | {"samples": origin.samples._asdict()}
         content |= {"files": {name: (path / name).stat().st_size for name in names}}
         write_whole(path / MANIFEST, [json.dumps(content | {"checksum": _checksum(content)}, indent=1).encode(), b"\n"])
         self._good = [*self._good, origin.step][-self.keep :]
@@ -243,14 +244,17 @@ def read(path: Path) -> Checkpoint:
 
 
 def _manifest(path: Path) -> tuple[Origin, dict[str, int]]:
-    """And the sizes of the files."""
+    """Read the manifest of the checkpoint in `path`. Return its origin, and the size of each file."""
     with parsing(f"{path / MANIFEST}: damaged", "expected the manifest of a checkpoint", OSError):
         content = json.loads((path / MANIFEST).read_bytes())
+    refuse_newer(content, path / MANIFEST)
     checksum = content.pop("checksum", None) if isinstance(content, dict) else None
     if checksum is None or checksum != _checksum(content):
         raise UsageError(f"{path / MANIFEST}: damaged: expected another checksum")
     expected = "expected that of a checkpoint of this version of mpitrain"
     with parsing(f"{path / MANIFEST}: unknown", expected, KeyError, TypeError, AttributeError):
+        content = migrate(content)
+        del content["format"]
         sizes, form = content.pop("files"), content.pop("samples")
         values: dict[str, Any] = {name: tuple(v) if isinstance(v, list) else v for name, v in form.items()}
         return Origin(**content, samples=Form(**values)), sizes
@@ -277,7 +281,8 @@ def verify(path: Path, rank: int = 0, size: int = 1) -> None:
 
 def newest(world: World, run: RunFolder) -> Checkpoint | None:
     """The newest whole checkpoint of a run; rank 0 says what is wrong with newer ones. None if there is none.
-    Each rank reads a share of the files. `UsageError` if all are damaged. Collective."""
+    Each rank reads a share of the files. `UsageError` if all are damaged, or one has a newer format. Collective."""
+    agreed(world, run.check_format)
     faults: list[str] = []
     for step in texts(world, " ".join(map(str, run.saved_steps)) if world.rank == 0 else "")[0].split():
         path = run.checkpoints / step

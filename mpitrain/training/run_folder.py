@@ -23,8 +23,9 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from mpitrain.errors import UsageError
-from mpitrain.files import parsing, write_at_once
+from mpitrain.files import FAULTS, parsing, write_at_once
 from mpitrain.training.config import Config
+from mpitrain.training.formats import refuse_newer
 
 MANIFEST = "manifest.json"
 """In the folder of a checkpoint once all else is there."""
@@ -81,6 +82,17 @@ class RunFolder:
         """Of the checkpoints there, the newest first; they may be damaged."""
         found = (path.parent.name for path in self.checkpoints.glob(f"*/{MANIFEST}"))
         return sorted((int(name) for name in found if name.isdigit()), reverse=True)
+
+    def check_format(self) -> None:
+        """Raise `UsageError` if a newer version of mpitrain has stored a checkpoint here.
+
+        Call this before anything else is read. Such a run would look damaged, and to continue it from an older
+        checkpoint would delete the newer ones.
+        """
+        for step in self.saved_steps:
+            path = self.checkpoints / str(step) / MANIFEST
+            with suppress(OSError, *FAULTS):  # whoever reads the checkpoint reports what is damaged
+                refuse_newer(json.loads(path.read_bytes()), path)
 
     def log(self, line: dict[str, Any]) -> None:
         """Append to metrics.jsonl, and flush; without what is None."""

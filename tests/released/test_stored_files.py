@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from stored_runs import final_metrics, parse_eval, weights_digest
 
+from mpitrain.training.formats import FORMAT
 from mpitrain.tuning import Tuning, choose
 from mpitrain.tuning.measured import read_tables
 
@@ -38,6 +39,11 @@ def files_in(folder):
 def test_every_stored_run_has_its_numbers():
     assert RUNS
     assert set(RUNS) == {str(path.relative_to(HERE)) for path in HERE.glob("*/runs/*")}
+
+
+def test_every_format_has_a_stored_run():
+    formats = {json.loads(path.read_text()).get("format", 2) for path in HERE.rglob("manifest.json")}
+    assert formats == set(range(2, FORMAT + 1))
 
 
 @pytest.mark.parametrize("stored", RUNS)
