@@ -41,7 +41,7 @@ test-all:  ## every suite, every number of ranks, MPICH, the sanitizer and a sho
 $(SUITES): test-%:
 	@$(MAKE) --silent VENV=$(VENV) $(VENV)/installed-$(EXTRA)
 	$(if $(and $(ROOT),$(DEBIAN)),command -v $(PROGRAM) >/dev/null || { $(APT_INSTALL) $(DEBIAN); })
-	$(strip $(PYTEST) --suite $* --numprocesses $(WORKERS) --dist worksteal $(ARGS))
+	$(strip $(PYTEST) --suite=$* --numprocesses $(WORKERS) --dist worksteal $(ARGS))
 
 # Some suites need the extra of their name. Gigabytes of frameworks go into environments of their own.
 EXTRA = test
@@ -76,7 +76,7 @@ test-mpich:  ## the tests that depend on the MPI library, with MPICH
 # The library must be loaded before Python. Fibers change stacks, which it takes for a fault unless told not to look.
 test-asan: $(VENV)/installed-test  ## the kernels on the CPU under AddressSanitizer: reads and writes beside their arrays
 	LD_PRELOAD=$$(g++ -print-file-name=libasan.so) ASAN_OPTIONS=detect_leaks=0:detect_stack_use_after_return=0 \
-	    MPITRAIN_KERNEL_FLAGS='-fsanitize=address -g1' $(PYTEST) --suite kernels --numprocesses auto --dist worksteal
+	    MPITRAIN_KERNEL_FLAGS='-fsanitize=address -g1' $(PYTEST) --suite=kernels --numprocesses auto --dist worksteal
 
 MINUTES ?= 10
 soak: $(VENV)/installed-test  ## random programs, and ranks that are killed and frozen, for MINUTES=10; SEED=1000 goes on elsewhere

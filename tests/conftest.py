@@ -21,7 +21,7 @@ PLAIN = "plain"
 
 
 def pytest_addoption(parser):
-    parser.addoption("--suite", help="run the tests with this marker of a suite; plain: those that have none")
+    parser.addoption("--suite", help="as --suite=NAME: run the tests with this marker; plain: those of no suite")
 
 
 def pytest_configure(config):
