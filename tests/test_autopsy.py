@@ -52,6 +52,7 @@ def autopsy(capfd, folder):
     return ending.value.code, "".join(capfd.readouterr())
 
 
+@pytest.mark.gate
 def test_what_killed_ranks_have_called_last(launch, tmp_path, capfd):
     """Rank 1 first, then, since the launcher ends the job, all others."""
     program = "for step in range(40):\n    world.allreduce(gradient)\nif odd:\n    time.sleep(0.5)\n    os.abort()\n"

@@ -43,6 +43,7 @@ main(sys.argv[1:])
 """
 
 
+@pytest.mark.gate
 def test_a_rank_that_raises_ends_the_whole_job(launch, tmp_path):
     (tmp_path / "fails.py").write_text(FAILS_IN_THE_MIDDLE)
     process = launch(3, "fails.py", *QUICK)
@@ -175,6 +176,7 @@ def test_a_signal_to_the_launcher_leaves_nothing_of_a_users_script(job, lines, e
     assert running.leaves_nothing()
 
 
+@pytest.mark.gate
 def test_a_rank_that_is_killed_leaves_nothing(job):
     running = job(LOOPING)
     os.kill(running.pids[1], signal.SIGKILL)

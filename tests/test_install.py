@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.install
+pytestmark = [pytest.mark.install, pytest.mark.gate]
 
 ROOT = Path(__file__).parent.parent
 INGREDIENTS = ["pyproject.toml", "setup.cfg", "README.md", "LICENSE", "mpitrain", "kernels", "docs"]

@@ -27,6 +27,7 @@ def runs_of(folder):
     return sorted((folder / "runs").iterdir())
 
 
+@pytest.mark.gate
 def test_rank_0_alone_speaks_and_writes_a_whole_run(mpitrain, tmp_path):
     code, out, err = mpitrain(*QUICK, ranks=3)
     assert code == 0, err
@@ -49,6 +50,7 @@ def test_rank_0_alone_speaks_and_writes_a_whole_run(mpitrain, tmp_path):
     assert sum(line["samples"] for line in lines[:-1]) == 5000
 
 
+@pytest.mark.gate
 def test_a_wrong_option_is_one_line_of_rank_0(mpitrain):
     code, out, err = mpitrain("--batch", "0", ranks=3)
     assert code == 2
@@ -98,6 +100,7 @@ def test_another_mpis_launcher_is_named(launch):
     assert process.returncode == 2
 
 
+@pytest.mark.gate
 def test_mpitrain_run_finds_the_launcher(mpitrain):
     code, out, err = mpitrain("run", "-n", "2", *QUICK)
     assert code == 0, err
@@ -173,6 +176,7 @@ def test_a_signal_that_comes_after_the_end_changes_nothing(launch, ranks):
     assert (process.returncode, process.communicate()[1]) == (0, "")
 
 
+@pytest.mark.gate
 def test_sigterm_may_come_twice(launch, tmp_path):
     """As from SLURM, which sends it to the script of a job and to its ranks."""
     process = launch(0, "-m", "mpitrain", "--global-batch", "1", "--progress", "plain")

@@ -40,6 +40,7 @@ def shown():
 
 
 @pytest.mark.parametrize(("command", "own", "output"), list(shown()))
+@pytest.mark.gate
 def test_what_is_shown_is_printed(tmp_path, monkeypatch, capsys, command, own, output):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "100")

@@ -8,7 +8,7 @@ from random_weights import bound
 
 from mpitrain.nn import GELU, Call, Linear, ReLU, Sigmoid, SiLU, Tanh
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.gate]
 
 torch = pytest.importorskip("torch")
 

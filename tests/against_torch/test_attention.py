@@ -8,7 +8,7 @@ from random_weights import bound
 
 from mpitrain.nn import Attention, Call
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.gate]
 
 torch = pytest.importorskip("torch")
 

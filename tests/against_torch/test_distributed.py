@@ -30,7 +30,7 @@ def results(ranks, program, folder, *arguments):
     return json.loads(done.stdout)
 
 
-@pytest.mark.parametrize("ranks", [2, 4])
+@pytest.mark.parametrize("ranks", [pytest.param(2, marks=pytest.mark.gate), 4])
 def test_it_computes_what_gloo_does(ranks, tmp_path_factory):
     found, expected = (
         results(ranks, "torch_program.py", tmp_path_factory.mktemp("t"), backend) for backend in ("mpitrain", "gloo")

@@ -31,7 +31,7 @@ from mpitrain.nn import (
     in_torch,
 )
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.gate]
 
 torch = pytest.importorskip("torch")
 nn = torch.nn

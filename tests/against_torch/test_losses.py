@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from mpitrain.nn import binary_cross_entropy, huber, mean_squared_error, softmax_cross_entropy
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.gate]
 
 torch = pytest.importorskip("torch")
 

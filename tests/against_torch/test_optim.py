@@ -12,7 +12,7 @@ from mpitrain.ops import flat  # noqa: E402
 from mpitrain.optim import schedule  # noqa: E402
 from mpitrain.optim.loss_scale import LossScale  # noqa: E402
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.gate]
 
 SHAPES = [(7, 5), (7,), (3, 7), (3,), (11, 1), (1,)]  # weights, which decay, and biases, which do not
 STEPS = 20

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from mpitrain.nn import LSTM, Call, Layout
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.gate]
 
 torch = pytest.importorskip("torch")
 

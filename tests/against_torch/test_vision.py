@@ -19,7 +19,7 @@ from mpitrain.nn import (
     MaxPool2d,
 )
 
-pytestmark = pytest.mark.torch
+pytestmark = [pytest.mark.torch, pytest.mark.gate]
 
 torch = pytest.importorskip("torch")
 torch.set_num_threads(1)

@@ -16,7 +16,9 @@ SOURCES = sorted(str(path.relative_to(FOLDER)) for path in FOLDER.rglob("*.cu"))
 SHARED = 48 << 10  # bytes
 
 
-@pytest.mark.parametrize("architecture", ARCHITECTURES)
+@pytest.mark.parametrize(
+    "architecture", [pytest.param(name, marks=pytest.mark.gate if name == "sm_80" else ()) for name in ARCHITECTURES]
+)
 def test_compiles_without_spills(architecture):
     for file in SOURCES:
         kernels = compile_(source(file), options(file), architecture)
@@ -24,6 +26,7 @@ def test_compiles_without_spills(architecture):
         assert [name for name, memory in kernels.items() if memory.spilled or memory.shared > SHARED] == [], file
 
 
+@pytest.mark.gate
 def test_an_error_names_file_and_line():
     with pytest.raises(RuntimeError) as error:
         compile_(
@@ -32,6 +35,7 @@ def test_an_error_names_file_and_line():
     assert 'k.cu(3): error: identifier "INFINITY" is undefined' in str(error.value)
 
 
+@pytest.mark.gate
 def test_a_spill_is_seen():
     """Two hundred numbers that all live until the end, in no more registers than a block of 1,024 threads leaves."""
     text = """
@@ -47,6 +51,7 @@ def test_a_spill_is_seen():
     assert compile_(expand(text), (), "sm_80")["greedy"].spilled > 0
 
 
+@pytest.mark.gate
 def test_the_kernels_are_those_of_the_cpu():
     """By name, in a source that makes them with macros."""
     found, emulated = compile_(source("sgd.cu"), options("sgd.cu"), "sm_90"), RawModule(code=source("sgd.cu"))

@@ -10,7 +10,7 @@ from mpitrain import CollectiveMismatch, ScheduleError, UsageError
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.rank_names import numbered
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 
 IN_STEP = "expected the same calls in the same order on every rank"
 

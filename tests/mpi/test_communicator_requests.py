@@ -11,7 +11,7 @@ import mpitrain
 from mpitrain import Communicator, ScheduleError
 from mpitrain.engines.mpi.world import MPIWorld
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 
 
 class OnDevice:

@@ -7,7 +7,7 @@ from mpi4py import MPI
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.errors import CollectiveFailed
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 
 
 @pytest.fixture

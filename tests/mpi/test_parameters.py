@@ -3,7 +3,7 @@
 import pytest
 from suite_parameters import *  # noqa: F403
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from mpitrain.collectives.catalogue import LIBRARY
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.errors import CollectiveFailed
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 
 LONG = 200_000  # elements: beyond every eager limit, so that each step needs both partners
 

@@ -9,7 +9,7 @@ from mpi4py import MPI
 
 from mpitrain.engines.mpi.world import MPIWorld
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 
 
 @pytest.fixture(scope="module")

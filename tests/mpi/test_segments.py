@@ -10,7 +10,7 @@ from mpitrain.engines.mpi.messages import MESSAGE_BYTES
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.errors import UsageError
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 
 
 @pytest.fixture(params=[1, 2])

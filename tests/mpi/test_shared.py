@@ -13,7 +13,7 @@ from mpitrain.engines.shared import arena
 from mpitrain.engines.shared import binding as segments
 from mpitrain.errors import UsageError
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 
 
 @pytest.fixture(scope="module")

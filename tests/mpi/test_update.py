@@ -3,4 +3,4 @@
 import pytest
 from suite_update import *  # noqa: F403
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.gate]

@@ -14,7 +14,7 @@ from suite_works import *  # noqa: F403
 from mpitrain.engines.mpi.tags import Tags
 from mpitrain.engines.mpi.world import MPIWorld
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 
 
 @pytest.fixture(params=["auto", "mpi", "shared"])

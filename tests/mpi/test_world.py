@@ -12,7 +12,7 @@ from mpitrain.engines.cores import cores_of_rank
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.errors import UsageError
 
-pytestmark = pytest.mark.mpi
+pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 
 
 def test_rank_and_size_are_those_of_mpi(world):

@@ -52,6 +52,7 @@ MESHES = ("data=3", "tensor=3", "pipeline=3", "data=2,tensor=4", "data=2,pipelin
 
 @pytest.mark.parametrize("mesh", MESHES)
 @pytest.mark.parametrize("name", ["mlp", "cnn", "gpt", "dlrm"])
+@pytest.mark.gate
 def test_every_mesh_computes_what_one_rank_does(name, mesh):
     """The gpt with tied weights and dropout; adaptive steps and clipping count each parameter once."""
     if name == "dlrm" and "pipeline" in mesh:
@@ -159,6 +160,7 @@ def test_interleaved_stages_too():
     assert_equals_serial(model, data, task, mesh="data=2,pipeline=2,tensor=2", microbatches=4, pipeline="interleaved")
 
 
+@pytest.mark.gate
 def test_a_state_is_continued_on_any_mesh():
     """Also running statistics, which each stage has of its own, and an optimiser's vectors, cut in parts."""
 

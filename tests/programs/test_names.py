@@ -10,7 +10,7 @@ from mpi4py import MPI
 
 from mpitrain.programs.mpi.module import OF_ONE_RANK, OURS, module
 
-pytestmark = pytest.mark.jobs
+pytestmark = [pytest.mark.jobs, pytest.mark.gate]
 
 OF_THE_PROCESS = {
     "Get_error_class", "Get_error_string", "Add_error_class", "Remove_error_class", "Add_error_code",

@@ -16,7 +16,7 @@ from mpitrain.errors import Deadlock
 from mpitrain.interconnect import Network, Straggler
 from mpitrain.programs.run import on_ranks, program_of, run, with_comm
 
-pytestmark = pytest.mark.jobs
+pytestmark = [pytest.mark.jobs, pytest.mark.gate]
 
 
 def results(program, ranks, *args, **named):

@@ -68,6 +68,7 @@ def lit(page):
     return page.locator(".lit").all_inner_texts()
 
 
+@pytest.mark.gate
 def test_one_steps_through_the_rounds(page, ring):
     page.goto(ring)
     expect(page.locator("#status")).to_have_text("start, 14 rounds")
@@ -146,6 +147,7 @@ def test_a_pipeline_can_be_read_before_it_plays(page, tmp_path):
     assert min(map(max, zip(pixels[::4], pixels[1::4], pixels[2::4], strict=True))) < 64  # "F0" is in dark ink
 
 
+@pytest.mark.gate
 def test_a_wrong_algorithm_stops_at_its_fault(page, tmp_path):
     (tmp_path / "own.py").write_text(OWN)
     told = mpitrain("draw", "--algorithm", "own.py", "-n", "4", "--html", "own.html", cwd=tmp_path, code=2).stderr
@@ -238,6 +240,7 @@ def runs(tmp_path_factory):
     return folder
 
 
+@pytest.mark.gate
 def test_a_report_shows_where_the_time_went(page, runs):
     one, two = sorted((runs / "runs").iterdir(), key=lambda run: run.name.rpartition("-")[2])
     mpitrain("report", str(one), str(two), cwd=runs)

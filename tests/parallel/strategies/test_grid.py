@@ -10,7 +10,7 @@ from mpitrain.parallel.strategies.catalogue import COMPRESSED, STRATEGIES
 from mpitrain.training.config import Config
 from mpitrain.training.loop import train
 
-pytestmark = pytest.mark.thorough
+pytestmark = [pytest.mark.thorough, pytest.mark.gate]
 
 GRID = [(name, None, ranks) for name in STRATEGIES for ranks in (1, 2, 5)]
 GRID += [(name, how, 3) for name in COMPRESSED for how in COMPRESSORS]
