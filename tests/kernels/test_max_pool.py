@@ -9,7 +9,7 @@ from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import max_pool
 from mpitrain.ops.convolution import Window
 
-pytestmark = [pytest.mark.kernels, pytest.mark.gate]
+pytestmark = pytest.mark.kernels
 
 # Window, height and width, channels
 CASES = {

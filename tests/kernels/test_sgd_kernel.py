@@ -8,7 +8,7 @@ from mpitrain.emulated import module
 from mpitrain.ops import launch
 from mpitrain.optim import SGD
 
-pytestmark = [pytest.mark.kernels, pytest.mark.gate]
+pytestmark = pytest.mark.kernels
 
 
 @pytest.mark.parametrize(("blocks", "threads"), [(1, 1), (1, 32), (3, 7), (40, 64)])
