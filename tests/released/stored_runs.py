@@ -72,6 +72,11 @@ else:
 """
 
 
+def files_in(folder):
+    """Return the content of every file below a folder, by path."""
+    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+
+
 def weights_digest(path):
     """Return a checksum of the names, types, shapes and numbers in a safetensors file."""
     digest = hashlib.sha256()

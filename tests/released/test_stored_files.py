@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 import pytest
-from stored_runs import final_metrics, parse_eval, weights_digest
+from stored_runs import files_in, final_metrics, parse_eval, weights_digest
 
 from mpitrain.training.formats import FORMAT
 from mpitrain.tuning import Tuning, choose
@@ -30,10 +30,6 @@ def expected(stored, tmp_path):
     shutil.copytree(HERE / stored, tmp_path / "runs/stored")
     shutil.copytree(HERE / "inputs", tmp_path / "inputs")
     return RUNS[stored]
-
-
-def files_in(folder):
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
 def test_every_stored_run_has_its_numbers():

@@ -5,6 +5,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from stored_runs import files_in
 
 from mpitrain.training.formats import FORMAT
 
@@ -13,10 +14,6 @@ REFUSAL = (
     f"run/checkpoints/{{step}}/manifest.json: format {FORMAT + 1}, expected {FORMAT} or older: a newer mpitrain has "
     f"stored this run; upgrade mpitrain to use it"
 )
-
-
-def files_in(folder):
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
 @pytest.fixture
