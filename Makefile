@@ -20,6 +20,7 @@ ROOT := $(if $(filter 0,$(shell id -u)),OMPI_ALLOW_RUN_AS_ROOT=1 OMPI_ALLOW_RUN_
 
 SUITES   := $(addprefix test-,plain $(shell sed -n 's/^ *\([a-z0-9]*\): (suite) .*/\1/p' setup.cfg))
 LAUNCHES := $(addprefix test-mpi-,1 2 3 4 5 7 8)
+C_SOURCES := $(wildcard kernels/native/*.[ch])
 PYTEST    = $(BIN)/python -m pytest $(if $(ONLY),-m '$(ONLY)')
 
 .PHONY: help train test test-all $(SUITES) $(LAUNCHES) test-mpich test-asan soak fuzz lint bench gpu-check clean
@@ -40,7 +41,7 @@ test-all:  ## every suite, every number of ranks, MPICH, the sanitizer and a sho
 # test-SUITE: ## the tests with one marker, such as test-jobs or test-torch; setup.cfg lists them
 $(SUITES): test-%:
 	@$(MAKE) --silent VENV=$(VENV) $(VENV)/installed-$(EXTRA)
-	$(if $(and $(ROOT),$(DEBIAN)),command -v $(PROGRAM) >/dev/null || { $(APT_INSTALL) $(DEBIAN); })
+	$(INSTALL_PROGRAM)
 	$(strip $(PYTEST) --suite=$* --numprocesses $(WORKERS) --dist worksteal $(ARGS))
 
 # Some suites need the extra of their name. Gigabytes of frameworks go into environments of their own.
@@ -50,6 +51,12 @@ test-frameworks test-torch: VENV = .venv-$(@:test-%=%)
 
 # Root gets missing programs from Debian, without starting their daemons. Others bring their own.
 APT_INSTALL := apt-get update -qq && DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 apt-get install -qq -y --no-install-recommends
+INSTALL_PROGRAM = $(if $(and $(ROOT),$(DEBIAN)),command -v $(PROGRAM) >/dev/null || { $(APT_INSTALL) $(DEBIAN); })
+CLANG_FORMAT ?= clang-format
+lint: PROGRAM = $(CLANG_FORMAT)
+lint: DEBIAN = clang-format
+test-kernels: PROGRAM = clang
+test-kernels: DEBIAN = clang
 test-pages: PROGRAM = chromium
 test-pages: DEBIAN = chromium fonts-dejavu-core
 test-slurm: PROGRAM = slurmd
@@ -74,7 +81,7 @@ test-mpich:  ## the tests that depend on the MPI library, with MPICH
 	$(MAKE) MPI=mpich test-jobs test-mpi-3
 
 # The library must be loaded before Python. Fibers change stacks, which it takes for a fault unless told not to look.
-test-asan: $(VENV)/installed-test  ## the kernels on the CPU under AddressSanitizer: reads and writes beside their arrays
+test-asan: $(VENV)/installed-test  ## all kernels, on the CPU, under AddressSanitizer: reads and writes beside their arrays
 	LD_PRELOAD=$$(g++ -print-file-name=libasan.so) ASAN_OPTIONS=detect_leaks=0:detect_stack_use_after_return=0 \
 	    MPITRAIN_KERNEL_FLAGS='-fsanitize=address -g1' $(PYTEST) --suite=kernels --numprocesses auto --dist worksteal
 
@@ -87,7 +94,9 @@ MUTATIONS ?= 10000
 fuzz: $(VENV)/installed-test  ## MUTATIONS=10000 damaged files for every reader; SEED=10000 goes on elsewhere
 	$(BIN)/python tests/fuzz/fuzz.py --mutations $(MUTATIONS) $(addprefix --seed=,$(SEED))
 
-lint: $(VENV)/installed-lint  ## ruff, the layers of imports, types
+lint: $(VENV)/installed-lint  ## ruff, clang-format, the layers of imports, types
+	$(INSTALL_PROGRAM)
+	$(CLANG_FORMAT) --dry-run --Werror $(C_SOURCES)
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/lint-imports
@@ -100,19 +109,20 @@ gpu-check:  ## all that only a GPU can tell, with PYTHON=python3 as it is; write
 	$(PYTHON) benchmarks/gpu_check $(ARGS)
 
 clean:  ## remove the environments and what tools left behind
-	rm -rf .venv .venv-frameworks .venv-mpich .venv-torch build *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
+	rm -rf .venv .venv-frameworks .venv-mpich .venv-torch build kernels/*.so *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 
-# Stamps: what is installed is installed again only when these files say something new.
+# Stamps: what is installed is installed again only when these files say something new. That compiles the kernels.
+PACKAGE := setup.cfg setup.py pyproject.toml $(C_SOURCES)
 $(BIN)/python:
 	$(PYTHON) -m venv $(VENV)
 
-$(VENV)/installed: setup.cfg pyproject.toml | $(BIN)/python
+$(VENV)/installed: $(PACKAGE) | $(BIN)/python
 	$(BIN)/python -m pip install --quiet --editable '.[$(MPI),plot]'
 	$(SETTINGS_OF_$(MPI))
 	@touch $@
 
 # The tools of the tests, and one extra. Few of their modules are used: Python compiles those itself.
-$(VENV)/installed-%: setup.cfg pyproject.toml $(CONSTRAINTS) | $(BIN)/python
+$(VENV)/installed-%: $(PACKAGE) $(CONSTRAINTS) | $(BIN)/python
 	$(BIN)/python -m pip install --quiet --no-compile $(CONSTRAINTS:%=--constraint %) --editable '.[$(MPI),plot,test,$*]'
 	$(SETTINGS_OF_$(MPI))
 	@touch $@ $(VENV)/installed-test $(VENV)/installed

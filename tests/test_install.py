@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 from importlib import resources
 from pathlib import Path
 
@@ -12,21 +13,29 @@ import pytest
 pytestmark = [pytest.mark.install, pytest.mark.gate]
 
 ROOT = Path(__file__).parent.parent
-INGREDIENTS = ["pyproject.toml", "setup.cfg", "README.md", "LICENSE", "mpitrain", "kernels", "docs"]
+INGREDIENTS = ["pyproject.toml", "setup.cfg", "setup.py", "README.md", "LICENSE", "mpitrain", "kernels", "docs"]
+
+
+def install(folders, **environment):
+    """A plain install in a folder of its own, by way of a source distribution, which must hold all that is needed.
+
+    It is built from a copy, so that the clone stays free of build folders.
+    """
+    source, target = folders.mktemp("source"), folders.mktemp("installed")
+    for name in INGREDIENTS:
+        if (ROOT / name).is_dir():
+            shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+        else:
+            shutil.copy(ROOT / name, source)
+    python(source, "-c", "from setuptools.build_meta import build_sdist; build_sdist('dist')")
+    pip = ("-m", "pip", "install", "--no-deps", "--no-index", "--no-build-isolation", "--no-cache-dir")
+    python(target, *pip, "--target", target, *source.glob("dist/*.tar.gz"), **environment)
+    return target
 
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory):
-    """A plain install in a folder of its own, built from a copy so that the clone stays free of build folders."""
-    source, target = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("installed")
-    for name in INGREDIENTS:
-        if (ROOT / name).is_dir():
-            shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
-        else:
-            shutil.copy(ROOT / name, source)
-    pip = (sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-index", "--no-build-isolation")
-    subprocess.run([*pip, "--target", target, source], check=True)
-    return target
+    return install(tmp_path_factory)
 
 
 def python(folder, *arguments, **environment):
@@ -50,7 +59,7 @@ def test_plain_install_has_every_file(installed):
     def files(folder):
         return {path.relative_to(folder) for kind in kinds for path in folder.rglob(kind)}
 
-    kernels = {Path("kernels") / path for path in files(ROOT / "kernels")}
+    kernels = {Path("kernels") / path for path in files(ROOT / "kernels") if path.parts[0] != "native"}
     course = {path.relative_to(ROOT / "docs") for path in (ROOT / "docs/course").glob("[1-9]*/my_*.py")}
     assert files(installed / "mpitrain") == files(ROOT / "mpitrain") | kernels | course | {Path("course/__init__.py")}
     assert len(list((installed / "mpitrain/course").glob("*/lesson.ipynb"))) == len(course) == 8
@@ -67,6 +76,21 @@ def test_plain_install_has_the_licences(installed):
 def test_plain_install_runs(installed, tmp_path):
     done = python(tmp_path, "-m", "mpitrain", "--help", PYTHONPATH=str(installed), NO_COLOR="1")
     assert "--epochs" in done.stdout
+
+
+def test_plain_install_has_the_compiled_kernels_for_every_python(installed, tmp_path):
+    assert "Tag: cp311-abi3-" in next(installed.glob("mpitrain-*.dist-info/WHEEL")).read_text()
+    where = "import mpitrain.native as n; print(n.extension().__file__, n.kernel_path().name)"
+    file, path = python(tmp_path, "-c", where, PYTHONPATH=str(installed), MPITRAIN_KERNELS="auto").stdout.split()
+    assert file == f"{installed}/mpitrain/kernels/_native.abi3.so" and path != "numpy"
+
+
+def test_without_a_compiler_it_installs_and_trains_and_says_what_is_lost(tmp_path_factory, tmp_path):
+    target = install(tmp_path_factory, CC="no-such-compiler")
+    # With -S the clone, which is installed for development, cannot lend its extension.
+    found = {"PYTHONPATH": f"{target}:{sysconfig.get_path('purelib')}", "COLUMNS": "200", "MPITRAIN_KERNELS": ""}
+    done = python(tmp_path, "-S", "-m", "mpitrain", "--steps", "2", **found)
+    assert "numpy (the kernels are not compiled: steps take" in done.stdout
 
 
 def test_editable_install_is_this_folder(tmp_path):

@@ -1,0 +1,118 @@
+/* An activation of x + bias, and the gradient through it. Defined in mpitrain/ops/bias_activation.py. */
+
+enum { IDENTITY, RELU, GELU, SILU, TANH, SIGMOID }; /* in the order of the Python table */
+
+INLINE Vector activation_of(Vector z, int activation, Vector *slope) {
+    const float twice_steepness = 1.59576912f, cubic = 0.044715f;
+    if (activation == GELU) {
+        Vector square = z * z;
+        Vector gate = sigmoid(z * multiply_add(square, splat(twice_steepness * cubic), splat(twice_steepness)));
+        Vector y = z * gate, rise = multiply_add(square, splat(3 * twice_steepness * cubic), splat(twice_steepness));
+        *slope = multiply_add(y * (1.0f - gate), rise, gate);
+        return y;
+    }
+    if (activation == SILU) {
+        Vector gate = sigmoid(z), y = z * gate;
+        *slope = multiply_add(y, 1.0f - gate, gate);
+        return y;
+    }
+    if (activation == RELU) return at_least(z, splat(0));
+    if (activation == TANH) return hyperbolic_tangent(z);
+    return activation == SIGMOID ? sigmoid(z) : z;
+}
+
+INLINE void activate_by(int activation, const float *x, const float *bias, float *y, float *slopes, Size count) {
+    FOR_VECTORS(i, n, count, {
+        Vector z = load(x + i, n), slope = {0};
+        store(y + i, activation_of(bias ? z + load(bias + i, n) : z, activation, &slope), n);
+        if (slopes) store(slopes + i, slope, n);
+    });
+}
+
+/* y = f(x + bias) for one row. `bias` and `slopes` may be NULL, and y may be x. */
+static void activate(int activation, const float *x, const float *bias, float *y, float *slopes, Size count) {
+    if (activation == IDENTITY) activate_by(IDENTITY, x, bias, y, NULL, count);
+    if (activation == RELU) activate_by(RELU, x, bias, y, NULL, count);
+    if (activation == GELU) activate_by(GELU, x, bias, y, slopes, count);
+    if (activation == SILU) activate_by(SILU, x, bias, y, slopes, count);
+    if (activation == TANH) activate_by(TANH, x, bias, y, NULL, count);
+    if (activation == SIGMOID) activate_by(SIGMOID, x, bias, y, NULL, count);
+}
+
+static bool is_activation(int64_t number) { return IDENTITY <= number && number <= SIGMOID; }
+
+typedef struct {
+    Argument x, bias, y, slope, activation;
+} BiasActivation;
+
+static void bias_activation_work(const void *job, Size start, Size stop, void *scratch) {
+    const BiasActivation *p = job;
+    Size width = p->bias.floats ? p->bias.size : p->x.size;
+    for (Size count; start < stop; start += count) {
+        count = smaller(stop - start, width - start % width);
+        const float *bias = p->bias.floats ? p->bias.floats + start % width : NULL;
+        float *slope = p->slope.floats ? p->slope.floats + start : NULL;
+        activate(p->activation.integer, p->x.floats + start, bias, p->y.floats + start, slope, count);
+    }
+}
+
+static const char *bias_activation(const void *arguments) {
+    const BiasActivation *p = arguments;
+    if (!is_activation(p->activation.integer)) return "unknown activation";
+    return run_tasks(bias_activation_work, p, p->x.size, GRAIN, 0);
+}
+
+static const Kernel BIAS_ACTIVATION = {"bias_activation",
+                                       bias_activation,
+                                       {{"x", FLOAT32, "rw"},
+                                        {"bias", FLOAT32 | OPTIONAL, "w"},
+                                        {"y", FLOAT32 | WRITTEN, "rw"},
+                                        {"slope", FLOAT32 | WRITTEN | OPTIONAL, "rw"},
+                                        {"activation", INTEGER}}};
+
+typedef struct {
+    Argument kept, dy, dx, activation;
+} ActivationBackward;
+
+static void activation_backward_work(const void *job, Size start, Size stop, void *scratch) {
+    const ActivationBackward *p = job;
+    const float *kept = p->kept.floats + start, *dy = p->dy.floats + start;
+    float *dx = p->dx.floats + start;
+    int activation = p->activation.integer;
+    FOR_VECTORS(i, n, stop - start, {
+        Vector y = load(kept + i, n), slope = y; /* GELU and SiLU have kept the slope itself */
+        if (activation == IDENTITY) slope = splat(1);
+        if (activation == RELU) slope = where(y > splat(0), splat(1), splat(0));
+        if (activation == TANH) slope = 1.0f - y * y;
+        if (activation == SIGMOID) slope = y - y * y;
+        store(dx + i, load(dy + i, n) * slope, n);
+    });
+}
+
+static const char *activation_backward(const void *arguments) {
+    const ActivationBackward *p = arguments;
+    if (!is_activation(p->activation.integer)) return "unknown activation";
+    return run_tasks(activation_backward_work, p, p->dy.size, GRAIN, 0);
+}
+
+static const Kernel ACTIVATION_BACKWARD = {
+    "activation_backward",
+    activation_backward,
+    {{"kept", FLOAT32, "n"}, {"dy", FLOAT32, "n"}, {"dx", FLOAT32 | WRITTEN, "n"}, {"activation", INTEGER}}};
+
+typedef struct {
+    Argument a, b, out;
+} Add;
+
+static void add_work(const void *job, Size start, Size stop, void *scratch) {
+    const Add *p = job;
+    const float *a = p->a.floats + start, *b = p->b.floats + start;
+    float *out = p->out.floats + start;
+    FOR_VECTORS(i, n, stop - start, { store(out + i, load(a + i, n) + load(b + i, n), n); });
+}
+
+static const char *add(const void *arguments) {
+    return run_tasks(add_work, arguments, ((const Add *)arguments)->out.size, GRAIN, 0);
+}
+
+static const Kernel ADD = {"add", add, {{"a", FLOAT32, "n"}, {"b", FLOAT32, "n"}, {"out", FLOAT32 | WRITTEN, "n"}}};

@@ -1,0 +1,109 @@
+/* Sums and factors for each column of a matrix: batch norm (mpitrain/ops/batch_norm.py), and the gradient of a bias. */
+
+/* Sums of columns that tasks compute side by side, each into its own part. */
+typedef struct {
+    const void *given;
+    Size grain, tasks, width; /* width: sums of a part */
+    float *parts;
+} PartialSums;
+
+INLINE float *part_of(const PartialSums *job, Size start) {
+    return job->parts + start / job->grain * round_up(job->width, CACHE_LINE / sizeof(float));
+}
+
+/* Run `work` on all rows; it adds to its part_of(). Then write the totals of the parts into `sums`, float64. */
+static const char *sum_over_rows(Work *work, const void *given, Size rows, Size grain, const Argument *sums) {
+    PartialSums job = {given, grain, divide_up(rows, grain), sums->size};
+    job.parts = calloc(job.tasks * (job.width + CACHE_LINE) + 1, sizeof(float));
+    if (!job.parts) return OUT_OF_MEMORY;
+    const char *fault = run_tasks(work, &job, rows, grain, 0);
+    for (Size j = 0; j < job.width; j++) sums->doubles[j] = 0;
+    for (Size start = 0; start < rows; start += grain) {
+        const float *part = part_of(&job, start);
+        for (Size j = 0; j < job.width; j++) sums->doubles[j] += part[j];
+    }
+    free(job.parts);
+    return fault;
+}
+
+/* Without `centre`: the sums of x. With it: the sums of d = x - centre and of d * d, or of dy and of dy * d. */
+typedef struct {
+    Argument x, centre, dy, sums;
+} ColumnSums;
+
+INLINE void sum_rows(const float *x, const float *centre, const float *dy, Size rows, Size width, float *sums) {
+    FOR_VECTORS(j, n, width, {
+        Vector first = {0}, second = {0}, middle = centre ? load(centre + j, n) : splat(0);
+        for (Size at = j; at < rows * width; at += width) {
+            Vector deviation = load(x + at, n) - middle, factor = dy ? load(dy + at, n) : deviation;
+            first += factor;
+            second = multiply_add(factor, deviation, second);
+        }
+        store(sums + j, load(sums + j, n) + first, n);
+        if (centre) store(sums + width + j, load(sums + width + j, n) + second, n);
+    });
+}
+
+static void column_sums_work(const void *job, Size start, Size stop, void *scratch) {
+    enum { AT_ONCE = 8 }; /* rows that are summed in registers */
+    const ColumnSums *p = ((const PartialSums *)job)->given;
+    Size width = p->x.shape[1];
+    float *sums = part_of(job, start);
+    for (Size row = start; row < stop; row += AT_ONCE) {
+        const float *x = p->x.floats + row * width;
+        Size rows = smaller(AT_ONCE, stop - row);
+        if (!p->centre.floats) {
+            sum_rows(x, NULL, NULL, rows, width, sums);
+        } else if (!p->dy.floats) {
+            sum_rows(x, p->centre.floats, NULL, rows, width, sums);
+        } else {
+            sum_rows(x, p->centre.floats, p->dy.floats + row * width, rows, width, sums);
+        }
+    }
+}
+
+static const char *column_sums(const void *arguments) {
+    const ColumnSums *p = arguments;
+    Size rows = p->x.shape[0], width = p->x.shape[1];
+    if (p->sums.shape[0] != (p->centre.floats ? 2 : 1)) return "expected two rows of sums with a centre, else one";
+    return sum_over_rows(column_sums_work, p, rows, grain_of_sums(rows, width), &p->sums);
+}
+
+static const Kernel COLUMN_SUMS = {"column_sums",
+                                   column_sums,
+                                   {{"x", FLOAT32, "rw"},
+                                    {"centre", FLOAT32 | OPTIONAL, "w"},
+                                    {"dy", FLOAT32 | OPTIONAL, "rw"},
+                                    {"sums", FLOAT64 | WRITTEN, "sw"}}};
+
+/* out = factors[0] + factors[1] * x, and + factors[2] * dy if there is one. */
+typedef struct {
+    Argument x, dy, factors, out;
+} ScaleColumns;
+
+static void scale_columns_work(const void *job, Size start, Size stop, void *scratch) {
+    const ScaleColumns *p = job;
+    Size width = p->x.shape[1];
+    const float *x = p->x.floats, *dy = p->dy.floats, *factors = p->factors.floats;
+    float *out = p->out.floats;
+    for (Size at = start * width; at < stop * width; at += width) {
+        FOR_VECTORS(j, n, width, {
+            Vector sum = multiply_add(load(x + at + j, n), load(factors + width + j, n), load(factors + j, n));
+            if (dy) sum = multiply_add(load(dy + at + j, n), load(factors + 2 * width + j, n), sum);
+            store(out + at + j, sum, n);
+        });
+    }
+}
+
+static const char *scale_columns(const void *arguments) {
+    const ScaleColumns *p = arguments;
+    if (p->factors.shape[0] != (p->dy.floats ? 3 : 2)) return "expected three rows of factors with dy, else two";
+    return run_tasks(scale_columns_work, p, p->x.shape[0], grain_of(p->x.shape[1]), 0);
+}
+
+static const Kernel SCALE_COLUMNS = {"scale_columns",
+                                     scale_columns,
+                                     {{"x", FLOAT32, "rw"},
+                                      {"dy", FLOAT32 | OPTIONAL, "rw"},
+                                      {"factors", FLOAT32, "fw"},
+                                      {"out", FLOAT32 | WRITTEN, "rw"}}};

@@ -1,0 +1,76 @@
+/* Dropout: draw the mask by Philox4x32-10, and apply it. Defined in mpitrain/ops/dropout.py; the masks are the same. */
+
+typedef struct {
+    Argument samples, mask, level, key0, key1, step;
+} DropoutMask;
+
+/* A byte of the mask for each of `count` counters. The compiler runs several counters in one vector. */
+static void draw_bytes(uint8_t *restrict bytes, uint32_t count, uint64_t sample, const DropoutMask *p) {
+    uint32_t level = p->level.integer, step = p->step.integer, key0 = p->key0.integer, key1 = p->key1.integer;
+    for (uint32_t block = 0; block < count; block++) {
+        uint32_t words[4] = {block, sample, sample >> 32, step}, byte = 0;
+#pragma GCC unroll 10
+        for (uint32_t round = 0; round < 10; round++) {
+            uint32_t first = words[0], third = words[2];
+            words[0] = (uint32_t)((uint64_t)third * 0xCD9E8D57u >> 32) ^ words[1] ^ (key0 + round * 0x9E3779B9u);
+            words[2] = (uint32_t)((uint64_t)first * 0xD2511F53u >> 32) ^ words[3] ^ (key1 + round * 0xBB67AE85u);
+            words[1] = third * 0xCD9E8D57u;
+            words[3] = first * 0xD2511F53u;
+        }
+#pragma GCC unroll 8
+        for (int bit = 0; bit < 8; bit++) byte |= ((words[bit / 2] >> bit % 2 * 16 & 0xFFFF) >= level) << bit;
+        bytes[block] = byte;
+    }
+}
+
+static void dropout_mask_work(const void *job, Size start, Size stop, void *scratch) {
+    const DropoutMask *p = job;
+    Size blocks = p->mask.shape[1];
+    for (Size row = start; row < stop; row++)
+        draw_bytes(p->mask.bytes + row * blocks, blocks, p->samples.integers[row], p);
+}
+
+static const char *dropout_mask(const void *arguments) {
+    const DropoutMask *p = arguments;
+    return run_tasks(dropout_mask_work, p, p->samples.size, grain_of(8 * p->mask.shape[1]), 0);
+}
+
+static const Kernel DROPOUT_MASK = {"dropout_mask",
+                                    dropout_mask,
+                                    {{"samples", INT64, "r"},
+                                     {"mask", BYTES | WRITTEN, "rb"},
+                                     {"level", INTEGER},
+                                     {"key0", INTEGER},
+                                     {"key1", INTEGER},
+                                     {"step", INTEGER}}};
+
+typedef struct {
+    Argument mask, x, out, scale;
+} Dropout;
+
+static void dropout_work(const void *job, Size start, Size stop, void *scratch) {
+    const Dropout *p = job;
+    Size width = p->x.shape[1];
+    Integers own_bit = ((Integers){0} + 1) << lane_numbers();
+    float scale = p->scale.number;
+    for (Size row = start; row < stop; row++) {
+        const uint8_t *mask = p->mask.bytes + row * p->mask.shape[1];
+        const float *x = p->x.floats + row * width;
+        float *out = p->out.floats + row * width;
+        FOR_VECTORS(j, n, width, {
+            int32_t bits = (mask[j >> 3] | (n > 8 ? mask[(j >> 3) + 1] << 8 : 0)) >> (j & 7);
+            store(out + j, load(x + j, n) * scale * where((own_bit & bits) == own_bit, splat(1), splat(0)), n);
+        });
+    }
+}
+
+static const char *dropout(const void *arguments) {
+    const Dropout *p = arguments;
+    if (p->mask.shape[1] != divide_up(p->x.shape[1], 8)) return "expected a bit of the mask for each number";
+    return run_tasks(dropout_work, p, p->x.shape[0], grain_of(p->x.shape[1]), 0);
+}
+
+static const Kernel DROPOUT = {
+    "dropout",
+    dropout,
+    {{"mask", BYTES, "rb"}, {"x", FLOAT32, "rw"}, {"out", FLOAT32 | WRITTEN, "rw"}, {"scale", NUMBER}}};

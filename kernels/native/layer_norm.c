@@ -1,0 +1,92 @@
+/* Layer norm and, without a mean, RMS norm. A row is read from memory once. Defined in mpitrain/ops/normalise.py. */
+
+typedef struct {
+    Argument x, gain, bias, y, mean, rstd, eps;
+} LayerNorm;
+
+static void layer_norm_work(const void *job, Size start, Size stop, void *scratch) {
+    const LayerNorm *p = job;
+    Size width = p->gain.size;
+    const float *gain = p->gain.floats, *bias = p->bias.floats;
+    for (Size row = start; row < stop; row++) {
+        const float *x = p->x.floats + row * width;
+        float *y = p->y.floats + row * width, mean = 0;
+        Vector sum = {0}, squares = {0};
+        if (p->mean.floats) {
+            FOR_VECTORS(j, n, width, { sum += load(x + j, n); });
+            mean = p->mean.floats[row] = sum_of_lanes(sum) / width;
+        }
+        FOR_VECTORS(j, n, width, {
+            Vector deviation = first_lanes(load(x + j, n) - mean, n, 0);
+            squares += deviation * deviation;
+        });
+        float rstd = p->rstd.floats[row] = 1 / sqrtf(sum_of_lanes(squares) / width + (float)p->eps.number);
+        FOR_VECTORS(j, n, width, {
+            Vector normal = (load(x + j, n) - mean) * rstd;
+            store(y + j, multiply_add(normal, load(gain + j, n), bias ? load(bias + j, n) : splat(0)), n);
+        });
+    }
+}
+
+static const char *layer_norm(const void *arguments) {
+    const LayerNorm *p = arguments;
+    return run_tasks(layer_norm_work, p, p->rstd.size, grain_of(p->gain.size), 0);
+}
+
+static const Kernel LAYER_NORM = {"layer_norm",
+                                  layer_norm,
+                                  {{"x", FLOAT32, "rw"},
+                                   {"gain", FLOAT32, "w"},
+                                   {"bias", FLOAT32 | OPTIONAL, "w"},
+                                   {"y", FLOAT32 | WRITTEN, "rw"},
+                                   {"mean", FLOAT32 | WRITTEN | OPTIONAL, "r"},
+                                   {"rstd", FLOAT32 | WRITTEN, "r"},
+                                   {"eps", NUMBER}}};
+
+typedef struct {
+    Argument x, mean, rstd, gain, dy, dx, sums; /* sums: the gradients of gain and bias */
+} LayerNormBackward;
+
+static void layer_norm_backward_work(const void *job, Size start, Size stop, void *scratch) {
+    const LayerNormBackward *p = ((const PartialSums *)job)->given;
+    Size width = p->gain.size;
+    const float *gain = p->gain.floats;
+    float *dgain = part_of(job, start), *dbias = dgain + width;
+    for (Size row = start; row < stop; row++) {
+        const float *x = p->x.floats + row * width, *dy = p->dy.floats + row * width;
+        float mean = p->mean.floats ? p->mean.floats[row] : 0, rstd = p->rstd.floats[row];
+        Vector sum = {0}, products = {0};
+        FOR_VECTORS(j, n, width, {
+            Vector normal = first_lanes((load(x + j, n) - mean) * rstd, n, 0), slope = load(dy + j, n);
+            store(dgain + j, multiply_add(slope, normal, load(dgain + j, n)), n);
+            store(dbias + j, load(dbias + j, n) + slope, n);
+            slope *= load(gain + j, n);
+            sum += slope;
+            products += slope * normal;
+        });
+        if (!p->dx.floats) continue;
+        float *dx = p->dx.floats + row * width;
+        float shift = p->mean.floats ? sum_of_lanes(sum) / width : 0, share = sum_of_lanes(products) / width;
+        FOR_VECTORS(j, n, width, {
+            Vector normal = (load(x + j, n) - mean) * rstd;
+            store(dx + j, (load(dy + j, n) * load(gain + j, n) - shift - normal * share) * rstd, n);
+        });
+    }
+}
+
+static const char *layer_norm_backward(const void *arguments) {
+    const LayerNormBackward *p = arguments;
+    if (p->sums.shape[0] != 2) return "expected two rows of sums";
+    Size rows = p->rstd.size;
+    return sum_over_rows(layer_norm_backward_work, p, rows, grain_of_sums(rows, p->gain.size), &p->sums);
+}
+
+static const Kernel LAYER_NORM_BACKWARD = {"layer_norm_backward",
+                                           layer_norm_backward,
+                                           {{"x", FLOAT32, "rw"},
+                                            {"mean", FLOAT32 | OPTIONAL, "r"},
+                                            {"rstd", FLOAT32, "r"},
+                                            {"gain", FLOAT32, "w"},
+                                            {"dy", FLOAT32, "rw"},
+                                            {"dx", FLOAT32 | WRITTEN | OPTIONAL, "rw"},
+                                            {"sums", FLOAT64 | WRITTEN, "sw"}}};

@@ -1,0 +1,43 @@
+/* The sum of the squares of a vector, in the order that mpitrain/ops/norm.py defines, and so with the same bits. */
+
+enum { NORM_TILE = 1 << 16, NORM_COLUMNS = 256 };
+enum { PIECE = 4 * NORM_COLUMNS }; /* elements that are widened at a time */
+
+/* Add the squares of whole rows, or of a tile's last numbers, to their columns. In float64 the squares are exact. */
+static void add_squares(const float *x, Size count, double *restrict sums) {
+    for (Size first = 0; first < count; first += NORM_COLUMNS) {
+        const float *row = x + first;
+        for (int j = 0; j < NORM_COLUMNS; j += 16) __builtin_prefetch((const void *)((uintptr_t)(row + j) + 2048));
+        for (Size j = 0; j < smaller(NORM_COLUMNS, count - first); j++) sums[j] += (double)row[j] * row[j];
+    }
+}
+
+static double fold_columns(double *sums) {
+    for (int half = NORM_COLUMNS / 2; half; half /= 2)
+        for (int j = 0; j < half; j++) sums[j] += sums[j + half];
+    return sums[0];
+}
+
+typedef struct {
+    Argument vector, sums;
+} SumOfSquares;
+
+static void sum_of_squares_work(const void *job, Size start, Size stop, void *scratch) {
+    const SumOfSquares *p = job;
+    double sums[NORM_COLUMNS] = {0};
+    float buffer[PIECE];
+    for (Size at = start; at < stop; at += PIECE) {
+        Size count = smaller(PIECE, stop - at);
+        add_squares(widen(&p->vector, at, count, buffer), count, sums);
+    }
+    p->sums.doubles[start / NORM_TILE] = fold_columns(sums);
+}
+
+static const char *sum_of_squares(const void *arguments) {
+    const SumOfSquares *p = arguments;
+    if (p->sums.size != divide_up(p->vector.size, NORM_TILE)) return "expected a sum for each tile";
+    return run_tasks(sum_of_squares_work, p, p->vector.size, NORM_TILE, 0);
+}
+
+static const Kernel SUM_OF_SQUARES = {
+    "sum_of_squares", sum_of_squares, {{"vector", FLOAT32 | HALVES, "n"}, {"sums", FLOAT64 | WRITTEN, "t"}}};

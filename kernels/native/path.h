@@ -1,0 +1,74 @@
+/* All kernels, for one path. The file that includes this one defines
+
+   KERNELS              the name of their list
+   LANES                how many numbers of float32 a vector has
+   TILE_VECTORS         how many vectors wide the register tile is: 2 with 16 registers, 4 with 32
+   TARGET               the instruction sets, if the compiler's default is not enough
+   FUSED_MULTIPLY_ADD   a * b + c with one rounding, if the processor has it */
+
+#define PRAGMA_OF(text) _Pragma(#text)
+#define PRAGMA(text) PRAGMA_OF(text)
+
+#if defined(TARGET) && defined(__clang__)
+PRAGMA(clang attribute push(__attribute__((target(TARGET))), apply_to = function))
+#elif defined(TARGET)
+PRAGMA(GCC target(TARGET))
+#endif
+
+#include "vector.h"
+#include "tile.h"
+
+#include "bias_activation.c"
+#include "cast.c"
+#include "norm.c"
+
+#include "attention.c"
+#include "columns.c"
+#include "convolution.c"
+#include "cross_entropy.c"
+#include "dropout.c"
+#include "embedding.c"
+#include "layer_norm.c"
+#include "matmul.c"
+#include "max_pool.c"
+#include "optimisers.c"
+#include "winograd.c"
+
+const Kernel *const KERNELS[] = {
+    &ACTIVATION_BACKWARD,
+    &ADAGRAD,
+    &ADAM,
+    &ADD,
+    &ATTENTION,
+    &ATTENTION_BACKWARD,
+    &AVERAGE,
+    &BIAS_ACTIVATION,
+    &CAST,
+    &COLUMN_SUMS,
+    &CROSS_ENTROPY,
+    &DEPTHWISE,
+    &DEPTHWISE_WEIGHT_GRADIENT,
+    &DROPOUT,
+    &DROPOUT_MASK,
+    &LAMB,
+    &LAMB_MOMENTS,
+    &LARS,
+    &LAYER_NORM,
+    &LAYER_NORM_BACKWARD,
+    &LION,
+    &MATMUL,
+    &MAX_POOL,
+    &MAX_POOL_GRADIENT,
+    &PAD,
+    &SCALE_COLUMNS,
+    &SCATTER_ADD,
+    &SGD,
+    &SUM_OF_SQUARES,
+    &WINOGRAD,
+    &WINOGRAD_WEIGHT_GRADIENT,
+    NULL,
+};
+
+#if defined(TARGET) && defined(__clang__)
+#pragma clang attribute pop
+#endif

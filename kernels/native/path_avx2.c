@@ -1,0 +1,14 @@
+/* The kernels for x86-64 with AVX2 and FMA: 16 registers of 8 numbers. */
+#include "kernel.h"
+
+#ifdef __x86_64__
+#include <immintrin.h>
+
+#define KERNELS avx2_kernels
+#define TARGET "avx2,fma"
+#define LANES 8
+#define TILE_VECTORS 2
+#define FUSED_MULTIPLY_ADD _mm256_fmadd_ps
+
+#include "path.h"
+#endif

@@ -1,0 +1,233 @@
+/* The one register tile. Products, convolutions and attention are loops around it.
+
+   It holds TILE_ROWS x TILE_COLUMNS sums in registers. For each k it loads a row of b as vectors, and multiplies it by
+   one number of each row of a:
+
+       c[i][j] = sum over k of a[i][offsets[k]] * b[k][j]
+
+   So a may lie anywhere: its rows are pointers and its columns a table. That is how a convolution reads the windows of
+   an image where they are. A sum runs in the order of k, so its bits do not depend on the tile's size or place. */
+
+enum { TILE_ROWS = 6, TILE_COLUMNS = TILE_VECTORS * LANES };
+
+/* Cache lines that are needed soon. The processor does not foresee jumps from one row to the next, and would wait for
+   memory at each. So every tile prefetches `pairs` times two of these lines while it computes. */
+enum { MOST_LINES = 3072 };
+
+typedef struct {
+    _Alignas(CACHE_LINE) Size next;
+    Size count, pairs;
+    uintptr_t lines[MOST_LINES];
+} Ahead;
+
+/* List the lines of `count` numbers, as far as there is room. */
+INLINE void look_ahead(Ahead *ahead, const float *numbers, Size count) {
+    uintptr_t line = (uintptr_t)numbers / CACHE_LINE * CACHE_LINE, end = (uintptr_t)(numbers + count);
+    Size lines = smaller((end - line + CACHE_LINE - 1) / CACHE_LINE, MOST_LINES - ahead->count);
+    uintptr_t *list = ahead->lines + ahead->count;
+    ahead->count += lines;
+    for (Size i = 0; i < lines; i++) list[i] = line + i * CACHE_LINE;
+}
+
+/* A few rows of a product, and any number of columns. */
+typedef struct {
+    int rows; /* at most TILE_ROWS */
+    Size depth, columns;
+    const float *a[TILE_ROWS];
+    const Size *offsets;
+    const float *b; /* panels of TILE_COLUMNS columns; the last may be read to the end of a vector */
+    Size panel_step;
+    float *c[TILE_ROWS];
+    bool add;          /* to what c holds */
+    const float *bias; /* added to each row, or NULL; it may be read like b */
+    bool unfused;      /* round each product: the same bits on every path */
+    Ahead *ahead;
+} Strip;
+
+INLINE void tile_step(Vector sums[TILE_ROWS][TILE_VECTORS], const float *a[TILE_ROWS], Size offset, const float *b,
+                      int rows, int vectors, bool fused) {
+    Vector row[TILE_VECTORS];
+#pragma GCC unroll 4
+    for (int j = 0; j < vectors; j++) row[j] = load(b + j * LANES, LANES);
+#pragma GCC unroll 6
+    for (int i = 0; i < rows; i++) {
+        Vector number = splat(a[i][offset]);
+#pragma GCC unroll 4
+        for (int j = 0; j < vectors; j++)
+            sums[i][j] = fused ? multiply_add(number, row[j], sums[i][j]) : number * row[j] + sums[i][j];
+    }
+}
+
+/* `rows`, `vectors` and `fused` are constants wherever this is called, so that the sums stay in registers. */
+INLINE void tile(const Strip *strip, Size column, const float *b, float *const *c, int rows, int vectors, bool fused) {
+    Vector sums[TILE_ROWS][TILE_VECTORS];
+    const float *a[TILE_ROWS];
+#pragma GCC unroll 6
+    for (int i = 0; i < rows; i++) {
+        a[i] = strip->a[i];
+        __builtin_prefetch(c[i] + vectors * LANES - 1, 1);
+#pragma GCC unroll 4
+        for (int j = 0; j < vectors; j++) sums[i][j] = splat(0);
+    }
+    const Size *offset = strip->offsets, *end = offset + strip->depth;
+    Ahead *ahead = strip->ahead;
+    Size pairs = smaller(smaller(ahead->pairs, (ahead->count - ahead->next) / 2), strip->depth / 4);
+    const uintptr_t *line = ahead->lines + ahead->next, *last_line = line + 2 * pairs;
+    ahead->next += 2 * pairs;
+    /* Unrolled further, the loops would leave the compiler short of registers. */
+    for (Size gap = 8 * pairs <= strip->depth ? 8 : 4; line < last_line; line += 2) {
+        __builtin_prefetch((const void *)line[0], 0, 2);
+        __builtin_prefetch((const void *)line[1], 0, 2);
+#pragma GCC unroll 1
+        for (const Size *stop = offset + gap; offset < stop; offset++, b += TILE_COLUMNS)
+            tile_step(sums, a, *offset, b, rows, vectors, fused);
+    }
+#pragma GCC unroll 2
+    for (; offset < end; offset++, b += TILE_COLUMNS) tile_step(sums, a, *offset, b, rows, vectors, fused);
+    if (strip->bias) {
+#pragma GCC unroll 4
+        for (int j = 0; j < vectors; j++) {
+            Vector bias = load(strip->bias + column + j * LANES, LANES);
+#pragma GCC unroll 6
+            for (int i = 0; i < rows; i++) sums[i][j] += bias;
+        }
+    }
+    bool add = strip->add;
+#pragma GCC unroll 6
+    for (int i = 0; i < rows; i++) {
+        float *to = c[i];
+#pragma GCC unroll 4
+        for (int j = 0; j < vectors; j++, to += LANES)
+            store(to, add ? load(to, LANES) + sums[i][j] : sums[i][j], LANES);
+    }
+}
+
+typedef void Tile(const Strip *strip, Size column, const float *b, float *const *c);
+
+#define DEFINE_TILE(rows, vectors, fused)                                                                              \
+    static void tile_##rows##_##vectors##_##fused(const Strip *strip, Size column, const float *b, float *const *c) {  \
+        tile(strip, column, b, c, rows, smaller(vectors, TILE_VECTORS), fused);                                        \
+    }
+#define NAME_TILE(rows, vectors, fused) tile_##rows##_##vectors##_##fused,
+#if TILE_VECTORS == 2
+#define EACH_WIDTH(apply, rows, fused) apply(rows, 1, fused) apply(rows, 2, fused)
+#else
+#define EACH_WIDTH(apply, rows, fused)                                                                                 \
+    apply(rows, 1, fused) apply(rows, 2, fused) apply(rows, 3, fused) apply(rows, 4, fused)
+#endif
+#define EACH_TILE(apply) EACH_WIDTH(apply, 2, 1) EACH_WIDTH(apply, 4, 1) EACH_WIDTH(apply, 6, 1) EACH_WIDTH(apply, 6, 0)
+
+EACH_TILE(DEFINE_TILE)
+static Tile *const TILES[] = {EACH_TILE(NAME_TILE)};
+
+/* Compute a strip, tile by tile. What a tile has beyond the strip's rows and columns goes to a spare place. */
+static void multiply_strip(Strip *strip) {
+    Vector spare[TILE_ROWS][TILE_VECTORS];
+    int rows = strip->rows;
+    Tile *const *tiles = TILES + TILE_VECTORS * (strip->unfused ? 3 : (rows - 1) / 2);
+    for (int i = rows; i < TILE_ROWS; i++) strip->a[i] = strip->a[0];
+    const float *b = strip->b;
+    for (Size column = 0; column < strip->columns; column += TILE_COLUMNS, b += strip->panel_step) {
+        Size columns = smaller(TILE_COLUMNS, strip->columns - column);
+        bool ragged = columns % LANES;
+        float *c[TILE_ROWS];
+        for (int i = 0; i < TILE_ROWS; i++) {
+            c[i] = i < rows && !ragged ? strip->c[i] + column : (float *)spare[i];
+            if (!strip->add || (i < rows && !ragged)) continue;
+            memset(spare[i], 0, sizeof spare[i]);
+            if (i < rows) memcpy(spare[i], strip->c[i] + column, columns * sizeof(float));
+        }
+        tiles[(columns - 1) / LANES](strip, column, b, c);
+        for (int i = 0; ragged && i < rows; i++) memcpy(strip->c[i] + column, spare[i], columns * sizeof(float));
+    }
+}
+
+#ifdef __clang__
+#define SHUFFLE __builtin_shufflevector
+#else
+#define SHUFFLE(a, b, ...) __builtin_shuffle(a, b, (int __attribute__((vector_size(16)))){__VA_ARGS__})
+#endif
+
+INLINE void transpose_four(const float *from, Size from_step, float *to, Size to_step) {
+    Four a = *(Four *)from, b = *(Four *)(from + from_step);
+    Four c = *(Four *)(from + 2 * from_step), d = *(Four *)(from + 3 * from_step);
+    Four ab_low = SHUFFLE(a, b, 0, 4, 1, 5), ab_high = SHUFFLE(a, b, 2, 6, 3, 7);
+    Four cd_low = SHUFFLE(c, d, 0, 4, 1, 5), cd_high = SHUFFLE(c, d, 2, 6, 3, 7);
+    *(Four *)to = SHUFFLE(ab_low, cd_low, 0, 1, 4, 5);
+    *(Four *)(to + to_step) = SHUFFLE(ab_low, cd_low, 2, 3, 6, 7);
+    *(Four *)(to + 2 * to_step) = SHUFFLE(ab_high, cd_high, 0, 1, 4, 5);
+    *(Four *)(to + 3 * to_step) = SHUFFLE(ab_high, cd_high, 2, 3, 6, 7);
+}
+
+INLINE Size panel_size(Size depth) { return depth * TILE_COLUMNS; }
+
+/* Copy b[offsets[k] + j * step] into panels of depth x TILE_COLUMNS. Zeros fill the last vector of each row. */
+static void pack_panels(const float *b, const Size *offsets, Size depth, Size step, Size columns, float *panels) {
+    if (step == 1) {
+        for (Size k = 0; k < depth; k++) {
+            const float *from = b + offsets[k];
+            float *to = panels + k * TILE_COLUMNS;
+            Size j = 0;
+            for (; j + TILE_COLUMNS <= columns; j += TILE_COLUMNS, to += panel_size(depth))
+                for (int i = 0; i < TILE_COLUMNS; i += LANES) store(to + i, load(from + j + i, LANES), LANES);
+            FOR_VECTORS(i, n, columns - j, { store(to + i, load(from + j + i, n), LANES); });
+        }
+        return;
+    }
+    for (Size j = 0; j < round_up(columns, LANES); j += 4) {
+        float *to = panels + j / TILE_COLUMNS * panel_size(depth) + j % TILE_COLUMNS;
+        for (Size k = 0; k < depth;) {
+            const Size *at = offsets + k;
+            if (j + 4 <= columns && k + 4 <= depth && at[1] == at[0] + 1 && at[2] == at[0] + 2 && at[3] == at[0] + 3) {
+                transpose_four(b + at[0] + j * step, step, to + k * TILE_COLUMNS, TILE_COLUMNS);
+                k += 4;
+            } else {
+                for (int i = 0; i < 4; i++) to[k * TILE_COLUMNS + i] = j + i < columns ? b[at[0] + (j + i) * step] : 0;
+                k++;
+            }
+        }
+    }
+}
+
+/* A matrix in panels, as pack_panels leaves it. */
+typedef struct {
+    float *numbers;
+    Size rows;
+} Panels;
+
+/* A matrix as the tile reads its a: number (i, k) is at i * row_step + offsets[k]. */
+typedef struct {
+    const float *numbers;
+    Size row_step;
+    const Size *offsets;
+} Indexed;
+
+/* c = a b, or c += a b; a is rows x depth, and b is depth x columns. */
+static void multiply(Indexed a, Size rows, Size depth, Panels b, Size columns, float *c, Size c_step, bool add,
+                     Ahead *ahead) {
+    enum { AT_ONCE = 256 }; /* rows of b, which stay in the cache for all strips */
+    Strip strip = {.columns = columns, .panel_step = panel_size(b.rows), .ahead = ahead};
+    for (Size k = 0; k < depth; k += AT_ONCE) {
+        strip.depth = smaller(AT_ONCE, depth - k);
+        strip.offsets = a.offsets + k;
+        strip.b = b.numbers + k * TILE_COLUMNS;
+        strip.add = add || k > 0;
+        for (Size row = 0; row < rows; row += TILE_ROWS) {
+            strip.rows = smaller(TILE_ROWS, rows - row);
+            for (int i = 0; i < strip.rows; i++) {
+                strip.a[i] = a.numbers + (row + i) * a.row_step;
+                strip.c[i] = c + (row + i) * c_step;
+            }
+            multiply_strip(&strip);
+        }
+    }
+}
+
+/* to = the sum of `parts` rows that lie `step` apart, in their order; or to += that. */
+static void add_parts(const float *from, Size parts, Size step, Size count, float *to, bool add) {
+    FOR_VECTORS(j, n, count, {
+        Vector sum = add ? load(to + j, n) : splat(0);
+        for (Size part = 0; part < parts; part++) sum += load(from + part * step + j, n);
+        store(to + j, sum, n);
+    });
+}

@@ -1,0 +1,358 @@
+/* Convolutions of 3 x 3 without a stride, by Winograd's minimal filtering F(2 x 2, 3 x 3) (Lavin and Gray 2016).
+
+   A patch of 2 x 2 results needs 4 x 4 pixels. After a transform of both that only adds, it takes 16 products for each
+   pair of an input and an output channel, instead of 36:
+
+       y = A^T [sum over inputs of (G w G^T) * (B^T x B)] A
+       dw = G^T [sum over patches of (B^T x B) * (A dy A^T)] G
+
+   Each of the 16 sums is a matrix product. A task takes a few patches at a time through all stages, in its cache. The
+   transforms have no factors but 1 and 1/2, so the rounding errors are as small as those of the plain sum. */
+
+enum { PATCHES = 8 * TILE_ROWS }; /* at a time */
+
+/* Images, and where the pixels of patch (0, 0) begin in them. */
+typedef struct {
+    const Argument *images;
+    Size top, left;
+} Grid;
+
+/* A patch: its image, and its number down and across, of `rows` and `columns`. */
+typedef struct {
+    Size image, y, x, rows, columns;
+} Patch;
+
+static Size patch_count(const Argument *y) {
+    return y->shape[0] * divide_up(y->shape[1], 2) * divide_up(y->shape[2], 2);
+}
+
+static Patch patch_at(const Argument *y, Size number) {
+    Size rows = divide_up(y->shape[1], 2), columns = divide_up(y->shape[2], 2);
+    return (Patch){number / columns / rows, number / columns % rows, number % columns, rows, columns};
+}
+
+INLINE void next_patch(Patch *patch) {
+    if (++patch->x < patch->columns) return;
+    patch->x = 0;
+    if (++patch->y < patch->rows) return;
+    patch->y = 0;
+    patch->image++;
+}
+
+/* Find `side` x `side` pixels of a patch, from a channel on. Those beyond the edge are at `outside`. */
+INLINE void find_pixels(Grid grid, Patch patch, int side, Size channel, float *outside, float **pixels) {
+    size_t height = grid.images->shape[1], width = grid.images->shape[2], channels = grid.images->shape[3];
+    size_t top = 2 * patch.y - grid.top, left = 2 * patch.x - grid.left; /* negative ones wrap, and compare as large */
+    size_t corner = ((patch.image * height + top) * width + left) * channels + channel;
+    float *numbers = grid.images->floats;
+    for (int i = 0; i < side; i++)
+        for (int j = 0; j < side; j++)
+            *pixels++ =
+                top + i < height && left + j < width ? numbers + (corner + (i * width + j) * channels) : outside;
+}
+
+/* Look ahead to the pixels that the patches from `first` on add to those before them. */
+static void look_at_patches(Ahead *ahead, const Argument *images, Size patches, Size first) {
+    Size start = smaller((double)images->size * first / patches + images->strides[1], images->size);
+    look_ahead(ahead, images->floats + start,
+               smaller(images->size / patches * PATCHES + images->strides[1], images->size - start));
+}
+
+/* Write B^T x B of `count` channels: 16 rows, `step` apart. */
+static void transform_input(float *const *pixels, Size count, float *to, Size step) {
+    FOR_VECTORS(c, n, count, {
+        Vector down[4][4];
+        for (int j = 0; j < 4; j++) {
+            Vector x0 = load(pixels[j] + c, n), x1 = load(pixels[4 + j] + c, n);
+            Vector x2 = load(pixels[8 + j] + c, n), x3 = load(pixels[12 + j] + c, n);
+            down[0][j] = x0 - x2;
+            down[1][j] = x1 + x2;
+            down[2][j] = x2 - x1;
+            down[3][j] = x1 - x3;
+        }
+        for (int i = 0; i < 4; i++) {
+            float *row = to + 4 * i * step + c;
+            store(row, down[i][0] - down[i][2], LANES);
+            store(row + step, down[i][1] + down[i][2], LANES);
+            store(row + 2 * step, down[i][2] - down[i][1], LANES);
+            store(row + 3 * step, down[i][1] - down[i][3], LANES);
+        }
+    });
+}
+
+/* Write A^T m A + bias into 2 x 2 pixels. */
+static void transform_output(const float *m, Size step, const float *bias, Size count, float *const *pixels) {
+    FOR_VECTORS(c, n, count, {
+        Vector across[4][2], offset = bias ? load(bias + c, n) : splat(0);
+        for (int i = 0; i < 4; i++) {
+            const float *row = m + 4 * i * step + c;
+            Vector m1 = load(row + step, LANES), m2 = load(row + 2 * step, LANES);
+            across[i][0] = load(row, LANES) + m1 + m2;
+            across[i][1] = m1 - m2 - load(row + 3 * step, LANES);
+        }
+        for (int j = 0; j < 2; j++) {
+            store(pixels[j] + c, across[0][j] + across[1][j] + across[2][j] + offset, n);
+            store(pixels[2 + j] + c, across[1][j] - across[2][j] - across[3][j] + offset, n);
+        }
+    });
+}
+
+/* G w for the three numbers at w[0], w[step] and w[2 * step], into four. */
+INLINE void spread_weights(Vector *w, int step) {
+    Vector ends = (w[0] + w[2 * step]) * 0.5f, middle = w[step] * 0.5f;
+    w[3 * step] = w[2 * step];
+    w[step] = ends + middle;
+    w[2 * step] = ends - middle;
+}
+
+/* G^T u for four numbers, into the first three. */
+INLINE void gather_weights(Vector *u, int step) {
+    Vector sum = (u[step] + u[2 * step]) * 0.5f;
+    u[0] += sum;
+    u[step] = (u[step] - u[2 * step]) * 0.5f;
+    u[2 * step] = sum + u[3 * step];
+}
+
+typedef struct {
+    Argument x, weight, bias, y, top, left;
+} Winograd;
+
+typedef struct {
+    const Winograd *given;
+    Size inputs, outputs, patches; /* inputs and outputs rounded up to whole vectors */
+    float *weights;                /* G w G^T: 16 matrices in panels, `weights_step` apart */
+    Size weights_step;
+} WinogradJob;
+
+/* A task is a panel of all 16 matrices. */
+static void transform_weights_work(const void *job, Size start, Size stop, void *scratch) {
+    const WinogradJob *p = job;
+    const Argument *weight = &p->given->weight;
+    Size inputs = weight->shape[2], *offsets = scratch;
+    float *panel = p->weights + start / TILE_COLUMNS * panel_size(inputs);
+    for (Size k = 0; k < inputs; k++) offsets[k] = k * weight->strides[2];
+    for (int i = 0; i < 3; i++) {
+        for (int j = 0; j < 3; j++) {
+            const float *from =
+                weight->floats + i * weight->strides[0] + j * weight->strides[1] + start * weight->strides[3];
+            pack_panels(from, offsets, inputs, weight->strides[3], stop - start, panel + (4 * i + j) * p->weights_step);
+        }
+    }
+    for (Size at = 0; at < inputs * TILE_COLUMNS; at += LANES) {
+        if (at % TILE_COLUMNS >= stop - start) continue;
+        Vector w[16];
+        for (int i = 0; i < 3; i++) {
+            for (int j = 0; j < 3; j++) w[4 * i + j] = load(panel + (4 * i + j) * p->weights_step + at, LANES);
+            spread_weights(w + 4 * i, 1);
+        }
+        for (int j = 0; j < 4; j++) spread_weights(w + j, 4);
+        for (int i = 0; i < 16; i++) store(panel + i * p->weights_step + at, w[i], LANES);
+    }
+}
+
+/* Return the numbers of a patch's 16 rows, and a cache line more: else all patches would fall into one cache set. */
+INLINE Size patch_size(Size channels) { return 16 * channels + CACHE_LINE / sizeof(float); }
+
+static size_t winograd_scratch(const WinogradJob *p) {
+    Size floats = PATCHES * (patch_size(p->inputs) + patch_size(p->outputs)) + p->inputs + p->outputs;
+    return sizeof(Ahead) + floats * sizeof(float) + p->inputs * sizeof(Size);
+}
+
+static void winograd_work(const void *job, Size start, Size stop, void *scratch) {
+    const WinogradJob *p = job;
+    const Winograd *given = p->given;
+    Size inputs = given->x.shape[3], v_step = patch_size(p->inputs), m_step = patch_size(p->outputs);
+    Ahead *ahead = scratch;
+    float *v = (float *)(ahead + 1), *m = v + PATCHES * v_step, *zeros = m + PATCHES * m_step,
+          *spare = zeros + p->inputs;
+    Size *by_one = (Size *)(spare + p->outputs);
+    memset(zeros, 0, inputs * sizeof(float));
+    for (Size k = 0; k < inputs; k++) by_one[k] = k;
+    for (; start < stop; start += PATCHES) {
+        Size count = smaller(PATCHES, stop - start);
+        float *pixels[16];
+        Patch patch = patch_at(&given->y, start);
+        for (Size i = 0; i < count; i++, next_patch(&patch)) {
+            find_pixels((Grid){&given->x, given->top.integer, given->left.integer}, patch, 4, 0, zeros, pixels);
+            transform_input(pixels, inputs, v + i * v_step, p->inputs);
+        }
+        ahead->next = ahead->count = 0;
+        look_at_patches(ahead, &given->x, p->patches, start + count);
+        look_at_patches(ahead, &given->y, p->patches, start);
+        ahead->pairs = 2;
+        for (int i = 0; i < 16; i++) {
+            Panels weights = {p->weights + i * p->weights_step, inputs};
+            multiply((Indexed){v + i * p->inputs, v_step, by_one}, count, inputs, weights, p->outputs,
+                     m + i * p->outputs, m_step, false, ahead);
+        }
+        patch = patch_at(&given->y, start);
+        for (Size i = 0; i < count; i++, next_patch(&patch)) {
+            find_pixels((Grid){&given->y, 0, 0}, patch, 2, 0, spare, pixels);
+            transform_output(m + i * m_step, p->outputs, given->bias.floats, given->y.shape[3], pixels);
+        }
+    }
+}
+
+static const char *winograd(const void *arguments) {
+    const Winograd *given = arguments;
+    const Size *shape = given->weight.shape;
+    if (shape[0] != 3 || !given->weight.size) return "expected a kernel of 3 x 3, with inputs and outputs";
+    WinogradJob p = {given, round_up(shape[2], LANES), round_up(shape[3], LANES), patch_count(&given->y)};
+    p.weights_step = divide_up(shape[3], TILE_COLUMNS) * panel_size(shape[2]) + CACHE_LINE / sizeof(float);
+    char *memory = malloc(16 * p.weights_step * sizeof(float) + CACHE_LINE);
+    if (!memory) return OUT_OF_MEMORY;
+    p.weights = aligned(memory);
+    const char *fault = run_tasks(transform_weights_work, &p, shape[3], TILE_COLUMNS, shape[2] * sizeof(Size));
+    if (!fault) fault = run_tasks(winograd_work, &p, p.patches, PATCHES, winograd_scratch(&p));
+    free(memory);
+    return fault;
+}
+
+static const Kernel WINOGRAD = {"winograd",
+                                winograd,
+                                {{"x", FLOAT32, "bhwc"},
+                                 {"weight", FLOAT32 | STRIDED, "iick"},
+                                 {"bias", FLOAT32 | OPTIONAL, "k"},
+                                 {"y", FLOAT32 | WRITTEN, "byxk"},
+                                 {"top", INTEGER},
+                                 {"left", INTEGER}}};
+
+/* The gradient of the weight. A task sums over a part of the patches, for a block of inputs and one of outputs. */
+
+enum { CHANNELS = 64, LEAST_PATCHES = 256, WANTED_TASKS = 8, SUMMED = 48 /* patches at a time */ };
+
+typedef struct {
+    Argument x, dy, gradient, top, left, add;
+} WinogradGradient;
+
+typedef struct {
+    const WinogradGradient *given;
+    Size patches, parts, input_blocks, output_blocks;
+    float *partial; /* a gradient for each part, if there are several */
+} WinogradGradientJob;
+
+/* Write A dy A^T of `count` channels into a row of 16 matrices in panels, `step` apart. */
+static void transform_gradient(float *const *pixels, Size count, float *to, Size step) {
+    FOR_VECTORS(c, n, count, {
+        Vector down[4][2];
+        for (int j = 0; j < 2; j++) {
+            Vector above = load(pixels[j] + c, n), below = load(pixels[2 + j] + c, n);
+            down[0][j] = above;
+            down[1][j] = above + below;
+            down[2][j] = above - below;
+            down[3][j] = -below;
+        }
+        for (int i = 0; i < 4; i++) {
+            float *row = to + 4 * i * step + c / TILE_COLUMNS * panel_size(SUMMED) + c % TILE_COLUMNS;
+            store(row, down[i][0], LANES);
+            store(row + step, down[i][0] + down[i][1], LANES);
+            store(row + 2 * step, down[i][0] - down[i][1], LANES);
+            store(row + 3 * step, -down[i][1], LANES);
+        }
+    });
+}
+
+/* The sizes of a block, rounded up, and of what it keeps in the scratch. */
+typedef struct {
+    Size inputs, outputs, v_step, z_step, u_step;
+} GradientSizes;
+
+static GradientSizes gradient_sizes(const Argument *gradient) {
+    Size inputs = round_up(smaller(CHANNELS, gradient->shape[2]), LANES), line = CACHE_LINE / sizeof(float);
+    Size outputs = round_up(smaller(CHANNELS, gradient->shape[3]), TILE_COLUMNS);
+    return (GradientSizes){inputs, outputs, patch_size(inputs), SUMMED * outputs + line, inputs * outputs + line};
+}
+
+typedef struct {
+    Ahead ahead;
+    Size by_patch[SUMMED];
+    float zeros[CHANNELS];
+    _Alignas(CACHE_LINE) float numbers[];
+} GradientScratch;
+
+static void winograd_gradient_work(const void *job, Size task, Size next_task, void *memory) {
+    const WinogradGradientJob *p = job;
+    const WinogradGradient *given = p->given;
+    Size all_inputs = given->gradient.shape[2], all_outputs = given->gradient.shape[3];
+    Size output = task % p->output_blocks * CHANNELS, outputs = smaller(CHANNELS, all_outputs - output);
+    Size input = task / p->output_blocks % p->input_blocks * CHANNELS, inputs = smaller(CHANNELS, all_inputs - input);
+    Size part = task / p->output_blocks / p->input_blocks;
+    Size start = p->patches * part / p->parts, stop = p->patches * (part + 1) / p->parts;
+    GradientSizes sizes = gradient_sizes(&given->gradient);
+    GradientScratch *scratch = memory;
+    float *v = scratch->numbers, *z = v + SUMMED * sizes.v_step, *u = z + 16 * sizes.z_step, *pixels[16];
+    memset(scratch->zeros, 0, sizeof scratch->zeros);
+    for (Size k = 0; k < SUMMED; k++) scratch->by_patch[k] = k * sizes.v_step;
+    Patch patch = patch_at(&given->dy, start);
+    for (Size first = start; first < stop; first += SUMMED) {
+        Size count = smaller(SUMMED, stop - first);
+        for (Size i = 0; i < count; i++, next_patch(&patch)) {
+            find_pixels((Grid){&given->x, given->top.integer, given->left.integer}, patch, 4, input, scratch->zeros,
+                        pixels);
+            transform_input(pixels, inputs, v + i * sizes.v_step, sizes.inputs);
+            find_pixels((Grid){&given->dy, 0, 0}, patch, 2, output, scratch->zeros, pixels);
+            transform_gradient(pixels, outputs, z + i * TILE_COLUMNS, sizes.z_step);
+        }
+        Ahead *ahead = &scratch->ahead;
+        ahead->next = ahead->count = 0;
+        look_at_patches(ahead, &given->x, p->patches, first + count);
+        look_at_patches(ahead, &given->dy, p->patches, first + count);
+        ahead->pairs = 4;
+        for (int i = 0; i < 16; i++) {
+            Indexed seen = {v + i * sizes.inputs, 1, scratch->by_patch};
+            Panels slopes = {z + i * sizes.z_step, SUMMED};
+            multiply(seen, inputs, count, slopes, round_up(outputs, LANES), u + i * sizes.u_step, sizes.outputs,
+                     first > start, ahead);
+        }
+    }
+    float *gradient = p->partial ? p->partial + part * given->gradient.size : given->gradient.floats;
+    bool adds = given->add.integer && !p->partial;
+    for (Size row = 0; row < inputs; row++) {
+        FOR_VECTORS(c, n, outputs, {
+            Vector w[16];
+            for (int i = 0; i < 16; i++) w[i] = load(u + i * sizes.u_step + row * sizes.outputs + c, LANES);
+            for (int j = 0; j < 4; j++) gather_weights(w + j, 4);
+            for (int i = 0; i < 3; i++) {
+                gather_weights(w + 4 * i, 1);
+                for (int j = 0; j < 3; j++) {
+                    float *to = gradient + ((3 * i + j) * all_inputs + input + row) * all_outputs + output + c;
+                    store(to, adds ? load(to, n) + w[4 * i + j] : w[4 * i + j], n);
+                }
+            }
+        });
+    }
+}
+
+static void add_gradients_work(const void *job, Size start, Size stop, void *scratch) {
+    const WinogradGradientJob *p = job;
+    const Argument *gradient = &p->given->gradient;
+    add_parts(p->partial + start, p->parts, gradient->size, stop - start, gradient->floats + start,
+              p->given->add.integer);
+}
+
+static const char *winograd_weight_gradient(const void *arguments) {
+    const WinogradGradient *given = arguments;
+    const Size *shape = given->gradient.shape;
+    if (shape[0] != 3 || !given->gradient.size || !given->dy.size) return "expected a kernel of 3 x 3, and images";
+    WinogradGradientJob p = {given, patch_count(&given->dy), 1, divide_up(shape[2], CHANNELS),
+                             divide_up(shape[3], CHANNELS)};
+    Size blocks = p.input_blocks * p.output_blocks;
+    while (blocks * p.parts < WANTED_TASKS && p.patches / p.parts >= 2 * LEAST_PATCHES) p.parts *= 2;
+    if (p.parts > 1 && !(p.partial = malloc(p.parts * given->gradient.size * sizeof(float)))) return OUT_OF_MEMORY;
+    GradientSizes sizes = gradient_sizes(&given->gradient);
+    size_t scratch =
+        sizeof(GradientScratch) + (SUMMED * sizes.v_step + 16 * (sizes.z_step + sizes.u_step)) * sizeof(float);
+    const char *fault = run_tasks(winograd_gradient_work, &p, blocks * p.parts, 1, scratch);
+    if (p.partial && !fault) fault = run_tasks(add_gradients_work, &p, given->gradient.size, grain_of(p.parts), 0);
+    free(p.partial);
+    return fault;
+}
+
+static const Kernel WINOGRAD_WEIGHT_GRADIENT = {"winograd_weight_gradient",
+                                                winograd_weight_gradient,
+                                                {{"x", FLOAT32, "bhwc"},
+                                                 {"dy", FLOAT32, "byxk"},
+                                                 {"gradient", FLOAT32 | WRITTEN, "iick"},
+                                                 {"top", INTEGER},
+                                                 {"left", INTEGER},
+                                                 {"add", INTEGER}}};

@@ -1,0 +1,20 @@
+"""The kernels for CPUs, which setup.cfg has no way to declare. Everything else stands there."""
+
+from glob import glob
+
+from setuptools import Extension, setup
+
+KERNELS = Extension(
+    "mpitrain.kernels._native",
+    sources=["kernels/native/module.c", "kernels/native/threads.c", *sorted(glob("kernels/native/path_*.c"))],
+    depends=sorted(glob("kernels/native/*.[ch]")),
+    # No -march: login nodes and compute nodes differ. Products and sums are fused only where the source says so.
+    extra_compile_args=["-std=c11", "-O3", "-g0", "-ffp-contract=off", "-fno-math-errno", "-pthread"],
+    extra_link_args=["-pthread"],
+    libraries=["m"],
+    py_limited_api=True,
+    optional=True,  # without a compiler the installation goes on, and NumPy computes
+)
+
+if __name__ == "__main__":
+    setup(ext_modules=[KERNELS], options={"bdist_wheel": {"py_limited_api": "cp311"}})
