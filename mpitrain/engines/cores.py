@@ -1,15 +1,24 @@
-"""How many cores a rank has, and BLAS held to them: more threads than cores only get in each other's way."""
+"""How many cores a rank has, and its threads held to them: more threads than cores only get in each other's way.
+
+BLAS and the compiled kernels each have a pool of that size, but a step uses only one of them: the kernels do the
+products of matrices in float32 and half types. The other pool sleeps.
+"""
 
 import os
 
 import numpy as np
 from threadpoolctl import threadpool_info, threadpool_limits
 
+from mpitrain.launch.launcher import cores
+from mpitrain.native import kernel_path, kernel_threads, set_kernel_threads
 from mpitrain.world import World
 
 
 def cores_of_rank(world: World) -> int:
-    """The cores this rank may use, divided by the ranks of its host that may use them too; at least 1. Collective."""
+    """Return this rank's cores, divided by the ranks of its host that may use them too; at least 1. Collective.
+
+    The hardware threads of a core count as one: they share its arithmetic units.
+    """
     own = os.sched_getaffinity(0)
     count = max(os.cpu_count() or 1, max(own) + 1)
     most = int(world.allreduce(np.array([count]), "max")[0])
@@ -19,12 +28,27 @@ def cores_of_rank(world: World) -> int:
     world.allreduce(allowed)
     neighbours = allowed[allowed[:, most] == world.node, :most]
     sharing = int((neighbours[:, sorted(own)].sum(axis=1) > 0).sum())
-    return max(1, len(own) // sharing)
+    return max(1, cores() // sharing)
+
+
+def limit_threads(threads: int) -> None:
+    """Let BLAS and the compiled kernels use at most so many threads from now on."""
+    limit_blas_threads(min(threads, blas_threads()))
+    set_kernel_threads(min(threads, kernel_threads()))
 
 
 def limit_blas_threads(threads: int) -> None:
     """From now on BLAS takes so many threads."""
     threadpool_limits(threads, user_api="blas")
+
+
+def product_arithmetic() -> str:
+    """Return what the bits of a reproducible product depend on here. All compiled paths give the same."""
+    if kernel_path().kernels is not None:
+        return "compiled kernels"
+    pools = [pool for pool in threadpool_info() if pool["user_api"] == "blas"]
+    described = "{internal_api} {version} for {architecture} on {num_threads} threads"
+    return ", ".join(described.format_map({"architecture": "any processor"} | pool) for pool in pools) or "NumPy"
 
 
 def blas_threads() -> int:

@@ -9,8 +9,7 @@ from mpitrain.memory import empty
 from mpitrain.nn.initialise import lecun_normal, zeros
 from mpitrain.nn.layer import Call, Halved, Parameter, take_product, take_row_sum
 from mpitrain.ops.attention import attention, attention_backward
-from mpitrain.ops.bias_activation import bias_activation
-from mpitrain.ops.matmul import as_rows, matmul
+from mpitrain.ops.matmul import as_rows, linear, matmul
 from mpitrain.ops.rotary import rotate
 
 
@@ -100,10 +99,8 @@ class Attention(Halved):
 
     def _product(self, rows: Array, name: str) -> Array:
         weight = self.values[f"{name}.weight"]
-        y = matmul(rows, weight, out=empty((len(rows), weight.shape[1]), rows.dtype, namespace(rows)))
-        if name in self.biased:
-            bias_activation(y, self.values[f"{name}.bias"], "identity", out=y)
-        return y
+        bias = self.values[f"{name}.bias"] if name in self.biased else None
+        return linear(rows, weight, bias, "identity", empty((len(rows), weight.shape[1]), rows.dtype, namespace(rows)))
 
     def _back(self, slope: Array, name: str) -> Array:
         """The gradient of what `_product` took."""

@@ -19,6 +19,7 @@ from typing import Any, Literal
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.layer import Buffer, Call, Finished, Later, Layer, Parameter, described
+from mpitrain.ops.cast import add
 
 
 class Container(Layer):
@@ -340,10 +341,9 @@ def _sum(arrays: list[Array]) -> Array:
     first, *rest = arrays
     if not rest:
         return first
-    xp = namespace(first)
-    total = xp.add(first, rest[0], out=empty(first.shape, first.dtype, xp))
+    total = add(first, rest[0], empty(first.shape, first.dtype, namespace(first)))
     for array in rest[1:]:
-        total += array
+        add(total, array, total)
     return total
 
 

@@ -18,8 +18,7 @@ from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, NamedTuple
 
-from mpitrain.array import Array, namespace
-from mpitrain.memory import empty
+from mpitrain.array import Array
 from mpitrain.ops.matmul import matmul, row_sum
 
 # How the gradient of a parameter takes in one microbatch: the first overwrites it, later ones add to it.
@@ -30,10 +29,7 @@ from mpitrain.ops.matmul import matmul, row_sum
 
 def take_product(gradient: Array, a: Array, b: Array, accumulate: bool) -> None:
     """gradient = a @ b, or gradient += a @ b."""
-    if accumulate:
-        gradient += matmul(a, b, out=empty(gradient.shape, gradient.dtype, namespace(gradient)))
-    else:
-        matmul(a, b, out=gradient)
+    matmul(a, b, gradient, accumulate)
 
 
 def take_row_sum(gradient: Array, rows: Array, accumulate: bool) -> None:

@@ -4,24 +4,19 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-import numpy as np
-
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.nn.activation import activated
 from mpitrain.nn.initialise import he_normal, zeros
 from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter, take_product, take_row_sum
-from mpitrain.ops.bias_activation import activation_backward, check_activation
-from mpitrain.ops.matmul import as_rows, matmul
-
-FEW_ROWS = 64  # up to which the gradient of the input is computed turned, unless the outputs are fewer still
+from mpitrain.ops.bias_activation import activation_backward, check_activation, keeps_slope
+from mpitrain.ops.matmul import as_rows, linear, matmul
 
 
 class Linear(Layer):
     """(..., inputs) to (..., outputs), with `weight` (inputs, outputs) and, unless told otherwise, `bias` (outputs,).
 
     `transposed` weights are stored as (outputs, inputs), which is the shape of an embedding's table: so that the two
-    can be tied. `activation` is one of identity, relu, gelu, silu, tanh and sigmoid, done in the bias' own pass.
+    can be tied. `activation` is one of identity, relu, gelu, silu, tanh and sigmoid, done in the product's own pass.
 
     The context is x and, for an activation, its result or its slope (see ops/bias_activation.py). Raises ValueError
     for an activation that there is not.
@@ -57,12 +52,11 @@ class Linear(Layer):
                 f"{self.path or 'Linear'}: expected {self.inputs} numbers on the last axis, found {x.shape}"
             )
         y = empty((*x.shape[:-1], self.outputs), x.dtype, namespace(x))
-        matmul(as_rows(x), self._weight(), out=as_rows(y))
+        weight = self._weight()
         bias = self.values["bias"] if self.bias else None
-        if bias is None and self.activation == "identity":
-            return y, (x, None)
-        y, kept = activated(y, bias, self.activation, call, out=y)
-        return y, (x, None if self.activation == "identity" else kept)
+        slope = empty(y.shape, y.dtype, namespace(y)) if call.training and keeps_slope(self.activation) else None
+        linear(as_rows(x), weight, bias, self.activation, as_rows(y), None if slope is None else as_rows(slope))
+        return y, (x, slope if self.activation == "identity" or keeps_slope(self.activation) else y)
 
     def backward(
         self,
@@ -80,14 +74,8 @@ class Linear(Layer):
 
     def backward_input(self, context: Any, dy: Array) -> Array:
         x, _ = context
-        xp, dy = namespace(dy), as_rows(self._before_activation(context, dy))
-        dx = empty(x.shape, dy.dtype, xp)
-        if xp is not np or len(dy) > FEW_ROWS or self.outputs < len(dy):
-            matmul(dy, self._weight().T, out=as_rows(dx))
-            return dx
-        # Turned: a CPU's BLAS is up to a third faster when the few rows, and not the weight, are what it has to turn.
-        turned = matmul(self._weight(), dy.T, out=empty((self.inputs, len(dy)), dy.dtype, xp))
-        as_rows(dx)[...] = turned.T
+        dx = empty(x.shape, dy.dtype, namespace(dy))
+        matmul(as_rows(self._before_activation(context, dy)), self._weight().T, out=as_rows(dx))
         return dx
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:

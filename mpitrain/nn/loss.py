@@ -28,18 +28,27 @@ class Scored(NamedTuple):
 
 
 def softmax_cross_entropy(
-    logits: Array, labels: Array, scale: float, smoothing: float = 0.0, ignore: int | None = None
+    logits: Array,
+    labels: Array,
+    scale: float,
+    smoothing: float = 0.0,
+    ignore: int | None = None,
+    in_place: bool = False,
 ) -> Scored:
     """-log softmax(logits)[label], of (..., classes) logits and (...) integer labels.
 
     `smoothing` is the part of the target that is spread over all classes alike (Szegedy et al. 2016, section 7), and
     predictions whose label is `ignore` count for nothing. The score counts the predictions whose largest logit is the
     label's. Raises ValueError for labels of another shape, and on the host for labels that are no class.
+
+    `in_place` lets the gradient overwrite the logits, which for a large vocabulary are the largest array of a step.
     """
     if labels.shape != logits.shape[:-1]:
         raise ValueError(f"labels for logits {logits.shape} must have shape {logits.shape[:-1]}, found {labels.shape}")
     rows = math.prod(labels.shape)
-    found = cross_entropy(logits.reshape(rows, logits.shape[-1]), labels.reshape(rows), scale, smoothing, ignore)
+    found = cross_entropy(
+        logits.reshape(rows, logits.shape[-1]), labels.reshape(rows), scale, smoothing, ignore, in_place
+    )
     return Scored(found.loss_sum, found.right, found.gradient.reshape(logits.shape))
 
 

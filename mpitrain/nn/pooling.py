@@ -7,8 +7,8 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.shape import AsImage
-from mpitrain.ops.cast import wide_type, widened
-from mpitrain.ops.convolution import Pair, Window, bordered, pad, pair, places
+from mpitrain.ops.average_pool import average_pool, average_pool_gradient
+from mpitrain.ops.convolution import Pair, Window, pair
 from mpitrain.ops.matmul import matmul
 from mpitrain.ops.max_pool import max_pool, max_pool_gradient
 
@@ -55,22 +55,10 @@ class AveragePool2d(Layer):
         return self.window.places * math.prod(y_shape)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
-        first, *rest = places(pad(widened(x), self.window.padding), self.window)
-        xp = namespace(x)
-        y = xp.multiply(first, 1 / self.window.places, out=empty(first.shape, first.dtype, xp))
-        term = empty(first.shape, first.dtype, xp)
-        for place in rest:
-            y += xp.multiply(place, 1 / self.window.places, out=term)
-        return y.astype(x.dtype, copy=False), x.shape
+        return average_pool(x, self.window), x.shape
 
     def backward_input(self, context: Any, dy: Array) -> Array:
-        xp = namespace(dy)
-        padded, within = bordered(context, wide_type(dy.dtype), self.window.padding, 0, xp)
-        within[...] = 0
-        share = xp.multiply(widened(dy), 1 / self.window.places, out=empty(dy.shape, padded.dtype, xp))
-        for place in places(padded, self.window):
-            place += share
-        return xp.ascontiguousarray(within.astype(dy.dtype, copy=False))
+        return average_pool_gradient(dy, self.window, context)
 
 
 class AveragePool1d(AsImage, AveragePool2d):

@@ -11,8 +11,8 @@ The scratch is (keys, heads, queries), not (heads, queries, keys): the maximum a
 rows as long as all heads' queries, three times as fast as NumPy's maximum of each short row.
 
 Causal: query i sees the keys up to i + keys - queries, so that the last query sees all; a block of queries leaves out
-the keys that none of it sees. A mask (batch, keys) says which keys are real. A query that sees none gets 0. The CUDA
-twin is kernels/attention.cu.
+the keys that none of it sees. A mask (batch, keys) says which keys are real. A query that sees none gets 0. The twins
+are kernels/attention.cu and kernels/native/attention.c.
 """
 
 from collections.abc import Iterator
@@ -23,6 +23,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.launch import NULL, launch
 
@@ -137,6 +138,9 @@ def attention(
         y, logsumexp = attention(q_wide, k_wide, v_wide, scale, causal, mask)
         return y.astype(q.dtype), logsumexp
     y, logsumexp = empty(q.shape, q.dtype), empty((batch, heads, queries), q.dtype)
+    if kernels := _compiled_for(q, k, v):
+        kernels.attention(q, k, v, y, logsumexp, _contiguous(mask), scale, causal)
+        return y, logsumexp
     q_heads, k_heads, v_heads, y_heads = (x.swapaxes(1, 2) for x in (q, k, v, y))
     hidden, ones = _hidden(mask, wide), np.ones(k.shape[1], wide)
     scratch = empty((_room(q, k),), wide)
@@ -178,6 +182,9 @@ def attention_backward(
         for slope, whole in zip(slopes, (dq, dk, dv), strict=True):
             slope[...] = whole
         return
+    if kernels := _compiled_for(q, k, v, y, dy, *slopes):
+        kernels.attention_backward(q, k, v, y, _contiguous(logsumexp), _contiguous(mask), scale, causal, dy, *slopes)
+        return
     queries, length = q.shape[1], k.shape[1]
     q, k, v, y, dy, dq, dk, dv = (x.swapaxes(1, 2) for x in (q, k, v, y, dy, *slopes))
     hidden = _hidden(mask, wide)
@@ -204,6 +211,16 @@ def attention_backward(
         result = dq[rows]
         np.matmul(moved.swapaxes(-1, -2), k[*here, keys], out=result)
         result *= wide.type(scale)
+
+
+def _compiled_for(*arrays: Array) -> Any:
+    """Return the kernels, unless an array is empty or has gaps in the numbers of a head."""
+    fit = all(array.size and array.strides[-1] == array.itemsize for array in arrays)
+    return compiled(*arrays, strided=True) if fit else None
+
+
+def _contiguous(array: Array | None) -> Array | None:
+    return None if array is None else np.ascontiguousarray(array)
 
 
 def _check(q: Array, k: Array, v: Array, causal: bool, mask: Array | None) -> None:

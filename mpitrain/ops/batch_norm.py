@@ -8,7 +8,7 @@ variance that is their difference is then off by (mean / deviation)^2 * 1e-16. W
 numbers are summed as they are, after the mean of some rows was taken off; the sums of tiles are added in float64.
 
 The rest is linear in x and dy, with factors for each column that are computed in float64. Half types are computed in
-float32.
+float32. The twins are kernels/batch_norm.cu and kernels/native/columns.c.
 """
 
 from collections.abc import Iterator
@@ -18,6 +18,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.launch import NULL, THREADS, in_packs, launch, over_rows, units_of
 
@@ -49,14 +50,17 @@ def column_sums(x: Array) -> Array:
         sums[1:] = _sums_on_device("column_sums", (x,)).reshape(-1)
         return sums
     shift = x[:SAMPLE].mean(axis=0, dtype=np.float64).astype(_wide(x)) if rows else np.zeros(width)
-    first, second = np.zeros(width), np.zeros(width)
-    shifts, scratch = _repeated(shift, x), _scratch(x)
-    for (numbers,) in _tiles(x):
-        deviations = _like(numbers, scratch)
-        np.subtract(numbers, shifts[: numbers.shape[1]], out=deviations, dtype=deviations.dtype)
-        first += _column_sum(deviations, width)
-        np.multiply(deviations, deviations, out=deviations)
-        second += _column_sum(deviations, width)
+    first, second = sums = np.zeros((2, width))
+    if kernels := compiled(x, shift):
+        kernels.column_sums(x, shift, None, sums)
+    else:
+        shifts, scratch = _repeated(shift, x), _scratch(x)
+        for (numbers,) in _tiles(x):
+            deviations = _like(numbers, scratch)
+            np.subtract(numbers, shifts[: numbers.shape[1]], out=deviations, dtype=deviations.dtype)
+            first += _column_sum(deviations, width)
+            np.multiply(deviations, deviations, out=deviations)
+            second += _column_sum(deviations, width)
     shift = shift.astype(np.float64)
     return np.concatenate([[rows], first + rows * shift, second + shift * (2 * first + rows * shift)])
 
@@ -92,7 +96,11 @@ def normalise(x: Array, by: Moments, gain: Array, bias: Array) -> Array:
         _start("normalise", (x, y), *by, gain, bias)
         return y
     factor = gain * by.scale
-    factors, constants, scratch = _repeated(factor, x), _repeated(bias - by.mean * factor, x), _scratch(x)
+    constant = bias - by.mean * factor
+    if kernels := compiled(x):
+        kernels.scale_columns(x, None, np.array([constant, factor], np.float32), y)
+        return y
+    factors, constants, scratch = _repeated(factor, x), _repeated(constant, x), _scratch(x)
     for numbers, result in _tiles(x, y):
         width = numbers.shape[1]
         total = result if x.dtype == scratch.dtype else _like(numbers, scratch)
@@ -109,6 +117,10 @@ def slope_sums(x: Array, dy: Array, by: Moments) -> Array:
     if namespace(x) is not np:
         return _sums_on_device("slope_sums", (x, dy), *by)
     first, second = sums = np.zeros((2, width))
+    if kernels := compiled(x, dy):
+        kernels.column_sums(x, by.mean.astype(np.float32), dy, sums)
+        second *= by.scale
+        return sums
     means, scratch = _repeated(by.mean, x), _scratch(x)
     for numbers, slopes in _tiles(x, dy):
         products = _like(numbers, scratch)
@@ -134,7 +146,11 @@ def gradient(x: Array, dy: Array, by: Moments, gain: Array, sums: Array, count: 
     shift, stretch = np.zeros(sums.shape) if count is None else sums / np.maximum(count, 1)
     by_x = -factor * by.scale * stretch
     constant = -factor * shift - by.mean * by_x
-    dx, scratch = empty(x.shape, x.dtype), _scratch(x, 1 if x.dtype == _wide(x) else 2)
+    dx = empty(x.shape, x.dtype)
+    if kernels := compiled(x, dy):
+        kernels.scale_columns(x, dy, np.array([constant, by_x, factor], np.float32), dx)
+        return dx
+    scratch = _scratch(x, 1 if x.dtype == _wide(x) else 2)
     by_dys, by_xs, constants = (_repeated(vector, x) for vector in (factor, by_x, constant))
     for numbers, slopes, result in _tiles(x, dy, dx):
         width = numbers.shape[1]

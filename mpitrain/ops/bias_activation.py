@@ -12,7 +12,7 @@ sigmoid follow from y, which the next layer keeps. Those of silu and gelu do not
 just computed: so a training forward writes the slope in place of z, and the backward is a single multiplication.
 
 Every sigmoid here is a tanh in disguise, (1 + tanh(z / 2)) / 2, which overflows nowhere; NumPy's tanh is twice as fast
-as its exp. The CUDA twin is kernels/bias_activation.cu.
+as its exp. The twins are kernels/bias_activation.cu and kernels/native/bias_activation.c.
 """
 
 import math
@@ -23,7 +23,8 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.ops.cast import is_half, widened
+from mpitrain.native import compiled
+from mpitrain.ops.cast import copy_rounded, is_half, widened
 from mpitrain.ops.launch import NULL, THREADS, in_packs, launch, over_rows, units_of
 
 # Elements. A tile of x, y, slope and scratch in float32 is 512 KiB, half of a core's second-level cache.
@@ -43,6 +44,11 @@ def bias_activation(x: Array, bias: Array | None, activation: str, out: Array, s
     if namespace(x) is not np:
         _forward_on_gpu(x, bias, activation, out, slope)
         return
+    if x.size and (kernels := compiled(x, bias, out, slope)):
+        width = x.size if bias is None else len(bias)
+        x, out, slope = (None if array is None else array.reshape(-1, width) for array in (x, out, slope))
+        kernels.bias_activation(x, bias, out, slope, activation_number(activation))
+        return
     form = _FORMS[activation]
     for x_tile, y_tile, slope_tile in _tiles(bias, x, out, slope):
         wide, y, steep = widened(x_tile), _room(y_tile), None if slope_tile is None else _room(slope_tile)
@@ -57,6 +63,9 @@ def activation_backward(kept: Array, dy: Array, activation: str, out: Array) -> 
     if namespace(dy) is not np:
         _backward_on_gpu(kept, dy, activation, out)
         return
+    if kernels := compiled(kept, dy, out):
+        kernels.activation_backward(kept.ravel(), dy.ravel(), out.ravel(), activation_number(activation))
+        return
     backward = np.multiply if keeps_slope(activation) else _BACKWARDS[activation]
     for kept_tile, dy_tile, out_tile in _tiles(None, kept, dy, out):
         dx = _room(out_tile)
@@ -70,7 +79,7 @@ def _forward_on_gpu(x: Array, bias: Array | None, activation: str, out: Array, s
     xp = namespace(x)
     arrays = (xp.ascontiguousarray(x), bias, out, slope)
     packed, grid, block = _grid(rows, width, arrays)
-    numbers = (np.int32(list(_FORMS).index(activation)), np.int32(packed), np.int64(rows), np.int64(width))
+    numbers = (np.int32(activation_number(activation)), np.int32(packed), np.int64(rows), np.int64(width))
     pointers = tuple(NULL if array is None else array for array in arrays)
     launch(xp, "bias_activation.cu", f"bias_activation_{x.dtype.name}", grid, block, (*pointers, *numbers))
 
@@ -79,7 +88,7 @@ def _backward_on_gpu(kept: Array, dy: Array, activation: str, out: Array) -> Non
     xp = namespace(dy)
     arrays = (xp.ascontiguousarray(kept), xp.ascontiguousarray(dy), out)
     packed, grid, block = _grid(1, dy.size, arrays)
-    numbers = (np.int32(list(_FORMS).index(activation)), np.int32(packed), np.int64(dy.size))
+    numbers = (np.int32(activation_number(activation)), np.int32(packed), np.int64(dy.size))
     launch(xp, "bias_activation.cu", f"activation_backward_{dy.dtype.name}", grid, block, (*arrays, *numbers))
 
 
@@ -88,6 +97,11 @@ def _grid(rows: int, width: int, arrays: tuple[Array | None, ...]) -> tuple[bool
     given = [array for array in arrays if array is not None]
     packed = in_packs(width, *given)
     return packed, *over_rows(given[0], units_of(width, given[0], packed), rows, THREADS)
+
+
+def activation_number(activation: str) -> int:
+    """Return the number by which kernels know an activation."""
+    return list(_FORMS).index(activation)
 
 
 def keeps_slope(activation: str) -> bool:
@@ -211,7 +225,7 @@ def _room(tile: Array) -> Array:
 
 def _round(result: Array | None, tile: Array | None) -> None:
     if result is not tile:
-        tile[...] = result  # type: ignore[index]
+        copy_rounded(result, tile)
 
 
 def _scalar(number: float, like: Array) -> Array:

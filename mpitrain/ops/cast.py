@@ -9,8 +9,10 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.ops import flat
+from mpitrain.native import compiled
 from mpitrain.ops.launch import PACK, THREADS, blocks, launch
+
+TILE = 1 << 14  # elements that go from float64 to float32 at a time
 
 # Half types, float16 and bfloat16: they are computed with in float32, and results are rounded to them once.
 
@@ -27,7 +29,26 @@ def wide_type(dtype: Any) -> np.dtype[Any]:
 
 def widened(array: Array) -> Array:
     """An array of a half type as float32; others as they are."""
-    return array.astype(np.float32) if is_half(array.dtype) else array
+    if not is_half(array.dtype):
+        return array
+    if namespace(array) is np and array.flags.f_contiguous and not array.flags.c_contiguous:
+        return widened(array.T).T
+    if namespace(array) is np and array.flags.c_contiguous:
+        return cast(array, empty(array.shape, np.float32))
+    return array.astype(np.float32)
+
+
+def copy_rounded(x: Array, out: Array) -> None:
+    """Set out = x, rounded to the type of `out`. Either may have gaps."""
+    if x.flags.c_contiguous and out.flags.c_contiguous:
+        cast(x, out)
+    else:
+        out[...] = x
+
+
+def for_kernel(vector: Array | None) -> Array | None:
+    """Return an array as the compiled kernels take it: bfloat16 as uint16, since a buffer has no name for it."""
+    return vector.view(np.uint16) if vector is not None and vector.dtype.kind == "V" else vector
 
 
 def cast(x: Array, out: Array) -> Array:
@@ -52,6 +73,14 @@ def cast(x: Array, out: Array) -> Array:
     return out
 
 
+def add(a: Array, b: Array, out: Array) -> Array:
+    """Set out = a + b, and return it. `out` may be a or b."""
+    if (kernels := compiled(a, b, out)) and a.shape == b.shape == out.shape:
+        kernels.add(a.ravel(), b.ravel(), out.ravel())
+        return out
+    return namespace(out).add(a, b, out=out)
+
+
 def add_up(part: Array, total: Array, first: bool) -> None:
     """total = part, or total += part, where the total may be of a wider type."""
     if first:
@@ -61,10 +90,15 @@ def add_up(part: Array, total: Array, first: bool) -> None:
 
 
 def _cast_on_cpu(x: Array, out: Array) -> None:
+    half, wide = (x, out) if is_half(x.dtype) else (out, x)
+    if is_half(half.dtype) and (kernels := compiled(wide, halves=(half,))):
+        kernels.cast(for_kernel(x), for_kernel(out))
+        return
     twice = x.dtype == np.float64 and out.dtype.itemsize == 2
-    middle = empty((min(flat.TILE, len(x)),), np.float32) if twice else None
+    middle = empty((min(TILE, len(x)),), np.float32) if twice else None
     with np.errstate(over="ignore"):
-        for tile in flat.tiles(len(x)):
+        for start in range(0, len(x), TILE):
+            tile = slice(start, start + TILE)
             part = x[tile]
             if middle is not None:
                 part = middle[: len(part)]

@@ -9,8 +9,8 @@ section 7):
 so whoever has the softmax for the one has all but done the other. The softmax is that of row - max(row), of which no
 exponential overflows.
 
-On the CPU a tile of rows goes through all steps while it is in the cache. On a device a block takes a row, see
-kernels/cross_entropy.cu.
+In NumPy a tile of rows goes through all steps while it is in the cache. The twins are kernels/cross_entropy.cu, where a
+block takes a row, and kernels/native/cross_entropy.c.
 """
 
 from typing import Any, NamedTuple
@@ -19,6 +19,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.native import compiled
 from mpitrain.ops.cast import is_half, wide_type, widened
 from mpitrain.ops.launch import in_packs, launch, units_of
 from mpitrain.ops.matmul import matmul
@@ -40,13 +41,18 @@ class CrossEntropy(NamedTuple):
 
 
 def cross_entropy(
-    logits: Array, labels: Array, scale: float, smoothing: float = 0.0, ignore: int | None = None
+    logits: Array,
+    labels: Array,
+    scale: float,
+    smoothing: float = 0.0,
+    ignore: int | None = None,
+    in_place: bool = False,
 ) -> CrossEntropy:
     """Of (rows, classes) logits and (rows,) integer labels; a row whose label is `ignore` counts for nothing.
 
     Right is a row whose largest logit, the first if there are several, is the label's. The loss is a Python float,
     summed in float64, the count an int; on a device both are arrays of no dimension. Raises ValueError for labels that
-    are no class; on a device the loss is NaN then.
+    are no class; on a device the loss is NaN then. `in_place`: on the host the gradient overwrites the logits.
     """
     if namespace(logits) is not np:
         return _on_gpu(logits, labels, scale, smoothing, ignore)
@@ -54,9 +60,9 @@ def cross_entropy(
     counted = np.ones(rows, bool) if ignore is None else labels != ignore
     labels = np.where(counted, labels, 0)
     check_labels(labels, classes)
-    gradient = empty(logits.shape, logits.dtype)
+    gradient = logits if in_place else empty(logits.shape, logits.dtype)
     loss_sum, right = 0.0, 0
-    step = max(1, TILE // max(1, classes))
+    step = max(1, rows if compiled(logits) else TILE // max(1, classes))
     for start in range(0, rows, step):
         tile = slice(start, start + step)
         loss, hits = _tile(logits[tile], labels[tile], counted[tile], scale, smoothing, gradient[tile])
@@ -81,6 +87,11 @@ def _tile(
         sums = _tile(widened(logits), labels, counted, scale, smoothing, slope)
         gradient[...] = slope
         return sums
+    if kernels := compiled(logits, gradient):
+        losses, hits = np.empty(len(logits)), np.empty(len(logits), bool)
+        labels = np.where(counted, labels.astype(np.int64, casting="same_kind"), -1)
+        kernels.cross_entropy(logits, labels, gradient, losses, hits, scale, smoothing)
+        return float(losses.sum()), int(np.count_nonzero(hits))
     classes, every = logits.shape[1], np.arange(len(logits))
     best = logits.argmax(axis=1)  # several times faster than max
     np.subtract(logits, logits[every, best, np.newaxis], out=gradient)

@@ -9,7 +9,7 @@ ranks and any cut into microbatches; p is rounded to a multiple of 2^-16, and wh
 
 Drawing costs NumPy 2 ns a number, more than all the rest. So the forward keeps the mask, a bit for each number, and the
 backward does not draw again. A device draws faster than it reads: it keeps what to count, and the backward is the same
-kernel as the forward, kernels/dropout.cu.
+kernel as the forward, kernels/dropout.cu. The twin for CPUs is kernels/native/dropout.c.
 """
 
 import hashlib
@@ -20,6 +20,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.launch import THREADS, blocks, in_packs, launch
 
@@ -108,6 +109,9 @@ def dropout_backward(kept: Any, dy: Array, level: int, out: Array) -> None:
     width = dy.size // rows if rows else 0
     factor = np.asarray(scale, wide_type(dy.dtype))
     flat_dy, flat_out = dy.reshape(rows, width), out.reshape(rows, width)
+    if rows and (kernels := compiled(flat_dy, flat_out)):
+        kernels.dropout(kept, flat_dy, flat_out, scale)
+        return
     step = max(1, TILE // max(1, groups))
     for start in range(0, rows, step):
         tile = slice(start, start + step)
@@ -119,6 +123,9 @@ def kept_bits(width: int, level: int, key: tuple[int, int], samples: Array, step
     """(batch, groups) bytes, a bit for each of a sample's `width` numbers: whether it is kept, lowest bit first."""
     groups = -(-width // BLOCK)
     bits = empty((len(samples), groups), np.uint8)
+    if kernels := compiled():
+        kernels.dropout_mask(np.ascontiguousarray(samples, np.int64), bits, level, *key, step)
+        return bits
     flat = bits.reshape(-1)
     for start in range(0, len(flat), TILE):
         place = np.arange(start, min(start + TILE, len(flat)))

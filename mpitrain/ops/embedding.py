@@ -1,14 +1,15 @@
 """Rows of a table by number, and the gradient of the table: each row's is the sum over all places that took it.
 
 The sum goes over the places sorted by row, so it has one order, and the same bits every time. `np.add.at` takes five
-times as long on 2,048 places of 128 numbers, a product with a one-hot matrix three times for 256 rows. The CUDA twin is
-kernels/embedding.cu.
+times as long on 2,048 places of 128 numbers, a product with a one-hot matrix three times for 256 rows. The twins are
+kernels/embedding.cu and kernels/native/embedding.c.
 """
 
 import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.launch import THREADS, blocks, launch
 
@@ -48,6 +49,9 @@ def scatter_add(gradient: Array, ids: Array, rows: Array, accumulate: bool) -> N
     if ids.size == 0:
         return
     xp, ids, rows = namespace(gradient), ids.reshape(-1), rows.reshape(ids.size, gradient.shape[1])
+    if kernels := compiled(gradient, rows):
+        kernels.scatter_add(gradient, np.ascontiguousarray(ids, np.int64), rows)
+        return
     order = xp.argsort(ids, kind="stable")
     ordered = ids[order]
     if xp is not np:

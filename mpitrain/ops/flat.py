@@ -1,6 +1,7 @@
 """What the steps of all optimisers share: their vectors are checked alike, and go through the cache in tiles.
 
-On a device a kernel does all of a step; kernels/flat.cuh is what they share.
+On a device a kernel does all of a step; kernels/flat.cuh is what they share. For float32 on the CPU the kernels are in
+kernels/native/optimisers.c; they give the same bits as NumPy.
 
 Each line of a formula is a pass over memory if NumPy is left to itself. Here a tile of all vectors goes through all
 lines while it is in the cache.
@@ -15,6 +16,8 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.native import compiled
+from mpitrain.ops.cast import for_kernel
 from mpitrain.ops.launch import NULL, PACK, THREADS, blocks, launch
 
 # Parts of a flat vector, given as slices: for NumPy the pieces of a tile, for a kernel one bit an element.
@@ -50,6 +53,17 @@ class Spans:
             if piece.start >= tile.stop:
                 return
             yield slice(max(piece.start, tile.start) - tile.start, min(piece.stop, tile.stop) - tile.start)
+
+    def cover(self) -> Iterator[tuple[slice, bool]]:
+        """Yield all of the vector, part by part, and whether each part is inside the spans."""
+        end = 0
+        for piece in self.pieces:
+            if end < piece.start:
+                yield slice(end, piece.start), False
+            yield piece, True
+            end = piece.stop
+        if end < self.count:
+            yield slice(end, self.count), False
 
     def bits(self, xp: ModuleType) -> Array:
         """uint8 (ceil(count / 8),): element i is bit i % 8 of byte i // 8, set inside the spans."""
@@ -103,6 +117,10 @@ class Layers:
             yield from _cut(layer.start, layer.stop, size, number)
             end = layer.stop
         yield from _cut(end, self.count, size, OUTSIDE)
+
+    def whole(self) -> Iterator[Chunk]:
+        """Yield each layer as one chunk, and each gap between two."""
+        return self.chunks(max(1, self.count))
 
     def table(self, xp: ModuleType) -> Table:
         """The same on a device, made once."""
@@ -229,6 +247,35 @@ def add_decay(slope: Array, value: Array, decay: Array, decayed: Spans, tile: sl
         np.multiply(value[piece], decay, out=spare[piece])
         np.add(out[piece], spare[piece], out=out[piece])
     return out
+
+
+class CompiledStep(NamedTuple):
+    """The vectors of a step for a compiled kernel. `first` and `second` are those that the optimiser keeps."""
+
+    kernels: Any
+    scale: float
+    values: Array
+    gradients: Array
+    copy: Array | None
+    first: Array
+    second: Array | None
+
+    def run(self, kernel: str, part: slice, numbers: Sequence[float], sums: Array | None = None) -> None:
+        """Step a part of the vectors; kernels/native/optimisers.c says which `numbers` each kernel takes."""
+        values, gradients, copy, first, second = (None if vector is None else vector[part] for vector in self[2:])
+        given = (values, gradients, copy, self.scale, first, second, np.array(numbers, np.float32), sums)
+        getattr(self.kernels, kernel)(*given)
+
+
+def compiled_step(
+    values: Array, gradients: Array, scale: float | Array, copy: Array | None, first: Array, second: Array | None = None
+) -> CompiledStep | None:
+    """Return the step if the compiled kernels serve its vectors, else None."""
+    kernels = compiled(values, first, second, halves=(gradients, copy))
+    if kernels is None:
+        return None
+    factor = np.asarray(scale, np.float32).item()
+    return CompiledStep(kernels, factor, values, for_kernel(gradients), for_kernel(copy), first, second)
 
 
 def launch_step(

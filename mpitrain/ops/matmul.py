@@ -1,16 +1,22 @@
-"""The matrix product, through the library of the device: BLAS, cuBLAS.
+"""The matrix product: by kernels/native/matmul.c for float32 on the CPU, else by BLAS or cuBLAS.
 
-Half types are multiplied in float32, summed in float32 and rounded once, which is what the tensor cores do. NumPy has
-no such product: there the operands are widened, which is right but slow.
+Half types are multiplied in float32, summed in float32 and rounded once, which is what the tensor cores do. A CPU has
+no such product: there the operands are widened first.
+
+Large products stay with the compiled kernel, although OpenBLAS is some 5 % faster on them. With it the bits of a run
+would depend on the number of threads, and its threads would spin on the cores that ours need for the next operation.
 """
 
 import math
+from typing import Any
 
 import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.ops.cast import is_half, wide_type, widened
+from mpitrain.native import compiled
+from mpitrain.ops.bias_activation import activation_number, bias_activation
+from mpitrain.ops.cast import copy_rounded, is_half, wide_type, widened
 from mpitrain.ops.launch import THREADS, blocks, in_packs, launch, units_of
 
 # Arrays of any shape as matrices of rows, which is how layers and kernels see what has one last axis to work on.
@@ -22,18 +28,76 @@ def as_rows(x: Array) -> Array:
     return rows if rows.flags.c_contiguous else namespace(x).ascontiguousarray(rows)
 
 
-def matmul(a: Array, b: Array, out: Array) -> Array:
-    """out = a @ b, which is returned: matrices (n, k) and (k, m), stacks of them, or a vector in the place of one."""
+FEW_ROWS = 64  # up to which it is faster to transpose the rows and their result than a large weight
+
+
+def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducible: bool = False) -> Array:
+    """Set out = a @ b, or out += a @ b, and return it: matrices, stacks of them, or a vector in the place of one.
+
+    `out` shares no memory with a or b. A `reproducible` product has the same bits on every compiled path, since it
+    rounds after each operation. That of BLAS depends on the processor and the number of threads.
+    """
     xp = namespace(out)
-    if xp is np and is_half(out.dtype):
-        out[...] = np.matmul(widened(a), widened(b))
+    if xp is np and not accumulate and _has_few_rows(a, b):
+        out[...] = matmul(b.T, a.T, empty(out.shape[::-1], out.dtype), False, reproducible).T
+    elif kernels := _compiled_for(a, b, out, reproducible):
+        kernels.matmul(*_as_stacks(a, b, out), None, None, 0, accumulate, reproducible)
+    elif accumulate:
+        out += matmul(a, b, empty(out.shape, out.dtype, xp))
+    elif xp is np and is_half(out.dtype):
+        copy_rounded(matmul(widened(a), widened(b), empty(out.shape, np.float32)), out)
+    else:
+        xp.matmul(a, b, out=out)
+    return out
+
+
+def reproducible_product(a: Array, b: Array) -> Array:
+    """Return a @ b of two matrices, for what every replica computes by itself: see `matmul`."""
+    return matmul(a, b, empty((len(a), b.shape[1]), a.dtype, namespace(a)), reproducible=True)
+
+
+def linear(
+    x: Array, weight: Array, bias: Array | None, activation: str, out: Array, slope: Array | None = None
+) -> Array:
+    """Set out = f(x @ weight + bias) for matrices, and return it. The rest is as in `bias_activation`.
+
+    The compiled kernel applies bias and activation to each part of the product while that is in the cache.
+    """
+    if (kernels := _compiled_for(x, weight, out)) and compiled(bias, slope):
+        kernels.matmul(*_as_stacks(x, weight, out), bias, slope, activation_number(activation), False, False)
         return out
-    return xp.matmul(a, b, out=out)
+    matmul(x, weight, out)
+    if bias is not None or activation != "identity":
+        bias_activation(out, bias, activation, out, slope)
+    return out
+
+
+def _has_few_rows(a: Array, b: Array) -> bool:
+    """Return whether b is a transposed matrix that is large beside the rows of a."""
+    return bool(a.ndim == b.ndim == 2 and 1 < len(a) <= FEW_ROWS < b.shape[1] and 8 * len(a) <= len(b) and b.flags.fnc)
+
+
+def _compiled_for(a: Array, b: Array, out: Array, reproducible: bool = False) -> Any:
+    """Return the kernels, or None for what is left to BLAS: vectors, empty sums, and results with gaps in a row.
+
+    A single row or column counts as a vector, unless the bits matter: BLAS is three times as fast there.
+    """
+    if not (min(a.ndim, b.ndim) >= 2 and max(a.ndim, b.ndim) == out.ndim <= 3 and a.shape[-1]):
+        return None
+    if out.ndim == 2 and 1 in out.shape and not reproducible:
+        return None
+    return compiled(a, b, out, strided=True) if out.shape[-1] == 1 or out.strides[-1] == out.itemsize else None
+
+
+def _as_stacks(a: Array, b: Array, out: Array) -> tuple[Array, ...]:
+    if out.ndim == 2:
+        return a[np.newaxis], b[np.newaxis], out[np.newaxis]
+    return *(np.broadcast_to(matrix, (len(out), *matrix.shape[-2:])) for matrix in (a, b)), out
 
 
 # The sum over the rows of a matrix: the gradient of a bias.
 #
-# On the CPU BLAS has it as the product of ones and the matrix, several times faster than `sum(axis=0)` for a tall one.
+# BLAS has it as the product of ones and the matrix, several times faster than `sum(axis=0)` for a tall one.
 # On a device the CUDA twin, kernels/row_sum.cu, reads each number once, which a product of half types with one row
 # does not promise.
 
@@ -47,12 +111,15 @@ def row_sum(matrix: Array, out: Array, accumulate: bool = False) -> None:
     if xp is not np:
         _on_gpu(matrix, out, accumulate)
         return
+    matrix = widened(matrix)
+    if kernels := compiled(matrix):
+        sums = np.empty((1, matrix.shape[1]))
+        kernels.column_sums(matrix, None, None, sums)
+        out[...] = out + sums[0] if accumulate else sums[0]
+        return
     ones = empty((len(matrix),), matrix.dtype)
     ones[...] = 1
-    if accumulate:
-        out += matmul(ones, matrix, out=empty(out.shape, out.dtype))
-    else:
-        matmul(ones, matrix, out=out)
+    matmul(ones, matrix, out, accumulate)
 
 
 def _on_gpu(matrix: Array, out: Array, accumulate: bool) -> None:

@@ -2,7 +2,7 @@
 
 A window of 2 x 2 is four strided views of the image, so that everything is a few long elementwise passes, over as many
 images at a time as fit the cache. Which place won is kept as one byte for each window; with ties it is the first, and
-the gradient goes to exactly one element.
+the gradient goes to exactly one element. The twins are kernels/max_pool.cu and kernels/native/max_pool.c.
 """
 
 import math
@@ -11,6 +11,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.native import compiled
 from mpitrain.ops.convolution import Window, bordered, pad, parts, places, window_numbers
 from mpitrain.ops.launch import launch, over_rows
 
@@ -23,6 +24,9 @@ def max_pool(x: Array, window: Window) -> tuple[Array, Array]:
     y, winner = empty(shape, x.dtype, xp), empty(shape, np.uint8, xp)
     if xp is not np:
         _launch("max_pool", (x, y, winner), y, window, x.shape)
+        return y, winner
+    if window.dilation == (1, 1) and (kernels := compiled(x)):
+        kernels.max_pool(x, y, winner, _numbers(window))
         return y, winner
     with np.errstate(invalid="ignore"):  # Of all types only bfloat16 complains of comparing what is not a number.
         for images in parts(x, TILE):
@@ -46,6 +50,9 @@ def max_pool_gradient(dy: Array, winner: Array, window: Window, shape: tuple[int
     if xp is not np:
         _launch("max_pool_gradient", (dy, winner, dx), dx, window, shape)
         return dx
+    if window.dilation == (1, 1) and (kernels := compiled(dy)):
+        kernels.max_pool_gradient(dx, dy, winner, _numbers(window))
+        return dx
     _, height, width, _ = shape
     # Then every pixel belongs to one window: write each once.
     side_by_side = window == Window(window.kernel, window.kernel) and not (
@@ -66,6 +73,10 @@ def max_pool_gradient(dy: Array, winner: Array, window: Window, shape: tuple[int
             place += np.multiply(part, mark, out=term)
         dx[images] = within
     return dx
+
+
+def _numbers(window: Window) -> Array:
+    return np.array(window.kernel + window.stride + window.padding, np.int64)
 
 
 def _launch(kernel: str, arrays: tuple[Array, ...], result: Array, window: Window, images: tuple[int, ...]) -> None:

@@ -2,24 +2,28 @@
 
 No square of a float32 overflows in float64, so a vector of float32 or of a half type has a finite sum exactly if all
 its elements are finite.
+
+On the host the order of the sum is fixed, so that all replicas clip by the same bits. A tile is a matrix of 256
+columns. Each column is summed from top to bottom. Then the right half of the sums is added to the left, until one is
+left. The tiles are added in their order. kernels/native/norm.c does the same.
 """
 
 import math
+import operator
 from collections.abc import Sequence
+from functools import reduce
 from typing import Any
 
 import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.ops.cast import widened
+from mpitrain.native import compiled
+from mpitrain.ops.cast import for_kernel, widened
 from mpitrain.ops.launch import NULL, THREADS, launch
 
-# Elements. BLAS sums a tile of float32 in float32, which costs a fifth of converting it; all terms have one sign, so
-# within a tile that loses no more than the last bits.
-TILE = 1 << 15
-SMALLEST = 1e-30  # a tile's sum below which squares may have been too small for float32
-
+TILE = 1 << 16  # elements
+COLUMNS = 256
 
 BLOCKS = 1024  # at most, on any device, so that all devices add up alike
 
@@ -33,8 +37,18 @@ def sum_of_squares(vector: Array) -> Array:
         name = f"sum_of_squares_{vector.dtype.name}"
         launch(xp, "norm.cu", name, blocks, THREADS, (vector, partial, np.int64(len(vector))))
         return add_partial(partial)[0]
-    with np.errstate(over="ignore", under="ignore", invalid="ignore"):
-        return np.array([math.fsum(_tile(vector[i : i + TILE]) for i in range(0, len(vector), TILE))])
+    if kernels := compiled(halves=(vector,)):
+        sums = np.empty(-(-len(vector) // TILE))
+        kernels.sum_of_squares(for_kernel(vector), sums)
+    else:
+        with np.errstate(over="ignore", under="ignore", invalid="ignore"):
+            sums = np.array([_tile(vector[start : start + TILE]) for start in range(0, len(vector), TILE)])
+    return np.array([add_tiles(sums)])
+
+
+def add_tiles(sums: np.ndarray) -> float:
+    """Add the sums of tiles one after the other."""
+    return reduce(operator.add, sums.tolist(), 0.0)
 
 
 def sums_of_squares(vector: Array, spans: Sequence[slice]) -> Array:
@@ -56,12 +70,13 @@ def add_partial(partial: Array, ranges: Array | None = None) -> Array:
 
 
 def _tile(part: Array) -> float:
-    part = widened(part)
-    total = float(part @ part)
-    if SMALLEST < total < math.inf:
-        return total
-    wide = part.astype(np.float64)
-    return float(wide @ wide)
+    squares = empty((-(-len(part) // COLUMNS) * COLUMNS,), np.float64)
+    squares[: len(part)] = widened(part)
+    squares[len(part) :] = 0
+    sums = np.square(squares, out=squares).reshape(-1, COLUMNS).sum(axis=0)
+    while len(sums) > 1:
+        sums = sums[: len(sums) // 2] + sums[len(sums) // 2 :]
+    return float(sums[0])
 
 
 def clip_factor(squares: Array, limit: float, scale: float) -> tuple[Any, Any]:

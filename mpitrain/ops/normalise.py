@@ -9,7 +9,8 @@ With h = (x - mean) rstd, the row before gain and bias, and s = dy gain:
     dx = rstd (s - mean(s) - h mean(s h)),          without mean(s) for the RMS norm
     dgain = sum over rows of dy h,  dbias = sum over rows of dy
 
-On the CPU tiles of rows go through all passes while they are in the cache. The CUDA twin is kernels/layer_norm.cu.
+In NumPy tiles of rows go through all passes while they are in the cache. The twins are kernels/layer_norm.cu and
+kernels/native/layer_norm.c.
 """
 
 from types import ModuleType
@@ -19,6 +20,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.launch import NULL, in_packs, launch, units_of
 
@@ -55,6 +57,9 @@ def normalise(
         arrays = (x, gain, _or_null(bias), y, _or_null(mean), rstd)
         _launch_on_rows(xp, "forward", x, (*arrays, np.int64(rows), np.int32(width), wide.type(eps)))
         return y, mean, rstd
+    if kernels := compiled(x, gain, bias):
+        kernels.layer_norm(x, gain, bias, y, mean, rstd, eps)
+        return y, mean, rstd
     gain, bias = gain.astype(wide, copy=False), None if bias is None else bias.astype(wide, copy=False)
     average = np.full(width, 1 / width, wide)
     for tile in _tiles(rows, width):
@@ -87,6 +92,10 @@ def normalise_backward(
     rows, width = x.shape
     wide = rstd.dtype
     dx = empty(x.shape, x.dtype) if of_input else None
+    if kernels := compiled(x, mean, rstd, gain, dy):
+        sums = np.empty((2, width))
+        kernels.layer_norm_backward(x, mean, rstd, gain, dy, dx, sums)
+        return Slopes(dx, *sums.astype(wide)) if of_weights else Slopes(dx, None, None)
     dgain, dbias = (np.zeros(width, wide) if of_weights else None for _ in range(2))
     gain, average = gain.astype(wide, copy=False), np.full(width, 1 / width, wide)
     height = min(rows, max(1, TILE // width))

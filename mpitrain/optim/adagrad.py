@@ -41,6 +41,10 @@ class Adagrad(Optimiser):
             vectors, numbers = (self.values, gradients, (self.total,), copy), (lr, self.eps, self.weight_decay)
             flat.launch_step("adagrad", *vectors, self.decayed, numbers, scale)
             return
+        if step := flat.compiled_step(self.values, gradients, scale, copy, self.total):
+            for part, decays in self.decayed.cover():
+                step.run("adagrad", part, (self.weight_decay if decays else 0, lr, self.eps))
+            return
         rate, floor, decay = flat.scalars(self.values.dtype, lr, self.eps, self.weight_decay)
         for tile, value, slope, (out, move) in flat.walk(self.values, gradients, scale, copy):
             total = self.total[tile]

@@ -92,10 +92,14 @@ class Adam(Optimiser):
         flat.check_vectors(values, gradients, copy)
         corrected = corrections(int(self.steps), lr, self.betas, self.eps)
         shrinking = 1 - lr * self.weight_decay
+        decays = (0.0, shrinking) if self.decoupled else (self.weight_decay, 1.0)
         if namespace(values) is not np:
-            decays = (0.0, shrinking) if self.decoupled else (self.weight_decay, 1.0)
             numbers = (*shares(self.betas), *corrected, *decays)
             flat.launch_step("adamw", values, gradients, (mean, square), copy, decayed, numbers, scale)
+            return
+        if step := flat.compiled_step(values, gradients, scale, copy, mean, square):
+            for span, inside in decayed.cover():
+                step.run("adam", span, (*(decays if inside else (0, 1)), *corrected, *shares(self.betas)))
             return
         own = flat.scalars(values.dtype, *shares(self.betas))
         rate, floor, decay, shrink = flat.scalars(values.dtype, *corrected, self.weight_decay, shrinking)

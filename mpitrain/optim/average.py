@@ -35,6 +35,9 @@ class Average:
             args = (self.average, values, take, np.int64(count))
             launch(xp, "average.cu", f"average_{values.dtype}", blocks(values, -(-count // each)), THREADS, args)
             return
+        if step := flat.compiled_step(self.average, values, 1.0, None, self.average):
+            step.run("average", slice(None), (take,))
+            return
         scratch = empty((flat.tile_of(len(values)),), values.dtype)
         for tile in flat.tiles(len(values)):
             own = self.average[tile]

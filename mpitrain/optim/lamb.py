@@ -25,7 +25,7 @@ from mpitrain.memory import empty
 from mpitrain.ops import flat
 from mpitrain.ops.flat import OUTSIDE, Layers, Reduce, ratios, summed
 from mpitrain.ops.launch import NULL, THREADS, launch
-from mpitrain.ops.norm import add_partial, sum_of_squares
+from mpitrain.ops.norm import TILE, add_partial, add_tiles, sum_of_squares
 from mpitrain.optim.adam import Adam, corrections, direction, shares, take
 
 
@@ -55,13 +55,16 @@ class LAMB(Adam):
         if namespace(self.values) is not np:
             self._step_on_device(gradients, lr, scale, copy)
             return
+        if step := flat.compiled_step(self.values, gradients, scale, copy, self.mean, self.square):
+            self._step_compiled(step, lr)
+            return
         dtype, layers = self.values.dtype, self.layers
         own = flat.scalars(dtype, *shares(self.betas))
         numbers = flat.scalars(dtype, *corrections(int(self.steps), 1.0, self.betas, self.eps), self.weight_decay)
         (factor,) = flat.scalars(dtype, scale)
-        scratch = empty((2, min(flat.TILE, len(self.values))), dtype)
+        scratch = empty((2, min(TILE, len(self.values))), dtype)
         sums = np.zeros((2, len(layers)))
-        for tile, layer in layers.chunks(flat.TILE):
+        for tile, layer in layers.chunks(TILE):
             value, mean, square = self.values[tile], self.mean[tile], self.square[tile]
             move, spare = scratch[:, : len(value)]
             take(flat.read(gradients[tile], factor, move), mean, square, own, spare)
@@ -69,7 +72,7 @@ class LAMB(Adam):
                 _move(value, mean, square, numbers, True, move, spare)
                 sums[:, layer] += sum_of_squares(value)[0], sum_of_squares(move)[0]
         ratio = ratios(*np.sqrt(summed(sums, self.reduce)))
-        for tile, layer in layers.chunks(flat.TILE):
+        for tile, layer in layers.chunks(TILE):
             value, inside = self.values[tile], layer != OUTSIDE
             move, spare = scratch[:, : len(value)]
             _move(value, self.mean[tile], self.square[tile], numbers, inside, move, spare)
@@ -78,6 +81,19 @@ class LAMB(Adam):
             np.subtract(value, move, out=value)
             if copy is not None:
                 copy[tile] = value
+
+    def _step_compiled(self, step: flat.CompiledStep, lr: float) -> None:
+        corrected = corrections(int(self.steps), 1.0, self.betas, self.eps)
+        sums, without_copy = np.zeros((2, len(self.layers))), step._replace(copy=None)
+        for part, layer in self.layers.whole():
+            tiles = np.empty((-(-(part.stop - part.start) // TILE), 2))
+            without_copy.run("lamb_moments", part, (self.weight_decay, *corrected, *shares(self.betas)), tiles)
+            if layer != OUTSIDE:
+                sums[:, layer] = add_tiles(tiles[:, 0]), add_tiles(tiles[:, 1])
+        ratio = ratios(*np.sqrt(summed(sums, self.reduce)))
+        for part, layer in self.layers.whole():
+            decay, rate = (0, lr) if layer == OUTSIDE else (self.weight_decay, lr * ratio[layer])
+            step.run("lamb", part, (decay, *corrected, rate))
 
     def _step_on_device(self, gradients: Array, lr: float, scale: float | Array, copy: Array | None) -> None:
         values, xp = self.values, namespace(self.values)

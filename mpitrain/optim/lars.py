@@ -59,6 +59,11 @@ class LARS(Optimiser):
         lengths, slopes = np.sqrt(summed(sums, self.reduce))
         keep, factor = flat.scalars(dtype, self.momentum, scale)
         ratio = ratios(self.trust * lengths, slopes * factor.item() + self.weight_decay * lengths)
+        if step := flat.compiled_step(self.values, gradients, scale, copy, self.velocity):
+            for part, layer in self.layers.whole():
+                numbers = (0, lr) if layer == OUTSIDE else (self.weight_decay, lr * ratio[layer])
+                step.run("lars", part, (*numbers, self.momentum))
+            return
         scratch = empty((2, min(flat.TILE, len(self.values))), dtype)
         for tile, layer in self.layers.chunks(flat.TILE):
             value, speed = self.values[tile], self.velocity[tile]

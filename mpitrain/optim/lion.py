@@ -41,6 +41,10 @@ class Lion(Optimiser):
         if namespace(self.values) is not np:
             flat.launch_step("lion", self.values, gradients, (self.mean,), copy, self.decayed, numbers, scale)
             return
+        if step := flat.compiled_step(self.values, gradients, scale, copy, self.mean):
+            for part, decays in self.decayed.cover():
+                step.run("lion", part, (numbers[5] if decays else 1, lr, *numbers[:4]))
+            return
         blend, mix, keep, take, rate, shrink = flat.scalars(self.values.dtype, *numbers)
         for tile, value, slope, (_, move, spare) in flat.walk(self.values, gradients, scale, copy, spares=3):
             mean = self.mean[tile]

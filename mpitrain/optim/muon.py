@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from mpitrain.array import Array, namespace
 from mpitrain.ops.flat import Spans
+from mpitrain.ops.matmul import reproducible_product
 from mpitrain.optim.adam import AdamW
 from mpitrain.optim.optimiser import check_below_one
 
@@ -31,8 +32,8 @@ def orthogonal(matrix: Array, steps: int = 5) -> Array:
     x = matrix.T if matrix.shape[0] > matrix.shape[1] else matrix
     x = x / (namespace(x).sqrt((x * x).sum()) + matrix.dtype.type(1e-7))
     for _ in range(steps):
-        squares = x @ x.T
-        x = a * x + (b * squares + c * (squares @ squares)) @ x
+        squares = reproducible_product(x, x.T)
+        x = a * x + reproducible_product(b * squares + c * reproducible_product(squares, squares), x)
     return x.T if matrix.shape[0] > matrix.shape[1] else x
 
 

@@ -19,6 +19,7 @@ from mpitrain.engines.agreement import rows
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.compress import Quantised, Signs, dequantise, pack_signs, quantise, top_k, unpack_signs
 from mpitrain.ops.dropout import philox_key
+from mpitrain.ops.matmul import matmul, reproducible_product
 from mpitrain.world import World
 
 
@@ -172,7 +173,7 @@ class PowerSGD(Compressor):
         numbers = packed.view(np.float32)
         lefts, rights = numbers[: numbers.size - self.rights.size], numbers[numbers.size - self.rights.size :]
         for (span, _), left, right in zip(self.matrices, self._cut(lefts, 0), self._cut(rights, 1), strict=True):
-            out[span] += np.float32(factor) * (left @ right.T).ravel()
+            out[span] += np.float32(factor) * reproducible_product(left, right.T).ravel()
         for span, sent in self._as_they_are(lefts):
             out[span] += np.float32(factor) * sent
 
@@ -185,7 +186,7 @@ class PowerSGD(Compressor):
             rows = max(1, TILE // shape[1])  # so many at a time stay in the cache
             for start in range(0, shape[0], rows):
                 part = slice(start, start + rows)
-                np.matmul(left[part], right.T, out=product[part])
+                matmul(left[part], right.T, product[part], reproducible=True)
                 rest[part] -= product[part]
         for span, sent in self._as_they_are(lefts):
             mean[span], vector[span] = sent, 0
@@ -199,11 +200,13 @@ class PowerSGD(Compressor):
     def _factors(self, vector: Array, combined: Callable[[Array], Array]) -> tuple[Array, Array]:
         """All left ones, with what is no matrix behind them, and all right ones."""
         pairs = [vector[span].reshape(shape) for span, shape in self.matrices]
-        lefts = [matrix @ right for matrix, right in zip(pairs, self._cut(self.rights, 1), strict=True)]
+        lefts = [
+            reproducible_product(matrix, right) for matrix, right in zip(pairs, self._cut(self.rights, 1), strict=True)
+        ]
         flat = combined(np.concatenate([*(left.ravel() for left in lefts), *(vector[span] for span in self.others)]))
         for left in self._cut(flat, 0):
             left[...] = np.linalg.qr(left)[0]
-        rights = [matrix.T @ left for matrix, left in zip(pairs, self._cut(flat, 0), strict=True)]
+        rights = [reproducible_product(matrix.T, left) for matrix, left in zip(pairs, self._cut(flat, 0), strict=True)]
         self.rights = combined(np.concatenate([right.ravel() for right in rights]) if rights else self.rights)
         return flat, self.rights
 

@@ -13,6 +13,8 @@ import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data import share
+from mpitrain.engines.agreement import distinct_texts
+from mpitrain.engines.cores import product_arithmetic
 from mpitrain.errors import UsageError
 from mpitrain.ops.norm import sum_of_squares
 from mpitrain.optim import Average, Clipped, LossScale, Optimiser, clip_norm
@@ -63,6 +65,8 @@ class Update:
             options["weights"] = [own(slot.span) for slot in weights]
         if "matrices" in takes:
             options |= self._matrices(portion, own, gathered)
+            if namespace(values) is np:
+                _check_same_products(world)
         self.optimiser = optimiser(values, **options)
         self.average = Average(values, average) if average else None
         self.loss_scale = LossScale() if scaled else None
@@ -124,7 +128,7 @@ class Update:
         return True
 
     def _clipped(self, gradients: Array) -> Clipped:
-        """Where it matters to the last bit, each rank takes the norm of a share: unlike processors sum unlike."""
+        """Take the norm. If it clips, each rank sums a share: that is quicker, and GPUs sum in another order."""
         world, scale = self.world, 1 / self.scale
         if self.part is not None or self.within is not None:
             return clip_norm(gradients, self.clip, scale, partial(self._everyones, gradients))
@@ -158,6 +162,16 @@ class Update:
             self.average.load_state(_below("average", state))
         if self.loss_scale is not None:
             self.loss_scale = self.loss_scale.from_state(_below("loss_scale", state))
+
+
+def _check_same_products(world: World) -> None:
+    """Raise UsageError if the ranks would round Muon's products differently. Collective."""
+    if len(ways := distinct_texts(world, product_arithmetic())) > 1:
+        raise UsageError(
+            f"--optimiser muon: ranks multiply matrices in different ways ({'; '.join(ways)}), so their replicas would "
+            f"drift apart: expected compiled kernels on all ranks (see mpitrain doctor), or nodes of one kind",
+            agreed=True,
+        )
 
 
 def _below(part: str, state: Mapping[str, Array]) -> dict[str, Array]:

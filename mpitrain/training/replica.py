@@ -9,9 +9,11 @@ from mpitrain.data.samples import Inputs
 from mpitrain.device import Device
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Task
+from mpitrain.nn.container import Sequential
 from mpitrain.nn.cost import cost
-from mpitrain.nn.layer import Call
-from mpitrain.nn.loss import Scored
+from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.linear import Linear
+from mpitrain.nn.loss import Scored, softmax_cross_entropy
 from mpitrain.nn.recompute import recomputed
 from mpitrain.parallel.portion import Portion
 
@@ -29,6 +31,13 @@ def _cast(inputs: Any, dtype: np.dtype) -> Any:
     return inputs.astype(dtype, copy=False) if inputs.dtype.kind == "f" else inputs
 
 
+def _forgets_result(layer: Layer) -> bool:
+    """Return whether the result is known to be an array of its own that no backward needs."""
+    while type(layer) is Sequential and layer.layers:
+        *_, layer = layer.layers.values()
+    return type(layer) is Linear and layer.activation == "identity"
+
+
 class Replica:
     """A rank's portion of the network on `values`, a flat vector that a strategy keeps; `buffers` are what its layers
     keep."""
@@ -36,6 +45,7 @@ class Replica:
     def __init__(self, portion: Portion, task: Task, values: Array, device: Device):
         self.portion, self.model, self.layout = portion, portion.model, portion.layout
         self.device, self.task, self.values = device, task, values
+        self._may_overwrite = _forgets_result(self.model)
         self.buffers = device.xp.empty(self.layout.buffer_count, np.float32)
         self.layout.initialise_buffers(self.buffers)
 
@@ -72,6 +82,8 @@ class Replica:
         """That of the task, whose gradient is multiplied by `scale`, for targets on the host. `UsageError` if the last
         layer does not fit them."""
         try:
+            if self._may_overwrite and self.task.loss is softmax_cross_entropy:
+                return softmax_cross_entropy(output, self.device.array(targets), scale, in_place=True)
             return self.task.loss(output, self.device.array(targets), scale)
         except ValueError as error:
             raise UsageError(f"the last layer does not fit the data: {error}") from error

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from mpitrain.nn import GELU, Layout, Linear, ReLU, Sequential, Sigmoid, SiLU, Tanh
 from mpitrain.nn.initialise import he_normal
-from mpitrain.nn.linear import FEW_ROWS
+from mpitrain.ops.matmul import FEW_ROWS
 
 sides = st.integers(1, 5)
 LAYERS = {"relu": ReLU, "gelu": GELU, "silu": SiLU, "tanh": Tanh, "sigmoid": Sigmoid}

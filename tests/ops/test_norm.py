@@ -11,14 +11,13 @@ from mpitrain.ops.norm import sum_of_squares, sums_of_squares
 
 
 @pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16, np.float32, np.float64])
-@pytest.mark.parametrize("count", [0, 1, 3, 1003])
-def test_it_is_the_sum_of_squares(monkeypatch, dtype, count):
-    monkeypatch.setattr(norm, "TILE", 64)
+@pytest.mark.parametrize("count", [0, 1, 3, 1003, 2 * norm.TILE + 1])
+def test_it_is_the_sum_of_squares(dtype, count):
     vector = np.random.default_rng(0).standard_normal(count).astype(dtype)
     exact = math.fsum(float(number) ** 2 for number in vector)
     found = sum_of_squares(vector)
     assert found.shape == (1,) and found.dtype == np.float64
-    assert found[0] == pytest.approx(exact, rel=1e-12 if dtype == np.float64 else 1e-6)
+    assert found[0] == pytest.approx(exact, rel=1e-12)
 
 
 @pytest.mark.parametrize("size", [1e-30, 4e-23, 1e25])

@@ -10,9 +10,12 @@ import pytest
 from mpitrain.data import Features, load
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import Diverged, UsageError
+from mpitrain.models import CLASSES
+from mpitrain.nn import Flatten, Linear, Sequential
 from mpitrain.training.build import build
 from mpitrain.training.config import Config
 from mpitrain.training.loop import train
+from mpitrain.training.trainer import Trainer
 
 
 @pytest.fixture
@@ -120,3 +123,13 @@ def test_a_model_for_classes_learns_numbers_where_the_data_have_them():
     while trainer.done < trainer.batches.last:
         trainer.step()
     assert trainer.evaluate().score < first.score / 5
+
+
+@pytest.mark.parametrize(("last", "overwritten"), [("identity", True), ("tanh", False)])
+def test_the_gradient_overwrites_logits_that_no_layer_keeps(last, overwritten):
+    model = Sequential(Flatten(), Sequential(Linear(784, 10, activation=last)))
+    trainer = Trainer(SoloWorld(), model, CLASSES, load("fashion"), lr=0.1, global_batch=4)
+    logits = np.zeros((4, 10), np.float32)
+    gradient = trainer.replica.loss(logits, np.arange(4), 1.0).gradient
+    np.testing.assert_allclose(gradient, 0.1 - np.eye(4, 10), atol=1e-7)
+    assert np.shares_memory(gradient, logits) == overwritten

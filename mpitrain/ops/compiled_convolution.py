@@ -1,0 +1,180 @@
+"""Convolutions on the compiled kernels: products of the windows of an image, read where they lie.
+
+The windows are a view (batch, down, across | kernel down, kernel across, channels), and kernels/native/matmul.c takes
+any view for a matrix. So nothing is copied but the images into their border, a few at a time:
+
+    result              windows of x  times  weight
+    weight's gradient   windows of x, transposed,  times  dy
+    input's gradient    windows of dy  times  the weight, flipped
+
+With a stride, each pixel of the input lies under only some places of the kernel. The pixels that share their places are
+a phase, and each phase is a convolution of its own, without a stride. So no zeros are multiplied.
+
+Kernels of 3 x 3 without a stride take fewer products by kernels/native/winograd.c.
+"""
+
+import math
+from collections.abc import Iterator
+from functools import lru_cache
+from itertools import product
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.memory import empty
+from mpitrain.native import kernel_threads
+from mpitrain.ops.convolution import Pair, Window
+
+BORDERED = 1 << 18  # elements of the images that get their border at a time, for each thread
+
+
+def correlate(kernels: Any, x: np.ndarray, weight: np.ndarray, window: Window, bias: np.ndarray | None) -> np.ndarray:
+    """Return the convolution of contiguous images. The number of groups follows from the shapes."""
+    sides = window.sides(x.shape[1:3])
+    y = empty((len(x), *sides, weight.shape[-1]), x.dtype)
+    if _suits_winograd(window, weight, x.shape):
+        kernels.winograd(x, weight, bias, y, *window.padding)
+        return y
+    for images, padded in _bordered(kernels, x, window.padding, window.padding, kernel_threads()):
+        windows = _windows(padded, (0, 0), sides, window.kernel, window.stride, window.dilation)
+        _convolve(kernels, windows, _by_group(weight, x.shape[-1] // weight.shape[2]), bias, y[images])
+    return y
+
+
+def input_gradient(
+    kernels: Any, dy: np.ndarray, weight: np.ndarray, window: Window, shape: tuple[int, ...]
+) -> np.ndarray:
+    """Return the gradient of images of this shape, from the contiguous gradient of the result."""
+    dx = empty(shape, dy.dtype)
+    if _suits_winograd(window, weight, shape):
+        kernels.winograd(dy, weight[::-1, ::-1].swapaxes(2, 3), None, dx, *(2 - side for side in window.padding))
+        return dx
+    downs, acrosses = (_phases(shape[1 + axis], *(option[axis] for option in window)) for axis in (0, 1))
+    if (len(downs), len(acrosses)) != tuple(map(min, window.stride, shape[1:3])):
+        dx[...] = 0  # some pixels lie in no window
+    before, after = zip(_border(downs, dy.shape[1]), _border(acrosses, dy.shape[2]), strict=True)
+    transposed = _by_group(weight, shape[-1] // weight.shape[2]).swapaxes(3, 4)
+    for images, padded in _bordered(kernels, dy, before, after, kernel_threads()):
+        for down, across in product(downs, acrosses):
+            flipped, out = transposed[:, down.places, across.places], dx[images, down.pixels, across.pixels]
+            origin = (before[0] + down.first, before[1] + across.first)
+            windows = _windows(padded, origin, out.shape[1:3], flipped.shape[1:3], (1, 1), (down.apart, across.apart))
+            _convolve(kernels, windows, flipped, None, out)
+    return dx
+
+
+def add_weight_gradient(
+    kernels: Any, x: np.ndarray, dy: np.ndarray, gradient: np.ndarray, window: Window, accumulate: bool
+) -> None:
+    """Overwrite the gradient of the weight, or add to it. All arrays are contiguous."""
+    if _suits_winograd(window, gradient, x.shape):
+        kernels.winograd_weight_gradient(x, dy, gradient, *window.padding, accumulate)
+        return
+    groups = x.shape[-1] // gradient.shape[2]
+    # The parts of the batch cut a sum, so their size must not depend on the threads.
+    for images, padded in _bordered(kernels, x, window.padding, window.padding, threads=1):
+        windows = _windows(padded, (0, 0), dy.shape[1:3], window.kernel, window.stride, window.dilation)
+        adds = accumulate or images.start > 0
+        if groups == x.shape[-1] == dy.shape[-1] > 1:
+            sums = np.empty(windows.shape[3:])
+            kernels.depthwise_weight_gradient(windows, dy[images], sums)
+            gradient[:, :, 0] = gradient[:, :, 0] + sums if adds else sums
+        else:
+            transposed = _by_group(windows, groups).transpose(0, 4, 5, 6, 1, 2, 3)
+            slopes, out = _by_group(dy[images], groups), _by_group(gradient, groups)
+            kernels.matmul(transposed, slopes, out, None, None, 0, adds, False)
+
+
+def _suits_winograd(window: Window, weight: np.ndarray, shape: tuple[int, ...]) -> bool:
+    """Return whether images of this shape have enough channels and pixels to pay for the transforms."""
+    batch, height, width, channels = shape
+    plain = (window.kernel, window.stride, window.dilation) == ((3, 3), (1, 1), (1, 1)) and weight.shape[2] == channels
+    least_pixels = max(256, 2 * max(weight.shape[2:]))
+    return plain and min(weight.shape[2:]) >= 16 and min(height, width) >= 4 and batch * height * width >= least_pixels
+
+
+def _convolve(kernels: Any, windows: np.ndarray, weight: np.ndarray, bias: np.ndarray | None, out: np.ndarray) -> None:
+    """`weight` is (groups, kernel down, kernel across, inputs of a group, outputs of a group)."""
+    groups = len(weight)
+    if groups > 1 and weight.shape[3:] == (1, 1):
+        kernels.depthwise(windows, np.ascontiguousarray(weight[..., 0, 0].transpose(1, 2, 0)), bias, out)
+    else:
+        kernels.matmul(_by_group(windows, groups), weight, _by_group(out, groups), bias, None, 0, False, False)
+
+
+def _by_group(array: np.ndarray, groups: int) -> np.ndarray:
+    """Return the view (groups, ..., channels of a group) of (..., channels)."""
+    if groups == 1:
+        return array[np.newaxis]
+    return np.moveaxis(array.reshape(*array.shape[:-1], groups, -1), -2, 0)
+
+
+def _windows(
+    images: np.ndarray, origin: Pair, sides: tuple[int, ...], kernel: tuple[int, ...], stride: Pair, dilation: Pair
+) -> np.ndarray:
+    """Return the view (batch, *sides, *kernel, channels) of contiguous images; NumPy checks that it lies inside."""
+    batch, height, width, channels = images.shape
+    pixel = channels * images.itemsize
+    row = width * pixel
+    strides = (
+        height * row,
+        row * stride[0],
+        pixel * stride[1],
+        row * dilation[0],
+        pixel * dilation[1],
+        images.itemsize,
+    )
+    return np.ndarray(
+        (batch, *sides, *kernel, channels), images.dtype, images, origin[0] * row + origin[1] * pixel, strides
+    )
+
+
+def _bordered(
+    kernels: Any, x: np.ndarray, before: tuple[int, ...], after: tuple[int, ...], threads: int
+) -> Iterator[tuple[slice, np.ndarray]]:
+    """Yield parts of the batch, and their images with zeros around them. Each is valid until the next is asked for."""
+    if not any(before + after):
+        yield slice(0, len(x)), x
+        return
+    shape = (before[0] + x.shape[1] + after[0], before[1] + x.shape[2] + after[1], x.shape[3])
+    parts = math.ceil(len(x) / max(1, threads * BORDERED // math.prod(shape)))
+    padded = empty((math.ceil(len(x) / parts), *shape), x.dtype)
+    for start in range(0, len(x), len(padded)):
+        images = slice(start, start + len(padded))
+        part = padded[: len(x) - start]
+        kernels.pad(x[images], part, *before)
+        yield images, part
+
+
+class Phase(NamedTuple):
+    """Along one axis: the `pixels` of the input that lie under the same `places` of the kernel.
+
+    The first pixel gets its gradient from the results `first`, `first + apart`, ...; each further pixel from those one
+    further on. `last` is the last result that any of them asks for. Both may lie outside the result.
+    """
+
+    pixels: slice
+    places: slice
+    first: int
+    apart: int
+    last: int
+
+
+@lru_cache(maxsize=256)
+def _phases(side: int, kernel: int, stride: int, padding: int, dilation: int) -> tuple[Phase, ...]:
+    """Return the phases of an axis of `side` pixels, without those that lie under no place."""
+    phases, common = [], math.gcd(stride, dilation)
+    for pixel in range(min(stride, side)):
+        # Window w has place p at pixel w * stride + p * dilation - padding.
+        places = [place for place in range(kernel) if (pixel + padding - place * dilation) % stride == 0]
+        if places:
+            first, last = ((pixel + padding - place * dilation) // stride for place in (places[-1], places[0]))
+            backwards = slice(places[-1], None, -(stride // common))
+            last += (side - 1 - pixel) // stride
+            phases.append(Phase(slice(pixel, None, stride), backwards, first, dilation // common, last))
+    return tuple(phases)
+
+
+def _border(phases: tuple[Phase, ...], results: int) -> Pair:
+    """Return how many zeros the phases read before and after so many results."""
+    return max([0, *(-phase.first for phase in phases)]), max([0, *(phase.last + 1 - results for phase in phases)])

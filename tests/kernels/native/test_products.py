@@ -1,0 +1,162 @@
+"""The compiled matrix product, convolutions and attention, against NumPy in float64."""
+
+import ml_dtypes
+import numpy as np
+import pytest
+from hypothesis import assume, given, settings
+from hypothesis import strategies as st
+from kernel_paths import LAYOUTS, POSITIVE, SIZES, compare, every_path, forced, laid_out
+
+from mpitrain.ops import compiled_convolution
+from mpitrain.ops.attention import attention, attention_backward
+from mpitrain.ops.bias_activation import keeps_slope
+from mpitrain.ops.convolution import Window
+from mpitrain.ops.correlation import add_weight_gradient, correlate, input_gradient
+from mpitrain.ops.matmul import linear, matmul
+
+pytestmark = [pytest.mark.kernels, every_path]
+
+ACTIVATIONS = ["identity", "relu", "gelu", "silu", "tanh", "sigmoid"]
+
+
+def product(rows, depth, columns, layouts=("plain",) * 3, accumulate=False, stack=()):
+    def compute(draw):
+        arrays = draw(*stack, rows, depth), draw(*stack, depth, columns), draw(*stack, rows, columns)
+        return [matmul(*map(laid_out, arrays, layouts), accumulate)]
+
+    return compute
+
+
+@settings(max_examples=150)
+@given(SIZES, SIZES, SIZES, st.tuples(LAYOUTS, LAYOUTS, LAYOUTS), st.booleans(), st.sampled_from([(), (), (0,), (3,)]))
+def test_a_product_of_any_shape_and_layout(path, rows, depth, columns, layouts, accumulate, stack):
+    compare(path, product(rows, depth, columns, layouts, accumulate, stack))
+
+
+@pytest.mark.parametrize("layouts", [("plain", "plain"), ("transposed", "plain"), ("plain", "transposed")])
+@pytest.mark.parametrize(
+    "shape", [(2111, 37, 67), (131, 701, 541), (53, 1301, 1031), (37, 10007, 19), (2, 50021, 2), (173, 1601, 181)]
+)
+def test_products_of_several_blocks_and_of_a_shared_depth(path, shape, layouts):
+    for accumulate in (False, True):
+        assert compare(path, product(*shape, (*layouts, "rows apart"), accumulate)) == {"matmul"}
+
+
+def test_a_matrix_times_a_stack(path):
+    assert compare(path, lambda draw: [matmul(draw(1, 49), draw(5, 49, 19), draw(5, 1, 19))]) == {"matmul"}
+
+
+@pytest.mark.parametrize("activation", ACTIVATIONS)
+@pytest.mark.parametrize("shape", [(7, 5, 3), (53, 701, 541), (13, 1601, 17)])
+def test_bias_and_activation_in_the_same_pass(path, shape, activation):
+    rows, depth, columns = shape
+
+    def compute(draw):
+        slope = draw(rows, columns) if keeps_slope(activation) else None
+        weight = draw(depth, columns) / 16
+        y = linear(draw(rows, depth), weight, draw(columns), activation, draw(rows, columns), slope)
+        return [y] if slope is None else [y, slope]
+
+    assert compare(path, compute) == {"matmul"}
+
+
+@pytest.mark.parametrize("dtype", [np.float16, ml_dtypes.bfloat16])
+def test_half_types_are_summed_in_float32(path, dtype):
+    a, b = np.ones((3, 4096), dtype), np.ones((5, 4096), dtype)
+    with forced(path) as called:
+        assert (matmul(a, b.T, np.zeros((3, 5), dtype)) == 4096).all()  # a half type would stop at 2048 or 256
+    assert called == {"cast", "matmul"}
+
+
+def test_nan_stays_in_its_row(path):
+    a = np.ones((7, 9), np.float32)
+    a[6, 8] = np.nan
+    with forced(path):
+        found = linear(a, np.ones((9, 5), np.float32), None, "relu", np.zeros((7, 5), np.float32))
+    np.testing.assert_array_equal(found, [[9] * 5] * 6 + [[np.nan] * 5])
+
+
+def convolution(images, outputs, window, groups=1, layout="plain", accumulate=False):
+    def compute(draw):
+        x, weight = laid_out(draw(*images), layout), draw(*window.kernel, images[3] // groups, outputs)
+        y = correlate(x, weight, window, groups, draw(outputs))
+        dy, gradient = laid_out(draw(*y.shape), layout), draw(*weight.shape)
+        add_weight_gradient(x, dy, gradient, window, groups, accumulate)
+        return y, input_gradient(dy, weight, window, groups, x.shape), gradient
+
+    return compute
+
+
+def pairs(least, most):
+    return st.tuples(st.integers(least, most), st.integers(least, most))
+
+
+@settings(max_examples=150)
+@given(
+    batch=st.sampled_from([0, 1, 2, 3]),
+    image=pairs(1, 11),
+    window=st.builds(Window, pairs(1, 4), pairs(1, 4), pairs(0, 3), pairs(1, 3)),
+    groups=st.sampled_from([1, 1, 2, 19]),
+    channels=st.tuples(*[st.sampled_from([1, 1, 3, 17])] * 2),
+    layout=LAYOUTS,
+    accumulate=st.booleans(),
+)
+def test_a_convolution_with_any_window(path, batch, image, window, groups, channels, layout, accumulate):
+    assume(all(image[axis] + 2 * window.padding[axis] >= window.reach[axis] for axis in (0, 1)))
+    images = (batch, *image, groups * channels[0])
+    called = compare(path, convolution(images, groups * channels[1], window, groups, layout, accumulate))
+    assert not batch or called & {"matmul", "depthwise"}
+
+
+@pytest.mark.parametrize(("groups", "kernels"), [(1, {"matmul"}), (24, {"depthwise", "depthwise_weight_gradient"})])
+def test_a_batch_that_gets_its_border_in_parts(path, groups, kernels, monkeypatch):
+    monkeypatch.setattr(compiled_convolution, "BORDERED", 60_000)
+    assert compare(path, convolution((7, 29, 31, 24), 24, Window.of(5, 2, 2), groups)) == {"pad", *kernels}
+
+
+@settings(max_examples=25)
+@given(pairs(4, 15), pairs(0, 3), st.tuples(*[st.sampled_from([16, 17, 48, 67, 131])] * 2), st.booleans())
+def test_winograd(path, image, padding, channels, accumulate):
+    images = (-(-263 // (image[0] * image[1])), *image, channels[0])
+    called = compare(path, convolution(images, channels[1], Window((3, 3), padding=padding), accumulate=accumulate))
+    assert called == {"winograd", "winograd_weight_gradient"}
+
+
+@pytest.mark.parametrize("accumulate", [False, True])
+def test_winograd_sums_many_patches_in_parts(path, accumulate):
+    called = compare(path, convolution((11, 29, 27, 17), 19, Window.of(3, 1, 1), accumulate=accumulate))
+    assert called == {"winograd", "winograd_weight_gradient"}
+
+
+def attending(batch, queries, keys, heads, width, causal, masked):
+    def compute(draw):
+        q, dq = draw(2, batch, queries, heads, width)
+        k, v, dk, dv = np.moveaxis(draw(batch, keys, 4, heads, width), 2, 0)
+        mask = draw(batch, keys) > 0 if masked else None
+        if masked and batch:
+            mask[0] = False  # no query of this sample sees a key
+        y, logsumexp = attention(q, k, v, width**-0.5, causal, mask)
+        attention_backward(q, k, v, y, logsumexp, draw(*y.shape), (dq, dk, dv), width**-0.5, causal, mask)
+        return y, logsumexp, dq, dk, dv
+
+    return compute
+
+
+@settings(max_examples=60)
+@given(
+    st.integers(0, 2),
+    POSITIVE,
+    st.sampled_from([0, 0, 1, 37]),
+    st.integers(1, 3),
+    POSITIVE,
+    st.booleans(),
+    st.booleans(),
+)
+def test_attention_of_any_shape(path, batch, queries, more_keys, heads, width, causal, masked):
+    called = compare(path, attending(batch, queries, queries + more_keys, heads, width, causal, masked))
+    assert not batch or called == {"attention", "attention_backward"}
+
+
+@pytest.mark.parametrize(("queries", "keys", "causal"), [(601, 601, True), (131, 7, False), (1, 1031, True)])
+def test_attention_to_long_and_short_sequences(path, queries, keys, causal):
+    assert compare(path, attending(2, queries, keys, 2, 24, causal, True)) == {"attention", "attention_backward"}
