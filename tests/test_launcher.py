@@ -1,5 +1,7 @@
 """How `mpitrain run` decides: every case as data, no launcher needed."""
 
+from dataclasses import replace
+
 import pytest
 from refusals import refused
 
@@ -71,6 +73,23 @@ def test_plan(where, environment, ranks, command, needs, why):
     assert launch.why == why
 
 
+@pytest.mark.parametrize(
+    ("where", "environment", "ranks", "options"),
+    [
+        (machine(OPENMPI, cores=16), {}, 1, "--bind-to none"),
+        (machine(OPENMPI, cores=16), {}, 3, "--map-by slot:PE=5"),
+        (machine(OPENMPI, cores=16), {}, 9, ""),
+        (replace(machine(OPENMPI, cores=16), confined=True), {}, 3, "--bind-to none"),
+        (machine(OPENMPI, cores=16), {"PRTE_MCA_hwloc_default_binding_policy": "numa"}, 2, ""),
+        (machine(OPENMPI, cores=16), JOB | {"SLURM_CPUS_PER_TASK": "2"}, 6, "--bind-to none"),
+        (machine(MPICH, cores=16), {}, 2, ""),
+    ],
+)
+def test_each_rank_gets_its_share_of_the_cores(where, environment, ranks, options):
+    command = plan(environment, where, ranks, PROGRAM).command
+    assert command == ("/venv/bin/mpirun", "-n", str(ranks), *options.split(), *PROGRAM)
+
+
 NODES = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "3", "SLURM_CPUS_ON_NODE": "16"}
 
 
@@ -78,7 +97,7 @@ NODES = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "3", "SLURM_CPUS_ON_NODE": 
     ("where", "command"),
     [
         (machine(OPENMPI, slurm_kinds=["pmix"]), "srun --mpi=pmix --cpus-per-task=4 --ntasks-per-node=4 -n 12"),
-        (machine(OPENMPI), "/venv/bin/mpirun -n 12 --map-by ppr:4:node"),
+        (machine(OPENMPI), "/venv/bin/mpirun -n 12 --map-by ppr:4:node --bind-to none"),
         (machine(MPICH), "/venv/bin/mpirun -n 12 -ppn 4"),
     ],
 )
@@ -91,7 +110,7 @@ def test_so_many_ranks_on_each_node_that_the_job_got(where, command):
 def test_ranks_that_survive_need_mpirun():
     """Also in a SLURM job."""
     launch = plan(NODES, machine(OPENMPI, slurm_kinds=["pmix"]), None, PROGRAM, per_node=4, survive=True)
-    options = ("--with-ft", "ulfm", "-n", "12", "--map-by", "ppr:4:node")
+    options = ("--with-ft", "ulfm", "-n", "12", "--map-by", "ppr:4:node", "--bind-to", "none")
     assert launch.command == ("/venv/bin/mpirun", *options, *PROGRAM)
     assert launch.environment["MPITRAIN_SURVIVE"] == "1"
     with pytest.raises(UsageError, match="--survive: expected Open MPI's mpirun, found /venv/bin/mpirun"):
@@ -115,7 +134,7 @@ def test_terminal_is_passed_on():
 
 
 def test_printed_command_can_be_pasted():
-    launch = plan({}, machine(OPENMPI), 2, ("python", "-m", "mpitrain", "--run-dir", "my runs"))
+    launch = plan({}, machine(OPENMPI, cores=2), 2, ("python", "-m", "mpitrain", "--run-dir", "my runs"))
     assert str(launch) == (
         "MPITRAIN_TERMINAL=no OMPI_MCA_osc='^ucx' /venv/bin/mpirun -n 2 python -m mpitrain --run-dir 'my runs'"
     )

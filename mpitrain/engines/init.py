@@ -53,9 +53,12 @@ def init(
         )
     if engine == "solo" or (engine == "auto" and launched is None):
         from mpitrain.engines.solo import SoloWorld
+        from mpitrain.launch.launcher import cores
+        from mpitrain.native import kernel_threads, set_kernel_threads
         from mpitrain.tuning.measured import read_tables
 
         read_tables(tuning)  # nothing to choose from it here, but what is wrong with it is said
+        set_kernel_threads(min(cores(), kernel_threads()))
         solo = SoloWorld()
         atexit.register(_as_uncaught, solo.progress.works.raise_unheard)
         return solo
@@ -63,7 +66,7 @@ def init(
 
     limits = starting.limits_of(os.environ, stall_warn, stall_abort)
     starting.asked[:] = [limits]  # before the next line starts MPI
-    from mpitrain.engines.cores import blas_threads, cores_of_rank, limit_blas_threads
+    from mpitrain.engines.cores import cores_of_rank, limit_threads
     from mpitrain.engines.mpi.survivors import end_rank_on_failure
     from mpitrain.engines.mpi.world import MPIWorld
     from mpitrain.engines.watch.endings import (
@@ -77,7 +80,7 @@ def init(
 
     world = MPIWorld.of_job("mpi" if SURVIVE in os.environ else engine, tuning)
     unlink_startup_segments(world.size)  # which the program's own start of MPI has left
-    limit_blas_threads(min(cores_of_rank(world), blas_threads()))
+    limit_threads(cores_of_rank(world))
     if SURVIVE in os.environ:
         end_rank_on_failure(world.rank, world.size)
         end_with_launcher()

@@ -41,6 +41,7 @@ class Machine:
     launcher: Launcher | None
     slurm_kinds: frozenset[str]  # what `srun --mpi=` accepts; empty outside a SLURM allocation
     terminal: tuple[int, int] | None
+    confined: bool = False  # this process may not use all cores of the machine
 
 
 @dataclass(frozen=True)
@@ -97,6 +98,7 @@ def plan(
     kind = {"openmpi": "pmix", "mpich": "pmi2"}.get(launcher.family)
     if hosts:
         command = (launcher.path, *_remote(launcher, hosts, ssh, environment), "-n", str(ranks))
+        command += _binding(environment, launcher, machine.cores // max(host.ranks for host in hosts), exact=False)
         why = f"{os.path.basename(launcher.path)} {launcher.origin}, which starts the ranks of other hosts by {ssh}"
         needs = _permissions(machine, launcher, crowded=False)
     elif allocated and kind in machine.slurm_kinds and not survive:  # SLURM ends a step with its first rank
@@ -107,6 +109,13 @@ def plan(
         command = (launcher.path, "-n", str(ranks))
         if per_node is not None and allocated:
             command += ("--map-by", f"ppr:{per_node}:node") if launcher.family == "openmpi" else ("-ppn", str(per_node))
+        if not allocated:
+            share = machine.cores // ranks
+        elif per_node is not None:
+            share = int(environment.get("SLURM_CPUS_ON_NODE", 0)) // per_node
+        else:
+            share = int(environment.get("SLURM_CPUS_PER_TASK", 1))
+        command += _binding(environment, launcher, share, exact=ranks > 1 and not (allocated or machine.confined))
         why = f"{os.path.basename(launcher.path)} {launcher.origin}"
         needs = _permissions(machine, launcher, crowded=ranks > room)
     if survive:
@@ -123,6 +132,18 @@ def plan(
         needs["OMPI_MCA_osc"] = "^ucx"
     unset = {name: value for name, value in needs.items() if name not in environment}
     return Launch((*command, *program), unset, why)
+
+
+def _binding(environment: Mapping[str, str], launcher: Launcher, share: int, exact: bool) -> tuple[str, ...]:
+    """Return the options that give each rank its `share` of the cores; Open MPI would bind it to one.
+
+    Ranks are bound to their own cores only if it is `exact`ly known which cores there are. Else they are not bound, and
+    each starts as many threads as its share (engines/cores.py). MPICH binds nothing by itself.
+    """
+    chosen = any(re.fullmatch(r"(OMPI|PRTE)_MCA_\w+_(binding|mapping)_policy", name) for name in environment)
+    if launcher.family != "openmpi" or share < 2 or chosen:
+        return ()
+    return ("--map-by", f"slot:PE={share}") if exact else ("--bind-to", "none")
 
 
 def _remote(launcher: Launcher, hosts: Sequence[Host], ssh: str, environment: Mapping[str, str]) -> tuple[str, ...]:
@@ -175,6 +196,7 @@ def survey(environment: Mapping[str, str]) -> Machine:
         launcher=_wheel_launcher() or _path_launcher(environment),
         slurm_kinds=_slurm_kinds() if "SLURM_JOB_ID" in environment else frozenset(),
         terminal=terminal_size(1),
+        confined=len(os.sched_getaffinity(0)) != os.cpu_count(),
     )
 
 

@@ -11,6 +11,7 @@ from suite_world import *  # noqa: F403
 from mpitrain.engines.cores import cores_of_rank
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.errors import UsageError
+from mpitrain.launch.launcher import cores
 
 pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 
@@ -138,7 +139,7 @@ def test_limits_of_waiting_are_seconds():
 def test_cores_are_divided_among_ranks(world):
     assert cores_of_rank(world) >= 1
     if len(os.sched_getaffinity(0)) == os.cpu_count():
-        assert cores_of_rank(world) == max(1, os.cpu_count() // world.size)
+        assert cores_of_rank(world) == max(1, cores() // world.size)
 
 
 def test_accumulate_takes_what_mpi_knows(world):
