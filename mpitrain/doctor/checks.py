@@ -124,6 +124,21 @@ def cores(report: Report) -> Judgement:
     return OK, text
 
 
+def kernels(report: Report) -> Judgement:
+    from mpitrain.native import LOSS, REMEDY, VARIABLE
+
+    for facts in report.ranks:
+        if facts["kernels"] is None:
+            fault = facts["faults"].get("kernels", "not found").removeprefix("UsageError: ")
+            return FAIL, short(fault), f"unset {VARIABLE}" if VARIABLE in fault else "install mpitrain again"
+    found = [facts["kernels"] for facts in report.ranks]
+    paths = ", ".join(dict.fromkeys(one["path"] for one in found))
+    if why := next((one["why"] for one in found if one["why"]), ""):
+        return NOTE, f"{paths} ({why}: {LOSS})", f"unset {VARIABLE}" if VARIABLE in why else REMEDY
+    threads = report.here["kernels"]["threads"]
+    return OK, f"{paths}, up to {threads} thread{'s' if threads > 1 else ''}"
+
+
 def blas(report: Report) -> Judgement:
     pools = report.here["blas"]
     if not pools:
@@ -306,6 +321,7 @@ CHECKS: Mapping[str, Callable[[Report], Judgement | None]] = {
     "shared windows": windows,
     "/dev/shm": room,
     "cores": cores,
+    "kernels": kernels,
     "BLAS": blas,
     "GPU": gpu,
     "between GPUs": between,

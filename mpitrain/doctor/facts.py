@@ -94,6 +94,13 @@ def _blas() -> list[dict[str, Any]]:
     ]
 
 
+def _kernels() -> dict[str, Any]:
+    from mpitrain.native import kernel_path, kernel_threads
+
+    path = kernel_path()
+    return {"path": path.name, "why": path.why, "threads": kernel_threads()}
+
+
 def _shared_room() -> dict[str, int]:
     """Bytes of /dev/shm, where the MPI library's messages and windows are."""
     room = shutil.disk_usage("/dev/shm")
@@ -138,6 +145,7 @@ PROBES: Mapping[str, Callable[[], Any]] = {
     "machine_cores": lambda: os.cpu_count(),
     "cores": cores,
     "bound_to": lambda: sorted(os.sched_getaffinity(0)),
+    "kernels": _kernels,
     "blas": _blas,
     "thread_variables": lambda: {name: os.environ[name] for name in THREAD_VARIABLES if name in os.environ},
     "shared_room": _shared_room,

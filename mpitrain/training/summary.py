@@ -10,8 +10,9 @@ from rich.console import Console
 from rich.table import Table
 
 from mpitrain.array import to_host
-from mpitrain.engines.agreement import rows
+from mpitrain.engines.agreement import distinct_texts, rows
 from mpitrain.models.task import Score
+from mpitrain.native import LOSS, kernel_path, kernel_threads
 from mpitrain.training.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.trainer import Evaluation, Trainer
 
@@ -39,6 +40,14 @@ def apart(trainer: Trainer) -> float:
     return float(trainer.world.allreduce(np.array([distance]), "max")[0])
 
 
+def describe_kernels() -> str:
+    """Return the path of this process and its threads, or why it computes with NumPy and what that costs."""
+    path, threads = kernel_path(), kernel_threads()
+    if path.kernels is None:
+        return f"numpy ({path.why}: {LOSS})"
+    return f"{path.name}, {threads} thread{'s' if threads > 1 else ''} a rank"
+
+
 def summarise(
     trainer: Trainer,
     spent: TimeShares,
@@ -58,7 +67,11 @@ def summarise(
         own = {"samples_per_second_of_ranks": rates, "apart": apart(trainer)}
     with nullcontext() if trainer.strategy.alike else trainer.strategy.consensus():
         same, found = replicas_alike(trainer), digest(trainer)
+    flops = float(world.allreduce(np.array([trainer.flops]), "mean")[0])
+    on_host = trainer.device.xp is np
     return own | {
+        "kernels": "; ".join(distinct_texts(world, describe_kernels())) if on_host else None,
+        "flops_per_second": flops / shares.computing if steps and shares.computing else None,
         f"test_{score.key}": held_out.score,
         "score": score.label,
         "shown_score": score.shown(held_out.score),
@@ -117,6 +130,8 @@ def show(console: Console, summary: dict[str, Any], folder: str, score: Score) -
     else:
         mostly = f", mostly for {slowest}" if waiting > 0.01 * total else ""
         exchanging = {"communicating": spent("communicating"), "waiting": spent("waiting") + mostly}
+    flops = None if network else summary["flops_per_second"]  # virtual ranks compute as fast as their model says
+    speed = f", {flops / 1e9:,.{1 if flops < 1e11 else 0}f} GFlop/s a rank" if flops else ""
     alone, replicas = summary["ranks"] == 1, summary["mesh"].split(",")[0] != "data=1"
     for name, value in (
         (f"held-out {score.label}", score.shown(summary[f"test_{score.key}"])),
@@ -128,10 +143,11 @@ def show(console: Console, summary: dict[str, Any], folder: str, score: Score) -
         ("ranks", f"{ranks_as(summary['ranks'], summary['mesh'])}, global batch {summary['global_batch']}"),
         ("predicted time", f"{summary['total_seconds']:.4g} s on network {network}" if network else ""),
         ("steps", f"{summary['steps']}" + (f", median {summary['step_seconds'] * 1e3:.2f} ms" if timed else "")),
-        ("computing", spent("computing") if timed else ""),
+        ("computing", spent("computing") + speed if timed else ""),
         *(() if alone or not timed else exchanging.items()),
         (summary["collective"] or "strategy", _exchange(summary) if replicas else ""),
         ("engine", summary["engine"]),
+        ("kernels", summary["kernels"]),
         ("device", _device(summary)),
         ("parameters", f"{summary['parameters']:,}{f', {alike}' if replicas else ''}"),
         ("parameter SHA-256", summary["parameters_sha256"][:16] + "..."),

@@ -16,6 +16,7 @@ from mpitrain.engines.agreement import agreed, rows
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.models.task import Task
+from mpitrain.native import kernel_path
 from mpitrain.nn.batch_norm import BatchNorm
 from mpitrain.nn.container import leaves
 from mpitrain.nn.layer import Call, Layer
@@ -145,6 +146,7 @@ class Trainer:
         ):
             if wrong:
                 raise UsageError(told, agreed=True)
+        agreed(world, kernel_path)
         self.shown = _alike(world, samples)
         self.device = find("cpu") if device is None else device
         self.mesh = Mesh(world) if mesh is None else mesh
@@ -193,6 +195,7 @@ class Trainer:
         self.slowdown = slowdown
         self.done = 0  # steps so far
         self.last_loss = math.nan
+        self.flops = 0.0  # that this rank has done in its steps, as `nn/cost.py` counts them
 
     def step(self, asked: tuple[float, ...] = NOTHING) -> StepDone:
         """One global batch, forward, backward, exchange, update. `Diverged` on every rank if it is no number.
@@ -225,12 +228,16 @@ class Trainer:
         loss = exchanged.loss_sum / predictions
         if not (math.isfinite(loss) and (moved or skipping)):
             self._report_divergence(loss, own_loss_sum)
-        self.world.compute(flops=UPDATE_FLOPS * self.layout.count)
+        self._computed(UPDATE_FLOPS * self.layout.count)
         self.done += 1
         self.last_loss = loss
         score = self.task.score.of(loss, exchanged.score_sum / predictions)
         ended = self.world.now()
         return StepDone(self.done, epoch + 1, loss, score, samples, lr, begun, ended, exchanged, waits=tuple(waits))
+
+    def _computed(self, flops: float) -> None:
+        self.flops += flops
+        self.world.compute(flops=flops)
 
     def _check_vectors(self) -> None:
         """Network and optimiser are bound to the strategy's vectors: they would never hear of new ones."""
@@ -287,7 +294,7 @@ class Trainer:
             lambda: replica.place(taken().inputs),
             Call(True, self.seed, self.done, samples, reduce, counts=counts),
             lambda output: replica.loss(output, taken().targets, scale),
-            lambda part, back: self.world.compute(flops=replica.flops(part, back) * len(samples)),
+            lambda part, back: self._computed(replica.flops(part, back) * len(samples)),
             partial(self._finished, len(samples), number),
             accumulate=self.collected.accumulate(number),
         )
@@ -496,7 +503,7 @@ class Trainer:
 
     def _finished(self, samples: int, number: int, unit: str) -> None:
         """A microbatch's backward is past a unit."""
-        self.world.compute(flops=self.replica.unit_flops[unit] * samples)
+        self._computed(self.replica.unit_flops[unit] * samples)
         self.collected.finished(number, unit)
 
     def _report_divergence(self, loss: float, own_loss_sum: Any) -> NoReturn:

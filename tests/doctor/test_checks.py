@@ -31,6 +31,7 @@ HEALTHY = {
     "machine_cores": 8,
     "cores": 4,
     "bound_to": [0, 1, 2, 3, 4, 5, 6, 7],
+    "kernels": {"path": "avx2", "why": "", "threads": 8},
     "blas": [{"name": "openblas", "version": "0.3.31", "threads": 8}],
     "thread_variables": {},
     "shared_room": {"free": 20 * GIB, "total": 24 * GIB},
@@ -169,6 +170,15 @@ FAULTS = [
         "cores", job(*(rank(number, 3, bound_to=[0, 1]) for number in range(3))), NOTE,
         "3 ranks on n1 may use 2 of 8 hardware threads",
         "to use the others too: mpirun --bind-to none, or SLURM's --cpus-per-task",
+    ),
+    (
+        "kernels", alone(kernels={"path": "numpy", "why": "the kernels are not compiled", "threads": 1}), NOTE,
+        "numpy (the kernels are not compiled: steps take up to 2.5 times as long)",
+        "install a C compiler and Python's headers, then install mpitrain again (pip install -v shows the fault)",
+    ),
+    (
+        "kernels", alone(kernels=None, faults={"kernels": "UsageError: MPITRAIN_KERNELS='x': expected auto"}), FAIL,
+        "MPITRAIN_KERNELS='x': expected auto", "unset MPITRAIN_KERNELS",
     ),
     (
         "BLAS", alone(blas=[]), FAIL, "NumPy has no BLAS: its matrix products are slow",
