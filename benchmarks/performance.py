@@ -34,7 +34,7 @@ class Command(NamedTuple):
     program: str
 
     def __str__(self) -> str:
-        return f"mpirun -n {self.ranks} python {self.program}"
+        return f"mpirun -n {self.ranks} python {self.program}" if self.ranks > 1 else f"python {self.program}"
 
 
 Result = dict[str, Any]
@@ -83,10 +83,15 @@ def sections() -> dict[str, Section]:
     found["dtypes"] = on_two(f"{bench} allreduce {FEW} --dtype {{}}", types, tables.dtypes)
     found["tuning"] = by_ranks("benchmarks/tuning_check.py", tables.tuning, (2, 4))
     found["step"] = on_two(f"{bench} step --model {{}}", ("mlp", "cnn"), tables.steps)
+    numpy = Command(1, "benchmarks/versus_numpy.py")
+    found["versus_numpy"] = Section(str(numpy), {"all": numpy}, tables.versus_numpy)
+    networks = ("mlp", "cnn", "resnet20", "gpt", "wav", "dlrm", "drive")
+    found["memory"] = on_two(f"{bench} memory --model {{}}", networks, tables.memory, ranks=1)
     if importlib.util.find_spec("torch") is not None:
-        versus = "benchmarks/versus_torch.py --model {}"
-        found["versus_ddp"] = on_two(versus, ("mlp", "cnn"), tables.versus)
-        found["versus_torch"] = on_two(versus, ("mlp", "cnn", "gpt"), tables.versus, ranks=1)
+        versus, models = "benchmarks/versus_torch.py --model {}", ("mlp", "cnn", "resnet20", "gpt", "gpt-small")
+        found["versus_torch"] = on_two(f"{versus} --compile", models, tables.versus, ranks=1)
+        found["versus_threads"] = on_two(f"{versus} --threads 2", models, tables.versus, ranks=1)
+        found["versus_ddp"] = on_two(versus, ("mlp", "cnn", "gpt"), tables.versus)
     return found
 
 
@@ -105,7 +110,13 @@ def run(command: Command, file: Path) -> Result:
     program = (sys.executable, *command.program.split(), "--json", str(file))
     launch = plan(os.environ, survey(os.environ), command.ranks, program)
     environment = os.environ | dict(launch.environment)
-    job = subprocess.run(launch.command, cwd=HERE.parent, env=environment, capture_output=True, text=True)
+    job = subprocess.run(
+        launch.command if command.ranks > 1 else program,
+        cwd=HERE.parent,
+        env=environment,
+        capture_output=True,
+        text=True,
+    )
     if job.returncode != 0:
         sys.exit(f"{command} ended with {job.returncode}:\n{job.stdout}{job.stderr}")
     return json.loads(file.read_text())

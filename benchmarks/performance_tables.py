@@ -136,23 +136,40 @@ def tuning(by_ranks: Mapping[int, Sequence[Result]]) -> str:
 
 
 def steps(by_model: Mapping[str, Sequence[Result]]) -> str:
-    rows = [
-        [model, _milliseconds(jobs, "step_seconds"), _milliseconds(jobs, "step_seconds_alone")]
-        + [f"{_median(jobs, 'ratio'):.3f}"]
-        for model, jobs in by_model.items()
-    ]
-    return markdown(("model", "step with exchange, ms", "alone, ms", "with / alone"), rows, words=1)
+    """Only the ratio: the times of these steps stand beside PyTorch's."""
+    rows = [[model, f"{_median(jobs, 'ratio'):.2f}"] for model, jobs in by_model.items()]
+    return markdown(("model", "step with exchange / step alone"), rows, words=1)
 
 
 def versus(by_model: Mapping[str, Sequence[Result]]) -> str:
-    """A line for each side of each model; the ratio is that to the fastest of the other sides."""
+    """A line for each side of each model, of PyTorch's eager variants the fastest; its time over ours."""
     rows = []
     for model, jobs in by_model.items():
         sides = [job["seconds"] for job in jobs]
-        for side in sides[0]:
-            ratio = f"{_median(jobs, 'ratio'):.2f}" if side == "mpitrain" else ""
-            rows.append([model, side, _milliseconds(sides, side), ratio])
-    return markdown(("model", "side", "step, ms", "fastest other / mpitrain"), rows, words=2)
+        eager = min((side for side in sides[0] if side.startswith("PyTorch")), key=lambda side: _median(sides, side))
+        for side in (side for side in sides[0] if side == eager or not side.startswith("PyTorch")):
+            share = statistics.median(job["flops"] / job["seconds"][side] / job["peak"] for job in jobs)
+            own = statistics.median(seconds[side] / seconds["mpitrain"] for seconds in sides)
+            ratio = f"**{_median(jobs, 'ratio'):.2f}**" if side == eager else "" if side == "mpitrain" else f"{own:.2f}"
+            rows.append([model, side, _milliseconds(sides, side), f"{100 * share:.0f} %", ratio])
+    return markdown(("model", "side", "step, ms", "of the peak", "/ mpitrain"), rows, words=2)
+
+
+def versus_numpy(by_title: Mapping[str, Sequence[Result]]) -> str:
+    (jobs,) = by_title.values()
+    rows = []
+    for name in jobs[0]:
+        found = [job[name] for job in jobs]
+        rows.append([name, _milliseconds(found, "compiled"), f"{_median(found, 'ratio'):.2f}"])
+    return markdown(("job", "step, ms", "NumPy / compiled"), rows, words=1)
+
+
+def memory(by_model: Mapping[str, Sequence[Result]]) -> str:
+    rows = []
+    for model, jobs in by_model.items():
+        sizes = jobs[0]["kept"]["for the backward"], jobs[0]["kept_total"], _median(jobs, "peak")
+        rows.append([model, str(jobs[0]["global_batch"]), *(f"{size / 1e6:.2f}" for size in sizes)])
+    return markdown(("model", "batch", "for the backward, MB", "all that is kept, MB", "peak, MB"), rows, words=1)
 
 
 def _counted(records: Iterable[Record]) -> list[float]:

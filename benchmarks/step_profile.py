@@ -2,29 +2,28 @@
 
     mpirun -n 2 python benchmarks/step_profile.py --model cnn
 
-Every part is timed from outside, on rank 0 while all ranks work: medians over steps. What the parts of a step do not
-account for (Python between them, the check that the gradient is finite) is the rest; being medians, parts and rest need
-not add up to the step on a busy machine.
+Every part is timed from outside, on rank 0 while all ranks work: medians over steps. A layer's backward includes the
+exchange that it starts or moves on. What the parts do not account for, Python between them, is the rest; being medians,
+parts and rest need not add up to the step on a busy machine.
 """
 
 import statistics
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Any, Literal
+from typing import Any
 
 import cyclopts
 from rich.console import Console
 from rich.table import Table
+from step_jobs import JOBS, JobName
 
 import mpitrain
-from mpitrain.cli.bench_step import MEASURED, lasting
-from mpitrain.data import load
+from mpitrain.cli.bench_step import lasting
 from mpitrain.training import trainer as training
 from mpitrain.training.build import build
 from mpitrain.training.config import Engine, Whole
 
-LAYER = {"forward": "forward", "backward_weights": "weights' gradient", "backward_input": "input's gradient"}
-EXCHANGE = ("begin", "finished", "finish")
+LAYER = {"forward": "forward", "backward": "backward"}
 UNCOUNTED_STEPS = 10
 
 
@@ -68,20 +67,20 @@ def watch(trainer: training.Trainer, clock: Clock) -> None:
     for name, layer in trainer.replica.model.layers.items():
         for method, what in LAYER.items():
             setattr(layer, method, clock.times(getattr(layer, method), f"{name}, {what}"))
-    for method in EXCHANGE:
-        setattr(trainer.strategy, method, clock.times(getattr(trainer.strategy, method), "exchange"))
+    trainer.strategy.finish = clock.times(trainer.strategy.finish, "end of the exchange")
     trainer.update.apply = clock.times(trainer.update.apply, "update")
     trainer.batches.samples = TimedData(trainer.samples, clock)
-    trainer.replica.task = trainer.task._replace(loss=clock.times(trainer.task.loss, "loss"))
+    trainer.replica.loss = clock.times(trainer.replica.loss, "loss")
 
 
 def main(
-    *, model: Literal["mlp", "cnn"] = "mlp", steps: Whole = 300, algorithm: str = "auto", engine: Engine = "auto"
+    *, model: JobName = "mlp", steps: Whole | None = None, algorithm: str = "auto", engine: Engine = "auto"
 ) -> None:
     """Measure, and print a table."""
-    options = lasting(MEASURED[model], UNCOUNTED_STEPS + steps, algorithm=algorithm, engine=engine)
+    steps = steps or JOBS[model].steps
+    options = lasting(JOBS[model].config, UNCOUNTED_STEPS + steps, algorithm=algorithm, engine=engine)
     with mpitrain.init(engine) as world:
-        trainer = build(world, options, load(options.recipe.data))
+        trainer = build(world, options, options.load())
         for _ in range(UNCOUNTED_STEPS):
             trainer.step()
         clock = Clock(world.now)
@@ -92,7 +91,7 @@ def main(
             clock.end_step()
         if world.rank == 0:
             parts = {part: statistics.median(one[part] for one in clock.steps) for part in clock.steps[0]}
-            show(parts, f"a step of {model}, {options.batch} images a rank, {world.size} ranks")
+            show(parts, f"a step of {model}, {options.batch} samples a rank, {world.size} ranks")
 
 
 def show(parts: dict[str, float], title: str) -> None:

@@ -1,54 +1,66 @@
-"""A step of training beside PyTorch's, in one job and in turns: on one core, or on many with DistributedDataParallel.
+"""A step of training beside PyTorch's, in one job and in turns: on one rank, or on many with DistributedDataParallel.
 
-    python benchmarks/versus_torch.py --model gpt
+    python benchmarks/versus_torch.py --model gpt --compile
+    python benchmarks/versus_torch.py --model resnet20 --threads 2
     mpirun -n 2 python benchmarks/versus_torch.py --model mlp
 
-Both sides start from the same values and do the same mathematics on the same samples, each rank with one thread; that
-is checked first, by their losses. PyTorch gets what makes it fast: fused optimisers and attention, data that are
-normalised and dealt beforehand, gradients that are views of DDP's buckets; and of several variants the fastest counts.
-Medians, on the rank where they are largest; a ratio above 1 says how many times faster ours is.
+Both sides start from the same values and do the same mathematics on the same samples, with as many threads; that is
+checked first, by their losses. PyTorch gets what makes it fast: fused optimisers and attention, data that are
+normalised and dealt beforehand, gradients that are views of DDP's buckets; and of several eager variants the fastest
+counts. Medians, on the rank where they are largest; a ratio above 1 says how many times faster ours is.
 
-OpenBLAS takes the processor's own kernels only if OPENBLAS_CORETYPE is not set: look at the environment first.
+The share of the peak is a step's operations (mpitrain/nn/cost.py) against those of a loop of multiply-adds in registers
+(peak.c), at the best of its turns. Operations are counted as in the plain sums, also where Winograd's method needs
+fewer.
 
 PyTorch comes with the extra `[test-torch]`. Its usual wheel brings gigabytes of CUDA along; one for processors alone:
 
     pip install torch --index-url https://download.pytorch.org/whl/cpu
 """
 
+import ctypes
+import math
 import os
+import subprocess
+import tempfile
 import warnings
 from collections import OrderedDict
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import cyclopts
 import numpy as np
 import torch
 from rich.console import Console
 from rich.table import Table
+from step_jobs import JOBS, JobName
 from torch import distributed, nn
-from torch_models import GPT
+from torch_models import GPT, ResNet
 
 import mpitrain
-from mpitrain.cli.bench_step import MEASURED, in_turns, lasting
+from mpitrain.cli.bench_step import lasting
 from mpitrain.data import load
-from mpitrain.engines.cores import limit_blas_threads
+from mpitrain.engines.cores import limit_threads
 from mpitrain.files import write_json
+from mpitrain.measure.alternating import take_turns
+from mpitrain.native import kernel_path
 from mpitrain.nn import Conv2d, Flatten, Linear, MaxPool2d, ReLU, in_torch
 from mpitrain.training.build import build
 from mpitrain.training.config import Config, Engine, Whole
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
 
-JOBS = MEASURED | {"gpt": Config(model="gpt", size="nano", batch=16)}
-CHECKED_STEPS = 5
+CHECKED_STEPS = 3
 TOLERANCE = 1e-3  # of a loss: float32 sums in another order, over a few steps
+COMPILED = "torch.compile"
+PEAK_TURNS = 4_000_000  # some 8 ms
 
 
 class Variant(NamedTuple):
     bucket_mb: int
     memory: torch.memory_format
+    compiled: bool = False
 
 
 VARIANTS = {
@@ -86,12 +98,15 @@ class Twin:
             self.model = nn.parallel.DistributedDataParallel(
                 self.model, bucket_cap_mb=variant.bucket_mb, gradient_as_bucket_view=True
             )
+        self.loss = torch.compile(self._loss) if variant.compiled else self._loss
+
+    def _loss(self, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        return nn.functional.cross_entropy(self.model(inputs).flatten(0, -2), targets.flatten())
 
     def step(self) -> float:
         """One global batch; the mean loss of this rank's share."""
         mine = self.dealt[self.done]
-        output = self.model(self.inputs[mine])
-        loss = nn.functional.cross_entropy(output.flatten(0, -2), self.targets[mine].flatten())
+        loss = self.loss(self.inputs[mine], self.targets[mine])
         self.optimiser.zero_grad(set_to_none=True)
         loss.backward()
         if self.clip is not None:
@@ -105,12 +120,15 @@ class Twin:
 
 def network(ours: Trainer, config: Config) -> nn.Module:
     """The same network with the same values."""
-    values = dict(in_torch(ours.model, dict(ours.parameters())))
+    values = dict(in_torch(ours.model, dict(ours.weights())))
     if config.model == "gpt":
         size = config.recipe.gpt_size
         made: nn.Module = GPT(256, size.layers, size.width, size.heads, size.sequence)
         del values["head.weight"]  # that of `embed`
         values = {renamed(name): value for name, value in values.items()}
+    elif config.model == "resnet20":
+        made = ResNet(20, colours=1, classes=10)
+        values = {renamed_in_resnet(name): value for name, value in values.items()}
     else:
         made = nn.Sequential(OrderedDict((name, LAYERS[type(one)](one)) for name, one in ours.model.layers.items()))
     made.load_state_dict({name: torch.from_numpy(value) for name, value in values.items()})
@@ -128,6 +146,12 @@ def renamed(name: str) -> str:
     ):  # fmt: skip
         rest = rest.replace(ours, theirs)
     return f"blocks.{int(block[5:]) - 1}.{rest}"
+
+
+def renamed_in_resnet(name: str) -> str:
+    """The same for resnet20, which has three blocks in each stage."""
+    block, _, rest = name.partition(".sum.body.")
+    return f"blocks.{3 * (int(block[5]) - 1) + int(block[7]) - 1}.{rest}" if rest else name.replace("fc.", "head.")
 
 
 def optimiser(network: nn.Module, ours: Trainer, config: Config) -> torch.optim.Optimizer:
@@ -161,46 +185,91 @@ def check(world: World, ours: Trainer, theirs: dict[str, Twin]) -> None:
                 raise ArithmeticError(f"step {number}: {name} has a loss of {found}, expected ours, {expected}")
 
 
+def peak_loop() -> tuple[Callable[[], object], float]:
+    """Return a call that keeps a core at its peak, and how many operations it does."""
+    with tempfile.TemporaryDirectory() as folder:
+        flags = ("-O3", "-march=native", "-ffp-contract=fast", "-shared", "-fPIC")
+        subprocess.run(["cc", *flags, Path(__file__).with_name("peak.c"), "-o", f"{folder}/peak.so"], check=True)
+        loop = ctypes.CDLL(f"{folder}/peak.so").multiply_and_add
+    loop.argtypes = [ctypes.c_long]
+    loop.restype = ctypes.c_double
+    return lambda: loop(PEAK_TURNS), loop(PEAK_TURNS)
+
+
 def main(
     *,
-    model: Literal["mlp", "cnn", "gpt"] = "mlp",
-    steps: Whole = 200,
+    model: JobName = "mlp",
+    threads: Whole = 1,
+    compile: bool = False,
+    steps: Whole | None = None,
     algorithm: str = "auto",
     engine: Engine = "auto",
     json: Path | None = None,
 ) -> None:
-    """Measure, and print a table."""
+    """Measure, and print a table.
+
+    Parameters
+    ----------
+    threads
+        Of each rank, on both sides.
+    compile
+        Add torch.compile as a further row; it does not count for the ratio.
+    """
     warnings.filterwarnings("ignore", "Grad strides do not match")  # of a filter with one channel, channels last
-    torch.set_num_threads(1)
-    limit_blas_threads(1)
-    config = lasting(JOBS[model], CHECKED_STEPS + steps, algorithm=algorithm, engine=engine)
+    job = JOBS[model]
+    rounds = math.ceil((steps or job.steps) / job.turn)
+    config = lasting(job.config, CHECKED_STEPS + 1 + (1 + rounds) * (1 + job.turn), algorithm=algorithm, engine=engine)
     with mpitrain.init(engine) as world:
+        if len(os.sched_getaffinity(0)) < threads:
+            raise SystemExit(f"--threads {threads}: this rank has fewer cores; start it with mpirun --bind-to none")
+        torch.set_num_threads(threads)
+        limit_threads(threads)
         if world.size > 1:
             join(world)
         ours = build(world, config, load(config.recipe.data, sequence=config.recipe.gpt_size.sequence))
-        theirs = {
-            name: Twin(ours, config, variant)
+        convolves = model in ("cnn", "resnet20")
+        variants = {
+            name: variant
             for name, variant in VARIANTS.items()
-            if (model == "cnn" or variant.memory != torch.channels_last) and (world.size > 1 or "buckets" not in name)
+            if (convolves or variant.memory != torch.channels_last) and (world.size > 1 or "buckets" not in name)
         }
+        if compile:
+            variants[COMPILED] = list(variants.values())[-1]._replace(compiled=True)
+        theirs = {name: Twin(ours, config, variant) for name, variant in variants.items()}
         check(world, ours, theirs)
-        seconds = in_turns(world, steps, {name: side.step for name, side in ({"mpitrain": ours} | theirs).items()})
+        flops = ours.flops / CHECKED_STEPS
+        sides = {"mpitrain": ours} | theirs
+        peak, peak_flops = peak_loop()
+        ways = [*(side.step for side in sides.values()), peak]
+        samples = take_turns(world, ways, rounds, job.turn, uncounted=int(job.turn > 1))
         if world.size > 1:
             distributed.destroy_process_group()
+        seconds = dict(zip(sides, np.median(samples[:, :-1], axis=0).tolist(), strict=True))
+        measured = {
+            "model": model,
+            "ranks": world.size,
+            "threads": threads,
+            "batch": ours.global_batch,
+            "torch": torch.__version__,
+            "kernels": kernel_path().name,
+            "engine": world.engine,
+            "seconds": seconds,
+            "flops": flops,
+            "peak": threads * peak_flops / samples[:, -1].min(),
+            "ratio": min(seconds[name] for name in theirs if name != COMPILED) / seconds["mpitrain"],
+        }
         if world.rank == 0:
-            show(f"a step of {model}, global batch {ours.global_batch}, {world.size} ranks", seconds)
+            show(measured)
         if world.rank == 0 and json is not None:
-            ratio = min(seconds[name] for name in theirs) / seconds["mpitrain"]
-            write_json(json, {
-                "model": model, "ranks": world.size, "batch": ours.global_batch, "torch": torch.__version__,
-                "engine": world.engine, "seconds": seconds, "ratio": ratio,
-            })  # fmt: skip
+            write_json(json, measured)
 
 
-def show(title: str, seconds: dict[str, float]) -> None:
-    table = Table("", "ms", "/ mpitrain", title=title, title_justify="left")
-    for name, value in seconds.items():
-        table.add_row(name, f"{1e3 * value:.2f}", f"{value / seconds['mpitrain']:.2f}")
+def show(measured: dict[str, Any]) -> None:
+    title = "{model}, global batch {batch}, {ranks} x {threads} cores, {kernels}".format_map(measured)
+    table = Table("", "ms", "/ mpitrain", f"of {measured['peak'] / 1e9:.0f} GFlop/s", title=title, title_justify="left")
+    for name, seconds in measured["seconds"].items():
+        ratio, share = seconds / measured["seconds"]["mpitrain"], measured["flops"] / seconds / measured["peak"]
+        table.add_row(name, f"{1e3 * seconds:.2f}", f"{ratio:.2f}", f"{share:.0%}")
     Console().print(table)
 
 

@@ -34,7 +34,7 @@ def test_a_page_without_its_markers_is_refused(page):
 
 
 def test_the_pages_have_a_place_for_every_section():
-    names = {*performance.sections(), "machine", "step", "versus_ddp", "versus_torch"}
+    names = {*performance.sections(), "machine", "step", "versus_ddp", "versus_torch", "versus_threads"}
     page = "".join(path.read_text() for path in performance.PAGES)
     tables.rewritten(page, dict.fromkeys(names, ""))
     assert page.count("<!-- make bench: ") == len(names)
@@ -101,6 +101,14 @@ def test_the_other_tables():
     found = [record(8, 2.0, 4.0, "mpi ring"), record(8, 5.0, 5.0, "mpi direct"), record(8, 9.0, 9.0, "mpi library")]
     assert tables.algorithms({2: [{"records": found}]}).endswith("\n| 8 | 2.0 | 5.0 | 4.5 | 2.00 |")
     jobs = [{"step_seconds": s, "step_seconds_alone": 0.004, "ratio": s / 0.004} for s in (0.005, 0.009, 0.006)]
-    assert tables.steps({"mlp": jobs}).endswith("\n| mlp | 6.00 | 4.00 | 1.500 |")
-    jobs = [{"seconds": {"mpitrain": 0.002, "DDP": s}, "ratio": s / 0.002} for s in (0.005, 0.009, 0.006)]
-    assert tables.versus({"cnn": jobs}).endswith("\n| cnn | mpitrain | 2.00 | 3.00 |\n| cnn | DDP | 6.00 |  |")
+    assert tables.steps({"mlp": jobs}).endswith("\n| mlp | 1.50 |")
+
+
+def test_beside_pytorch_its_fastest_eager_variant_counts():
+    seconds = {"mpitrain": 0.002, "PyTorch": 0.006, "PyTorch, channels last": 0.004, "torch.compile": 0.001}
+    jobs = [{"seconds": seconds, "ratio": 2.0, "flops": 1e8, "peak": 1e11}]
+    assert tables.versus({"cnn": jobs}).splitlines()[2:] == [
+        "| cnn | mpitrain | 2.00 | 50 % |  |",
+        "| cnn | PyTorch, channels last | 4.00 | 25 % | **2.00** |",
+        "| cnn | torch.compile | 1.00 | 100 % | 0.50 |",
+    ]
