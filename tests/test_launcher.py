@@ -1,7 +1,5 @@
 """How `mpitrain run` decides: every case as data, no launcher needed."""
 
-from dataclasses import replace
-
 import pytest
 from refusals import refused
 
@@ -77,9 +75,8 @@ def test_plan(where, environment, ranks, command, needs, why):
     ("where", "environment", "ranks", "options"),
     [
         (machine(OPENMPI, cores=16), {}, 1, "--bind-to none"),
-        (machine(OPENMPI, cores=16), {}, 3, "--map-by slot:PE=5"),
+        (machine(OPENMPI, cores=16), {}, 8, "--bind-to none"),
         (machine(OPENMPI, cores=16), {}, 9, ""),
-        (replace(machine(OPENMPI, cores=16), confined=True), {}, 3, "--bind-to none"),
         (machine(OPENMPI, cores=16), {"PRTE_MCA_hwloc_default_binding_policy": "numa"}, 2, ""),
         (machine(OPENMPI, cores=16), JOB | {"SLURM_CPUS_PER_TASK": "2"}, 6, "--bind-to none"),
         (machine(MPICH, cores=16), {}, 2, ""),
@@ -120,7 +117,10 @@ def test_ranks_that_survive_need_mpirun():
 @pytest.mark.parametrize(
     ("where", "command"),
     [
-        (machine(OPENMPI), "/venv/bin/mpirun --host a:8,b:1 --prtemca plm_ssh_agent ssh -x MPITRAIN_TERMINAL -n 9"),
+        (
+            machine(OPENMPI),
+            "/venv/bin/mpirun --host a:8,b:1 --prtemca plm_ssh_agent ssh -x MPITRAIN_TERMINAL -n 9 --bind-to none",
+        ),
         (machine(MPICH), "/venv/bin/mpirun -launcher ssh -launcher-exec ssh -hosts a:8,b:1 -n 9"),
     ],
 )

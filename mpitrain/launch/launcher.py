@@ -41,7 +41,6 @@ class Machine:
     launcher: Launcher | None
     slurm_kinds: frozenset[str]  # what `srun --mpi=` accepts; empty outside a SLURM allocation
     terminal: tuple[int, int] | None
-    confined: bool = False  # this process may not use all cores of the machine
 
 
 @dataclass(frozen=True)
@@ -98,7 +97,7 @@ def plan(
     kind = {"openmpi": "pmix", "mpich": "pmi2"}.get(launcher.family)
     if hosts:
         command = (launcher.path, *_remote(launcher, hosts, ssh, environment), "-n", str(ranks))
-        command += _binding(environment, launcher, machine.cores // max(host.ranks for host in hosts), exact=False)
+        command += _unbound(environment, launcher)  # nobody knows here how many cores they have
         why = f"{os.path.basename(launcher.path)} {launcher.origin}, which starts the ranks of other hosts by {ssh}"
         needs = _permissions(machine, launcher, crowded=False)
     elif allocated and kind in machine.slurm_kinds and not survive:  # SLURM ends a step with its first rank
@@ -115,7 +114,7 @@ def plan(
             share = int(environment.get("SLURM_CPUS_ON_NODE", 0)) // per_node
         else:
             share = int(environment.get("SLURM_CPUS_PER_TASK", 1))
-        command += _binding(environment, launcher, share, exact=ranks > 1 and not (allocated or machine.confined))
+        command += _unbound(environment, launcher) if share > 1 else ()
         why = f"{os.path.basename(launcher.path)} {launcher.origin}"
         needs = _permissions(machine, launcher, crowded=ranks > room)
     if survive:
@@ -134,16 +133,14 @@ def plan(
     return Launch((*command, *program), unset, why)
 
 
-def _binding(environment: Mapping[str, str], launcher: Launcher, share: int, exact: bool) -> tuple[str, ...]:
-    """Return the options that give each rank its `share` of the cores; Open MPI would bind it to one.
+def _unbound(environment: Mapping[str, str], launcher: Launcher) -> tuple[str, ...]:
+    """Return the options that let a rank use several cores; Open MPI would bind it to one, MPICH does not.
 
-    Ranks are bound to their own cores only if it is `exact`ly known which cores there are. Else they are not bound, and
-    each starts as many threads as its share (engines/cores.py). MPICH binds nothing by itself.
+    Each rank then starts as many threads as its share (engines/cores.py). `--map-by slot:PE=n` would bind it to its
+    share, but Open MPI refuses the job if a share spans two sockets, and ignores what `taskset` allows.
     """
     chosen = any(re.fullmatch(r"(OMPI|PRTE)_MCA_\w+_(binding|mapping)_policy", name) for name in environment)
-    if launcher.family != "openmpi" or share < 2 or chosen:
-        return ()
-    return ("--map-by", f"slot:PE={share}") if exact else ("--bind-to", "none")
+    return ("--bind-to", "none") if launcher.family == "openmpi" and not chosen else ()
 
 
 def _remote(launcher: Launcher, hosts: Sequence[Host], ssh: str, environment: Mapping[str, str]) -> tuple[str, ...]:
@@ -196,7 +193,6 @@ def survey(environment: Mapping[str, str]) -> Machine:
         launcher=_wheel_launcher() or _path_launcher(environment),
         slurm_kinds=_slurm_kinds() if "SLURM_JOB_ID" in environment else frozenset(),
         terminal=terminal_size(1),
-        confined=len(os.sched_getaffinity(0)) != os.cpu_count(),
     )
 
 
