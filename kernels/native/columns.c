@@ -88,8 +88,8 @@ static void scale_columns_work(const void *job, Size start, Size stop, void *scr
     float *out = p->out.floats;
     for (Size at = start * width; at < stop * width; at += width) {
         FOR_VECTORS(j, n, width, {
-            Vector sum = multiply_add(load(x + at + j, n), load(factors + width + j, n), load(factors + j, n));
-            if (dy) sum = multiply_add(load(dy + at + j, n), load(factors + 2 * width + j, n), sum);
+            Vector sum = load(x + at + j, n) * load(factors + width + j, n) + load(factors + j, n);
+            if (dy) sum += load(dy + at + j, n) * load(factors + 2 * width + j, n);
             store(out + at + j, sum, n);
         });
     }

@@ -4,7 +4,7 @@
    bias)
 
    Rows and depth may each be several axes, with any strides. So the windows of an image are a matrix as they lie, and
-   a convolution and both of its gradients are this product (mpitrain/ops/convolution.py).
+   a convolution and both of its gradients are this product (mpitrain/ops/compiled_convolution.py).
 
    A task is a block of the result. It copies a block of b into panels that stay in the second-level cache, and runs
    strips of a along them (Goto and van de Geijn 2008). The depth is cut by its own size and the result's alone, so

@@ -30,6 +30,7 @@ PRAGMA(GCC target(TARGET))
 #include "embedding.c"
 #include "layer_norm.c"
 #include "matmul.c"
+#include "matvec.c"
 #include "max_pool.c"
 #include "optimisers.c"
 #include "winograd.c"
@@ -44,6 +45,7 @@ const Kernel *const KERNELS[] = {
     &AVERAGE,
     &BIAS_ACTIVATION,
     &CAST,
+    &COLUMN_DOTS,
     &COLUMN_SUMS,
     &CROSS_ENTROPY,
     &DEPTHWISE,
@@ -60,6 +62,7 @@ const Kernel *const KERNELS[] = {
     &MAX_POOL,
     &MAX_POOL_GRADIENT,
     &PAD,
+    &ROW_DOTS,
     &SCALE_COLUMNS,
     &SCATTER_ADD,
     &SGD,

@@ -22,10 +22,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.memory import empty
-from mpitrain.native import kernel_threads
 from mpitrain.ops.convolution import Pair, Window
 
-BORDERED = 1 << 18  # elements of the images that get their border at a time, for each thread
+# Elements of the images that get their border at a time. It must not grow with the threads: the size of a part decides
+# how its sums are cut.
+BORDERED = 1 << 18
 
 
 def correlate(kernels: Any, x: np.ndarray, weight: np.ndarray, window: Window, bias: np.ndarray | None) -> np.ndarray:
@@ -35,7 +36,7 @@ def correlate(kernels: Any, x: np.ndarray, weight: np.ndarray, window: Window, b
     if _suits_winograd(window, weight, x.shape):
         kernels.winograd(x, weight, bias, y, *window.padding)
         return y
-    for images, padded in _bordered(kernels, x, window.padding, window.padding, kernel_threads()):
+    for images, padded in _bordered(kernels, x, window.padding, window.padding):
         windows = _windows(padded, (0, 0), sides, window.kernel, window.stride, window.dilation)
         _convolve(kernels, windows, _by_group(weight, x.shape[-1] // weight.shape[2]), bias, y[images])
     return y
@@ -54,7 +55,7 @@ def input_gradient(
         dx[...] = 0  # some pixels lie in no window
     before, after = zip(_border(downs, dy.shape[1]), _border(acrosses, dy.shape[2]), strict=True)
     transposed = _by_group(weight, shape[-1] // weight.shape[2]).swapaxes(3, 4)
-    for images, padded in _bordered(kernels, dy, before, after, kernel_threads()):
+    for images, padded in _bordered(kernels, dy, before, after):
         for down, across in product(downs, acrosses):
             flipped, out = transposed[:, down.places, across.places], dx[images, down.pixels, across.pixels]
             origin = (before[0] + down.first, before[1] + across.first)
@@ -71,8 +72,7 @@ def add_weight_gradient(
         kernels.winograd_weight_gradient(x, dy, gradient, *window.padding, accumulate)
         return
     groups = x.shape[-1] // gradient.shape[2]
-    # The parts of the batch cut a sum, so their size must not depend on the threads.
-    for images, padded in _bordered(kernels, x, window.padding, window.padding, threads=1):
+    for images, padded in _bordered(kernels, x, window.padding, window.padding):
         windows = _windows(padded, (0, 0), dy.shape[1:3], window.kernel, window.stride, window.dilation)
         adds = accumulate or images.start > 0
         if groups == x.shape[-1] == dy.shape[-1] > 1:
@@ -130,14 +130,14 @@ def _windows(
 
 
 def _bordered(
-    kernels: Any, x: np.ndarray, before: tuple[int, ...], after: tuple[int, ...], threads: int
+    kernels: Any, x: np.ndarray, before: tuple[int, ...], after: tuple[int, ...]
 ) -> Iterator[tuple[slice, np.ndarray]]:
     """Yield parts of the batch, and their images with zeros around them. Each is valid until the next is asked for."""
     if not any(before + after):
         yield slice(0, len(x)), x
         return
     shape = (before[0] + x.shape[1] + after[0], before[1] + x.shape[2] + after[1], x.shape[3])
-    parts = math.ceil(len(x) / max(1, threads * BORDERED // math.prod(shape)))
+    parts = math.ceil(len(x) / max(1, BORDERED // math.prod(shape)))
     padded = empty((math.ceil(len(x) / parts), *shape), x.dtype)
     for start in range(0, len(x), len(padded)):
         images = slice(start, start + len(padded))

@@ -40,8 +40,11 @@ def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducibl
     xp = namespace(out)
     if xp is np and not accumulate and _has_few_rows(a, b):
         out[...] = matmul(b.T, a.T, empty(out.shape[::-1], out.dtype), False, reproducible).T
-    elif kernels := _compiled_for(a, b, out, reproducible):
-        kernels.matmul(*_as_stacks(a, b, out), None, None, 0, accumulate, reproducible)
+    elif kernels := _compiled_for(a, b, out):
+        if _has_one_row_or_column(a, b) and not reproducible:
+            out[...] = _times_vector(kernels, a, b) + out if accumulate else _times_vector(kernels, a, b)
+        else:
+            kernels.matmul(*_as_stacks(a, b, out), None, None, 0, accumulate, reproducible)
     elif accumulate:
         out += matmul(a, b, empty(out.shape, out.dtype, xp))
     elif xp is np and is_half(out.dtype):
@@ -63,7 +66,7 @@ def linear(
 
     The compiled kernel applies bias and activation to each part of the product while that is in the cache.
     """
-    if (kernels := _compiled_for(x, weight, out)) and compiled(bias, slope):
+    if (kernels := _compiled_for(x, weight, out)) and compiled(bias, slope) and not _has_one_row_or_column(x, weight):
         kernels.matmul(*_as_stacks(x, weight, out), bias, slope, activation_number(activation), False, False)
         return out
     matmul(x, weight, out)
@@ -77,14 +80,25 @@ def _has_few_rows(a: Array, b: Array) -> bool:
     return bool(a.ndim == b.ndim == 2 and 1 < len(a) <= FEW_ROWS < b.shape[1] and 8 * len(a) <= len(b) and b.flags.fnc)
 
 
-def _compiled_for(a: Array, b: Array, out: Array, reproducible: bool = False) -> Any:
-    """Return the kernels, or None for what is left to BLAS: vectors, empty sums, and results with gaps in a row.
+def _has_one_row_or_column(a: Array, b: Array) -> bool:
+    """Return whether these are a vector, as a matrix, and a matrix without gaps."""
+    return bool(a.ndim == b.ndim == 2 and (b.flags.forc if len(a) == 1 else b.shape[1] == 1 and a.flags.forc))
 
-    A single row or column counts as a vector, unless the bits matter: BLAS is three times as fast there.
-    """
+
+def _times_vector(kernels: Any, a: Array, b: Array) -> Array:
+    """Return their product in float64."""
+    matrix, vector = (b.T, a) if len(a) == 1 else (a, b)
+    sums = np.empty(len(matrix))
+    if matrix.flags.c_contiguous:
+        kernels.row_dots(matrix, vector.ravel(), sums)
+    else:
+        kernels.column_dots(matrix.T, vector.ravel(), sums)
+    return sums.reshape(len(a), b.shape[1])
+
+
+def _compiled_for(a: Array, b: Array, out: Array) -> Any:
+    """Return the kernels, or None for what is left to NumPy: 1-D arrays, empty sums, results with gaps in a row."""
     if not (min(a.ndim, b.ndim) >= 2 and max(a.ndim, b.ndim) == out.ndim <= 3 and a.shape[-1]):
-        return None
-    if out.ndim == 2 and 1 in out.shape and not reproducible:
         return None
     return compiled(a, b, out, strided=True) if out.shape[-1] == 1 or out.strides[-1] == out.itemsize else None
 

@@ -146,6 +146,29 @@ TILE = 1 << 16
 """Numbers."""
 
 
+def orthonormal(matrix: Array) -> Array:
+    """Return Q of the QR decomposition of a tall matrix, by Householder's reflections, in float64.
+
+    Every replica computes it for itself. So it uses no LAPACK, whose last bits depend on the processor.
+    """
+    columns, normals = np.array(matrix.T, np.float64, order="C"), []
+
+    def reflect(rows: Array, normal: Array) -> None:
+        rows -= 2 * (rows * normal).sum(axis=1, keepdims=True) * normal
+
+    for start in range(len(columns)):
+        normal = columns[start, start:].copy()
+        if normal[1:].any():
+            normal[0] += np.copysign(np.sqrt((normal * normal).sum()), normal[0])
+            normal /= np.sqrt((normal * normal).sum())
+            reflect(columns[start + 1 :, start:], normal)
+            normals.append((start, normal))
+    basis = np.eye(*columns.shape)
+    for start, normal in reversed(normals):
+        reflect(basis[start:, start:], normal)
+    return basis.T
+
+
 class PowerSGD(Compressor):
     """Each matrix as the product of two thin ones, left (rows, rank) and right (columns, rank), by one step of power
     iteration that begins where the last one ended. What is no matrix is sent as it is."""
@@ -205,7 +228,7 @@ class PowerSGD(Compressor):
         ]
         flat = combined(np.concatenate([*(left.ravel() for left in lefts), *(vector[span] for span in self.others)]))
         for left in self._cut(flat, 0):
-            left[...] = np.linalg.qr(left)[0]
+            left[...] = orthonormal(left)
         rights = [reproducible_product(matrix.T, left) for matrix, left in zip(pairs, self._cut(flat, 0), strict=True)]
         self.rights = combined(np.concatenate([right.ravel() for right in rights]) if rights else self.rights)
         return flat, self.rights

@@ -42,6 +42,13 @@ def test_products_of_several_blocks_and_of_a_shared_depth(path, shape, layouts):
         assert compare(path, product(*shape, (*layouts, "rows apart"), accumulate)) == {"matmul"}
 
 
+@pytest.mark.parametrize("layout", ["plain", "transposed"])
+@pytest.mark.parametrize("shape", [(1, 1009, 1003), (1003, 1009, 1)])
+def test_a_single_row_or_column(path, shape, layout):
+    for accumulate in (False, True):
+        assert compare(path, product(*shape, (layout, layout, "plain"), accumulate)) in ({"row_dots"}, {"column_dots"})
+
+
 def test_a_matrix_times_a_stack(path):
     assert compare(path, lambda draw: [matmul(draw(1, 49), draw(5, 49, 19), draw(5, 1, 19))]) == {"matmul"}
 
@@ -112,6 +119,10 @@ def test_a_convolution_with_any_window(path, batch, image, window, groups, chann
 def test_a_batch_that_gets_its_border_in_parts(path, groups, kernels, monkeypatch):
     monkeypatch.setattr(compiled_convolution, "BORDERED", 60_000)
     assert compare(path, convolution((7, 29, 31, 24), 24, Window.of(5, 2, 2), groups)) == {"pad", *kernels}
+
+
+def test_parts_whose_sums_are_cut_in_another_way_than_those_of_the_whole(path):
+    assert compare(path, convolution((32, 8, 8, 256), 256, Window.of(3, 2, 1))) == {"pad", "matmul"}
 
 
 @settings(max_examples=25)
