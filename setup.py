@@ -4,13 +4,16 @@ from glob import glob
 
 from setuptools import Extension, setup
 
+# These also undo -Ofast and -ffast-math, which a cluster's modules may put into CFLAGS.
+EXACT = ["-O3", "-fno-fast-math", "-fno-unsafe-math-optimizations", "-pthread"]
+
 KERNELS = Extension(
     "mpitrain.kernels._native",
     sources=["kernels/native/module.c", "kernels/native/threads.c", *sorted(glob("kernels/native/path_*.c"))],
     depends=sorted(glob("kernels/native/*.[ch]")),
     # No -march: login nodes and compute nodes differ. Products and sums are fused only where the source says so.
-    extra_compile_args=["-std=c11", "-O3", "-g0", "-ffp-contract=off", "-fno-math-errno", "-pthread"],
-    extra_link_args=["-pthread"],
+    extra_compile_args=[*EXACT, "-std=c11", "-g0", "-ffp-contract=off", "-fno-math-errno", "-fvisibility=hidden"],
+    extra_link_args=EXACT,
     libraries=["m"],
     py_limited_api=True,
     optional=True,  # without a compiler the installation goes on, and NumPy computes

@@ -58,35 +58,43 @@ def compiled(*arrays: Any, strided: bool = False, halves: Sequence[Any] = ()) ->
 @cache
 def kernel_path() -> KernelPath:
     """Return the path of this process. Raises UsageError if MPITRAIN_KERNELS names one that cannot run here."""
-    module, wanted = extension(), os.environ.get(VARIABLE, "").strip().lower()
+    module, fault = _load()
+    wanted = os.environ.get(VARIABLE, "").strip().lower()
     paths = {} if module is None else module.paths()
     if wanted == "numpy":
         return KernelPath("numpy", None, f"{VARIABLE}=numpy")
     if wanted in ("", "auto"):
         if not paths:
-            return KernelPath("numpy", None, "the kernels are not compiled")
+            return KernelPath("numpy", None, fault)
         wanted = next(iter(paths))
     if wanted not in paths:
-        here = "on this processor" if paths else f"since the kernels are not compiled; {REMEDY}"
+        here = "on this processor" if paths else f"since {fault}; {REMEDY}"
         raise UsageError(
             f"{VARIABLE}={os.environ[VARIABLE]!r}: expected one of auto, {', '.join([*paths, 'numpy'])}, {here}"
         )
     return KernelPath(wanted, SimpleNamespace(**paths[wanted]))
 
 
-@cache
 def extension() -> ModuleType | None:
-    """Return the extension module, or None if it was not built.
+    """Return the extension module, or None if it was not built or does not load."""
+    return _load()[0]
+
+
+@cache
+def _load() -> tuple[ModuleType | None, str]:
+    """Return the extension module, or why there is none.
 
     Its kernels start with a thread for each core that the process may use, or OMP_NUM_THREADS if that is less.
     """
     try:
         module = import_module("mpitrain.kernels._native")
     except ModuleNotFoundError:
-        return None
+        return None, "the kernels are not compiled"
+    except ImportError as error:  # built on a machine with another C library or processor
+        return None, f"the kernels do not load here: {str(error).rpartition('.so: ')[2]}"
     cores, asked = len(os.sched_getaffinity(0)), os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
     module.set_threads(min(cores, int(asked)) if asked.isdecimal() and int(asked) else cores)
-    return module
+    return module, ""
 
 
 def kernel_threads() -> int:

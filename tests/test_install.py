@@ -35,7 +35,7 @@ def install(folders, **environment):
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory):
-    return install(tmp_path_factory)
+    return install(tmp_path_factory, CFLAGS="-Ofast -ffast-math")  # as a cluster's modules may set them
 
 
 def python(folder, *arguments, **environment):
@@ -85,12 +85,28 @@ def test_plain_install_has_the_compiled_kernels_for_every_python(installed, tmp_
     assert file == f"{installed}/mpitrain/kernels/_native.abi3.so" and path != "numpy"
 
 
+SIGMOID = """
+import numpy as np
+from mpitrain.nn import Call, Sigmoid
+print(Sigmoid().forward(np.float32([1]), Call(False))[0][0], np.float32(1e-30) * np.float32(1e-10) > 0)
+"""
+
+
+def test_fast_math_in_cflags_changes_no_number(installed, tmp_path):
+    done = python(tmp_path, "-c", SIGMOID, PYTHONPATH=str(installed), MPITRAIN_KERNELS="portable")
+    sigmoid, keeps_subnormals = done.stdout.split()
+    assert float(sigmoid) == pytest.approx(0.7310586) and keeps_subnormals == "True"
+
+
 def test_without_a_compiler_it_installs_and_trains_and_says_what_is_lost(tmp_path_factory, tmp_path):
     target = install(tmp_path_factory, CC="no-such-compiler")
     # With -S the clone, which is installed for development, cannot lend its extension.
     found = {"PYTHONPATH": f"{target}:{sysconfig.get_path('purelib')}", "COLUMNS": "200", "MPITRAIN_KERNELS": ""}
     done = python(tmp_path, "-S", "-m", "mpitrain", "--steps", "2", **found)
     assert "numpy (the kernels are not compiled: steps take" in done.stdout
+    (target / "mpitrain/kernels/_native.abi3.so").write_text("built for another machine")
+    done = python(tmp_path, "-S", "-m", "mpitrain", "--steps", "2", **found)
+    assert "numpy (the kernels do not load here: " in done.stdout
 
 
 def test_editable_install_is_this_folder(tmp_path):

@@ -11,6 +11,10 @@
 #include <stdlib.h>
 #include <string.h>
 
+#ifdef __FAST_MATH__
+#error "-ffast-math gives wrong results here: the kernels rely on how operations round, and on NaN"
+#endif
+
 typedef ptrdiff_t Size;
 
 enum { MOST_AXES = 8, MOST_PARAMETERS = 20, CACHE_LINE = 64 };

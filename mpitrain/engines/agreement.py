@@ -19,7 +19,7 @@ def rows(world: World, own: np.ndarray) -> np.ndarray:
     return world.allgather(table)
 
 
-def distinct_texts(world: World, own: str, most_bytes: int = 96) -> list[str]:
+def distinct_texts(world: World, own: str, most_bytes: int = 200) -> list[str]:
     """Return the different short texts that the ranks have, in the order of their first ranks. Collective."""
     table = rows(world, np.frombuffer(own.encode()[:most_bytes].ljust(most_bytes), np.uint8))
     return list(dict.fromkeys(row.tobytes().decode(errors="replace").rstrip() for row in table))
