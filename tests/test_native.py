@@ -8,9 +8,11 @@ import sys
 import numpy as np
 import pytest
 
+from mpitrain import nn
 from mpitrain.errors import UsageError
 from mpitrain.launch.launcher import cores
 from mpitrain.native import compiled, extension, kernel_path
+from mpitrain.optim import SGD
 
 FASTEST = next(iter(extension().paths()))
 
@@ -58,6 +60,28 @@ def test_omp_num_threads_limits_the_threads(variable, most):
     program = "import mpitrain, mpitrain.native; mpitrain.init(); print(mpitrain.native.kernel_threads())"
     found = subprocess.check_output([sys.executable, "-c", program], env=os.environ | {"OMP_NUM_THREADS": variable})
     assert int(found) == (most or cores())
+
+
+def test_kernels_take_the_arguments_that_numpy_takes(choose):
+    """Flags that are no bool, numbers in arrays, and integers behind a header of 4 bytes."""
+
+    def compute():
+        ids = np.frombuffer(b"head" + np.arange(4).tobytes(), np.int64, offset=4).reshape(1, 4)
+        attention = nn.Attention(4, 1, causal=np.True_)
+        model = nn.Sequential(nn.Embedding(4, 4), nn.Dropout(0.5), attention, nn.Conv1d(4, 4, 1), nn.Linear(4, 4))
+        layout = nn.Layout.of(model)
+        values, gradients = np.zeros((2, layout.count), np.float32)
+        layout.initialise(values, 0)
+        layout.bind(model, values, gradients)
+        logits, context = model.forward(ids, nn.Call(True, step=1.0, samples=ids[0, :1]))
+        model.backward(context, nn.softmax_cross_entropy(logits, ids, np.array([0.5])).gradient, np.True_)
+        SGD(values, nesterov=None).step(gradients, np.array([0.1]))
+        return values
+
+    choose("numpy")
+    expected = compute()
+    choose("auto")
+    np.testing.assert_allclose(compute(), expected, atol=1e-6)
 
 
 def summary_in(folder):
@@ -111,8 +135,9 @@ def test_replicas_on_unlike_paths_stay_identical(launch, tmp_path, paths, option
     assert summary_in(tmp_path)["replicas_alike"] and "portable" in summary_in(tmp_path)["kernels"]
 
 
-def test_muon_refuses_ranks_that_multiply_in_different_ways(launch):
-    process = launch(2, "-c", UNLIKE, "auto,numpy", "--optimiser", "muon")
+@pytest.mark.parametrize("option", ["--optimiser muon", "--compress powersgd"])
+def test_ranks_that_multiply_in_different_ways_are_refused(launch, option):
+    process = launch(2, "-c", UNLIKE, "auto,numpy", *option.split())
     _, err = process.communicate(timeout=120)
     assert process.returncode == 2
-    assert "mpitrain: --optimiser muon: ranks multiply matrices in different ways (compiled kernels; " in err
+    assert f"mpitrain: {option}: ranks multiply matrices in different ways (compiled kernels; " in err

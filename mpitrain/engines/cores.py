@@ -9,6 +9,8 @@ import os
 import numpy as np
 from threadpoolctl import threadpool_info, threadpool_limits
 
+from mpitrain.engines.agreement import distinct_texts
+from mpitrain.errors import UsageError
 from mpitrain.launch.launcher import cores
 from mpitrain.native import kernel_path, kernel_threads, set_kernel_threads
 from mpitrain.world import World
@@ -42,7 +44,17 @@ def limit_blas_threads(threads: int) -> None:
     threadpool_limits(threads, user_api="blas")
 
 
-def product_arithmetic() -> str:
+def check_same_products(world: World, option: str) -> None:
+    """Raise UsageError if the ranks would round reproducible products differently, which `option` needs. Collective."""
+    if len(ways := distinct_texts(world, _product_arithmetic())) > 1:
+        raise UsageError(
+            f"{option}: ranks multiply matrices in different ways ({'; '.join(ways)}), so their replicas would drift "
+            f"apart: expected compiled kernels on all ranks (see mpitrain doctor), or nodes of one kind",
+            agreed=True,
+        )
+
+
+def _product_arithmetic() -> str:
     """Return what the bits of a reproducible product depend on here. All compiled paths give the same."""
     if kernel_path().kernels is not None:
         return "compiled kernels"

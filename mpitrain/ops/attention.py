@@ -139,7 +139,7 @@ def attention(
         return y.astype(q.dtype), logsumexp
     y, logsumexp = empty(q.shape, q.dtype), empty((batch, heads, queries), q.dtype)
     if kernels := _compiled_for(q, k, v):
-        kernels.attention(q, k, v, y, logsumexp, _contiguous(mask), scale, causal)
+        kernels.attention(q, k, v, y, logsumexp, _contiguous(mask), scale, bool(causal))
         return y, logsumexp
     q_heads, k_heads, v_heads, y_heads = (x.swapaxes(1, 2) for x in (q, k, v, y))
     hidden, ones = _hidden(mask, wide), np.ones(k.shape[1], wide)
@@ -183,7 +183,9 @@ def attention_backward(
             slope[...] = whole
         return
     if kernels := _compiled_for(q, k, v, y, dy, *slopes):
-        kernels.attention_backward(q, k, v, y, _contiguous(logsumexp), _contiguous(mask), scale, causal, dy, *slopes)
+        kernels.attention_backward(
+            q, k, v, y, _contiguous(logsumexp), _contiguous(mask), scale, bool(causal), dy, *slopes
+        )
         return
     queries, length = q.shape[1], k.shape[1]
     q, k, v, y, dy, dq, dk, dv = (x.swapaxes(1, 2) for x in (q, k, v, y, dy, *slopes))

@@ -77,7 +77,7 @@ def add_weight_gradient(x: Array, dy: Array, gradient: Array, window: Window, gr
     """Overwrite the gradient of the weight, or add to it."""
     if x.size and (kernels := compiled(x, dy, strided=True)) and compiled(gradient):
         x, dy = np.ascontiguousarray(x), np.ascontiguousarray(dy)
-        compiled_convolution.add_weight_gradient(kernels, x, dy, gradient, window, accumulate)
+        compiled_convolution.add_weight_gradient(kernels, x, dy, gradient, window, bool(accumulate))
         return
     if _goes_direct(dy, gradient, groups):
         direct_weight_gradient(x, dy, gradient, window, accumulate)

@@ -90,7 +90,7 @@ def _tile(
     if kernels := compiled(logits, gradient):
         losses, hits = np.empty(len(logits)), np.empty(len(logits), bool)
         labels = np.where(counted, labels.astype(np.int64, casting="same_kind"), -1)
-        kernels.cross_entropy(logits, labels, gradient, losses, hits, scale, smoothing)
+        kernels.cross_entropy(logits, labels, gradient, losses, hits, np.asarray(scale).item(), smoothing)
         return float(losses.sum()), int(np.count_nonzero(hits))
     classes, every = logits.shape[1], np.arange(len(logits))
     best = logits.argmax(axis=1)  # several times faster than max

@@ -123,8 +123,8 @@ def kept_bits(width: int, level: int, key: tuple[int, int], samples: Array, step
     """(batch, groups) bytes, a bit for each of a sample's `width` numbers: whether it is kept, lowest bit first."""
     groups = -(-width // BLOCK)
     bits = empty((len(samples), groups), np.uint8)
-    if kernels := compiled():
-        kernels.dropout_mask(np.ascontiguousarray(samples, np.int64), bits, level, *key, step)
+    if 0 <= step < 1 << 32 and (kernels := compiled()):
+        kernels.dropout_mask(np.require(samples, np.int64, ("C", "A")), bits, level, *key, int(step))
         return bits
     flat = bits.reshape(-1)
     for start in range(0, len(flat), TILE):

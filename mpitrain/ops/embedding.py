@@ -50,7 +50,7 @@ def scatter_add(gradient: Array, ids: Array, rows: Array, accumulate: bool) -> N
         return
     xp, ids, rows = namespace(gradient), ids.reshape(-1), rows.reshape(ids.size, gradient.shape[1])
     if kernels := compiled(gradient, rows):
-        kernels.scatter_add(gradient, np.ascontiguousarray(ids, np.int64), rows)
+        kernels.scatter_add(gradient, np.require(ids, np.int64, ("C", "A")), rows)
         return
     order = xp.argsort(ids, kind="stable")
     ordered = ids[order]

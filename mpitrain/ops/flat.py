@@ -263,7 +263,10 @@ class CompiledStep(NamedTuple):
     def run(self, kernel: str, part: slice, numbers: Sequence[float], sums: Array | None = None) -> None:
         """Step a part of the vectors; kernels/native/optimisers.c says which `numbers` each kernel takes."""
         values, gradients, copy, first, second = (None if vector is None else vector[part] for vector in self[2:])
-        given = (values, gradients, copy, self.scale, first, second, np.array(numbers, np.float32), sums)
+        rounded = np.array(
+            [number.item() if isinstance(number, np.ndarray) else number for number in numbers], np.float32
+        )
+        given = (values, gradients, copy, self.scale, first, second, rounded, sums)
         getattr(self.kernels, kernel)(*given)
 
 

@@ -44,7 +44,7 @@ def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducibl
         if _has_one_row_or_column(a, b) and not reproducible:
             out[...] = _times_vector(kernels, a, b) + out if accumulate else _times_vector(kernels, a, b)
         else:
-            kernels.matmul(*_as_stacks(a, b, out), None, None, 0, accumulate, reproducible)
+            kernels.matmul(*_as_stacks(a, b, out), None, None, 0, bool(accumulate), reproducible)
     elif accumulate:
         out += matmul(a, b, empty(out.shape, out.dtype, xp))
     elif xp is np and is_half(out.dtype):

@@ -52,7 +52,7 @@ class SGD(Optimiser):
             return
         if step := flat.compiled_step(self.values, gradients, scale, copy, self.velocity):
             for part, decays in self.decayed.cover():
-                step.run("sgd", part, (self.weight_decay if decays else 0, lr, self.momentum, self.nesterov))
+                step.run("sgd", part, (self.weight_decay if decays else 0, lr, self.momentum, bool(self.nesterov)))
             return
         rate, keep, decay = flat.scalars(self.values.dtype, lr, self.momentum, self.weight_decay)
         for tile, value, slope, (out, move) in flat.walk(self.values, gradients, scale, copy):

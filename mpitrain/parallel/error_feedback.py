@@ -9,7 +9,8 @@ from typing import Any
 import numpy as np
 
 from mpitrain.array import Array
-from mpitrain.parallel.compressors import Compressor
+from mpitrain.engines.cores import check_same_products
+from mpitrain.parallel.compressors import Compressor, PowerSGD
 from mpitrain.world import World
 
 
@@ -17,6 +18,9 @@ class Feedback:
     """A compressor, and the error: what this rank has not sent yet."""
 
     def __init__(self, world: World, compressor: Compressor, like: Array):
+        """Collective."""
+        if isinstance(compressor, PowerSGD):
+            check_same_products(world, "--compress powersgd")
         self.world, self.compressor = world, compressor
         self.error = np.zeros_like(like)
 

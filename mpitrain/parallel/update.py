@@ -13,8 +13,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data import share
-from mpitrain.engines.agreement import distinct_texts
-from mpitrain.engines.cores import product_arithmetic
+from mpitrain.engines.cores import check_same_products
 from mpitrain.errors import UsageError
 from mpitrain.ops.norm import sum_of_squares
 from mpitrain.optim import Average, Clipped, LossScale, Optimiser, clip_norm
@@ -66,7 +65,7 @@ class Update:
         if "matrices" in takes:
             options |= self._matrices(portion, own, gathered)
             if namespace(values) is np:
-                _check_same_products(world)
+                check_same_products(world, "--optimiser muon")
         self.optimiser = optimiser(values, **options)
         self.average = Average(values, average) if average else None
         self.loss_scale = LossScale() if scaled else None
@@ -162,16 +161,6 @@ class Update:
             self.average.load_state(_below("average", state))
         if self.loss_scale is not None:
             self.loss_scale = self.loss_scale.from_state(_below("loss_scale", state))
-
-
-def _check_same_products(world: World) -> None:
-    """Raise UsageError if the ranks would round Muon's products differently. Collective."""
-    if len(ways := distinct_texts(world, product_arithmetic())) > 1:
-        raise UsageError(
-            f"--optimiser muon: ranks multiply matrices in different ways ({'; '.join(ways)}), so their replicas would "
-            f"drift apart: expected compiled kernels on all ranks (see mpitrain doctor), or nodes of one kind",
-            agreed=True,
-        )
 
 
 def _below(part: str, state: Mapping[str, Array]) -> dict[str, Array]:
