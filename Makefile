@@ -102,7 +102,7 @@ lint: $(VENV)/installed-lint  ## ruff, clang-format, the layers of imports, type
 	$(BIN)/lint-imports
 	$(BIN)/mypy
 
-bench: $(VENV)/installed  ## measure anew what docs/performance.md tells: some 40 minutes on a quiet machine
+bench: $(VENV)/installed  ## measure anew what docs/performance.md tells: about an hour on a quiet machine
 	$(BIN)/python benchmarks/performance.py $(ARGS)
 
 gpu-check:  ## all that only a GPU can tell, with PYTHON=python3 as it is; writes docs/gpu-results.md
