@@ -5,9 +5,9 @@ products of matrices in float32 and half types. The other pool sleeps.
 """
 
 import os
+from typing import Any
 
 import numpy as np
-from threadpoolctl import threadpool_info, threadpool_limits
 
 from mpitrain.engines.agreement import distinct_texts
 from mpitrain.errors import UsageError
@@ -41,6 +41,8 @@ def limit_threads(threads: int) -> None:
 
 def limit_blas_threads(threads: int) -> None:
     """From now on BLAS takes so many threads."""
+    from threadpoolctl import threadpool_limits
+
     threadpool_limits(threads, user_api="blas")
 
 
@@ -58,11 +60,17 @@ def _product_arithmetic() -> str:
     """Return what the bits of a reproducible product depend on here. All compiled paths give the same."""
     if kernel_path().kernels is not None:
         return "compiled kernels"
-    pools = [pool for pool in threadpool_info() if pool["user_api"] == "blas"]
+    pools = _blas_pools()
     described = "{internal_api} {version} for {architecture} on {num_threads} threads"
     return ", ".join(described.format_map({"architecture": "any processor"} | pool) for pool in pools) or "NumPy"
 
 
 def blas_threads() -> int:
     """How many BLAS takes now."""
-    return max((pool["num_threads"] for pool in threadpool_info() if pool["user_api"] == "blas"), default=1)
+    return max((pool["num_threads"] for pool in _blas_pools()), default=1)
+
+
+def _blas_pools() -> list[dict[str, Any]]:
+    from threadpoolctl import threadpool_info  # here, since benchmarks/gpu_check trains with NumPy alone
+
+    return [pool for pool in threadpool_info() if pool["user_api"] == "blas"]
