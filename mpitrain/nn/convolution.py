@@ -1,7 +1,7 @@
 """Convolutions, channels last. As everywhere in this field the kernel is not flipped (a cross-correlation).
 
-What they keep for the backward is their input as it came, which the layer before often keeps anyway: windows and
-padding are laid out anew, which costs less than keeping them, nine times the image for a 3 x 3 kernel, until it comes.
+What they keep for the backward is their input as it came, which the layer before often keeps anyway: its windows
+would be nine times as large for a 3 x 3 kernel. The arithmetic is in ops/correlation.py.
 """
 
 import math

@@ -33,7 +33,7 @@ def clip_norm(
     """What clips `scale` * `gradients`, a flat vector, to a norm of at most `limit`.
 
     Where the vector is a rank's shard, `reduce` sums an array of one float64 over the ranks. It is also what keeps
-    replicas alike on unlike machines, whose sums differ in the last bit: let each rank take the norm of a share.
+    replicas alike on unlike GPUs, whose sums may differ in the last bit: let each rank take the norm of a share.
     """
     squares = sum_of_squares(gradients)
     if reduce is not None:
