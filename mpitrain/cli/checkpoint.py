@@ -44,11 +44,11 @@ def _verify(run: Path) -> int:
     folder.check_format()
     if not folder.saved_steps:
         newest_in(run)  # says what is missing
-    for step in folder.saved_steps:
-        path = folder.checkpoints / str(step)
+    for step, path in folder.saved.items():
         try:
             verify(path)
-            print(f"step {step}: whole, {_size(path)}")
+            state = "readable (format 1 has no checksums)" if path == folder.format1 else "whole"
+            print(f"step {step}: {state}, {_size(path)}")
         except UsageError as error:
             damaged = 1
             print(f"step {step}: {error}")

@@ -2,12 +2,12 @@
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 from cyclopts import Parameter
 
 from mpitrain.cli.options import configuration, options_of
-from mpitrain.data import NAMES
+from mpitrain.data import NAMES, Form, Samples
 from mpitrain.errors import UsageError
 from mpitrain.training.run_folder import RunFolder
 
@@ -47,8 +47,8 @@ def eval(
         found = newest(world, folder)
         if found is None:
             raise UsageError(f"{run}: no checkpoint there, expected a run that has saved itself", agreed=True)
-        form = found.origin.samples
         samples = agreed(world, config.load)
+        form = found.origin.samples or agreed(world, lambda: _own_form(run, options, samples))
         if samples.shape != form.shape:
             raise UsageError(
                 f"--data {samples.name}: {samples.shape}, expected {form.shape} as in the run", agreed=True
@@ -64,6 +64,15 @@ def eval(
             )
         trainer.close()
     return 0
+
+
+def _own_form(run: Path, options: dict[str, Any], given: Samples) -> Form:
+    """Return the form of the data of a run whose checkpoint lacks it; that of the `given` data if they are gone."""
+    try:
+        return Form.of(configuration(options, RunFolder(run).config).load())
+    except UsageError as error:
+        print(f"{error}: the given data are normalised by their own mean and deviation instead")
+        return Form.of(given)
 
 
 KEPT = frozenset((

@@ -1,6 +1,8 @@
 """Options from files: `--config run.toml`, and the configuration of a run that is continued or used."""
 
+import os
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
@@ -10,7 +12,8 @@ from cyclopts.config import Dict
 
 from mpitrain.errors import UsageError
 from mpitrain.files import toml
-from mpitrain.training.config import CHANGEABLE, Config, option
+from mpitrain.launch.environment import environment_rank
+from mpitrain.training.config import CHANGEABLE, Config, Conflict, as_typed, option, unused_options
 from mpitrain.training.run_folder import RunFolder
 
 if TYPE_CHECKING:
@@ -18,6 +21,9 @@ if TYPE_CHECKING:
 
 ASKED_ANEW = ("steps", "trace")
 """What a resumed run does not take from its file: where it stopped, and which file to write over."""
+
+DROPPABLE = ("pipeline", "shard", "weights", "algorithm", "engine", "network")
+"""Options that say how a run computes, not what. A resumed run drops them if the new options do not allow them."""
 
 
 def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection) -> None:
@@ -103,7 +109,34 @@ def train_options(arguments: Sequence[str]) -> Asked:
 
     _, bound, _ = app.parse_args(["train", *arguments], exit_on_error=False, print_error=False)
     given = bound.arguments
-    return Asked(given.get("options", Config()).completed(), given.get("resume"), given.get("folder"))
+    resume, folder = given.get("resume"), given.get("folder")
+    return Asked(checked_options(given.get("options", Config()), resume or folder)[0], resume, folder)
+
+
+def checked_options(given: Config, run: Path | None) -> tuple[Config, list[str]]:
+    """Return the completed options of a training, and a line for each one that has no effect and is dropped.
+
+    `run` is the folder in which the training continues or starts, if the user has named one. `UsageError` names the
+    first option that is wrong.
+    """
+    stored = options_of(run) if run is not None and RunFolder(run).config.exists() else {}
+    notes, launched = [], environment_rank(os.environ)
+    if given.virtual is not None and stored.get("virtual") == given.virtual and launched and launched.size > 1:
+        notes.append(f"{as_typed(given, 'virtual')} of the run is dropped: it continues on real ranks")
+        given = replace(given, virtual=None, network=None)
+    while True:
+        try:
+            config = given.completed()
+            break
+        except Conflict as conflict:
+            name = conflict.name
+            if name not in DROPPABLE or stored.get(name) != getattr(given, name):
+                raise
+            notes.append(f"{as_typed(given, name)} of the run is dropped: the new options do not go with it")
+            given = replace(given, **{name: getattr(Config, name)})
+    optimiser = config.recipe.optimiser
+    unused = [name for name in unused_options(optimiser) if getattr(given, name) and not stored.get(name)]
+    return config, notes + [f"{option(name)} is ignored: {optimiser} does not take it" for name in unused]
 
 
 def trained(run: Path) -> "Trained":

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from mpitrain.cli.options import read_options
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, read_json
+from mpitrain.training.formats import migrate_summary
 from mpitrain.training.run_folder import RunFolder
 
 LAST_LINE = 1 << 12
@@ -66,7 +67,7 @@ def look(run: RunFolder) -> Found:
             options = read_options(run.config, str(run.path))
         model = str(options.get("model"))
         if run.summary.exists():
-            told = read_json(run.summary.read_text())
+            told = migrate_summary(read_json(run.summary.read_text()))
             seconds = None if told.get("resumed_at") else float(told["total_seconds"])  # nobody knows those before
             state = "finished" if told["epochs"] >= options.get("epochs", 0) else unfinished(run)  # by --steps
             return Found(model, int(told["steps"]), str(told["shown_score"]), seconds, state)

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Group, Parameter
 
-from mpitrain.cli.options import completed
+from mpitrain.cli.options import checked_options
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable
@@ -54,7 +54,12 @@ def train(
     preflight
         First check that all ranks run the same, and that messages pass between all nodes.
     """
-    checked = options.completed() if resume is None else completed(options, RunFolder(resume).config)
+    try:
+        checked, notes = checked_options(options, resume or folder)
+    except UsageError as error:
+        raise error if resume is None else UsageError(f"{RunFolder(resume).config}: {error}") from None
+    for note in notes:
+        print(note, flush=True)
     if folder is not None and resume is not None:
         raise UsageError(f"--folder {folder}: expected no --resume with it: the run there continues by itself")
     if checked.virtual is not None:

@@ -70,6 +70,7 @@ READERS = {
     "cifar100": Reader(lambda path, windows: read_cifar("cifar100", path), "a folder of its .bin files"),
     "arrays": Reader(lambda path, windows: read_arrays(path), "a .npz or a folder of .npy files"),
     "safetensors": Reader(lambda path, windows: read_safetensors(path), "a .safetensors file"),
+    "drive": Reader(lambda path, windows: read_arrays(path), "a folder of images.npy and angles.npy"),
     "wav": Reader(lambda path, windows: read_wavs("wav", path), "a folder with one folder of WAV files for each class"),
     "text": Reader(lambda path, windows: read_text(path, *windows), "a file, or a folder of files"),
     "series": Reader(lambda path, windows: read_pair("series", path), "a folder with a pair of .ts files"),

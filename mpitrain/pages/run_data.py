@@ -27,6 +27,7 @@ from mpitrain.engines.watch.autopsy import read as read_flights
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.files import parsing, read_json
 from mpitrain.interconnect import Network
+from mpitrain.training.formats import migrate_summary
 from mpitrain.training.run_folder import RunFolder
 from mpitrain.training.time_shares import TOGETHER
 from mpitrain.training.timeline import A_STEP, MEMORY
@@ -232,7 +233,7 @@ SUMMARY: dict[str, Any] = {
 
 def _summary(path: Path) -> Line:
     with parsing(f"{path}: damaged", "expected the summary of a run", TypeError):
-        found = dict(read_json(path.read_text()))
+        found = migrate_summary(dict(read_json(path.read_text())))
         found["stalls"] = [(float(at), str(text)) for at, text in found.get("stalls", ())]
         if wrong := [name for name, kind in SUMMARY.items() if not isinstance(found.get(name), kind)]:
             raise ValueError(f"{wrong[0]} is {found.get(wrong[0])!r}")

@@ -36,7 +36,7 @@ from mpitrain.nn.layer import Cut, Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.pieces import Piece, gathered
 from mpitrain.training.config import lasting
-from mpitrain.training.formats import FORMAT, migrate, refuse_newer
+from mpitrain.training.formats import FORMAT, FORMAT1_FOLDER, Manifest, from_format1, migrate, refuse_newer
 from mpitrain.training.run_folder import MANIFEST, RunFolder, cannot_write, write_whole
 from mpitrain.training.trainer import STATISTICS, vector_of
 from mpitrain.world import World
@@ -56,7 +56,7 @@ class Origin(NamedTuple):
     ranks: int
     blas_threads: int
     configuration: str  # `Config.mathematics`
-    samples: Form
+    samples: Form | None  # None: not stored, as in format 1
     data: str = ""  # a checksum of some samples
 
     @property
@@ -67,7 +67,7 @@ class Origin(NamedTuple):
     def check(self, configuration: str) -> None:
         """`UsageError` if the run's configuration is another one now."""
         was, now = lasting(self.configuration), lasting(configuration)
-        if was != now:
+        if set(was) != set(now):
             expected, found = (
                 ", ".join(line for line in one if line not in other) or "nothing"
                 for one, other in ((was, now), (now, was))
@@ -140,7 +140,7 @@ class Writer:
                     f"cannot save: rank 0 does not see {path / name}, which another rank wrote: expected a --run-dir "
                     f"on a disk that all nodes share"
                 )
-        content = {"format": FORMAT} | origin._asdict() | {"samples": origin.samples._asdict()}
+        content = {"format": FORMAT} | origin._asdict() | {"samples": origin.samples and origin.samples._asdict()}
         content |= {"files": {name: (path / name).stat().st_size for name in names}}
         write_whole(path / MANIFEST, [json.dumps(content | {"checksum": _checksum(content)}, indent=1).encode(), b"\n"])
         self._good = [*self._good, origin.step][-self.keep :]
@@ -236,6 +236,9 @@ class Stored(Mapping[str, Any]):
 
 def read(path: Path) -> Checkpoint:
     """The checkpoint in the folder `path`. `UsageError` if its manifest or the head of a file is damaged."""
+    if path.name == FORMAT1_FOLDER:
+        manifest, state = from_format1(path)
+        return Checkpoint(path, _origin(manifest), [state])
     origin, sizes = _manifest(path)
     try:
         return Checkpoint(path, origin, [Stored(path / name) for name in sizes])
@@ -253,15 +256,25 @@ def _manifest(path: Path) -> tuple[Origin, dict[str, int]]:
         raise UsageError(f"{path / MANIFEST}: damaged: expected another checksum")
     expected = "expected that of a checkpoint of this version of mpitrain"
     with parsing(f"{path / MANIFEST}: unknown", expected, KeyError, TypeError, AttributeError):
-        content = migrate(content)
-        del content["format"]
-        sizes, form = content.pop("files"), content.pop("samples")
+        return _origin(content), content["files"]
+
+
+def _origin(manifest: Manifest) -> Origin:
+    fields = {name: value for name, value in migrate(manifest).items() if name not in ("format", "files")}
+    if form := fields["samples"]:
         values: dict[str, Any] = {name: tuple(v) if isinstance(v, list) else v for name, v in form.items()}
-        return Origin(**content, samples=Form(**values)), sizes
+        fields["samples"] = Form(**values)
+    return Origin(**fields)
 
 
 def verify(path: Path, rank: int = 0, size: int = 1) -> None:
-    """Read all files, or this rank's share of them. `UsageError` names the first that is not as it was written."""
+    """Read all files, or this rank's share of them. `UsageError` names the first that is not as it was written.
+
+    Format 1 has no checksums: only its sizes and shapes are checked.
+    """
+    if path.name == FORMAT1_FOLDER:
+        read(path)
+        return
     _, sizes = _manifest(path)
     for name, nbytes in list(sizes.items())[rank::size]:
         file, named = path / name, FILE.fullmatch(name)
@@ -284,8 +297,9 @@ def newest(world: World, run: RunFolder) -> Checkpoint | None:
     Each rank reads a share of the files. `UsageError` if all are damaged, or one has a newer format. Collective."""
     agreed(world, run.check_format)
     faults: list[str] = []
-    for step in texts(world, " ".join(map(str, run.saved_steps)) if world.rank == 0 else "")[0].split():
-        path = run.checkpoints / step
+    listed = {step: str(path.relative_to(run.path)) for step, path in run.saved.items()} if world.rank == 0 else {}
+    for step, name in json.loads(texts(world, json.dumps(listed))[0]).items():
+        path = run.path / name
 
         def whole(path: Path = path) -> Checkpoint:
             verify(path, world.rank, world.size)
@@ -294,7 +308,7 @@ def newest(world: World, run: RunFolder) -> Checkpoint | None:
         try:
             found = agreed(world, whole)
         except UsageError as error:
-            if texts(world, "" if (path / MANIFEST).exists() else "gone")[0]:
+            if texts(world, "" if path in run.saved.values() else "gone")[0]:
                 return newest(world, run)  # the run is at work: it has newer ones now
             faults.append(str(error))
             continue

@@ -73,7 +73,7 @@ def option(name: str) -> str:
 # A configuration as TOML, the way --config reads it.
 
 CHANGEABLE = frozenset((
-    "steps", "progress", "data-dir", "engine", "tuning", "stall-warn", "stall-abort", "virtual", "network",
+    "steps", "progress", "data-dir", "engine", "tuning", "explain", "stall-warn", "stall-abort", "virtual", "network",
     "trace", "save-every", "keep", "mesh", "pipeline", "shard", "recompute", "weights", "microbatches", "slow",
     "tensorboard", "epochs", "strategy", "compress", "device", "algorithm", "bucket-bytes", "lr",
 ))  # fmt: skip
@@ -129,6 +129,18 @@ NUMBERS: tuple[tuple[str, str, Holds], ...] = (
 """Options, what is expected of them, and whether a value is that. None stands for a value that was not given."""
 
 
+class Conflict(UsageError):
+    """The value of the option `name`, a field of `Config`, does not go with the other options."""
+
+    name = ""
+
+
+def unused_options(optimiser: str) -> list[str]:
+    """Return the options of optimisers that this one does not take."""
+    taken = inspect.signature(OPTIMISERS[optimiser]).parameters
+    return [name for name in ("momentum", "nesterov") if name not in taken]
+
+
 def check(config: "Config") -> None:
     """`UsageError` for the first value that is wrong."""
     for names, expected, holds in NUMBERS:
@@ -137,13 +149,6 @@ def check(config: "Config") -> None:
                 _refuse(config, name, expected)
     if config.model == "cnn" and not 1 <= len(config.channels or ()) <= 2:
         _refuse(config, "channels", "one or two convolutions")
-    taken = inspect.signature(OPTIMISERS[config.recipe.optimiser]).parameters
-    for name in ("momentum", "nesterov"):
-        if getattr(config, name) and name not in taken:
-            having = [other for other, kind in OPTIMISERS.items() if name in inspect.signature(kind).parameters]
-            raise UsageError(
-                f"{option(name)}: expected --optimiser {' or '.join(having)} with it, found {config.recipe.optimiser}"
-            )
     if config.nesterov and config.momentum == 0:
         raise UsageError("--nesterov: expected a --momentum above 0 with it, found 0")
     if config.precision == "tf32":
@@ -171,6 +176,9 @@ def check(config: "Config") -> None:
         _demand(config, "device", "cpu with --compress", "cpu")
     if config._stages == 1:
         _demand(config, "pipeline", "--mesh pipeline=2 or more with it", "1f1b")
+    else:
+        expected = "none or optimiser with a pipeline, whose microbatches would each send all gradients"
+        _demand(config, "shard", expected, None, "optimiser")
     _check_algorithm(config)
     if config.virtual is None:
         for name in ("network", "trace"):
@@ -204,13 +212,19 @@ def algorithm_faults(name: str) -> Iterator[None]:
 
 def _demand(config: "Config", name: str, expected: str, *allowed: object) -> None:
     if getattr(config, name) not in allowed:
-        _refuse(config, name, expected)
+        conflict = Conflict(f"{as_typed(config, name)}: expected {expected}")
+        conflict.name = name
+        raise conflict
 
 
 def _refuse(config: "Config", name: str, expected: str) -> NoReturn:
+    raise UsageError(f"{as_typed(config, name)}: expected {expected}")
+
+
+def as_typed(config: "Config", name: str) -> str:
+    """Return an option with its value, as on the command line."""
     value = getattr(config, name)
-    shown = " ".join(map(str, value)) if isinstance(value, tuple) else value
-    raise UsageError(f"{option(name)} {shown}: expected {expected}")
+    return f"{option(name)} {' '.join(map(str, value)) if isinstance(value, tuple) else value}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -235,7 +249,7 @@ class Config:
         Normalise over the samples of all ranks (sync), or of each rank alone (local) (resnet20, resnet56, wav).
     data
         Data set. Included: fashion, topics, vowels, lectures and road. Read from --data-dir: mnist, idx, cifar10,
-        cifar100, arrays, safetensors, wav, text, series and ratings. Default: the model's own.
+        cifar100, arrays, safetensors, drive, wav, text, series and ratings. Default: the model's own.
     data_dir
         Folder or file of the data.
     batch
@@ -312,6 +326,8 @@ class Config:
         or auto.
     tuning
         File from `mpitrain tune`, for --algorithm auto. Default: the one that MPITRAIN_TUNING names, if any.
+    explain
+        Print first which algorithm runs for each bucket of gradients, why, and what is next best.
     bucket_bytes
         Exchange gradients in buckets of at least this many bytes, while the others are still computed.
     virtual
@@ -379,6 +395,7 @@ class Config:
     algorithm: str = "auto"
     engine: Engine = "auto"
     tuning: Annotated[Path | None, Parameter(negative="")] = None
+    explain: Annotated[bool, Parameter(negative="")] = False
     bucket_bytes: Whole = 1 << 20
     virtual: Whole | None = None
     network: str | None = None
@@ -404,7 +421,10 @@ class Config:
         return replace(recipe, **given)
 
     def completed(self) -> "Config":
-        """The same with the model's recipe filled in, checked. `UsageError` names the first value that is wrong."""
+        """Return the options with the model's recipe filled in, and without those that the optimiser does not take.
+
+        `UsageError` names the first value that is wrong.
+        """
         recipe, stages = self.recipe, self._stages
         samples = recipe.global_batch or recipe.batch * stages  # of a step, at least
         config = replace(
@@ -420,7 +440,8 @@ class Config:
             strategy=re.sub(r"[^\s(),=:]+\.py", lambda file: located(file[0]), self.strategy),
         )
         check(config)
-        return config
+        defaults: dict[str, Any] = {name: getattr(Config, name) for name in unused_options(recipe.optimiser)}
+        return replace(config, **defaults)
 
     @property
     def _stages(self) -> int:
@@ -468,7 +489,7 @@ HEADINGS = {
     "Computation": "device precision graphs",
     "Parallelism": "mesh pipeline shard weights recompute",
     "Strategy": "strategy compress slow",
-    "Communication": "algorithm engine tuning bucket_bytes stall_warn stall_abort",
+    "Communication": "algorithm engine tuning explain bucket_bytes stall_warn stall_abort",
     "Virtual ranks": "virtual network trace",
     "Output": "run_dir name save_every keep progress tensorboard",
 }

@@ -1,18 +1,28 @@
 """The formats in which runs are stored, and the migrations from each one to the next.
 
-A checkpoint's manifest carries the number of the format:
-
-    2    release 0.2.0; its manifests have no number
+    1    release 0.1.0: one file of flat vectors, state/checkpoint.safetensors, and no manifest
+    2    release 0.2.0: checkpoints/STEP, with arrays by name and a manifest that has no number
     3    the same, with "format" in the manifest
 
 Migrations work in memory: to open a run never changes its files. Each format has stored samples in tests/released/.
 """
 
+import math
+import tomllib
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+from safetensors import SafetensorError, safe_open
+
+from mpitrain.data import Form, load
 from mpitrain.errors import UsageError
+from mpitrain.files import FAULTS, parsing
+from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NUMBERS, Recipe
+from mpitrain.nn.layout import Layout
+from mpitrain.training.config import RECIPE_OPTIONS, unused_options
 
 Manifest = dict[str, Any]
 
@@ -49,3 +59,110 @@ def migrate(manifest: Manifest) -> Manifest:
     while (found := manifest.get("format", UNNUMBERED)) != FORMAT:
         manifest = MIGRATIONS[found](manifest)
     return manifest
+
+
+# From format 1 to format 2.
+
+FORMAT1_FOLDER, FORMAT1_FILE = "state", "checkpoint.safetensors"
+
+UNREADABLE: tuple[type[Exception], ...] = (SafetensorError, OSError, KeyError, TypeError, OverflowError)
+"""What a damaged file of format 1 raises, besides `FAULTS`."""
+
+Shapes = dict[str, tuple[int, ...]]
+
+
+def format1_step(folder: Path) -> int:
+    """Return the step of the checkpoint of format 1 in `folder`; 0 if it is damaged, which its reader will report."""
+    try:
+        with safe_open(folder / FORMAT1_FILE, framework="numpy") as file:
+            return max(0, int(file.get_tensor("done").item()))
+    except (*UNREADABLE, *FAULTS):
+        return 0
+
+
+def from_format1(folder: Path) -> tuple[Manifest, dict[str, np.ndarray]]:
+    """Return the manifest and the state that format 2 has for the checkpoint of format 1 in `folder`.
+
+    Format 1 does not say how inputs were normalised: the manifest's "samples" is None, except for text. Raise
+    `UsageError` if the file is damaged.
+    """
+    path = folder / FORMAT1_FILE
+    with parsing(f"{path}: damaged", "expected a checkpoint of mpitrain 0.1.0", *UNREADABLE):
+        with safe_open(path, framework="numpy") as file:
+            about, arrays = file.metadata() or {}, {name: file.get_tensor(name) for name in file.offset_keys()}
+        options, ranks = tomllib.loads(about["configuration"]), int(about["ranks"])
+        recipe = _recipe(options)
+        text = Form("text", (recipe.gpt_size.sequence,), 256) if options["model"] == "gpt" else None
+        parameters, buffers = _shapes(folder.parent, options["model"], recipe)
+        manifest = {
+            "step": int(arrays["done"].item()),
+            "ranks": ranks,
+            "blas_threads": int(about["blas_threads"]),
+            "configuration": _configuration(about["configuration"], options, ranks),
+            "samples": text and text._asdict(),
+        }
+        return manifest, _named_state(arrays, parameters, buffers)
+
+
+def _recipe(options: Mapping[str, Any]) -> Recipe:
+    given = {key.replace("-", "_"): value for key, value in options.items()}
+    return replace(MODELS[options["model"]].recipe, **{name: given[name] for name in RECIPE_OPTIONS & given.keys()})
+
+
+def _configuration(text: str, options: Mapping[str, Any], ranks: int) -> str:
+    """Return the options with the global batch, and without those that the optimiser does not take."""
+    unused = unused_options(options["optimiser"])
+    lines = [line for line in text.splitlines() if line.partition(" = ")[0] not in unused]
+    lines += ["nesterov = false"] * ("nesterov" in unused)
+    lines += [] if "global-batch" in options else [f"global-batch = {options['batch'] * ranks}"]
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _shapes(run: Path, model: str, recipe: Recipe) -> tuple[Shapes, Shapes]:
+    """Return the shapes of the parameters and of the buffers by name, each in the order of their flat vector.
+
+    The order follows from the network, whatever its inputs are, and the shapes are those in the file of weights. So the
+    data are needed only if the run was killed before it had written that file.
+    """
+    try:
+        with safe_open(run / "weights.safetensors", framework="numpy") as file:
+            shapes = {name: tuple(file.get_slice(name).get_shape()) for name in file.offset_keys()}
+    except (SafetensorError, OSError):
+        path = tomllib.loads((run / "config.toml").read_text()).get("data-dir")
+        form = Form.of(load(recipe.data, path, sequence=recipe.gpt_size.sequence))
+        shapes = Layout.of(MODELS[model].build(form, recipe)).shapes
+    side, tables = 2 ** max(8, len(recipe.channels)), sum(name.startswith("table") for name in shapes)
+    any_form = Form(MODELS[model].kinds[0], (side, side, 1), 2, cardinalities=(2,) * tables)
+    layout = Layout.of(MODELS[model].build(any_form, recipe))
+    return {slot.name: shapes[slot.name] for slot in layout.slots}, {b.name: shapes[b.name] for b in layout.buffers}
+
+
+def _named_state(arrays: Mapping[str, np.ndarray], parameters: Shapes, buffers: Shapes) -> dict[str, np.ndarray]:
+    """Return the state under the names of format 2, with every flat vector cut into its parameters."""
+    state = {f"statistics/{name}": one[np.newaxis] for name, one in _cut(arrays["replica.buffers"], buffers).items()}
+    state |= {f"values/{name}": one for name, one in _cut(arrays["replica.values"], parameters).items()}
+    state |= {name: arrays[name] for name in ("done", "last_loss", "epoch")}
+    for key, array in arrays.items():
+        if key.startswith("update.") and key != "update.average.kept":  # which no run has used
+            vector = key.removeprefix("update.")
+            parts = _cut(array, parameters).items() if array.ndim else ()
+            state |= {f"{vector}/{name}": one for name, one in parts} or {vector: array}
+    return state
+
+
+def _cut(vector: np.ndarray, shapes: Shapes) -> dict[str, np.ndarray]:
+    ends = np.cumsum([0, *map(math.prod, shapes.values())])
+    if (vector.shape, vector.dtype) != ((ends[-1],), np.float32):
+        raise ValueError(f"a vector of {vector.shape} {vector.dtype} for a network of {ends[-1]} numbers")
+    return {name: vector[ends[i] : ends[i + 1]].reshape(shape) for i, (name, shape) in enumerate(shapes.items())}
+
+
+def migrate_summary(summary: dict[str, Any]) -> dict[str, Any]:
+    """Return the content of a summary.json with what format 1 lacks and can be known; others as they are."""
+    if "mesh" in summary:
+        return summary
+    for score in (task.score for task in (CLASSES, NEXT_BYTE, NUMBERS)):
+        if f"test_{score.key}" in summary:
+            shown = {"score": score.label, "shown_score": score.shown(summary[f"test_{score.key}"])}
+            return shown | {"mesh": f"data={summary.get('ranks')}", "bytes_a_step": 0} | summary
+    return summary

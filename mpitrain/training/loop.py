@@ -121,7 +121,9 @@ def _train_on(
         saved = remembered or (newest(world, RunFolder(Path(found))) if found else None)
         if found and saved is None and into is None:
             raise UsageError(f"--resume {found}: the run has not saved itself yet: start it again", agreed=True)
-        if saved is not None:
+        if saved is None:
+            agreed(world, lambda: folder and folder.check_unused())
+        else:
             config = replace(config, global_batch=config.global_batch or saved.origin.global_batch)
             saved.origin.check(config.mathematics)  # before a changed one could ask for anything
         initial = None if saved is None else Weights(saved, latest=True)
@@ -140,6 +142,8 @@ def _train_on(
             at_the_end.callback(folder.close)
             if config.tensorboard:
                 folder.show_in_tensorboard()
+        if config.explain and world.rank == 0:
+            print(trainer.strategy.explain(), flush=True)
         network = None if config.virtual is None else config.network or "flat"
         run = Run(
             trainer, folder, totals, signals, config.save_every, config.keep, config.progress, config.mathematics,
@@ -191,7 +195,9 @@ def fit(
             at_the_end.callback(folder.close)
         at_the_end.callback(trainer.batches.close)
         saved = newest(world, RunFolder(path))
-        if saved is not None and saved.origin.configuration != about:
+        if saved is None:
+            agreed(world, lambda: folder and folder.check_unused())
+        elif saved.origin.configuration != about:
             kept, now = (set(text.splitlines()) for text in (saved.origin.configuration, about))
             raise UsageError(
                 f"{path} holds another run, with {', '.join(sorted(kept - now))}; this one has "
@@ -303,6 +309,7 @@ def _begun(world: World, config: Config, folder: RunFolder | None, trainer: Trai
     print(f"{folder.path} continues at step {trainer.done} of {trainer.batches.last}", flush=True)
     if config.progress != "none":
         _say_rate(config, trainer.global_batch)
+    folder.keep_format1()
     folder.write_config(config)
     folder.forget_after(trainer.done)
     folder.summary.unlink(missing_ok=True)  # by which an ended run is known
@@ -380,7 +387,7 @@ class Run:
         trainer.close()
         trainer.mesh.close()
         if folder is not None:
-            write_weights(folder.weights, Weights(read(folder.checkpoints / str(trainer.done))))
+            write_weights(folder.weights, Weights(read(folder.saved[trainer.done])))
             flights = read_flights(folder.calls) if folder.calls.exists() else {}
             summary["stalls"] = [stall for flight in flights.values() for stall in flight.stalls]
             shutil.rmtree(folder.calls, ignore_errors=True)

@@ -9,6 +9,7 @@
         checkpoints/          what --resume continues from; see checkpoint.py
         weights.safetensors   the parameters by name, of a run that has ended
         summary.json          the run in numbers
+        state/                only in runs of format 1: their checkpoint; once they are resumed, all their files
 
 Files appear whole or not at all: they are written under another name and then renamed.
 """
@@ -16,6 +17,7 @@ Files appear whole or not at all: they are written under another name and then r
 import fcntl
 import json
 import os
+import re
 import time
 from collections.abc import Iterable
 from contextlib import suppress
@@ -23,12 +25,17 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from mpitrain.errors import UsageError
-from mpitrain.files import FAULTS, parsing, write_at_once
+from mpitrain.files import FAULTS, parsing, read, write_at_once
 from mpitrain.training.config import Config
-from mpitrain.training.formats import refuse_newer
+from mpitrain.training.formats import FORMAT1_FILE, FORMAT1_FOLDER, format1_step, refuse_newer
 
 MANIFEST = "manifest.json"
 """In the folder of a checkpoint once all else is there."""
+
+UNSEALED = re.compile(r"\d+(/(\d+(-[0-9a-f]{8})?\.safetensors(\.unfinished)?|manifest\.json\.unfinished))?")
+"""What a run that was killed in its first save leaves below checkpoints/."""
+
+METRICS_BEGIN = b'{"kind": "'
 
 
 class RunFolder:
@@ -37,6 +44,7 @@ class RunFolder:
         self.config, self.metrics, self.summary = path / "config.toml", path / "metrics.jsonl", path / "summary.json"
         self.timeline, self.calls = path / "timeline.json", path / "calls"
         self.checkpoints, self.weights = path / "checkpoints", path / "weights.safetensors"
+        self.format1 = path / FORMAT1_FOLDER
         self._metrics: TextIO | None = None
         self._scalars: Any = None  # a writer for TensorBoard
         self._lock: int | None = None  # the folder itself, open
@@ -78,10 +86,39 @@ class RunFolder:
         return folder
 
     @property
+    def saved(self) -> dict[int, Path]:
+        """The folder of each checkpoint by its step, the newest first. They may be damaged."""
+        sealed = (path.parent for path in self.checkpoints.glob(f"*/{MANIFEST}"))
+        found = {format1_step(self.format1): self.format1} if (self.format1 / FORMAT1_FILE).exists() else {}
+        found |= {int(path.name): path for path in sealed if path.name.isdecimal()}
+        return dict(sorted(found.items(), reverse=True))
+
+    @property
     def saved_steps(self) -> list[int]:
-        """Of the checkpoints there, the newest first; they may be damaged."""
-        found = (path.parent.name for path in self.checkpoints.glob(f"*/{MANIFEST}"))
-        return sorted((int(name) for name in found if name.isdigit()), reverse=True)
+        """The steps of the checkpoints, the newest first."""
+        return list(self.saved)
+
+    def check_unused(self) -> None:
+        """Raise `UsageError` if a run that starts here at step 0 would overwrite or delete anything of value.
+
+        Call this for a folder that has no checkpoint. It may hold what a run of ours leaves before its first one.
+        """
+        found = [path for path in (self.weights, self.summary, self.format1) if path.exists()]
+        below = sorted(self.checkpoints.rglob("*"))
+        found += [path for path in below if not UNSEALED.fullmatch(str(path.relative_to(self.checkpoints)))]
+        with suppress(FileNotFoundError), self.metrics.open("rb") as file:
+            found += [] if METRICS_BEGIN.startswith(file.read(len(METRICS_BEGIN))) else [self.metrics]
+        if found:
+            raise UsageError(
+                f"{self.path} holds {found[0].relative_to(self.path)}, but no checkpoint that this mpitrain can "
+                f"continue: expected a new folder, or a run that has saved itself; choose another folder"
+            )
+
+    def keep_format1(self) -> None:
+        """Copy the files that a resumed run will replace into the folder of the checkpoint of format 1, once."""
+        if (self.format1 / FORMAT1_FILE).exists() and not (self.format1 / self.config.name).exists():
+            for path in filter(Path.exists, (self.weights, self.summary, self.metrics, self.config)):
+                write_whole(self.format1 / path.name, [read(path, "a file of the run")])
 
     def check_format(self) -> None:
         """Raise `UsageError` if a newer version of mpitrain has stored a checkpoint here.
@@ -89,8 +126,7 @@ class RunFolder:
         Call this before anything else is read. Such a run would look damaged, and to continue it from an older
         checkpoint would delete the newer ones.
         """
-        for step in self.saved_steps:
-            path = self.checkpoints / str(step) / MANIFEST
+        for path in (folder / MANIFEST for folder in self.saved.values()):
             with suppress(OSError, *FAULTS):  # whoever reads the checkpoint reports what is damaged
                 refuse_newer(json.loads(path.read_bytes()), path)
 
@@ -124,8 +160,8 @@ class RunFolder:
 
     def lock(self) -> None:
         """Keep other processes out until `close`. `UsageError` if one is in, or if we would write somewhere else."""
-        if self.checkpoints.is_symlink():
-            raise UsageError(f"--resume: {self.checkpoints} is a link: expected a folder inside the run's own")
+        for link in filter(Path.is_symlink, (self.checkpoints, self.format1)):
+            raise UsageError(f"--resume: {link} is a link: expected a folder inside the run's own")
         self._lock = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
         try:
             fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)

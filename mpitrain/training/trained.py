@@ -1,8 +1,12 @@
-"""A trained network, ready to be used: built from a checkpoint alone, without the data that it has learnt from."""
+"""A trained network, ready to be used: built from a checkpoint alone, without the data that it has learnt from.
+
+Only a checkpoint of format 1 needs the data, for their shape and their normalisation.
+"""
 
 import numpy as np
 
 from mpitrain.data.normalise import Statistics
+from mpitrain.data.samples import Form
 from mpitrain.errors import UsageError
 from mpitrain.models import MODELS
 from mpitrain.nn.layer import Call
@@ -18,7 +22,8 @@ class Trained:
     """`model` with the weights of a checkpoint; called with inputs as they are in files, it gives its outputs."""
 
     def __init__(self, config: Config, checkpoint: Checkpoint):
-        self.config, self.form, self.weights = config, checkpoint.origin.samples, Weights(checkpoint)
+        self.config, self.weights = config, Weights(checkpoint)
+        self.form = checkpoint.origin.samples or Form.of(config.load())
         self.model = MODELS[config.model].build(self.form, config.recipe)
         check_weights(self.weights, self.model, str(checkpoint.path))
         layout = Layout.of(self.model).starting(self.weights)

@@ -13,8 +13,6 @@ FAULTS = {
     "--nesterov --momentum 0": "--nesterov: expected a --momentum above 0 with it, found 0",
     "prove --algorithm wing": "no algorithm 'wing': expected swing, ring or another that `mpitrain prove` lists",
     "prove -n 1.5": 'Invalid value for -n: expected a whole number, found "1.5"',
-    "--nesterov --optimiser adamw": "--nesterov: expected --optimiser sgd with it, found adamw",
-    "--momentum 0.5 --optimizer lion": "--momentum: expected --optimiser sgd or lars or muon with it, found lion",
     "--seed array": (
         "Invalid value for --seed: array works only in a SLURM job array (sbatch --array=0-9): no SLURM_ARRAY_TASK_ID"
     ),

@@ -39,7 +39,8 @@ def test_every_stored_run_has_its_numbers():
 
 def test_every_format_has_a_stored_run():
     formats = {json.loads(path.read_text()).get("format", 2) for path in HERE.rglob("manifest.json")}
-    assert formats == set(range(2, FORMAT + 1))
+    formats |= {1 for _ in HERE.rglob("state/checkpoint.safetensors")}
+    assert formats == set(range(1, FORMAT + 1))
 
 
 @pytest.mark.parametrize("stored", RUNS)
@@ -49,7 +50,8 @@ def test_a_run_is_listed_reported_verified_and_exported_without_a_change(here, e
     code, out, err = here("runs")
     assert (code, err) == (0, "") and out.endswith(f"  {state}\n")
     assert here("report", "runs/stored")[::2] == (0, "")
-    assert state in (tmp_path / "report.html").read_text()
+    page = (tmp_path / "report.html").read_text()
+    assert state in page and "Not shown" not in page
     assert here("checkpoint", "verify", "runs/stored")[::2] == (0, "")
     assert here("checkpoint", "export", "runs/stored", "--layout", "mpitrain", "-o", "exported")[::2] == (0, "")
     assert weights_digest(tmp_path / "exported") == expected["weights"]

@@ -65,7 +65,7 @@ def test_another_run_is_not_continued(tmp_path, change, told):
 
 
 def test_the_metrics_of_a_run_that_never_saved_itself_are_forgotten(tmp_path):
-    (tmp_path / "metrics.jsonl").write_text('{"step": 999}\n')
+    (tmp_path / "metrics.jsonl").write_text('{"kind": "step", "step": 999}\n')
     fit(trainer(), tmp_path)
     assert '"step": 999' not in (tmp_path / "metrics.jsonl").read_text()
 

@@ -64,6 +64,16 @@ class Bucketed(Strategy):
         self._overlapped = 0.0
         self._in_header = NOTHING
 
+    def explain(self) -> str:
+        """Return a line for each bucket: what runs, why, and what is next best."""
+        lines = []
+        for bucket, plan in zip(self.buckets, self.plans, strict=True):
+            nbytes = self.gradients[bucket.span].nbytes
+            choice = self.world.explain(self.collectives[0], nbytes)
+            taken = choice if plan.why == choice.reason else f"{plan.engine} {plan.algorithm}: {plan.why}"
+            lines.append(f"gradients up to {bucket.last_unit}, {nbytes:,} bytes: {taken}")
+        return "\n".join(lines)
+
     def scored(self, loss_sum: Any, score_sum: Any) -> None:
         """What the header carries is known."""
         self.header[0], self.header[1] = loss_sum, score_sum

@@ -118,6 +118,10 @@ class Strategy:
         """The reasons why these algorithms were taken."""
         return "; ".join(dict.fromkeys(plan.why for plan in self.plans))
 
+    def explain(self) -> str:
+        """Return what --explain prints: which algorithms run, and why."""
+        return f"{self.algorithms}: {self.why}" if self.plans else f"{type(self).__name__} plans no collectives"
+
     def asking(self, network: Layer) -> Layer:
         """The same network; where a rank has not all parameters at a time, its layers ask for theirs."""
         return network
