@@ -1,4 +1,4 @@
-// One step of Adagrad over flat vectors, 20 bytes an element in float32.
+// One step of Adagrad over flat vectors, 20 bytes an element in float32, or over some rows of a table.
 //
 //     slope  = scale * gradient + weight_decay * value
 //     total += slope^2
@@ -49,3 +49,23 @@ struct Adagrad {
         walk_all<16 / sizeof(T)>(step, step.packed(), count);                                                    \
     }
 FOR_ALL_TYPES(ADAGRAD)
+
+// A block for each number in `ids`. Of those that name the same row the first to claim it does the row; which it is
+// makes no difference to the result. `claimed`, one number a row, starts as 0.
+#define ADAGRAD_ROWS(SUFFIX, T, G, C)                                                                            \
+    extern "C" __global__ void adagrad_rows_##SUFFIX(T *values, const G *gradients, T *total, C *copy,           \
+                                                     const long long *ids, int *claimed, T lr, T eps,            \
+                                                     T scale, const float *scale_here, long long width) {        \
+        __shared__ bool mine;                                                                                    \
+        const long long row = ids[blockIdx.x];                                                                   \
+        if (threadIdx.x == 0)                                                                                    \
+            mine = atomicExch(&claimed[row], 1) == 0;                                                             \
+        __syncthreads();                                                                                         \
+        if (!mine)                                                                                               \
+            return;                                                                                              \
+        const T factor = Scale<T>{scale, scale_here}.factor();                                                   \
+        const Adagrad<T, G, C> step{values, gradients, total, copy, nullptr, lr, eps, T(0), factor};             \
+        const long long start = row * width;                                                                     \
+        walk<16 / sizeof(T)>(step, step.packed(), start, start + width, threadIdx.x, blockDim.x);                \
+    }
+FOR_ALL_TYPES(ADAGRAD_ROWS)

@@ -6,6 +6,8 @@ Importing this starts no MPI and loads nothing but Python: names are fetched whe
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from mpitrain import old_names
+
 if TYPE_CHECKING:
     from mpitrain import virtual
     from mpitrain.analysis.draw import draw
@@ -55,7 +57,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    if name in _MODULES:
+    if name in _MODULES or name in old_names.MODULES:
         return import_module(f"mpitrain.{name}")
     if name not in _HOMES:
         raise AttributeError(f"module 'mpitrain' has no attribute {name!r}")

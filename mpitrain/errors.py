@@ -2,6 +2,8 @@
 
 from typing import TYPE_CHECKING
 
+from mpitrain.old_names import add_old_names
+
 if TYPE_CHECKING:
     from mpitrain.collectives.steps import Chunks
 
@@ -80,3 +82,6 @@ class RankFailed(Exception):
 
 class Deadlock(Exception):
     """All ranks that are left wait for each other, or for what never comes. The text says which for what, and where."""
+
+
+add_old_names(__name__)

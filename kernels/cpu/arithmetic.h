@@ -17,6 +17,13 @@ inline int __popc(unsigned int x) { return __builtin_popcount(x); }
 
 // Fibers change only at barriers and warp functions, so that a plain read and write are whole.
 template <typename T>
+T atomicExch(T *address, typename std::common_type<T>::type value) {
+    const T old = *address;
+    *address = value;
+    return old;
+}
+
+template <typename T>
 T atomicAdd(T *address, typename std::common_type<T>::type value) {
     const T old = *address;
     *address = old + value;

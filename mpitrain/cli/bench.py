@@ -10,14 +10,17 @@ from typing import Annotated, Any, Literal
 import numpy as np
 from cyclopts import App, Parameter
 
+from mpitrain.cli import bench_predict
 from mpitrain.cli.arguments import Sizes, check_picture, sizes_of
 from mpitrain.cli.bench_memory import memory
 from mpitrain.cli.bench_step import step
+from mpitrain.cli.explain import explained
 from mpitrain.collectives.catalogue import find, listed
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.files import check_writable, write_json
-from mpitrain.measure.alternating import calls_in_a_row, environment, spread, take_turns
+from mpitrain.measure.alternating import QUANTILE, calls_in_a_row, environment, spread, take_turns, uncounted
+from mpitrain.measure.calibration import barrier_seconds
 from mpitrain.measure.contenders import (
     BENCHED,
     Contender,
@@ -35,6 +38,9 @@ from mpitrain.world import World
 # The options of `bench` for a collective, and whether they can be had.
 
 DTYPES = ("float16", "bfloat16", "float32", "float64", "int8", "int16", "int32", "int64")
+
+CALIBRATED = {"dtype": "float32", "memory": "window", "call": "plan"}
+"""The calls that `calibrate` measures, and so the only ones that can be predicted."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,12 +64,18 @@ class Options:
         plan: bound to its memory once, run many times; adhoc: world.allreduce(buffer).
     rounds
         Samples to take of each algorithm.
+    seed
+        Seed of the numbers with which results are checked before anything is timed.
     json
         Write all numbers to this file.
     plot
         Draw time against bytes, with the lower bounds for messages, to this file: .svg, .png or .pdf.
     tuning
         File from `mpitrain tune`, for auto. Default: the one that MPITRAIN_TUNING names, if any.
+    explain
+        Print first what auto takes, why, and what is next best.
+    predict
+        The .json file of `mpitrain calibrate`: also print the predicted times, and how large their errors are.
     """
 
     nbytes: Sizes = ("1K", "64K", "256K", "1M", "4M", "16M", "64M")
@@ -73,9 +85,12 @@ class Options:
     memory: Literal["window", "foreign"] = "window"
     call: Literal["plan", "adhoc"] = "plan"
     rounds: Whole = 20
+    seed: Whole = 0
     json: Path | None = None
     plot: Annotated[Path | None, Parameter(negative="")] = None
     tuning: Annotated[Path | None, Parameter(negative="")] = None
+    explain: Annotated[bool, Parameter(negative="")] = False
+    predict: Annotated[Path | None, Parameter(negative="")] = None
 
     @property
     def sizes(self) -> list[int]:
@@ -90,8 +105,12 @@ class Options:
                 find(collective, name)
         if self.dtype not in DTYPES:
             raise UsageError(f"--dtype {self.dtype}: expected one of {', '.join(DTYPES)}")
-        if self.rounds < 1:
-            raise UsageError(f"--rounds {self.rounds}: expected 1 or more")
+        for name, value, least in (("rounds", self.rounds, 1), ("seed", self.seed, 0)):
+            if value < least:
+                raise UsageError(f"--{name} {value}: expected {least} or more")
+        for name, wanted in CALIBRATED.items() if self.predict is not None else ():
+            if (found := getattr(self, name)) != wanted:
+                raise UsageError(f"--predict {self.predict}: expected --{name} {wanted}, found {found}")
         if self.plot is not None and BENCHED[collective].bus is None:
             raise UsageError(f"--plot {self.plot}: expected a collective with data; {collective} has none")
 
@@ -108,13 +127,21 @@ def check_place(world: World, options: Options) -> None:
         check_picture(options.plot)
 
 
+def _memory() -> int:
+    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+
+
+def room(world: World) -> int:
+    """Return the bytes of the largest data that the ranks of this node can measure."""
+    return _memory() // (3 * world.node_size)
+
+
 def check_room(world: World, largest: int) -> None:
     """`UsageError` where there is no memory for data of so many bytes."""
-    memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    if 3 * largest * world.node_size > memory:
+    if largest > room(world):
         raise UsageError(
-            f"--nbytes {largest}: expected at most {memory // (3 * world.node_size)}, since {world.node_size} ranks "
-            f"need 3 times as much each and there are {memory} bytes of memory"
+            f"--nbytes {largest}: expected at most {room(world)}, since {world.node_size} ranks need 3 times as much "
+            f"each and there are {_memory()} bytes of memory"
         )
 
 
@@ -215,7 +242,10 @@ def bench_collective(
 
     with init(options.engine, tuning=options.tuning) as world:
         agreed(world, lambda: check_place(world, options))
+        calibrations = agreed(world, lambda: bench_predict.calibrations_of(world, options.predict))
         facts = environment(world)
+        if options.explain:
+            print(f"{explained(world, {collective: options.sizes})}\n", flush=True)
         print(header(collective, options.dtype, options.memory, options.call, options.rounds, facts), flush=True)
         records = []
         for record in measure(world, collective, options):
@@ -226,6 +256,9 @@ def bench_collective(
             print(f"\n{side_by_side(records)}", flush=True)
         if not several or records[0]["why_no_ratio"]:
             print(summary(records), flush=True)
+        if calibrations:
+            bench_predict.predict(world, calibrations, records)
+            print(f"\n{bench_predict.table(calibrations, records)}", flush=True)
         if options.json is not None and world.rank == 0:
             write_json(options.json, {"environment": facts, "records": records})
         if options.plot is not None:
@@ -260,12 +293,15 @@ def measure(world: World, collective: str, options: Options) -> Iterator[dict[st
         ways = our_contenders(world, collective, Memory.of(world, collective, ours, count), names, adhoc)
         sides = ways if library is None else [*ways, library]
         for side in sides:
-            check(world, collective, side, seed=0)
+            check(world, collective, side, options.seed)
         calls = calls_in_a_row(nbytes)
-        seconds = take_turns(world, [side.run for side in sides], options.rounds, calls)
+        runs, predicted = [side.run for side in sides], options.predict is not None
+        before = barrier_seconds(world) if predicted else 0.0
+        seconds = take_turns(world, runs, options.rounds, calls, uncounted(calls) if predicted else 0)
+        barrier = {"barrier_us": 1e6 * min(before, barrier_seconds(world))} if predicted else {}
         for number, way in enumerate(ways):
             way.free()
-            yield record_of(world, collective, options, way, calls, seconds[:, [number, -1]], why_not)
+            yield record_of(world, collective, options, way, calls, seconds[:, [number, -1]], why_not) | barrier
 
 
 def library_or_reason(world: World, collective: str, memory: Memory) -> tuple[Contender | None, str | None]:
@@ -300,6 +336,7 @@ def record_of(
         "why": way.why,
         "rounds": options.rounds,
         "calls": calls,
+        "quartile_us": float(np.quantile(seconds[:, 0], QUANTILE)) * 1e6,
         "median_us": ours.median,
         "min_us": ours.least,
         "max_us": ours.most,

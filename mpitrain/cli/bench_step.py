@@ -33,6 +33,7 @@ def step(
     algorithm: str = "auto",
     engine: Engine = "auto",
     bucket_bytes: Whole = 1 << 20,
+    seed: Whole = 0,
     json: Annotated[Path | None, Parameter(negative="")] = None,
 ) -> None:
     """Time a training step with the exchange of gradients, and without it.
@@ -49,10 +50,12 @@ def step(
         How data move, as in training.
     bucket_bytes
         Exchange gradients in buckets of at least this many bytes.
+    seed
+        Seed of the initial values and of the order of samples.
     json
         Write the numbers to this file.
     """
-    options = lasting(MEASURED[model], steps, algorithm=algorithm, engine=engine, bucket_bytes=bucket_bytes)
+    options = lasting(MEASURED[model], steps, algorithm=algorithm, engine=engine, bucket_bytes=bucket_bytes, seed=seed)
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
 

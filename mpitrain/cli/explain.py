@@ -33,9 +33,9 @@ def explain(
     from mpitrain.engines.init import init
 
     with init(tuning=tuning) as world:
-        if world.size == 1:
-            raise UsageError("explain: one rank sends nothing: expected several, as in mpitrain run -n 4 explain")
         print(explained(world, dict.fromkeys(names, sizes)))
+        if world.size == 1:
+            print("One rank alone sends nothing. For several: mpitrain run -n 4 explain")
 
 
 def collectives_of(names: tuple[str, ...]) -> tuple[str, ...]:

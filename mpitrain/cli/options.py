@@ -121,7 +121,7 @@ def checked_options(given: Config, run: Path | None) -> tuple[Config, list[str]]
     """
     stored = options_of(run) if run is not None and RunFolder(run).config.exists() else {}
     notes, launched = [], environment_rank(os.environ)
-    if given.virtual is not None and stored.get("virtual") == given.virtual and launched and launched.size > 1:
+    if given.virtual is not None and stored.get("virtual") == given.virtual and launched and launched.size != 1:
         notes.append(f"{as_typed(given, 'virtual')} of the run is dropped: it continues on real ranks")
         given = replace(given, virtual=None, network=None)
     while True:

@@ -14,6 +14,7 @@ from mpitrain.collectives.schedule import PARTS_OF_A_STEP, ROUND, Schedule, Valu
 from mpitrain.collectives.source_lines import last_use, told
 from mpitrain.collectives.steps import Step
 from mpitrain.errors import ScheduleError
+from mpitrain.old_names import add_old_names
 
 # The collectives, and what kind of call each is.
 #
@@ -269,3 +270,6 @@ SEGMENTS: Sequence[tuple[int, int]] = (
 def segments_of(nbytes: int) -> int:
     """How many segments fit the data."""
     return next(count for first, count in reversed(SEGMENTS) if nbytes >= first)
+
+
+add_old_names(__name__)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from mpitrain.collectives.source_lines import all_steps, told
 from mpitrain.collectives.steps import Combine, Copy, Move, Program, Reduce, Send, Step
+from mpitrain.old_names import add_old_names
 
 if TYPE_CHECKING:
     from mpitrain.collectives.algorithm import Algorithm
@@ -108,3 +109,6 @@ def named(found: object) -> str:
     if isgenerator(found):
         return "a generator"
     return f"a {type(found).__name__}" if isinstance(found, PARTS_OF_A_STEP) else repr(found)
+
+
+add_old_names(__name__)

@@ -22,6 +22,7 @@ from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.mpi.world import MPIWorld, check_launcher
 from mpitrain.engines.watch.endings import end_job_on_failure
 from mpitrain.engines.watch.recorder import Notes
+from mpitrain.old_names import add_old_names
 from mpitrain.world import AlgorithmLike
 
 
@@ -151,3 +152,6 @@ for name, kind in COLLECTIVES.items():
     setattr(Communicator, name, blocking(name, kind))
     setattr(Communicator, begun(name), nonblocking(begun(name), kind))
     setattr(Communicator, f"{name}_init", persistent(f"{name}_init", kind))
+
+
+add_old_names(__name__)

@@ -5,6 +5,7 @@ from mpitrain.data.images import read_idx
 from mpitrain.data.labelled import Features, Images, Series
 from mpitrain.data.samples import Form, Indices, Inputs, SampleKind, Samples
 from mpitrain.data.shuffle import epoch_order, share
+from mpitrain.old_names import add_old_names
 
 __all__ = [
     "NAMES",
@@ -21,3 +22,6 @@ __all__ = [
     "read_idx",
     "share",
 ]
+
+
+add_old_names(__name__)

@@ -103,6 +103,21 @@ class Network:
             raise ValueError(f"oversubscription {list(oversubscription)}: expected a factor of 1 or more a level")
         return cls(FatTree(tuple(radix), over, _wire(alpha, beta), hop), gamma, **others)
 
+    @property
+    def alpha(self) -> Number:
+        """Seconds a message. Only a flat network has one."""
+        return self._flat_wire().alpha
+
+    @property
+    def beta(self) -> Number:
+        """Seconds a byte. Only a flat network has one."""
+        return self._flat_wire().beta
+
+    def _flat_wire(self) -> Wire:
+        if not isinstance(self.topology, Flat):
+            raise AttributeError(f"no single alpha and beta on {self.topology}: use route(source, target)")
+        return self.topology.wire
+
     def route(self, source: int, target: int) -> Route:
         """How a message goes from rank to rank."""
         return self.topology.route(source, target)

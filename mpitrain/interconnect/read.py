@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from mpitrain.errors import UsageError
-from mpitrain.files import toml
+from mpitrain.files import parsing, read_json, toml
 from mpitrain.interconnect.faults import ANY, Fault, Straggler
 from mpitrain.interconnect.network import Network
 from mpitrain.interconnect.units import MOST, flops, nbytes, seconds, seconds_a_byte
@@ -47,7 +47,11 @@ def read(given: str | Path, option: str = "--network") -> Network:
             content = path.read_bytes()
         except OSError as error:
             raise UsageError(f"{option} {given}: {error.strerror}; expected a TOML file") from None
-    table = toml(content, f"{option} {given}: not TOML", "expected a network in TOML")
+    if content.lstrip().startswith(b"{"):
+        with parsing(f"{option} {given}: not TOML", "expected a network, or a calibration", LookupError, TypeError):
+            table = dict(read_json(content)["places"][-1]["flat"])  # that of the last `mpitrain calibrate`
+    else:
+        table = toml(content, f"{option} {given}: not TOML", "expected a network in TOML")
     try:
         network = _network(table)
     except (UsageError, ValueError) as error:

@@ -76,6 +76,11 @@ def calls_in_a_row(nbytes: int) -> int:
     return max(1, min(100, (16 << 20) // max(nbytes, 1)))
 
 
+def uncounted(calls: int) -> int:
+    """Return how many calls go before a sample of so many: a short one would find another way's data in the caches."""
+    return int(calls < 16)
+
+
 class Spread(NamedTuple):
     """Of samples, in their unit."""
 

@@ -1,11 +1,11 @@
-"""What `mpitrain calibrate` finds out: the flat network whose prices come nearest to what messages take here.
+"""The measurements of `mpitrain calibrate`, and the flat network whose prices come nearest to them.
 
 A few algorithms are measured that do all that there is to do: sum and copy, send one way and both ways, work alone
 while others wait and all at once.
 """
 
-from collections.abc import Iterator, Sequence
-from itertools import product
+from collections.abc import Sequence
+from statistics import median_low
 from typing import NamedTuple
 
 import numpy as np
@@ -17,8 +17,10 @@ from mpitrain.collectives.schedule import Schedule
 from mpitrain.engines.scheduled_world import fitted
 from mpitrain.errors import UsageError
 from mpitrain.interconnect import Network
-from mpitrain.measure.alternating import QUANTILE, calls_in_a_row, take_turns
-from mpitrain.measure.contenders import BENCHED, Memory, our_contender
+from mpitrain.measure.alternating import QUANTILE, calls_in_a_row, take_turns, uncounted
+from mpitrain.measure.contenders import BENCHED, Contender, Memory, our_contender
+from mpitrain.measure.costs.file import Flat, alike
+from mpitrain.measure.costs.model import Sample, nonnegative
 from mpitrain.world import World
 
 MEASURED = {
@@ -31,56 +33,102 @@ MEASURED = {
     "scan": ("recursive_doubling",),
 }
 
+TURNS = 5
+"""How often all is measured. Of a turn the samples' lower quartile counts, and of turns the median, so that neither do
+short bursts of other programs nor what lasts for some seconds."""
 
-class Sample(NamedTuple):
-    """Seconds of a call, one of several in a row; `nbytes` are those of the whole buffer."""
+BARRIERS = 200
+"""How many in a row are timed, to see how near ranks are to each other just now."""
 
-    schedule: Schedule
+Key = tuple[str, str, str]
+"""Engine, collective and algorithm."""
+
+
+class Turn(NamedTuple):
+    """Seconds of all ways on data of one size, and of barriers before and after."""
+
     nbytes: int
-    seconds: float
+    seconds: dict[Key, float]
+    barriers: tuple[float, float]
 
 
-def measure(world: World, sizes: Sequence[int], rounds: int) -> Iterator[Sample]:
-    """Of plans that send messages, `rounds` times in turns. Collective, and alike on all ranks."""
+def measure(
+    world: World, engines: Sequence[str], sizes: Sequence[int], rounds: int
+) -> tuple[dict[str, list[Sample]], float]:
+    """Time each algorithm `rounds` times. Return the samples by engine, and the seconds of a barrier. Collective."""
     dtype = np.dtype(np.float32)
-    for nbytes, (collective, names) in product(sizes, MEASURED.items()):
-        kind = BENCHED[collective]
-        count = kind.elements(nbytes, dtype.itemsize, world.size)
-        memory = Memory.of(world, collective, np.zeros(kind.room(count), dtype), count)
-        ways, schedules = [], []
+    most = max(BENCHED[name].room(BENCHED[name].elements(max(sizes), dtype.itemsize, world.size)) for name in MEASURED)
+    window = world.empty(most, dtype)
+    window[:] = 0
+    turns = []
+    for number in range(min(TURNS, rounds)):
+        turns += [_turn(world, engines, window, nbytes, len(range(number, rounds, TURNS))) for nbytes in sizes]
+    barrier, counted = steady(turns)
+    samples: dict[str, list[Sample]] = {engine: [] for engine in engines}
+    for nbytes, (engine, collective, name) in (
+        (turn.nbytes, key) for turn in turns[: len(sizes)] for key in turn.seconds
+    ):
+        found = [turn.seconds[engine, collective, name] for turn in counted if turn.nbytes == nbytes]
+        schedule = schedule_of(world, collective, name, nbytes)
+        samples[engine].append(Sample(schedule, nbytes, float(np.median(found))))
+    return samples, barrier
+
+
+def steady(turns: Sequence[Turn]) -> tuple[float, list[Turn]]:
+    """Return the usual seconds of a barrier, and the turns whose barriers took that; all of a size that has none."""
+    usual = median_low(barrier for turn in turns for barrier in turn.barriers)
+    good = [turn for turn in turns if all(alike(barrier, usual) for barrier in turn.barriers)]
+    covered = {turn.nbytes for turn in good}
+    return usual, good + [turn for turn in turns if turn.nbytes not in covered]
+
+
+def barrier_seconds(world: World) -> float:
+    """Return the seconds that a barrier takes now. Collective.
+
+    On virtual machines cores that shared a cache a minute ago may have been moved apart since.
+    """
+    return float(np.quantile(take_turns(world, [world.barrier], 15, BARRIERS), QUANTILE))
+
+
+def schedule_of(world: World, collective: str, name: str, nbytes: int) -> Schedule:
+    """Return the schedule that a plan of this algorithm runs on this many bytes."""
+    algorithm = find(collective, name)
+    assert isinstance(algorithm, Algorithm)
+    return fitted(algorithm, nbytes, world.tuning.node_sizes).schedule(world.size)
+
+
+def _turn(world: World, engines: Sequence[str], window: np.ndarray, nbytes: int, rounds: int) -> Turn:
+    before, seconds = barrier_seconds(world), dict[Key, float]()
+    for collective, names in MEASURED.items():
+        count = BENCHED[collective].elements(nbytes, window.dtype.itemsize, world.size)
+        memory = Memory.of(world, collective, window, count)
+        ways = _ways(world, engines, collective, names, memory)
+        calls = calls_in_a_row(nbytes)
+        found = take_turns(world, [way.run for way in ways], rounds, calls, uncounted(calls))
+        for way, quartile in zip(ways, np.quantile(found, QUANTILE, axis=0).tolist(), strict=True):
+            seconds[way.engine, collective, way.algorithm] = quartile
+            way.free()
+    return Turn(nbytes, seconds, (before, barrier_seconds(world)))
+
+
+def _ways(
+    world: World, engines: Sequence[str], collective: str, names: Sequence[str], memory: Memory
+) -> list[Contender]:
+    """Return plans of the algorithms that work on this number of ranks."""
+    ways = []
+    for engine in engines:
         for name in names:
             try:
-                ways.append(our_contender(world, collective, memory, name, "mpi", adhoc=False))
-            except UsageError:  # it does not apply at this number of ranks
+                ways.append(our_contender(world, collective, memory, name, engine, adhoc=False))
+            except UsageError:
                 continue
-            algorithm = find(collective, name)
-            assert isinstance(algorithm, Algorithm)
-            schedules.append(fitted(algorithm, nbytes, world.tuning.node_sizes).schedule(world.size))
-        # The first call of a sample finds another algorithm's data in the caches.
-        found = take_turns(world, [way.run for way in ways], rounds, calls_in_a_row(nbytes), uncounted=1)
-        for way, schedule, seconds in zip(ways, schedules, np.quantile(found, QUANTILE, axis=0), strict=True):
-            way.free()
-            yield Sample(schedule, nbytes, float(seconds))
-
-
-class Flat(NamedTuple):
-    """Seconds a message, a byte sent, and a byte reduced."""
-
-    alpha: float
-    beta: float
-    gamma: float
+    return ways
 
 
 AXES = (Network.flat(1.0, 0.0, 0.0), Network.flat(0.0, 1.0, 0.0), Network.flat(0.0, 0.0, 1.0))
 
 
 def flat_network(samples: Sequence[Sample]) -> Flat:
-    """With which the samples' prices come nearest to what was measured, relatively: least squares, none below 0."""
-    rows = np.array([[float(price(s.schedule, s.nbytes, axis)) / s.seconds for axis in AXES] for s in samples])
-    fits = []
-    for used in list(product((False, True), repeat=len(AXES)))[1:]:  # the best is that of some of them alone
-        found = np.zeros(len(AXES))
-        found[list(used)] = np.linalg.lstsq(rows[:, used], np.ones(len(rows)), rcond=None)[0]
-        if found.min() >= 0:
-            fits.append(found)
-    return Flat(*min(fits, key=lambda fit: float(np.linalg.norm(rows @ fit - 1))).tolist())
+    """Return the flat network with the least squares of relative errors on the samples; no number is negative."""
+    rows = [[float(price(s.schedule, s.nbytes, axis)) / s.seconds for axis in AXES] for s in samples]
+    return Flat(*nonnegative(np.array(rows), np.ones(len(rows))).tolist())

@@ -10,8 +10,12 @@ from mpitrain.models.recipe import Recipe
 from mpitrain.models.resnet import resnet
 from mpitrain.models.task import CLASSES, LIKED, NEXT_BYTE, NUMBERS, Task
 from mpitrain.models.wav import wav
+from mpitrain.old_names import add_old_names
 
 __all__ = [
     "CLASSES", "DLRM", "LIKED", "MODELS", "NEXT_BYTE", "NUMBERS", "Model", "Recipe", "Task",
     "cnn", "drive", "gpt", "mlp", "resnet", "wav",
 ]  # fmt: skip
+
+
+add_old_names(__name__)

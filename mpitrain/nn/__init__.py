@@ -13,12 +13,14 @@ from mpitrain.nn.layout import Layout, Slot
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.loss import Scored, binary_cross_entropy, huber, mean_squared_error, softmax_cross_entropy
 from mpitrain.nn.pooling import AveragePool1d, AveragePool2d, GlobalAveragePool, MaxPool1d, MaxPool2d
-from mpitrain.nn.recurrent import LSTM
+from mpitrain.nn.recurrent import GRU, LSTM
 from mpitrain.nn.shape import Flatten
 from mpitrain.nn.torch_export import in_torch
+from mpitrain.old_names import add_old_names
 
 __all__ = [
     "GELU",
+    "GRU",
     "LSTM",
     "Attention",
     "AveragePool1d",
@@ -60,3 +62,6 @@ __all__ = [
     "mean_squared_error",
     "softmax_cross_entropy",
 ]
+
+
+add_old_names(__name__)

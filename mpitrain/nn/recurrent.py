@@ -1,4 +1,4 @@
-"""Long short-term memory: forward along a sequence, and backward through time.
+"""Recurrent layers, LSTM and GRU: forward along a sequence, and backward through time.
 
 Every step needs the one before, so time comes first inside: step t of all samples is a contiguous matrix, and "the
 state before each step" is the array of all states but the last, shifted by nothing but its start. What does not depend
@@ -19,26 +19,22 @@ from mpitrain.nn.layer import Call, Halved, Parameter, take_product, take_row_su
 from mpitrain.ops.cast import widened
 from mpitrain.ops.matmul import as_rows, matmul
 
-GATES = 4
 
-
-class LSTM(Halved):
+class Recurrent(Halved):
     """(batch, length, inputs) to (batch, length, hidden), or with `last` to (batch, hidden), the state at the end.
 
-    Hochreiter & Schmidhuber 1997; the forget gate of Gers et al. 2000; PyTorch's formulas:
-
-        i, f, o = sigmoid(W x + U h + b)    g = tanh(W x + U h + b)    c' = f c + i g    h' = o tanh(c')
-
-    State and cell start from zeros. Four matrices, in the order i, f, o, g, lie side by side in `input_weight` (inputs,
-    4 hidden) and `state_weight` (hidden, 4 hidden); `bias` is (4 hidden,). All start uniform up to 1 / sqrt(hidden)
-    either way, as PyTorch's do. The context is x and, for each step, the state, the gates and the cell.
+    The state starts from zeros. `gates` matrices lie side by side in `input_weight` (inputs, gates hidden) and
+    `state_weight` (hidden, gates hidden); `bias` is (gates hidden,). All start uniform up to 1 / sqrt(hidden) either
+    way, as PyTorch's do. The context is x and, for each step, the state, the gates and what `_run` keeps.
     """
+
+    gates: int
 
     def __init__(self, inputs: int, hidden: int, last: bool = False):
         self.inputs, self.hidden, self.last = inputs, hidden, last
 
     def parameters(self) -> tuple[Parameter, ...]:
-        start, columns = uniform(1 / math.sqrt(self.hidden)), GATES * self.hidden
+        start, columns = uniform(1 / math.sqrt(self.hidden)), self.gates * self.hidden
         return (
             Parameter("input_weight", (self.inputs, columns), start),
             Parameter("state_weight", (self.hidden, columns), start),
@@ -46,47 +42,89 @@ class LSTM(Halved):
         )
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
-        return 2 * GATES * self.hidden * (self.inputs + self.hidden) * math.prod(x_shape[:2])
+        return 2 * self.gates * self.hidden * (self.inputs + self.hidden) * math.prod(x_shape[:2])
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         batch, length, _ = x.shape
-        xp, steps, hidden = namespace(x), time_first(x), self.hidden
-        gates = empty((length, batch, GATES * hidden), x.dtype, xp)
+        xp, steps = namespace(x), time_first(x)
+        gates = empty((length, batch, self.gates * self.hidden), x.dtype, xp)
         matmul(as_rows(steps), self.values["input_weight"], out=as_rows(gates))
         gates = widened(gates)
         gates += self.values["bias"]
-        states, cells = empty((2, length + 1, batch, hidden), gates.dtype, xp)
-        states[0] = cells[0] = 0
-        weight, product = widened(self.values["state_weight"]), empty(gates.shape[1:], gates.dtype, xp)
+        states = empty((length + 1, batch, self.hidden), gates.dtype, xp)
+        states[0] = 0
+        kept = self._run(gates, states, widened(self.values["state_weight"]))
+        y = states[-1] if self.last else states[1:].swapaxes(0, 1)
+        return xp.ascontiguousarray(y.astype(x.dtype, copy=False)), (x, states, gates, kept)
+
+    def _run(self, gates: Array, states: Array, weight: Array) -> Array:
+        """Fill states[1:], and turn `gates` from the inputs' part into the gates. Return what else to keep."""
+        raise NotImplementedError
+
+    def _run_back(self, context: Any, slopes: Array, weight: Array) -> tuple[Array, Array]:
+        """Return the gradients of the gates before their nonlinearity: of the inputs' part, and of the states'.
+
+        Both are (length, batch, gates hidden). `slopes` (length, batch, hidden) are the gradients of the results.
+        """
+        raise NotImplementedError
+
+    def shared(self, context: Any, dy: Array) -> Any:
+        x, states, *_ = context
+        if self.last:
+            slopes = namespace(dy).zeros(states[1:].shape, states.dtype)
+            slopes[-1:] = dy
+        else:
+            slopes = widened(time_first(dy))
+        of_inputs, of_states = self._run_back(context, slopes, widened(self.values["state_weight"]).T)
+        return of_inputs.astype(x.dtype, copy=False), of_states.astype(x.dtype, copy=False), x, states
+
+    def slope_of_input(self, context: Any, dy: Array, shared: Any) -> Array:
+        gradients, *_ = shared
+        dx = empty((*gradients.shape[:2], self.inputs), gradients.dtype, namespace(gradients))
+        matmul(as_rows(gradients), self.values["input_weight"].T, out=as_rows(dx))
+        return time_first(dx)
+
+    def take(self, shared: Any, accumulate: bool) -> None:
+        of_inputs, of_states, x, states = shared
+        before = as_rows(states[:-1]).astype(x.dtype, copy=False)
+        for name, a, b in (("input_weight", as_rows(time_first(x)), of_inputs), ("state_weight", before, of_states)):
+            take_product(self.gradients[name], a.T, as_rows(b), self.adds(name, accumulate))
+        take_row_sum(self.gradients["bias"], as_rows(of_inputs), self.adds("bias", accumulate))
+
+
+class LSTM(Recurrent):
+    """Long short-term memory (Hochreiter & Schmidhuber 1997; the forget gate of Gers et al. 2000), as in PyTorch:
+
+        i, f, o = sigmoid(W x + U h + b)    g = tanh(W x + U h + b)    c' = f c + i g    h' = o tanh(c')
+
+    The gates are in the order i, f, o, g. The cell starts from zeros. Shapes: see `Recurrent`.
+    """
+
+    gates = 4
+
+    def _run(self, gates: Array, states: Array, weight: Array) -> Array:
+        xp, hidden = namespace(gates), self.hidden
+        cells = empty(states.shape, states.dtype, xp)
+        cells[0] = 0
+        product = empty(gates.shape[1:], gates.dtype, xp)
         for t, now in enumerate(gates):
             now += matmul(states[t], weight, out=product)
-            sigmoids = now[:, : 3 * hidden]
-            sigmoids *= 0.5
-            xp.tanh(now, out=now)
-            sigmoids *= 0.5
-            sigmoids += 0.5
+            _squash(now, sigmoids=3 * hidden)
             i, f, o, g = _columns(now, hidden)
             state, cell = states[t + 1], cells[t + 1]
             xp.multiply(f, cells[t], out=cell)
             cell += i * g
             xp.tanh(cell, out=state)
             state *= o
-        y = states[-1] if self.last else states[1:].swapaxes(0, 1)
-        return xp.ascontiguousarray(y.astype(x.dtype, copy=False)), (x, states, gates, cells)
+        return cells
 
-    def shared(self, context: Any, dy: Array) -> Any:
-        """The gradients of the gates before their nonlinearity, (length, batch, 4 hidden)."""
-        x, states, gates, cells = context
+    def _run_back(self, context: Any, slopes: Array, weight: Array) -> tuple[Array, Array]:
+        _, states, gates, cells = context
         xp, hidden = namespace(gates), self.hidden
-        slopes = None if self.last else widened(time_first(dy))
         gradients = empty(gates.shape, gates.dtype, xp)
         of_state, of_cell = (xp.zeros(states.shape[1:], states.dtype) for _ in range(2))
-        weight = widened(self.values["state_weight"]).T
         for t in reversed(range(len(gates))):
-            if slopes is not None:
-                of_state += slopes[t]
-            elif t == len(gates) - 1:
-                of_state += dy
+            of_state += slopes[t]
             i, f, o, g = _columns(gates[t], hidden)
             di, df, do, dg = _columns(gradients[t], hidden)
             bent = xp.tanh(cells[t + 1])
@@ -100,20 +138,75 @@ class LSTM(Halved):
             gradients[t, :, : 3 * hidden] *= sigmoids * (1 - sigmoids)
             dg *= 1 - g * g
             matmul(gradients[t], weight, out=of_state)
-        return gradients.astype(x.dtype, copy=False), x, states
+        return gradients, gradients
 
-    def slope_of_input(self, context: Any, dy: Array, shared: Any) -> Array:
-        gradients, *_ = shared
-        dx = empty((*gradients.shape[:2], self.inputs), gradients.dtype, namespace(gradients))
-        matmul(as_rows(gradients), self.values["input_weight"].T, out=as_rows(dx))
-        return time_first(dx)
+
+class GRU(Recurrent):
+    """The gated recurrent unit (Cho et al. 2014), by PyTorch's formulas:
+
+        r, z = sigmoid(W x + U h + b)    n = tanh(W x + b + r (U h + d))    h' = (1 - z) n + z h
+
+    The gates are in the order r, z, n. `state_bias` (hidden,) is d; the biases of PyTorch's other two products would
+    only add to b. Shapes: see `Recurrent`.
+    """
+
+    gates = 3
+
+    def parameters(self) -> tuple[Parameter, ...]:
+        start = uniform(1 / math.sqrt(self.hidden))
+        return (*super().parameters(), Parameter("state_bias", (self.hidden,), start))
+
+    def _run(self, gates: Array, states: Array, weight: Array) -> Array:
+        xp, hidden = namespace(gates), self.hidden
+        offers = empty(states[1:].shape, states.dtype, xp)  # U h + d, before the gate r lets it in
+        product = empty(gates.shape[1:], gates.dtype, xp)
+        for now, before, after, offer in zip(gates, states, states[1:], offers, strict=False):
+            matmul(before, weight, out=product)
+            now[:, : 2 * hidden] += product[:, : 2 * hidden]
+            xp.add(product[:, 2 * hidden :], self.values["state_bias"], out=offer)
+            _squash(now[:, : 2 * hidden], sigmoids=2 * hidden)
+            r, z, n = _columns(now, hidden)
+            n += r * offer
+            xp.tanh(n, out=n)
+            xp.subtract(before, n, out=after)
+            after *= z
+            after += n
+        return offers
+
+    def _run_back(self, context: Any, slopes: Array, weight: Array) -> tuple[Array, Array]:
+        _, states, gates, offers = context
+        xp, hidden = namespace(gates), self.hidden
+        of_inputs, of_states = (empty(gates.shape, gates.dtype, xp) for _ in range(2))
+        of_state = xp.zeros(states.shape[1:], states.dtype)
+        product = empty(of_state.shape, of_state.dtype, xp)
+        for t in reversed(range(len(gates))):
+            r, z, n = _columns(gates[t], hidden)
+            dr, dz, dn = _columns(of_inputs[t], hidden)
+            of_state += slopes[t]
+            xp.multiply(of_state, states[t] - n, out=dz)
+            xp.multiply(of_state, (1 - z) * (1 - n * n), out=dn)
+            xp.multiply(dn, offers[t], out=dr)
+            sigmoids = gates[t, :, : 2 * hidden]
+            of_inputs[t, :, : 2 * hidden] *= sigmoids * (1 - sigmoids)
+            of_states[t] = of_inputs[t]
+            of_states[t, :, 2 * hidden :] *= r
+            of_state *= z
+            of_state += matmul(of_states[t], weight, out=product)
+        return of_inputs, of_states
 
     def take(self, shared: Any, accumulate: bool) -> None:
-        gradients, x, states = shared
-        slopes, before = as_rows(gradients), as_rows(states[:-1]).astype(x.dtype, copy=False)
-        for name, a in (("input_weight", as_rows(time_first(x))), ("state_weight", before)):
-            take_product(self.gradients[name], a.T, slopes, self.adds(name, accumulate))
-        take_row_sum(self.gradients["bias"], slopes, self.adds("bias", accumulate))
+        super().take(shared, accumulate)
+        of_offers = as_rows(shared[1])[:, 2 * self.hidden :]
+        take_row_sum(self.gradients["state_bias"], of_offers, self.adds("state_bias", accumulate))
+
+
+def _squash(gates: Array, sigmoids: int) -> None:
+    """Apply sigmoid to this many columns from the left, and tanh to the others, in place."""
+    left = gates[:, :sigmoids]
+    left *= 0.5
+    namespace(gates).tanh(gates, out=gates)
+    left *= 0.5
+    left += 0.5
 
 
 def _columns(gates: Array, hidden: int) -> list[Array]:

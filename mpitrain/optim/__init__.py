@@ -1,6 +1,6 @@
 """Optimisers over flat vectors, and learning rates as functions of the step. None knows of ranks."""
 
-from mpitrain.optim.adagrad import Adagrad
+from mpitrain.optim.adagrad import Adagrad, Table
 from mpitrain.optim.adam import Adam, AdamW
 from mpitrain.optim.average import Average
 from mpitrain.optim.clip import Clipped, clip_norm
@@ -40,6 +40,7 @@ __all__ = [
     "LossScale",
     "Muon",
     "Optimiser",
+    "Table",
     "clip_norm",
     "linear_decay",
     "scaled",

@@ -4,21 +4,40 @@
     total += slope^2
     value -= lr * slope / (sqrt(total) + eps)
 
-Duchi, Hazan and Singer 2011, section 5.1 (the diagonal matrix); PyTorch computes the same.
+Duchi, Hazan and Singer 2011, section 5.1 (the diagonal matrix); PyTorch computes the same. Where the gradient is 0,
+and without decay, nothing moves: of an embedding table only the rows that a batch has looked up need a step.
 """
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import numpy as np
 
 from mpitrain.array import Array, namespace
+from mpitrain.errors import UsageError
 from mpitrain.ops import flat
 from mpitrain.ops.flat import Spans
+from mpitrain.ops.launch import NULL, launch
 from mpitrain.optim.optimiser import Optimiser, check_not_negative
 
 
+class Table(NamedTuple):
+    """Where an embedding table is in the vector: (rows, width) from element `start` on."""
+
+    start: int
+    rows: int
+    width: int
+
+    @property
+    def at(self) -> slice:
+        return slice(self.start, self.start + self.rows * self.width)
+
+
 class Adagrad(Optimiser):
-    """It keeps one vector, the total of the squared gradients. Weight decay is part of the gradient (L2)."""
+    """It keeps one vector, the total of the squared gradients. Weight decay is part of the gradient (L2).
+
+    In `tables`, which must not decay, a step may be limited to some rows.
+    """
 
     def __init__(
         self,
@@ -27,29 +46,91 @@ class Adagrad(Optimiser):
         weight_decay: float = 0.0,
         initial: float = 0.0,
         weights: Sequence[slice] | None = None,
+        tables: Sequence[Table] = (),
     ):
         check_not_negative(eps=eps, weight_decay=weight_decay, initial=initial)
         self.total = namespace(values).zeros_like(values)
         self.total += initial
         super().__init__(values, total=self.total)
         self.eps, self.weight_decay = eps, weight_decay
-        self.decayed = Spans(weights, len(values))
+        self.decayed, self.tables = Spans(weights, len(values)), list(tables)
+        if weight_decay and any(list(self.decayed.within(table.at)) for table in tables):
+            raise UsageError(
+                f"tables that are updated by rows cannot have weight decay, found {weight_decay} on one; exclude them "
+                "from the weights that decay"
+            )
+        others = [part for part, inside in Spans([table.at for table in tables], len(values)).cover() if not inside]
+        self._others = [(part, Spans(list(self.decayed.within(part)), part.stop - part.start)) for part in others]
 
-    def step(self, gradients: Array, lr: float, scale: float | Array = 1.0, copy: Array | None = None) -> None:
+    def step(
+        self,
+        gradients: Array,
+        lr: float,
+        scale: float | Array = 1.0,
+        copy: Array | None = None,
+        rows: Sequence[Array] | None = None,
+    ) -> None:
+        """Take a step as every optimiser does.
+
+        `rows` are, for each table, the int64 numbers of the rows whose gradients may not be 0, in any shape and with
+        repeats. The other rows are not read. Without `rows` all of them take a step.
+        """
         flat.check_vectors(self.values, gradients, copy)
-        if namespace(self.values) is not np:
-            vectors, numbers = (self.values, gradients, (self.total,), copy), (lr, self.eps, self.weight_decay)
-            flat.launch_step("adagrad", *vectors, self.decayed, numbers, scale)
+        vectors = self.values, gradients, self.total, copy
+        if rows is None:
+            self._step(*vectors, self.decayed, lr, scale)
             return
-        if step := flat.compiled_step(self.values, gradients, scale, copy, self.total):
-            for part, decays in self.decayed.cover():
+        for ids in rows:
+            if ids.dtype != np.int64:
+                raise ValueError(f"rows must be int64, found {ids.dtype}")
+        for table, ids in zip(self.tables, rows, strict=True):
+            shaped = [None if v is None else v[table.at].reshape(table.rows, table.width) for v in vectors]
+            self._step_rows(shaped, ids, lr, scale)
+        for part, decayed in self._others:
+            rounded = None if copy is None else copy[part]
+            self._step(self.values[part], gradients[part], self.total[part], rounded, decayed, lr, scale)
+
+    def _step_rows(self, table: list[Array], ids: Array, lr: float, scale: float | Array) -> None:
+        """Take a step in some rows of a table, given as its values, gradients, total and copy."""
+        values, gradients, total, copy = table
+        xp, width = namespace(values), values.shape[1]
+        if xp is not np:
+            claimed = xp.zeros(len(values), np.int32)
+            arrays = (values, gradients, total, NULL if copy is None else copy, ids.reshape(-1), claimed)
+            numbers = (*flat.typed(values.dtype, lr, self.eps), *flat.scale_arguments(values.dtype, scale))
+            name = f"adagrad_rows_{flat.types(gradients, copy)}"
+            launch(xp, "adagrad.cu", name, ids.size, 32, (*arrays, *numbers, np.int64(width)))
+            return
+        ids = np.unique(ids)
+        moved, sums = values[ids], total[ids]
+        self._step(moved.ravel(), gradients[ids].ravel(), sums.ravel(), None, Spans([], moved.size), lr, scale)
+        values[ids], total[ids] = moved, sums
+        if copy is not None:
+            copy[ids] = moved
+
+    def _step(
+        self,
+        values: Array,
+        gradients: Array,
+        totals: Array,
+        copy: Array | None,
+        decayed: Spans,
+        lr: float,
+        scale: float | Array,
+    ) -> None:
+        if namespace(values) is not np:
+            numbers = lr, self.eps, self.weight_decay
+            flat.launch_step("adagrad", values, gradients, (totals,), copy, decayed, numbers, scale)
+            return
+        if step := flat.compiled_step(values, gradients, scale, copy, totals):
+            for part, decays in decayed.cover():
                 step.run("adagrad", part, (self.weight_decay if decays else 0, lr, self.eps))
             return
-        rate, floor, decay = flat.scalars(self.values.dtype, lr, self.eps, self.weight_decay)
-        for tile, value, slope, (out, move) in flat.walk(self.values, gradients, scale, copy):
-            total = self.total[tile]
+        rate, floor, decay = flat.scalars(values.dtype, lr, self.eps, self.weight_decay)
+        for tile, value, slope, (out, move) in flat.walk(values, gradients, scale, copy):
+            total = totals[tile]
             if self.weight_decay:
-                slope = flat.add_decay(slope, value, decay, self.decayed, tile, out, move)
+                slope = flat.add_decay(slope, value, decay, decayed, tile, out, move)
             np.multiply(slope, slope, out=move)
             np.add(total, move, out=total)
             np.sqrt(total, out=move)

@@ -1,9 +1,6 @@
 """A moving average of the weights, which often predicts better than the weights themselves (Polyak and Juditsky 1992).
 
-    average = decay * average + (1 - decay) * values          after each step
-
-The decay of update n, from 1, is at most (1 + n) / (10 + n), so that the first, bad weights are soon forgotten
-(TensorFlow's ExponentialMovingAverage).
+average = decay * average + (1 - decay) * values          after each step
 """
 
 from collections.abc import Mapping
@@ -18,18 +15,27 @@ from mpitrain.optim.optimiser import check_below_one, load_arrays
 
 
 class Average:
-    """Follows `values`, a flat vector of float32 or float64. It starts as they are."""
+    """Follows `values`, a flat vector of float32 or float64. It starts as they are.
 
-    def __init__(self, values: Array, decay: float = 0.999):
+    With `warm_up` the decay of update n, from 1, is at most (1 + n) / (10 + n), so that the first, bad weights are soon
+    forgotten (TensorFlow's ExponentialMovingAverage). With `corrected` it starts from 0, and `read` divides it by the
+    sum of all shares, as in Adam (Kingma and Ba 2015, section 7.2).
+    """
+
+    def __init__(self, values: Array, decay: float = 0.999, warm_up: bool = True, corrected: bool = False):
         check_below_one(decay=decay)
-        self.values, self.decay, self.average = values, decay, values.copy()
+        self.values, self.decay, self.warm_up, self.corrected = values, decay, warm_up, corrected
+        self.average = namespace(values).zeros_like(values) if corrected else values.copy()
         self.updates = np.zeros((), np.int64)
+        self.kept = np.ones(())  # the product of all decays
 
     def update(self) -> None:
         """Take in the values, after each step."""
         self.updates += 1
         values, number = self.values, int(self.updates)
-        take = values.dtype.type(1 - min(self.decay, (1 + number) / (10 + number)))
+        decay = min(self.decay, (1 + number) / (10 + number)) if self.warm_up else self.decay
+        self.kept *= decay
+        take = values.dtype.type(1 - decay)
         if namespace(values) is not np:
             xp, count, each = namespace(values), len(values), PACK // values.dtype.itemsize
             args = (self.average, values, take, np.int64(count))
@@ -45,10 +51,20 @@ class Average:
             np.multiply(way, take, out=way)
             np.add(own, way, out=own)
 
+    def read(self, out: Array) -> None:
+        """Write the averaged weights into `out`, a vector like the values. Before any update these are the values."""
+        if not self.corrected:
+            out[...] = self.average
+        elif self.updates == 0:
+            out[...] = self.values
+        else:
+            namespace(out).divide(self.average, out.dtype.type(1 - self.kept), out=out)
+
     def state(self) -> dict[str, Array]:
         """What a checkpoint keeps. These are the average's own arrays, not copies."""
-        return {"average": self.average, "updates": self.updates}
+        return {"average": self.average, "updates": self.updates} | ({"kept": self.kept} if self.corrected else {})
 
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Go on from a `state()` saved earlier. `UsageError`, and no change, if it is not one of this kind."""
-        load_arrays(self.state(), state, "average", "Average")
+        needed = {name: state[name] for name in state if self.corrected or name != "kept"}
+        load_arrays(self.state(), needed, "average", "Average")

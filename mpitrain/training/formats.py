@@ -152,7 +152,7 @@ def _named_state(arrays: Mapping[str, np.ndarray], parameters: Shapes, buffers: 
 
 def _cut(vector: np.ndarray, shapes: Shapes) -> dict[str, np.ndarray]:
     ends = np.cumsum([0, *map(math.prod, shapes.values())])
-    if (vector.shape, vector.dtype) != ((ends[-1],), np.float32):
+    if vector.shape != (ends[-1],) or vector.dtype != np.float32:
         raise ValueError(f"a vector of {vector.shape} {vector.dtype} for a network of {ends[-1]} numbers")
     return {name: vector[ends[i] : ends[i + 1]].reshape(shape) for i, (name, shape) in enumerate(shapes.items())}
 

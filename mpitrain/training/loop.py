@@ -122,7 +122,7 @@ def _train_on(
         if found and saved is None and into is None:
             raise UsageError(f"--resume {found}: the run has not saved itself yet: start it again", agreed=True)
         if saved is None:
-            agreed(world, lambda: folder and folder.check_unused())
+            agreed(world, lambda: folder.check_unused() if folder else None)
         else:
             config = replace(config, global_batch=config.global_batch or saved.origin.global_batch)
             saved.origin.check(config.mathematics)  # before a changed one could ask for anything
@@ -196,7 +196,7 @@ def fit(
         at_the_end.callback(trainer.batches.close)
         saved = newest(world, RunFolder(path))
         if saved is None:
-            agreed(world, lambda: folder and folder.check_unused())
+            agreed(world, lambda: folder.check_unused() if folder else None)
         elif saved.origin.configuration != about:
             kept, now = (set(text.splitlines()) for text in (saved.origin.configuration, about))
             raise UsageError(

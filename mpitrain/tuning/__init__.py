@@ -5,8 +5,12 @@ defaults   else, on one node, the tables that stand in `defaults.py`
 prices     else, on several nodes, the lowest price on a network (`analysis/price/quick.py`)
 """
 
+from mpitrain.old_names import add_old_names
 from mpitrain.tuning.candidates import THE_LIBRARY, Candidate, Choice
 from mpitrain.tuning.choose import Tuning, choose
 from mpitrain.tuning.measured import JobShape, Measured
 
 __all__ = ["THE_LIBRARY", "Candidate", "Choice", "JobShape", "Measured", "Tuning", "choose"]
+
+
+add_old_names(__name__)

@@ -6,7 +6,7 @@ Between two sizes a time is interpolated, both on logarithmic scales, where time
 import json
 import os
 from bisect import bisect_left
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from math import exp, log
 from pathlib import Path
@@ -91,7 +91,7 @@ def merged(tables: tuple[PlaceTable, ...], later: PlaceTable) -> tuple[PlaceTabl
     return tuple(by_place[place] for place in sorted(by_place))
 
 
-# JSON that people read, and what is wrong in what they wrote: for the file of `mpitrain tune`.
+# JSON that people read, and what is wrong in what they wrote: for the files of `tune` and `calibrate`.
 
 JSON_TYPES = {dict: "an object", list: "a list", str: "text", int: "a whole number", bool: "true or false"}
 PLACE_KINDS = {"mpi_library": str, "ranks": int, "nodes": int, "ranks_per_node": int, "crowded": bool}
@@ -181,20 +181,26 @@ def parsed(text: str | bytes, source: str) -> tuple[PlaceTable, ...]:
         raise UsageError(f"{source}: {wrong}; {AGAIN}") from None
 
 
-def _parsed(content: Any) -> tuple[PlaceTable, ...]:
-    if not isinstance(content, dict) or content.get("format") != FORMAT:
+def places_in(content: Any, form: str, version: int) -> Iterator[tuple[str, JobShape, dict[str, Any]]]:
+    """Yield where each place is in a file of this format and version, its shape, and its entry. Raise `Wrong`."""
+    if not isinstance(content, dict) or content.get("format") != form:
         found = content.get("format") if isinstance(content, dict) else content
-        raise Wrong("format", f'"{FORMAT}"', found)
-    if content.get("version") != VERSION:
-        raise Wrong("version", f"{VERSION}, which this mpitrain reads", content.get("version"))
-    tables = []
+        raise Wrong("format", f'"{form}"', found)
+    if content.get("version") != version:
+        raise Wrong("version", f"{version}, which this mpitrain reads", content.get("version"))
     for number, entry in enumerate(of_kind(content.get("places"), list, "places"), start=1):
         where = f"place {number}"
         of_kind(entry, dict, where)
         place = {key: of_kind(entry.get(key), kind, f"{where}, {key}") for key, kind in PLACE_KINDS.items()}
+        yield where, JobShape(**place), entry
+
+
+def _parsed(content: Any) -> tuple[PlaceTable, ...]:
+    tables = []
+    for where, place, entry in places_in(content, FORMAT, VERSION):
         tables.append(
             PlaceTable(
-                JobShape(**place),
+                place,
                 _collectives(entry, "collectives", where, _check_ours),
                 _collectives(entry, "library_algorithms", where, lambda collective, way: None),
                 of_kind(entry.get("machine", {}), dict, f"{where}, machine"),

@@ -132,8 +132,9 @@ def test_rank_0_reads_for_all_and_for_worlds_that_are_split_off(launch, tmp_path
 
 
 def test_explain_in_a_world_of_one(mpitrain):
-    told = "mpitrain: explain: one rank sends nothing: expected several, as in mpitrain run -n 4 explain\n"
-    assert mpitrain("explain", "bcast", "--nbytes", "64K,1K") == (2, "", told)
+    code, out, err = mpitrain("explain", "bcast", "--nbytes", "64K,1K")
+    assert (code, err) == (0, "")
+    assert [line.split()[:2] for line in out.splitlines()] == [["bcast", "1,024"], ["bcast", "65,536"], ["One", "rank"]]
 
 
 def test_a_broken_table_is_one_line_of_rank_0(mpitrain, tmp_path):

@@ -8,7 +8,7 @@ import pytest
 import mpitrain.emulated as xp
 from kernels import SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import flat
-from mpitrain.optim import LAMB, LARS, SGD, Adagrad, Adam, AdamW, Lion
+from mpitrain.optim import LAMB, LARS, SGD, Adagrad, Adam, AdamW, Lion, Table
 
 pytestmark = pytest.mark.kernels
 
@@ -110,3 +110,16 @@ def test_sums_of_other_ranks(name):
         OPTIMISERS[name](own, weights=WEIGHTS, reduce=reduce).step(slopes, 0.1)
     assert shapes == [((2, 4), np.float64)] * 2
     np.testing.assert_allclose(there.get(), values, rtol=1e-12)
+
+
+@pytest.mark.parametrize("width", [1, 3, 4, 70])
+def test_rows_of_a_table(width):
+    """Some come twice. Gradients of the others are not read."""
+    rows, count = np.array([[3, 0], [3, 6], [0, 3]]), 8 + 7 * width
+    values, gradients = np.random.default_rng(0).standard_normal((2, count)).astype(np.float32)
+    gradients[8:].reshape(7, width)[[1, 2, 4, 5]] = np.nan
+    host, device = (Adagrad(own, tables=[Table(8, 7, width)]) for own in (values, xp.asarray(values)))
+    host.step(gradients, 0.1, 0.5, rows=[rows])
+    device.step(xp.asarray(gradients), 0.1, 0.5, rows=[xp.asarray(rows)])
+    assert np.isfinite(values).all()
+    np.testing.assert_array_equal(device.values.get(), values)

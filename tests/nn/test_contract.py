@@ -14,6 +14,7 @@ from mpitrain.nn import Call, Layer, Layout
 IMAGES, SERIES, ROWS, IDS = (3, 6, 5, 4), (3, 6, 4), (3, 4), (3, 6)
 LAYERS = {
     "GELU": (nn.GELU, ROWS),
+    "GRU": (lambda: nn.GRU(4, 5), SERIES),
     "LSTM": (lambda: nn.LSTM(4, 5), SERIES),
     "LSTM, last": (lambda: nn.LSTM(4, 5, last=True), SERIES),
     "Attention": (lambda: nn.Attention(4, 2, causal=True, rotary=100.0), SERIES),

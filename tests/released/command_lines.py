@@ -12,6 +12,8 @@ strategy local(every=)    a name that options take, and a parameter of it
 
 import inspect
 import re
+from functools import reduce
+from operator import getitem
 from types import SimpleNamespace
 
 from mpitrain.cli import COMMANDS, app
@@ -24,7 +26,7 @@ from mpitrain.programs.pytest_plugin import pytest_addoption
 
 def options_of(command):
     """Yield the facts about a command's arguments and options."""
-    for argument in app[command].assemble_argument_collection(parse_docstring=False):
+    for argument in reduce(getitem, command.split(), app).assemble_argument_collection(parse_docstring=False):
         if not argument.parse or argument.names == ("*",):
             continue
         count, several = argument.token_count()
@@ -36,8 +38,8 @@ def options_of(command):
                 yield from (f"{command} {name} = {choice}" for choice in argument.get_choices() or ())
                 if argument.index is not None:
                     yield f"{command} #{argument.index + 1} = {name}"
-                if not argument.required:
-                    yield f"{command} {name} optional"
+            if not argument.required:
+                yield f"{command} {name} optional"
 
 
 def with_parameters(kind, table):
@@ -52,7 +54,8 @@ def with_parameters(kind, table):
 def listing():
     lines = []
     for command in (name for names in COMMANDS.values() for name in names):
-        lines += [command, *options_of(command)]
+        for words in (command, *(f"{command} {name}" for name in app[command] if not name.startswith("-"))):
+            lines += [words, *options_of(words)]
     for collective, algorithms in CATALOGUE.items():
         for name, algorithm in algorithms.items():
             lines.append(f"algorithm {collective} {name}")
@@ -70,7 +73,7 @@ def missing(released, today):
     limited = {line.partition(" = ")[0] for line in today if " = " in line}
 
     def is_free(line):
-        choice = re.fullmatch(r"(\w+ -\S+) = .*", line)
+        choice = re.fullmatch(r"([\w ]+ -\S+) = .*", line)
         return choice and choice[1] not in limited and f"{choice[1]} VALUE" in today
 
     return [line for line in released if line not in today and not is_free(line)]

@@ -45,7 +45,7 @@ def members_of(kind):
     names = set()
     for base in filter(is_ours, kind.__mro__):
         names |= {*vars(base), *inspect.get_annotations(base)}
-        for method in filter(inspect.isfunction, vars(base).values()):
+        for method in map(inspect.unwrap, filter(inspect.isfunction, vars(base).values())):
             names |= {step.argval for step in dis.get_instructions(method) if step.opname == "STORE_ATTR"}
     return names
 
@@ -88,11 +88,19 @@ def fault(line):
         thing = find(module, path)
     except (ImportError, AttributeError) as error:
         return str(error)
-    if parameters is None:
+    if parameters is None or type(thing).__name__ == "_OldAttribute":  # test_old_names.py calls these
         return None
     if not callable(thing):
         return "it can no longer be called"
-    return broken_call(parse_signature(parameters), inspect.signature(thing))
+    return broken_call(renamed(parse_signature(parameters), thing), inspect.signature(thing))
+
+
+def renamed(old, thing):
+    """Return a signature with today's names for the keywords that `old_names` translates."""
+    methods = (thing.__new__, thing.__init__) if inspect.isclass(thing) else (thing,)
+    names = {key: new for method in methods for key, new in getattr(method, "old_keywords", {}).items()}
+    parameters = [(names.get(name, name), parameter) for name, parameter in old.parameters.items()]
+    return Signature([parameter.replace(name=name) for name, parameter in parameters if name])
 
 
 def check(path, framework=None):

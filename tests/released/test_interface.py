@@ -25,7 +25,10 @@ RELEASES = sorted(path.parent.name for path in HERE.glob("*/names.txt"))
 )
 def test_python_names_work(release, module):
     """In a process of its own, since some modules start MPI."""
-    command = sys.executable, HERE / "python_names.py", HERE / release / "names.txt", *module
+    names = HERE / release / "names.txt"
+    if module and module[0] not in names.read_text():
+        pytest.skip(f"{release} has no {module[0]}")
+    command = sys.executable, HERE / "python_names.py", names, *module
     done = subprocess.run(command, text=True, capture_output=True, timeout=120)
     assert done.returncode == 0, done.stdout + done.stderr
     assert int(done.stdout.split()[0]) > 0
@@ -51,6 +54,16 @@ def test_commands_and_flags_are_accepted(release):
 )
 def test_the_examples_of_dc2c79a_run(launch, example, arguments, printed):
     job = launch(0 if example.startswith(("virtual", "paper")) else 3, HERE / "dc2c79a/examples" / example, *arguments)
+    out, err = job.communicate(timeout=120)
+    assert job.returncode == 0, err
+    assert printed in out
+
+
+@pytest.mark.parametrize(
+    ("example", "ranks", "printed"), [("own_algorithm.py", 3, "there_and_back "), ("virtual_ranks.py", 0, "3: crashed")]
+)
+def test_the_examples_of_d70d923_run(launch, example, ranks, printed):
+    job = launch(ranks, HERE / "d70d923/examples" / example)
     out, err = job.communicate(timeout=120)
     assert job.returncode == 0, err
     assert printed in out

@@ -8,6 +8,9 @@ from pathlib import Path
 import pytest
 from stored_runs import files_in, final_metrics, parse_eval, weights_digest
 
+from mpitrain.collectives import ring
+from mpitrain.interconnect import read
+from mpitrain.measure.costs.file import read_calibrations
 from mpitrain.training.formats import FORMAT
 from mpitrain.tuning import Tuning, choose
 from mpitrain.tuning.measured import read_tables
@@ -91,6 +94,25 @@ def test_the_tuning_table_decides_as_it_did():
     assert (choice.algorithm, choice.engine) == ("library", "mpi")
     assert "measured at 1 KiB, 2 ranks on 1 node, a core for each rank, Open MPI v5.0.11" in str(choice)
     assert "(4.7 us)" in str(choice) and "next best: shared binomial_tree (5.9 us)" in str(choice)
+
+
+def test_the_files_that_users_gave_to_d70d923_load(here):
+    first = HERE / "d70d923"
+    (table,) = read_tables(first / "tuning.json")
+    assert table.collectives["allreduce"].nbytes == (1024,)
+    for name in ("calibration.json", "calibration.toml"):
+        network = read(first / name)
+        assert (network.alpha, network.beta, network.gamma) == pytest.approx((7.474e-6, 1.975e-10, 4.176e-10), rel=1e-3)
+    assert len(read(first / "network_with_faults.toml").faults) == 2
+    code, out, err = here("--config", first / "config.toml", "--virtual", 8, "--network", first / "network.toml")
+    assert (code, err) == (0, "") and "step 20" in out
+
+
+def test_the_cost_model_of_d70d923_predicts_as_it_did():
+    (calibration,) = read_calibrations(HERE / "d70d923/calibration.json", "--predict")
+    schedule = ring.allreduce.schedule(2)
+    found = {engine: model.predict(schedule, 20_000) for engine, model in calibration.models.items()}
+    assert found == pytest.approx({"shared": 6.6876038e-06, "mpi": 2.3490367e-05})
 
 
 def test_the_calibration_prices_as_it_did(here):

@@ -174,8 +174,8 @@ class PinnedWorld(World):
 
     engine = STAGED
 
-    def __init__(self, host: ScheduledWorld, xp: ModuleType):
-        self.host, self.xp = host, xp
+    def __init__(self, host: ScheduledWorld, xp: ModuleType, piece_bytes: int | None = None):
+        self.host, self.xp, self.piece_bytes = host, xp, piece_bytes or PIECE
         self.rank, self.size, self.tuning, self.engines = host.rank, host.size, host.tuning, host.engines
         self.progress = Progress(host.now, host.progress.works)
         self.progress.mode = LAYERS
@@ -211,11 +211,11 @@ class PinnedWorld(World):
         self.host.move_on()
 
     def explain(self, collective: str, nbytes: int, once: bool = False) -> Choice:
-        choice: Choice = self.host.explain(collective, min(nbytes, PIECE), once)
+        choice: Choice = self.host.explain(collective, min(nbytes, self.piece_bytes), once)
         return choice._replace(reason=f"{choice.reason}; {self._through(collective, nbytes)}")
 
     def _through(self, collective: str, nbytes: int) -> str:
-        pieces = -(-nbytes // PIECE) if KINDS[collective].by_element and nbytes else 1
+        pieces = -(-nbytes // self.piece_bytes) if KINDS[collective].by_element and nbytes else 1
         return f"through pinned memory, in {pieces} piece{'s' if pieces > 1 else ''}"
 
     def _bound(
@@ -243,7 +243,7 @@ class PinnedWorld(World):
             pieces = [Piece(goes_down(call, given), plan, goes_up(call, room))]
         else:
             whole = call.array.size
-            step = max(1, PIECE // call.dtype.itemsize) if call.kind.by_element else max(whole, 1)
+            step = max(1, self.piece_bytes // call.dtype.itemsize) if call.kind.by_element else max(whole, 1)
             parts = [given.part(slice(start, start + step)) for start in range(0, max(whole, 1), step)]
             pieces = [Piece(goes_down(call, part), bind(part.host), goes_up(call, part)) for part in parts]
         first: Plan = pieces[0].plan

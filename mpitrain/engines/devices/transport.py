@@ -60,11 +60,11 @@ TRANSPORTS = (DEVICE, NCCL, CUDA_AWARE, STAGED)
 """The best first."""
 
 
-def reach_devices(host: World, device: Device, transport: str = "auto") -> DeviceWorld:
+def reach_devices(host: World, device: Device, transport: str = "auto", piece_bytes: int | None = None) -> DeviceWorld:
     """A world for arrays of the ranks' devices, and for those of the host. Collective; every rank has one `device`.
 
-    `UsageError`, alike on all ranks, for two ranks on
-    one GPU (`check_sharing`), and if the transport that was asked for is not possible.
+    `piece_bytes`: the size of the pieces that go through the host; by default 4 MiB. `UsageError`, alike on all ranks,
+    for two ranks on one GPU (`check_sharing`), and if the transport that was asked for is not possible.
     """
     if device.on_host:
         raise ValueError(f"device {device.name}: its arrays are in host memory and need no transport")
@@ -74,7 +74,7 @@ def reach_devices(host: World, device: Device, transport: str = "auto") -> Devic
     if device.name == "cuda":
         _allow_sharing(host, device)
     name, why = _chosen(host, device, asked)
-    return DeviceWorld(host, device.xp, partial(_made, name, device.xp), why)
+    return DeviceWorld(host, device.xp, partial(_made, name, device.xp, piece_bytes), why)
 
 
 def obstacle(name: str, host: World, device: Device) -> str | None:
@@ -110,7 +110,7 @@ def _chosen(host: World, device: Device, asked: str) -> tuple[str, str]:
     return name, missed or ("NCCL is available" if name == NCCL else "one rank: nothing is sent")
 
 
-def _made(name: str, xp: ModuleType, own: ScheduledWorld) -> ForDevices:
+def _made(name: str, xp: ModuleType, piece_bytes: int | None, own: ScheduledWorld) -> ForDevices:
     """`own` becomes its."""
     if name == NCCL:
         return NcclWorld(own, xp, _nccl(own, xp))
@@ -120,7 +120,7 @@ def _made(name: str, xp: ModuleType, own: ScheduledWorld) -> ForDevices:
 
         assert isinstance(own, MPIWorld)
         return AwareWorld(own, xp)
-    return StreamWorld(own, xp) if name == DEVICE else PinnedWorld(own, xp)
+    return StreamWorld(own, xp) if name == DEVICE else PinnedWorld(own, xp, piece_bytes)
 
 
 def _nccl(own: ScheduledWorld, xp: ModuleType) -> Any:

@@ -4,9 +4,9 @@ The program is one that runs under mpirun as well; only `virtual.run` knows that
 """
 
 import numpy as np
+from mpitrain.network import Fault, Network, Straggler
 
 from mpitrain import virtual
-from mpitrain.network import Fault, Network, Straggler
 from mpitrain.world import World
 
 

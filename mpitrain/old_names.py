@@ -1,0 +1,269 @@
+"""Names that an earlier release offered, and what they are called today. Each works, with a `DeprecationWarning`.
+
+The rest of the code knows only today's names. A module that has had other ones ends with `add_old_names(__name__)`.
+Old modules have no files: a finder makes them when they are imported. All names below leave out "mpitrain.".
+"""
+
+import sys
+import warnings
+from collections.abc import Callable, Mapping
+from functools import partial, wraps
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from opcode import opname
+from types import CodeType, ModuleType
+from typing import Any
+
+MODULES = {
+    "analysis.estimate": "analysis.price",
+    **{f"analysis.estimate.{name}": f"analysis.price.{name}" for name in ("bound", "curve", "estimate")},
+    "analysis.lowering": "engines.shared.lowering",
+    "data.prefetch": "training.batches",
+    "diagnosis": "doctor",
+    **{f"diagnosis.{name}": f"doctor.{name}" for name in ("checks", "facts", "trial")},
+    **{f"diagnosis.{name}": "doctor.checks" for name in ("differences", "gpu", "job", "machine", "report")},
+    "engines.start": "engines.mpi.start",
+    "engines.transport": "engines.devices.transport",
+    "network": "interconnect",
+    **{f"network.{name}": f"interconnect.{name}" for name in ("network", "read", "topology")},
+    "network.quantity": "interconnect.units",
+    "network.trouble": "interconnect.faults",
+    "scaling.architectures": "scaling.layers",
+}
+
+STEPS = ("INPUT", "OUTPUT", "SCRATCH", "LEFT", "RIGHT", "Chunks", "ChunksLike", "Side", "Space", "scratch_chunks")
+
+NAMES = {
+    "collectives.schedule": {name: f"collectives.steps.{name}" for name in STEPS}
+    | {"ScheduleError": "errors.ScheduleError"},
+    "data": {"Dataset": "data.Images", "Kind": "data.SampleKind"},
+    "nn": {"Parallel": "nn.Branches"},
+    "tuning": {"LIBRARY_WAY": "tuning.THE_LIBRARY", "Place": "tuning.JobShape", "Way": "tuning.Candidate"},
+}
+"""By module: names that it had."""
+
+REPLICATED = "replicated"
+"""The only `Slot.group` that there was."""
+
+
+def _at(error: Any, rank: int, step: int, chunk: object) -> Any:
+    fault, expected, found = (vars(error).get(name) for name in ("fault", "expected", "found"))
+    return _located(type(error)(fault or str(error), rank=rank, step=step), chunk, expected, found)
+
+
+def _located(error: Any, chunk: object, expected: object, found: object) -> Any:
+    """Write the place and the outcome of a `ScheduleError` into its text, and return the error."""
+    fault = str(error)
+    parts = (("rank", error.rank), ("step", error.step), ("chunk", chunk))
+    place = ", ".join(f"{name} {value}" for name, value in parts if value is not None)
+    outcome = "" if expected is None else f": expected {expected}, found {found}"
+    error.args = (f"{place}: {fault}{outcome}" if place else f"{fault}{outcome}",)
+    vars(error).update(fault=fault, chunk=chunk, expected=expected, found=found)
+    return error
+
+
+MEMBERS: Mapping[str, Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
+    "collectives.algorithm": {"Algorithm.description": ("Algorithm.steps.__doc__", lambda a: a.steps.__doc__ or "")},
+    "communicator": {"Communicator.calls_now": ("Communicator.calls", lambda comm: lambda: comm.calls)},
+    "errors": {
+        "ScheduleError.at": ("ScheduleError(text, rank=, step=, chunks=)", lambda error: partial(_at, error)),
+        "ScheduleError.chunk": ("ScheduleError.chunks", lambda error: error.chunks),
+        "ScheduleError.expected": ("str(error)", lambda error: None),
+        "ScheduleError.fault": ("str(error)", str),
+        "ScheduleError.found": ("str(error)", lambda error: None),
+    },
+    "models": {"Model.kind": ("Model.kinds", lambda model: model.kinds[0])},
+    "nn": {
+        "Layer.state": ("Layer.running", lambda layer: layer.running),
+        "Layout.initialisers": (
+            "Layout.parameters",
+            lambda layout: {name: parameter.initialise for name, parameter in layout.parameters.items()},
+        ),
+        "Slot.group": ("Slot.cut", lambda slot: REPLICATED),
+    },
+}
+"""By module: attributes that its classes had, what to use instead, and how to get their value."""
+
+KEYWORDS: Mapping[str, Mapping[str, Mapping[str, str]]] = {
+    "models": {"Model.__new__": {"kind": "kinds"}},
+    "nn": {
+        **{f"{name}.bind": {"state": "running"} for name in ("Layer", "Container", "Layout")},
+        "Layout.initialise_buffers": {"state": "running"},
+        "Layout.__init__": {"initialisers": "parameters"},
+        "Slot.__new__": {"group": "cut"},
+    },
+}
+"""By module: parameters that its methods had."""
+
+
+def _warn(old: str, new: str, stacklevel: int = 3) -> None:
+    warnings.warn(f"{old} is deprecated: use {new}", DeprecationWarning, stacklevel)
+
+
+def add_old_names(name: str) -> None:
+    """Give the module `name`, whose own code has run, the names, attributes and parameters that it once had."""
+    module, short = sys.modules[name], name.removeprefix("mpitrain.")
+    if short in NAMES:
+        vars(module)["__getattr__"] = partial(_old_name, short)
+        if hasattr(module, "__all__"):
+            module.__all__.extend(NAMES[short])
+    for path, (new, get) in MEMBERS.get(short, {}).items():
+        kind, _, member = path.partition(".")
+        setattr(getattr(module, kind), member, _OldAttribute(path, new, get))
+    if short in VALUES:
+        VALUES[short](module)
+    for path, renamed in KEYWORDS.get(short, {}).items():
+        kind, _, method = path.partition(".")
+        owner = getattr(module, kind)
+        setattr(owner, method, _with_old_keywords(getattr(owner, method), path.partition(".__")[0], renamed))
+
+
+def _old_name(module: str, name: str) -> Any:
+    """Be the `__getattr__` of a module."""
+    if f"{module}.{name}" in MODULES:
+        return import_module(f"mpitrain.{module}.{name}")
+    if name not in NAMES[module]:
+        raise AttributeError(f"module 'mpitrain.{module}' has no attribute {name!r}")
+    home, _, new = NAMES[module][name].rpartition(".")
+    caller = sys._getframe(1)
+    star = opname[caller.f_code.co_code[caller.f_lasti]] in ("IMPORT_STAR", "CALL_INTRINSIC_1")
+    if not star and caller.f_globals.get("__name__") != "importlib._bootstrap":  # which only looks if it is there
+        _warn(f"mpitrain.{module}.{name}", f"mpitrain.{home}.{new}")
+    return getattr(import_module(f"mpitrain.{home}"), new)
+
+
+class _OldAttribute:
+    """An attribute that is computed when it is read. An instance may still have one of its own by that name."""
+
+    def __init__(self, old: str, new: str, get: Callable[[Any], Any]):
+        self.old, self.new, self.get = old, new, get
+
+    def __get__(self, instance: object, kind: type) -> Any:
+        if instance is None:
+            return self.get(kind) if self.old == "Layer.state" else self  # which programs use as a default of `bind`
+        _warn(self.old, self.new)
+        return self.get(instance)
+
+
+def _with_old_keywords(method: Callable[..., Any], name: str, renamed: Mapping[str, str]) -> Callable[..., Any]:
+    @wraps(method)
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        for old in renamed.keys() & keywords.keys():
+            _warn(f"{name}({old}=)", f"{name}({renamed[old]}=)")
+            keywords[renamed[old]] = keywords.pop(old)
+        return method(*arguments, **keywords)
+
+    vars(call)["old_keywords"] = getattr(method, "old_keywords", {}) | dict(renamed)
+    return call
+
+
+# Arguments that had another type.
+
+
+def _values_of_errors(errors: Any) -> None:
+    today = errors.ScheduleError.__init__
+
+    @wraps(today)
+    def make(self: Any, *text: str, **keywords: Any) -> None:
+        old = {name: keywords.pop(name) for name in ("fault", "chunk", "expected", "found") if name in keywords}
+        today(self, *text, *([old["fault"]] if "fault" in old else []), **keywords)
+        if old:
+            _warn(f"ScheduleError({next(iter(old))}=)", "ScheduleError(text, rank=, step=, chunks=)")
+            _located(self, old.get("chunk"), old.get("expected"), old.get("found"))
+
+    vars(make)["old_keywords"] = {"fault": "text", "chunk": "chunks", "expected": None, "found": None}
+    errors.ScheduleError.__init__ = make
+
+
+def _values_of_models(models: Any) -> None:
+    today, data = models.Model.__new__, import_module("mpitrain.data")
+
+    @wraps(today)
+    def make(cls: type, build: Any, kinds: Any, *others: Any, **keywords: Any) -> Any:
+        return today(cls, build, (kinds,) if isinstance(kinds, str) else kinds, *others, **keywords)
+
+    def from_samples(build: Callable[..., Any], form: Any, recipe: Any) -> Any:
+        if not isinstance(form, data.Form):
+            _warn("Model.build(samples, recipe)", "Model.build(Form.of(samples), recipe)")
+            form = data.Form.of(form)
+        return build(form, recipe)
+
+    models.Model.__new__ = make
+    for name, model in models.MODELS.items():
+        models.MODELS[name] = model._replace(build=partial(from_samples, model.build))
+
+
+def _values_of_nn(nn: Any) -> None:
+    slot, layout = nn.Slot.__new__, nn.Layout.__init__
+
+    @wraps(slot)
+    def make_slot(cls: type, name: str, offset: int, shape: Any, unit: str, cut: Any = None) -> Any:
+        return slot(cls, name, offset, shape, unit, None if isinstance(cut, str) else cut)
+
+    @wraps(layout)
+    def make_layout(self: Any, slots: Any, parameters: Any, *others: Any, **keywords: Any) -> None:
+        if any(map(callable, parameters.values())):
+            parameters = {one.name: nn.Parameter(one.name, one.shape, parameters[one.name]) for one in slots}
+        layout(self, slots, parameters, *others, **keywords)
+
+    nn.Slot.__new__, nn.Layout.__init__ = make_slot, make_layout
+
+
+VALUES = {"errors": _values_of_errors, "models": _values_of_models, "nn": _values_of_nn}
+
+
+# Modules that have moved.
+
+
+class _OldModule(ModuleType):
+    """A module that has all names of today's."""
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # with today's __path__, its modules would be loaded a second time
+            raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+        return getattr(_moved_to(self.__name__), name)
+
+    def __dir__(self) -> list[str]:
+        return dir(_moved_to(self.__name__))
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Keep a function such as `network.read`, which the import of the module `network.read` would hide."""
+        if not (isinstance(value, _OldModule) and callable(getattr(self, name, None))):
+            super().__setattr__(name, value)
+
+
+def _moved_to(old: str) -> ModuleType:
+    return import_module(f"mpitrain.{MODULES[old.removeprefix('mpitrain.')]}")
+
+
+def warn_of_module(old: str) -> None:
+    """Warn that the module `old` has moved, in the name of the code that imports it."""
+    _warn(old, _moved_to(old).__name__, stacklevel=4)
+
+
+class _Finder:
+    """Finds and loads the old modules."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        short = name.removeprefix("mpitrain.")
+        if short == name or short not in MODULES:
+            return None
+        package = any(other.startswith(f"{short}.") for other in MODULES)
+        return ModuleSpec(name, self, is_package=package)  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return _OldModule(spec.name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        warn_of_module(module.__name__)
+        today = _moved_to(module.__name__)
+        public = [name for name in vars(today) if not name.startswith("_")]
+        vars(module)["__all__"] = list(getattr(today, "__all__", public))
+
+    def get_code(self, name: str) -> CodeType:
+        """Return what `python -m` runs: only the warning, since today's modules are no programs."""
+        source = f"from {__name__} import warn_of_module\n(lambda: warn_of_module({name!r}))()"
+        return compile(source, name, "exec")
+
+
+sys.meta_path.append(_Finder())
