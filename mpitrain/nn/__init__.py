@@ -9,7 +9,7 @@ from mpitrain.nn.dropout import Dropout
 from mpitrain.nn.embedding import Embedding, LearnedPositions
 from mpitrain.nn.layer import Buffer, Call, Layer, Parameter
 from mpitrain.nn.layer_norm import LayerNorm, RMSNorm
-from mpitrain.nn.layout import Layout, Slot
+from mpitrain.nn.layout import Layout, Slot, load_weights
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.loss import Scored, binary_cross_entropy, huber, mean_squared_error, softmax_cross_entropy
 from mpitrain.nn.pooling import AveragePool1d, AveragePool2d, GlobalAveragePool, MaxPool1d, MaxPool2d
@@ -59,6 +59,7 @@ __all__ = [
     "binary_cross_entropy",
     "huber",
     "in_torch",
+    "load_weights",
     "mean_squared_error",
     "softmax_cross_entropy",
 ]

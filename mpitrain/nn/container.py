@@ -7,10 +7,14 @@ Tied weights are one parameter under two names. `ties={"head.weight": "embed.wei
 values and the gradient of `embed`, which must come earlier in forward order: so `head` is the first in the backward
 and overwrites the gradient, `embed` adds to it, and the unit `embed` is finished when both are. Several layers may work
 on one: the last of them in forward order overwrites, all others add.
+
+A layer knows one path and one set of arrays. So if one layer object is given at several places, each later place gets a
+copy of it, whose parameters are tied to those of the first.
 """
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
 from functools import cache, cached_property, partial
 from itertools import accumulate as running_sums
@@ -18,6 +22,7 @@ from typing import Any, Literal
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.nn.dropout import Dropout
 from mpitrain.nn.layer import Buffer, Call, Finished, Later, Layer, Parameter, described
 from mpitrain.ops.cast import add
 
@@ -28,6 +33,8 @@ class Container(Layer):
     Raises ValueError for ties that cannot be.
     """
 
+    _repeated: tuple[Layer, ...] = ()  # layers that were given, and replaced by copies
+
     def __init__(self, layers: Mapping[str, Layer], ties: Mapping[str, str] | None = None):
         for name, layer in layers.items():
             if not isinstance(layer, Layer):
@@ -37,13 +44,34 @@ class Container(Layer):
         self.ties = dict(ties or {})
         for user, owner in self.ties.items():
             self._check_tie(user, owner)
-        order = [path for path, _ in leaves(self)]
-        for owner in set(self.ties.values()):
-            users = (user for user, other in self.ties.items() if other == owner)
-            uses = sorted((use.rpartition(".") for use in (owner, *users)), key=lambda use: order.index(use[0]))
-            for path, _, name in uses[:-1]:
-                layer = self.at(path)
-                layer.begun_elsewhere = layer.begun_elsewhere | {name}
+        self._copy_repeated()
+        mark_ties(self)
+
+    def _copy_repeated(self) -> None:
+        """Replace each layer that is or has an object of an earlier layer by a copy, and tie their parameters."""
+        first, pairs = dict[int, str](), list[tuple[str, str]]()  # paths by object; of a repeat and of its first place
+        for name, layer in self.layers.items():
+            found = [(path, one) for path, one in descendants(layer, name) if id(one) in first]
+            first = {id(one): path for path, one in descendants(layer, name)} | first
+            if found:
+                self.layers[name], self._repeated = copied(layer), (*self._repeated, layer)
+            for path, one in found:
+                if one.buffers():
+                    raise ValueError(
+                        f"{path} is the same object as {first[id(one)]}, and keeps running statistics: expected a "
+                        f"layer of its own at each place; to share its parameters, use ties"
+                    )
+                pairs += [(joined(path, p.name), joined(first[id(one)], p.name)) for p in one.parameters()]
+        if not pairs:
+            return
+        order = [parameter.name for parameter in self._all_parameters()]
+        for pair in pairs:
+            owners = owners_of(self)
+            owner, user = sorted((owners.get(name, name) for name in pair), key=order.index)
+            if owner != user:
+                self.ties = {name: owner if other == user else other for name, other in self.ties.items()}
+                self._check_tie(user, owner)
+                self.ties[user] = owner
 
     def __repr__(self) -> str:
         """A line for each layer."""
@@ -127,6 +155,62 @@ class Container(Layer):
         for name in path.split("."):
             layer = layer.children()[name]
         return layer
+
+
+def descendants(layer: Layer, path: str = "") -> Iterator[tuple[str, Layer]]:
+    """Yield a layer and all layers in it with their paths, in forward order."""
+    yield path, layer
+    for name, child in layer.children().items():
+        yield from descendants(child, joined(path, name))
+
+
+def owners_of(model: Layer) -> dict[str, str]:
+    """Return, for each tied parameter at any depth, the parameter that holds its numbers."""
+    owners: dict[str, str] = {}
+    for path, layer in descendants(model):  # outer ties first: the owner in an inner one may be tied itself
+        for user, owner in layer.ties.items() if isinstance(layer, Container) else ():
+            owners[joined(path, user)] = owners.get(joined(path, owner), joined(path, owner))
+    return owners
+
+
+def mark_ties(model: Layer) -> None:
+    """Make every layer that works on a tied parameter add to its gradient, except the last one in forward order."""
+    if not (owners := owners_of(model)):
+        return
+    later: set[str] = set()
+    for path, layer in reversed(list(leaves(model))):
+        for parameter in reversed(layer.parameters()):
+            owner = owners.get(joined(path, parameter.name), joined(path, parameter.name))
+            if owner in later:
+                layer.begun_elsewhere = layer.begun_elsewhere | {parameter.name}
+            later.add(owner)
+
+
+def check_repeats(model: Layer) -> None:
+    """Raise ValueError if a layer that must know its place still works at two places.
+
+    That happens where a user's own container does not call its layers through `self.layers`.
+    """
+    first: dict[int, str] = {}
+    for path, layer in descendants(model):
+        repeats = [layer] if first.setdefault(id(layer), path) != path else []
+        if isinstance(layer, Container) and layer._repeated:
+            kept = [one for name, value in vars(layer).items() if name != "_repeated" for one in _items(value)]
+            times = Counter(map(id, kept))
+            times.subtract(2 * [*map(id, layer.layers.values())])  # in `layers`, and under one more name
+            repeats += [one for one in layer._repeated if times[id(one)] > 0]
+        for _, one in (pair for repeat in repeats for pair in leaves(repeat)):
+            if one.parameters() or one.buffers() or isinstance(one, Dropout):
+                raise ValueError(
+                    f"{path or type(layer).__name__}: one {type(one).__name__} is used at two places: expected a layer "
+                    f'of its own at each; to share its weights, give the container ties={{"b.weight": "a.weight"}}'
+                )
+
+
+def _items(value: object) -> Iterable[object]:
+    if isinstance(value, Mapping):
+        return value.values()
+    return value if isinstance(value, list | tuple) else (value,)
 
 
 def put_off(layer: Layer, later: Later | None) -> dict[str, Any]:

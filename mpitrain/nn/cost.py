@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from traceback import walk_tb
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -32,7 +33,25 @@ def watching(layers: Mapping[str, Layer], saw: Saw) -> Iterator[None]:
         yield
     finally:
         for layer in layers.values():
-            del layer.forward
+            vars(layer).pop("forward", None)  # one layer may have several paths
+
+
+class InputMismatch(ValueError):
+    """A layer of ours does not take the input that it gets."""
+
+
+def try_forward(model: Layer, x: Any, call: Call) -> Array:
+    """Return the result of a first forward. A `ValueError` of one of our layers becomes an `InputMismatch`.
+
+    That of a user's own layer may mean anything, so it stays as it is.
+    """
+    try:
+        return model.forward(x, call)[0]
+    except ValueError as error:
+        modules = {frame.f_globals.get("__name__", "") for frame, _ in walk_tb(error.__traceback__)}
+        if all(module.startswith(("mpitrain.", "numpy.", "cupy.")) for module in modules):
+            raise InputMismatch(str(error)) from error
+        raise
 
 
 # What a model's passes cost, in floating-point operations for one sample.
@@ -65,7 +84,7 @@ def cost(model: Layer, x: Any, ranks: int = 1) -> Cost:
         flops[path] += layers[path].flops(_shape(x), y.shape)
 
     with watching(layers, count):
-        model.forward(x, Call(False, forgetting=True, counts=(samples,) * ranks))
+        try_forward(model, x, Call(False, forgetting=True, counts=(samples,) * ranks))
     backward: dict[str, float] = {}
     units, since = [unit for unit, _ in model.units()], 0.0
     for path in reversed(flops):

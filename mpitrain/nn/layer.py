@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from mpitrain.array import Array
+from mpitrain.errors import UsageError
 from mpitrain.ops.matmul import matmul, row_sum
 
 # How the gradient of a parameter takes in one microbatch: the first overwrites it, later ones add to it.
@@ -112,6 +113,30 @@ class _Unbound(dict[str, Array]):
 
     def __missing__(self, name: str) -> Array:
         raise LookupError(f"no {name} yet; bind vectors to the model with Layout.bind")
+
+
+class Guarded(Mapping[str, Array]):
+    """Values that a layer may read only while `open`, a list that others fill and empty, has an entry.
+
+    At other times their memory holds something else, and to read them raises `UsageError` with the text `why`.
+    """
+
+    def __init__(self, values: Mapping[str, Array], open: list[Any], why: str):
+        self._values, self._open, self._why = values, open, why
+
+    def __getitem__(self, name: str) -> Array:
+        if not self._open:
+            raise UsageError(
+                f"{self._why}: expected trainer.evaluate(); or gather the weights on all ranks, with "
+                f"mpitrain.nn.load_weights(model, dict(trainer.weights()))"
+            )
+        return self._values[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
 
 
 def described(thing: object) -> str:

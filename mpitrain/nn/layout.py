@@ -12,13 +12,15 @@ import hashlib
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from difflib import get_close_matches
 from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
 
 from mpitrain.array import Array, namespace
-from mpitrain.nn.container import Sequential, joined, leaves
+from mpitrain.errors import UsageError
+from mpitrain.nn.container import Sequential, check_repeats, joined, leaves, mark_ties
 from mpitrain.nn.layer import Buffer, Cut, Layer, Parameter
 
 
@@ -53,8 +55,12 @@ class Layout:
     def of(cls, model: Layer) -> "Layout":
         """The layout of a model: its units in the order in which its backward finishes them, no padding.
 
-        Tells each layer its path, too.
+        Tells each layer its path and its ties, too. Raises ValueError for one layer that cannot be at two places.
         """
+        check_repeats(model)
+        for _, layer in leaves(model):
+            vars(layer).pop("begun_elsewhere", None)  # from another network that the layer was a part of
+        mark_ties(model)
         model.place("")
         slots, named, offset = [], dict[str, Parameter](), 0
         for unit, parameters in model.units():
@@ -119,10 +125,29 @@ class Layout:
             offset += math.prod(shape)
         return views
 
+    def check(self, arrays: Mapping[str, Array], where: str) -> None:
+        """Raise `UsageError` unless `arrays` has exactly the parameters and buffers of this layout, in their shapes."""
+        shapes = {name: parameter.shape for name, parameter in self.parameters.items()}
+        shapes |= {buffer.name: buffer.shape for buffer in self.buffers}
+        missing = [name for name in shapes if name not in arrays]
+        for name in arrays:
+            if name not in shapes:
+                near = get_close_matches(name, missing, 1)
+                remedy = f"did you mean {near[0]}?" if near else "remove it (a tied weight has only its first name)"
+                raise UsageError(f"{where}: found {name}, expected only parameters of this network; {remedy}")
+        for name, shape in shapes.items():
+            if name in missing:
+                raise UsageError(f"{where}: found none for {name}, expected shape {shape}: all weights of this network")
+            if (found := tuple(arrays[name].shape)) != shape:
+                raise UsageError(
+                    f"{where}: found {found} for {name}, expected shape {shape}: the weights of this network, in our "
+                    f"own layout, where a Linear has (inputs, outputs) (`mpitrain checkpoint export --layout mpitrain`)"
+                )
+
     def starting(self, arrays: Mapping[str, Array]) -> "Layout":
-        """The same, whose parameters and buffers start from these arrays, by name, each read when it is needed."""
+        """Return this layout with parameters and buffers that start from `arrays`, which must have passed `check`."""
         parameters = {
-            name: parameter._replace(initialise=lambda generator, shape, name=name: arrays[name].reshape(shape))
+            name: parameter._replace(initialise=lambda generator, shape, name=name: arrays[name])
             for name, parameter in self.parameters.items()
         }
         buffers = tuple(buffer._replace(start=arrays[buffer.name]) for buffer in self.buffers)
@@ -159,6 +184,18 @@ class Layout:
                 whole = parameter.initialise(generator, parameter.shape)
                 part = whole if parameter.cut is None else parameter.cut.of(whole)
                 values[slot.offset - start : slot.span.stop - start] = xp.asarray(part).ravel()
+
+
+def load_weights(model: Layer, weights: Mapping[str, Array]) -> None:
+    """Let `model` compute with a float32 copy of these parameters and buffers, such as `dict(trainer.weights())`.
+
+    `UsageError` names the first one that is missing, unknown or of another shape.
+    """
+    layout = Layout.of(model)
+    layout.check(weights, "weights")
+    layout, values = layout.starting(weights), np.empty(layout.count, np.float32)
+    layout.initialise(values, 0)
+    layout.bind(model, values, np.empty_like(values))
 
 
 def _stable_hash(name: str) -> int:

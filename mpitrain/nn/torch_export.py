@@ -11,7 +11,7 @@ import numpy as np
 from mpitrain.errors import UsageError
 from mpitrain.nn.attention import Attention
 from mpitrain.nn.batch_norm import BatchNorm
-from mpitrain.nn.container import Container, joined, leaves
+from mpitrain.nn.container import joined, leaves, owners_of
 from mpitrain.nn.convolution import Conv1d, Conv2d
 from mpitrain.nn.embedding import Embedding, LearnedPositions
 from mpitrain.nn.layer import Layer
@@ -51,7 +51,7 @@ NAMES: Mapping[type[Layer], Mapping[str, tuple[str, Laid]]] = {
 
 def in_torch(model: Layer, arrays: Mapping[str, np.ndarray], channels: int = 1) -> Iterator[tuple[str, np.ndarray]]:
     """The `state_dict` of the same network there. `channels`: of the inputs. `UsageError` for other layers."""
-    tied, flattened = dict(_ties(model)), False
+    tied, flattened = owners_of(model), False
     for path, layer in leaves(model):
         kinds = [kind for kind in type(layer).__mro__ if kind in NAMES]
         flattened = flattened or isinstance(layer, Flatten)
@@ -73,11 +73,3 @@ def in_torch(model: Layer, arrays: Mapping[str, np.ndarray], channels: int = 1) 
         if isinstance(layer, BatchNorm):
             yield joined(path, "num_batches_tracked"), np.array(0)
         channels = layer.outputs if isinstance(layer, Conv2d) else channels
-
-
-def _ties(layer: Layer, path: str = "") -> Iterator[tuple[str, str]]:
-    """Parameters that are others: their names, and those of the others."""
-    for user, owner in layer.ties.items() if isinstance(layer, Container) else ():
-        yield joined(path, user), joined(path, owner)
-    for name, child in layer.children().items():
-        yield from _ties(child, joined(path, name))

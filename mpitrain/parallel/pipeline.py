@@ -15,6 +15,7 @@ import numpy as np
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Identity, Sequential
+from mpitrain.nn.cost import try_forward
 from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter
 from mpitrain.nn.loss import Scored
 from mpitrain.parallel.pipeline_schedules import Action, Backward, BackwardInput, Forward, Schedule, Weights
@@ -79,15 +80,10 @@ class Cutting:
         own = {name: layer for part in parts for name, layer in part.items()}
         ties = {user: owner for user, owner in self.model.ties.items() if user.partition(".")[0] in own}
         held: dict[str, Layer] = {}
-        for use in {*self.model.ties, *self.model.ties.values()}:
-            path, _, name = use.rpartition(".")
-            layer = self.model.at(path)
-            layer.begun_elsewhere = layer.begun_elsewhere - {name}  # unless the other one is in this stage, too
-        for owner in ties.values():
-            name, _, rest = owner.partition(".")
-            if name not in own:
-                there = self.model.layers[name].parameters()
-                held[name] = Held(tuple(parameter for parameter in there if parameter.name == rest))
+        for name, layer in self.model.layers.items():
+            used = tuple(one for one in layer.parameters() if f"{name}.{one.name}" in ties.values())
+            if used and name not in own:
+                held[name] = Held(used)
         parts[-1] = held | parts[-1]
         whole = Sequential(ties, **held, **own)
         return whole, [whole] if len(parts) == 1 else [Sequential(**part) for part in parts]
@@ -154,7 +150,7 @@ class Stage:
                 x = self.empty((call.counts[0] if call.counts else 1, *shape.sizes), shape.dtype)
                 x[...] = 0
             found.append(x)
-            y, _ = part.forward(x, call)
+            y = try_forward(part, x, call)
             self.goes[number] = Shape(y.shape[1:], y.dtype)
             if self.place(number) < self.last:
                 said = np.zeros(16, np.int64)

@@ -101,9 +101,10 @@ class Portion:
         if self.complete:
             return
         slots = [slot for slot in self.layout.slots if slot.unit in units]
-        for slot in slots:
-            if slot.name in self.tied:
-                self.tied[slot.name].allreduce(gradients[slot.span])
+        shared = {slot.name: slot.span for slot in slots if slot.name in self.tied}
+        for name, stages in self.tied.items():  # in one order on all stages, which that of their slots is not
+            if name in shared:
+                stages.allreduce(gradients[shared[name]])
         spans = [slot.span for slot in slots if slot.cut is None]
         if self.group.size > 1 and spans:
             together = namespace(gradients[spans[0]]).concatenate([gradients[span] for span in spans])

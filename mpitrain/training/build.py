@@ -18,9 +18,10 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, MODELS, NUMBERS, Task
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.layout import Layout
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
 from mpitrain.parallel.mesh import Mesh, sides_of
-from mpitrain.training.checkpoint import Weights, check_weights, newest_in
+from mpitrain.training.checkpoint import Weights, newest_in
 from mpitrain.training.config import Config, algorithm_faults
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
@@ -62,7 +63,7 @@ def build(
 def weights_in(path: Path, model: Layer) -> Mapping[str, Array]:
     """Those of a run, or in a file. `UsageError` if they are not this network's."""
     arrays = Weights(newest_in(path)) if path.is_dir() else open_safetensors(path)
-    check_weights(arrays, model, str(path))
+    Layout.of(model).check(arrays, str(path))
     return arrays
 
 

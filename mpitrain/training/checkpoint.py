@@ -25,15 +25,13 @@ from typing import Any, NamedTuple
 import numpy as np
 from safetensors import SafetensorError, safe_open
 
-from mpitrain.array import Array
 from mpitrain.data.arrays import DTYPES
 from mpitrain.data.samples import Form
 from mpitrain.engines.agreement import agreed, texts
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.files import parsing
-from mpitrain.nn.layer import Cut, Layer
-from mpitrain.nn.layout import Layout
+from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import Piece, gathered
 from mpitrain.training.config import lasting
 from mpitrain.training.formats import FORMAT, FORMAT1_FOLDER, Manifest, from_format1, migrate, refuse_newer
@@ -362,17 +360,6 @@ def newest_in(path: Path) -> Checkpoint:
     if found is None:
         raise UsageError(f"{path}: no checkpoint there, expected the folder of a run that has saved itself")
     return found
-
-
-def check_weights(arrays: Mapping[str, Array], model: Layer, where: str) -> None:
-    """`UsageError` unless they are those of this network."""
-    for name, shape in Layout.of(model).shapes.items():
-        if name not in arrays or arrays[name].shape != shape:
-            found = f"found {arrays[name].shape}" if name in arrays else "found none"
-            raise UsageError(
-                f"{where}: {found} for {name}, expected shape {shape}: the weights of this network, in our own layout "
-                f"(`mpitrain checkpoint export --layout mpitrain`)"
-            )
 
 
 def write_weights(path: Path, arrays: Mapping[str, np.ndarray]) -> None:

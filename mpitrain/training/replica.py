@@ -9,9 +9,9 @@ from mpitrain.data.samples import Inputs
 from mpitrain.device import Device
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Task
-from mpitrain.nn.container import Sequential
+from mpitrain.nn.container import Sequential, leaves
 from mpitrain.nn.cost import cost
-from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.loss import Scored, softmax_cross_entropy
 from mpitrain.nn.recompute import recomputed
@@ -67,6 +67,28 @@ class Replica:
                 units = dict(found.weights)
             self.unit_flops |= units
 
+    def own(self, whole: Layer) -> None:
+        """Note the arrays that the layers are bound to, for `resume`. Layers of the `whole` network that are not in
+        this rank's portion refuse to compute from now on."""
+        layers = [layer for _, layer in leaves(self.model) if layer.parameters() or layer.buffers()]
+        self._bound = [(layer, layer.values, layer.gradients, layer.running) for layer in layers]
+        for _, layer in leaves(whole):
+            if layer.parameters() and not any(layer is own for own in layers):
+                layer.values = Guarded({}, [], "this network is cut into parts for the ranks of a mesh")
+
+    def resume(self) -> None:
+        """Bind the layers to this replica again: since its last pass, the program may have bound them to others."""
+        for layer, *arrays in self._bound:
+            layer.values, layer.gradients, layer.running = arrays
+
+    def check_bound(self) -> None:
+        """Raise `UsageError` if the layers were bound to other arrays in the midst of a pass."""
+        if self._bound and self._bound[0][0].gradients is not self._bound[0][2]:
+            raise UsageError(
+                "two trainers use one network at the same time: expected one for each; on virtual ranks, build the "
+                "network inside the function that each rank runs"
+            )
+
     def flops(self, part: int, back: bool) -> float:
         """Of a sample's way through a part of the stage; or of its gradient's way back, where weights are put off."""
         return self.input_flops[part] if back else self.costs[part].forward
@@ -86,6 +108,8 @@ class Replica:
                 return softmax_cross_entropy(output, self.device.array(targets), scale, in_place=True)
             return self.task.loss(output, self.device.array(targets), scale)
         except ValueError as error:
+            if not getattr(self.task.loss, "__module__", "").startswith("mpitrain."):
+                raise  # a loss of the user's own
             raise UsageError(f"the last layer does not fit the data: {error}") from error
 
     def place(self, inputs: Inputs) -> Any:

@@ -11,7 +11,7 @@ from mpitrain.errors import UsageError
 from mpitrain.models import MODELS
 from mpitrain.nn.layer import Call
 from mpitrain.nn.layout import Layout
-from mpitrain.training.checkpoint import Checkpoint, Weights, check_weights
+from mpitrain.training.checkpoint import Checkpoint, Weights
 from mpitrain.training.config import Config
 
 AT_ONCE = 64
@@ -25,7 +25,7 @@ class Trained:
         self.config, self.weights = config, Weights(checkpoint)
         self.form = checkpoint.origin.samples or Form.of(config.load())
         self.model = MODELS[config.model].build(self.form, config.recipe)
-        check_weights(self.weights, self.model, str(checkpoint.path))
+        Layout.of(self.model).check(self.weights, str(checkpoint.path))
         layout = Layout.of(self.model).starting(self.weights)
         values = np.empty(layout.count, np.float32)
         layout.initialise(values, 0)

@@ -19,6 +19,7 @@ from mpitrain.models.task import Task
 from mpitrain.native import kernel_path
 from mpitrain.nn.batch_norm import BatchNorm
 from mpitrain.nn.container import leaves
+from mpitrain.nn.cost import InputMismatch
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.optim import SGD, Optimiser
 from mpitrain.parallel.gradients import Gradients
@@ -128,7 +129,8 @@ class Trainer:
         `world` gives memory of the `device`, by default the CPU. `mesh`: how its ranks share the work; all are data
         parallel if it is omitted. `recompute`: each block keeps its input alone for the backward. `slowdown`: this rank
         takes so many times as long, to try what others do then.
-        `initial`: what parameters and buffers start from, by name, instead of drawn values.
+        `initial`: what parameters and buffers start from, by name, instead of drawn values: all of them, in their
+        own shapes.
         """
         if not isinstance(task, Task):
             raise TypeError(f"task {task!r}: expected a Task, such as mpitrain.models.CLASSES, before the samples")
@@ -157,6 +159,7 @@ class Trainer:
             inputs = placed(find("cpu"), sample, np.dtype(np.float32))
             self.portion = Portion(model, self.mesh, pipeline, inputs, self.device.xp.empty)
             if initial is not None:
+                agreed(world, lambda: self.portion.whole.check(initial, "initial"))
                 self.portion.layout = self.portion.layout.starting(initial)
             self.task, self.layout = task, self.portion.layout
             updating = partial(
@@ -169,7 +172,8 @@ class Trainer:
             if recompute:
                 self.replica.recompute()
             self.portion.stage.parts = [self.strategy.asking(part) for part in self.portion.stage.parts]
-        except ValueError as error:
+            self.replica.own(model)
+        except InputMismatch as error:
             raise UsageError(f"the network does not take {samples.name}: {error}", agreed=True) from error
         if not self.strategy.keeps_gradients and self.mesh.sides["pipeline"] > 1:
             raise UsageError(
@@ -215,7 +219,9 @@ class Trainer:
         scale = self.update.scale / max(1, own * self.samples.predictions)
         self.strategy.asked = asked
         self.strategy.begin(self.done)
+        self.replica.resume()
         own_loss_sum = self._pass(scale) if self.graphed is None else self._pass_by_graph(self.graphed, scale)
+        self.replica.check_bound()
         if self.slowdown > 1:
             self.world.sleep((self.slowdown - 1) * (self.world.now() - begun))
         lr, skipping = self.lr(self.done), self.update.loss_scale is not None
@@ -338,10 +344,12 @@ class Trainer:
         shares = [share(count, rank, self.batches.ranks) for rank in self.batches.group]
         mine, totals = shares[self.portion.group.rank], np.zeros(2)
         with self._consensus(self._statistics_differ):
+            self.replica.resume()
             for done in range(0, math.ceil(count / self.batches.ranks), at_once):  # alike on all ranks
                 part = slice(*(min(mine.start + at, mine.stop) for at in (done, done + at_once)))
                 counts = tuple(max(0, min(at_once, len(own) - done)) for own in shares)
                 totals += list(map(float, self.portion.stage.run([self._held_out(part, counts)])))
+            self.replica.check_bound()
         loss, score = (float(total) / (count * predictions) for total in self.world.allreduce(totals))
         return Evaluation(loss, self.task.score.of(loss, score))
 

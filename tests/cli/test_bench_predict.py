@@ -59,7 +59,9 @@ def test_what_is_calibrated_tells_what_to_expect(mpitrain, tmp_path):
     lines = out.splitlines()
     row = re.compile(r"^      4,096 \w+ +(?:mpi|shared) +[\d,]+\.\d +[\d,]+\.\d +[+-]\d+\.\d%$", re.MULTILINE)
     assert len(row.findall(out)) == len(told)
-    assert re.fullmatch(r"\d+ runs, absolute error: median .+%, mean .+%, largest .+%; beside .+: median .+%", lines[-1])
+    assert re.fullmatch(
+        r"\d+ runs, absolute error: median .+%, mean .+%, largest .+%; beside .+: median .+%", lines[-1]
+    )
 
 
 ONE_LINE_FAULTS = {

@@ -18,7 +18,7 @@ Both together send what an allreduce sends. Each bucket has a part of every rank
 
 import math
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -26,8 +26,8 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.data import share
 from mpitrain.memory import give_back
-from mpitrain.nn.container import Around, Sequential, with_layers
-from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.container import Around, Sequential, leaves, with_layers
+from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import add_up
 from mpitrain.parallel.pieces import Part, pieces
@@ -285,16 +285,34 @@ class ShardedParameters(ShardedGradients):
 
 
 class Asking(Around):
-    """A layer that first asks for its parameters."""
+    """A layer that first asks for its parameters. Called in any other way, it refuses to read them."""
 
     def __init__(self, layer: Layer, of: ShardedParameters, bucket: int):
         super().__init__(layer)
         self._of, self._bucket = of, bucket
+        self._present: list[int] = []  # the bucket, while the layer works
+        for leaf in _working_layers(layer):
+            leaf.values = Guarded(leaf.values, self._present, "the parameters of this network are sharded")
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
-        self._of.need(self._bucket, -1)
-        return self.layer.forward(x, call)
+        return self._with_parameters(-1, self.layer.forward, x, call)
 
     def backward(self, context: Any, dy: Array, *how: Any, **options: Any) -> Array | None:
-        self._of.need(self._bucket, 1)
-        return self.layer.backward(context, dy, *how, **options)
+        return self._with_parameters(1, self.layer.backward, context, dy, *how, **options)
+
+    def _with_parameters(self, onwards: int, work: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        self._of.need(self._bucket, onwards)
+        self._present.append(self._bucket)
+        try:
+            return work(*arguments, **options)
+        finally:
+            self._present.clear()
+
+
+def _working_layers(layer: Layer) -> Iterator[Layer]:
+    """Yield the layers that have parameters, also those inside an `Around`."""
+    for _, leaf in leaves(layer):
+        if isinstance(leaf, Around):
+            yield from _working_layers(leaf.layer)
+        elif leaf.parameters():
+            yield leaf

@@ -1,0 +1,114 @@
+"""What a program may do with the network that it gave to a `Trainer`: it is right, or refused."""
+
+from functools import partial
+
+import numpy as np
+import pytest
+
+from mpitrain import UsageError, init, virtual
+from mpitrain.data import Features
+from mpitrain.models import CLASSES
+from mpitrain.nn import BatchNorm, Call, Layer, Layout, Linear, Residual, Sequential, SyncBatchNorm, load_weights
+from mpitrain.parallel import ShardedParameters
+from mpitrain.parallel.mesh import Mesh
+from mpitrain.training.trainer import Trainer
+
+X = np.random.default_rng(0).standard_normal((60, 3)).astype(np.float32)
+SAMPLES = Features("signs", 2, X[20:], (X[20:, 0] > 0) * 1, X[:20], (X[:20, 0] > 0) * 1)
+
+
+def network():
+    return Sequential(a=Linear(3, 4), b=Linear(4, 4), c=Residual(Linear(4, 4)), n=BatchNorm(4), d=Linear(4, 2))
+
+
+def trainer(model, world=None, task=CLASSES, **options):
+    return Trainer(world or init("solo"), model, task, SAMPLES, lr=0.1, global_batch=10, epochs=2, **options)
+
+
+def loss_by_hand(model):
+    inputs, labels = SAMPLES.test_batch(slice(None))
+    return CLASSES.loss(model.forward(inputs, Call(False))[0], labels, 1.0).loss_sum / len(labels)
+
+
+@pytest.mark.parametrize(
+    ("sides", "options"),
+    [
+        ({"data": 2}, {"strategy": partial(ShardedParameters, bucket_bytes=1)}),
+        ({"data": 2}, {"strategy": partial(ShardedParameters, bucket_bytes=1), "recompute": True}),
+        ({"tensor": 2}, {}),
+        ({"pipeline": 2}, {}),
+    ],
+)
+def test_forward_is_refused_until_the_weights_are_gathered(sides, options):
+    def losses(look, world):
+        model = network()
+        trainer(model)  # leaves it bound to other numbers
+        training = trainer(model, world, mesh=Mesh(world, **sides), **options)
+        training.step()
+        held_out = training.evaluate().loss
+        if look:
+            with pytest.raises(UsageError, match=r"(are sharded|parts for the ranks of a mesh): .*load_weights\("):
+                loss_by_hand(model)
+            load_weights(model, dict(training.weights()))
+            assert loss_by_hand(model) == pytest.approx(held_out, rel=1e-5)
+        return [training.step().loss for _ in range(3)]
+
+    assert virtual.run(partial(losses, True), 2).results == virtual.run(partial(losses, False), 2).results
+
+
+def test_two_trainers_take_turns_with_one_network():
+    model, alone = network(), trainer(network())
+    first, second = trainer(model), trainer(model, seed=1)
+    for _ in range(3):
+        assert first.step().loss == alone.step().loss != second.step().loss
+    assert first.evaluate() == alone.evaluate()
+
+
+def test_virtual_ranks_do_not_share_a_network():
+    model = Sequential(a=Linear(3, 4), n=SyncBatchNorm(4), b=Linear(4, 2))
+    with pytest.raises(UsageError, match="two trainers use one network at the same time"):
+        virtual.run(lambda world: trainer(model, world).step(), 2)
+
+
+@pytest.mark.parametrize(
+    ("change", "refusal"),
+    [
+        ({"a.weight": np.ones((4, 3))}, r"found \(4, 3\) for a.weight, expected shape \(3, 4\)"),
+        ({"a.weight": np.ones(12)}, r"found \(12,\) for a.weight"),
+        ({"n.mean": np.ones(1)}, r"found \(1,\) for n.mean"),
+        ({"a.weight": None, "a.wieght": np.ones((3, 4))}, r"found a.wieght, .*; did you mean a.weight\?"),
+        ({"e.weight": np.ones((3, 4))}, "found e.weight, expected only parameters of this network; remove it"),
+        ({"d.bias": None}, "found none for d.bias"),
+    ],
+)
+def test_weights_of_another_network_are_refused_by_name(change, refusal):
+    given = {name: np.ones(shape) for name, shape in Layout.of(network()).shapes.items()} | change
+    given = {name: array for name, array in given.items() if array is not None}
+    with pytest.raises(UsageError, match=f"^weights: {refusal}"):
+        load_weights(network(), given)
+    with pytest.raises(UsageError, match=f"^initial: {refusal}"):
+        virtual.run(lambda world: trainer(network(), world, mesh=Mesh(world, pipeline=2), initial=given), 2)
+
+
+def fail(*arguments, **options):
+    raise ValueError("a fault of its own")
+
+
+class Failing(Layer):
+    forward = fail
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"model": Sequential(Linear(3, 2), Failing())},
+        {"optimiser": fail},
+        {"strategy": fail},
+        {"task": CLASSES._replace(loss=fail)},
+    ],
+    ids=lambda options: next(iter(options)),
+)
+def test_other_faults_are_not_blamed_on_the_data(options):
+    with pytest.raises(ValueError, match=r"^a fault of its own$") as raised:
+        trainer(**{"model": network()} | options).step()
+    assert type(raised.value) is ValueError
