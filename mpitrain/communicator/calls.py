@@ -85,7 +85,7 @@ class Calls:
 
     def by_library(self, description: Description, kept: bool = False, started: bool = False) -> bool:
         """Whether mpi4py's own method is to make this call."""
-        nobody_moves = started and self.world.progress.mode == NONE
+        nobody_moves = started and self.world.progress.mode == NONE and description.library
         if not nobody_moves and self._way(description, kept, started) is not BY_LIBRARY:
             return False
         if self.checked and not started:  # a call that only starts must not wait for the others

@@ -84,7 +84,7 @@ class Choices:
         started: bool = False,
     ) -> Selection:  # fmt: skip
         """`kept`: for a plan; `started`: for a call that returns before it is done."""
-        library = library and self._world.has_library
+        library = library and self._world.has_library and (nbytes or 0) < 1 << 31  # MPI 3 counts no further
         named = self.algorithms.get(collective)
         if named is not None:
             return BY_LIBRARY if named == LIBRARY else Selection(named)

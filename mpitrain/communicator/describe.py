@@ -17,7 +17,7 @@ from mpitrain.communicator.arguments import Simple, in_place, simple, vector
 from mpitrain.communicator.memory import Region
 from mpitrain.communicator.operations import Combination, combination
 from mpitrain.engines.mpi.start import MPI
-from mpitrain.engines.reductions import Action
+from mpitrain.engines.reductions import Action, may_saturate
 
 
 class Member(NamedTuple):
@@ -284,7 +284,7 @@ def _reduce_scatter(place: Member, given: Simple, received: Simple, counts: list
 
 
 def _description(collective: str, message: Simple, bind: Any, combined: Combination, root: int = 0) -> Description:
-    known = message.datatype is not None
+    known = message.datatype is not None and not may_saturate(combined.op, combined.dtype)
     return Description(collective, message.nbytes, bind, root, combination=combined, library=known)
 
 

@@ -42,7 +42,12 @@ def _known(sizes: set[int], args: Any, named: Any, whole: int | None, op: int | 
         return not named and 0 in sizes  # a barrier
     if whole is None or len(args) <= whole or size_of(args[whole]) not in sizes:
         return False
-    if op is None or (len(args) <= op and not named):
+    if op is None:
+        return True
+    spec = args[whole]
+    if (spec.itemsize if type(spec) is np.ndarray else spec[1].size) <= 2:  # the library may saturate their sums
+        return False
+    if len(args) <= op and not named:
         return True
     return id(args[op] if len(args) > op else named.get("op", MPI.SUM)) in COMMUTING
 

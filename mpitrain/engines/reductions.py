@@ -41,6 +41,11 @@ MPI_OPS, MPI_TYPES = ("sum", "prod", "min", "max"), "bBhHiIlLqQfdFD"
 """What every MPI library has, too: operations, and the characters of NumPy's types."""
 
 
+def may_saturate(op: object, dtype: np.dtype) -> bool:
+    """Return True for sums of integers of 8 or 16 bits. Open MPI's vector code saturates them, where NumPy wraps."""
+    return op == "sum" and dtype.kind in "iu" and dtype.itemsize <= 2
+
+
 def as_op(op: str | Op | Callable[[Any, Any], Any]) -> Op:
     """An `Op` from its name, or from a function (left, right) -> array, which is taken not to commute."""
     if isinstance(op, Op):

@@ -12,11 +12,12 @@ from mpitrain.collectives.algorithm import KINDS
 from mpitrain.engines.call import Call, finish
 from mpitrain.engines.chunks import cuts_of
 from mpitrain.engines.execute import BoundStep, Messages, Requests, StagedPlan, StagedWork
-from mpitrain.engines.mpi.messages import MPIMessenger, as_words
+from mpitrain.engines.mpi import messages
+from mpitrain.engines.mpi.messages import MPIMessenger, as_bytes, as_words
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.mpi.window import BY_NAME
 from mpitrain.engines.plan import Again
-from mpitrain.engines.reductions import MPI_TYPES, OPS, Op, is_float
+from mpitrain.engines.reductions import MPI_TYPES, OPS, Op, is_float, may_saturate
 from mpitrain.errors import ScheduleError
 from mpitrain.world import Operation
 
@@ -26,11 +27,15 @@ LIBRARY_OPS = BY_NAME | {"mean": MPI.SUM}  # of which it does the first half
 class LibraryCall(Messages):
     """A nonblocking call of the library, in the place of a stage's messages."""
 
-    def __init__(self, starting: Callable[[], MPI.Request]):
+    def __init__(self, starting: Callable[[], MPI.Request | Requests]):
         self._starting = starting
 
     def post(self) -> Requests:
-        return [self._starting()]
+        return _listed(self._starting())
+
+
+def _listed(started: MPI.Request | Requests) -> Requests:
+    return started if isinstance(started, list) else [started]
 
 
 class AlikeLibraryCalls:
@@ -43,7 +48,7 @@ class AlikeLibraryCalls:
         self._blocks = messenger.may_block
         if not self._blocks:
             start = method.of(comm, blocking=False)
-            self._blocking = lambda given: messenger.wait([start(given)])
+            self._blocking = lambda given: messenger.wait(_listed(start(given)))
         self._plain, self.finish = method.shown is None, finish(call, blocks_come_first=True)
 
     def make(self, given: Any, array: np.ndarray) -> Any:
@@ -149,7 +154,8 @@ def library_version() -> str:
 class Method(NamedTuple):
     """mpi4py's method as its users write it, in place: `name(*before, array, **named)`.
 
-    `shown` makes of the array what stands in its place; None where that is the array itself.
+    `shown` makes of the array what stands in its place; None where that is the array itself. `in_pieces`: it makes
+    a list of pieces, and each gets a call.
     """
 
     name: str
@@ -157,17 +163,50 @@ class Method(NamedTuple):
     named: Mapping[str, Any] = {}
     shown: Callable[[np.ndarray], Any] | None = None
     takes_array: bool = True
+    in_pieces: bool = False
 
     def of(self, comm: MPI.Intracomm, blocking: bool = True) -> Callable[[Any], Any]:
         """To be called with what stands for the array."""
         method = getattr(comm, self.name.capitalize() if blocking else f"I{self.name}")
-        return partial(method, *self.before, **self.named) if self.takes_array else lambda array: method()
+        call = partial(method, *self.before, **self.named) if self.takes_array else lambda array: method()
+        return (lambda pieces: [call(piece) for piece in pieces]) if self.in_pieces else call
 
     def shows(self, array: np.ndarray) -> Any:
         return array if self.shown is None else self.shown(array)
 
 
 def _method(call: Call) -> Method:
+    method = _counting_method(call)
+    return method if call.nbytes <= messages.MOST_BYTES else _for_any_size(method, call)
+
+
+def _for_any_size(method: Method, call: Call) -> Method:
+    """Return the method for data whose counts may not fit an int. `ScheduleError` if the library has no such call."""
+    if call.kind.by_element:
+        each = messages.MOST_BYTES // call.dtype.itemsize
+        starts = range(0, call.count, each)
+        return method._replace(
+            shown=lambda array: [as_words(array.reshape(-1)[at : at + each]) for at in starts], in_pieces=True
+        )
+    if not call.reduces and len(set(call.counts)) == 1:
+
+        def counting(array: Any) -> Any:
+            if not isinstance(array, np.ndarray):
+                return array
+            block = call.nbytes // call.size
+            return [as_bytes(array)[0], *messages.counted(block)]
+
+        named = {name: counting(value) for name, value in method.named.items()}
+        return method._replace(named=named, shown=lambda array: counting(method.shows(array)))
+    if MPI.Get_version() < (4, 0) and call.count > messages.MOST_BYTES:
+        raise ScheduleError(
+            f"the MPI library cannot count the {call.count:,} elements of this {call.collective}: choose auto, or one "
+            f"of our algorithms"
+        )
+    return method
+
+
+def _counting_method(call: Call) -> Method:
     name, root = call.collective, call.root
     words = None if call.dtype.char in MPI_TYPES and call.dtype.isnative else as_words
     if name == "barrier":
@@ -224,10 +263,16 @@ def _nothing(array: np.ndarray) -> None:
 
 
 def library_can(call: Call) -> bool:
-    """Whether it does what our algorithms do. It may lose a NaN where it looks for the largest number."""
+    """Return True if `auto` may take the library: it does what our algorithms do, on all ranks.
+
+    It may lose a NaN where it looks for the largest number. Its counts end at 2 GiB, and no rank knows whether those of
+    an alltoall with counts do on another rank.
+    """
+    if call.nbytes > messages.MOST_BYTES or call.exchanged is not None:
+        return False
     if not call.reduces or call.collective == "barrier":
         return True
-    if call.op.name in ("min", "max") and is_float(call.array.dtype):
+    if (call.op.name in ("min", "max") and is_float(call.dtype)) or may_saturate(call.op.name, call.dtype):
         return False
     try:
         _op(call.op, call.array.dtype)

@@ -10,6 +10,7 @@ that exchange long messages take turns instead of sending at the same time (`doc
 import math
 import os
 from collections.abc import Iterator, Sequence
+from functools import cache
 from math import gcd
 from typing import Any, NamedTuple
 
@@ -153,7 +154,7 @@ def wildcards(peer: int | None, tag: int | None) -> tuple[int, int]:
 
 
 def envelope(status: MPI.Status) -> Envelope:
-    return Envelope(status.Get_source(), status.Get_tag(), status.Get_count(MPI.BYTE))
+    return Envelope(status.Get_source(), status.Get_tag(), status.Get_elements(MPI.BYTE))
 
 
 class Message(NamedTuple):
@@ -223,14 +224,31 @@ def segment_of(asked: str | None) -> int:
 
 
 MOST_BYTES = (1 << 31) - 1
-"""That most MPI libraries count; of words there may be as many."""
+"""The largest count in MPI 3, which Open MPI implements."""
+
+
+def counted(nbytes: int) -> tuple[int, MPI.Datatype]:
+    """Return a count and a datatype for this many bytes, however many they are."""
+    return (nbytes, MPI.BYTE) if nbytes <= MOST_BYTES else (1, _type_of(nbytes, MOST_BYTES // 2))
+
+
+@cache
+def _type_of(nbytes: int, each: int) -> MPI.Datatype:
+    """Return a datatype of `nbytes` bytes in a row: blocks of `each`, and the rest."""
+    blocks, rest = divmod(nbytes, each)
+    block = MPI.BYTE.Create_contiguous(each)
+    whole = MPI.Datatype.Create_struct([blocks, rest], [0, blocks * each], [block, MPI.BYTE]).Commit()
+    block.Free()
+    return whole
 
 
 def as_bytes(array: Array) -> Any:
-    """The same memory, on the host or on a device, as mpi4py takes it without a look at its type."""
+    """Return the same memory, on the host or on a device, as mpi4py takes it without a look at its type."""
     if type(array) is np.ndarray or namespace(array) is np:
-        return [MPI.buffer.frombuffer(array), MPI.BYTE] if array.nbytes <= MOST_BYTES else as_words(array)
-    return [MPI.buffer.fromaddress(address(array), array.nbytes), MPI.BYTE]
+        memory = MPI.buffer.frombuffer(array)
+    else:
+        memory = MPI.buffer.fromaddress(address(array), array.nbytes)
+    return [memory, MPI.BYTE] if array.nbytes <= MOST_BYTES else [memory, *counted(array.nbytes)]
 
 
 def as_words(array: Array) -> Any:

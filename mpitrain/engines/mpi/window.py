@@ -5,8 +5,11 @@ from typing import Any
 import numpy as np
 
 from mpitrain.engines.buffers import flat
+from mpitrain.engines.mpi import messages
+from mpitrain.engines.mpi.messages import as_bytes, counted
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
+from mpitrain.engines.reductions import may_saturate
 from mpitrain.engines.window_checks import check_access, check_number, operation
 from mpitrain.world import Array, Window
 
@@ -39,16 +42,24 @@ class MPIWindow(Window):
 
     def put(self, data: Array, peer: int, offset: int = 0) -> None:
         array = self._checked("put", data, peer, offset, written=False)
-        self._win.Put(array.view("u1"), peer, (offset * self._dtype.itemsize, array.nbytes, MPI.BYTE))
+        self._win.Put(as_bytes(array), peer, (offset * self._dtype.itemsize, *counted(array.nbytes)))
 
     def get(self, buffer: Array, peer: int, offset: int = 0) -> None:
         array = self._checked("get", buffer, peer, offset)
-        self._win.Get(array.view("u1"), peer, (offset * self._dtype.itemsize, array.nbytes, MPI.BYTE))
+        self._win.Get(as_bytes(array), peer, (offset * self._dtype.itemsize, *counted(array.nbytes)))
 
     def accumulate(self, data: Array, peer: int, offset: int = 0, op: Any = "sum") -> None:
         array, how = self._checked("accumulate", data, peer, offset, written=False), operation(op, self._dtype)
-        kind = MPI._typedict[array.dtype.char]
-        self._win.Accumulate(array, peer, (offset * self._dtype.itemsize, array.size, kind), op=BY_NAME[how.name])
+        kind, each = MPI._typedict[array.dtype.char], messages.MOST_BYTES // array.itemsize
+        for start in range(0, array.size, each):
+            piece, at = array[start : start + each], (offset + start) * array.itemsize
+            if not may_saturate(how.name, array.dtype):
+                self._win.Accumulate(piece, peer, (at, piece.size, kind), op=BY_NAME[how.name])
+                continue
+            for first in range(min(2, piece.size)):  # every other element: vector code needs elements in a row
+                spaced = kind.Create_vector(len(piece[first::2]), 1, 2).Commit()
+                self._win.Accumulate([piece[first:], 1, spaced], peer, (at + first * array.itemsize, 1, spaced))
+                spaced.Free()
 
     def fetch_add(self, number: float, peer: int, offset: int = 0) -> Any:
         check_number(self._dtype, number)

@@ -14,7 +14,7 @@ from mpitrain.engines.buffers import flat
 from mpitrain.engines.call import Call, Counts
 from mpitrain.engines.mpi.clock import clock_offset
 from mpitrain.engines.mpi.library import AlikeLibraryCalls, LibraryPlan, library_can
-from mpitrain.engines.mpi.messages import Message, MessageWork, MPIMessenger, envelope, wildcards
+from mpitrain.engines.mpi.messages import Message, MessageWork, MPIMessenger, as_bytes, envelope, wildcards
 from mpitrain.engines.mpi.nodes import File, Tables, agreed_tables, place, tuning_of
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.repeated import COPIED_BYTES, Copied, Repeated
@@ -29,6 +29,7 @@ from mpitrain.engines.shared import arena
 from mpitrain.engines.shared.calls import AlikeCalls, CallPlan
 from mpitrain.engines.shared.engine import SharedEngine
 from mpitrain.engines.watch.check import Check, wanted
+from mpitrain.engines.watch.endings import say
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.tally import new_name
 from mpitrain.errors import UsageError
@@ -92,6 +93,8 @@ class MPIWorld(ScheduledWorld):
                 return SharedEngine(self._talk, self.progress, self.crowded)
             except OSError as error:
                 why = f"{error}: are the ranks in separate containers?"
+                if asked != SHARED and self.rank == 0:
+                    _say_once(f"mpitrain: the ranks cannot share memory, so they send messages, which is slower: {why}")
         else:
             why = f"the {self.size} ranks are on several nodes"
         if asked == SHARED:
@@ -154,13 +157,13 @@ class MPIWorld(ScheduledWorld):
         self._check_peer("send", peer, tag)
         array = flat("send", buffer, written=False).view("u1")
         message = Message("send", peer, tag, array.size)
-        return MessageWork(self.messenger, self._talk.Isend(array, peer, tag), None, message)
+        return MessageWork(self.messenger, self._talk.Isend(as_bytes(array), peer, tag), None, message)
 
     def start_recv(self, buffer: Array, peer: int | None = None, tag: int | None = 0) -> Work:
         self._check_peer("recv", peer, tag)
         array = flat("recv", buffer).view("u1")
         message = Message("recv", peer, tag, array.size)
-        return MessageWork(self.messenger, self._talk.Irecv(array, *wildcards(peer, tag)), buffer, message)
+        return MessageWork(self.messenger, self._talk.Irecv(as_bytes(array), *wildcards(peer, tag)), buffer, message)
 
     def probe(self, peer: int | None = None, tag: int | None = None) -> Envelope | None:
         self._check_peer("probe", peer, tag)
@@ -329,6 +332,16 @@ class MPIWorld(ScheduledWorld):
     def _opaque(self, call: Call, operation: Operation, why: str) -> LibraryPlan:
         comm = self._large if call.nbytes > UNCOMPARED_BYTES or call.exchanged is not None else self._comm
         return LibraryPlan(self.messenger, comm, call, operation, why)
+
+
+_SAID: set[str] = set()
+
+
+def _say_once(text: str) -> None:
+    """Print a line on stderr, unless an earlier world of this process has printed one."""
+    if not _SAID:
+        say(text)
+    _SAID.add(text)
 
 
 def without_library(world: World) -> World:

@@ -6,16 +6,20 @@
 A process takes and gives back its memory without asking anybody, so nothing here waits for other ranks. Whoever is told
 a *position* can reach it. The system gives memory only to what is written, and takes all of it when the processes end,
 however they do.
+
+A process number may mean another process to us: in containers with PID namespaces of their own, every rank is process
+1. So each process keeps a random token in its memory, and nothing of a process is mapped until its token is found.
 """
 
 import ctypes
 import mmap
 import os
+import stat
 import weakref
 from collections.abc import Sequence
 from functools import cache
 from tempfile import TemporaryFile
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -58,7 +62,7 @@ def _own() -> Pool:
 
 
 _positions: dict[int, tuple[weakref.ref[np.ndarray], int | None]] = {}  # of arrays that were asked for, by id
-_mapped: dict[tuple[int, int], np.ndarray] = {}  # segments as bytes, by process and descriptor
+_mapped: dict[tuple[bytes, int], np.ndarray] = {}  # segments as bytes, by the token of the process and descriptor
 
 
 def empty(count: int, dtype: Any = BYTE) -> np.ndarray:
@@ -126,11 +130,48 @@ class Guest(SharedSegment):
 _guests: list[Guest] = []
 
 
-class Arena:
-    """The memory of several ranks, given by their `processes`, as this one sees it."""
+class Process(NamedTuple):
+    """How others find this process's memory: its number in /proc, and the token that is at `position` there."""
 
-    def __init__(self, processes: Sequence[int]):
+    number: int
+    token: bytes
+    position: int
+
+
+@cache
+def _token() -> np.ndarray:
+    token = empty(16)
+    token[:] = np.frombuffer(os.urandom(token.size), np.uint8)
+    return token
+
+
+def this_process() -> Process:
+    """Return what the other ranks need to reach this one's memory."""
+    try:
+        number = int(os.readlink("/proc/self"))  # unlike getpid, also right in a namespace that has the host's /proc
+    except OSError:
+        number = os.getpid()
+    return Process(number, _token().tobytes(), place_of(_token()))
+
+
+def prove(process: Process) -> None:
+    """Raise `OSError` unless the process of that number, as seen from here, is the one that has the token."""
+    path, offset = f"/proc/{process.number}/fd/{process.position >> OFFSET}", process.position & (1 << OFFSET) - 1
+    found = b""
+    if stat.S_ISREG(os.stat(path).st_mode):  # to open a stranger's pipe or device could block, or disturb it
+        with open(path, "rb", buffering=0) as file:
+            found = os.pread(file.fileno(), len(process.token), offset)
+    if found != process.token:
+        raise OSError(f"process {process.number} is not the rank that has this number in its own PID namespace")
+
+
+class Arena:
+    """The memory of several ranks, given by their `processes`, as this one sees it. `OSError` if one is not found."""
+
+    def __init__(self, processes: Sequence[Process]):
         self._processes = processes
+        for process in processes:
+            prove(process)
 
     def view(self, rank: int, position: int, count: int, dtype: Any = BYTE) -> np.ndarray:
         """`count` elements of `rank`'s memory. `OSError` if the system does not let us."""
@@ -138,17 +179,17 @@ class Arena:
             return np.empty(0, dtype)
         descriptor, offset = position >> OFFSET, position & (1 << OFFSET) - 1
         process = self._processes[rank]
-        memory = _mapped.get((process, descriptor))
+        memory = _mapped.get((process.token, descriptor))
         if memory is None:
-            memory = _mapped[process, descriptor] = _map(process, descriptor)
+            memory = _mapped[process.token, descriptor] = _map(process, descriptor)
         return memory[offset : offset + count * np.dtype(dtype).itemsize].view(dtype)
 
 
-def _map(process: int, descriptor: int) -> np.ndarray:
-    if process == os.getpid():
+def _map(process: Process, descriptor: int) -> np.ndarray:
+    if process.token == _token().tobytes():
         own: Sequence[SharedSegment] = [*_own().segments, *_guests]  # type: ignore[list-item]
         return np.frombuffer(next(one.memory for one in own if one.descriptor == descriptor), np.uint8)
-    file = os.open(f"/proc/{process}/fd/{descriptor}", os.O_RDWR)
+    file = os.open(f"/proc/{process.number}/fd/{descriptor}", os.O_RDWR)
     try:
         return np.frombuffer(mmap.mmap(file, os.fstat(file).st_size), np.uint8)
     finally:

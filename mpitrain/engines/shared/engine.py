@@ -9,6 +9,7 @@ others, all buffers lie in the arena.
 """
 
 import os
+import platform
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
@@ -154,7 +155,9 @@ POLLS = 64
 
 @cache
 def fence() -> Callable[[], None]:
-    """A memory barrier: what this rank wrote before it can be seen before what it writes after it."""
+    """Return a memory barrier: what this rank wrote before it can be seen before what it writes after it."""
+    if platform.machine() == "x86_64":  # which keeps that order by itself; and Open MPI may print errors for a window
+        return tuple  # type: ignore[return-value]
     window = MPI.Win.Allocate_shared(1, 1, comm=MPI.COMM_SELF)
     window.Lock_all(MPI.MODE_NOCHECK)
     return window.Sync
@@ -172,10 +175,10 @@ class SharedEngine:
         self.rank = comm.Get_rank()
         self._spins = 0 if crowded else SPINS
         lines = arena.zeros((1 + LANES) * LANE)
-        told = comm.allgather((os.getpid(), arena.place_of(lines)))
-        self.arena = Arena([process for process, _ in told])
+        told = comm.allgather((arena.this_process(), arena.place_of(lines)))
         everyone, fault = [lines], ""
         try:
+            self.arena = Arena([process for process, _ in told])
             everyone = self._lines(lines, [position for _, position in told])
         except OSError as error:
             fault = f"rank {self.rank}: {error}"
