@@ -85,6 +85,7 @@ MEMBERS: Mapping[str, Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
 """By module: attributes that its classes had, what to use instead, and how to get their value."""
 
 KEYWORDS: Mapping[str, Mapping[str, Mapping[str, str]]] = {
+    "keras": {name: {"tensor": "value"} for name in ("allgather", "allreduce", "broadcast")},
     "models": {"Model.__new__": {"kind": "kinds"}},
     "nn": {
         **{f"{name}.bind": {"state": "running"} for name in ("Layer", "Container", "Layout")},
@@ -93,7 +94,39 @@ KEYWORDS: Mapping[str, Mapping[str, Mapping[str, str]]] = {
         "Slot.__new__": {"group": "cut"},
     },
 }
-"""By module: parameters that its methods had."""
+"""By module: parameters that its functions and methods had."""
+
+Fits = Callable[[Mapping[int, Any]], bool]
+
+
+def _no_text(place: int) -> Fits:
+    return lambda given: not isinstance(given.get(place, ""), str)
+
+
+def _no_bool(place: int) -> Fits:
+    return lambda given: not isinstance(given.get(place, True), bool)
+
+
+def _old_allreduce(given: Mapping[int, Any]) -> bool:
+    return isinstance(given.get(1), bool) or isinstance(given.get(2), str) or isinstance(given.get(3, 1), str | None)
+
+
+ORDERS: Mapping[str, Mapping[str, tuple[str, Fits]]] = {
+    "keras": {
+        "allreduce": ("value average name op", _old_allreduce),
+        "DistributedGradientTape.__init__": ("self gradtape compression op", _no_text(2)),
+        "DistributedOptimizer": (
+            "optimizer name compression op backward_passes_per_step average_aggregated_gradients",
+            _no_text(2),
+        ),
+        "LearningRateScheduleCallback.__init__": (
+            "self initial_lr multiplier start_epoch end_epoch staircase steps_per_epoch",
+            _no_bool(6),
+        ),
+        "LearningRateWarmupCallback.__init__": ("self initial_lr warmup_epochs steps_per_epoch verbose", _no_bool(3)),
+    },
+}
+"""By module: the order that parameters had, and how to tell it from today's by the types of the arguments."""
 
 
 def _warn(old: str, new: str, stacklevel: int = 3) -> None:
@@ -112,10 +145,16 @@ def add_old_names(name: str) -> None:
         setattr(getattr(module, kind), member, _OldAttribute(path, new, get))
     if short in VALUES:
         VALUES[short](module)
-    for path, renamed in KEYWORDS.get(short, {}).items():
-        kind, _, method = path.partition(".")
-        owner = getattr(module, kind)
-        setattr(owner, method, _with_old_keywords(getattr(owner, method), path.partition(".__")[0], renamed))
+    _wrap_functions(module, ORDERS.get(short, {}), _with_old_order)
+    _wrap_functions(module, KEYWORDS.get(short, {}), _with_old_keywords)
+
+
+def _wrap_functions(module: Any, table: Mapping[str, Any], wrap: Callable[[Any, str, Any], Any]) -> None:
+    """Replace each function or method that `table` names by `wrap(function, its name, its entry)`."""
+    for path, old in table.items():
+        kind, _, method = path.rpartition(".")
+        owner = getattr(module, kind) if kind else module
+        setattr(owner, method, wrap(getattr(owner, method), path.partition(".__")[0], old))
 
 
 def _old_name(module: str, name: str) -> Any:
@@ -154,6 +193,20 @@ def _with_old_keywords(method: Callable[..., Any], name: str, renamed: Mapping[s
         return method(*arguments, **keywords)
 
     vars(call)["old_keywords"] = getattr(method, "old_keywords", {}) | dict(renamed)
+    return call
+
+
+def _with_old_order(method: Callable[..., Any], name: str, old: tuple[str, Fits]) -> Callable[..., Any]:
+    order, fits = old[0].split(), old[1]
+
+    @wraps(method)
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        if len(arguments) > len(order) or not fits(dict(enumerate(arguments))):
+            return method(*arguments, **keywords)
+        _warn(f"the order {name}({', '.join(one for one in order if one != 'self')})", "keywords")
+        return method(**dict(zip(order, arguments, strict=False)), **keywords)
+
+    vars(call)["old_order"] = order
     return call
 
 

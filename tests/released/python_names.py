@@ -100,6 +100,9 @@ def renamed(old, thing):
     methods = (thing.__new__, thing.__init__) if inspect.isclass(thing) else (thing,)
     names = {key: new for method in methods for key, new in getattr(method, "old_keywords", {}).items()}
     parameters = [(names.get(name, name), parameter) for name, parameter in old.parameters.items()]
+    orders = [[name for name in getattr(method, "old_order", ()) if name != "self"] for method in methods]
+    if [name for name, _ in parameters] in orders:  # which it turns into keywords
+        parameters = [(name, parameter.replace(kind=Parameter.KEYWORD_ONLY)) for name, parameter in parameters]
     return Signature([parameter.replace(name=name) for name, parameter in parameters if name])
 
 
@@ -140,10 +143,9 @@ def offered_names(code):
         module, _, name = dotted.rpartition(".")
         if not fault(f"{module}:{name}"):  # else it is the name of a file, or a member of a class
             yield module, name
-    for module in FRAMEWORKS[1:]:  # all that they define is for users
+    for module in FRAMEWORKS[2:]:  # all that it defines is for users
         tree = ast.parse(inspect.getsource(import_module(module)))
         names = [statement.name for statement in tree.body if isinstance(statement, ast.FunctionDef | ast.ClassDef)]
-        names += ["Average", "Sum", "Min", "Max", "Compression", "callbacks"] if module == "mpitrain.keras" else []
         yield from ((module, name) for name in names if not name.startswith("_"))
 
 
