@@ -46,8 +46,9 @@ $(SUITES): test-%:
 
 # Some suites need the extra of their name. Gigabytes of frameworks go into environments of their own.
 EXTRA = test
-test-course test-cuda test-frameworks test-pages test-torch: EXTRA = $@
+test-course test-cuda test-frameworks test-pages test-torch test-trainers: EXTRA = $@
 test-frameworks test-torch: VENV = .venv-$(@:test-%=%)
+test-trainers: VENV = .venv-torch
 
 # Root gets missing programs from Debian, without starting their daemons. Others bring their own.
 APT_INSTALL := apt-get update -qq && DEBIAN_FRONTEND=noninteractive RUNLEVEL=1 apt-get install -qq -y --no-install-recommends
@@ -67,7 +68,7 @@ test-slurm: DEBIAN = slurm-wlm munge libpmix-dev iproute2
 WORKERS = auto
 test-docs test-jobs: WORKERS = $(if $(filter mpich,$(MPI)),0,4)
 test-course test-frameworks: WORKERS = 2
-test-busy test-install test-mpi4py test-pages test-recipes test-slurm: WORKERS = 0
+test-busy test-install test-mpi4py test-pages test-recipes test-slurm test-trainers: WORKERS = 0
 
 # test-mpi-N: ## tests/mpi on N real ranks: 1, 2, 3, 4, 5, 7 or 8
 $(LAUNCHES): test-mpi-%: $(VENV)/installed-test

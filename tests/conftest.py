@@ -83,7 +83,7 @@ def folder(tmp_path):
 def launch(tmp_path):
     """Starts `python ...` on some ranks (0: without a launcher), in an empty folder, in checked mode; gives a Popen."""
 
-    def start(ranks, *arguments, **environment):
+    def start(ranks, *arguments, stdin=subprocess.DEVNULL, **environment):
         command, needs = (sys.executable, *arguments), {}
         if ranks:
             try:
@@ -93,7 +93,7 @@ def launch(tmp_path):
             command, needs = found.command, dict(found.environment) | {"MPITRAIN_CHECK": "1", "TMPDIR": room}
         process = subprocess.Popen(
             command, cwd=tmp_path, env=os.environ | needs | environment, text=True, errors="replace",
-            stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
+            stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
         )  # fmt: skip
         started.append(process)
         return process

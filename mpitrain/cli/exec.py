@@ -1,6 +1,5 @@
 """`mpitrain exec --virtual 8 script.py`: run a program written for mpi4py, as it is."""
 
-import atexit
 import os
 import re
 import signal
@@ -70,7 +69,7 @@ def exec(
     algorithm
         For every collective that has it, such as ring; auto chooses by size; library: the MPI library's own.
     torch
-        For a script written for PyTorch's torchrun: its calls of gloo use MPI.
+        For a script written for PyTorch's torchrun or mp.spawn: its calls of gloo use MPI.
     network
         As in train: a TOML file, or the name of a network that is included, such as cluster or ethernet.
     slow
@@ -149,16 +148,17 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
     from mpitrain.programs.real_ranks import Meter, stand_in  # isort: skip - starts MPI, before what ends it
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
+    from mpitrain.engines.mpi.start import before_finalize
     from mpitrain.programs.run import program_of
 
     launched = environment_rank(os.environ)
     meter = Meter(0 if launched is None else launched.rank)
 
-    @atexit.register  # first: it comes after all ranks' ends
     def end() -> None:
         if (found := meter.gathered()) is not None:
             tell({"ranks": world.size, **costs(found)}, report, json)
 
+    before_finalize(end)  # first: it comes after all ranks' ends
     world = init("mpi")
     signal.signal(signal.SIGUSR1, end_program)  # with which `mpitrain run` asks for it
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
@@ -203,6 +203,10 @@ def instead_of_gloo() -> None:
     except ModuleNotFoundError as error:
         raise UsageError(f"exec --torch: {error}: install PyTorch first: pip install torch", agreed=True) from error
     mpitrain.torch.instead_of_gloo()
+    if mpitrain.torch.outside.starter() is None:
+        from mpitrain.torch.spawn import spawn_on_ranks
+
+        spawn_on_ranks()
 
 
 def check_environment(error: Exception, command: Sequence[str]) -> None:

@@ -4,6 +4,7 @@ import atexit
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from mpitrain.errors import UsageError
@@ -67,6 +68,7 @@ def init(
     limits = starting.limits_of(os.environ, stall_warn, stall_abort)
     starting.asked[:] = [limits]  # before the next line starts MPI
     from mpitrain.engines.cores import cores_of_rank, limit_threads
+    from mpitrain.engines.mpi.start import before_finalize
     from mpitrain.engines.mpi.survivors import end_rank_on_failure
     from mpitrain.engines.mpi.world import MPIWorld
     from mpitrain.engines.watch.endings import (
@@ -89,7 +91,7 @@ def init(
     end_waits_on_interrupt(world)
     end_with_launcher()
     watch(limits)
-    atexit.register(_as_uncaught, world.progress.works.raise_unheard)
+    before_finalize(partial(_as_uncaught, world.progress.works.raise_unheard))
     world.progress.tally.count_anew()
     RECORDER.of(world.rank, world.size)
     if folder := os.environ.get("MPITRAIN_RECORD"):

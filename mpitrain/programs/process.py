@@ -1,30 +1,39 @@
 """What a process has of its own, for each virtual rank: whoever runs finds its things in their places.
 
     main module, the program's own modules, installed packages that use mpi4py: many keep their rank at the top
-    argv, environment, stdout, stderr, logging, warnings: see STATE
-    random numbers of `random` and of `numpy.random`, drawn from a seed for each rank
+    argv, path, the standard streams, warnings: see STATE
+    the random numbers of `random` and of `numpy.random`, drawn from a seed for each rank
+    handlers of `atexit`, which run at the rank's end
+    levels and handlers of `logging`: logging_by_rank; environment and current folder: system_by_rank
 
-Everything else is shared: the standard library, other packages, the folder.
+Everything else is shared: the standard library, other packages, handlers of signals.
 """
 
+import atexit
 import builtins
 import io
 import logging
-import os
 import random
 import sys
 import sysconfig
+import traceback
 import warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from copy import copy
+from functools import partial
 from importlib.machinery import ExtensionFileLoader
 from types import ModuleType
-from typing import Any, TextIO
+from typing import Any, NamedTuple, TextIO
+from weakref import WeakValueDictionary
 
 import numpy as np
 
 from mpitrain.engines.mpi.start import MPI
+from mpitrain.engines.watch.stacks import outwards
 from mpitrain.engines.watch.whereabouts import PACKAGE
+from mpitrain.programs.logging_by_rank import Loggers, Settings
+from mpitrain.programs.system_by_rank import System, Systems
 
 SHARED = (*{sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")}, str(PACKAGE))
 """Where modules lie that all ranks share."""
@@ -32,36 +41,51 @@ SHARED = (*{sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purel
 INSTALLED = ("/site-packages/", "/dist-packages/")
 
 STATE = (
-    (vars(sys), "argv"), (vars(sys), "stdout"), (vars(sys), "stderr"), (vars(sys), "excepthook"), (vars(os), "environ"),
-    (vars(logging.getLogger()), "handlers"), (vars(warnings), "filters"), (vars(warnings), "showwarning"),
-    (vars(warnings), "_showwarnmsg_impl"),
-)  # fmt: skip
+    *((vars(sys), name) for name in ("argv", "stdin", "stdout", "stderr", "excepthook", "path")),
+    *((vars(warnings), name) for name in ("filters", "showwarning", "_showwarnmsg_impl", "onceregistry")),
+    *((vars(logging), name) for name in ("_handlers", "_handlerList", "_logRecordFactory")),
+    (vars(logging.Logger.manager), "_disable"),
+)
 """Where each rank finds something else: a dictionary, and a name in it."""
-
-
-def drawing(module: ModuleType, generator: object) -> list[str]:
-    """The functions of a module that are methods of its hidden generator."""
-    return [name for name, thing in vars(module).items() if getattr(thing, "__self__", None) is generator]
-
-
-OF_RANDOM = drawing(random, random._inst)
-OF_NUMPY = drawing(np.random, np.random.mtrand._rand)
-
 
 KNOWN = {"mpi4py", "mpitrain", "pytest_mpi"}
 """Packages that use MPI, and may be shared all the same."""
 
 
+OF_PROCESS = KNOWN | sys.stdlib_module_names
+"""Packages whose handlers of `atexit` are for the whole process."""
+
+
+class Exit(NamedTuple):
+    """A handler of `atexit`, and the module whose import has registered it, if any."""
+
+    call: partial[Any]
+    importer: str | None
+
+
 class Process:
     """Of one rank. `state`: what it left behind in the places of STATE."""
 
-    def __init__(self, seed: Any, state: Sequence[Any]):
+    def __init__(self, seed: Any, state: Sequence[Any], system: System):
         self.modules: dict[str, ModuleType] = {"__main__": sys.modules["__main__"]}
-        self.state = list(state)
-        numbers, arrays = random.Random(str(seed)), np.random.RandomState(np.random.MT19937(seed))
-        self.random = {"_inst": numbers} | {name: getattr(numbers, name) for name in OF_RANDOM}
-        self.numpy = {name: getattr(arrays, name) for name in OF_NUMPY}
-        self.generator = arrays
+        self.state, self.system = list(state), system
+        self.logging: Settings | None = Settings()
+        self.exits: list[Exit] = []
+        self._random = random.Random(str(seed)).getstate()
+        self._bits: Any = np.random.MT19937(seed)
+        self._normal: Any = None  # NumPy draws two normal numbers at once, and keeps the second beside its bits
+
+    def save_random(self) -> None:
+        """Keep the state of the two generators. The objects are shared, since packages such as SciPy hold them."""
+        self._random, self._bits = random.getstate(), np.random.mtrand.get_bit_generator()
+        state: Any = np.random.get_state(legacy=False)
+        self._normal = state if state["has_gauss"] else None
+
+    def restore_random(self) -> None:
+        random.setstate(self._random)
+        np.random.mtrand.set_bit_generator(self._bits)
+        if self._normal is not None:
+            np.random.set_state(self._normal)
 
 
 class Processes:
@@ -69,12 +93,17 @@ class Processes:
 
     def __init__(self, ranks: int, arguments: Sequence[str], seed: int, label: bool):
         self.lines = [Lines(sys.stdout, f"[{rank}] " if label else "") for rank in range(ranks)]
-        now = [where[name] for where, name in STATE]
-        self._all = [
-            Process([seed, rank], [list(arguments), lines, *(copied(thing) for thing in now[2:])])
-            for rank, lines in enumerate(self.lines)
-        ]
-        self.now = self._outside = Process(0, now)
+        self._systems, self._loggers = Systems(ranks), Loggers()
+        now = {name: where[name] for where, name in STATE}
+        self._all = []
+        for rank, lines in enumerate(self.lines):
+            state = {name: copy(thing) if isinstance(thing, (list, dict)) else thing for name, thing in now.items()}
+            state.update(argv=list(arguments), stdout=lines, _handlers=WeakValueDictionary(), _handlerList=[])
+            if rank:
+                state["stdin"] = io.TextIOWrapper(io.BytesIO())
+            self._all.append(Process([seed, rank], list(state.values()), self._systems.of_ranks[rank]))
+        self.now = self._outside = Process(0, list(now.values()), self._systems.outside)
+        self._outside.logging = None
         self._shared: set[str] = set()
         self._count = 0  # of all modules that the one who runs found
 
@@ -88,14 +117,32 @@ class Processes:
             if name in sys.modules:
                 left.modules[name] = sys.modules.pop(name)
         left.state = [where[name] for where, name in STATE]
-        self.now = entered
+        left.save_random()
+        self.now, self._loggers.now = entered, entered.logging
         sys.modules.update(entered.modules)
         for (where, name), thing in zip(STATE, entered.state, strict=True):
             where[name] = thing
-        vars(random).update(entered.random)
-        vars(np.random).update(entered.numpy)
-        np.random.mtrand._rand = entered.generator
+        entered.restore_random()
+        self._systems.enter(entered.system)
         self._count = len(sys.modules)
+
+    def end_rank(self) -> None:
+        """Call the running rank's handlers of `atexit`, the last first, and close its handlers of `logging`.
+
+        As in Python, an exception of a handler is only printed; but not that for a call which virtual ranks lack.
+        """
+        self._sort_modules(self.now)
+        exits = self.now.exits
+        while own_ones := [one for one in exits if one.importer not in self._shared]:
+            exits.remove(own_ones[-1])
+            try:
+                own_ones[-1].call()
+            except NotImplementedError:
+                raise
+            except (Exception, SystemExit):
+                print(f"Exception ignored in atexit callback: {own_ones[-1].call.func!r}", file=sys.stderr)
+                traceback.print_exc()
+        logging.shutdown(vars(logging)["_handlerList"])
 
     def _sort_modules(self, process: Process) -> None:
         """Some have been imported: which are its own?"""
@@ -107,11 +154,13 @@ class Processes:
                 process.modules[name] = module
             else:
                 self._shared.add(name)
+        if process.logging is not None:
+            process.logging.share(self._shared)
 
     @contextmanager
     def in_place(self) -> Iterator[None]:
-        """While ranks run."""
-        before, ask = (vars(random).copy(), vars(np.random).copy(), np.random.mtrand._rand), builtins.input
+        """Let ranks run."""
+        ask = builtins.input
         sys.meta_path.insert(0, NO_FUTURES)
 
         def asked(prompt: object = "") -> str:
@@ -121,27 +170,44 @@ class Processes:
             return ask()
 
         builtins.input = asked
+        with self._systems.in_place(), self._loggers.in_place(), self._own_exits():
+            try:
+                yield
+            finally:
+                self.entering(None)
+                for lines in self.lines:
+                    lines.finish()
+                sys.meta_path.remove(NO_FUTURES)
+                builtins.input = ask
+
+    @contextmanager
+    def _own_exits(self) -> Iterator[None]:
+        """Keep what ranks register with `atexit`. What is for the whole process, or has not run, goes to Python's."""
+        register, unregister = atexit.register, atexit.unregister
+        lasting = True  # a shared module may keep the two functions below
+
+        def register_own(function: Any, /, *arguments: Any, **keywords: Any) -> Any:
+            caller = sys._getframe(1)
+            if not lasting or caller.f_globals.get("__name__", "").partition(".")[0] in OF_PROCESS:
+                return register(function, *arguments, **keywords)
+            importing = (frame for frame in outwards(caller) if frame.f_code.co_name == "<module>")
+            importer = next((frame.f_globals.get("__name__") for frame in importing), None)
+            self.now.exits.append(Exit(partial(function, *arguments, **keywords), importer))
+            return function
+
+        def unregister_own(function: Any) -> None:
+            self.now.exits[:] = [one for one in self.now.exits if one.call.func != function]
+            unregister(function)
+
+        vars(atexit).update(register=register_own, unregister=unregister_own)
         try:
             yield
         finally:
-            self.entering(None)
-            for lines in self.lines:
-                lines.finish()
-            sys.meta_path.remove(NO_FUTURES)
-            builtins.input = ask
-            of_random, of_numpy, np.random.mtrand._rand = before
-            vars(random).update(of_random)
-            vars(np.random).update(of_numpy)
-
-
-def copied(thing: Any) -> Any:
-    """For another process."""
-    if isinstance(thing, list):
-        return list(thing)
-    if thing is os.environ:
-        own: Any = thing
-        return type(own)(dict(own._data), own.encodekey, own.decodekey, own.encodevalue, own.decodevalue)
-    return thing
+            lasting = False
+            vars(atexit).update(register=register, unregister=unregister)
+            for process in (self._outside, *self._all):
+                for call, _ in process.exits:
+                    register(call.func, *call.args, **call.keywords)
 
 
 def own(module: ModuleType) -> bool:

@@ -9,12 +9,14 @@ from collections.abc import Mapping
 from functools import partial, wraps
 from typing import Any, NamedTuple
 
+import mpi4py
+
 from mpitrain.communicator import Communicator
 from mpitrain.communicator.choice import Algorithms
 from mpitrain.communicator.describe import COLLECTIVES, begun
 from mpitrain.communicator.methods import size_of
 from mpitrain.engines.mpi.progress_thread import WORKS
-from mpitrain.engines.mpi.start import LEAVING, MPI
+from mpitrain.engines.mpi.start import LEAVING, MPI, run_endings
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.watch.recorder import Notes
 from mpitrain.engines.watch.signature import Signature
@@ -23,6 +25,7 @@ from mpitrain.engines.watch.watchdog import QUIET
 from mpitrain.engines.watch.whereabouts import ANYBODY, TELLERS, Told
 from mpitrain.programs.mpi.place import StandIn
 from mpitrain.programs.mpi.report import Report
+from mpitrain.programs.starting import starts_at_import
 from mpitrain.rank_names import named as named_peer
 
 
@@ -136,8 +139,36 @@ def stand_in(algorithms: Algorithms) -> None:
         COMM_WORLD=Watched(MPI.COMM_WORLD, algorithms), File=File, FILE_NULL=File(MPI.FILE_NULL),
         Request=Request, REQUEST_NULL=Request(MPI.REQUEST_NULL),
     )  # fmt: skip
+    start = Start()
+    for name in ("Init", "Init_thread", "Is_initialized", "Finalize"):
+        setattr(MPI, name, wraps(getattr(MPI, name))(partial(getattr(start, name))))
+    mpi4py.rc(initialize=True, finalize=None)  # its defaults, for the program to change
     for tally in OPEN.values():
         tally.count_anew()
+
+
+class Start:
+    """The start and the end of MPI for a program that makes them itself, though mpitrain has started it already."""
+
+    def __init__(self) -> None:
+        self._called, self._finalize = False, MPI.Finalize
+
+    def Init(self) -> None:
+        self._called = True
+
+    def Init_thread(self, required: int = MPI.THREAD_MULTIPLE) -> int:
+        self._called = True
+        return MPI.Query_thread()
+
+    def Is_initialized(self) -> bool:
+        return self._called or starts_at_import()
+
+    def Finalize(self) -> None:
+        """Let mpitrain's threads end first: none may be in MPI when that ends."""
+        run_endings()
+        if LEAVING.is_set():  # other ranks wait for this one in vain, which has been reported
+            raise SystemExit(1)
+        self._finalize()
 
 
 def of_one(name: str) -> Any:

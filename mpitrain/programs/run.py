@@ -1,5 +1,6 @@
 """Run a program that was written for mpi4py on virtual ranks, as it is."""
 
+import os
 import runpy
 import sys
 import time
@@ -26,6 +27,7 @@ from mpitrain.programs.mpi.communicators import settle
 from mpitrain.programs.mpi.module import module
 from mpitrain.programs.mpi.report import Report
 from mpitrain.programs.process import Processes
+from mpitrain.programs.starting import own_start
 from mpitrain.world import World
 
 
@@ -60,7 +62,7 @@ def run(
     short ones; by default none are. `label`: each printed line begins with its rank. `timed`: computing takes the time
     that it really takes, else none.
     """
-    processes, names = Processes(ranks, arguments, seed, label), module()
+    names = module()
     lasting = names.COMM_WORLD.handle, names.COMM_SELF.handle
 
     def begin(job: Job) -> None:
@@ -73,16 +75,17 @@ def run(
         settle(names.COMM_WORLD, world)
         settle(names.COMM_SELF, place.world_of(("self", world.rank), [world.rank]))
         place.running().resumed()
+        found = None
         try:
             found = program()
-            place.running().charge()
-            return found
         except SystemExit as end:
             if end.code not in (None, 0):
                 raise
-            return None
+        processes.end_rank()
+        place.running().charge()
+        return found
 
-    with standing_in(names), processes.in_place():
+    with standing_in(names), (processes := Processes(ranks, arguments, seed, label)).in_place(), own_start():
         try:
             outcome = run_virtual(main, ranks, network, seed, trace, begin)
             job = place.running()
@@ -121,15 +124,15 @@ def standing_in(names: ModuleType) -> Iterator[None]:
     work, which takes a slow rank longer."""
     if init.own_world is not None:
         raise RuntimeError("virtual ranks of another program are at work in this process: expected one after the other")
-    real, sleep, main = mpi4py.MPI, time.sleep, get_ident()
+    real, sleep, main = mpi4py.MPI, time.sleep, (os.getpid(), get_ident())
 
     def work(seconds: Any) -> None:
-        if get_ident() == main:
+        if (os.getpid(), get_ident()) == main:
             place.running().charge()
             place.here().compute(seconds)
             place.running().resumed()
         else:
-            sleep(seconds)  # threads have real time only
+            sleep(seconds)  # threads and child processes have real time only
 
     others = [name for name, found in sys.modules.items() if name.startswith("mpi4py.") and hasattr(found, "MPI")]
     aside = {name: sys.modules.pop(name) for name in others}  # they have the library's names

@@ -6,11 +6,25 @@
 under mpirun or srun. Rank, size and addresses are those of the job; no environment variable need be set.
 """
 
-from multiprocessing import parent_process
+from mpitrain.torch import outside
+from mpitrain.torch.monitored_barrier import allow_monitored_barrier
 
-if parent_process() is None:  # a DataLoader's worker may import the program again: it has no part in the job
-    from mpitrain.torch.group import begin, instead_of_gloo
+allow_monitored_barrier()
+_STARTER = outside.starter()
+if _STARTER is None:
+    from mpitrain.torch import backend
 
-    begin()
+    backend.register()
+else:
+    outside.register_gloo(_STARTER)
+
+
+def instead_of_gloo() -> None:
+    """Give programs that ask for gloo a group over MPI, which says that it is gloo. NCCL's groups stay NCCL's."""
+    if _STARTER is None:
+        backend.replace_gloo()
+    else:
+        outside.say_gloo(_STARTER)
+
 
 __all__ = ["instead_of_gloo"]

@@ -5,7 +5,6 @@ engine       looks after all operations that are under way, so that none waits f
 futures      other threads complete them: what follows on one may wait for another
 """
 
-import atexit
 import math
 import os
 import threading
@@ -13,6 +12,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,54 +22,66 @@ from torch.futures import Future
 
 import mpitrain
 from mpitrain.engines.mpi.progress_thread import WORKS
-from mpitrain.engines.mpi.world import without_library
+from mpitrain.engines.mpi.start import before_finalize
+from mpitrain.engines.mpi.world import MPIWorld, without_library
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.watch.whereabouts import HIDDEN_WAITS, LIBRARIES, TELLERS, Told
+from mpitrain.torch.tensors import After
 from mpitrain.world import Work
 
 
 class Operation(dist.Work):
     """What the program gets. `begin` starts works; `after` them comes what it has listed.
 
-    It may take `limit` seconds. `peer`: of a message. `progress`: of its world."""
+    It may take `limit` seconds. `peer`: of a message. `progress`: of its world. `prepare` starts works that must be
+    done before it can begin. All ranks must start their collectives in one order, so nothing of it starts until the
+    `earlier` one has begun.
+    """
 
     def __init__(
         self,
         name: str,
-        begin: Callable[[list[Callable[[], Any]]], Sequence[Work]],
+        begin: Callable[[After], Sequence[Work]],
         result: Any,
         limit: float = math.inf,
         peer: int | None = None,
         progress: Progress | None = None,
+        prepare: Callable[[], Sequence[Work]] | None = None,
+        earlier: "Operation | None" = None,
     ):
         super().__init__()
-        self.name, self.peer, self._begin, self._result = name, peer, begin, result
-        self._limit, self._begun, self.progress = limit, time.monotonic(), progress
+        self.name, self.peer, self._result = name, peer, result
+        self._limit, self._asked, self.progress = limit, time.monotonic(), progress
         self._works: Sequence[Work] = ()
-        self._after: list[Callable[[], Any]] = []
+        self._after: After = []
+        self._stages: list[Callable[[], Sequence[Work]]] = [partial(begin, self._after)]
+        if prepare is not None:
+            self._stages.insert(0, prepare)
+        self._earlier = earlier
         self._error: Exception | None = None
         self._over: Any = Future()
-        self.future = self._over.then(lambda _: self.result())  # DDP knows no error but one that a callback raises
+        self.future = self._over.then(lambda _: self._outcome())  # DDP knows no error but one that a callback raises
 
-    def begin(self) -> None:
-        """With the engine's lock."""
-        try:
-            self._works = self._begin(self._after)
-        except Exception as error:
-            self._error = error
+    @property
+    def begun(self) -> bool:
+        """Whether it has started its last works, or has failed."""
+        return not self._stages
 
     def over(self) -> bool:
-        """Move it on; whether it is done, or has failed. With the engine's lock."""
+        """Move it on; return whether it is done, or has failed. The caller holds the engine's lock."""
         try:
-            if self._error is not None or all(work.test() for work in self._works):
-                return True
+            while (self._earlier is None or self._earlier.begun) and all(work.test() for work in self._works):
+                if not self._stages:
+                    return True
+                with torch._C._DisableFuncTorch():
+                    self._works, self._earlier = self._stages.pop(0)(), None
         except Exception as error:
-            self._error = error
+            self._error, self._stages = error, []
             return True
-        if time.monotonic() - self._begun < self._limit:
+        if time.monotonic() - self._asked < self._limit:
             return False
         late = f"{self.name}: Timed out after {self._limit:g} seconds: other ranks are late"
-        self._error = dist.DistBackendError(late)
+        self._error, self._stages = dist.DistBackendError(late), []
         LATE.append(self)
         return True
 
@@ -82,10 +94,12 @@ class Operation(dist.Work):
         """Once it is over. Without the lock, since what follows on it may ask for more."""
         if self._error is None:
             try:
-                for action in self._after:
-                    action()
+                with torch._C._DisableFuncTorch():
+                    for action in self._after:
+                        action()
             except Exception as error:
                 self._error = error
+            self._after = []
         self._over.set_result(None)
 
     def wait(self, timeout: timedelta = timedelta()) -> bool:
@@ -96,7 +110,7 @@ class Operation(dist.Work):
                 raise dist.DistBackendError(f"{self.name}: not done after {timeout.total_seconds():g} seconds")
             time.sleep(PAUSE)
         self._over.wait()
-        self.result()
+        self._outcome()
         return True
 
     def get_future(self) -> Any:
@@ -105,7 +119,18 @@ class Operation(dist.Work):
     def is_completed(self) -> bool:
         return self._over.done()
 
+    def is_success(self) -> bool:
+        return self._error is None
+
+    def exception(self) -> Exception | None:
+        return self._error
+
     def result(self) -> Any:
+        """Wait, and return the tensors that the operation has written."""
+        self.wait()
+        return self._result
+
+    def _outcome(self) -> Any:
         if self._error is not None:
             raise self._error
         return self._result
@@ -135,12 +160,13 @@ class Engine:
     def __init__(self, patience: float) -> None:
         self.lock, self._patience = threading.Lock(), patience
         self.under_way: list[Operation] = []
+        self.unused: list[MPIWorld] = []  # of groups that are gone; any thread may append
         self._left = threading.Semaphore(0)  # operations that the program left under way
         self._over = False
         self._ended = ThreadPoolExecutor(64, "mpitrain torch futures")  # as many as are needed
         self._thread = threading.Thread(target=self._run, name="mpitrain torch engine", daemon=True)
         self._thread.start()
-        atexit.register(self.end)
+        before_finalize(self.end)
 
     def end(self) -> None:
         """No thread may be in MPI when that ends."""
@@ -150,6 +176,8 @@ class Engine:
 
     def ask(self, operation: Operation) -> Operation:
         with self.lock:
+            if self.unused:
+                self.close_unused()
             ended = self._brief(operation)
             if not ended:
                 self.under_way.append(operation)
@@ -159,9 +187,15 @@ class Engine:
             self._left.release()
         return operation
 
+    def close_unused(self) -> None:
+        """Close the worlds of groups that are gone, as far as that needs no waiting. The caller holds the lock."""
+        busy = [operation.progress for operation in (*self.under_way, *LATE)]
+        for world in list(self.unused):
+            if world.progress not in busy and world.leave():
+                self.unused.remove(world)
+
     def _brief(self, operation: Operation) -> bool:
-        """Begin it; whether it is over soon."""
-        operation.begin()
+        """Begin the operation; return whether it is over soon."""
         until = time.perf_counter() + self._patience
         while not operation.over():
             if time.perf_counter() > until:

@@ -83,3 +83,67 @@ def test_a_fault_ends_the_job_and_says_why(tmp_path, fault):
 def test_unusual_programs(tmp_path):
     done = run(tmp_path, BIN / "mpirun", "-n", "2", sys.executable, SUPPORT / "torch_faults.py", "none")
     assert (done.returncode, done.stdout) == (0, "2.0 [0.5, 0.5, 0.0, 0.0, 0.0]\n"), done.stderr
+
+
+@pytest.mark.parametrize(
+    ("ranks", "per_node", "cases"),
+    [(1, 1, 500), (2, 2, 2000), pytest.param(3, 3, 600, marks=pytest.mark.gate), (5, 2, 500), (8, 8, 500)],
+)
+def test_random_calls_give_what_gloo_gives(ranks, per_node, cases, tmp_path, monkeypatch):
+    monkeypatch.setenv("MPITRAIN_RANKS_PER_NODE", str(per_node))
+    found = results(ranks, "torch_against_gloo.py", tmp_path, str(cases), str(10_000 * ranks))
+    assert found["differences"] == []
+    assert min(found["answered"].values()) >= 3, found["answered"]
+
+
+@pytest.mark.gate
+def test_memory_and_means_of_integers(tmp_path):
+    found = results(3, "torch_limits.py", tmp_path)
+    assert found["rows of a large table"] == [0, 1, 2]
+    assert found["MiB for the table of 610"] < 100
+    assert found["MiB for 30 destroyed groups"] < 12
+    assert found["a destroyed group that is still held"] == 3
+    assert found["means"] == {"int64": [1, -1, 2**40 + 1], "uint8": [201], "int8": [-101]}
+    assert found["SparseAdam"] == pytest.approx(found["SparseAdam in one process"], abs=1e-5)
+
+
+def test_a_script_that_names_our_backend_runs_under_torchrun(tmp_path):
+    script = tmp_path / "named.py"
+    text = (SUPPORT / "torchrun_program.py").read_text().replace('"gloo"', '"mpitrain"')
+    script.write_text(text.replace("import torch\n", "import torch\nimport mpitrain.torch\n"))
+    found = run(tmp_path, BIN / "torchrun", "--standalone", "--nproc-per-node", "2", script.with_name("named.py"))
+    expected = run(tmp_path, BIN / "mpirun", "-n", "2", sys.executable, script)
+    assert (found.returncode, found.stdout) == (0, expected.stdout), found.stderr
+    assert found.stderr.count("mpitrain: torchrun started these processes, and MPI cannot connect them, so they") == 1
+
+
+def spawning(folder, ranks, *arguments, **environment):
+    command = "-m", "mpitrain", "exec", "--torch", SUPPORT / "torch_spawning.py", *arguments
+    return run(folder, BIN / "mpirun", "-n", str(ranks), sys.executable, *command, **environment)
+
+
+@pytest.mark.gate
+def test_a_script_that_spawns_its_ranks_prints_what_it_prints_alone(tmp_path):
+    expected = run(tmp_path, sys.executable, SUPPORT / "torch_spawning.py", "spawn", "2")
+    found = spawning(tmp_path, 2, "spawn", "2")
+    assert found.returncode == expected.returncode == 0, found.stderr + expected.stderr
+    assert (found.stdout, expected.stdout.count("ProcessGroup")) == (
+        expected.stdout.replace("ProcessGroup", "Group"),
+        2,
+    )
+
+
+@pytest.mark.parametrize(
+    ("arguments", "per_node", "code", "line"),
+    [
+        (("spawn", "3"), 2, 2, "mp.spawn(nprocs=3): the job has 2 ranks: expected as many"),
+        (("spawn", "2"), 1, 2, "and on several nodes no queues, locks or shared tensors"),
+        (("process spawn", "2"), 2, 2, "a child process calls init_process_group, but the ranks are started already"),
+        (("process fork", "2"), 2, 2, "a child process calls init_process_group, but the ranks are started already"),
+        (("size", "3"), 2, 2, "world_size=3): this is rank 0 of 2, as the launcher says; omit both, or start 3 ranks"),
+        (("fail", "2"), 2, 1, "ZeroDivisionError"),
+    ],
+)
+def test_ranks_that_the_job_does_not_have_are_refused(tmp_path, arguments, per_node, code, line):
+    done = spawning(tmp_path, 2, *arguments, MPITRAIN_RANKS_PER_NODE=str(per_node))
+    assert (done.returncode, done.stderr.count(line)) == (code, 1), done.stderr

@@ -2,6 +2,7 @@
 
 import json
 import re
+import subprocess
 
 import pytest
 
@@ -221,3 +222,102 @@ def test_a_missing_script_is_one_line_on_real_ranks(mpitrain, ranks):
     assert (code, out) == (2, "")
     assert err.count("mpitrain: exec nothere.py: expected a Python script, found no such file\n") == 1
     assert "Traceback" not in err
+
+
+OWN = """\
+import atexit, logging, logging.config, multiprocessing, os, random, subprocess, sys, time
+from random import random as draw
+import mpi4py
+mpi4py.rc(initialize=False, finalize=False)
+from mpi4py import MPI
+import numpy as np
+states = [MPI.Is_initialized()]
+MPI.Init_thread()
+comm, found = MPI.COMM_WORLD, {}
+rank = comm.rank
+os.makedirs(f"{sys.argv[1]}/{rank}")
+os.chdir(f"{sys.argv[1]}/{rank}")
+os.dup2(os.open("errors", os.O_WRONLY | os.O_CREAT), 2)
+os.environ[f"ONLY_{rank}"] = os.environ["MINE"] = str(rank)
+sys.path.insert(0, f"of rank {rank}")
+random.seed(rank), np.random.seed(rank)
+logging.config.dictConfig({
+    "version": 1, "root": {"level": ["INFO", "WARNING", "DEBUG"][rank], "handlers": ["file"]},
+    "handlers": {"file": {"class": "logging.FileHandler", "filename": "root.log", "mode": "w"}},
+})
+solver = logging.getLogger("solver")
+solver.addHandler(logging.FileHandler("solver.log"))
+solver.propagate = rank == 0
+logging.disable(logging.WARNING if rank == 2 else 0)
+found["first normal"] = np.random.randn()
+comm.Barrier()
+for level in (logging.INFO, logging.WARNING, logging.ERROR):
+    logging.log(level, "root %d of rank %d", level, rank)
+    solver.log(level, "solver %d of rank %d", level, rank)
+    comm.Barrier()
+found["random"] = draw(), np.random.randn()
+found["child"] = subprocess.getoutput("echo $MINE-$ONLY_0-$ONLY_1-$ONLY_2; basename $(pwd -P)")
+os.system("echo from the child of $MINE >&2")
+found["input"], found["path"], found["bytes"] = sys.stdin.read(), sys.path[0], os.environb[b"MINE"]
+child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(0.01,))
+child.start(), child.join()
+found["files"] = {name: open(name).read() for name in ("errors", "root.log", "solver.log")}
+
+def last():
+    states.append(MPI.Is_finalized())
+    MPI.Finalize()
+    open("found", "w").write(repr((found, child.exitcode, states, MPI.Is_finalized())))
+
+atexit.register(last)
+atexit.register(lambda: found.update(total=comm.allreduce(rank + 1)))
+atexit.register(never := lambda: found.clear())
+atexit.unregister(never)
+states.append(MPI.Is_initialized())
+"""
+
+
+def test_each_rank_has_what_it_has_under_mpirun(launch, write, tmp_path):
+    write(OWN)
+    exec_ = "-m", "mpitrain", "exec"
+    found = {}
+    for name, ranks, before in (("mpirun", 3, ()), ("real", 3, exec_), ("virtual", 0, (*exec_, "--virtual", "3"))):
+        job = launch(ranks, *before, tmp_path / "program.py", tmp_path / name, stdin=subprocess.PIPE)
+        _, errors = job.communicate("for rank 0", timeout=120)
+        assert job.returncode == 0, errors
+        found[name] = [(tmp_path / name / str(rank) / "found").read_text() for rank in range(3)]
+    assert "'total': 6}, 0, [False, True, False], True)" in found["mpirun"][2]
+    assert found["real"] == found["mpirun"]
+    assert found["virtual"] == found["mpirun"]
+
+
+def test_a_rank_that_finalizes_early_is_reported(mpitrain, write):
+    write("from mpi4py import MPI\nMPI.COMM_WORLD.rank or MPI.COMM_WORLD.recv(source=1)\nMPI.Finalize()\n")
+    code, _, err = mpitrain("exec", "program.py", ranks=2)
+    assert (code, "rank 1 of 2 has ended, and rank 0 waits for it" in err) == (1, True), err
+
+
+def test_a_report_of_a_program_that_finalizes(mpitrain, write):
+    write("from mpi4py import MPI\nMPI.COMM_WORLD.Barrier()\nMPI.Finalize()\n")
+    code, out, _ = mpitrain("exec", "--report", "program.py", ranks=2)
+    assert (code, out.count("program.py:2")) == (0, 1)
+
+
+WRONG_TYPES = {
+    "comm.Send(long, 1) if comm.rank == 0 else comm.Recv(short, 0)": "rank 0 sends 3 x float64 (24 bytes) at "
+    "program.py:4; rank 1 receives into 3 x int32 (12 bytes) at program.py:4",
+    "comm.Send(long, 1) if comm.rank == 0 else comm.Recv([short, 3, MPI.INT], 0)": "rank 1 receives into 3 x int32 "
+    "(12 bytes) as count 3, MPI_INT at program.py:4",
+    "comm.Send(short, 1) if comm.rank == 0 else comm.Irecv(long, 0).Wait()": "rank 0 sends 3 x int32 (12 bytes) at "
+    "program.py:4; rank 1 receives into 3 x float64 (24 bytes) at program.py:4",
+    "comm.send([0] * 99, 1) if comm.rank == 0 else comm.Recv(short, 0)": "rank 0 sends a pickled object at program",
+    "comm.Gather(long, np.zeros(6, 'i'))": "rank 0 passes 3 x float64 (24 bytes) and 6 x int32 (24 bytes) to Gather at "
+    "program.py:4",
+}
+
+
+@pytest.mark.parametrize("line", WRONG_TYPES)
+def test_a_buffer_of_the_wrong_type_is_named(mpitrain, write, line):
+    names = "comm, long, short = MPI.COMM_WORLD, np.ones(3), np.ones(3, 'i')"
+    write(f"import numpy as np\nfrom mpi4py import MPI\n{names}\n{line}")
+    code, _, err = mpitrain("exec", "--virtual", 2, "program.py")
+    assert (code, WRONG_TYPES[line] in err) == (1, True), err

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.jobs, pytest.mark.gate]
 OF_THE_PROCESS = {
     "Get_error_class", "Get_error_string", "Add_error_class", "Remove_error_class", "Add_error_code",
     "Remove_error_code", "Add_error_string", "Remove_error_string", "Get_address", "Aint_add", "Aint_diff",
-    "Compute_dims", "Alloc_mem", "Free_mem", "Is_thread_main", "Is_initialized", "Is_finalized", "Get_version",
+    "Compute_dims", "Alloc_mem", "Free_mem", "Is_thread_main", "Get_version",
     "Get_library_version", "Get_abi_version", "Get_abi_info", "Get_abi_fortran_info", "Get_hw_resource_info",
     "Pcontrol", "get_vendor",
 }  # fmt: skip

@@ -4,6 +4,7 @@ import io
 import logging
 import os
 import random
+import subprocess
 import sys
 import threading
 import time
@@ -374,3 +375,40 @@ def test_an_array_is_not_sent_and_received_at_once():
 
     with pytest.raises(ValueError, match=r"expected MPI\.IN_PLACE as the first argument"):
         run(with_comm(program), 2)
+
+
+def test_a_shared_package_logs_as_it_has_set_up_and_as_each_rank_says(tmp_path, monkeypatch):
+    (folder := tmp_path / "site-packages").mkdir()
+    (folder / "chatty.py").write_text(
+        "import atexit, logging\nsaid = []\nlog = logging.getLogger('chatty')\nlog.setLevel('INFO')\n"
+        "log.addHandler(handler := logging.Handler())\nhandler.emit = lambda record: said.append(record.msg)\n"
+        "atexit.register(said.clear)\n"
+    )
+    monkeypatch.syspath_prepend(folder)
+
+    def talk(comm):
+        chatty = __import__("chatty")
+        if comm.rank != 1:
+            logging.getLogger("chatty").setLevel("ERROR")
+        comm.Barrier()
+        chatty.log.info(comm.rank)
+
+    for seed in range(4):  # whichever rank imports it
+        on_ranks(talk, 3, seed=seed)
+        assert sys.modules.pop("chatty").said == [1]
+        del logging.Logger.manager.loggerDict["chatty"]
+
+
+def test_nothing_of_a_rank_stays_behind(tmp_path):
+    def change(comm):
+        os.chdir(tmp_path)
+        os.environ["LEFT_BEHIND"] = "yes"
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 1)
+        logging.getLogger().setLevel(1)
+
+    def state():
+        return os.getcwd(), subprocess.getoutput("echo $LEFT_BEHIND"), os.fstat(1).st_ino, logging.getLogger().level
+
+    before = state()
+    on_ranks(change, 3)
+    assert state() == before

@@ -6,11 +6,10 @@ that the thread gets its turn; a program that computes in Python itself hands th
 `sys.getswitchinterval()` seconds, 0.005 unless it says otherwise.
 """
 
-import atexit
 import threading
 import time
 
-from mpitrain.engines.mpi.start import MANY_THREADS, MPI
+from mpitrain.engines.mpi.start import MANY_THREADS, MPI, before_finalize
 from mpitrain.engines.progress import Works
 
 PAUSE = 0.0002
@@ -64,4 +63,4 @@ WORKS = ProcessWorks()
 
 if MANY_THREADS:
     WORKS.mover = mover = ThreadMover(WORKS)
-    atexit.register(mover.end)
+    before_finalize(mover.end)

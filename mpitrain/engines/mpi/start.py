@@ -11,6 +11,7 @@ import signal
 import sys
 import threading
 import warnings
+from collections.abc import Callable
 
 import mpi4py
 
@@ -75,6 +76,22 @@ def _finalize() -> None:
     """When all of Python has ended, which is when mpi4py would do it: arrays lie in MPI's memory until then."""
     if FINALIZED_HERE and not LEAVING.is_set() and not MPI.Is_finalized():
         ctypes.CDLL(None).__cxa_atexit(ctypes.CDLL(MPI.__file__).MPI_Finalize, None, None)
+
+
+_ENDINGS: list[Callable[[], object]] = []
+
+
+def before_finalize(ending: Callable[[], object]) -> None:
+    """Call `ending` while MPI still runs: at the program's exit, or in `run_endings`. The last is called first."""
+    _ENDINGS.append(ending)
+    atexit.register(ending)
+
+
+def run_endings() -> None:
+    """Make the calls of `before_finalize` now, since the program is about to call MPI_Finalize itself."""
+    while _ENDINGS:
+        atexit.unregister(ending := _ENDINGS.pop())
+        ending()
 
 
 MANY_THREADS = MPI.Query_thread() == MPI.THREAD_MULTIPLE  # which was asked for; a library may grant less

@@ -202,12 +202,29 @@ class MPIWorld(ScheduledWorld):
             self._repeated.clear()
             with WORKS.blocked():
                 self._talk.Barrier()  # until now others may look at our flags
-                for comm in (self._comm, self._talk, self._large):
-                    comm.Free()
-            if self.check is not None:
-                self.check.every = False  # its plans may still be asked
-            self.check = self.shared = None
-            self.progress.tally.close()
+            self._release()
+
+    def leave(self) -> bool:
+        """Close without waiting for the other ranks; nothing may be under way. Return whether the world is closed.
+
+        If not, others may still read this rank's memory: keep the world, and call this again later.
+        """
+        if not self.closed and (self.shared is None or self.shared.leave()):
+            super().close()
+            self._repeated.clear()
+            self._release()
+        return self.closed
+
+    def _release(self) -> None:
+        with WORKS.blocked():
+            for comm in (self._comm, self._talk, self._large):
+                comm.Free()
+        if self.check is not None:
+            self.check.every = False  # its plans may still be asked
+        if self.shared is not None:
+            self.shared.release()
+        self.check = self.shared = None
+        self.progress.tally.close()
 
     def survivors(self, error: Exception) -> World | None:
         comms = (self._comm, self._talk, self._large)  # all that others may wait in

@@ -174,7 +174,8 @@ class SharedEngine:
         self.comm, self.progress, self.fence = comm, progress, fence()
         self.rank = comm.Get_rank()
         self._spins = 0 if crowded else SPINS
-        lines = arena.zeros((1 + LANES) * LANE)
+        lanes_end = (1 + LANES) * LANE
+        lines = arena.zeros(lanes_end + comm.Get_size())  # then a byte for each rank, which it sets when it leaves
         told = comm.allgather((arena.this_process(), arena.place_of(lines)))
         everyone, fault = [lines], ""
         try:
@@ -186,8 +187,9 @@ class SharedEngine:
             raise OSError(faults[0])
         self.call_lanes = [
             Lane([lines[at : at + LANE].view(np.int64) for lines in everyone], self.rank, Room())
-            for at in range(0, lines.nbytes, LANE)
+            for at in range(0, lanes_end, LANE)
         ]
+        self._left = [lines[lanes_end:] for lines in everyone]
         self.latest: list[SharedWork | None] = [None] * LANES
         self.calls = 0
         self._given_back: list[np.ndarray] = []
@@ -210,6 +212,20 @@ class SharedEngine:
             self._given_back.append(lane.line)
         else:
             self._failed.append(lane.line)  # which others may look at for ever
+
+    def leave(self) -> bool:
+        """Tell the others that this rank reads their memory no more; return whether all have said so to us."""
+        own = self._left[self.rank]
+        if not own[self.rank]:  # only once: after that, their memory may serve something else
+            self.fence()
+            for marks in self._left:
+                marks[self.rank] = 1
+        return bool(own.all())
+
+    def release(self) -> None:
+        """Give back the memory of calls, which no rank reads any more. Else it would wait for the garbage collector."""
+        for lane in self.call_lanes:
+            lane.room = Room()
 
     def _lines(self, own: np.ndarray, positions: Sequence[int]) -> list[np.ndarray]:
         """Every rank's, like our `own`."""

@@ -246,11 +246,12 @@ class Request:
 
     Once it is `done` the array is the caller's again; `error` says why what was wanted will never come. `message` is
     what a receive has got; one of any rank's has no `peer`, and one of any length no array before. `site`: the file and
-    line of a program that made it, if somebody has noted them.
+    line of a program that made it, and `given`: the buffer as that program wrote it, if somebody has noted them.
     """
 
     __slots__ = (
-        "array", "context", "done", "error", "message", "peer", "posted", "rank", "site", "task", "then", "verb",
+        "array", "context", "done", "error", "given", "message", "peer", "posted", "rank", "site", "task", "then",
+        "verb",
     )  # fmt: skip
 
     array: Any
@@ -264,6 +265,7 @@ class Request:
         self.then: Callable[[], Any] | None = None  # what follows its end
         self.message: Any = None
         self.site: tuple[str, int] | None = None
+        self.given: Any = None
 
     def finish(self, error: BaseException | None = None) -> None:
         """By the hub. Who waits for this goes on if it was the last of what is missing."""

@@ -22,7 +22,6 @@ message from or to it, waits in vain, and that is the end of the job:
     I still do                                      ->  reports, and leaves without MPI_Finalize: the launcher ends all
 """
 
-import atexit
 import math
 import os
 import threading
@@ -30,7 +29,7 @@ import time
 from collections.abc import Mapping, Sequence
 
 from mpitrain.engines.mpi.progress_thread import WORKS
-from mpitrain.engines.mpi.start import LEAVING, LEAVING_ENDS_THE_JOB, MPI
+from mpitrain.engines.mpi.start import LEAVING, LEAVING_ENDS_THE_JOB, MPI, before_finalize
 from mpitrain.engines.watch.endings import say, say_last
 from mpitrain.engines.watch.hang_report import (
     State,
@@ -119,7 +118,7 @@ class Watch:
         self._woken = threading.Event()
         self._thread = threading.Thread(target=self._run, name="mpitrain watch", daemon=True)
         self._thread.start()
-        atexit.register(self.end)
+        before_finalize(self.end)
 
     def agreed(self, limits: Limits) -> Limits:
         """Those of rank 0. Collective."""

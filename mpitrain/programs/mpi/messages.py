@@ -18,6 +18,7 @@ from mpitrain.communicator.methods import KNOWN, NUMBERS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.virtual.fabric import Message as Found
 from mpitrain.engines.virtual.rank import Request as Awaited
+from mpitrain.programs.mpi.buffer_errors import OBJECT, at, describe_buffer, is_about_buffers
 from mpitrain.programs.mpi.place import Place, constant_of, here, in_program, noted, place_of, reported, running
 from mpitrain.programs.mpi.requests import NO_PROCESS, Pending, Prequest, Request, looked, tell
 
@@ -34,6 +35,12 @@ def called(name: str, method: Any) -> Any:
             return method(*args, **named)
         except TypeError as error:  # Python names the function inside that misses an argument
             error.args = (re.sub(r"^[\w.<>]+\(\)", f"{name}()", str(error)),)
+            raise
+        except MPI.Exception as error:
+            buffers = [*filter(None, map(describe_buffer, (*args[1:], *named.values())))]
+            if is_about_buffers(error) and buffers and not hasattr(error, "__notes__"):
+                passed = f"rank {here().number} passes {' and '.join(buffers)} to {name}{at(in_program())}"
+                error.add_note(f"{passed}: expected the same type and size for each rank's block on both sides")
             raise
 
     return call
@@ -106,7 +113,7 @@ def into(place: Place, buf: Any, post: Post) -> Pending:
         return Pending(place, [post(data)])
     MPI.COMM_SELF.Recv_init(buf).Free()  # an error now, if it makes no sense
     request = post(None)
-    return Pending(place, [request], [lambda: convert([request.array, MPI.PACKED], buf)])
+    return Pending(place, [request], [lambda: convert([request.array, MPI.PACKED], buf)]).of_buffer(buf)
 
 
 def dumped(value: object) -> np.ndarray:
@@ -131,7 +138,7 @@ def as_object(place: Place, buf: Any, post: Post, room: float = math.inf) -> Pen
             raise noted(MPI.Exception(MPI.ERR_TRUNCATE), text)
         return loaded(data)
 
-    return Pending(place, [request], load=load)
+    return Pending(place, [request], load=load).of_buffer(OBJECT)
 
 
 MPI_ROOM = 1 << 15
@@ -143,19 +150,22 @@ MPI_ROOM = 1 << 15
 STANDARD, SYNCHRONOUS, BUFFERED = "standard", "synchronous", "buffered"
 
 
-def send(place: Place, data: np.ndarray, dest: int, tag: int, mode: str = STANDARD) -> Pending:
+def send(place: Place, data: np.ndarray, given: Any, dest: int, tag: int, mode: str = STANDARD) -> Pending:
+    """Start to send `data`, which the program has `given` as a buffer or as an OBJECT."""
     if tag < 0:
         raise MPI.Exception(MPI.ERR_TAG)
     if mode == BUFFERED or (mode == STANDARD and data.nbytes <= running().eager):
-        place.send(dest, place.context(tag), data.copy())
+        place.send(dest, place.context(tag), data.copy()).given = given
         return Pending()
-    return Pending(place, [place.send(dest, place.context(tag), data, asks=True)])
+    return Pending(place, [place.send(dest, place.context(tag), data, asks=True)]).of_buffer(given)
 
 
 def sending(content: Callable[[Any], np.ndarray], mode: str = STANDARD) -> Start:
     def start(comm: MPI.Comm, buf: Any, dest: int, tag: int = 0) -> Pending:
         place = place_of(comm)
-        return Pending(envelope=NO_PROCESS) if dest == MPI.PROC_NULL else send(place, content(buf), dest, tag, mode)
+        if dest == MPI.PROC_NULL:
+            return Pending(envelope=NO_PROCESS)
+        return send(place, content(buf), OBJECT if content is dumped else buf, dest, tag, mode)
 
     return start
 
@@ -187,7 +197,8 @@ def exchanging(content: Callable[[Any], np.ndarray], received: Start) -> Start:
         data = None if dest == MPI.PROC_NULL else content(sendbuf)  # an error here leaves nothing under way
         if data is not None and isinstance(recvbuf, np.ndarray) and np.may_share_memory(data, recvbuf):
             raise ValueError("Sendrecv receives into the array that it sends: expected another array as recvbuf")
-        return received(comm, recvbuf, source, recvtag).joined(start_send(comm, data, dest, sendtag))
+        given = OBJECT if content is dumped else sendbuf
+        return received(comm, recvbuf, source, recvtag).joined(start_send(comm, data, dest, sendtag).of_buffer(given))
 
     return start
 

@@ -14,10 +14,11 @@ from mpitrain.engines.mpi.start import MPI
 from mpitrain.programs.mpi.communicators import Intracomm, attach, detach, made
 from mpitrain.programs.mpi.groups import Group
 from mpitrain.programs.mpi.messages import NO_PROCESS_MESSAGE, Message
-from mpitrain.programs.mpi.place import StandIn, here, place_of, running
+from mpitrain.programs.mpi.place import StandIn, here, is_running, place_of, running
 from mpitrain.programs.mpi.requests import Pending, Prequest, Request
 from mpitrain.programs.mpi.topologies import Cartcomm, Distgraphcomm, Graphcomm, Topocomm
 from mpitrain.programs.mpi.windows import Win
+from mpitrain.programs.starting import starts_at_import
 
 OF_ONE_RANK = {
     "Comm": """Call_errhandler Create_errhandler Create_keyval Delete_attr Free_keyval Get_attr Get_errhandler Get_info
@@ -117,8 +118,27 @@ def Get_processor_name() -> str:
     return f"node{running().job.network.node(here().number)}"
 
 
+def Init() -> None:
+    running().started.add(here().number)
+
+
 def Init_thread(required: int = MPI.THREAD_MULTIPLE) -> int:
+    Init()
     return MPI.THREAD_FUNNELED
+
+
+def Is_initialized() -> bool:
+    return starts_at_import() or not is_running() or here().number in running().started
+
+
+def Finalize() -> None:
+    if is_running():
+        running().finalized.add(here().number)
+
+
+def Is_finalized() -> bool:
+    """Return True after the job, too: then libraries that clean up know that they must not call MPI."""
+    return not is_running(any_thread=True) or (is_running() and here().number in running().finalized)
 
 
 def Query_thread() -> int:
@@ -134,7 +154,7 @@ def collective_context(comm: MPI.Comm) -> tuple[MPI.Comm, int]:
 
 
 def nothing() -> None:
-    """To begin and to end MPI: the job does so itself."""
+    """Do nothing: no message waits in a buffer."""
 
 
 def module() -> types.ModuleType:
@@ -144,7 +164,8 @@ def module() -> types.ModuleType:
     vars(module).update(
         COMM_WORLD=Intracomm(MPI.COMM_WORLD), COMM_SELF=Intracomm(MPI.COMM_SELF), REQUEST_NULL=Request(),
         MESSAGE_NULL=Message(), MESSAGE_NO_PROC=NO_PROCESS_MESSAGE, GROUP_NULL=Group(), GROUP_EMPTY=Group.of(()),
-        Init=nothing, Init_thread=Init_thread, Finalize=nothing, Query_thread=Query_thread,
+        Init=Init, Init_thread=Init_thread, Finalize=Finalize, Query_thread=Query_thread,
+        Is_initialized=Is_initialized, Is_finalized=Is_finalized,
         Wtime=Wtime, Wtick=Wtick, Get_processor_name=Get_processor_name,
         Attach_buffer=attach, Detach_buffer=detach, Flush_buffer=nothing, Iflush_buffer=lambda: Request.of(Pending()),
         _comm_lock=lambda comm, key: nullcontext(),  # for mpi4py.util: a rank has one thread

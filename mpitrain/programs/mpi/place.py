@@ -67,7 +67,9 @@ class Place:
     def receive(self, peer: int | None, context: Own, data: np.ndarray | None) -> Request:
         """Into `data`, or whatever comes; from anybody if no peer is given."""
         member = None if peer is None else self.member(peer)
-        return self.fabric.recv(self.process.number, member, context, data)
+        request = self.fabric.recv(self.process.number, member, context, data)
+        request.site = in_program()
+        return request
 
 
 @dataclass
@@ -90,6 +92,8 @@ class Running:
     timed: bool = False
     since: float = 0.0
     inside: set[int] = field(default_factory=set)
+    started: set[int] = field(default_factory=set)  # ranks that have called MPI.Init
+    finalized: set[int] = field(default_factory=set)
     thread: int = field(default_factory=get_ident)
 
     @property
@@ -129,6 +133,11 @@ def begin(running: Running) -> None:
 
 def end() -> None:
     _running.clear()
+
+
+def is_running(any_thread: bool = False) -> bool:
+    """Return whether a job runs, and a rank's own thread asks, or `any_thread`."""
+    return bool(_running) and (any_thread or get_ident() == _running[0].thread)
 
 
 def running() -> Running:

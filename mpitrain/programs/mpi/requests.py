@@ -7,6 +7,7 @@ from mpitrain.communicator.memory import Action
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.virtual.fabric import OtherType, TooLong
 from mpitrain.engines.virtual.rank import Request as Message
+from mpitrain.programs.mpi.buffer_errors import describe_message, is_about_buffers
 from mpitrain.programs.mpi.place import Place, constant_of, here, noted, reported, running
 from mpitrain.world import Envelope
 
@@ -60,6 +61,12 @@ class Pending:
         """The messages that it waits for."""
         return [*self._messages] if self._work is None else self._work.requests
 
+    def of_buffer(self, given: Any) -> "Pending":
+        """Note how the program has written the buffer of this call's message, for errors; return the call."""
+        for message in self._messages:
+            message.given = given
+        return self
+
     def joined(self, other: "Pending") -> "Pending":
         """Both, with this one's status and value."""
         self._place, self._messages = self._place or other._place, [*self._messages, *other._messages]
@@ -78,6 +85,8 @@ class Pending:
                 self._error = noted(MPI.Exception(MPI.ERR_TYPE), str(error))
             except Exception as error:
                 self._error = error
+            if self._error is not None and is_about_buffers(self._error) and (ends := describe_message(self._messages)):
+                self._error.add_note(ends)
         wrong, self._error = self._error, None
         tell(status, self._envelope, code_of(wrong), self.cancelled)
         if wrong is not None:

@@ -1,0 +1,137 @@
+"""The backend "mpitrain": the ranks of the job are PyTorch's, and each of its groups has a World of its own."""
+
+import inspect
+import itertools
+import os
+import socket
+import weakref
+import zlib
+from collections.abc import Sequence
+from functools import cache, wraps
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch.distributed import distributed_c10d
+
+from mpitrain.engines.mpi.progress_thread import WORKS
+from mpitrain.engines.mpi.start import MPI
+from mpitrain.engines.mpi.world import MPIWorld, without_library
+from mpitrain.errors import UsageError
+from mpitrain.torch.engine import ENGINE, WORLD
+from mpitrain.torch.group import Group
+
+_SERVED = {"mpitrain"}
+"""The backends for the CPU whose groups are ours."""
+
+_groups, _starts = itertools.count(), itertools.count()
+
+
+def register() -> None:
+    """Tell PyTorch of the backend, and programs written for torchrun who and where they are."""
+    address = np.zeros(256, np.uint8)
+    if WORLD.rank == 0:
+        with socket.create_server(("", 0)) as free:
+            text = f"{socket.gethostname()}:{free.getsockname()[1]}"
+        address[: len(text)] = np.frombuffer(text.encode(), np.uint8)
+    host, port = bytes(WORLD.bcast(address)).rstrip(b"\0").decode().split(":")
+    os.environ.update(
+        RANK=str(WORLD.rank), WORLD_SIZE=str(WORLD.size), MASTER_ADDR=host, MASTER_PORT=port,
+        LOCAL_RANK=str(WORLD.node_rank), LOCAL_WORLD_SIZE=str(WORLD.node_size), GROUP_RANK=str(WORLD.node),
+    )  # fmt: skip
+    dist.Backend.register_backend("mpitrain", create, extended_api=True, devices=["cpu"])
+    _meet_at(host)
+
+
+def _meet_at(host: str) -> None:
+    """Make `init_process_group` of our backend use a store on rank 0's `host`, whatever address the program names.
+
+    Programs name "localhost", and ports that another job may hold. And they would wait there for ever for ranks that
+    the job does not have.
+    """
+    init, process = distributed_c10d.init_process_group, os.getpid()
+    signature = inspect.signature(init)
+
+    @wraps(init)
+    def init_process_group(*arguments: Any, **keywords: Any) -> None:
+        given = signature.bind(*arguments, **keywords).arguments
+        if os.getpid() == process and is_ours(given.get("backend") or "undefined") and given.get("store") is None:
+            check_place(given.get("rank", -1), given.get("world_size", -1))
+            store = dist.PrefixStore(str(next(_starts)), _store_of_job(host))
+            store.set_timeout(given.get("timeout") or dist.default_pg_timeout)
+            given.update(init_method=None, store=store, rank=WORLD.rank, world_size=WORLD.size)
+        init(**given)
+
+    dist.init_process_group = distributed_c10d.init_process_group = init_process_group
+
+
+@cache
+def _store_of_job(host: str) -> dist.Store:
+    """Return PyTorch's store of keys, on a port that the system chooses. Collective."""
+    server = dist.TCPStore(host, 0, is_master=True, wait_for_workers=False) if WORLD.rank == 0 else None
+    with ENGINE.lock:
+        (port,) = WORLD.bcast(np.array([0 if server is None else server.port]))
+    return dist.TCPStore(host, int(port)) if server is None else server
+
+
+def is_ours(backend: str) -> bool:
+    """Return whether a group of that backend, such as "gloo" or "cpu:gloo,cuda:nccl", goes over MPI."""
+    if backend.lower() in _SERVED:
+        return True
+    devices = distributed_c10d.BackendConfig(dist.Backend(backend)).get_device_backend_map()
+    return devices.get("cpu") in _SERVED and not ("nccl" in devices.values() and torch.cuda.is_available())
+
+
+def check_place(rank: int, size: int) -> None:
+    """Raise `UsageError` unless the program's rank and size are the launcher's, or -1."""
+    if rank not in (-1, WORLD.rank) or size not in (-1, WORLD.size):
+        more = "" if size in (-1, WORLD.size) else f", or start {size} ranks: mpitrain run -n {size}"
+        raise UsageError(
+            f"init_process_group(rank={rank}, world_size={size}): this is rank {WORLD.rank} of {WORLD.size}, as the "
+            f"launcher says; omit both{more}"
+        )
+
+
+def create(options: Any, _: Any) -> Group:
+    """Return a new group; only its own ranks call this. Its world is closed when nobody holds the group any more."""
+    everyone = list(range(WORLD.size))
+    ranks = list(options.global_ranks_in_group) or everyone
+    if ranks == everyone:
+        check_place(options.group_rank, options.group_size)
+        if next(_groups) == 0 or WORLD.size == 1:
+            return Group(WORLD, options)
+    with ENGINE.lock, WORKS.blocked():
+        ENGINE.close_unused()
+        world = world_of(ranks, options.group_id)
+    group = Group(world, options)
+    weakref.finalize(group, ENGINE.unused.append, world)
+    return group
+
+
+def world_of(ranks: Sequence[int], name: str) -> MPIWorld:
+    """Return a new world of these ranks of the job, so that the messages of two groups never meet."""
+    everyone = MPI.COMM_WORLD.Get_group()
+    members = everyone.Incl(ranks)
+    comm = MPI.Intracomm(MPI.COMM_WORLD.Create_group(members, zlib.crc32(name.encode()) % 30_000))
+    world = MPIWorld(comm)
+    for handle in (comm, members, everyone):
+        handle.Free()
+    without_library(world)
+    return world
+
+
+def replace_gloo() -> None:
+    """Make our groups for programs that ask for gloo; the groups say that they are gloo's."""
+    make, known, process = distributed_c10d._new_process_group_helper, distributed_c10d._world.pg_map, os.getpid()
+    _SERVED.add("gloo")
+
+    def make_ours(size: int, rank: int, ranks: list[int], asked: str, *rest: Any, **others: Any) -> Any:
+        if "mpitrain" in asked or not is_ours(asked) or os.getpid() != process:
+            return make(size, rank, ranks, asked, *rest, **others)
+        group, store = make(size, rank, ranks, "mpitrain", *rest, **others)
+        if isinstance(group, Group):
+            known[group] = ("gloo", store)
+        return group, store
+
+    distributed_c10d._new_process_group_helper = make_ours
