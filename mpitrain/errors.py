@@ -2,6 +2,7 @@
 
 from typing import TYPE_CHECKING
 
+from mpitrain.escaping import visible
 from mpitrain.old_names import add_old_names
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ class UsageError(Exception):
     LONGEST = 1000  # characters
 
     def __init__(self, text: str, agreed: bool = False):
-        text = "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+        text = visible(text)
         if len(text) > self.LONGEST:
             text = f"{text[: self.LONGEST // 2]} ... {text[-self.LONGEST // 3 :]}"
         super().__init__(text)

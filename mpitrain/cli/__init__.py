@@ -4,6 +4,7 @@ import os
 import signal
 import sys
 import time
+from contextlib import nullcontext
 from difflib import get_close_matches
 from importlib import import_module
 from typing import NoReturn
@@ -12,6 +13,7 @@ from cyclopts import App, ArgumentCollection, CycloptsError, Group, Parameter, U
 
 from mpitrain import __version__
 from mpitrain.errors import CollectiveMismatch, Deadlock, Diverged, RankFailed, ScheduleError, UsageError
+from mpitrain.escaping import escaped_output
 from mpitrain.launch.environment import environment_rank
 
 COMMANDS = {
@@ -87,6 +89,11 @@ def main(arguments: list[str] | None = None) -> NoReturn:
         arguments = import_module(f"mpitrain.cli.{arguments[0]}").with_delimiter(arguments)
     if arguments[:1] != ["exec"] and launched is not None and launched.rank != 0:
         sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - as long as the process
+    with nullcontext() if arguments[:1] in (["exec"], ["run"]) else escaped_output():  # programs print what they like
+        _run_command(arguments)
+
+
+def _run_command(arguments: list[str]) -> NoReturn:
     try:
         names = [name for names in COMMANDS.values() for name in names]
         if not (arguments and arguments[0] in names) and app.default_command is None:

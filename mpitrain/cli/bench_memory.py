@@ -9,10 +9,10 @@ from typing import Annotated, Any
 
 import numpy as np
 from cyclopts import Parameter
-from rich.console import Console
 from rich.table import Table
 
 from mpitrain.array import Array
+from mpitrain.console import Console
 from mpitrain.data.samples import Samples
 from mpitrain.errors import UsageError
 from mpitrain.files import write_json

@@ -8,9 +8,9 @@ from typing import Annotated, Any, Literal
 
 import numpy as np
 from cyclopts import Parameter
-from rich.console import Console
 from rich.table import Table
 
+from mpitrain.console import Console
 from mpitrain.files import write_json
 from mpitrain.measure.alternating import take_turns
 from mpitrain.training.config import Config, Engine, Whole

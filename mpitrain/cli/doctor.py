@@ -9,10 +9,9 @@ from typing import Annotated, Any
 
 import numpy as np
 from cyclopts import Parameter
-from rich.console import Console
 from rich.table import Table
-from rich.text import Text
 
+from mpitrain.console import Console, styled
 from mpitrain.doctor.checks import FAIL, NOTE, OK, Finding, Report, diagnose
 from mpitrain.doctor.facts import PROBES, look
 from mpitrain.doctor.trial import try_launch
@@ -148,12 +147,12 @@ def _show(findings: Sequence[Finding], report: Report) -> None:
         table.add_column(column, no_wrap=True)
     table.add_column("text", overflow="fold")
     for finding in findings:
-        table.add_row(Text(finding.verdict, STYLES[finding.verdict]), finding.name, Text(finding.text))
+        table.add_row(styled(finding.verdict, STYLES[finding.verdict]), finding.name, styled(finding.text))
         if finding.mend:
-            table.add_row("", "", Text(f"→ {finding.mend}", STYLES[finding.verdict]))
+            table.add_row("", "", styled(f"→ {finding.mend}", STYLES[finding.verdict]))
     ranks = f"{len(report.ranks)} ranks" if len(report.ranks) > 1 else "one process"
-    console.print(Text(f"mpitrain {report.here['mpitrain']} on {report.here['host']}, {ranks}\n", "bold"))
+    console.print(styled(f"mpitrain {report.here['mpitrain']} on {report.here['host']}, {ranks}\n", "bold"))
     console.print(table)
     failed = [finding.name for finding in findings if finding.verdict == FAIL]
     text = f"{len(failed)} of {len(findings)} failed: {', '.join(failed)}" if failed else "Ready to train."
-    console.print(Text(f"\n{text}", STYLES[FAIL if failed else OK]))
+    console.print(styled(f"\n{text}", STYLES[FAIL if failed else OK]))

@@ -6,7 +6,7 @@ from mpitrain.cli.arguments import Ranks, check_ranks
 from mpitrain.errors import UsageError
 
 
-def gallery(folder: Path, /, *, ranks: Ranks = 8, network: str | None = None) -> None:
+def gallery(folder: Path, /, *, ranks: Ranks = 8, network: str | None = None, code: bool = True) -> None:
     """Write the whole catalogue as a site: each algorithm round by round, with its code, proof and price.
 
     It needs no server and no network: open index.html in a browser. This takes half a minute.
@@ -19,6 +19,8 @@ def gallery(folder: Path, /, *, ranks: Ranks = 8, network: str | None = None) ->
         Number of ranks, up to 64.
     network
         The network for the prices: a TOML file, or one that is included, such as cluster. Default: flat.
+    code
+        Show the code of the algorithms. Use --no-code for students who will write it.
     """
     from mpitrain.cli.price import network_of
     from mpitrain.pages.gallery import gallery as pages
@@ -28,7 +30,7 @@ def gallery(folder: Path, /, *, ranks: Ranks = 8, network: str | None = None) ->
     try:
         folder.mkdir(parents=True, exist_ok=True)
         print("proving, pricing and drawing all algorithms: this takes half a minute", flush=True)
-        for name, text in pages(ranks, on):
+        for name, text in pages(ranks, on, code):
             (folder / name).write_text(text, encoding="utf-8")
     except OSError as error:
         raise UsageError(f"gallery {folder}: {error.strerror}") from None

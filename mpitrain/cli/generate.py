@@ -1,5 +1,6 @@
 """`mpitrain generate RUN`: a trained gpt continues a text, byte by byte."""
 
+import codecs
 import sys
 from pathlib import Path
 from typing import Annotated, Any
@@ -48,11 +49,18 @@ def generate(
     network = trained(run)
     if network.config.model != "gpt":
         raise UsageError(f"{run}: a run of model {network.config.model}, expected a run of gpt")
-    write = sys.stdout.buffer.write  # a character may take several bytes
+    decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may take several bytes
+
+    def write(part: bytes) -> None:
+        if sys.stdout.isatty():  # which the network's bytes must not steer
+            sys.stdout.write(decoder.decode(part))
+        else:
+            sys.stdout.buffer.write(part)
+        sys.stdout.flush()
+
     write(text)
     for byte in _bytes(network.model, text, temperature, top, np.random.default_rng(seed), nbytes):
         write(bytes([byte]))
-        sys.stdout.flush()
     write(b"\n")
     return 0
 

@@ -9,10 +9,11 @@ from typing import Annotated, Any, NamedTuple
 
 import numpy as np
 from cyclopts import Parameter
-from rich.console import Console, Group
+from rich.console import Group
 from rich.table import Table
 
 from mpitrain.cli.arguments import Ranks, check_ranks
+from mpitrain.console import Console
 from mpitrain.data import Form, load
 from mpitrain.errors import UsageError
 from mpitrain.models import MODELS

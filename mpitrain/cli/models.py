@@ -3,9 +3,9 @@
 from dataclasses import MISSING, fields
 from typing import Any
 
-from rich.console import Console
 from rich.table import Table
 
+from mpitrain.console import Console
 from mpitrain.models.recipe import Recipe
 from mpitrain.training.config import option
 

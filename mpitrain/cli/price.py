@@ -7,13 +7,13 @@ from functools import partial
 from itertools import pairwise
 from multiprocessing import get_context
 
-from rich.console import Console
 from rich.table import Table
 
 from mpitrain.analysis.price import Bound, Curve, Estimate, Reign, best, bound, curve, nodes_of, reigns
 from mpitrain.analysis.prove import proved
 from mpitrain.cli.arguments import Ranks, Sizes, algorithms, check_ranks, nbytes_of
 from mpitrain.collectives.algorithm import Algorithm
+from mpitrain.console import Console
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.interconnect import Network, read
 

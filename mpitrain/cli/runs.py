@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from mpitrain.cli.options import read_options
 from mpitrain.errors import UsageError
+from mpitrain.escaping import one_line
 from mpitrain.files import FAULTS, read_json
 from mpitrain.training.formats import migrate_summary
 from mpitrain.training.run_folder import RunFolder
@@ -32,11 +33,11 @@ def runs(folder: Path = Path("runs")) -> None:
     folder
         The --run-dir of the runs.
     """
-    rows = [("run", "model", "steps", "result", "seconds", "state")]
+    rows: list[tuple[str, ...]] = [("run", "model", "steps", "result", "seconds", "state")]
     for path in by_age(folder):
         found = look(RunFolder(path))
         steps, seconds = ("" if number is None else f"{number:,.0f}" for number in (found.steps, found.seconds))
-        rows.append((str(path), found.model, steps, found.result, seconds, found.state))
+        rows.append(tuple(map(one_line, (str(path), found.model, steps, found.result, seconds, found.state))))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         print("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())

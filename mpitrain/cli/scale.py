@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 from cyclopts import Parameter
-from rich.console import Console, Group
+from rich.console import Group
 from rich.table import Table
-from rich.text import Text
 
 from mpitrain.analysis.prove import proved
 from mpitrain.cli.arguments import SEVERAL, check_picture, nbytes_of
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, find
+from mpitrain.console import Console, styled
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.files import write_json
 from mpitrain.interconnect import read
@@ -146,7 +146,7 @@ def results(model: str, load: Load, points: Sequence[Point]) -> Group:
             *(f"{100 * share:.1f} %" for share in (point.efficiency, point.bare_efficiency)),
             ("" if point.exact else AT_MOST) + ", ".join(point.algorithms),
         )
-    return Group(Text(f"{model}: batch {load.batch} for each rank, {load.told}\n{sent}", "bold"), table)
+    return Group(styled(f"{model}: batch {load.batch} for each rank, {load.told}\n{sent}", "bold"), table)
 
 
 def _milliseconds(seconds: float) -> str:
@@ -166,7 +166,7 @@ def comparison(records: Iterable[dict[str, Any]]) -> Group:
             row += [f"{100 * share:.1f} %", f"{100 * (share - published):+.1f}"]
         table.add_row(f"{record['ranks']}", record["model"], *row)
     told = "Efficiency: published by Horovod's authors, computed here, and the difference"
-    return Group(Text(told, "bold"), table)
+    return Group(styled(told, "bold"), table)
 
 
 def _table(*right: str) -> Table:

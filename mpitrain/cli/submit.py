@@ -14,6 +14,7 @@ from cyclopts import Parameter
 
 from mpitrain.cli.options import train_options
 from mpitrain.errors import UsageError
+from mpitrain.escaping import for_sbatch
 from mpitrain.files import toml
 
 SITE = Path("~/.config/mpitrain.toml")
@@ -97,9 +98,7 @@ def submit(
         told = " ".join(done.stderr.replace("sbatch: error: ", "").split())
         raise UsageError(f"sbatch: {told or f'exit code {done.returncode}'}")
     job = done.stdout.strip().partition(";")[0]
-    named = {JOB: job, TASK: f"{job}-N", "'": ""}
-    for variable, value in named.items():
-        run = run.replace(variable, value)
+    run = shlex.split(run)[0].replace(JOB, job).replace(TASK, f"{job}-N")
     print(f"job {job}: its run is {run}, its output {site['job-name']}-{job}{'' if swept is None else '-N'}.out")
     if early(site.get("time")) < EARLY:
         print(f"its time limit, {site['time']}, is a few minutes: for hours write 2:00:00")
@@ -137,7 +136,7 @@ def script(
     """The job. `site`: options of sbatch, `setup` and `requeue`; `how`: the option for the folder of the `run`."""
     options = {"signal": f"B:USR1@{early(site.get('time'))}"} | dict(site)
     setup, requeue = str(options.pop("setup", "")).strip(), options.pop("requeue", True)
-    lines = [f"#SBATCH --{name}={shlex.quote(str(value))}" for name, value in options.items()]
+    lines = [_directive(name, str(value)) for name, value in options.items()]
     lines += [
         "#SBATCH --exclusive",
         f"#SBATCH --{'requeue' if requeue else 'no-requeue'}",
@@ -155,6 +154,16 @@ def script(
         python=shlex.quote(sys.executable), ranks=ranks, program=" ".join(train),
         first="" if requeue else CHAIN, back=REQUEUE if requeue else CHAINED,
     )  # fmt: skip
+
+
+def _directive(name: str, value: str) -> str:
+    """Return the line that gives sbatch an option. `UsageError` for what would not stay on that line."""
+    if not re.fullmatch(r"[\w-]+", name):
+        raise UsageError(f"{SITE}: {name!r} in [submit]: expected a long option of sbatch, such as partition")
+    try:
+        return f"#SBATCH --{name}={for_sbatch(value)}"
+    except ValueError as error:
+        raise UsageError(f"--{'name' if name == 'job-name' else name} {value!r}: {error}, for the job script") from None
 
 
 def early(limit: object) -> int:

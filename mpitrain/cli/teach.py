@@ -1,17 +1,18 @@
 """`mpitrain teach`: the course's exercises, to begin, to check, and to grade."""
 
 import json
-import os
-import re
-from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+import sys
+from collections import Counter
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Literal
 
 from cyclopts import Parameter
 
 from mpitrain.errors import UsageError
+from mpitrain.escaping import one_line
 from mpitrain.files import check_writable, write_asked
+from mpitrain.teach.grading import Graded, as_csv, grade_folder
 from mpitrain.teach.lessons import LESSONS, Lesson, lesson_of
 from mpitrain.teach.marking import Mark, mark
 
@@ -22,6 +23,7 @@ def teach(
     *,
     html: Annotated[Path | None, Parameter(negative="")] = None,
     json: Annotated[Path | None, Parameter(negative="")] = None,
+    csv: Annotated[Path | None, Parameter(negative="")] = None,
 ) -> int:
     """Learn how collectives and distributed training work, in eight lessons: mpitrain teach start 3
 
@@ -39,6 +41,8 @@ def teach(
         check: draw the first wrong schedule as a page, too.
     json
         grade: write the results to this file.
+    csv
+        grade: write a row for each student to this file, for a spreadsheet.
     """
     if action is None:
         raise UsageError("teach: expected start, check, grade or gradescope, as in teach start 3")
@@ -51,7 +55,7 @@ def teach(
     if action == "check":
         return check(Path(what), html)
     if action == "grade":
-        return grade(Path(what), json)
+        return grade(Path(what), json, csv)
     from mpitrain.teach.gradescope import write_autograder
 
     lesson_named(what)
@@ -129,74 +133,38 @@ def show(found: Mark, html: Path | None) -> None:
         write_page(html, films(made["name"], [made]))
 
 
-class Graded(NamedTuple):
-    """A student's file."""
-
-    student: str
-    file: str
-    lesson: int
-    marks: Sequence[Mark]
-
-    @property
-    def points(self) -> float:
-        return sum(found.points for found in self.marks)
-
-    def as_json(self) -> Mapping[str, Any]:
-        tasks = [{"task": m.task, "points": m.points, "most": m.most, "text": m.text} for m in self.marks]
-        most = sum(found.most for found in self.marks)
-        return {
-            "student": self.student, "file": self.file, "lesson": self.lesson, "points": self.points, "most": most,
-            "tasks": tasks,
-        }  # fmt: skip
-
-
-def grade(folder: Path, out: Path | None) -> int:
-    """A student is a subfolder, or the first part of a file's name."""
-    files, others = list[Path](), list[str]()
-    for path in sorted(folder.rglob("*.py")):
-        if any(part.startswith(".") for part in path.relative_to(folder).parts):  # what Macs and Jupyter add
-            continue
-        try:
-            lesson_of(path)
-            files.append(path)
-        except UsageError:
-            others.append(str(path))
-    if not files:
-        raise UsageError(f"{folder}: no exercises there: expected files such as {folder}/NAME/my_ring.py")
-    if out is not None:
-        check_writable("--json", out)
-
-    def graded(path: Path) -> Graded:
-        lesson = lesson_of(path)
-        inside, exercise = path.relative_to(folder).parts, Path(LESSONS[lesson].file).stem
-        named = re.split(exercise, path.name, flags=re.IGNORECASE)[0].rstrip("_- ")  # "Ana_my_ring (1).py"
-        student = inside[0] if len(inside) > 1 else named or path.name
-        return Graded(student, str(path), lesson, mark(path, LESSONS[lesson].tasks))
-
-    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        found = list(pool.map(graded, files))
+def grade(folder: Path, json_file: Path | None, csv_file: Path | None) -> int:
+    outputs = {option: path for option, path in (("--json", json_file), ("--csv", csv_file)) if path is not None}
+    for option, path in outputs.items():
+        check_writable(option, path)
+    found = grade_folder(folder, outputs.values())
+    if json_file is not None:
+        write_asked("--json", json_file, f"{json.dumps([one.as_json() for one in found], indent=2)}\n")
+    if csv_file is not None:
+        write_asked("--csv", csv_file, [as_csv(found).encode()])
     for number in sorted({one.lesson for one in found}):
         print(f"\nLesson {number}: {LESSONS[number].title}")
-        table(folder, [one for one in found if one.lesson == number])
-    if others:
-        print(f"\nNot marked, since the lesson is unknown: {', '.join(others)}")
-    students = {path.name for path in folder.iterdir() if path.is_dir() and not path.name.startswith((".", "__"))}
-    if absent := students - {one.student for one in found}:
-        print(f"\nStudents without an exercise, and so without marks: {', '.join(sorted(absent))}")
-    if out is not None:
-        write_asked("--json", out, f"{json.dumps([one.as_json() for one in found], indent=2)}\n")
+        table([one for one in found if one.lesson == number])
     return 0
 
 
-def table(folder: Path, found: Sequence[Graded]) -> None:
-    from rich.console import Console
+WIDE = 160
+"""Columns of the table in a file."""
+
+
+def table(found: Sequence[Graded]) -> None:
+    """Print the marks of one lesson."""
     from rich.table import Table
 
-    rows = Table()
-    rows.add_column("file", overflow="fold")
+    from mpitrain.console import Console
+
+    rows, files = Table(), Counter(one.student for one in found)
+    names = [one_line(one.student + (f" ({Path(one.file or '').name})" * (files[one.student] > 1))) for one in found]
+    rows.add_column("student", overflow="fold", min_width=min(max(map(len, names)), 20))
     for task in found[0].marks:
         rows.add_column(f"{task.task}\n({task.most})".replace("_", "_\n"), justify="right", no_wrap=True)
     rows.add_column("points", justify="right", no_wrap=True)
-    for one in found:
-        rows.add_row(str(Path(one.file).relative_to(folder)), *(f"{m.points:g}" for m in one.marks), f"{one.points:g}")
-    Console().print(rows)
+    rows.add_column("why points were lost", overflow="fold")
+    for name, one in zip(names, found, strict=True):
+        rows.add_row(name, *(f"{m.points:g}" for m in one.marks), f"{one.points:g}", one.reason)
+    Console(width=None if sys.stdout.isatty() else WIDE, highlight=False).print(rows)

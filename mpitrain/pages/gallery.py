@@ -28,17 +28,19 @@ COLOURS = ("#0072b2", "#e69f00", "#009e73", "#d55e00", "#56b4e9", "#cc79a7", "#f
 BLACK_ON = ("#e69f00", "#56b4e9", "#cc79a7", "#f0e442", "#bbbbbb")
 
 
-def gallery(ranks: int, network: Network) -> Iterator[tuple[str, str]]:
-    """The name and the text of each of its pages."""
+def gallery(ranks: int, network: Network, code: bool = True) -> Iterator[tuple[str, str]]:
+    """Yield the name and the text of each page; the pages hold the algorithms' `code`, or not."""
     priced = [collective for collective in CATALOGUE if collective != "gossip"]
     cases = [(collective, size) for size in reversed(RANKS) for collective in priced]
     with ProcessPoolExecutor(len(os.sched_getaffinity(0)), get_context("fork")) as pool:
         best = dict(zip(cases, pool.map(partial(_reigns, network), cases), strict=True))
-    yield "index.html", _index(network, {
+    yield "index.html", _index(network, code, {
         collective: {size: best[collective, size] for size in RANKS} for collective in priced
     })  # fmt: skip
     for collective, family in CATALOGUE.items():
         found = {name: film(algorithm, ranks, network)[0] for name, algorithm in family.items()}
+        if not code:
+            found = {name: {**one, "code": []} for name, one in found.items()}
         prices = curves(collective, ranks, network) if collective in priced else []
         yield (
             f"{collective}.html",
@@ -84,11 +86,11 @@ class Bar(NamedTuple):
     name: str
 
 
-def _index(network: Network, best: Mapping[str, Mapping[int, list[Reign]]]) -> str:
+def _index(network: Network, code: bool, best: Mapping[str, Mapping[int, list[Reign]]]) -> str:
     parts = [
         "<h1>Collective algorithms</h1>",
-        "<p>Each algorithm has a page: watch it round by round, and read its code. The page of a collective can show "
-        "two of its algorithms on one clock.</p>",
+        f"<p>Each algorithm has a page: watch it round by round{', and read its code' * code}. The page of a "
+        "collective can show two of its algorithms on one clock.</p>",
         "<p>Which algorithm is the fastest depends on the number of ranks and on the size of the data. The bars say "
         f"which, as computed for this network: {escape(str(network))}.</p>",
         f"<p>In the tables, {NAMES}.</p>",

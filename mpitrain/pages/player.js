@@ -1,7 +1,10 @@
 // A page of films: one is shown, or two on one clock.
 
+const NARROWEST = 860; // pixels that every scene fits into
+
 class Player {
   constructor(root, films) {
+    this.root = root;
     this.films = films;
     this.scenes = films.map((film) => new SCENES[film.kind](film));
     this.shown = [0];
@@ -15,18 +18,21 @@ class Player {
     this.first = element("select", { id: "first", "aria-label": "Algorithm", change: () => this.choose() }, ...names([]));
     this.second = element("select", { id: "second", change: () => this.choose() }, ...names([element("option", { value: -1 }, "nothing")]));
     this.head = element("header");
-    this.figures = element("div");
+    this.figures = element("div", { class: "figures" });
     this.status = element("p", { id: "status", "aria-live": "polite" });
     this.fault = element("p", { class: "fault", role: "alert", id: "fault" });
     this.panels = element("div", { class: "panels" });
     const pickers = films.length > 1 ? [this.first, element("label", {}, "beside", this.second)] : [];
     const picture = element("button", { id: "picture", title: "Save what is shown as a picture", click: () => this.save() }, "Save picture");
+    this.whole = element("button", { id: "fullscreen", title: "Show the picture alone, as large as the screen (F)", click: (event) => (event.detail && this.whole.blur(), this.project(!this.projecting)) }, "Full screen");
     const controls = element("nav", { class: "controls", "aria-label": "Controls" }, ...pickers, ...this.clock.controls, element("label", {}, "Clock", this.by), this.sizeLabel, picture);
     this.legend = element("span");
     this.hint = element("span", {}, `Click a ${films[0].kind === "pipeline" ? "stage" : "rank"} to see its program.`);
-    const keys = element("p", { class: "keys" }, this.legend, " Keys: space plays, ← and → step, Home and End jump. ", this.hint);
+    const keys = element("p", { class: "keys" }, this.legend, " Keys: space plays, ← and → step, Home and End jump, F fills the screen. ", this.hint);
     root.append(this.head, controls, this.status, this.figures, this.fault, keys, this.panels);
     new ResizeObserver(() => this.draw()).observe(this.figures);
+    document.addEventListener("keydown", (event) => this.key(event));
+    document.addEventListener("fullscreenchange", () => document.fullscreenElement || this.project(false));
     const own = films.findIndex((film) => film.own);
     if (films.length > 1 && own >= 0) {
       this.first.value = own;
@@ -43,15 +49,13 @@ class Player {
     this.hint.hidden = this.racing = this.shown.length > 1;
     this.chosen = film.fault?.rank ?? Math.min(this.chosen, film.size - 1);
     const ranks = film.kind === "pipeline" ? `${film.size} stages, ${film.microbatches} microbatches` : `${film.size} ranks${film.root === null ? "" : `, root ${film.root}`}`;
-    this.head.replaceChildren(element("h1", {}, film.name, element("span", { class: "faint" }, `  ${ranks}`)), element("p", {}, film.about));
+    this.head.replaceChildren(this.whole, element("h1", {}, film.name, element("span", { class: "faint" }, `  ${ranks}`)), element("p", {}, film.about));
     this.canvases = this.shown.map((at) => {
       const canvas = element("canvas", { role: "img", "aria-label": `${this.films[at].name}: see the text below`, click: (event) => this.pick(at, event) });
       const caption = element("figcaption");
       this.figures.append(element("figure", {}, caption, canvas));
       return { canvas, caption, scene: this.scenes[at] };
     });
-    // A projector is to show two, or one and its code (page.css); but rows of less than 17 pixels are hard to read.
-    for (const { scene } of this.canvases) scene.fit(this.racing ? 150 : Math.min(430, Math.max(innerHeight / 2 - 210, 17 * scene.rows)));
     this.legend.textContent = this.canvases[0].scene.legend;
     this.figures.replaceChildren(...this.canvases.map(({ canvas }) => canvas.parentElement));
     const clocks = this.canvases.map(({ scene }) => scene.clocks).reduce((a, b) => a.filter((clock) => b.includes(clock)));
@@ -62,6 +66,36 @@ class Player {
     if (film.fault) this.clock.now = this.clock.end; // where it is
     this.sizeLabel.hidden = film.kind === "pipeline" || film.collective === "barrier";
     this.reset();
+  }
+
+  /** Show the picture alone, or the whole page again. Where a browser refuses the screen, it fills the window. */
+  project(on) {
+    this.projecting = this.root.classList.toggle("projector", on);
+    this.whole.textContent = on ? "Leave" : "Full screen";
+    if (on) this.root.requestFullscreen?.().catch(() => {});
+    else if (document.fullscreenElement) document.exitFullscreen();
+    this.draw();
+  }
+
+  key(event) {
+    if (event.ctrlKey || event.metaKey || event.altKey) return;
+    if (event.key === "Escape") this.project(false);
+    if (event.key.toLowerCase() === "f" && event.target.tagName !== "SELECT") this.project(!this.projecting);
+  }
+
+  /** Give a scene its size for a canvas of this width; returns by how much it is to be magnified. */
+  fit(scene, width) {
+    if (!this.projecting) {
+      // A page is to show two, or one and its code (page.css); but rows of less than 17 pixels are hard to read.
+      scene.fit(this.racing ? 150 : Math.min(430, Math.max(innerHeight / 2 - 210, 17 * scene.rows)));
+      scene.layout?.(width);
+      return 1;
+    }
+    const height = this.figures.clientHeight / this.canvases.length - (this.racing ? 44 : 10);
+    const zoom = Math.max(1, Math.min(width / NARROWEST, height / (scene.rows ? scene.margins + 24 * scene.rows : scene.height)));
+    scene.fit(height / zoom - (scene.margins ?? 0), 120);
+    scene.layout?.(width / zoom);
+    return Math.max(0.1, Math.min(zoom, height / scene.height));
   }
 
   /** Another clock, or another size of the data. */
@@ -101,7 +135,7 @@ class Player {
   }
 
   pick(at, event) {
-    const rank = this.scenes[at].rankAt(event.offsetX, event.offsetY);
+    const { zoom } = this.canvases[0], rank = this.scenes[at].rankAt(event.offsetX / zoom, event.offsetY / zoom);
     if (rank === null || this.racing) return;
     this.chosen = rank;
     this.fill();
@@ -110,16 +144,16 @@ class Player {
 
   draw() {
     const now = this.clock.now, by = this.by.value, ratio = window.devicePixelRatio || 1;
-    for (const { canvas, caption, scene } of this.canvases) {
-      const width = canvas.clientWidth, pen = canvas.getContext("2d");
-      if (!width) return;
-      scene.layout?.(width);
-      if (canvas.width !== Math.round(width * ratio) || canvas.height !== Math.round(scene.height * ratio)) {
-        canvas.width = width * ratio;
-        canvas.height = scene.height * ratio;
-        canvas.style.height = `${scene.height}px`;
+    for (const view of this.canvases) {
+      const { canvas, caption, scene } = view, pen = canvas.getContext("2d");
+      if (!canvas.clientWidth) return;
+      const zoom = (view.zoom = this.fit(scene, canvas.clientWidth)), width = canvas.clientWidth / zoom;
+      const pixels = [canvas.clientWidth, scene.height * zoom].map((length) => Math.round(length * ratio));
+      if (canvas.width !== pixels[0] || canvas.height !== pixels[1]) {
+        [canvas.width, canvas.height] = pixels;
+        canvas.style.height = `${scene.height * zoom}px`;
       }
-      pen.setTransform(ratio, 0, 0, ratio, 0, 0);
+      pen.setTransform(ratio * zoom, 0, 0, ratio * zoom, 0, 0);
       pen.fillStyle = "white";
       pen.fillRect(0, 0, width, scene.height);
       scene.draw(pen, width, by, now, this.racing ? null : this.chosen);

@@ -91,7 +91,7 @@ class Scene {
   }
 }
 
-const MOST_ARROWS = 600, GAP = 24; // messages that are drawn at one time; pixels between the spaces
+const MOST_ARROWS = 600, GAP = 24, TOP = 54; // messages that are drawn at one time; pixels between the spaces, and above them
 const IN_FLIGHT = 0.6; // of its size, a chunk on its way
 
 /** Every rank a column of chunks, which show whose data they hold. */
@@ -107,15 +107,16 @@ class ChunksScene extends Scene {
       program.forEach(({ writes }, number) => writes.forEach(([row, value]) => this.history[rank][row].push([number + 1, value]))),
     );
     this.rows = rows;
+    this.margins = TOP + GAP * film.rows.length;
     this.fit(430);
     this.legend = this.few
       ? "The numbers in a chunk say whose data it holds."
       : this.whole > 1 ? "The longer the bar, the more ranks' data are in the chunk. A full bar has the data of all." : "The colour of a chunk says whose data it holds.";
   }
 
-  /** Into so many pixels, if the chunks stay visible. */
-  fit(height) {
-    this.rowHeight = Math.max(5, Math.min(40, height / this.rows));
+  /** Fit the rows into so many pixels, if the chunks stay visible; none gets higher than `most`. */
+  fit(height, most = 40) {
+    this.rowHeight = Math.max(5, Math.min(most, height / this.rows));
   }
 
   held(rank, row, steps) {
@@ -129,7 +130,7 @@ class ChunksScene extends Scene {
     this.left = 82;
     this.column = (width - this.left) / this.size;
     this.cell = this.column * (this.few ? 0.84 : 0.78);
-    this.top = 54;
+    this.top = TOP;
     this.tops = [];
     let y = this.top;
     for (const [, count] of this.film.rows) {
@@ -206,7 +207,7 @@ class ChunksScene extends Scene {
         pen.fillStyle = COLOURS[ranks[0]];
         pen.fillRect(left, top, this.cell, height);
         const pair = this.film.collective === "alltoall" ? text.match(/\d+/g).join("→") : ranks[0];
-        if (text_) write(pen, pair, x, y + 1, height * 0.8, ON_COLOUR[ranks[0]], "center", "600");
+        if (text_) write(pen, pair, x, y + 1, Math.min(height * 0.8, this.cell / 2.5), ON_COLOUR[ranks[0]], "center", "600");
       } else {
         const slot = this.cell / this.size;
         for (const of of ranks) {

@@ -4,6 +4,7 @@ mpi4py's calls are made in C, where nobody can look. Here each goes through a me
 arguments: the watch reads them once the rank has waited for long (`engines.watch.whereabouts`).
 """
 
+import copyreg
 import time
 from collections.abc import Mapping
 from functools import partial, wraps
@@ -12,7 +13,7 @@ from typing import Any, NamedTuple
 import mpi4py
 
 from mpitrain.communicator import Communicator
-from mpitrain.communicator.choice import Algorithms
+from mpitrain.communicator.choice import Algorithms, algorithms_of
 from mpitrain.communicator.describe import COLLECTIVES, begun
 from mpitrain.communicator.methods import size_of
 from mpitrain.engines.mpi.progress_thread import WORKS
@@ -118,10 +119,27 @@ class Watched(Communicator):
 
     progress = Progress(time.perf_counter, WORKS)
 
+    def __init__(self, comm: MPI.Comm | None = None):
+        """Be another name for `comm`. As in mpi4py this is not collective."""
+        if isinstance(comm, Watched):
+            vars(self).update(vars(comm))
+
+    @classmethod
+    def fromhandle(cls, handle: int) -> "Watched":
+        return cls(MPI.COMM_WORLD if handle == MPI.COMM_WORLD.handle else super().fromhandle(handle))
+
+    def free(self) -> None:
+        """Free it as mpi4py does: a predefined communicator stays, and another name for it becomes null."""
+        if self is not MPI.COMM_WORLD:
+            MPI.Intracomm.free(self)
+
+    def __reduce__(self) -> Any:
+        return (_world, ()) if self is MPI.COMM_WORLD else (Watched, super().__reduce__()[1][1:])
+
     def _begin(self, *settings: Any) -> "Watched":
         super()._begin(*settings)
         if self.calls is not None:
-            MPI.Intracomm(self).allreduce(0)  # mpi4py's first one holds all threads, also that which would report it
+            MPI.Intracomm(self).reduce(0)  # mpi4py's first one holds all threads, also that which would report it
             self.progress = self.calls.world.progress
             self.notes = Notes(self.progress.tally)
         return self
@@ -135,16 +153,31 @@ for name in OF_OBJECTS:
 
 def stand_in(algorithms: Algorithms) -> None:
     """Whoever imports mpi4py from now on gets these. Collective, for all ranks of the job."""
-    vars(MPI).update(
-        COMM_WORLD=Watched(MPI.COMM_WORLD, algorithms), File=File, FILE_NULL=File(MPI.FILE_NULL),
-        Request=Request, REQUEST_NULL=Request(MPI.REQUEST_NULL),
-    )  # fmt: skip
+    library = MPI.COMM_WORLD
+    copyreg.pickle(MPI.Intracomm, lambda comm: (_world, ()) if comm is library else comm.__reduce__())
+    for ours in (Request, File):
+        copyreg.pickle(ours.__base__, partial(_reduce_by, ours))
+    vars(MPI).update(COMM_WORLD=Watched(library)._begin(algorithms_of(algorithms), "auto"), File=File, Request=Request)
     start = Start()
     for name in ("Init", "Init_thread", "Is_initialized", "Finalize"):
         setattr(MPI, name, wraps(getattr(MPI, name))(partial(getattr(start, name))))
     mpi4py.rc(initialize=True, finalize=None)  # its defaults, for the program to change
     for tally in OPEN.values():
         tally.count_anew()
+
+
+def _world() -> MPI.Intracomm:
+    return MPI.COMM_WORLD
+
+
+def _reduce_by(ours: type, handle: Any) -> Any:
+    """Tell pickle to copy an object of the library's class without that class's name, which `ours` has now."""
+    found = handle.__reduce__()
+    return found if isinstance(found, str) else (_of_library, (ours, *found[1][1:]))
+
+
+def _of_library(ours: Any, constant: Any) -> Any:
+    return ours.__base__(constant)
 
 
 class Start:
@@ -203,6 +236,10 @@ class Request(MPI.Request, metaclass=StandIn):
         made.call, made.progress = call, progress
         return made
 
+    @classmethod
+    def fromhandle(cls, handle: int) -> "Request":
+        return cls(super().fromhandle(handle))
+
     Wait, wait = of_one("Wait"), of_one("wait")
     Waitall, waitall = of_several("Waitall"), of_several("waitall")
     Waitany, waitany = of_several("Waitany"), of_several("waitany")
@@ -214,6 +251,10 @@ class File(MPI.File, metaclass=StandIn):
 
     __module__ = MPI.__name__
     opened = 0
+
+    @classmethod
+    def fromhandle(cls, handle: int) -> "File":
+        return cls(super().fromhandle(handle))
 
     @classmethod
     def Open(cls, *args: Any, **named: Any) -> "File":

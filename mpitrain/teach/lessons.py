@@ -439,7 +439,7 @@ LESSONS: Mapping[int, Lesson] = {
 
 
 def lesson_of(path: Path) -> int:
-    """The lesson that a file belongs to, by its name, or as its first lines say. `UsageError` if neither tells."""
+    """Return the lesson of a file, by its name, its first lines or its functions. `UsageError` if none tells."""
     if path.suffix == ".ipynb":
         raise UsageError(f"{path}: this is a notebook: expected the exercise, such as my_ring.py")
     for number, lesson in LESSONS.items():
@@ -447,11 +447,13 @@ def lesson_of(path: Path) -> int:
         if re.search(named, path.name, re.IGNORECASE) and path.exists():
             return number
     try:
-        found = re.search(r"Lesson (\d)", path.read_text(errors="replace"))
+        text = path.read_text(errors="replace")
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}; `mpitrain teach start 3` makes an exercise") from None
-    if found is None or int(found[1]) not in LESSONS:
-        raise UsageError(
-            f'{path}: expected "Lesson 1" to "Lesson {len(LESSONS)}" in its first line, as in the exercise'
-        )
-    return int(found[1])
+    if (found := re.search(r"Lesson (\d)", text)) and int(found[1]) in LESSONS:
+        return int(found[1])
+    defined = set(re.findall(r"^def (\w+)", text, re.MULTILINE))
+    for number, lesson in LESSONS.items():
+        if 2 * sum(task.name in defined for task in lesson.tasks) > len(lesson.tasks):
+            return number
+    raise UsageError(f'{path}: expected "Lesson 1" to "Lesson {len(LESSONS)}" in its first line, as in the exercise')

@@ -25,6 +25,7 @@ from mpitrain.collectives.steps import Step
 from mpitrain.errors import Deadlock, ScheduleError
 from mpitrain.parallel.pipeline_schedules import Backward, Entry, Forward
 from mpitrain.parallel.pipeline_timeline import in_flight, timeline
+from mpitrain.teach.brackets import bracket_hint
 from mpitrain.teach.submission import LIMITS, Answer, Limits, arrays, ask, decoded, plain
 
 RIGHT = 0.7
@@ -70,6 +71,8 @@ def mark(path: Path, tasks: Sequence[Task], limits: Limits = LIMITS) -> list[Mar
     answers, marks = ask(path, [task.question() for task in tasks], limits), dict[str, Mark]()
     for task, answer in zip(tasks, answers, strict=True):
         found = _faulty(task, answer) if "fault" in answer else task.mark(answer)
+        if not found.points and (hint := bracket_hint(path, task.name)):
+            found = found._replace(text=hinted(found.text.partition("\nHint: ")[0], {"": hint}))
         wrong = next((name for name in answer.get("used", ()) if name in marks and not marks[name].points), None)
         if wrong is not None and not found.points:
             found = found._replace(

@@ -3,9 +3,10 @@
 import os
 import time
 
-from rich.console import Console, Group, RenderableType
+from rich.console import Group, RenderableType
 from rich.progress import BarColumn, Progress, TextColumn
 
+from mpitrain.console import Console
 from mpitrain.launch.environment import stdout_terminal
 from mpitrain.models.task import Score
 from mpitrain.training.time_shares import Shares
@@ -99,4 +100,4 @@ def terminal(progress: str) -> Console:
     size = stdout_terminal(os.environ)
     live = size is not None or progress == "live"
     columns = size[0] if size else 100
-    return Console(force_terminal=live and progress != "plain", width=columns, markup=False, emoji=False)
+    return Console(force_terminal=live and progress != "plain", width=columns)

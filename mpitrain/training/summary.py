@@ -6,11 +6,10 @@ from contextlib import nullcontext
 from typing import Any
 
 import numpy as np
-from rich.console import Console
-from rich.markup import escape
 from rich.table import Table
 
 from mpitrain.array import to_host
+from mpitrain.console import Console
 from mpitrain.engines.agreement import distinct_texts, rows
 from mpitrain.models.task import Score
 from mpitrain.native import LOSS, kernel_path, kernel_threads
@@ -148,7 +147,7 @@ def show(console: Console, summary: dict[str, Any], folder: str, score: Score) -
         *(() if alone or not timed else exchanging.items()),
         (summary["collective"] or "strategy", _exchange(summary) if replicas else ""),
         ("engine", summary["engine"]),
-        ("kernels", escape(summary["kernels"] or "")),
+        ("kernels", summary["kernels"] or ""),
         ("device", _device(summary)),
         ("parameters", f"{summary['parameters']:,}{f', {alike}' if replicas else ''}"),
         ("parameter SHA-256", summary["parameters_sha256"][:16] + "..."),

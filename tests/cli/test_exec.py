@@ -310,6 +310,7 @@ WRONG_TYPES = {
     "comm.Send(short, 1) if comm.rank == 0 else comm.Irecv(long, 0).Wait()": "rank 0 sends 3 x int32 (12 bytes) at "
     "program.py:4; rank 1 receives into 3 x float64 (24 bytes) at program.py:4",
     "comm.send([0] * 99, 1) if comm.rank == 0 else comm.Recv(short, 0)": "rank 0 sends a pickled object at program",
+    "comm.Bcast(long.astype(int) if comm.rank else long)": "rank 1 passes 3 x int64 (24 bytes) at program.py:4",
     "comm.Gather(long, np.zeros(6, 'i'))": "rank 0 passes 3 x float64 (24 bytes) and 6 x int32 (24 bytes) to Gather at "
     "program.py:4",
 }

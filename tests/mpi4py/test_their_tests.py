@@ -42,8 +42,7 @@ def test_on_virtual_ranks(launch, their_tests):
 
 
 def test_under_exec(launch, their_tests):
-    """Without one test that looks into mpi4py's own table of locks, where our communicators come, too."""
-    included = [f"-i{name}" for name in ("p2p", "pkl5", "request", "test_status", "test_cco_obj")]
-    program = their_tests / "main.py", *included, "-xtestCommLock"
+    """All but those that start other processes."""
+    program = their_tests / "main.py", *(f"-e{name}" for name in ("spawn", "dynproc", "test_util_pool"))
     code, printed = finish(launch(2, "-m", "mpitrain", "exec", *program, MPITRAIN_CHECK="0"))
     assert code == 0, printed

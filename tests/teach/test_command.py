@@ -1,5 +1,6 @@
 """`mpitrain teach`, as a student and a lecturer use it."""
 
+import csv
 import json
 from pathlib import Path
 
@@ -92,13 +93,62 @@ def test_a_folder_is_graded(capsys):
     (Path("all") / "notes.py").write_text("")
     assert teach("grade", "all", json=Path("marks.json")) == 0
     marks = {(one["student"], one["lesson"]): one["points"] for one in json.loads(Path("marks.json").read_text())}
-    assert marks == {("ann", 3): 10, ("bob", 3): 0, ("ann", 6): 10, ("eve", 3): 0, ("Joe", 3): 0}
+    assert marks == {("ann", 3): 10, ("bob", 3): 0, ("ann", 6): 10, ("eve", 3): 0, ("Joe", 3): 0} | {
+        ("kim", 3): 0, ("notes.py", 3): 0,
+    }  # fmt: skip
     out = capsys.readouterr().out
-    assert "│ ann/my_ring.py " in out and " reduce_ ┃" in out and "…" not in out
-    assert out.endswith(
-        "\nNot marked, since the lesson is unknown: all/notes.py\n"
-        "\nStudents without an exercise, and so without marks: kim\n"
-    )
+    assert "│ ann " in out and " reduce_ ┃" in out and "…" not in out
+
+
+def test_every_student_has_a_row_with_the_reason(capsys):
+    solution = (COURSE / "3_ring/solution.py").read_text()
+    files = {
+        "Cy [late]/my_ring.py": solution.replace("(rank - k - 1) % size)]", "rank - k - 2 % size)]", 1),
+        "Di/ring final.py": solution.partition("\n")[2],
+        "Ed/3_ring.ipynb": "{}",
+        "=HYPERLINK(1)/my_ring.py.txt": solution,
+        "Fay\x1b[2J\n:smile:/my_ring.py": "raise ValueError('[/late] \\x1b[31m')",
+        "Gus_3_ring.ipynb": "{}",
+        "marks.csv": "of last time",
+    }
+    for name, text in files.items():
+        (Path("all") / name).parent.mkdir(parents=True, exist_ok=True)
+        (Path("all") / name).write_text(text)
+    assert teach("grade", "all", json=Path("marks.json"), csv=Path("all/marks.csv")) == 0
+    found = {one["student"]: (one["points"], one["reason"]) for one in json.loads(Path("marks.json").read_text())}
+    points, reason = found.pop("Cy [late]")
+    assert (points, [line.split(":")[0] for line in reason.splitlines()]) == (3, ["my_reduce_scatter", "my_allreduce"])
+    assert found == {
+        "=HYPERLINK(1)": (0, "not marked: expected my_ring.py, found my_ring.py.txt"),
+        "Di": (10, ""),
+        "Ed": (0, "not marked: expected my_ring.py, found only a notebook, 3_ring.ipynb"),
+        "Fay\x1b[2J\n:smile:": (0, "my_ring.py:1: ValueError: [/late] \x1b[31m"),
+        "Gus": (0, "not marked: expected my_ring.py, found only a notebook, Gus_3_ring.ipynb"),
+    }
+    with open("all/marks.csv", newline="") as file:
+        rows = {row["student"]: row for row in csv.DictReader(file)}
+    assert list(rows) == ["'=HYPERLINK(1)", "Cy [late]", "Di", "Ed", "Fay\\x1b[2J\n:smile:", "Gus"]
+    assert [rows["Cy [late]"][name] for name in ("points", "most", "my_allgather")] == ["3", "10", "3"]
+    assert rows["Ed"]["reason"] == found["Ed"][1]
+    out = capsys.readouterr().out
+    for text in ("Cy [late]", "Fay\\x1b[2J\\n:smile:", "[/late] \\x1b[31m", found["Ed"][1]):
+        assert text in out
+
+
+@pytest.mark.parametrize(
+    ("lesson", "right", "wrong", "hint"),
+    [
+        (3, "(rank - k - 1) % size", "rank - k - 2 % size", "2 alone. Write (rank - k - 2) % size."),
+        (3, "(rank + 1) % size", "rank + 1 % size", "1 alone. Write (rank + 1) % size."),
+        (1, "(comm.rank + 1) % comm.size", "comm.rank + 1 % comm.size", "1 alone. Write (comm.rank + 1) % comm.size."),
+    ],
+)
+def test_missing_brackets_are_named(capsys, lesson, right, wrong, hint):
+    text = (COURSE / LESSONS[lesson].folder / "solution.py").read_text()
+    Path("mine.py").write_text(text.replace(right, wrong, 1))
+    assert teach("check", "mine.py") == 1
+    line = text[: text.index(right)].count("\n") + 1
+    assert f"Hint: Brackets are missing in line {line}: in {wrong}, % applies to {hint}\n" in capsys.readouterr().out
 
 
 def test_what_is_wrong_is_one_line():

@@ -65,7 +65,7 @@ class MPIWorld(ScheduledWorld):
             own = CROWDED, MANY_THREADS, wanted(os.environ), new_name(MPI.COMM_WORLD.Get_rank())
             crowded, threads, checked, names = zip(*self._comm.allgather(own), strict=True)
             self.crowded, self.messenger.may_block = any(crowded), all(threads)
-            self.tuning = tuning_of(comm, ranks, self.crowded, tables)
+            self.tuning = tuning_of(self._talk, ranks, self.crowded, tables)
             self.shared = self._shared_engine(engine)
             if self.size > 1:
                 self.check = Check(self._talk, self.messenger, every=any(checked))

@@ -1,13 +1,15 @@
 """What MPI_ERR_TRUNCATE and MPI_ERR_TYPE do not say: the types and sizes of both buffers, and the lines."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from mpitrain.collectives.source_lines import spot
 from mpitrain.engines.mpi.start import MPI
+from mpitrain.engines.virtual.fabric import unlike
 from mpitrain.engines.virtual.rank import Request
+from mpitrain.programs.mpi.place import Place, in_program, noted, running
 
 OBJECT = object()
 """Stands for the buffer of a call that pickles."""
@@ -42,6 +44,38 @@ def describe_message(requests: Iterable[Request]) -> str | None:
 def _end(request: Request, verb: str) -> str:
     what = describe_buffer(request.array if request.given is None else request.given) or "a buffer"
     return f"rank {request.rank.number} {verb} {what}{at(request.site)}"
+
+
+OWN_BUFFER = {
+    **dict.fromkeys(("Reduce", "Allreduce", "Scan", "Exscan"), (0, "sendbuf")),
+    **dict.fromkeys(("Gather", "Gatherv", "Allgather", "Allgatherv", "Alltoall"), (0, "sendbuf")),
+    **dict.fromkeys(("Scatter", "Scatterv"), (1, "recvbuf")),
+    "Bcast": (0, "buf"),
+}
+"""The argument of a collective that counts on every rank: its position and name."""
+
+
+def compare_types(place: Place, name: str, args: Sequence[Any], named: Mapping[str, Any]) -> None:
+    """Raise MPI_ERR_TYPE if a rank that has made this collective call earlier has passed an array of another type."""
+    if name not in OWN_BUFFER:
+        return
+    position, keyword = OWN_BUFFER[name]
+    array = args[position] if len(args) > position else named.get(keyword)
+    if array is MPI.IN_PLACE and position == 0:
+        array = args[1] if len(args) > 1 else named.get("recvbuf")
+    key, waiting = (place.messenger.world, next(place.typed_calls), name), running().buffers
+    call = waiting.setdefault(key, [0, None])  # how many ranks have come, and the first one's array
+    call[0] += 1
+    if call[0] == place.size:
+        del waiting[key]
+    if type(array) is not np.ndarray or array.itemsize == 1 or array.dtype.kind not in "iufc" or not array.size:
+        return
+    if call[1] is None:
+        call[1] = place.process.number, array, in_program()
+    elif unlike(call[1][1].dtype, array.dtype):
+        ends = (call[1], (place.process.number, array, in_program()))
+        passed = "; ".join(f"rank {rank} passes {describe_buffer(one)}{at(site)}" for rank, one, site in ends)
+        raise noted(MPI.Exception(MPI.ERR_TYPE), f"{name}: {passed}: expected one type on all ranks")
 
 
 def at(site: tuple[str, int] | None) -> str:

@@ -14,6 +14,7 @@ from mpitrain.communicator.methods import without_hints
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.virtual.fabric import Own
 from mpitrain.engines.virtual.rank import Request
+from mpitrain.programs.mpi.buffer_errors import compare_types
 from mpitrain.programs.mpi.messages import Start, as_object, blocking, called, dumped, loaded, nonblocking
 from mpitrain.programs.mpi.place import Place, place_of, reported
 from mpitrain.programs.mpi.requests import Pending, Prequest
@@ -21,8 +22,10 @@ from mpitrain.programs.mpi.requests import Pending, Prequest
 
 def at_once(name: str, described: Describe) -> Any:
     def method(self: Any, *args: Any, **named: Any) -> None:
-        calls = place_of(self).calls
-        calls.run(calls.described(name, described, args, named))
+        place = place_of(self)
+        description = place.calls.described(name, described, args, named)
+        compare_types(place, name, args, named)
+        place.calls.run(description)
 
     return called(name, method)
 

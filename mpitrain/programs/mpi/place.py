@@ -36,7 +36,7 @@ class Place:
         self.messenger, self.fabric, self.process = world.messenger, world.messenger.fabric, world.messenger.rank
         self.rank, self.size, self.members = world.rank, world.size, tuple(world.messenger.members)
         self.calls = Calls(world, comm, {})
-        self._collectives, self.tags = count(), count()
+        self._collectives, self.tags, self.typed_calls = count(), count(), count()
         self.inner: Any = None  # a communicator of the same ranks for mpi4py's own collectives
         self.made: dict[Any, int] = {}  # how many communicators of each group, by its ranks alone
 
@@ -92,6 +92,7 @@ class Running:
     timed: bool = False
     since: float = 0.0
     inside: set[int] = field(default_factory=set)
+    buffers: dict[Any, list[Any]] = field(default_factory=dict)  # of collectives that not all ranks have called yet
     started: set[int] = field(default_factory=set)  # ranks that have called MPI.Init
     finalized: set[int] = field(default_factory=set)
     thread: int = field(default_factory=get_ident)
@@ -209,6 +210,9 @@ class StandIn(type(MPI.Comm)):  # type: ignore[misc]
 
     def __instancecheck__(cls, thing: object) -> bool:
         return type.__instancecheck__(cls.__mro__[1] if cls.__module__ == MPI.__name__ else cls, thing)
+
+    def __subclasscheck__(cls, kind: type) -> bool:
+        return type.__subclasscheck__(cls.__mro__[1] if cls.__module__ == MPI.__name__ else cls, kind)
 
 
 def constant_of(thing: Any) -> str | tuple[Any, ...]:

@@ -85,6 +85,22 @@ def test_one_steps_through_the_rounds(page, ring):
     expect(page.locator("#status")).to_have_text("round 1 of 14")
 
 
+@pytest.mark.gate
+def test_the_picture_fills_a_projector(page, ring):
+    page.set_viewport_size({"width": 1280, "height": 720})
+    page.goto(ring)
+    small = page.locator("canvas").bounding_box()
+    page.keyboard.press("f")
+    expect(page.locator(".panels")).to_be_hidden()
+    large = page.locator("canvas").bounding_box()
+    assert large["width"] * large["height"] > 0.75 * 1280 * 720
+    assert large["y"] + large["height"] <= page.locator("#play").bounding_box()["y"] < 720
+    page.mouse.click(1200, 400)
+    page.locator("#fullscreen").click()
+    expect(page.locator("#rank")).to_have_value("7")
+    assert page.locator("canvas").bounding_box() == small
+
+
 def test_keys_do_what_buttons_do(page, ring):
     page.goto(ring)
     page.keyboard.press("End")
@@ -100,7 +116,7 @@ def test_keys_do_what_buttons_do(page, ring):
     expect(page.locator("#play")).to_have_text("Play")
     # Every control can be reached, and shows that it has been.
     reached = set()
-    for _ in range(12):
+    for _ in range(13):
         page.keyboard.press("Tab")
         reached.add(page.evaluate("document.activeElement.id"))
     assert {"back", "play", "forth", "scrub", "speed", "clock", "nbytes", "picture", "rank"} <= reached
@@ -219,6 +235,12 @@ def test_two_algorithms_race_on_one_clock(page, gallery):
     page.keyboard.press("End")
     captions = page.locator("figcaption").all_inner_texts()
     assert captions[0].startswith("ring.allreduce: done after") and captions[1].startswith("linear.allreduce: done")
+
+
+def test_a_gallery_without_code_holds_none(tmp_path, gallery):
+    mpitrain("gallery", "site", "-n", "3", "--no-code", cwd=tmp_path)
+    assert "yield Step(" in (gallery / "allreduce-ring.html").read_text()
+    assert [path.name for path in (tmp_path / "site").iterdir() if "yield " in path.read_text()] == []
 
 
 def test_the_overview_has_a_best_algorithm_for_every_case(page, gallery):
