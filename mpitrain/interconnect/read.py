@@ -47,8 +47,8 @@ def read(given: str | Path, option: str = "--network") -> Network:
             content = path.read_bytes()
         except OSError as error:
             raise UsageError(f"{option} {given}: {error.strerror}; expected a TOML file") from None
-    if content.lstrip().startswith(b"{"):
-        with parsing(f"{option} {given}: not TOML", "expected a network, or a calibration", LookupError, TypeError):
+    if content.lstrip().startswith(b"{") or path.suffix == ".json":
+        with parsing(f"{option} {given}: no calibration", "expected one, or a network in TOML", LookupError, TypeError):
             table = dict(read_json(content)["places"][-1]["flat"])  # that of the last `mpitrain calibrate`
     else:
         table = toml(content, f"{option} {given}: not TOML", "expected a network in TOML")

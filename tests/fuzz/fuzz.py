@@ -35,6 +35,7 @@ from mpitrain.cli import main
 from mpitrain.data import load
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
+from mpitrain.measure.costs.file import read_calibrations
 from mpitrain.tuning import Candidate, JobShape, Measured
 from mpitrain.tuning.measured import PlaceTable, as_text, read_tables
 
@@ -257,6 +258,18 @@ def _priced(path: Path) -> None:
     _command("price", "allreduce", "--algorithm", "ring", "--ranks", "5", "--nbytes", "1K", "--network", path)
 
 
+FIRST = Path(__file__).resolve().parents[1] / "released/d70d923"
+"""Files of format 1."""
+
+
+def _first_run(folder: Path) -> None:
+    shutil.copytree(FIRST / "runs/interrupted", folder / "run")
+
+
+def _first_calibration(folder: Path) -> None:
+    shutil.copy(FIRST / "calibration.json", folder / "stranger.json")
+
+
 READERS = {
     "idx": Reader(lambda folder: _idx(folder, bytes), "*", lambda folder: _used("idx", folder)),
     "idx, gzipped": Reader(lambda folder: _idx(folder, packed), "*", lambda folder: _used("idx", folder)),
@@ -292,6 +305,11 @@ READERS = {
         lambda folder: (folder / "stranger").write_text(NETWORK), "*", lambda folder: _priced(folder / "stranger")
     ),
     "resume": Reader(_mlp, "run/**/*.*[lt]*", lambda folder: _command("--resume", folder / "run", "--steps", "3")),
+    "resume, format 1": Reader(_first_run, "run/**/*.*", lambda folder: _command("--resume", folder / "run")),
+    "calibration": Reader(
+        _first_calibration, "*", lambda folder: read_calibrations(folder / "stranger.json", "--predict")
+    ),
+    "calibration as a network": Reader(_first_calibration, "*", lambda folder: _priced(folder / "stranger.json")),
     "autopsy": Reader(_calls, "*", lambda folder: _command("autopsy", folder)),
     "runs": Reader(_mlp, "run/*.*", lambda folder: _command("runs", folder)),
     "report": Reader(_mlp, "run/*.*", lambda folder: _command("report", folder / "run")),
