@@ -5,8 +5,9 @@ import re
 import signal
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Annotated, Any
@@ -171,7 +172,7 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
         meter.begin()
     stand_in(algorithm)
     if torch:
-        instead_of_gloo()
+        program = instead_of_gloo(program, command[0])
     try:
         program()
     except SystemExit as exiting:
@@ -197,16 +198,18 @@ def end_program(number: int, frame: FrameType | None) -> None:
     interrupt(number, frame)
 
 
-def instead_of_gloo() -> None:
+def instead_of_gloo(program: Callable[[], Any], path: str) -> Callable[[], Any]:
+    """Give PyTorch our backend for gloo; return what runs the script."""
     try:
         import mpitrain.torch
     except ModuleNotFoundError as error:
         raise UsageError(f"exec --torch: {error}: install PyTorch first: pip install torch", agreed=True) from error
     mpitrain.torch.instead_of_gloo()
-    if mpitrain.torch.outside.starter() is None:
-        from mpitrain.torch.spawn import spawn_on_ranks
+    if mpitrain.torch.outside.starter() is not None:
+        return program
+    from mpitrain.torch.spawn import run_script
 
-        spawn_on_ranks()
+    return partial(run_script, program, path)
 
 
 def check_environment(error: Exception, command: Sequence[str]) -> None:

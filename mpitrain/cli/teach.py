@@ -159,7 +159,7 @@ def table(found: Sequence[Graded]) -> None:
     from mpitrain.console import Console
 
     rows, files = Table(), Counter(one.student for one in found)
-    names = [one_line(one.student + (f" ({Path(one.file or '').name})" * (files[one.student] > 1))) for one in found]
+    names = [one_line(one.student + f" ({one.file})" * (files[one.student] > 1)) for one in found]
     rows.add_column("student", overflow="fold", min_width=min(max(map(len, names)), 20))
     for task in found[0].marks:
         rows.add_column(f"{task.task}\n({task.most})".replace("_", "_\n"), justify="right", no_wrap=True)

@@ -45,7 +45,6 @@ class Container(Layer):
         for user, owner in self.ties.items():
             self._check_tie(user, owner)
         self._copy_repeated()
-        mark_ties(self)
 
     def _copy_repeated(self) -> None:
         """Replace each layer that is or has an object of an earlier layer by a copy, and tie their parameters."""
@@ -111,7 +110,10 @@ class Container(Layer):
             {**arrays, **{user: arrays[owner] for user, owner in self.ties.items()}} for arrays in (values, gradients)
         )
         for name, layer in self.layers.items():
+            vars(layer).pop("begun_elsewhere", None)  # from another network that the layer was bound in
             layer.bind(_below(name, values), _below(name, gradients), _below(name, running))
+        if self.ties:
+            mark_ties(self)
 
     def backward_weights(self, context: object, dy: Array, accumulate: bool = False) -> None:
         """Goes through the layers once more, since each one's weights want the `dy` that the next one gives."""
@@ -175,9 +177,7 @@ def owners_of(model: Layer) -> dict[str, str]:
 
 def mark_ties(model: Layer) -> None:
     """Make every layer that works on a tied parameter add to its gradient, except the last one in forward order."""
-    if not (owners := owners_of(model)):
-        return
-    later: set[str] = set()
+    owners, later = owners_of(model), set[str]()
     for path, layer in reversed(list(leaves(model))):
         for parameter in reversed(layer.parameters()):
             owner = owners.get(joined(path, parameter.name), joined(path, parameter.name))

@@ -20,7 +20,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.errors import UsageError
-from mpitrain.nn.container import Sequential, check_repeats, joined, leaves, mark_ties
+from mpitrain.nn.container import Sequential, check_repeats, owners_of
 from mpitrain.nn.layer import Buffer, Cut, Layer, Parameter
 
 
@@ -55,12 +55,9 @@ class Layout:
     def of(cls, model: Layer) -> "Layout":
         """The layout of a model: its units in the order in which its backward finishes them, no padding.
 
-        Tells each layer its path and its ties, too. Raises ValueError for one layer that cannot be at two places.
+        Tells each layer its path, too. Raises ValueError for one layer that cannot be at two places.
         """
         check_repeats(model)
-        for _, layer in leaves(model):
-            vars(layer).pop("begun_elsewhere", None)  # from another network that the layer was a part of
-        mark_ties(model)
         model.place("")
         slots, named, offset = [], dict[str, Parameter](), 0
         for unit, parameters in model.units():
@@ -68,7 +65,7 @@ class Layout:
                 slots.append(Slot(parameter.name, offset, parameter.held, unit, parameter.cut))
                 named[parameter.name] = parameter
                 offset = slots[-1].span.stop
-        tied = (joined(path, name) for path, layer in leaves(model) for name in layer.begun_elsewhere)
+        tied = owners_of(model).values()
         return cls(tuple(slots), named, model.buffers(), isinstance(model, Sequential), frozenset(tied))
 
     @property
@@ -161,13 +158,14 @@ class Layout:
         if running is None:
             running = namespace(values).empty(self.buffer_count, np.float32)
             self.initialise_buffers(running)
+        vars(model).pop("begun_elsewhere", None)  # from a network that this one layer was bound in
         model.bind(self.named(values), self.named(gradients), self.named_buffers(running))
 
     def initialise_buffers(self, running: Array) -> None:
         """Fill the buffers' vector with what they start from."""
         views = self.named_buffers(running)
         for name, _, start in self.buffers:
-            views[name][...] = start
+            views[name][...] = namespace(running).asarray(start, running.dtype)
 
     def initialise(self, values: Array, seed: int, start: int = 0) -> None:
         """Fill the vector, or a range of it from `start` on, with starting values, drawn for each parameter by (seed,
@@ -196,6 +194,7 @@ def load_weights(model: Layer, weights: Mapping[str, Array]) -> None:
     layout, values = layout.starting(weights), np.empty(layout.count, np.float32)
     layout.initialise(values, 0)
     layout.bind(model, values, np.empty_like(values))
+    vars(model)["_loaded"] = True  # for a trainer that has this model
 
 
 def _stable_hash(name: str) -> int:

@@ -43,7 +43,7 @@ INSTALLED = ("/site-packages/", "/dist-packages/")
 STATE = (
     *((vars(sys), name) for name in ("argv", "stdin", "stdout", "stderr", "excepthook", "path")),
     *((vars(warnings), name) for name in ("filters", "showwarning", "_showwarnmsg_impl", "onceregistry")),
-    *((vars(logging), name) for name in ("_handlers", "_handlerList", "_logRecordFactory")),
+    *((vars(logging), name) for name in ("_handlers", "_handlerList", "_logRecordFactory", "_warnings_showwarning")),
     (vars(logging.Logger.manager), "_disable"),
 )
 """Where each rank finds something else: a dictionary, and a name in it."""
@@ -205,9 +205,19 @@ class Processes:
         finally:
             lasting = False
             vars(atexit).update(register=register, unregister=unregister)
+            for process in self._all:
+                if process.modules.get("__main__") is not self._outside.modules["__main__"]:  # it has run a script
+                    register(_clear, list(process.modules.values()))
             for process in (self._outside, *self._all):
                 for call, _ in process.exits:
                     register(call.func, *call.args, **call.keywords)
+
+
+def _clear(modules: Sequence[ModuleType]) -> None:
+    """Empty modules, as Python does at its end. Left to the garbage collector, open files would lose their buffers."""
+    for module in modules:
+        for name in reversed([name for name in vars(module) if not name.startswith("__")]):
+            vars(module)[name] = None
 
 
 def own(module: ModuleType) -> bool:

@@ -1,15 +1,16 @@
 """Run a program that was written for mpi4py on virtual ranks, as it is."""
 
 import os
-import runpy
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from threading import get_ident
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any
 
 import mpi4py
@@ -156,7 +157,7 @@ def program_of(command: Sequence[str]) -> tuple[Callable[[], Any], list[str]]:
             raise UsageError("exec -m: expected a module, as in exec --virtual 8 -m package.module")
         _, name, *arguments = command
         sys.path.insert(0, "")
-        return lambda: runpy.run_module(name, run_name="__main__", alter_sys=True), [name, *arguments]
+        return partial(_run_module, name), [name, *arguments]
     script, *arguments = command
     if not Path(script).is_file():
         raise UsageError(f"exec {script}: expected a Python script, found no such file")
@@ -164,9 +165,23 @@ def program_of(command: Sequence[str]) -> tuple[Callable[[], Any], list[str]]:
     sys.path.insert(0, str(path.resolve().parent))
 
     def main() -> None:
-        code = compile(path.read_bytes(), path, "exec", dont_inherit=True)
-        module = sys.modules["__main__"] = ModuleType("__main__")
-        module.__file__ = str(path)
-        exec(code, vars(module))
+        _run_as_main(compile(path.read_bytes(), path, "exec", dont_inherit=True), __file__=str(path))
 
     return main, [script, *arguments]
+
+
+def _run_module(name: str) -> None:
+    """Run a module, or a package's `__main__`, as `python -m` does. `ImportError` if there is none."""
+    spec: Any = find_spec(name)
+    if spec is not None and spec.submodule_search_locations is not None:
+        spec = find_spec(f"{name}.__main__")
+    if spec is None:
+        raise ImportError(f"No module named {name}")
+    sys.argv[0] = spec.origin
+    _run_as_main(spec.loader.get_code(spec.name), __file__=spec.origin, __spec__=spec, __package__=spec.parent)
+
+
+def _run_as_main(code: CodeType, **names: Any) -> None:
+    module = sys.modules["__main__"] = ModuleType("__main__")
+    vars(module).update(names)
+    exec(code, vars(module))

@@ -6,6 +6,7 @@ others. So C libraries and child processes find them, too.
 
 import os
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -14,14 +15,17 @@ from typing import Any
 
 STREAMS = (0, 1, 2)
 
+THREADS = "virtual ranks have threads and folders of their own, but a thread finds any rank's: give it absolute paths"
+
 
 @dataclass
 class System:
-    """One rank's part: its environment, and descriptors of its folder and of its standard streams."""
+    """One rank's part: its environment, descriptors of its folder and of its standard streams, and its umask."""
 
     environment: dict[bytes, bytes]
     folder: int
     streams: dict[int, int]
+    umask: int
 
 
 class Systems:
@@ -34,14 +38,16 @@ class Systems:
         for number in STREAMS:
             with suppress(OSError):  # it may be closed
                 streams[number] = self._kept(os.dup(number))
-        self.now = self.outside = System(environment._data, self._folder(), streams)
+        os.umask(umask := os.umask(0o077))
+        self.now = self.outside = System(environment._data, self._folder(), streams, umask)
         nothing = {0: self._kept(os.open(os.devnull, os.O_RDONLY))} if 0 in streams else {}
         self.of_ranks = [
-            System(dict(self.now.environment), self.now.folder, streams | nothing if rank else dict(streams))
+            System(dict(self.now.environment), self.now.folder, streams | nothing if rank else dict(streams), umask)
             for rank in range(ranks)
         ]
         self._common = len(self._opened)
-        self._dup2, self._fchdir = os.dup2, os.fchdir
+        self._dup2, self._fchdir, self._umask = os.dup2, os.fchdir, os.umask
+        self._threads = threading.active_count()
 
     def _kept(self, descriptor: int) -> int:
         self._opened.append(descriptor)
@@ -68,6 +74,11 @@ class Systems:
                 os.putenv(name, value)
         if entered.folder != left.folder:
             self._fchdir(entered.folder)
+            if threading.active_count() > self._threads:
+                self._threads = sys.maxsize  # once is enough
+                print(f"mpitrain: {THREADS}", file=sys.stderr)
+        if entered.umask != left.umask:
+            self._umask(entered.umask)
         for number, descriptor in entered.streams.items():
             if descriptor != left.streams[number]:
                 if stream := (None, sys.__stdout__, sys.__stderr__)[number]:
@@ -77,8 +88,9 @@ class Systems:
     @contextmanager
     def in_place(self) -> Iterator[None]:
         """Note each change of a rank's folder or streams, while this lasts."""
-        before = {name: getattr(os, name) for name in ("chdir", "fchdir", "dup2")}
+        before = {name: getattr(os, name) for name in ("chdir", "fchdir", "dup2", "umask")}
         vars(os).update(chdir=self._moving(os.chdir), fchdir=self._moving(os.fchdir), dup2=self._redirect)
+        vars(os).update(umask=self._set_umask)
         try:
             yield
         finally:
@@ -95,6 +107,10 @@ class Systems:
             self.now.folder = self._folder()
 
         return move
+
+    def _set_umask(self, mask: int, /) -> int:
+        self.now.umask = mask
+        return self._umask(mask)
 
     def _redirect(self, fd: int, fd2: int, inheritable: bool = True) -> int:
         found = self._dup2(fd, fd2, inheritable)

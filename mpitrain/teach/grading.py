@@ -1,6 +1,7 @@
 """Grading a folder of submissions: every student has a row, also one whose file cannot be marked.
 
-A student is a subfolder, or the first part of a file's name, as in `Ana_my_ring (1).py`.
+A student is a subfolder, or the first part of a file's name, as in `Ana_my_ring (1).py`. Folders that hold
+several students, such as sections or an unpacked download, are looked into.
 """
 
 import os
@@ -18,6 +19,9 @@ from mpitrain.teach.marking import Mark, mark
 
 STEMS = [stem for lesson in LESSONS.values() for stem in (Path(lesson.file).stem, lesson.folder)]
 """How the files of lessons are called; what stands before one is a student's name."""
+
+NOBODYS = (".csv", ".json", ".md")
+"""Files beside the submissions that are no student's: marks, and notes."""
 
 MOST_NAMED = 3
 """Files that a reason names."""
@@ -95,12 +99,23 @@ def files_by_student(folder: Path, ignored: Collection[Path]) -> dict[str, list[
         if not any(part.startswith((".", "__")) for part in path.relative_to(folder).parts)
         and path.resolve() not in left_out
     ]
-    students = {
-        top.name: [path for path in paths if top in path.parents and not path.is_dir()]
-        for top in paths
-        if top.parent == folder and top.is_dir()
+    return _students_in(folder, paths)
+
+
+def _students_in(folder: Path, paths: Sequence[Path]) -> dict[str, list[Path]]:
+    """Return the students of a folder and their files. `paths` are all that lie below it."""
+    below = {
+        top: [path for path in paths if top in path.parents] for top in paths if top.parent == folder and top.is_dir()
     }
-    loose = [path for path in paths if path.parent == folder and not path.is_dir()]
+    groups = {top: _students_in(top, inside) for top, inside in below.items()}
+    of_sections = any(_is_a_class(found, top) for top, found in groups.items())
+    students: dict[str, list[Path]] = {}
+    for top, inside in below.items():
+        if of_sections and groups[top] and not _has_own_exercise(top, inside):
+            students |= {f"{top.name}/" * (len(below) > 1) + name: files for name, files in groups[top].items()}
+        else:
+            students[top.name] = [path for path in inside if not path.is_dir()]
+    loose = [path for path in paths if path.parent == folder and not path.is_dir() and path.suffix not in NOBODYS]
     for path in sorted(loose, key=lambda path: not _lesson(path)):
         before, *rest = re.split("|".join(STEMS), path.name, flags=re.IGNORECASE)
         student = before.rstrip("_- ") if rest else ""
@@ -108,6 +123,22 @@ def files_by_student(folder: Path, ignored: Collection[Path]) -> dict[str, list[
             student = path.stem if path.stem in students else ""
         students.setdefault(student or path.name, []).append(path)
     return students
+
+
+def _is_a_class(students: Mapping[str, Sequence[Path]], folder: Path) -> bool:
+    """Return whether `folder` holds several students: a single one has each lesson once, or in `folder` itself."""
+    working = [files for name, files in students.items() if not name.endswith((".py", ".ipynb")) and _work(files)]
+    lessons = {_lesson(path) for files in working for path in files} - {0}
+    every = [path for files in students.values() for path in files]
+    return len(working) > max(1, len(lessons)) and not _has_own_exercise(folder, every)
+
+
+def _work(files: Sequence[Path]) -> bool:
+    return any(path.suffix in (".py", ".ipynb") for path in files)
+
+
+def _has_own_exercise(folder: Path, paths: Sequence[Path]) -> bool:
+    return any(path.parent == folder and path.name.lower().startswith(tuple(STEMS)) for path in paths)
 
 
 def _lesson(path: Path) -> int:
@@ -119,7 +150,10 @@ def _lesson(path: Path) -> int:
 
 
 def _missing(student: str, paths: Sequence[Path], lesson: int) -> Graded:
-    names = ", ".join([path.name for path in paths[:MOST_NAMED]] + ["..."] * (len(paths) > MOST_NAMED))
+    names = ", ".join(
+        [path.name + " (unreadable)" * (not path.exists()) for path in paths[:MOST_NAMED]]
+        + ["..."] * (len(paths) > MOST_NAMED)
+    )
     notebooks = bool(paths) and all(path.suffix == ".ipynb" for path in paths)
     found = f"only a notebook, {names}" if notebooks else names or "no file"
     reason = f"not marked: expected {LESSONS[lesson].file}, found {found}"

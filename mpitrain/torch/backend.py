@@ -101,9 +101,7 @@ def create(options: Any, _: Any) -> Group:
         check_place(options.group_rank, options.group_size)
         if next(_groups) == 0 or WORLD.size == 1:
             return Group(WORLD, options)
-    with ENGINE.lock, WORKS.blocked():
-        ENGINE.close_unused()
-        world = world_of(ranks, options.group_id)
+    world = world_of(ranks, options.group_id)
     group = Group(world, options)
     weakref.finalize(group, ENGINE.unused.append, world)
     return group
@@ -114,7 +112,10 @@ def world_of(ranks: Sequence[int], name: str) -> MPIWorld:
     everyone = MPI.COMM_WORLD.Get_group()
     members = everyone.Incl(ranks)
     comm = MPI.Intracomm(MPI.COMM_WORLD.Create_group(members, zlib.crc32(name.encode()) % 30_000))
-    world = MPIWorld(comm)
+    comm.Barrier()  # without the engine's lock: a rank may first wait for an operation that ours must move on
+    with ENGINE.lock, WORKS.blocked():
+        ENGINE.close_unused()
+        world = MPIWorld(comm)
     for handle in (comm, members, everyone):
         handle.Free()
     without_library(world)

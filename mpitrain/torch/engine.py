@@ -51,7 +51,8 @@ class Operation(dist.Work):
     ):
         super().__init__()
         self.name, self.peer, self._result = name, peer, result
-        self._limit, self._asked, self.progress = limit, time.monotonic(), progress
+        self._limit, self.progress = limit, progress
+        self._asked = time.monotonic() if peer is None else math.inf  # as gloo, for messages from `wait` on
         self._works: Sequence[Work] = ()
         self._after: After = []
         self._stages: list[Callable[[], Sequence[Work]]] = [partial(begin, self._after)]
@@ -104,6 +105,7 @@ class Operation(dist.Work):
 
     def wait(self, timeout: timedelta = timedelta()) -> bool:
         """0: as long as it takes."""
+        self._asked = min(self._asked, time.monotonic())
         until = time.monotonic() + timeout.total_seconds()
         while timeout and not self.is_completed():
             if time.monotonic() > until:
@@ -215,8 +217,8 @@ class Engine:
             for operation in ended:
                 try:
                     self._ended.submit(operation.complete)
-                except RuntimeError:  # the program is at its end
-                    return
+                except RuntimeError:  # Python starts no more threads: a handler of atexit waits for it
+                    operation.complete()
             looks = 0 if ended else looks + 1
             if not ended:
                 time.sleep(PAUSE if looks < 1000 else 50 * PAUSE)

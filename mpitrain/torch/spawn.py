@@ -1,29 +1,34 @@
 """`torch.multiprocessing.spawn` on the ranks of a job, which are there already.
 
-    before the first spawn   every rank runs the script
-    in a spawn               rank r calls function(r, *arguments), with rank 0's arguments and environment
-    after it                 rank 0 goes on as the parent; the others wait for its next spawn, or for its end
+    rank 0    is the parent: it runs the script, and in each spawn it is child 0, too
+    rank r    waits for rank 0's spawns; for each it imports the script anew, and calls function(r, *arguments)
 
-So what follows the spawn happens once, as it does without MPI. On one node the arguments travel as they would to child
-processes: queues and tensors stay shared.
+So the parent's code runs once. If rank 0 makes a group itself, or ends without a spawn, all ranks run the script after
+all. So they do if its text shows no spawn: one inside a library then turns the other ranks into children. On one node
+the arguments travel as they would to child processes: queues and tensors stay shared.
 """
 
 import io
 import multiprocessing
 import os
 import pickle
+import random
+import re
 import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial, wraps
 from importlib import import_module
 from multiprocessing import context, reduction, resource_sharer
 from multiprocessing import spawn as child_start
-from types import SimpleNamespace
-from typing import Any, NoReturn
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+from typing import Any, NamedTuple, NoReturn
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
@@ -36,12 +41,48 @@ PAUSE = 0.01
 """Seconds between two looks of a rank that waits for the parent, or of the parent that waits for a rank."""
 
 
-def spawn_on_ranks() -> None:
-    """Let `spawn` and `start_processes` use the job's ranks, and refuse ranks that a script starts in other ways."""
-    start = Spawner().start_processes
-    torch.multiprocessing.start_processes = start
-    import_module("torch.multiprocessing.spawn").start_processes = start  # type: ignore[attr-defined]
+def run_script(script: Callable[[], Any], path: str) -> None:
+    """Run the `script` of the file `path`, with the job's ranks in the place of the processes that it spawns."""
+    spawner = Spawner()
+    torch.multiprocessing.start_processes = spawner.start_processes
+    import_module("torch.multiprocessing.spawn").start_processes = spawner.start_processes  # type: ignore[attr-defined]
     _refuse_own_ranks()
+    if _shows_spawn(path):
+        if WORLD.rank == 0:
+            spawner.hold_others()
+        elif spawner.serve():
+            return
+    try:
+        script()
+    finally:
+        if sys.exc_info()[0] in (None, SystemExit):
+            spawner.release_others()
+
+
+def _shows_spawn(path: str) -> bool:
+    text = Path(path).read_text(errors="replace") if os.path.isfile(path) else ""
+    return bool(re.search(r"^[^#\n]*\bspawn\(", text, re.MULTILINE)) and "mpi4py" not in text
+
+
+class Call(NamedTuple):
+    """What a child gets: a function and its arguments, pickled; and the parent's script, unless the child is forked."""
+
+    pickled: bytes
+    script: tuple[str, str | None] | None  # file and package
+
+
+class Order(NamedTuple):
+    """What rank 0 sends for a spawn: the call, and the parent's key, changed variables, folder and `sys.path`."""
+
+    call: Call
+    key: bytes
+    changed: dict[str, str | None]
+    folder: str
+    path: list[str]
+
+
+RUN_SCRIPT, END = "run the script", "end"
+"""The other things that rank 0 sends."""
 
 
 class Spawner:
@@ -50,7 +91,23 @@ class Spawner:
     def __init__(self) -> None:
         self._comm = MPI.Intracomm(MPI.COMM_WORLD).Dup()
         self._environment = dict(os.environ)
-        self._workers_wait = False
+        self._holding = self._spawned = False
+
+    def hold_others(self) -> None:
+        """Note on rank 0 that the others have not begun the script; they do so before it makes a group itself."""
+        self._holding, init = True, dist.init_process_group
+
+        @wraps(init)
+        def init_process_group(*arguments: Any, **keywords: Any) -> None:
+            self.release_others()
+            init(*arguments, **keywords)
+
+        dist.init_process_group = init_process_group
+
+    def release_others(self) -> None:
+        if self._holding and multiprocessing.parent_process() is None:
+            self._holding = False
+            self._tell([RUN_SCRIPT] * WORLD.size)
 
     def start_processes(
         self,
@@ -68,41 +125,43 @@ class Spawner:
                 f'pass nprocs=int(os.environ["WORLD_SIZE"]), or start it with mpitrain run -n {max(nprocs, 1)}'
             )
         if WORLD.rank:
-            self._serve()
-        calls = [_pickled(fn, args) for _ in range(WORLD.size)]  # a shared descriptor can be fetched once
-        changed = {name: value for name, value in os.environ.items() if self._environment.get(name) != value}
-        self._tell([(bytes(multiprocessing.current_process().authkey), changed, os.getcwd(), call) for call in calls])
-        if not self._workers_wait:
-            self._workers_wait = True
-            before_finalize(partial(self._tell, [None] * WORLD.size))
+            self.serve()
+            _end_process()
+        main = sys.modules["__main__"]
+        script = None if start_method == "fork" and not self._holding else (str(main.__file__), main.__package__)
+        calls = [Call(_pickled(fn, args), script) for _ in range(WORLD.size)]  # each has descriptors of its own
+        changed = {name: os.environ.get(name) for name, _ in os.environ.items() ^ self._environment.items()}
+        key = bytes(multiprocessing.current_process().authkey)
+        self._tell([Order(call, key, changed, os.getcwd(), sys.path) for call in calls])
+        if not self._spawned:
+            self._holding, self._spawned = False, True
+            before_finalize(partial(self._tell, [END] * WORLD.size))
         if join:
-            self._run_first(calls[0])
+            with _parent_kept():
+                self._run_first(calls[0])
             return None
         return Started(partial(self._run_first, calls[0]))
 
-    def _tell(self, orders: Sequence[Any]) -> None:
+    def _tell(self, orders: Sequence[Order | str]) -> None:
         for rank in range(1, WORLD.size):
             self._comm.send(orders[rank], rank)
 
-    def _run_first(self, call: bytes) -> None:
+    def _run_first(self, call: Call) -> None:
         _run(call)
         for rank in range(1, WORLD.size):
             self._receive(rank)
 
-    def _serve(self) -> NoReturn:
-        """Make the calls that rank 0 orders, then end the process. The script's handlers are for the parent."""
-        try:
-            while order := self._receive(0):
-                multiprocessing.current_process().authkey, changed, folder, call = order
-                os.environ.update(changed)
-                if os.path.isdir(folder):  # on another node it may be missing
-                    os.chdir(folder)
-                _run(call)
-                self._comm.send(None, 0)
-        except Exception as error:
-            sys.excepthook(type(error), error, error.__traceback__)  # ours ends the job
-            raise SystemExit(1) from error
-        raise SystemExit(0)
+    def serve(self) -> bool:
+        """Make the calls that rank 0 orders. Return True at its end, and False if this rank is to run the script."""
+        while isinstance(order := self._receive(0), Order):
+            multiprocessing.current_process().authkey = order.key
+            _set_environment(self._environment | order.changed)
+            sys.path[:] = order.path
+            if os.path.isdir(order.folder):  # on another node it may be missing
+                os.chdir(order.folder)
+            _run(order.call)
+            self._comm.send(None, 0)
+        return bool(order == END)
 
     def _receive(self, rank: int) -> Any:
         """Return that rank's next message. This may take as long as the script likes: it is no stall."""
@@ -111,16 +170,71 @@ class Spawner:
         return self._comm.recv(source=rank)
 
 
-def _run(call: bytes) -> None:
-    """Call the function, and end its groups, as the end of a child process would."""
-    function, arguments = pickle.loads(call)
+def _set_environment(variables: Mapping[str, str | None]) -> None:
+    for name in [name for name in os.environ if variables.get(name) is None]:
+        del os.environ[name]
+    os.environ.update({name: value for name, value in variables.items() if value is not None})
+
+
+class _InChild(pickle.Unpickler):
+    """Finds what the script defines in the child's own copy of it."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        return super().find_class("__mp_main__" if module == "__main__" else module, name)
+
+
+def _start_anew(path: str, package: str | None) -> None:
+    """Do what a new child does: draw new seeds, and import the script, so that nothing of an earlier call is left."""
+    torch.seed()
+    random.seed()
+    np.random.seed()
+    torch.set_grad_enabled(True)
+    torch.set_default_dtype(torch.float32)
+    child = sys.modules["__mp_main__"] = ModuleType("__mp_main__")
+    child.__file__, child.__package__ = path, package
+    if WORLD.rank:  # where children of its own, such as data loaders, look for the script
+        sys.modules["__main__"] = child
+    exec(compile(Path(path).read_bytes(), path, "exec", dont_inherit=True), vars(child))
+
+
+@contextmanager
+def _parent_kept() -> Iterator[None]:
+    """Restore the settings of this process afterwards: a real child could not have changed them."""
+    environment, seeds = dict(os.environ), (random.getstate(), np.random.get_state())
+    dtype, folder = torch.get_default_dtype(), os.getcwd()
+    with torch.random.fork_rng([]), torch.set_grad_enabled(torch.is_grad_enabled()):
+        yield
+    _set_environment(environment)
+    random.setstate(seeds[0])
+    np.random.set_state(seeds[1])
+    torch.set_default_dtype(dtype)
+    os.chdir(folder)
+
+
+def _run(call: Call) -> None:
+    """Call the function, and end its groups, as the end of a child process would. An exception ends the job."""
     try:
-        function(WORLD.rank, *arguments)
-    except SystemExit as end:
-        if end.code not in (None, 0):
-            raise RuntimeError(f"process {WORLD.rank} terminated with exit code {end.code}") from None
+        if call.script is not None:
+            _start_anew(*call.script)
+        function, arguments = (_InChild if call.script else pickle.Unpickler)(io.BytesIO(call.pickled)).load()
+        try:
+            function(WORLD.rank, *arguments)
+        except SystemExit as end:
+            if end.code not in (None, 0):
+                raise RuntimeError(f"process {WORLD.rank} terminated with exit code {end.code}") from None
+    except Exception as error:  # a parent that caught it would leave the other ranks waiting
+        sys.excepthook(type(error), error, error.__traceback__)
+        raise
     if dist.is_initialized():
         dist.destroy_process_group()
+
+
+def _end_process() -> NoReturn:
+    """End a rank that has become a child in the midst of the script, without the parent's `finally` and `atexit`."""
+    sys.stdout.flush()
+    sys.stderr.flush()
+    MPI.Finalize()
+    os._exit(0)
 
 
 class Started:
@@ -169,6 +283,7 @@ def _refuse_own_ranks() -> None:
     guard, prepare = _Guard(os.getpid()), child_start.get_preparation_data
 
     def refuse(number: int, frame: object) -> None:
+        signal.signal(number, signal.SIG_IGN)  # of the other children
         for child in multiprocessing.active_children():
             child.kill()
         error = UsageError(

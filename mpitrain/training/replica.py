@@ -4,18 +4,21 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.array import Array, to_host
 from mpitrain.data.samples import Inputs
 from mpitrain.device import Device
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Task
-from mpitrain.nn.container import Sequential, leaves
+from mpitrain.nn.container import Sequential, descendants, leaves
 from mpitrain.nn.cost import cost
 from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.loss import Scored, softmax_cross_entropy
 from mpitrain.nn.recompute import recomputed
 from mpitrain.parallel.portion import Portion
+
+BOUND = ("values", "gradients", "running", "begun_elsewhere", "path")
+"""The attributes that a layer gets from the network and the vectors that it works in."""
 
 
 def placed(device: Device, inputs: Inputs, dtype: np.dtype) -> Any:
@@ -70,20 +73,36 @@ class Replica:
     def own(self, whole: Layer) -> None:
         """Note the arrays that the layers are bound to, for `resume`. Layers of the `whole` network that are not in
         this rank's portion refuse to compute from now on."""
-        layers = [layer for _, layer in leaves(self.model) if layer.parameters() or layer.buffers()]
-        self._bound = [(layer, layer.values, layer.gradients, layer.running) for layer in layers]
-        for _, layer in leaves(whole):
-            if layer.parameters() and not any(layer is own for own in layers):
-                layer.values = Guarded({}, [], "this network is cut into parts for the ranks of a mesh")
+        own = [layer for _, layer in descendants(self.model)]
+        others = [layer for _, layer in leaves(whole) if layer.parameters() and not any(layer is one for one in own)]
+        for layer in others:
+            layer.values = Guarded({}, [], "this network is cut into parts for the ranks of a mesh")
+        self._bound = [(layer, {name: getattr(layer, name) for name in BOUND}) for layer in (*own, *others)]
+        self._learning = [(layer, bound) for layer, bound in self._bound if bound["gradients"]]
+        self._whole = whole
+        vars(whole).pop("_loaded", None)
 
     def resume(self) -> None:
         """Bind the layers to this replica again: since its last pass, the program may have bound them to others."""
-        for layer, *arrays in self._bound:
-            layer.values, layer.gradients, layer.running = arrays
+        vars(self._whole).pop("_loaded", None)
+        for layer, bound in self._bound:
+            vars(layer).update(bound)
+
+    def check_loaded(self) -> None:
+        """Raise `UsageError` if `load_weights` has given the network other weights than this replica has."""
+        if "_loaded" not in vars(self._whole):
+            return
+        for layer, bound in self._learning:
+            for name, own in () if isinstance(bound["values"], Guarded) else bound["values"].items():
+                if not np.array_equal(to_host(layer.values[name]).astype(own.dtype), to_host(own), equal_nan=True):
+                    raise UsageError(
+                        "evaluate() uses the trainer's weights, but load_weights has given the network others: to "
+                        "evaluate those, make a Trainer with initial=weights"
+                    )
 
     def check_bound(self) -> None:
         """Raise `UsageError` if the layers were bound to other arrays in the midst of a pass."""
-        if self._bound and self._bound[0][0].gradients is not self._bound[0][2]:
+        if any(layer.gradients is not bound["gradients"] for layer, bound in self._learning[:1]):
             raise UsageError(
                 "two trainers use one network at the same time: expected one for each; on virtual ranks, build the "
                 "network inside the function that each rank runs"

@@ -344,6 +344,7 @@ class Trainer:
         shares = [share(count, rank, self.batches.ranks) for rank in self.batches.group]
         mine, totals = shares[self.portion.group.rank], np.zeros(2)
         with self._consensus(self._statistics_differ):
+            self.replica.check_loaded()
             self.replica.resume()
             for done in range(0, math.ceil(count / self.batches.ranks), at_once):  # alike on all ranks
                 part = slice(*(min(mine.start + at, mine.stop) for at in (done, done + at_once)))

@@ -103,6 +103,8 @@ def test_memory_and_means_of_integers(tmp_path):
     assert found["MiB for the table of 610"] < 100
     assert found["MiB for 30 destroyed groups"] < 12
     assert found["a destroyed group that is still held"] == 3
+    assert found["sparse, beside a new group"] == [[3, 0], [0, 3]]
+    assert (found["a receive that was posted long before"], found["at exit"]) == (7, 3)
     assert found["means"] == {"int64": [1, -1, 2**40 + 1], "uint8": [201], "int8": [-101]}
     assert found["SparseAdam"] == pytest.approx(found["SparseAdam in one process"], abs=1e-5)
 

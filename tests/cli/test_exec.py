@@ -240,6 +240,7 @@ os.chdir(f"{sys.argv[1]}/{rank}")
 os.dup2(os.open("errors", os.O_WRONLY | os.O_CREAT), 2)
 os.environ[f"ONLY_{rank}"] = os.environ["MINE"] = str(rank)
 sys.path.insert(0, f"of rank {rank}")
+os.umask(rank)
 random.seed(rank), np.random.seed(rank)
 logging.config.dictConfig({
     "version": 1, "root": {"level": ["INFO", "WARNING", "DEBUG"][rank], "handlers": ["file"]},
@@ -258,9 +259,11 @@ for level in (logging.INFO, logging.WARNING, logging.ERROR):
 found["random"] = draw(), np.random.randn()
 found["child"] = subprocess.getoutput("echo $MINE-$ONLY_0-$ONLY_1-$ONLY_2; basename $(pwd -P)")
 os.system("echo from the child of $MINE >&2")
-found["input"], found["path"], found["bytes"] = sys.stdin.read(), sys.path[0], os.environb[b"MINE"]
+found["input"], found["path"], found["bytes"] = sys.stdin.readline(), sys.path[0], os.environb[b"MINE"]
 child = multiprocessing.get_context("fork").Process(target=time.sleep, args=(0.01,))
 child.start(), child.join()
+found["umask"] = os.umask(0o22)
+print("never closed", file=(left_open := open("open", "w")))
 found["files"] = {name: open(name).read() for name in ("errors", "root.log", "solver.log")}
 
 def last():
@@ -282,9 +285,10 @@ def test_each_rank_has_what_it_has_under_mpirun(launch, write, tmp_path):
     found = {}
     for name, ranks, before in (("mpirun", 3, ()), ("real", 3, exec_), ("virtual", 0, (*exec_, "--virtual", "3"))):
         job = launch(ranks, *before, tmp_path / "program.py", tmp_path / name, stdin=subprocess.PIPE)
-        _, errors = job.communicate("for rank 0", timeout=120)
+        _, errors = job.communicate("for rank 0\n", timeout=60)
         assert job.returncode == 0, errors
         found[name] = [(tmp_path / name / str(rank) / "found").read_text() for rank in range(3)]
+        assert (tmp_path / name / "2/open").read_text() == "never closed\n"
     assert "'total': 6}, 0, [False, True, False], True)" in found["mpirun"][2]
     assert found["real"] == found["mpirun"]
     assert found["virtual"] == found["mpirun"]

@@ -1,8 +1,11 @@
 """Memory, and what gloo does not answer, as JSON: mpirun -n 3 python torch_limits.py"""
 
+import atexit
 import gc
 import json
 import resource
+import time
+from datetime import timedelta
 from pathlib import Path
 
 import torch
@@ -57,5 +60,25 @@ def hinge(rows, wrap):
 
 found["SparseAdam"] = hinge([rank], torch.nn.parallel.DistributedDataParallel)
 found["SparseAdam in one process"] = hinge([0, 1, 2], lambda table: table)
-if rank == 0:
-    print(json.dumps(found))
+
+time.sleep(0.3 * (rank == 1))  # rank 0 makes a group while its sum has not come to its second step
+work = dist.all_reduce(sparse := torch.eye(2).to_sparse(), async_op=True)
+if rank == 1:
+    work.wait()
+short = dist.new_group(timeout=timedelta(seconds=0.5))
+work.wait()
+found["sparse, beside a new group"] = sparse.to_dense().tolist()
+
+if rank < 2:
+    work = dist.irecv(ones, 1, short) if rank == 0 else None
+    time.sleep(1)
+    dist.send(torch.tensor([7.0]), 0, short) if work is None else work.wait()
+found["a receive that was posted long before"] = ones.item()
+
+
+@atexit.register
+def report():
+    time.sleep(0.1 * rank)
+    dist.all_reduce(last := torch.ones(1))
+    if rank == 0:
+        print(json.dumps(found | {"at exit": last.item()}))

@@ -1,5 +1,6 @@
 """A script that starts its own ranks, as tutorials do, and knows nothing of mpitrain: torch_spawning.py HOW RANKS"""
 
+import atexit
 import os
 import socket
 import sys
@@ -7,6 +8,8 @@ import sys
 import torch
 import torch.distributed as dist
 import torch.multiprocessing as mp
+
+CALLS = []
 
 
 def learn(rank, size, secret, results, shared):
@@ -17,8 +20,9 @@ def learn(rank, size, secret, results, shared):
         range(3), 3, num_workers=1, multiprocessing_context="spawn" if rank else "fork"
     )
     shared[rank] = total.item() + next(iter(loader)).sum()
+    CALLS.append(rank)
     if rank == size - 1:
-        results.put((type(dist.group.WORLD).__name__, dist.get_backend(), os.environ["LESSON"]))
+        results.put((type(dist.group.WORLD).__name__, dist.get_backend(), os.environ.get("LESSON"), CALLS))
 
 
 def fail(rank):
@@ -41,9 +45,11 @@ def main(how, size):
         for child in children:
             child.join()
     else:
+        print("set up")
+        atexit.register(print, "cleaned up")
         mp.spawn(learn, arguments, nprocs=size)
         print(results.get(), (shared - size * secret).tolist())
-        os.environ["LESSON"] = "second"
+        del os.environ["LESSON"]
         started = mp.spawn(learn, arguments, nprocs=size, join=False)
         print(results.get())
         while not started.join():

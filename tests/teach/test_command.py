@@ -8,6 +8,7 @@ import pytest
 
 from mpitrain.cli.teach import teach
 from mpitrain.errors import UsageError
+from mpitrain.teach.grading import files_by_student
 from mpitrain.teach.lessons import LESSONS
 
 COURSE = Path(__file__).parents[2] / "docs/course"
@@ -133,6 +134,22 @@ def test_every_student_has_a_row_with_the_reason(capsys):
     out = capsys.readouterr().out
     for text in ("Cy [late]", "Fay\\x1b[2J\\n:smile:", "[/late] \\x1b[31m", found["Ed"][1]):
         assert text in out
+
+
+@pytest.mark.parametrize(
+    ("files", "students"),
+    [
+        ("hw/Ana/my_ring.py hw/Bo/my_ring.py hw/Cy/3_ring.ipynb README.md", "Ana Bo Cy"),
+        ("hw/Ana_my_ring.py hw/Bo_my_ring.py", "Ana Bo"),
+        ("a/Ana/my_ring.py a/Bo/3_ring.ipynb b/Cy/my_ring.py", "a/Ana a/Bo b/Cy"),
+        ("Ana/3/my_ring.py Ana/6/my_sgd.py Bo/my_ring.py Bo/old/my_ring.py Bo/older/my_ring.py", "Ana Bo"),
+    ],
+)
+def test_students_are_found_in_sections_and_downloads(files, students):
+    for name in files.split():
+        (Path("all") / name).parent.mkdir(parents=True, exist_ok=True)
+        (Path("all") / name).touch()
+    assert list(files_by_student(Path("all"), ())) == students.split()
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,18 @@ import pytest
 from mpitrain import UsageError, init, virtual
 from mpitrain.data import Features
 from mpitrain.models import CLASSES
-from mpitrain.nn import BatchNorm, Call, Layer, Layout, Linear, Residual, Sequential, SyncBatchNorm, load_weights
+from mpitrain.nn import (
+    BatchNorm,
+    Call,
+    Dropout,
+    Layer,
+    Layout,
+    Linear,
+    Residual,
+    Sequential,
+    SyncBatchNorm,
+    load_weights,
+)
 from mpitrain.parallel import ShardedParameters
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.training.trainer import Trainer
@@ -112,3 +123,54 @@ def test_other_faults_are_not_blamed_on_the_data(options):
     with pytest.raises(ValueError, match=r"^a fault of its own$") as raised:
         trainer(**{"model": network()} | options).step()
     assert type(raised.value) is ValueError
+
+
+def signs_trainer(model, world=None, **options):
+    x = np.random.default_rng(0).standard_normal((60, 4)).astype(np.float32)
+    samples = Features("signs", 2, x, (x[:, 0] > 0) * 1, x[:20], (x[:20, 0] > 0) * 1)
+    return Trainer(world or init("solo"), model, CLASSES, samples, lr=0.1, global_batch=20, epochs=9, **options)
+
+
+LOOKS = {
+    "a layout of a part": lambda trainer, part, layer: Layout.of(part),
+    "another network": lambda trainer, part, layer: load_weights(
+        Sequential(a=layer, b=layer), {"a.weight": np.eye(4), "a.bias": np.ones(4)}
+    ),
+    "a part alone": lambda trainer, part, layer: load_weights(part, {"a.weight": np.eye(4), "a.bias": np.ones(4)}),
+}
+
+
+@pytest.mark.parametrize("look", LOOKS)
+def test_to_use_a_part_elsewhere_changes_no_training(look):
+    def losses(between):
+        layer = Linear(4, 4)
+        part = Sequential(a=layer, drop=Dropout(0.2))
+        trainer = signs_trainer(Sequential(part=part, b=layer, c=Linear(4, 2)))
+        return [(between(trainer, part, layer), trainer.step().loss)[1] for _ in range(4)]
+
+    assert losses(LOOKS[look]) == losses(lambda *_: None)
+
+
+@pytest.mark.parametrize("side", ["pipeline", "tensor"])
+def test_gathered_weights_are_refused_once_they_are_stale(side):
+    def program(world):
+        model = Sequential(a=Linear(4, 4), b=Linear(4, 4), c=Linear(4, 2))
+        trainer = signs_trainer(model, world, mesh=Mesh(world, **{side: 2}))
+        load_weights(model, dict(trainer.weights()))
+        trainer.step()
+        with pytest.raises(UsageError, match="cut into parts"):
+            model.forward(np.ones((1, 4), np.float32), Call(False))
+        return True
+
+    assert virtual.run(program, 2).results == [True, True]
+
+
+def test_evaluate_does_not_drop_loaded_weights_in_silence():
+    model = Sequential(a=Linear(4, 2))
+    trainer = signs_trainer(model, average=0.9)
+    trainer.step()
+    load_weights(model, weights := dict(trainer.weights()))
+    trainer.evaluate()
+    load_weights(model, {name: 0 * array for name, array in weights.items()})
+    with pytest.raises(UsageError, match=r"^evaluate\(\) uses the trainer's weights, but load_weights has given"):
+        trainer.evaluate()

@@ -13,10 +13,12 @@ from typing import Any, Literal
 
 import numpy as np
 
+from mpitrain.communicator.arguments import simple
 from mpitrain.communicator.datatypes import convert, packed
 from mpitrain.communicator.methods import KNOWN, NUMBERS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.virtual.fabric import Message as Found
+from mpitrain.engines.virtual.fabric import unlike
 from mpitrain.engines.virtual.rank import Request as Awaited
 from mpitrain.programs.mpi.buffer_errors import OBJECT, at, describe_buffer, is_about_buffers
 from mpitrain.programs.mpi.place import Place, constant_of, here, in_program, noted, place_of, reported, running
@@ -113,7 +115,16 @@ def into(place: Place, buf: Any, post: Post) -> Pending:
         return Pending(place, [post(data)])
     MPI.COMM_SELF.Recv_init(buf).Free()  # an error now, if it makes no sense
     request = post(None)
-    return Pending(place, [request], [lambda: convert([request.array, MPI.PACKED], buf)]).of_buffer(buf)
+
+    def unpack() -> None:
+        room, data = simple(buf, True), request.array
+        if data.nbytes > room.nbytes:  # which Open MPI cuts off in silence in a message to oneself
+            raise MPI.Exception(MPI.ERR_TRUNCATE)
+        if room.form.dtype is not None and room.form.dtype.kind != "V" and unlike(data.dtype, room.form.dtype):
+            raise MPI.Exception(MPI.ERR_TYPE)
+        convert([data, MPI.PACKED], buf)
+
+    return Pending(place, [request], [unpack]).of_buffer(buf)
 
 
 def dumped(value: object) -> np.ndarray:
