@@ -16,6 +16,9 @@ DEVICES = ("cupy", "mpitrain.emulated")
 # Device types of the DLPack standard whose memory the host can address.
 DLPACK_HOST = (1, 3)  # kDLCPU, kDLCUDAHost
 
+WITH_TF32: set[int] = set()
+"""The GPUs whose float32 arrays may be multiplied in TF32: see `Device.allow_tf32`."""
+
 
 def namespace(x: Any) -> ModuleType:
     """The module, numpy, cupy or mpitrain.emulated, whose functions work on `x`.
@@ -65,6 +68,11 @@ def to_host(x: Any) -> np.ndarray:
     From a device this waits for all that `x` depends on.
     """
     return np.asarray(x) if namespace(x) is np else x.get()
+
+
+def assign(target: Array, source: Any) -> None:
+    """Copy numbers of the host, or of the target's own device, into `target`."""
+    target[...] = namespace(target).asarray(source, target.dtype)
 
 
 def _cupy_for(x: Any) -> ModuleType:

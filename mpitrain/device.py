@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.array import WITH_TF32, Array
 from mpitrain.errors import UsageError
 
 NAMES = ("cpu", "cuda", "emulated")
@@ -50,12 +50,11 @@ class Device:
             self.xp.cuda.Device(self.index).synchronize()
 
     def allow_tf32(self) -> None:
-        """From now on this process multiplies float32 matrices by tensor cores, their operands rounded to 10 bits
+        """From now on our layers multiply float32 matrices by tensor cores, their operands rounded to 10 bits
         behind the point, sums in float32. UsageError on a device that has none."""
         if self.name != "cuda" or int(self.xp.cuda.Device(self.index).compute_capability) < TF32:
             raise UsageError(f"precision tf32 needs tensor cores of compute capability 8.0 or later, {self} has none")
-        core = import_module("cupy._core")
-        core.set_compute_type(np.float32, core.COMPUTE_TYPE_TF32)
+        WITH_TF32.add(self.index)
 
     def __str__(self) -> str:
         """Its name, for people."""

@@ -461,6 +461,20 @@ class World:
     def start_recv(self, buffer: Array, peer: int | None = None, tag: int | None = 0) -> Work:
         self._has_no("start_recv")
 
+    orders_messages = False
+    """Whether `start_send_in_order` and `start_recv_in_order` need their order. If not, tags tell messages apart."""
+
+    def start_send_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
+        """Start a message of a program that would not hang if each of these calls, and each collective, blocked.
+
+        Both sides name the same size. Between GPUs such a message can go by NCCL, which has no tags.
+        """
+        return self.start_send(buffer, peer, tag)
+
+    def start_recv_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
+        """Start to receive what `start_send_in_order` sends."""
+        return self.start_recv(buffer, peer, tag)
+
     def probe(self, peer: int | None = None, tag: int | None = None) -> Envelope | None:
         """That of a message that could be received now, None if there is none."""
         self._has_no("probe")
@@ -507,6 +521,12 @@ class World:
     def move_on(self) -> None:
         """Between two parts of a computation: what was started moves on as far as it goes without waiting. Costs next
         to nothing where nothing is under way, or where a thread moves it on by itself."""
+
+    def wait_for_compute(self) -> None:
+        """Return once the device has done all that its current stream was given; works move on meanwhile.
+
+        The host runs ahead of a GPU: without this its clock says nothing of the GPU's work.
+        """
 
     def background(self, function: Callable[[], Any]) -> Work:
         """Run `function` beside the program; the work's result is what it returns."""

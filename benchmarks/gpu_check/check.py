@@ -1,4 +1,4 @@
-"""All that only a GPU can tell, in 8 minutes and one table: python benchmarks/gpu_check
+"""All that only a GPU can tell, in 12 minutes and one table: python benchmarks/gpu_check
 
 For a machine with a GPU and whatever Python it has: NumPy and CuPy are needed; PyTorch, ml_dtypes, and mpi4py with an
 MPI library are used if they are there. It runs from a clone, installed or not, and writes docs/gpu-results.md. Each
@@ -25,8 +25,16 @@ from mpitrain.errors import UsageError  # noqa: E402
 
 HERE = Path(__file__).parent
 PAGE = clone.ROOT / "docs" / "gpu-results.md"
-# Seconds that each may take; 8 minutes in all.
-PARTS = {"machine": 20, "compiling": 90, "parity": 90, "collectives": 115, "bandwidth": 60, "steps": 100}
+# Seconds that each may take; 12 minutes in all.
+PARTS = {
+    "machine": 20,
+    "compiling": 90,
+    "parity": 90,
+    "collectives": 115,
+    "training": 220,
+    "bandwidth": 60,
+    "steps": 100,
+}
 
 
 def main() -> int:

@@ -19,16 +19,22 @@ SECONDS = {1: 25, 2: 30, 4: 40}  # ranks that wait for each other on one GPU may
 
 def rows(device: Device) -> Iterator[Row]:
     """One for each algorithm and number of ranks."""
+    program = (sys.executable, str(Path(__file__).with_name("ranks.py")), device.name)
     for ranks, seconds in SECONDS.items():
-        command, environment = (sys.executable, str(Path(__file__).with_name("ranks.py")), device.name), {}
-        if ranks > 1:
-            try:
-                import mpi4py  # noqa: F401
-
-                found = plan(os.environ, survey(os.environ), ranks, command)
-            except (ImportError, UsageError) as error:
-                yield Row("NCCL", f"ranks: {ranks}", str(error), SKIPPED)
-                continue
-            command, environment = found.command, dict(found.environment)
-        environment = os.environ | environment | {"MPITRAIN_SHARE_GPU": "1"}
+        try:
+            command, environment = on_ranks(ranks, program)
+        except (ImportError, UsageError) as error:
+            yield Row("NCCL", f"ranks: {ranks}", str(error), SKIPPED)
+            continue
         yield from rows_of("NCCL", f"ranks: {ranks}", command, seconds, environment)
+
+
+def on_ranks(ranks: int, program: tuple[str, ...]) -> tuple[tuple[str, ...], dict[str, str]]:
+    """Return the command and the environment that start `program`. Raises if several ranks find no MPI."""
+    environment = os.environ | {"MPITRAIN_SHARE_GPU": "1"}
+    if ranks == 1:
+        return program, environment
+    import mpi4py  # noqa: F401
+
+    found = plan(os.environ, survey(os.environ), ranks, program)
+    return found.command, environment | dict(found.environment)

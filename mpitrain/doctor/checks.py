@@ -189,7 +189,7 @@ def between(report: Report) -> Judgement | None:
     if cupy["nccl"] is not None:
         return OK, f"nccl: NCCL {_version(cupy['nccl'])}; {mpi}"
     missing = f"CuPy finds no NCCL ({short(cupy['nccl_fault'])})"
-    mend = 'pip install "nvidia-nccl-cu13", or the package for your CUDA version'
+    mend = 'pip install "mpitrain[cuda]", or "mpitrain[cuda12]" for CUDA 12'
     return NOTE, f"{'staged, through the host' if obstacle else 'cuda_aware'}: {missing}; {mpi}", mend
 
 

@@ -36,8 +36,8 @@ names = {runtime.getDeviceProperties(number)["name"].decode() for number in rang
 assert float(cupy.ones(3).sum()) == 3
 facts = {"count": count, "names": sorted(names), "version": cupy.__version__, "nccl": None, "nccl_fault": ""}
 try:
-    from cupy.cuda import nccl
-    facts["nccl"] = nccl.get_version()
+    from mpitrain.engines.devices.nccl import bindings
+    facts["nccl"] = bindings().get_version()
 except (ImportError, RuntimeError) as error:
     facts["nccl_fault"] = str(error)
 print(json.dumps(facts))

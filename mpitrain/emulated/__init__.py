@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.emulated import capture, cuda, lacking
+from mpitrain.emulated import blas, capture, cuda, lacking
 from mpitrain.emulated import ndarray as _array
 from mpitrain.emulated.module import LaunchError, RawModule, thread_order
 from mpitrain.emulated.ndarray import call, get_default_memory_pool, ndarray
@@ -22,6 +22,7 @@ __all__ = [
     "asarray",
     "ascontiguousarray",
     "asnumpy",
+    "blas",
     "cuda",
     "empty",
     "empty_like",

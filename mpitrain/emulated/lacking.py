@@ -32,3 +32,18 @@ _OF_UFUNCS = ("initial", "order", "subok", "where")
 def keywords(name: str) -> tuple[str, ...]:
     """What CuPy's function, method or ufunc of this name does not take, though NumPy's does."""
     return _OF_UFUNCS if isinstance(getattr(np, name, None), np.ufunc) else _KEYWORDS.get(name, ())
+
+
+BY_CUBLAS = frozenset(("dot", "inner", "matmul", "tensordot"))
+"""What CuPy refuses while a graph is recorded."""
+
+_SORTING = frozenset(("argpartition", "argsort", "median", "partition", "sort"))
+
+
+def check_types(name: str, arguments: tuple[object, ...]) -> None:
+    """Raise what CuPy raises where its function of this name lacks bfloat16: for stacks of matrices, and to sort."""
+    narrow = [one for one in arguments if isinstance(one, np.ndarray) and one.dtype.name == "bfloat16"]
+    if name == "matmul" and any(array.ndim > 2 for array in narrow):
+        raise TypeError("data type 'E' not understood")
+    if name in _SORTING and narrow:
+        raise NotImplementedError("Sorting arrays with dtype 'bfloat16' is not supported")

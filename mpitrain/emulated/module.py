@@ -6,6 +6,7 @@ pointer points to, and a scalar must be a NumPy scalar of exactly the parameter'
 
 import contextlib
 import ctypes
+import re
 import threading
 from collections.abc import Iterator, Sequence
 from functools import cached_property, partial
@@ -20,7 +21,8 @@ from mpitrain.emulated.ndarray import ndarray
 THREADS = 1024  # in a block
 GRID = (2**31 - 1, 65535, 65535)  # blocks
 BLOCK = (1024, 1024, 64)
-SHARED = 48 << 10  # bytes a block has unless a kernel asks for more
+SHARED = 48 << 10  # bytes a block has unless a kernel asks for more, its static ones included
+STATIC = 1 << 10  # bytes that count as a kernel's static ones, if its source has any: g++ does not tell
 MOST_SHARED = 227 << 10  # bytes; of an H100, the most that any GPU so far gives
 
 _order = threading.local()
@@ -46,6 +48,7 @@ class RawModule:
 
     def __init__(self, *, code: str, options: Sequence[str] = ()):
         self.code, self.options = code, tuple(options)
+        self._static = STATIC if re.search(r"^\s*__shared__", code, re.MULTILINE) else 0
         self._lock = threading.Lock()  # the block that runs keeps its state in the library
 
     @cached_property
@@ -63,14 +66,14 @@ class RawModule:
         except AttributeError:
             raise LaunchError(f"CUDA_ERROR_NOT_FOUND: named symbol not found: {name}") from None
         launcher.restype = signature.restype = ctypes.c_char_p
-        return Function(name, launcher, signature().decode().split(), self._lock)
+        return Function(name, launcher, signature().decode().split(), self._lock, self._static)
 
 
 class Function:
     """One kernel. Called as CuPy's: `function(grid, block, args, shared_mem=bytes)`."""
 
-    def __init__(self, name: str, launcher: Any, signature: list[str], lock: threading.Lock):
-        self.name, self.max_dynamic_shared_size_bytes = name, SHARED
+    def __init__(self, name: str, launcher: Any, signature: list[str], lock: threading.Lock, static: int):
+        self.name, self.max_dynamic_shared_size_bytes = name, SHARED - static
         self._launcher, self._signature, self._lock = launcher, signature, lock
 
     def __call__(self, grid: Sequence[int], block: Sequence[int], args: Sequence[Any], *, shared_mem: int = 0) -> None:

@@ -108,6 +108,8 @@ class ndarray(NDArrayOperatorsMixin):
     @classmethod
     def _of(cls, host: np.ndarray[Any, Any]) -> "ndarray":
         """Over the same memory."""
+        if host.size and not host.flags.aligned:
+            raise RuntimeError(f"cudaErrorMisalignedAddress: a view of {host.dtype} that begins between two of them")
         array = cls.__new__(cls)
         array._host = host
         count(host)
@@ -222,6 +224,7 @@ class ndarray(NDArrayOperatorsMixin):
 
     def sort(self, axis: int = -1, kind: Any = None) -> None:
         """In place."""
+        lacking.check_types("sort", (self._host,))
         self._host.sort(axis, kind)
         capture.record(lambda: self._host.sort(axis, kind))
 
@@ -305,6 +308,9 @@ def call(function: Callable[..., Any], name: str, args: tuple[Any, ...], options
     given = options.get("out")
     out = given[0] if isinstance(given, tuple) and len(given) == 1 else given
     host_args = tuple(map(unwrap, args))
+    lacking.check_types(name, host_args)
+    if name in lacking.BY_CUBLAS and capture.is_recording():
+        raise NotImplementedError("calling cuBLAS API during stream capture is currently unsupported")
     host_options = {option: unwrap(value) for option, value in options.items()}
     wide = name in SUMS and any(_narrow(arg) for arg in host_args)
 

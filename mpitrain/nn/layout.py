@@ -5,7 +5,8 @@
 
 Parameters lie back to back in the order in which the backward pass finishes them, so what is ready to be sent is always
 a prefix of the gradient vector, and a bucket is a slice: nothing is ever packed. The same slot table serves optimisers,
-shards and checkpoints. What layers keep without learning it (running statistics) lies in a vector of its own, float32.
+shards and checkpoints. On a device, zeros may lie between them (`aligned`). What layers keep without learning it
+(running statistics) lies in a vector of its own, float32.
 """
 
 import hashlib
@@ -18,10 +19,13 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.array import Array, assign, namespace
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Sequential, check_repeats, owners_of
 from mpitrain.nn.layer import Buffer, Cut, Layer, Parameter
+
+ON_DEVICES = 8
+"""The alignment there: kernels read 16 bytes at a time, which are 8 numbers of a half type."""
 
 
 class Slot(NamedTuple):
@@ -50,6 +54,7 @@ class Layout:
     buffers: tuple[Buffer, ...] = ()
     in_turn: bool = False
     tied: frozenset[str] = frozenset()
+    alignment: int = 1  # every parameter begins at a multiple of so many elements
 
     @classmethod
     def of(cls, model: Layer) -> "Layout":
@@ -71,7 +76,41 @@ class Layout:
     @property
     def count(self) -> int:
         """Elements in a vector of this layout."""
-        return self.slots[-1].span.stop if self.slots else 0
+        return self._end(self.slots[-1]) if self.slots else 0
+
+    def _end(self, slot: Slot) -> int:
+        """Return where the next parameter begins."""
+        return -(-slot.span.stop // self.alignment) * self.alignment
+
+    def aligned(self, alignment: int) -> "Layout":
+        """Return this layout with zeros after each parameter, up to a multiple of `alignment` elements."""
+        slots, offset = [], 0
+        for slot in self.slots:
+            slots.append(slot._replace(offset=offset))
+            offset += -(-math.prod(slot.shape) // alignment) * alignment
+        return replace(self, slots=tuple(slots), alignment=alignment)
+
+    @cached_property
+    def size(self) -> int:
+        """Elements of all parameters: `count` without the padding."""
+        return sum(math.prod(slot.shape) for slot in self.slots)
+
+    @property
+    def padding(self) -> list[slice]:
+        """The ranges of a vector that belong to no parameter."""
+        return [slice(slot.span.stop, self._end(slot)) for slot in self.slots if slot.span.stop % self.alignment]
+
+    def position(self, element: int) -> int:
+        """Return where an element lies in a vector, of those that are counted without the padding."""
+        for slot in self.slots:
+            if element < math.prod(slot.shape):
+                return slot.offset + element
+            element -= math.prod(slot.shape)
+        return self.count
+
+    def clear_padding(self, vector: Array) -> None:
+        for span in self.padding:
+            vector[span][...] = 0
 
     @cached_property
     def units(self) -> dict[str, slice]:
@@ -79,7 +118,7 @@ class Layout:
         units: dict[str, slice] = {}
         for slot in self.slots:
             start = units[slot.unit].start if slot.unit in units else slot.offset
-            units[slot.unit] = slice(start, slot.span.stop)
+            units[slot.unit] = slice(start, self._end(slot))
         return units
 
     @cached_property
@@ -105,7 +144,14 @@ class Layout:
         return {slot.name: slot.shape for slot in self.slots} | {buffer.name: buffer.shape for buffer in self.buffers}
 
     def named(self, vector: Array) -> dict[str, Array]:
-        """Views of a flat vector by parameter name. Raises ValueError if the vector is not one of `count` elements."""
+        """Views of a flat vector by parameter name. Raises ValueError if the vector is not one of `count` elements.
+
+        A vector of a device may be one of the trainer's, which are padded.
+        """
+        if vector.shape != (self.count,) and self.alignment == 1 and namespace(vector) is not np:
+            padded = self.aligned(ON_DEVICES)
+            if vector.shape == (padded.count,):
+                return padded.named(vector)
         if vector.shape != (self.count,):
             raise ValueError(f"a vector of this layout has shape {(self.count,)}, found {vector.shape}")
         return {slot.name: vector[slot.span].reshape(slot.shape) for slot in self.slots}
@@ -165,7 +211,7 @@ class Layout:
         """Fill the buffers' vector with what they start from."""
         views = self.named_buffers(running)
         for name, _, start in self.buffers:
-            views[name][...] = namespace(running).asarray(start, running.dtype)
+            assign(views[name], start)
 
     def initialise(self, values: Array, seed: int, start: int = 0) -> None:
         """Fill the vector, or a range of it from `start` on, with starting values, drawn for each parameter by (seed,
@@ -182,6 +228,8 @@ class Layout:
                 whole = parameter.initialise(generator, parameter.shape)
                 part = whole if parameter.cut is None else parameter.cut.of(whole)
                 values[slot.offset - start : slot.span.stop - start] = xp.asarray(part).ravel()
+                if slot.span.stop % self.alignment:
+                    values[slot.span.stop - start : self._end(slot) - start] = 0
 
 
 def load_weights(model: Layer, weights: Mapping[str, Array]) -> None:

@@ -53,7 +53,6 @@ def _expand(text: str, name: str, seen: set[str]) -> str:
 THREADS = 256  # of a block, where a kernel has no reason for another number
 PACK = 16  # bytes that a thread reads or writes at a time, where they lie on such a boundary
 RESIDENT = 2048  # threads that a multiprocessor holds at once
-SHARED = 48 << 10  # bytes of shared memory that a block may have without asking
 
 NULL = np.uint64(0)  # instead of an array: no address
 
@@ -66,6 +65,9 @@ ROUNDED = "// Rounds after each operation: --fmad=false"
 def options(file: str) -> tuple[str, ...]:
     """NVRTC's options for a file of `kernels/`."""
     return (*OPTIONS, "--fmad=false") if ROUNDED in source(file).splitlines() else OPTIONS
+
+
+_granted: dict[Any, int] = {}  # by kernel: dynamic shared memory that it may have; to ask the driver takes time
 
 
 def launch(
@@ -88,8 +90,10 @@ def launch(
     if 0 in grid:
         return
     function = _function(xp, file, name)
-    if shared_bytes > SHARED and shared_bytes > function.max_dynamic_shared_size_bytes:  # asks the driver each time
-        function.max_dynamic_shared_size_bytes = shared_bytes
+    if shared_bytes > _granted.get(function, 0):
+        if shared_bytes > function.max_dynamic_shared_size_bytes:  # at first 48 KiB, less the kernel's static memory
+            function.max_dynamic_shared_size_bytes = shared_bytes
+        _granted[function] = shared_bytes
     with next(argument for argument in args if isinstance(argument, xp.ndarray)).device:
         function(grid, block, args, shared_mem=shared_bytes)
 

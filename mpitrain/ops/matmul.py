@@ -15,6 +15,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
+from mpitrain.ops import cublas
 from mpitrain.ops.bias_activation import activation_number, bias_activation
 from mpitrain.ops.cast import copy_rounded, is_half, wide_type, widened
 from mpitrain.ops.launch import THREADS, blocks, in_packs, launch, units_of
@@ -38,7 +39,9 @@ def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducibl
     rounds after each operation. That of BLAS depends on the processor and the number of threads.
     """
     xp = namespace(out)
-    if xp is np and not accumulate and _has_few_rows(a, b):
+    if xp is not np:
+        cublas.product(a, b, out, accumulate)
+    elif not accumulate and _has_few_rows(a, b):
         out[...] = matmul(b.T, a.T, empty(out.shape[::-1], out.dtype), False, reproducible).T
     elif kernels := _compiled_for(a, b, out):
         if _has_one_row_or_column(a, b) and not reproducible:
@@ -46,11 +49,11 @@ def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducibl
         else:
             kernels.matmul(*_as_stacks(a, b, out), None, None, 0, bool(accumulate), reproducible)
     elif accumulate:
-        out += matmul(a, b, empty(out.shape, out.dtype, xp))
-    elif xp is np and is_half(out.dtype):
+        out += matmul(a, b, empty(out.shape, out.dtype))
+    elif is_half(out.dtype):
         copy_rounded(matmul(widened(a), widened(b), empty(out.shape, np.float32)), out)
     else:
-        xp.matmul(a, b, out=out)
+        np.matmul(a, b, out=out)
     return out
 
 

@@ -14,13 +14,15 @@ from math import prod
 
 import numpy as np
 
-from mpitrain.array import Array
-from mpitrain.engines.agreement import rows
+from mpitrain.array import Array, assign, namespace, to_host
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.compress import Quantised, Signs, dequantise, pack_signs, quantise, top_k, unpack_signs
 from mpitrain.ops.dropout import philox_key
 from mpitrain.ops.matmul import matmul, reproducible_product
 from mpitrain.world import World
+
+ROW = 4
+"""Bytes of which each rank's message is a multiple: a GPU reads a float32 only at such an address."""
 
 
 class Compressor:
@@ -45,9 +47,11 @@ class Compressor:
         """The mean of what all ranks send; what this one does not send stays in `vector`. Collective."""
         packed = self.pack(vector)
         self.add(packed, vector, -1.0)
-        mean = np.zeros_like(vector)
-        for sent in rows(world, packed):
-            self.add(sent, mean, 1 / world.size)
+        mean, length = np.zeros_like(vector), -(-packed.size // ROW) * ROW
+        table = namespace(vector).zeros((world.size, length), np.uint8)
+        table[world.rank, : packed.size] = packed
+        for sent in world.allgather(table):
+            self.add(sent[: packed.size], mean, 1 / world.size)
         return mean
 
     def nbytes(self, ranks: int) -> float:
@@ -93,7 +97,7 @@ class TopK(Compressor):
 
     def __init__(self, layout: Layout, rank: int, share: float = 0.01):
         super().__init__(layout, rank)
-        self.kept = max(1, round(share * layout.count))
+        self.kept = max(1, round(share * layout.size))
 
     def pack(self, vector: Array) -> Array:
         places, numbers = top_k(vector, self.kept)
@@ -203,10 +207,10 @@ class PowerSGD(Compressor):
     def mean(self, world: World, vector: Array) -> Array:
         """What this rank sends is as much as all: the error is what the mean lacks. Valid until the next call."""
         lefts, rights = self._factors(vector, lambda factor: world.allreduce(factor, "mean"))
-        mean = self._mean = np.empty_like(vector) if self._mean is None else self._mean
+        mean = self._mean = np.zeros_like(vector) if self._mean is None else self._mean
         for (span, shape), left, right in zip(self.matrices, self._cut(lefts, 0), self._cut(rights, 1), strict=True):
             product, rest = mean[span].reshape(shape), vector[span].reshape(shape)
-            rows = max(1, TILE // shape[1])  # so many at a time stay in the cache
+            rows = max(1, TILE // shape[1]) if namespace(vector) is np else shape[0]  # so many stay in a CPU's cache
             for start in range(0, shape[0], rows):
                 part = slice(start, start + rows)
                 matmul(left[part], right.T, product[part], reproducible=True)
@@ -222,13 +226,14 @@ class PowerSGD(Compressor):
 
     def _factors(self, vector: Array, combined: Callable[[Array], Array]) -> tuple[Array, Array]:
         """All left ones, with what is no matrix behind them, and all right ones."""
+        self.rights = namespace(vector).asarray(self.rights)
         pairs = [vector[span].reshape(shape) for span, shape in self.matrices]
         lefts = [
             reproducible_product(matrix, right) for matrix, right in zip(pairs, self._cut(self.rights, 1), strict=True)
         ]
         flat = combined(np.concatenate([*(left.ravel() for left in lefts), *(vector[span] for span in self.others)]))
         for left in self._cut(flat, 0):
-            left[...] = orthonormal(left)
+            assign(left, orthonormal(to_host(left)))
         rights = [reproducible_product(matrix.T, left) for matrix, left in zip(pairs, self._cut(flat, 0), strict=True)]
         self.rights = combined(np.concatenate([right.ravel() for right in rights]) if rights else self.rights)
         return flat, self.rights

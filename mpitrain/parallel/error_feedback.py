@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.array import Array, assign, namespace
 from mpitrain.engines.cores import check_same_products
 from mpitrain.parallel.compressors import Compressor, PowerSGD
 from mpitrain.world import World
@@ -19,7 +19,7 @@ class Feedback:
 
     def __init__(self, world: World, compressor: Compressor, like: Array):
         """Collective."""
-        if isinstance(compressor, PowerSGD):
+        if isinstance(compressor, PowerSGD) and namespace(like) is np:
             check_same_products(world, "--compress powersgd")
         self.world, self.compressor = world, compressor
         self.error = np.zeros_like(like)
@@ -36,4 +36,4 @@ class Feedback:
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         for name, array in self.state().items():
-            array[...] = state[name]
+            assign(array, state[name])

@@ -7,6 +7,7 @@
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -18,9 +19,10 @@ from mpitrain.nn.container import Identity, Sequential
 from mpitrain.nn.cost import try_forward
 from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter
 from mpitrain.nn.loss import Scored
-from mpitrain.parallel.pipeline_schedules import Action, Backward, BackwardInput, Forward, Schedule, Weights
+from mpitrain.parallel.pipeline_schedules import Action, Backward, BackwardInput, Entry, Forward, Schedule, Weights
+from mpitrain.parallel.pipeline_timeline import arrivals
 from mpitrain.parallel.tensor import Columns, Rows
-from mpitrain.world import Work, World
+from mpitrain.world import Event, Work, World
 
 TYPES = ("float32", "float64", "float16", "bfloat16", "int64", "int32", "uint8")
 """Of what goes from stage to stage."""
@@ -132,6 +134,7 @@ class Stage:
         self.goes: list[Shape | None] = [None] * len(parts)
         self.splits = world.size > 1 and any(isinstance(a, BackwardInput) for a in schedule(0, world.size, world.size))
         self.waits: list[tuple[float, float]] = []  # for others: from when to when
+        self.awaited: list[Event] = []  # messages for which a device has waited
 
     def place(self, part: int) -> int:
         """Of one of its parts among all of the network."""
@@ -165,16 +168,16 @@ class Stage:
 
         `forward_done` is called with these sums after the last forward; None: there is no backward.
         """
-        if forward_done is None:
-            program: list[Action] = [
-                Forward(number, part) for part in range(len(self.parts)) for number in range(len(loads))
-            ]
-        else:
-            program = list(self.schedule(self.world.rank, self.world.size, len(loads)))
+        schedule = self.schedule if forward_done is not None else _forwards(len(self.parts))
+        program = list(schedule(self.world.rank, self.world.size, len(loads)))
+        if self.world.orders_messages:
+            expected = arrivals(Entry(schedule, len(self.parts)), self.world.size, len(loads), self.world.rank)
+        else:  # what the next action needs can come while this one is computed
+            expected = tuple(tuple(program[number : number + 2]) for number in range(len(program)))
         last = max((number for number, action in enumerate(program) if isinstance(action, Forward)), default=-1)
         under_way = Pass(self, loads)
         for number, action in enumerate(program):
-            for near in program[number : number + 2]:  # what the next one needs can come while this one is computed
+            for near in expected[number]:
                 under_way.expect(near)
             if isinstance(action, Forward):
                 under_way.forward(action)
@@ -185,6 +188,12 @@ class Stage:
             if number == last and forward_done is not None:
                 forward_done(under_way.loss_sum, under_way.score_sum)
         return under_way.ended()
+
+
+@cache
+def _forwards(parts: int) -> Schedule:
+    """Return the schedule of a pass without a backward."""
+    return lambda stage, stages, count: (Forward(number, part) for part in range(parts) for number in range(count))
 
 
 class Pass:
@@ -244,7 +253,7 @@ class Pass:
         room = stage.empty((self.loads[action.microbatch].samples, *shape.sizes), shape.dtype)
         peer = (self.world.rank + (-1 if forward else 1)) % self.world.size
         tag = self._tag(place, action.microbatch, not forward)
-        self._arriving[_key(action)] = self.world.start_recv(room, peer, tag)
+        self._arriving[_key(action)] = self.world.start_recv_in_order(room, peer, tag)
 
     def ended(self) -> tuple[Any, Any]:
         """Once all that was sent has arrived: the sums of loss and score."""
@@ -258,14 +267,17 @@ class Pass:
     def _wait(self, work: Work) -> Array:
         entered = self.world.now()
         result = work.wait()
-        self.stage.waits.append((entered, self.world.now()))
+        if work.event is None:
+            self.stage.waits.append((entered, self.world.now()))
+        else:  # the device waits, and the host hears later for how long
+            self.stage.awaited.append(work.event)
         return result
 
     def _send(self, array: Array, place: int, microbatch: int, back: int) -> None:
         """To the stage that has this place in the row."""
         self._sent = [work for work in self._sent if not work.test()]  # which keep their arrays
         peer = place % self.world.size
-        self._sent.append(self.world.start_send(array, peer, self._tag(place, microbatch, back)))
+        self._sent.append(self.world.start_send_in_order(array, peer, self._tag(place, microbatch, back)))
 
     def _tag(self, place: int, microbatch: int, back: int) -> int:
         return (microbatch * (self.stage.last + 1) + place) * 2 + back

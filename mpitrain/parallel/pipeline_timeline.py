@@ -1,6 +1,7 @@
 """What a pipeline's schedule takes, and how it looks: every action begins as soon as it can."""
 
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from typing import NamedTuple
 
 from mpitrain.errors import Deadlock
@@ -73,6 +74,27 @@ def _needed(action: Action, stage: int, stages: int, parts: int) -> Needed | Non
         return False, action.microbatch, place
     last = place == stages * parts - 1
     return (True, action.microbatch, place) if last else (False, action.microbatch, place + 1)
+
+
+@lru_cache(maxsize=16)
+def arrivals(entry: Entry, stages: int, microbatches: int, own: int) -> tuple[tuple[Action, ...], ...]:
+    """Return, for each action of stage `own`, the actions whose inputs it starts to receive just before.
+
+    All messages of a pass are put into one order, by when their senders end in the timeline. If every stage starts its
+    sends and receives in that order, no two wait for each other, even if each call blocks, as NCCL's do in a stream.
+    """
+    found = sorted(timeline(entry, stages, microbatches), key=lambda timed: (timed.ended, timed.stage))
+    program = [timed.action for timed in found if timed.stage == own]
+    waiting = {_needed(one, own, stages, entry.parts): one for one in program if not isinstance(one, Weights)}
+    before, sent = list[tuple[Action, ...]](), list[Action]()
+    for stage, action, _, _ in found:
+        made = isinstance(action, Forward), action.microbatch, action.part * stages + stage
+        if stage == own:
+            before.append(tuple(sent))
+            sent.clear()
+        elif not isinstance(action, Weights) and made in waiting:
+            sent.append(waiting[made])
+    return tuple(before)
 
 
 def bubble(found: Sequence[Timed]) -> float:

@@ -85,6 +85,8 @@ class Portion:
 
     def waits(self) -> list[tuple[float, float]]:
         """From when to when this rank has waited for others of the same network since the last call."""
+        while self.stage.awaited:
+            self._heard(self.stage.awaited.pop())
         found, self.stage.waits = self.stage.waits, []
         return found
 
@@ -121,7 +123,7 @@ class Portion:
         spans = defaultdict(lambda: slice(0), {slot.name: slot.span for slot in self.layout.slots})
         for slot in self.whole.slots:
             if self.owners is None:
-                yield slot.name, of(slot.span).reshape(slot.shape)
+                yield slot.name, of(spans[slot.name]).reshape(slot.shape)
             else:
                 yield slot.name, self.owners.parameter(slot.name, partial(of, spans[slot.name]), own)
 

@@ -173,7 +173,6 @@ def check(config: "Config") -> None:
             _demand(config, "device", f"cpu with --strategy {config.strategy}", "cpu")
     if config.compress is not None:
         _demand(config, "precision", "fp32 with --compress", "fp32")
-        _demand(config, "device", "cpu with --compress", "cpu")
     if config._stages == 1:
         _demand(config, "pipeline", "--mesh pipeline=2 or more with it", "1f1b")
     else:

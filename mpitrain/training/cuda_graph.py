@@ -53,12 +53,15 @@ class GraphedPass:
 
     def _record(self, inputs: Any, targets: np.ndarray, scale: float) -> "Recorded":
         xp, before = self.device.xp, self.moved.copy()
+        self._stream.wait_event(xp.cuda.get_current_stream().record())  # the last update, and that copy
         with xp.cuda.using_allocator(self._pool.malloc), self._stream:
             batch = self._placed(inputs), self._placed(targets)
             self.compute(*batch, scale)  # so that the pool has all the memory: none can be had while recording
             self._stream.begin_capture()
-            sums = self.compute(*batch, scale)
-            graph = self._stream.end_capture()
+            try:
+                sums = self.compute(*batch, scale)
+            finally:
+                graph = self._stream.end_capture()
         self._stream.synchronize()
         self.moved[...] = before
         return Recorded(graph, batch, sums)

@@ -56,6 +56,7 @@ class Replica:
         """Backward writes to this vector of the layout. `inputs` are some on which to count what a pass costs.
         Collective."""
         self.layout.bind(self.model, self.values, gradients, self.buffers)
+        self.layout.clear_padding(gradients)
         stage, ranks, comes = self.portion.stage, self.portion.group.size, [self.place(inputs)]
         if stage.world.size > 1:
             comes = stage.learn_shapes(comes[0], Call(False, forgetting=True, counts=(1,) * ranks))

@@ -21,6 +21,7 @@ from mpitrain.nn.batch_norm import BatchNorm
 from mpitrain.nn.container import leaves
 from mpitrain.nn.cost import InputMismatch
 from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layout import ON_DEVICES
 from mpitrain.optim import SGD, Optimiser
 from mpitrain.parallel.gradients import Gradients
 from mpitrain.parallel.mesh import Mesh
@@ -162,11 +163,13 @@ class Trainer:
                 agreed(world, lambda: self.portion.whole.check(initial, "initial"))
                 self.portion.layout = self.portion.layout.starting(initial)
             self.task, self.layout = task, self.portion.layout
+            if not self.device.on_host and _is_built_in(strategy):
+                self.portion.layout = self.layout.aligned(ON_DEVICES)
             updating = partial(
                 Update, world=others, portion=self.portion, optimiser=optimiser, decays=decays, clip=clip,
                 average=average, scaled=kind.scaled,
             )  # fmt: skip
-            self.strategy = strategy(others, self.layout, updating, seed=seed, dtype=kind.dtype)
+            self.strategy = strategy(others, self.portion.layout, updating, seed=seed, dtype=kind.dtype)
             self.replica = Replica(self.portion, task, self.strategy.values, self.device)
             self.replica.bind(self.strategy.gradients, sample)
             if recompute:
@@ -222,6 +225,7 @@ class Trainer:
         self.replica.resume()
         own_loss_sum = self._pass(scale) if self.graphed is None else self._pass_by_graph(self.graphed, scale)
         self.replica.check_bound()
+        self.world.wait_for_compute()  # what comes after this is the exchange
         if self.slowdown > 1:
             self.world.sleep((self.slowdown - 1) * (self.world.now() - begun))
         lr, skipping = self.lr(self.done), self.update.loss_scale is not None
@@ -432,7 +436,7 @@ class Trainer:
             if array.shape != self.strategy.masters.shape:
                 found |= {name: np.array(to_host(array))} if numbers else {}
                 continue
-            for parameter, piece in pieces(to_host(array), self.layout, self.strategy.part):
+            for parameter, piece in pieces(to_host(array), self.portion.layout, self.strategy.part):
                 if first is None or first[parameter]:
                     whole = piece.array.size == math.prod(piece.shape)
                     found[f"{name}/{parameter}"] = piece.array.reshape(piece.shape) if whole else piece
@@ -498,8 +502,8 @@ class Trainer:
 
     def _taken(self, key: str, like: Array, saved: Sequence[Mapping[str, Any]]) -> np.ndarray:
         """This rank's part of a vector, from what all ranks had of it."""
-        own = np.empty(like.shape, like.dtype)
-        for parameter, piece in pieces(own, self.layout, self.strategy.part):
+        own = np.zeros(like.shape, like.dtype)
+        for parameter, piece in pieces(own, self.portion.layout, self.strategy.part):
             whole = gathered(f"{key}/{parameter}", saved)
             if whole is None or (whole.shape, whole.dtype) != (piece.shape, own.dtype):
                 what = "in parts" if whole is None else f"{whole.shape} {whole.dtype}"
@@ -528,6 +532,13 @@ class Trainer:
         raise Diverged(
             f"step {self.done + 1}: {where}; {last}; try a smaller learning rate (--lr), or a warm-up (--warmup-steps)"
         )
+
+
+def _is_built_in(strategy: Callable[..., Strategy]) -> bool:
+    """Return whether the strategy is one of mpitrain's. A program's own expects vectors without padding."""
+    while isinstance(strategy, partial):
+        strategy = strategy.func
+    return str(getattr(strategy, "__module__", "")).startswith("mpitrain.")
 
 
 def _alike(world: World, samples: Samples) -> tuple[float, ...]:

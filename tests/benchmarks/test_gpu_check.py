@@ -20,7 +20,7 @@ def run(*command, **environment):
         env=os.environ | environment,
         text=True,
         capture_output=True,
-        timeout=170,
+        timeout=300,
     )
     return done.returncode, done.stdout, done.stderr
 
@@ -34,9 +34,15 @@ def test_all_of_it_runs(tmp_path):
     page = tmp_path / "page.md"
     code, out, error = run(FOLDER, "--device", "emulated", "--page", page)
     wrong = [line for line in rows(out) if not line.startswith("ok ")]
-    assert (code, error, wrong) == (0, "", [])
+    assert (code, error) == (0, "")
+    assert wrong == [
+        "skipped  training: time on the GPU: no times",
+        "skipped  training: tf32: precision tf32 needs tensor cores of compute capability 8.0 or later, "
+        "emulated has none",
+        "skipped  training: without NCCL: no CuPy",
+    ]
     parts = {line.split()[1].removesuffix(":") for line in rows(out)}
-    assert parts == {"machine", "compile", "parity", "NCCL", "bandwidth", "step"}
+    assert parts == {"machine", "compile", "parity", "NCCL", "training", "bandwidth", "step"}
     text = page.read_text()
     assert "Nothing failed." in text and "- GPU: emulated on the CPU, 1 GiB" in text
     assert "| allreduce by ring, ranks: 4 " in text

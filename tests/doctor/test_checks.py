@@ -92,7 +92,7 @@ GET_MPI = 'pip install "mpitrain[openmpi]" (or "mpitrain[mpich]"); on a cluster 
 MPICH = {"path": "/opt/bin/mpirun", "family": "mpich", "origin": "on the PATH", "version": "4.3"}
 BY_HAND = f"to see its output, run: /env/bin/mpirun -n 2 {sys.executable} -m mpitrain doctor"
 H200 = {"count": 2, "names": ["NVIDIA H200"], "version": "14.2.0", "nccl": 22809, "nccl_fault": ""}
-GET_NCCL = 'pip install "nvidia-nccl-cu13", or the package for your CUDA version'
+GET_NCCL = 'pip install "mpitrain[cuda]", or "mpitrain[cuda12]" for CUDA 12'
 ENLARGE = "clear what old jobs left in /dev/shm, or enlarge it (docker run --shm-size=4g)"
 
 FAULTS = [

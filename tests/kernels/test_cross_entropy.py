@@ -99,3 +99,10 @@ def test_labels_that_are_no_class_give_nan():
 def test_no_rows():
     loss, right, gradient = on_device(np.zeros((0, 3), np.float32), np.zeros(0, np.int64), 1.0)
     assert (float(loss), int(right), gradient.shape) == (0.0, 0, (0, 3))
+
+
+@pytest.mark.parametrize("classes", [12_288, 12_289])
+def test_a_row_that_just_fills_the_shared_memory(classes):
+    logits, labels = draw(3, classes, "float32", ignored=False)
+    loss, right, gradient = cross_entropy(xp.asarray(logits), xp.asarray(labels), 1.0)
+    check((loss, right, gradient.get()), cross_entropy(logits, labels, 1.0), logits.dtype)

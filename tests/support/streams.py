@@ -50,6 +50,7 @@ def device():
     streams.append(caller)
     cuda = SimpleNamespace(
         Stream=lambda non_blocking: Stream(streams),
+        Device=lambda: SimpleNamespace(use=lambda: None),
         Event=Event,
         get_current_stream=lambda: streams[-1],
         get_elapsed_time=lambda start, end: 0.0,

@@ -4,12 +4,15 @@ from contextlib import contextmanager
 
 import numpy as np
 import pytest
+from mpi4py import MPI
 
 from mpitrain.data import load
 from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models.recipe import SIZES, Size
+from mpitrain.parallel.compressors import COMPRESSORS
+from mpitrain.parallel.pipeline_schedules import SCHEDULES
 from mpitrain.training.build import build
 from mpitrain.training.config import Config
 from mpitrain.training.summary import replicas_alike
@@ -32,10 +35,10 @@ def a_small_gpt():
 
 
 @contextmanager
-def device_trainer(world, **options):
+def device_trainer(world, transport="auto", **options):
     """A trainer on the emulated device."""
     config, device = Config(**options, device="emulated").completed(), find("emulated")
-    with reach_devices(world, device) as reaching:
+    with reach_devices(world, device, transport) as reaching:
         trainer = build(reaching, config, loaded(config), device)
         yield trainer
         trainer.close()
@@ -65,6 +68,57 @@ def test_devices_share_a_network(world, side):
     on_cpu = build(SoloWorld(), config, loaded(config))
     with device_trainer(world, mesh=f"{side}=2", **options) as trainer:
         for _ in range(STEPS):
+            np.testing.assert_allclose(trainer.step().loss, on_cpu.step().loss, rtol=2e-4)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"shard": "optimiser", "clip": 0.1}, {"shard": "gradients", "clip": 0.1, "bucket_bytes": 64},
+        {"shard": "parameters", "clip": 0.1, "optimiser": "lamb"}, {"strategy": "diloco(every=2)"},
+        {"strategy": "sgp"}, {"strategy": "median"}, {"compress": "topk"}, {"compress": "powersgd"},
+        {"strategy": "dpsgd", "compress": "topk"}, {"model": "wav", "average": 0.9},
+    ],
+    ids=str,
+)  # fmt: skip
+def test_padding_changes_no_weight_and_is_not_saved(world, options):
+    """The device's state is continued by the CPU, which has no padding, and the other way round."""
+    options = {"global_batch": 9} | (SMALL["wav"] if "model" in options else {"hidden": (3, 5)}) | options
+    config = Config(**options).completed()
+    on_cpu = build(world, config, loaded(config))
+    with device_trainer(world, **options) as trainer:
+        assert trainer.portion.layout.count > trainer.layout.count == on_cpu.layout.count
+        for _ in range(2):
+            for _ in range(2):
+                np.testing.assert_allclose(trainer.step().loss, on_cpu.step().loss, rtol=2e-4)
+            states = [MPI.COMM_WORLD.allgather(one.state()) for one in (trainer, on_cpu)]
+            assert on_cpu.load_state(*states[0]) == trainer.load_state(*states[1]) == []
+        for (_, found), (name, expected) in zip(trainer.weights(), on_cpu.weights(), strict=True):
+            np.testing.assert_allclose(found, expected, atol=1e-4, err_msg=name)
+    on_cpu.close()
+
+
+@pytest.mark.parametrize("compress", COMPRESSORS)
+def test_compressed_gradients_keep_replicas_identical(world, compress):
+    with device_trainer(world, compress=compress, hidden=(3, 5), global_batch=64, lr=0.01) as trainer:
+        before = trainer.values.get()
+        for _ in range(STEPS):
+            trainer.step()
+        assert replicas_alike(trainer) and (trainer.values.get() != before).any()
+
+
+@pytest.mark.parametrize("transport", ["nccl", "staged"])
+@pytest.mark.parametrize("pipeline", SCHEDULES)
+def test_pipelines_take_the_transport(world, pipeline, transport, monkeypatch):
+    """The stand-in for NCCL blocks in every send until it is received, so a wrong order would hang."""
+    if not 1 < world.size < 6:
+        pytest.skip("no pipeline, or a long one")
+    monkeypatch.setitem(SIZES, "nano", Size(layers=2 * world.size, width=8, heads=2, sequence=4))
+    options = {"model": "gpt", "sequence": 4, "global_batch": world.size, "microbatches": world.size}
+    config = Config(**options).completed()
+    on_cpu = build(SoloWorld(), config, loaded(config))
+    with device_trainer(world, transport, mesh=f"pipeline={world.size}", pipeline=pipeline, **options) as trainer:
+        for _ in range(2):
             np.testing.assert_allclose(trainer.step().loss, on_cpu.step().loss, rtol=2e-4)
 
 

@@ -102,6 +102,10 @@ class AwareWork(StagedWork):
         self._queue.follow_caller()
         super().__init__(plan)
 
+    def move_on(self) -> None:
+        self._queue.device.use()
+        super().move_on()
+
     def _advance(self, strand: Strand) -> None:
         with self._queue.stream:
             super()._advance(strand)

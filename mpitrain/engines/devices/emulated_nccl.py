@@ -25,6 +25,9 @@ OPS = ("sum", "prod", "max", "min")
 """In NCCL's order (nccl.h, ncclRedOp_t)."""
 
 
+TAKEN = len(TYPES)
+"""The tag by which a receiver lets its sender go on: here even the shortest send waits for its receive."""
+
 Message = tuple[np.ndarray, int, int]
 """The device's memory, the number of its type, and the peer."""
 
@@ -70,11 +73,13 @@ class Nccl:
             call()
         sends, receives, self.sends, self.receives = self.sends, self.receives, [], []
         # All at once, as the messages of a group travel: every send takes the value from before.
-        works = [self.host.start_send(array.copy(), peer, kind) for array, kind, peer in sends]
+        works = [self.host.start_recv(np.empty(0), peer, TAKEN) for _, _, peer in sends]
+        works += [self.host.start_send(array.copy(), peer, kind) for array, kind, peer in sends]
         for array, kind, peer in receives:
             work = self.host.start_recv(array, peer, None)
             work.wait()
             self._check(work.envelope, array, kind)
+            works.append(self.host.start_send(np.empty(0), peer, TAKEN))
         for work in works:
             work.wait()
 
@@ -130,6 +135,12 @@ class Communicator:
     def destroy(self) -> None:
         self._alive().host.close()
         self._module = None
+
+    def abort(self) -> None:
+        self._module = None
+
+    def check_async_error(self) -> None:
+        """Do nothing: here every error is raised by its call."""
 
     def send(self, address: int, count: int, kind: int, peer: int, stream: int) -> None:
         module = self._alive()

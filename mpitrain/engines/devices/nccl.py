@@ -6,8 +6,9 @@ gives a whole program to the device and waits for nothing.
     NVIDIA, NCCL User Guide, "Point-to-point communication" and "Group Calls"
 """
 
+import warnings
 from collections.abc import Iterator
-from functools import partial
+from functools import cache, partial
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -15,17 +16,18 @@ import numpy as np
 
 from mpitrain.collectives.catalogue import LIBRARY
 from mpitrain.engines.binding import Stage
-from mpitrain.engines.buffers import address
+from mpitrain.engines.buffers import address, flat
 from mpitrain.engines.call import Call
 from mpitrain.engines.chunks import cuts_of
-from mpitrain.engines.devices.streams import DevicePlan, StreamWorld
+from mpitrain.engines.devices import nccl_watch
+from mpitrain.engines.devices.streams import DevicePlan, StreamWorld, stream_works
 from mpitrain.engines.execute import BoundStep, Messages, NoMessages, Requests
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.reductions import OPS, Action
 from mpitrain.engines.scheduled_world import ScheduledWorld
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Choice
-from mpitrain.world import Operation, World
+from mpitrain.world import Array, Operation, Work, World
 
 # What is said to NCCL: types, operations, and its own collectives in place of ours.
 #
@@ -134,9 +136,21 @@ ID_BYTES = 128
 
 def bindings() -> Any:
     """CuPy's module of NCCL. `ImportError` where CuPy or NCCL is missing."""
-    from cupy.cuda import nccl
-
+    with warnings.catch_warnings(action="ignore"):  # without NCCL it warns at length, and imports all the same
+        from cupy.cuda import nccl
+    if not nccl.available:
+        raise ImportError("libnccl.so.2 cannot be loaded")
     return nccl
+
+
+@cache
+def _stream_of(xp: ModuleType, device: int) -> Any:
+    """Return the one stream of all communicators of a GPU.
+
+    Their calls may wait for each other for ever unless they run in one order on all ranks (NCCL User Guide, "Using
+    multiple NCCL communicators concurrently"). In one stream they run in the order of the program.
+    """
+    return xp.cuda.Stream(non_blocking=True)
 
 
 class GroupOfMessages(Messages):
@@ -175,16 +189,43 @@ class NcclWorld(StreamWorld):
     """`module` is CuPy's of NCCL, or one that behaves like it."""
 
     engine = NCCL
+    orders_messages = True
 
     def __init__(self, host: ScheduledWorld, xp: ModuleType, module: Any):
-        super().__init__(host, xp)
+        super().__init__(host, xp, _stream_of(xp, xp.cuda.Device().id))
         comm = module.NcclCommunicator(self.size, agreed_id(host, module), self.rank)
         self.nccl = Nccl(module, comm, self.queue.stream)
         self.messenger = Groups(self.nccl, self.progress)
+        self._of_messages = Progress(host.now, self.progress.works)  # observers hear of collectives only
+        self._of_messages.mode, self._of_messages.tally = self.progress.mode, self.progress.tally
+        nccl_watch.watch(self)
+
+    def start_send_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
+        return self._start_message("send", flat("send", buffer, written=False), peer, None)
+
+    def start_recv_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
+        return self._start_message("recv", flat("recv", buffer), peer, buffer)
+
+    def _start_message(self, verb: str, array: Array, peer: int, result: Any) -> Work:
+        self._check_peer(verb, peer, 0)
+        module, comm, stream = self.nccl
+        call = partial(getattr(comm, verb), address(array), *self.nccl.amount(array), peer, stream.ptr)
+        steps = [BoundStep([partial(_group, module, [call])] if array.size else [], None, [])]
+        operation = Operation(verb, LIBRARY, NCCL, None, array.dtype.name, array.size, array.nbytes)
+        plan = DevicePlan(self.queue, steps, array, operation, REASON, result)
+        plan.peer, plan.progress = peer, self._of_messages
+        plan.note = self.progress.tally.note_message(verb, peer, array.nbytes)
+        return plan.start()
+
+    def settle(self) -> None:
+        for work in stream_works(self._of_messages):
+            work.settle()
+        super().settle()
 
     def close(self) -> None:
         if not self.closed:
             self.settle()
+            nccl_watch.forget(self)
             self.nccl.comm.destroy()
             super().close()
 
@@ -199,7 +240,7 @@ class NcclWorld(StreamWorld):
 
     def _opaque(self, call: Call, operation: Operation, why: str) -> DevicePlan:
         steps = [BoundStep([library_call(self.nccl, call)], None, call.epilogue(self.arithmetic))]
-        return DevicePlan(self.queue, steps, operation, why, call.result)
+        return DevicePlan(self.queue, steps, call.buffers, operation, why, call.result)
 
 
 def agreed_id(host: World, module: Any) -> bytes | tuple[int, ...]:

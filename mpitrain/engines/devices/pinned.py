@@ -21,6 +21,7 @@ import numpy as np
 
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.engines.call import Call
+from mpitrain.engines.devices.messages import pinned_like
 from mpitrain.engines.devices.streams import DeviceQueue, Mark, StreamWork, stream_works
 from mpitrain.engines.plan import EnginePlan
 from mpitrain.engines.progress import LAYERS, Observer, Progress
@@ -44,8 +45,7 @@ class Stand(NamedTuple):
 
 def pinned(queue: DeviceQueue, array: Array) -> Stand:
     """New memory for a flat array."""
-    memory = queue.xp.cuda.alloc_pinned_memory(max(array.nbytes, 1))
-    return Stand(array, np.frombuffer(memory, np.uint8, array.nbytes).view(array.dtype))
+    return Stand(array, pinned_like(queue.xp, array))
 
 
 class Piece(NamedTuple):
@@ -120,6 +120,7 @@ class PinnedWork(StreamWork):
         self._see_off()
 
     def move_on(self) -> None:
+        self.queue.device.use()
         if self.last is None and not self.done:
             self.guarded(self._see_off)
         super().move_on()

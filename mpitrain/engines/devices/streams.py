@@ -19,7 +19,7 @@ from mpitrain.engines.progress import LAYERS, Progress
 from mpitrain.engines.reductions import OPS, Action, Arithmetic, Op
 from mpitrain.engines.scheduled_world import ScheduledWorld
 from mpitrain.engines.watch.signature import Signature
-from mpitrain.errors import ScheduleError
+from mpitrain.errors import CollectiveFailed, ScheduleError
 from mpitrain.interconnect.topology import Wire
 from mpitrain.ops import reduce
 from mpitrain.tuning import Choice
@@ -80,11 +80,15 @@ class DeviceClock:
 
 
 class DeviceQueue:
-    """A stream of ours for all works of one world, one after the other."""
+    """A stream for all works of one world, one after the other: that one, or a new one.
 
-    def __init__(self, xp: ModuleType, progress: Progress):
-        self.xp, self.progress = xp, progress
-        self.stream = xp.cuda.Stream(non_blocking=True)
+    Any thread may move the works on, and a new thread has GPU 0. So each makes `device` its current one first.
+    """
+
+    def __init__(self, xp: ModuleType, progress: Progress, stream: Any = None):
+        self.xp, self.progress, self.device = xp, progress, xp.cuda.Device()
+        self.stream = xp.cuda.Stream(non_blocking=True) if stream is None else stream
+        self.aborted = False
         self.clock = DeviceClock(xp, self.stream, progress.now)
 
     def mark(self) -> Mark:
@@ -108,13 +112,17 @@ class StreamWork(EngineWork):
     A subclass begins it with `first` marked, and moves it on until `last` is.
     """
 
+    peer: int | None = None  # of a message
+
     def __init__(self, plan: EnginePlan, queue: DeviceQueue):
-        super().__init__(plan)
+        if queue.aborted:
+            raise CollectiveFailed("the job ends, and NCCL was aborted: results since its last wait are wrong")
         self.queue = queue
         self.first: Mark | None = None
         self.last: Mark | None = None
         self._awaited: Mark | None = None
         self._over = False
+        super().__init__(plan)  # from here on other threads may look at it
         self.guarded(self.begin)
 
     def begin(self) -> None:
@@ -131,8 +139,13 @@ class StreamWork(EngineWork):
         return self.result
 
     def move_on(self) -> None:
+        self.queue.device.use()
         if not self._over and self.last is not None and self.last.done:
             self.end()
+
+    def is_running(self) -> bool:
+        """Return whether the device has begun it, and has not ended it."""
+        return self.first is not None and self.first.done and not (self.last is not None and self.last.done)
 
     def set_out(self) -> None:
         """Return once everything is given to the device."""
@@ -148,6 +161,7 @@ class StreamWork(EngineWork):
     def end(self) -> None:
         """Its times are known; a work that failed has none."""
         self._over = True
+        self._note.end(self._noted)
         clock, event = self.queue.clock, self.event
         if self.last is None:
             event.ended = self.progress.now()
@@ -167,11 +181,18 @@ def stream_works(progress: Progress) -> list[StreamWork]:
 
 
 class DevicePlan(EnginePlan):
-    """Steps that are given to the stream all at once. `run` returns when they are given, not when they are done."""
+    """Steps that are given to the stream all at once. `run` returns when they are given, not when they are done.
 
-    def __init__(self, queue: DeviceQueue, steps: Sequence[BoundStep], operation: Operation, why: str, result: Any):
+    NCCL knows only addresses, so each work keeps the `buffers` until the device is done with them.
+    """
+
+    peer: int | None = None  # of a message
+
+    def __init__(
+        self, queue: DeviceQueue, steps: Sequence[BoundStep], buffers: Any, operation: Operation, why: str, result: Any
+    ):
         super().__init__(queue.progress, operation, why, result)
-        self.queue, self.steps = queue, steps
+        self.queue, self.steps, self.buffers = queue, steps, buffers
 
     def begin(self) -> "DeviceWork":
         self.check_may_start()
@@ -182,12 +203,12 @@ class DevicePlan(EnginePlan):
     def free(self) -> None:
         """Its memory may go at once: the pool lends it again to our stream only, where whatever comes, comes later."""
         self.check_idle("it is freed")
-        self.steps, self.freed = (), True
+        self.steps, self.buffers, self.freed = (), (), True
 
 
 class DeviceWork(StreamWork):
     def __init__(self, plan: DevicePlan):
-        self._steps = plan.steps
+        self._steps, self._buffers, self.peer = plan.steps, plan.buffers, plan.peer
         super().__init__(plan, plan.queue)
 
     def begin(self) -> None:
@@ -232,11 +253,11 @@ class StreamWorld(ScheduledWorld):
 
     engine = DEVICE
 
-    def __init__(self, host: ScheduledWorld, xp: ModuleType):
+    def __init__(self, host: ScheduledWorld, xp: ModuleType, stream: Any = None):
         progress = Progress(host.now, host.progress.works)
-        progress.mode = LAYERS
+        progress.mode, progress.tally = LAYERS, host.progress.tally  # its calls are counted and recorded as the host's
         super().__init__(NoMessages(progress))
-        self.host, self.xp, self.queue = host, xp, DeviceQueue(xp, progress)
+        self.host, self.xp, self.queue = host, xp, DeviceQueue(xp, progress, stream)
         self.rank, self.size, self.tuning, self.engines = host.rank, host.size, host.tuning, (self.engine,)
         self.node_sizes = self.tuning.node_sizes
         self.check = host.check
@@ -269,7 +290,7 @@ class StreamWorld(ScheduledWorld):
     def _plan(self, call: Call, algorithm: Algorithm, operation: Operation, choice: Choice, kept: bool) -> DevicePlan:
         with self.queue.stream:  # whose memory the scratch is then, and remains
             steps = list(self._steps(call, algorithm, kept=True))
-        return DevicePlan(self.queue, steps, operation, choice.reason, call.result)
+        return DevicePlan(self.queue, steps, call.buffers, operation, choice.reason, call.result)
 
     def _opaque(self, call: Call, operation: Operation, why: str) -> DevicePlan:
         raise ScheduleError(f"no library runs {call.collective} on a device of one rank: choose one of our algorithms")

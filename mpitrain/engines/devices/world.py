@@ -4,13 +4,13 @@ Arrays of the host go to the world that was there before; arrays of the device t
 has been chosen for all ranks (`transport`). All calls of a collective give arrays of the same side on all ranks.
 """
 
+import os
 from collections.abc import Callable
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
-import numpy as np
-
-from mpitrain.array import as_array, namespace, to_host
+from mpitrain.array import as_array, namespace
+from mpitrain.engines.devices.messages import DeviceMessages
 from mpitrain.engines.devices.pinned import PinnedWorld
 from mpitrain.engines.devices.streams import StreamWorld
 from mpitrain.world import AlgorithmLike, Array, Envelope, Event, Window, Work, World
@@ -19,20 +19,6 @@ if TYPE_CHECKING:
     from mpitrain.engines.devices.cuda_aware import AwareWorld
 
 ForDevices: TypeAlias = "StreamWorld | AwareWorld | PinnedWorld"
-
-
-class GoingUp(Work):
-    """A message that arrives on the host, for memory of a device."""
-
-    def __init__(self, arriving: Work, buffer: Array):
-        self._arriving, self._buffer = arriving, buffer
-
-    def test(self) -> bool:
-        return self._arriving.test()
-
-    def wait(self) -> Array:
-        self._buffer.set(self._arriving.wait())
-        return self._buffer
 
 
 class DeviceWorld(World):
@@ -48,6 +34,8 @@ class DeviceWorld(World):
         self.rank, self.size, self.crowded, self.tuning = host.rank, host.size, host.crowded, host.tuning
         self.node, self.node_rank, self.node_size = host.node, host.node_rank, host.node_size
         self.engine, self.engines = self.devices.engine, self.devices.engines
+        self.orders_messages = self.devices.orders_messages
+        self._messages = DeviceMessages(host, xp, direct=self.engine == "cuda_aware")
 
     def empty(self, count: int, dtype: Any = "float32") -> Array:
         """Memory of the device, as its pool gives it: aligned to 512 bytes."""
@@ -81,14 +69,20 @@ class DeviceWorld(World):
         self.host.barrier(algorithm=algorithm)
 
     def start_send(self, buffer: Array, peer: int, tag: int = 0) -> Work:
-        """Of either side. What lies on a device comes down first."""
-        return self.host.start_send(to_host(buffer) if namespace(buffer) is self.xp else buffer, peer, tag)
+        return (self._messages if namespace(buffer) is self.xp else self.host).start_send(buffer, peer, tag)
 
     def start_recv(self, buffer: Array, peer: int | None = None, tag: int | None = 0) -> Work:
-        """Into either side. What is for a device goes up in `wait`."""
-        if namespace(buffer) is not self.xp:
-            return self.host.start_recv(buffer, peer, tag)
-        return GoingUp(self.host.start_recv(np.empty(buffer.shape, buffer.dtype), peer, tag), buffer)
+        return (self._messages if namespace(buffer) is self.xp else self.host).start_recv(buffer, peer, tag)
+
+    def start_send_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
+        if self.orders_messages and namespace(buffer) is self.xp:
+            return self.devices.start_send_in_order(buffer, peer, tag)
+        return self.start_send(buffer, peer, tag)
+
+    def start_recv_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
+        if self.orders_messages and namespace(buffer) is self.xp:
+            return self.devices.start_recv_in_order(buffer, peer, tag)
+        return self.start_recv(buffer, peer, tag)
 
     def probe(self, peer: int | None = None, tag: int | None = None) -> Envelope | None:
         return self.host.probe(peer, tag)
@@ -104,7 +98,19 @@ class DeviceWorld(World):
         self.host.sleep(seconds)
 
     def background(self, function: Callable[[], Any]) -> Work:
-        return self.host.background(function)
+        def on_device() -> Any:
+            self.devices.queue.device.use()  # a new thread has GPU 0
+            return function()
+
+        return self.host.background(on_device)
+
+    def wait_for_compute(self) -> None:
+        mark, works = self.xp.cuda.get_current_stream().record(), self.devices.progress.works
+        while works.under_way and not self.orders_messages and not mark.done:  # NCCL needs no host
+            works.move_on()
+            os.sched_yield()
+        mark.synchronize()
+        works.move_on()
 
     def split(self, color: int | None, key: int = 0) -> "DeviceWorld | None":
         """The same transport, among fewer."""

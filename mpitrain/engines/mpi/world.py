@@ -29,7 +29,7 @@ from mpitrain.engines.shared import arena
 from mpitrain.engines.shared.calls import AlikeCalls, CallPlan
 from mpitrain.engines.shared.engine import SharedEngine
 from mpitrain.engines.watch.check import Check, wanted
-from mpitrain.engines.watch.endings import say
+from mpitrain.engines.watch.endings import BEFORE_ABORT, say
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.tally import new_name
 from mpitrain.errors import UsageError
@@ -237,6 +237,8 @@ class MPIWorld(ScheduledWorld):
         return MPIWorld(left, self._clock_offset, self._engine_asked, self.tuning.tables)
 
     def abort(self, code: int = 1) -> NoReturn:
+        for prepare in BEFORE_ABORT:
+            prepare()
         MPI.COMM_WORLD.Abort(code)
         raise SystemExit(code)
 

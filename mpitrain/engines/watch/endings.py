@@ -32,6 +32,13 @@ TELLING = 0.3
 """Seconds for the launcher to pass on what a rank last said: at an abort MPICH's mpiexec throws away the rest."""
 
 
+FAULTS: list[Callable[[], str | None]] = []
+"""Each returns what another library has found wrong in the background, if anything: then the watch ends the job."""
+
+BEFORE_ABORT: list[Callable[[], None]] = []
+"""What must be done before this process ends the job."""
+
+
 def say(text: str) -> None:
     """On the real stderr, in one piece: PyTorch's excepthook replaces `sys.stderr` while it calls ours."""
     print(f"{text}\n", end="", file=sys.__stderr__, flush=True)

@@ -30,7 +30,7 @@ from collections.abc import Mapping, Sequence
 
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import LEAVING, LEAVING_ENDS_THE_JOB, MPI, before_finalize
-from mpitrain.engines.watch.endings import say, say_last
+from mpitrain.engines.watch.endings import BEFORE_ABORT, FAULTS, say, say_last
 from mpitrain.engines.watch.hang_report import (
     State,
     disagreement,
@@ -139,6 +139,9 @@ class Watch:
             if not QUIET.acquire(blocking=False):
                 continue
             try:
+                for fault in filter(None, (find() for find in FAULTS)):
+                    _say_last(f"mpitrain: rank {self._rank} of {self._size}: {fault}")
+                    self._abort()
                 waited = self._look()
                 self._answer()
                 in_vain = self._in_vain()
@@ -327,6 +330,8 @@ class Watch:
         self._sent.append(self._comm.isend(content, rank, tag))
 
     def _abort(self) -> None:
+        for prepare in BEFORE_ABORT:
+            prepare()
         if self._talks:
             MPI.COMM_WORLD.Abort(1)
         os._exit(1)  # the launcher ends the job then

@@ -38,7 +38,7 @@ class CompressedGradients(Strategy):
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
         arrived = self.world.now()
-        sums = np.array([*self.sums, *self.asked], np.float64)
+        sums = np.array([*map(float, self.sums), *self.asked], np.float64)
         loss_sum, score_sum, *asked = self.world.allreduce(sums).tolist()
         finite = math.isfinite(loss_sum)  # else no number of the error would be one any more
         if finite:

@@ -54,9 +54,9 @@ class DiLoCo(OwnModels):
         self.message[...] = 0
         if compress is not None:
             self.feedback = Feedback(world, compress(layout, world.rank), self.masters)
-        count = 1 if compress is not None else min(fragments, every, max(1, layout.count))
-        spans = [share(layout.count, number, count) for number in range(count)]
-        self.fragments = [slice(span.start, span.stop) for span in spans]
+        count = 1 if compress is not None else min(fragments, every, max(1, layout.size))
+        spans = [share(layout.size, number, count) for number in range(count)]
+        self.fragments = [slice(layout.position(span.start), layout.position(span.stop)) for span in spans]
         self.plans = [
             world.plan("allreduce", self.message[span], op="mean", algorithm=algorithm) for span in self.fragments
         ]

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.analysis.consensus import joins_all, mixed, rounds_of, takes_means
-from mpitrain.array import Array
+from mpitrain.array import Array, assign
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import catalogued, gossip_named
 from mpitrain.errors import UsageError
@@ -225,4 +225,4 @@ class Choco(Gossip):
     def load_state(self, state: Mapping[str, Array]) -> None:
         super().load_state(state)
         for name, array in self.compressor.state().items():
-            array[...] = state[name]
+            assign(array, state[name])

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.array import Array, assign, namespace
 from mpitrain.collectives.source_lines import begins
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
@@ -116,10 +116,10 @@ class OwnModels(Strategy):
     def own_state(self) -> dict[str, Array]:
         return super().state() | super().own_state() | {name: self._saved(name) for name in self.kept}
 
-    def _saved(self, name: str) -> np.ndarray:
+    def _saved(self, name: str) -> Array:
         """Numbers are all saved as floats: one that begins as 0 may be 0.9 later."""
         value = getattr(self, name, None)
-        if isinstance(value, np.ndarray):
+        if isinstance(value, namespace(value).ndarray):
             return value
         if not isinstance(value, Real | np.bool_) or (isinstance(value, Integral) and float(value) != int(value)):
             raise self._cannot_keep(name, f"is {value!r:.40}")
@@ -134,8 +134,8 @@ class OwnModels(Strategy):
     def load_state(self, state: Mapping[str, Array]) -> None:
         for name in self.kept:
             value = getattr(self, name)
-            if isinstance(value, np.ndarray):
-                value[...] = state[name]
+            if isinstance(value, namespace(value).ndarray):
+                assign(value, state[name])
             elif isinstance(value, Integral) and state[name] % 1:
                 setattr(self, name, float(state[name]))
             else:

@@ -61,8 +61,8 @@ class TrimmedMean(Strategy):
 
     def trimmed(self, values: Array) -> Array:
         """Of each column."""
-        kept = np.sort(values, axis=0)[self.cut : len(values) - self.cut]
-        return kept.mean(axis=0, dtype=wide(values.dtype))
+        ordered = np.sort(values.astype(wide(values.dtype), copy=False), axis=0)  # CuPy sorts no bfloat16
+        return ordered[self.cut : len(values) - self.cut].mean(axis=0)
 
 
 class Median(TrimmedMean):

@@ -77,6 +77,8 @@ class Sharded(Bucketed):
         self.copy = empty(self.part.size, dtype) if dtype.itemsize < 4 else None
         summed = dtype if self.keeps_gradients else wide(dtype)  # where many microbatches are added up
         self.own_gradients = empty(self.part.size, summed)
+        padding = [at for span in map(self.part.of, layout.padding) for at in range(span.start, span.stop)]
+        self._padding = namespace(self.header).asarray(padding, np.int64)
         self.update = updating(values=self.masters, copy=self.copy, part=self.part, gathered=self.whole)
         self.gathers = [world.plan("allgather", self.values[span], algorithm=algorithm) for span, _ in buckets]
         self.publish()
@@ -84,11 +86,15 @@ class Sharded(Bucketed):
     def step(self, lr: float) -> tuple[Exchanged, bool]:
         exchanged = self.finish()
         self._take_own()
+        if len(self._padding):  # in a room, another bucket's gradients have lain there
+            self.own_gradients[self._padding] = 0
         moved = math.isfinite(exchanged.loss_sum) and self.update.apply(self.own_gradients, lr)
         if not moved:
             return exchanged, False
+        self.world.wait_for_compute()
         began = self.world.now()
         self._gather()
+        self.world.wait_for_compute()
         seconds = self.world.now() - began
         return exchanged._replace(overlapped=exchanged.overlapped + seconds), True
 
@@ -126,6 +132,8 @@ def drawn(layout: Layout, part: Part, seed: int, own: Array) -> Array:
     """Fill `own` with the initial values of that part. A parameter is drawn as a whole, and only one is in memory at a
     time."""
     slots = {slot.name: slot for slot in layout.slots}
+    if layout.padding:
+        own[...] = 0
     for name, piece in pieces(own, layout, part):
         whole = namespace(own).empty(math.prod(slots[name].shape), own.dtype)
         layout.initialise(whole, seed, slots[name].offset)

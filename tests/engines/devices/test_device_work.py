@@ -28,7 +28,7 @@ def test_a_work_is_ordered_with_the_caller_s_stream_and_overlaps_it(on):
         return lambda: seen.update({label: on.xp.cuda.get_current_stream().do(label)})
 
     messages = SimpleNamespace(post=action("messages"))
-    plan = DevicePlan(on.queue, [BoundStep([action("scaled")], messages, [action("summed")])], OPERATION, "", None)
+    plan = DevicePlan(on.queue, [BoundStep([action("scaled")], messages, [action("summed")])], (), OPERATION, "", None)
     on.caller.do("gradients")
     work = plan.start()
     assert on.caller.do("backward goes on") == {"gradients"}, "beside the work"
@@ -41,7 +41,7 @@ def test_a_work_is_ordered_with_the_caller_s_stream_and_overlaps_it(on):
 
 
 def test_the_stream_that_waits_may_be_another_than_the_one_that_started(on):
-    plan = DevicePlan(on.queue, [BoundStep([lambda: on.queue.stream.do("sum")], None, ())], OPERATION, "", None)
+    plan = DevicePlan(on.queue, [BoundStep([lambda: on.queue.stream.do("sum")], None, ())], (), OPERATION, "", None)
     work = plan.start()
     with on.xp.cuda.Stream(non_blocking=True) as other:
         work.wait()
@@ -50,7 +50,7 @@ def test_the_stream_that_waits_may_be_another_than_the_one_that_started(on):
 
 
 def test_a_plan_that_nobody_has_waited_for_does_not_start_again(on):
-    plan = DevicePlan(on.queue, (), OPERATION, "", None)
+    plan = DevicePlan(on.queue, (), (), OPERATION, "", None)
     work = plan.start()
     work.last.done = False
     with pytest.raises(ValueError, match="this plan of allreduce is still running: wait for it before it starts again"):
@@ -60,7 +60,7 @@ def test_a_plan_that_nobody_has_waited_for_does_not_start_again(on):
 
 
 def test_the_host_waits_only_where_it_is_told_to(on):
-    plan = DevicePlan(on.queue, (), OPERATION, "", None)
+    plan = DevicePlan(on.queue, (), (), OPERATION, "", None)
     work = plan.start()
     work.last.done = False
     assert not work.test()
