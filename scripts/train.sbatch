@@ -47,8 +47,10 @@ trap 'kill -USR1 $training' USR1
 while wait $training; code=$?; kill -0 $training 2>/dev/null; do :; done  # a signal ends `wait`, too
 
 if [ $code = 75 ]; then  # saved, but not finished
-    echo "job $SLURM_JOB_ID goes back into the queue, and will continue by itself"
-    scontrol requeue "$SLURM_JOB_ID"
+    job=$SLURM_JOB_ID  # but the last task of an array has the number of the whole array
+    [ -z "${SLURM_ARRAY_TASK_ID:-}" ] || job=${SLURM_ARRAY_JOB_ID}_${SLURM_ARRAY_TASK_ID}
+    echo "job $job goes back into the queue, and will continue by itself"
+    scontrol requeue "$job"
 elif [ $code = 138 ]; then
     echo "SIGUSR1 came before the run had begun: expected a --time that is longer than the two minutes of --signal"
 fi

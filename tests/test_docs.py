@@ -37,3 +37,9 @@ def test_what_is_exported_has_an_example(name):
     runner = doctest.DocTestRunner(optionflags=options)
     for example in doctest.DocTestFinder(recurse=False).find(thing, name, globs=names):
         assert runner.run(example).failed == 0
+
+
+def test_the_table_of_variables_has_them_all():
+    sources = "".join(path.read_text(encoding="utf-8") for path in Path(mpitrain.__file__).parent.rglob("*.py"))
+    page = (DOCS / "install.md").read_text(encoding="utf-8")
+    assert set(re.findall(r"MPITRAIN_\w+", page)) == set(re.findall(r"MPITRAIN_\w+", sources))

@@ -37,6 +37,14 @@ OPENMPI_IN_JOB = BATCH_SCRIPT | {"SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "
         (SRUN_PMIX, LaunchedRank(2, 8, "srun --mpi=pmix")),
         (STEP, LaunchedRank(2, 8, "srun")),
         ({"PMIX_RANK": "2"}, LaunchedRank(2, None, "a PMIx launcher")),
+        # As their sources and manuals have it.
+        (BATCH_SCRIPT | {"PMI_ID": "2", "MPIRUN_NPROCS": "8"}, LaunchedRank(2, 8, "MVAPICH's mpirun_rsh")),
+        ({"MV2_COMM_WORLD_RANK": "2", "MV2_COMM_WORLD_SIZE": "8"}, LaunchedRank(2, 8, "MVAPICH's mpirun_rsh")),
+        ({"MV2_COMM_WORLD_RANK": "2"}, LaunchedRank(2, None, "MVAPICH's mpirun_rsh")),
+        (BATCH_SCRIPT | {"PMI_ID": "2"}, LaunchedRank(2, None, "a PMI launcher")),
+        (SRUN_PMI2 | {"PALS_RANKID": "2"}, LaunchedRank(2, 8, "srun --mpi=cray_shasta")),
+        ({"PALS_RANKID": "2", "PMI_RANK": "2", "PMI_SIZE": "8"}, LaunchedRank(2, 8, "the mpiexec of PALS")),
+        ({"PALS_RANKID": "2"}, LaunchedRank(2, None, "the mpiexec of PALS")),
     ],
 )
 def test_rank_by_environment(environment, expected):
@@ -116,6 +124,24 @@ def test_launcher_that_mpich_dies_under_is_named_before_mpi_starts(environment, 
 )
 def test_right_launcher_is_no_mismatch(environment, size):
     assert wrong_launcher(environment, OPENMPI_TEXT, size) is None
+
+
+@pytest.mark.jobs
+def test_a_process_that_only_knows_its_rank_does_not_train_alone(tmp_path):
+    command, environment = (sys.executable, "-m", "mpitrain"), os.environ | {"MV2_COMM_WORLD_RANK": "1"}
+    done = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 2 and "MVAPICH's mpirun_rsh started several processes, but in each" in done.stderr
+
+
+@pytest.mark.jobs
+def test_ranks_that_are_told_only_their_pmi_id_train_together(launch):
+    """MPICH's mpiexec -pmi-port starts ranks as mpirun_rsh does."""
+    program = (sys.executable, "-c", "import mpitrain; print(mpitrain.init().size)")
+    job = launch(program[2])
+    if "of the wheel mpich" not in plan(os.environ, survey(os.environ), 2, program).why:
+        pytest.skip("not MPICH")
+    job["args"] = (job["args"][0], "-pmi-port", *job["args"][1:])
+    assert subprocess.run(**job, stdout=subprocess.PIPE, text=True).stdout.count("2") == 2
 
 
 @pytest.mark.parametrize(("told", "expected"), [("120x40", (120, 40)), ("no", None), ("", None), ("wide", None)])

@@ -85,7 +85,7 @@ def main(arguments: list[str] | None = None) -> NoReturn:
     """Run a command and exit: 0, 1 if training failed, 2 for what the user can mend (one line, from rank 0 only)."""
     launched = environment_rank(os.environ)
     arguments = sys.argv[1:] if arguments is None else arguments
-    if arguments[:1] in (["exec"], ["run"]):
+    if arguments[:1] in (["exec"], ["run"], ["submit"]):
         arguments = import_module(f"mpitrain.cli.{arguments[0]}").with_delimiter(arguments)
     if arguments[:1] != ["exec"] and launched is not None and launched.rank != 0:
         sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - as long as the process
@@ -107,12 +107,7 @@ def _run_command(arguments: list[str]) -> NoReturn:
         sys.stdout.flush()
     except UnusedCliTokensError as error:
         found, *_ = error.unused_tokens or ["?"]
-        if arguments[0] == "submit" and (found.endswith(".py") or found == "exec"):
-            expected = (
-                f"expected options of training; for a program of your own write a job script with the line "
-                f"mpitrain run --ranks-per-node N {found if found != 'exec' else 'program.py'}"
-            )
-        elif arguments[0] in names and arguments[0] != "run":
+        if arguments[0] in names and arguments[0] != "run":
             expected = f"expected options there; see mpitrain {arguments[0]} --help"
         elif found.endswith(".py"):
             expected = "expected exec before it, which runs programs of your own"

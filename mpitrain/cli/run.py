@@ -25,8 +25,8 @@ from mpitrain.launch.environment import SAVED
 from mpitrain.launch.hosts import check_alike, hosts_of
 from mpitrain.launch.launcher import plan, survey
 
-FLAGS = ("--survive", "--dry-run")
-"""Options without a value."""
+FLAGS = ("--survive", "--dry-run", "--exclusive", "--no-exclusive", "--preflight", "--no-preflight")
+"""Options without a value, of this command and of `submit`."""
 
 
 def with_delimiter(arguments: list[str]) -> list[str]:
@@ -77,18 +77,11 @@ def run(
     ssh:
         What logs in there, such as "ssh -p 2222".
     survive:
-        When a rank dies, the others continue without it, from memory. With Open MPI.
+        When a rank dies, the others continue without it, from memory. With Open MPI 5.
     dry_run:
         Only print the command, and why it was chosen.
     """
-    interpreter = list[str]()
-    if arguments and is_python(arguments[0]):
-        interpreter, program = options_of_python(arguments[1:])
-        arguments = ("exec", *program)
-    elif arguments and is_program(arguments[0]):
-        if arguments[0] != "-m" and not Path(arguments[0]).exists():
-            raise UsageError(f"{arguments[0]}: no such file, expected a program")
-        arguments = ("exec", *arguments)
+    interpreter, arguments = as_command(arguments)
     training = not arguments or arguments[0] not in chain(*COMMANDS.values())
     if training:
         asked = train_options(arguments)
@@ -98,8 +91,7 @@ def run(
         raise UsageError("--survive: expected options of training: other programs end when a rank dies")
     command = (sys.executable, *interpreter, "-m", "mpitrain", *arguments)
     others = () if hosts is None else hosts_of(hosts)
-    machine = survey(os.environ)
-    launch = plan(os.environ, machine, ranks, command, ranks_per_node, others, ssh, survive)
+    launch = plan(os.environ, survey(os.environ), ranks, command, ranks_per_node, others, ssh, survive)
     if dry_run:
         print(f"# {launch.why}\n{launch}")
         return 0
@@ -115,13 +107,25 @@ def run(
         environment["MPITRAIN_ENDED"] = str(ended)
     answers = training or arguments[0] == "exec"
     try:
-        if answers and machine.launcher and machine.launcher.family == "openmpi" and launch.command[0] != "srun":
+        if answers and launch.family == "openmpi":
             code = saved_on_interrupt(launch.command, environment, reads=not training)
             return code if ended is None else of_survivors(ended, code)
         # Becoming the launcher, rather than watching over it, passes on signals and the exit code untouched.
         os.execvpe(launch.command[0], launch.command, environment)
     except OSError as error:
         raise UsageError(f"cannot start {launch.command[0]}: {error.strerror}") from error
+
+
+def as_command(arguments: tuple[str, ...]) -> tuple[list[str], tuple[str, ...]]:
+    """Return options for Python, and the arguments of `python -m mpitrain`: a program gets `exec` before it."""
+    if arguments and is_python(arguments[0]):
+        interpreter, program = options_of_python(arguments[1:])
+        return interpreter, ("exec", *program)
+    if arguments and is_program(arguments[0]):
+        if arguments[0] != "-m" and not Path(arguments[0]).exists():
+            raise UsageError(f"{arguments[0]}: no such file, expected a program")
+        return [], ("exec", *arguments)
+    return [], arguments
 
 
 def options_of_python(arguments: tuple[str, ...]) -> tuple[list[str], tuple[str, ...]]:

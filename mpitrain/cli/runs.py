@@ -8,6 +8,7 @@ from mpitrain.cli.options import read_options
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.files import FAULTS, read_json
+from mpitrain.training.folder_lock import LOCK, is_locked
 from mpitrain.training.formats import migrate_summary
 from mpitrain.training.run_folder import RunFolder
 
@@ -91,11 +92,8 @@ def last_metrics(run: RunFolder) -> dict[str, Any]:
 
 def unfinished(run: RunFolder) -> str:
     """Running or stopped, and where it was saved."""
-    try:
-        run.lock()
-    except UsageError:
+    if is_locked(run.path):
         return "running"
-    run.close()
     if run.saved_steps:
         return f"stopped, saved at step {run.saved_steps[0]:,}"
     return "stopped before it was saved"
@@ -103,4 +101,4 @@ def unfinished(run: RunFolder) -> str:
 
 def _changed(run: Path) -> float:
     """When it was last worked on."""
-    return max(path.stat().st_mtime for path in run.iterdir())
+    return max(path.stat().st_mtime for path in run.iterdir() if path.name != LOCK)

@@ -1,28 +1,46 @@
 """`mpitrain submit`: train in a SLURM job that saves the run at its time limit, and continues until it is finished."""
 
+import os
 import re
 import shlex
 import shutil
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any
 
 from cyclopts import Parameter
 
+from mpitrain.cli.exec import with_delimiter as with_delimiter_of_exec
 from mpitrain.cli.options import train_options
+from mpitrain.cli.run import as_command, with_delimiter
 from mpitrain.errors import UsageError
-from mpitrain.escaping import for_sbatch
 from mpitrain.files import toml
+from mpitrain.launch.job_script import EARLY, Folder, Job, Swept, early, swept_by
+from mpitrain.training.config import Config
+
+__all__ = ["submit", "with_delimiter"]
 
 SITE = Path("~/.config/mpitrain.toml")
 """What a site wants of every job. Its table [submit] may have `setup`, lines of shell; `requeue`, false where jobs may
 not go back into the queue; and any long option of sbatch, such as `account` and `partition`."""
 
-EARLY = 120
-"""Seconds before the time limit at which a job saves itself."""
+NEVER = "Requested node configuration is not available"
+"""What SLURM says of a job that none of its nodes can run."""
+
+JOB, TASK = "$SLURM_JOB_ID", "$SLURM_ARRAY_JOB_ID-$SLURM_ARRAY_TASK_ID"
+"""By what runs are named."""
+
+NEEDED = ("job-name", "signal", "requeue", "no-requeue", "open-mode", "output", "array")
+"""Options of sbatch that the script and our messages rely on."""
+
+VARIABLES = {"time": "SBATCH_TIMELIMIT", "array": "SBATCH_ARRAY_INX"}
+"""Those of sbatch that are not named after their options."""
+
+OF_THE_SITE = ("SLURM_CONF", "SLURM_CLUSTERS", "SLURM_JWT", "SLURM_TIME_FORMAT")
+"""SLURM's variables that say nothing of the job that we may be in."""
 
 
 def submit(
@@ -34,6 +52,8 @@ def submit(
     array: Annotated[str | None, Parameter(allow_repeating=False)] = None,
     partition: Annotated[str | None, Parameter(alias="-p")] = None,
     account: Annotated[str | None, Parameter(alias="-A")] = None,
+    job_name: Annotated[str | None, Parameter(alias="-J")] = None,
+    exclusive: bool | None = None,
     preflight: bool = True,
     dry_run: Annotated[bool, Parameter(negative="")] = False,
 ) -> int:
@@ -42,10 +62,13 @@ def submit(
     Two minutes before its time limit the job saves the run, and goes back into the queue; there it continues, on the
     nodes that it gets. After a preemption, or if a node fails, it continues from its last checkpoint.
 
+    Other programs, too: mpitrain submit --nodes 2 train.py [its arguments], or exec --torch train.py. They get SIGUSR1
+    two minutes before the limit, and are started again only if they exit with code 75, as mpitrain.fit does.
+
     Parameters
     ----------
     nodes
-        Number of nodes, or the least and the most, such as 2-4. The job has them for itself. Default: 1.
+        Number of nodes, or the least and the most, such as 2-4. Default: 1.
     ranks_per_node
         Processes on each node. Default: one for each GPU, or else for each core.
     time
@@ -58,62 +81,69 @@ def submit(
         Partition. Default: that of ~/.config/mpitrain.toml, or the site's.
     account
         Account that pays. Default: likewise.
+    job_name
+        Name of the job and its output. Default: that of the run or the program.
+    exclusive
+        Take whole nodes, which is the default; else a core for each rank.
     preflight
-        Check all nodes and the links between them first.
+        Before a training, check all nodes and the links between them.
     dry_run
         Only show the job script.
     """
-    site = read_site(SITE.expanduser())
-    asked = {"nodes": nodes, "time": time, "gpus-per-node": gpus_per_node, "partition": partition, "account": account}
-    site = {"nodes": "1"} | site | {name: value for name, value in asked.items() if value is not None}
+    asked = {
+        "nodes": nodes, "time": time, "gpus-per-node": gpus_per_node, "partition": partition, "account": account,
+        "job-name": job_name, "exclusive": exclusive,
+    }  # fmt: skip
+    typed = {name: value for name, value in asked.items() if value is not None}
+    if ranks_per_node is not None and ranks_per_node < 1:
+        raise UsageError(f"--ranks-per-node {ranks_per_node}: expected 1 or more")
     swept = None if array is None else swept_by(array)
-    on_gpus = gpus_per_node and not any(argument.startswith("--device") for argument in arguments)
-    given = [*arguments, *(["--device", "cuda"] if on_gpus else [])]
-    options = train_options([*given, *([] if swept is None else [f"--{swept.option}", swept.first])])
-    config = options.config
-    site = {"job-name": config.name} | site
-    run, program = shlex.quote(f"{config.run_dir}/{config.name}-") + (JOB if swept is None else TASK), given
-    for name, folder in (("--resume", options.resume), ("--folder", options.folder)):
-        if folder is not None:
-            run, program = shlex.quote(str(folder)), _without(program, name)
-    program += ["--preflight"] * (preflight and "--preflight" not in program)
-    how = "--resume" if options.resume is not None else "--folder"
-    text = script(site, how, run, program, ranks_per_node or gpus_per_node, swept)
+    if (command := as_command(arguments)[1])[:1] == ("exec",):
+        config, folder, name = None, None, _name_of_program(command)
+    else:
+        arguments, config, folder = _training(arguments, swept, bool(gpus_per_node), preflight)
+        name = str(config.name)
+    job = _job(name, typed, arguments, folder, ranks_per_node or gpus_per_node, swept)
+    text = job.script()
     if dry_run:
         print(text, end="")
+        _warn_of_variables(job)
         return 0
-    config.load()  # before it waits in the queue
-    if shutil.which("sbatch") is None:
-        raise UsageError("sbatch is not on the PATH: expected a login node of a SLURM cluster; --dry-run shows the job")
-    tasks = [f"--ntasks-per-node={ranks_per_node}"] * (ranks_per_node is not None)
-    tried = subprocess.run(["sbatch", "--test-only", *tasks], input=text, capture_output=True, text=True)
-    if NEVER in tried.stderr:  # it would wait in the queue for ever, or have more ranks than cores
-        cores = f" with cores for {ranks_per_node} ranks each" * (ranks_per_node is not None)
-        raise UsageError(
-            f"sbatch: no partition has {site['nodes']} nodes{cores}: `sinfo -o '%P %D %c'` lists partitions, their "
-            f"nodes and cores"
-        )
-    done = subprocess.run(["sbatch", "--parsable"], input=text, capture_output=True, text=True)
-    if done.returncode:
-        told = " ".join(done.stderr.replace("sbatch: error: ", "").split())
-        raise UsageError(f"sbatch: {told or f'exit code {done.returncode}'}")
-    job = done.stdout.strip().partition(";")[0]
-    run = shlex.split(run)[0].replace(JOB, job).replace(TASK, f"{job}-N")
-    print(f"job {job}: its run is {run}, its output {site['job-name']}-{job}{'' if swept is None else '-N'}.out")
-    if early(site.get("time")) < EARLY:
-        print(f"its time limit, {site['time']}, is a few minutes: for hours write 2:00:00")
+    if config is not None:
+        config.load()  # before it waits in the queue
+    _tell(job, _queued(job, text, ranks_per_node))
     return 0
 
 
-NEVER = "Requested node configuration is not available"
-"""What SLURM says of a job that none of its nodes can run."""
+def _name_of_program(command: Sequence[str]) -> str:
+    """Return a name for the job of `exec ... program.py`. `UsageError` if there is no such file."""
+    words = with_delimiter_of_exec(list(command))
+    program = words[words.index("--") + 1 :]
+    if program[:1] == ["-m"] and program[1:]:
+        return program[1]
+    if not program or not Path(program[0]).exists():
+        raise UsageError(f"{program[0] if program else 'exec'}: no such file, expected a program")
+    return Path(program[0]).stem
 
-JOB, TASK = "$SLURM_JOB_ID", "$SLURM_ARRAY_JOB_ID-$SLURM_ARRAY_TASK_ID"
-"""By what runs are named."""
+
+def _training(
+    arguments: Sequence[str], swept: Swept | None, on_gpus: bool, preflight: bool
+) -> tuple[tuple[str, ...], Config, Folder]:
+    """Return the options of the training without its folder, what they mean, and the folder."""
+    given = list(arguments)
+    if on_gpus and not any(argument.startswith("--device") for argument in arguments):
+        given += ["--device", "cuda"]
+    options = train_options([*given, *([] if swept is None else [f"--{swept.option}", swept.first])])
+    config = options.config
+    folder = Folder("--folder", shlex.quote(f"{config.run_dir}/{config.name}-") + (JOB if swept is None else TASK))
+    for name, path in (("--folder", options.folder), ("--resume", options.resume)):
+        if path is not None:
+            folder, given = Folder(name, shlex.quote(str(path))), _without(given, name)
+    return (*given, *["--preflight"] * (preflight and "--preflight" not in given)), config, folder
 
 
 def _without(arguments: Sequence[str], name: str) -> list[str]:
-    """The same, but for an option and its value."""
+    """Return the arguments without an option and its value."""
     joined = [argument for argument in arguments if not argument.startswith(f"{name}=")]
     return [argument for before, argument in pairwise(["", *joined]) if name not in (before, argument)]
 
@@ -126,120 +156,79 @@ def read_site(path: Path) -> dict[str, Any]:
     found = toml(path.read_bytes(), f"{path}: not TOML", expected).get("submit", {})
     if not isinstance(found, dict) or not all(isinstance(value, str | int) for value in found.values()):
         raise UsageError(f"{path}: {expected}")
+    for name, value in found.items():
+        if not re.fullmatch(r"\w[\w-]*", name):
+            raise UsageError(f"{SITE}: {name!r} in [submit]: expected a long option of sbatch, such as partition")
+        if name.endswith("requeue") and isinstance(value, str):
+            raise UsageError(f"{SITE}: {name} = {value!r}: expected true or false, without quotes")
     return found
 
 
-def script(
-    site: Mapping[str, Any], how: str, run: str, program: Sequence[str], ranks_per_node: int | None,
-    swept: "Swept | None",
-) -> str:  # fmt: skip
-    """The job. `site`: options of sbatch, `setup` and `requeue`; `how`: the option for the folder of the `run`."""
-    options = {"signal": f"B:USR1@{early(site.get('time'))}"} | dict(site)
-    setup, requeue = str(options.pop("setup", "")).strip(), options.pop("requeue", True)
-    lines = [_directive(name, str(value)) for name, value in options.items()]
-    lines += [
-        "#SBATCH --exclusive",
-        f"#SBATCH --{'requeue' if requeue else 'no-requeue'}",
-        "#SBATCH --open-mode=append",
-        f"#SBATCH --output=%x-{'%j' if swept is None else '%A-%a'}.out",
-        *([] if swept is None else [f"#SBATCH --array={swept.tasks}"]),
-    ]
-    train, values = [*map(shlex.quote, program)], ""
-    if swept is not None:
-        values = f"values=({swept.values})\n"
-        train += [f"--{swept.option}", '"${values[$SLURM_ARRAY_TASK_ID]}"']
-    ranks = ranks_per_node or "$SLURM_CPUS_ON_NODE"
-    return SCRIPT.format(
-        options="\n".join(lines), before=f"{setup}\n\n" if setup else "", values=values, how=how, run=run,
-        python=shlex.quote(sys.executable), ranks=ranks, program=" ".join(train),
-        first="" if requeue else CHAIN, back=REQUEUE if requeue else CHAINED,
-    )  # fmt: skip
+def _job(
+    name: str, typed: dict[str, Any], arguments: Sequence[str], folder: Folder | None, ranks_per_node: int | None,
+    swept: Swept | None,
+) -> Job:  # fmt: skip
+    """Return the job: what was `typed` beats the site's file, which beats our defaults."""
+    site = read_site(SITE.expanduser())
+    setup = str(site.pop("setup", "")).strip()
+    requeue = bool(site.pop("requeue", not site.pop("no-requeue", "SBATCH_NO_REQUEUE" in os.environ)))
+    limit = typed.get("time", os.environ.get(VARIABLES["time"], site.get("time")))
+    options = {"signal": f"B:USR1@{early(limit)}", "job-name": name, "nodes": "1"} | site | typed
+    if not options.setdefault("exclusive", True) and ranks_per_node is not None:
+        options |= {"ntasks-per-node": ranks_per_node, "ntasks-per-core": options.get("ntasks-per-core", 1)}
+    options |= {"requeue" if requeue and folder is not None else "no-requeue": True, "open-mode": "append"}
+    options.setdefault("output", f"%x-{'%j' if swept is None else '%A-%a'}.out")
+    options |= {} if swept is None else {"array": swept.tasks}
+    return Job(options, frozenset((*typed, *NEEDED)), setup, requeue, arguments, folder, ranks_per_node, swept)
 
 
-def _directive(name: str, value: str) -> str:
-    """Return the line that gives sbatch an option. `UsageError` for what would not stay on that line."""
-    if not re.fullmatch(r"[\w-]+", name):
-        raise UsageError(f"{SITE}: {name!r} in [submit]: expected a long option of sbatch, such as partition")
-    try:
-        return f"#SBATCH --{name}={for_sbatch(value)}"
-    except ValueError as error:
-        raise UsageError(f"--{'name' if name == 'job-name' else name} {value!r}: {error}, for the job script") from None
+def _overriding(job: Job) -> list[str]:
+    """Return the variables that are set, and would beat binding lines of the script."""
+    names = (VARIABLES.get(name, f"SBATCH_{name.upper().replace('-', '_')}") for name in job.binding & {*job.options})
+    return sorted(name for name in names if name in os.environ)
 
 
-def early(limit: object) -> int:
-    """Seconds before this time limit at which the job saves itself: `EARLY`, or a quarter of a short one, since SLURM
-    may send its signal a minute early."""
-    days, _, rest = str(limit or EARLY).rpartition("-")
-    parts = rest.split(":")
-    if not all(part.isdecimal() for part in (days or "0", *parts)):
-        if rest.isalpha():  # such as UNLIMITED
-            return EARLY
-        raise UsageError(f"--time {limit}: expected minutes, or hours as in 2:00:00")
-    units = (3600, 60, 1) if days or len(parts) == 3 else (60, 1)
-    seconds = 86400 * int(days or 0) + sum(int(part) * unit for part, unit in zip(parts, units, strict=False))
-    return min(EARLY, seconds // 4)
+def _warn_of_variables(job: Job) -> None:
+    if names := _overriding(job):
+        print(f"mpitrain: {', '.join(names)} would beat this script's lines: unset before sbatch", file=sys.stderr)
 
 
-class Swept(NamedTuple):
-    """An option that differs from run to run: the numbers of the tasks, and in bash what they stand for."""
+def _queued(job: Job, text: str, ranks_per_node: int | None) -> str:
+    """Give the script to sbatch, and return the job's number."""
+    if shutil.which("sbatch") is None:
+        raise UsageError("sbatch is not on the PATH: expected a login node of a SLURM cluster; --dry-run shows the job")
+    environment = {name: value for name, value in os.environ.items() if name not in _overriding(job)}
+    if "SLURM_JOB_ID" in environment:  # the new job would inherit this one's tasks and nodes
+        for name in [*environment]:
+            if name.startswith(("SLURM_", "PMI_", "PMIX_RANK", "PALS_")) and not name.startswith(OF_THE_SITE):
+                del environment[name]
 
-    option: str
-    tasks: str
-    values: str
-    first: str
+    def sbatch(*options: str) -> subprocess.CompletedProcess[str]:
+        command = ["sbatch", *options, *job.command_line()]
+        return subprocess.run(command, input=text, capture_output=True, text=True, env=environment)
+
+    tasks = [f"--ntasks-per-node={ranks_per_node}"] * (ranks_per_node is not None)
+    if NEVER in sbatch("--test-only", *tasks).stderr:  # it would wait for ever, or have more ranks than cores
+        cores = f" with cores for {ranks_per_node} ranks each" * (ranks_per_node is not None)
+        raise UsageError(
+            f"sbatch: no partition has {job.options['nodes']} nodes{cores}: `sinfo -o '%P %D %c'` lists partitions, "
+            f"their nodes and cores"
+        )
+    done = sbatch("--parsable")
+    if done.returncode:
+        told = " ".join(done.stderr.replace("sbatch: error: ", "").split())
+        raise UsageError(f"sbatch: {told or f'exit code {done.returncode}'}")
+    return done.stdout.strip().partition(";")[0]
 
 
-def swept_by(array: str) -> Swept:
-    found = re.fullmatch(r"([a-z-]+)=([^%]+)(%\d+)?", array)
-    if found is None:
-        raise UsageError(f"--array {array}: expected an option and its values, such as seed=0-9 or lr=0.1,0.03")
-    option, values, at_once = found.groups(default="")
-    if bounds := re.fullmatch(r"(\d+)-(\d+)", values):
-        first, last = map(int, bounds.groups())
-        if first > last:
-            raise UsageError(f"--array {array}: expected the smaller number first")
-        return Swept(option, f"0-{last - first}{at_once}", f"{{{first}..{last}}}", str(first))
-    several = values.split(",")
-    return Swept(option, f"0-{len(several) - 1}{at_once}", " ".join(map(shlex.quote, several)), several[0])
-
-
-SCRIPT = """\
-#!/bin/bash
-{options}
-
-{before}set -uo pipefail
-{values}run=${{MPITRAIN_RUN:-{run}}}
-echo "job $SLURM_JOB_ID, start ${{SLURM_RESTART_COUNT:-0}}: $run on $SLURM_JOB_NODELIST"
-{first}
-# `mpitrain run` starts {ranks} ranks on each node that the job got, by the launcher that fits the MPI library.
-{python} -m mpitrain run --ranks-per-node {ranks} {how} "$run" {program} &
-training=$!
-
-# The signal before the time limit comes to this script alone, which passes it on: the run saves itself, and ends.
-trap 'kill -USR1 $training' USR1
-while wait $training; code=$?; kill -0 $training 2>/dev/null; do :; done  # a signal ends `wait`, too
-[ $code != 138 ] || echo "SIGUSR1 came before the run had begun: expected a longer --time"
-[ $code = 0 ] || [ $code = 75 ] || [ ! -d "$run/checkpoints" ] || echo "to continue: mpitrain submit --resume $run"
-{back}
-exit $code
-"""
-
-REQUEUE = """
-if [ $code = 75 ]; then  # saved, but not finished
-    echo "job $SLURM_JOB_ID goes back into the queue, and will continue by itself"
-    scontrol requeue "$SLURM_JOB_ID"
-fi"""
-
-CHAIN = """
-# Jobs may not be requeued here. If this one fails, for whatever reason, the next one starts and continues its run.
-next=$(MPITRAIN_RUN="$run" sbatch --parsable --dependency=afternotok:$SLURM_JOB_ID --kill-on-invalid-dep=yes \\
-    ${SLURM_ARRAY_TASK_ID:+--array=$SLURM_ARRAY_TASK_ID} "$0")
-trap 'scontrol show job "$SLURM_JOB_ID" | grep -q JobState=CANCELLED && scancel "$next"' TERM  # by scancel: all end
-"""
-
-CHAINED = """
-if [ $code != 75 ]; then  # finished, or wrong: not to be continued
-    scancel "$next"
-else
-    echo "job $next will continue this run"
-fi"""
+def _tell(job: Job, number: str) -> None:
+    """Print where the job's results will be."""
+    marks = {"%x": str(job.options["job-name"]), "%j": number, "%A": number, "%a": "N"}
+    output = re.sub("%[xjAa]", lambda mark: marks[mark[0]], str(job.options["output"]))
+    if job.folder is None:
+        print(f"job {number}: its output is {output}")
+    else:
+        run = shlex.split(job.folder.path)[0].replace(JOB, number).replace(TASK, f"{number}-N")
+        print(f"job {number}: its run is {run}, its output {output}")
+    if early(job.options.get("time")) < EARLY:
+        print(f"its time limit, {job.options['time']}, is a few minutes: for hours write 2:00:00")

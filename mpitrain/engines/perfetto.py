@@ -13,6 +13,7 @@ https://docs.google.com/document/d/1CvAClvFfyA5R-PhYUmn5OOQtYMH4h6I0nSsKchNAySU
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from hashlib import blake2b
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -23,7 +24,8 @@ from mpitrain.world import Activity
 ROWS = {"step": "program", "compute": "program", "wait": "program", "reduce": "reduce", "send": "out", "receive": "in"}
 """In which row of its rank an activity stands; collectives, which may overlap, make rows of their own."""
 
-NUMBERS = {row: number for number, row in enumerate(dict.fromkeys(ROWS.values()))}
+NUMBERS = {row: number for number, row in enumerate(dict.fromkeys(ROWS.values()), 1)}
+"""Perfetto would merge a row 0 with the row that has its rank's number."""
 
 ARROWS = {"send": {"ph": "s"}, "receive": {"ph": "f", "bp": "e"}}
 """How an arrow begins and ends."""
@@ -95,7 +97,9 @@ def as_text(events: Iterable[TraceEvent]) -> bytes:
 def events_of(activities: Iterable[Activity]) -> Iterator[TraceEvent]:
     in_order = sorted(activities, key=lambda activity: (activity.rank, activity.begun, -activity.ended))
     for number, activity in enumerate(in_order):
-        yield from _collective(number, activity) if activity.kind == "collective" else _slice(activity)
+        yield from _collective(number, activity) if activity.kind == "collective" else [_slice(activity)]
+    for kind in ARROWS:  # Perfetto takes events of one instant in the file's order: slices, then beginnings, then ends
+        yield from (_arrow(activity) for activity in in_order if activity.kind == kind)
 
 
 def event_of(counter: Counter) -> TraceEvent:
@@ -119,20 +123,24 @@ def name_of(activity: Activity) -> str:
     return activity.what if activity.kind in ("step", "collective") else activity.kind
 
 
-def _slice(activity: Activity) -> Iterator[TraceEvent]:
+def _slice(activity: Activity) -> TraceEvent:
     where = {"cat": activity.kind, "pid": activity.rank, "tid": NUMBERS[ROWS[activity.kind]]}
     begun = _microseconds(activity.begun)
     lasted = round(_microseconds(activity.ended) - begun, 3)
     told = {key: value for key, value in (("bytes", activity.nbytes), ("what", activity.what)) if value}
-    yield {
-        "ph": "X", "name": name_of(activity), **where, "ts": begun, "dur": lasted, "args": told
-    }  # fmt: skip
-    if activity.kind in ARROWS:
-        yield {"name": "message", **where, "id": activity.what, "ts": begun, **ARROWS[activity.kind]}
+    return {"ph": "X", "name": name_of(activity), **where, "ts": begun, "dur": lasted, "args": told}
+
+
+def _arrow(activity: Activity) -> TraceEvent:
+    """Return one end of a message's arrow. Perfetto joins two with the same category, name and id, a number."""
+    number = int.from_bytes(blake2b(activity.what.encode(), digest_size=6).digest())  # which JavaScript holds exactly
+    where = {"pid": activity.rank, "tid": NUMBERS[ROWS[activity.kind]], "ts": _microseconds(activity.begun)}
+    return {"name": "message", "cat": "message", "id": number, **where, **ARROWS[activity.kind]}
 
 
 def _collective(number: int, activity: Activity) -> Iterator[TraceEvent]:
-    what = {"name": activity.what, "cat": activity.kind, "pid": activity.rank, "id": number}
+    own = {"local": hex(number)}  # with a plain "id", those of all ranks would end each other, in one row
+    what = {"name": activity.what, "cat": activity.kind, "pid": activity.rank, "id2": own}
     told = {"bytes": activity.nbytes} | ({"ranks": activity.ranks} if activity.ranks else {})
     yield {"ph": "b", **what, "ts": _microseconds(activity.begun), "args": told}
     yield {"ph": "e", **what, "ts": _microseconds(activity.ended)}
@@ -165,8 +173,13 @@ def read_trace(path: Path) -> list[TracePart]:
         return _read(read_json(content)["traceEvents"])
 
 
+def _key(event: TraceEvent) -> tuple[int, str]:
+    """Return what the beginning and the end of a collective have in common. Files of 0.2.0 have a plain "id"."""
+    return event["pid"], str(event["id2"]["local"] if "id2" in event else event["id"])
+
+
 def _read(events: Iterable[TraceEvent]) -> list[TracePart]:
-    parts, begun = list[TracePart](), dict[tuple[int, int], TraceEvent]()
+    parts, begun = list[TracePart](), dict[tuple[int, str], TraceEvent]()
     for event in events:
         kind, phase = event.get("cat", ""), event["ph"]
         if event["name"] == "process_name":  # the first that a new start writes of its ranks
@@ -178,9 +191,9 @@ def _read(events: Iterable[TraceEvent]) -> list[TracePart]:
         if phase == "C":
             counters.append(Counter(event["name"], event["pid"], event["ts"] / 1e6, event["args"]))
         elif phase == "b":
-            begun[event["pid"], event["id"]] = event
+            begun[_key(event)] = event
         elif phase == "e":
-            first = begun.pop((event["pid"], event["id"]))
+            first = begun.pop(_key(event))
             times, told = (first["ts"] / 1e6, event["ts"] / 1e6), first["args"]
             ranks = tuple(told.get("ranks", ()))
             activities.append(Activity(kind, event["pid"], *times, None, told["bytes"], event["name"], ranks))

@@ -28,31 +28,57 @@ class LaunchedRank(NamedTuple):
     launcher: str
 
 
-# Variables of rank and size, a third that tells kin apart, and who sets them. In this order: mpirun and mpiexec start
+# Variables of rank and size, a third that tells kin apart ("": none), and who sets them. In this order: launchers start
 # their helpers through srun inside a SLURM job, so SLURM's are believed only when nobody else speaks. SLURM_NTASKS
 # would be wrong: a batch script has it too, though no step is running.
 _LAUNCHES = [
     ("OMPI_COMM_WORLD_RANK", "OMPI_COMM_WORLD_SIZE", "", "Open MPI's mpirun"),
+    ("MV2_COMM_WORLD_RANK", "MV2_COMM_WORLD_SIZE", "", "MVAPICH's mpirun_rsh"),
+    ("MVP_COMM_WORLD_RANK", "MVP_COMM_WORLD_SIZE", "", "MVAPICH's mpirun_rsh"),
+    ("PMI_ID", "MPIRUN_NPROCS", "", "MVAPICH's mpirun_rsh"),
+    ("PALS_RANKID", "SLURM_STEP_NUM_TASKS", "", "srun --mpi=cray_shasta"),
+    ("PALS_RANKID", "PMI_SIZE", "", "the mpiexec of PALS"),
     ("PMI_RANK", "PMI_SIZE", "PMI_JOBID", "srun --mpi=pmi2"),
     ("PMI_RANK", "PMI_SIZE", "", "a launcher like MPICH's mpiexec"),
+    ("PMI_ID", "", "", "a PMI launcher"),
     ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "PMIX_RANK", "srun --mpi=pmix"),
     ("SLURM_PROCID", "SLURM_STEP_NUM_TASKS", "", "srun"),
+    ("MV2_COMM_WORLD_RANK", "", "", "MVAPICH's mpirun_rsh"),
+    ("PALS_RANKID", "", "", "the mpiexec of PALS"),
+    ("ALPS_APP_PE", "", "", "aprun"),
+    ("PMIX_RANK", "", "", "a PMIx launcher"),
 ]
+
+_SHELLS = {"bash", "csh", "dash", "fish", "ksh", "sh", "tcsh", "zsh"}
 
 
 def environment_rank(environment: Mapping[str, str]) -> LaunchedRank | None:
     """This process's rank and the number of ranks according to its launcher; None if there is no launcher."""
     for rank, size, mark, launcher in _LAUNCHES:
-        if rank in environment and size in environment and (not mark or mark in environment):
-            return LaunchedRank(int(environment[rank]), int(environment[size]), launcher)
-    if "PMIX_RANK" in environment:
-        return LaunchedRank(int(environment["PMIX_RANK"]), None, "a PMIx launcher")
+        if all(name in environment for name in (rank, size, mark) if name) and not _in_shell_of_srun(environment):
+            return LaunchedRank(int(environment[rank]), int(environment[size]) if size else None, launcher)
     return None
+
+
+def _in_shell_of_srun(environment: Mapping[str, str]) -> bool:
+    """Return whether somebody has typed this command in a shell of `srun --pty`, whose other tasks do not run it."""
+    if "SLURM_PTY_PORT" not in environment or "SLURM_TASK_PID" not in environment:
+        return False
+    if _ancestor(_LAUNCHERS | _HELPERS) != _ancestor({"slurmstepd"}):  # a launcher was typed
+        return False
+    try:
+        program, *arguments = Path("/proc", environment["SLURM_TASK_PID"], "cmdline").read_bytes().split(b"\0")[:-1]
+    except (OSError, ValueError):
+        return False
+    return os.fsdecode(os.path.basename(program)).lstrip("-") in _SHELLS and all(word[:1] == b"-" for word in arguments)
 
 
 def ranks_on_host(environment: Mapping[str, str]) -> int:
     """How many ranks the launcher started on this host, as far as it tells; SLURM tells the most on any host."""
-    for name in ("OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS"):
+    for name in (
+        "OMPI_COMM_WORLD_LOCAL_SIZE", "MV2_COMM_WORLD_LOCAL_SIZE", "MVP_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS",
+        "PALS_LOCAL_SIZE", "PMI_LOCAL_SIZE",
+    ):  # fmt: skip
         if name in environment:
             return int(environment[name])
     per_node = re.sub(r"\(x\d+\)", "", environment.get("SLURM_STEP_TASKS_PER_NODE", "1"))  # such as 4(x2),3
@@ -132,7 +158,7 @@ def _kernel(call: int, *arguments: int) -> int:
 # What the user typed, as the kernel names it (at most 15 letters). prterun is what Open MPI's mpirun turns into; the
 # helpers between it and a rank (prted, hydra_pmi_proxy, slurmstepd) have other names and other outputs.
 _LAUNCHERS = {"mpirun", "mpiexec", "orterun", "prterun", "mpiexec.hydra"}
-_HELPERS = {"prted", "hydra_pmi_proxy", "slurmstepd"}
+_HELPERS = {"prted", "orted", "hydra_pmi_proxy", "mpispawn", "slurmstepd"}
 
 
 def launcher_on_host() -> Path | None:

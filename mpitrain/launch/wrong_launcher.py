@@ -3,6 +3,8 @@
 from collections.abc import Mapping
 
 from mpitrain.launch.environment import environment_rank
+from mpitrain.launch.library import name_of
+from mpitrain.launch.slurm import kind_for
 
 
 def wrong_launcher(environment: Mapping[str, str], library: str, size: int | None) -> str | None:
@@ -10,13 +12,13 @@ def wrong_launcher(environment: Mapping[str, str], library: str, size: int | Non
 
     Then every process believes it is rank 0 of 1 or, with MPICH under a launcher that speaks PMIx, dies in MPI_Init.
     `library` is what MPI.Get_library_version() says, which may be asked before MPI starts; `size` is that of MPI's
-    world, None before MPI starts. To say it once, let only the process speak whose `environment_rank` is 0.
+    world, None before MPI starts. To say it once, let only the process speak whose `environment_rank` is 0. If the
+    launcher tells no size, that one cannot know, and the others speak.
     """
     launched = environment_rank(environment)
-    if launched is None or launched.size is None or launched.size == 1:
+    if launched is None or launched.size == 1 or (launched.size is None and launched.rank == 0):
         return None
-    openmpi = "Open MPI" in library
-    name = "Open MPI" if openmpi else library.split(" Version")[0].strip()
+    name = name_of(library)
     if size == 1:
         trap = f"in each of them {name} sees only itself (rank 0 of 1)"
     elif size is None and name == "MPICH" and "PMIX_RANK" in environment and "pmix" not in library.lower():
@@ -24,10 +26,10 @@ def wrong_launcher(environment: Mapping[str, str], library: str, size: int | Non
     else:
         return None
     if launched.launcher.startswith("srun"):
-        right = "srun --mpi=pmix" if openmpi else "srun --mpi=pmi2"
+        right = f"srun --mpi={kind_for(library, environment) or 'pmi2'}"
     else:
-        right = f"{name}'s own {'mpirun' if openmpi else 'mpiexec'}"
+        right = f"{name}'s own {'mpirun' if name == 'Open MPI' else 'mpiexec'}"
     return (
-        f"{launched.launcher} started {launched.size} processes, but {trap}: "
-        f"launch with {right}, or with `mpitrain run -n {launched.size}`, which finds the right one"
+        f"{launched.launcher} started {launched.size or 'several'} processes, but {trap}: "
+        f"launch with {right}, or with `mpitrain run -n {launched.size or 'N'}`, which finds the right one"
     )

@@ -9,14 +9,13 @@
         checkpoints/          what --resume continues from; see checkpoint.py
         weights.safetensors   the parameters by name, of a run that has ended
         summary.json          the run in numbers
+        .lock                 while the run is running, and after it was killed
         state/                only in runs of format 1: their checkpoint; once they are resumed, all their files
 
 Files appear whole or not at all: they are written under another name and then renamed.
 """
 
-import fcntl
 import json
-import os
 import re
 import time
 from collections.abc import Iterable
@@ -27,6 +26,7 @@ from typing import Any, TextIO
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing, read, write_at_once
 from mpitrain.training.config import Config
+from mpitrain.training.folder_lock import FolderLock
 from mpitrain.training.formats import FORMAT1_FILE, FORMAT1_FOLDER, format1_step, refuse_newer
 
 MANIFEST = "manifest.json"
@@ -47,7 +47,7 @@ class RunFolder:
         self.format1 = path / FORMAT1_FOLDER
         self._metrics: TextIO | None = None
         self._scalars: Any = None  # a writer for TensorBoard
-        self._lock: int | None = None  # the folder itself, open
+        self._lock: FolderLock | None = None
 
     @classmethod
     def create(cls, config: Config) -> "RunFolder":
@@ -162,14 +162,10 @@ class RunFolder:
         """Keep other processes out until `close`. `UsageError` if one is in, or if we would write somewhere else."""
         for link in filter(Path.is_symlink, (self.checkpoints, self.format1)):
             raise UsageError(f"--resume: {link} is a link: expected a folder inside the run's own")
-        self._lock = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            fcntl.flock(self._lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._lock = FolderLock(self.path)
         except BlockingIOError:
-            self.close()
             raise UsageError(f"{self.path} is still running: wait until it ends, or stop it first") from None
-        except OSError:
-            pass  # a file system without locks, as on some clusters: nothing to hold on to
 
     def write_config(self, config: Config) -> None:
         write_whole(self.config, [config.toml().encode()])
@@ -181,7 +177,7 @@ class RunFolder:
                 with suppress(OSError):  # `log` has flushed each line, or said why it could not
                     file.close()
         if self._lock is not None:
-            os.close(self._lock)
+            self._lock.release()
         self._metrics = self._scalars = self._lock = None
 
     def write_summary(self, summary: dict[str, Any]) -> None:

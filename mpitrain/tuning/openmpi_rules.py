@@ -1,11 +1,11 @@
 """Rules for Open MPI's coll/tuned, in the file format that its `coll_tuned_dynamic_rules_filename` names.
 
-    rule-file-version-2
     how many collectives; for each its id
       how many sizes of communicators; for each the size from which on it counts
         how many message sizes; for each
           bytes from which on it counts, algorithm, fan-out, bytes of a segment
 
+The file has no line "rule-file-version-2": Open MPI before 4.1.8 and 5.0.7 would ignore all of it in silence.
 The first message size must be 0. Algorithm 0 is the library's own decision; so are all communicators here but those of
 the sizes that were measured. Bytes are those of the whole buffer, as ours are. Scans are left out, since the library
 looks their rules up by a size that says nothing of the data.
@@ -69,7 +69,7 @@ def rules(tables: Iterable[PlaceTable]) -> str:
     for table in tables:
         for collective, measured in table.library_algorithms.items():
             found.setdefault(collective, {})[table.place.ranks] = measured
-    lines = ["rule-file-version-2", f"{len(found)} # collectives"]
+    lines = [f"{len(found)} # collectives"]
     for collective, by_ranks in sorted(found.items()):
         lines += [f"{COLLECTIVE_IDS[collective]} # {collective}", *_communicators(by_ranks)]
     return "\n".join(lines) + "\n"

@@ -23,22 +23,26 @@ SCRIPT = f"""\
 module load openmpi
 
 set -uo pipefail
-run=${{MPITRAIN_RUN:-runs/cnn-$SLURM_JOB_ID}}
-echo "job $SLURM_JOB_ID, start ${{SLURM_RESTART_COUNT:-0}}: $run on $SLURM_JOB_NODELIST"
+export SLURM_EXPORT_ENV=ALL  # the ranks get this script's variables, whatever --export has given to the script
+job=$SLURM_JOB_ID  # but the last task of an array has the number of the whole array
+[ -z "${{SLURM_ARRAY_TASK_ID:-}}" ] || job=${{SLURM_ARRAY_JOB_ID}}_${{SLURM_ARRAY_TASK_ID}}
+run=${{1:-runs/cnn-$SLURM_JOB_ID}}
+echo "job $job, start ${{SLURM_RESTART_COUNT:-0}}: $run on $SLURM_JOB_NODELIST"
 
-# `mpitrain run` starts 8 ranks on each node that the job got, by the launcher that fits the MPI library.
+# `mpitrain run` starts the ranks on all nodes that the job got, by the launcher that fits the MPI library.
 {sys.executable} -m mpitrain run --ranks-per-node 8 --folder "$run" --model cnn --preflight &
 training=$!
 
 # The signal before the time limit comes to this script alone, which passes it on: the run saves itself, and ends.
-trap 'kill -USR1 $training' USR1
+warned=no
+trap 'warned=yes; kill -USR1 $training' USR1
 while wait $training; code=$?; kill -0 $training 2>/dev/null; do :; done  # a signal ends `wait`, too
 [ $code != 138 ] || echo "SIGUSR1 came before the run had begun: expected a longer --time"
 [ $code = 0 ] || [ $code = 75 ] || [ ! -d "$run/checkpoints" ] || echo "to continue: mpitrain submit --resume $run"
 
 if [ $code = 75 ]; then  # saved, but not finished
-    echo "job $SLURM_JOB_ID goes back into the queue, and will continue by itself"
-    scontrol requeue "$SLURM_JOB_ID"
+    echo "job $job goes back into the queue, and will continue by itself"
+    scontrol requeue "$job"
 fi
 exit $code
 """
@@ -85,20 +89,52 @@ def test_the_whole_script(told):
         (("--array", "lr=0.1,3e-2"), ["--array=0-1", "values=(0.1 3e-2)", '--lr "${values[$SLURM_ARRAY_TASK_ID]}" &']),
         (
             ("--run-dir", "my runs", "--no-preflight"),
-            ["run=${MPITRAIN_RUN:-'my runs/mlp-'$SLURM_JOB_ID}\n", "--run-dir 'my runs' &"],
+            ["run=${1:-'my runs/mlp-'$SLURM_JOB_ID}\n", "--run-dir 'my runs' &"],
         ),
         (("--time", "UNLIMITED"), ["#SBATCH --time=UNLIMITED\n", "USR1@120\n"]),
         (("-t", "4", "-N", "2"), ["#SBATCH --time=4\n", "#SBATCH --nodes=2\n", "USR1@60\n"]),
-        (("--name", "wide"), ["#SBATCH --job-name=wide\n", "run=${MPITRAIN_RUN:-runs/wide-$SLURM_JOB_ID}\n"]),
+        (("--name", "wide"), ["#SBATCH --job-name=wide\n", "run=${1:-runs/wide-$SLURM_JOB_ID}\n"]),
         (("--array", "seed=5-9%2"), ["--array=0-4%2\n", "values=({5..9})"]),
-        (("--resume=old", "--epochs", "9"), ["run=${MPITRAIN_RUN:-old}\n", '--resume "$run" --epochs 9 --preflight &']),
-        (("--folder", "my run"), ["run=${MPITRAIN_RUN:-'my run'}\n", '--folder "$run" --preflight &']),
+        (("--resume=old", "--epochs", "9"), ["run=${1:-old}\n", '--resume "$run" --epochs 9 --preflight &']),
+        (("--folder", "my run"), ["run=${1:-'my run'}\n", '--folder "$run" --preflight &']),
     ],
 )
 def test_options(told, options, lines):
     text = told(*options)
     for line in lines:
         assert line in text, text
+
+
+def test_options_without_a_value(told):
+    text = told(site="[submit]\ncontiguous = true\nspread-job = false\nexclusive = false\n")
+    assert "#SBATCH --contiguous\n" in text and "spread-job" not in text and "exclusive" not in text
+    assert "#SBATCH --exclusive=user\n" in told(site='[submit]\nexclusive = "user"\n')
+    text = told("--no-exclusive", "--ranks-per-node", "3")
+    assert "exclusive" not in text and "#SBATCH --ntasks-per-node=3\n#SBATCH --ntasks-per-core=1\n" in text
+
+
+def test_a_dry_run_names_variables_that_would_beat_its_lines(told, monkeypatch):
+    for name in ("SBATCH_ACCOUNT", "SBATCH_TIMELIMIT", "SBATCH_PARTITION"):
+        monkeypatch.setenv(name, "9")
+    line = "mpitrain: SBATCH_ACCOUNT, SBATCH_TIMELIMIT would beat this script's lines: unset before sbatch\n"
+    assert told("-A", "mine", "-t", "30").endswith(line)
+
+
+@pytest.mark.parametrize(
+    ("words", "command"),
+    [
+        ("-N 2 --no-exclusive train.py --nodes 5 -t", "run train.py --nodes 5 -t &"),
+        ("exec --torch train.py --time x", "run exec --torch train.py --time x &"),
+        (
+            "--array max_lr=1,2 python -u train.py",
+            'run python -u train.py --max_lr "${values[',
+        ),
+    ],
+)
+def test_what_follows_a_program_is_the_programs(told, tmp_path, words, command):
+    (tmp_path / "train.py").touch()
+    text = told(*words.split())
+    assert command in text and "#SBATCH --job-name=train\n" in text and "#SBATCH --no-requeue\n" in text
 
 
 def test_a_job_that_is_too_short_to_begin_ends_with_a_line(told, tmp_path):
@@ -114,7 +150,7 @@ def test_a_job_that_is_too_short_to_begin_ends_with_a_line(told, tmp_path):
 def test_where_jobs_may_not_be_requeued(told):
     text = told(site="[submit]\nrequeue = false\n")
     assert "#SBATCH --no-requeue" in text and "scontrol requeue" not in text
-    assert "--dependency=afternotok:$SLURM_JOB_ID --kill-on-invalid-dep=yes" in text and 'scancel "$next"' in text
+    assert '--dependency="afternotok:$job" --kill-on-invalid-dep=yes' in text and 'scancel "$next"' in text
 
 
 @pytest.mark.parametrize("command", ["submit", "run"])
@@ -137,6 +173,8 @@ def test_data_that_are_missing_are_reported_before_anything_starts(command, tmp_
         (("--array", "sead=0-9"), "", "Unknown option: --sead. Did you mean --seed?"),
         ((), "submit = 3", "expected a table [submit] with options of sbatch, `setup` and `requeue`"),
         ((), "[submit", "not TOML"),
+        ((), '[submit]\nrequeue = "false"', "requeue = 'false': expected true or false, without quotes"),
+        (("exec", "--torch", "no.py"), "", "no.py: no such file, expected a program"),
     ],
 )
 def test_faults(told, options, site, fault):

@@ -229,7 +229,7 @@ def test_rules_are_measured_and_exported(mpitrain, tmp_path):
     ways = place["library_algorithms"]["reduce"]["microseconds"]
     assert {"mpi library(0)", "mpi linear(1)", "mpi pipeline(3, segment=32768)", "mpi binomial(5)"} < ways.keys()
     lines = (tmp_path / "rules").read_text().splitlines()
-    assert lines[:3] == ["rule-file-version-2", "1 # collectives", "11 # reduce"]
+    assert lines[:2] == ["1 # collectives", "11 # reduce"]
     assert lines[lines.index("3 # ranks") + 2].startswith("0 ")
 
 

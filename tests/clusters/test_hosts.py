@@ -35,7 +35,7 @@ def run(hosts, tmp_path):
     network = f"{emulated.NETWORK}.0/24"
     settings = emulated.SETTINGS | {
         "PRTE_MCA_prte_if_include": network, "OMPI_MCA_btl_tcp_if_include": network, "OMPI_MCA_pml": "ob1",
-        "OMPI_MCA_btl": "tcp,sm,self",
+        "OMPI_MCA_btl": "tcp,vader,self", "OMPI_MCA_oob_tcp_if_include": network,
     }  # fmt: skip
 
     def run(*words):
@@ -64,7 +64,7 @@ def launcher_below(pid):
     return 0 if Path(f"/proc/{pid}/comm").read_text().strip() not in ("prterun", "mpirun") else int(pid)
 
 
-def test_a_job_on_three_hosts(run):
+def test_a_job_on_three_hosts_with_any_library(run):
     out, _ = run("--hosts", "h1:2,h2:2,h3", "--preflight", *SHORT).communicate(timeout=60)
     assert "preflight: 5 ranks on 3 nodes are alike, links carry" in out
     assert re.search(r"ranks +│ 5, global batch 500", out), out

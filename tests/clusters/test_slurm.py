@@ -2,9 +2,11 @@
 
 import json
 import os
+import pty
 import re
 import shlex
 import shutil
+import subprocess
 import sys
 
 import pytest
@@ -34,9 +36,9 @@ def cluster(tmp_path_factory):
 def submit(cluster, tmp_path):
     """Submits a training; gives the number of the job, the folder of its run and the file of its output."""
 
-    def submit(*options):
+    def submit(*options, **environment):
         cluster.wait(cluster.idle, 60)
-        told = cluster(*PROGRAM, "submit", "--ranks-per-node", "2", *options, PWD=str(tmp_path))
+        told = cluster(*PROGRAM, "submit", "--ranks-per-node", "2", *options, PWD=str(tmp_path), **environment)
         number, run, log = re.match(r"job (\d+): its run is (.*), its output (.*)\n", told).groups()
         return number, tmp_path / run, tmp_path / log
 
@@ -48,11 +50,20 @@ def chained(cluster, submit):
     """A job at work where jobs may not be requeued."""
     settings = cluster.folder / ".config" / "mpitrain.toml"
     settings.parent.mkdir(exist_ok=True)
-    settings.write_text("[submit]\nrequeue = false\n")
+    settings.write_text('[submit]\nrequeue = false\nexport = "NONE"\n')
     job, run, log = submit("--nodes", "1", "--no-preflight", *LONG)
     settings.unlink()
     cluster.wait(lambda: steps(run) > 20, 40, log)
     return job, run, log
+
+
+@pytest.fixture
+def site(cluster):
+    """Writes the table [submit]."""
+    settings = cluster.folder / ".config" / "mpitrain.toml"
+    settings.parent.mkdir(exist_ok=True)
+    yield lambda text: settings.write_text(f"[submit]\n{text}\n")
+    settings.unlink(missing_ok=True)
 
 
 def summary(run):
@@ -65,7 +76,7 @@ def steps(run):
     return metrics.read_text().count('"kind": "step"') if metrics.exists() else 0
 
 
-def test_a_job_from_the_login_node_to_a_trained_model(cluster, submit):
+def test_a_job_from_the_login_node_to_a_trained_model_with_any_library(cluster, submit):
     job, run, log = submit("--nodes", "2-3", "--time", "5", *SHORT)
     cluster.wait(lambda: cluster.state(job), 60, log)
     assert cluster.state(job) == "COMPLETED", log.read_text()
@@ -93,10 +104,8 @@ def test_an_array_of_runs(cluster, submit):
     job, run, log = submit("--nodes", "1", "--array", "lr=0.1,0.02", "--no-preflight", *SHORT)
     runs = [run.with_name(f"mlp-{job}-{task}") for task in range(2)]
     cluster.wait(lambda: all((each / "summary.json").exists() for each in runs), 60, log)
-    assert [
-        "lr = 0.1\n" in (runs[0] / "config.toml").read_text(),
-        "lr = 0.02\n" in (runs[1] / "config.toml").read_text(),
-    ]
+    assert "lr = 0.1\n" in (runs[0] / "config.toml").read_text()
+    assert "lr = 0.02\n" in (runs[1] / "config.toml").read_text()
 
 
 def test_at_its_limit_a_job_comes_back_on_the_nodes_that_are_left(cluster, submit):
@@ -145,6 +154,7 @@ def test_where_jobs_may_not_be_requeued_the_next_one_continues(cluster, chained)
     cluster("scancel", "--batch", "--signal=USR1", job)  # as before the limit
     cluster.wait(lambda: (run / "summary.json").exists(), 90, log)
     assert cluster.state(job) == "FAILED" and summary(run)["steps"] == 1000
+    assert list(run.parent.iterdir()) == [run]
     cluster.wait(lambda: not cluster("squeue", "-h"), 20)  # the one after that is gone, too
 
 
@@ -160,3 +170,104 @@ def test_the_wrong_kind_of_srun_is_refused_with_the_right_one(cluster, tmp_path)
     told = cluster("srun", "-N2", "--mpi=pmi2", *PROGRAM, *SHORT, code=2, PWD=str(tmp_path))
     assert "launch with srun --mpi=pmix, or with `mpitrain run -n 2`, which finds the right one" in told
     assert not (tmp_path / "runs").exists()
+
+
+def test_adpsgd_across_nodes_with_any_library(cluster, submit):
+    """Or it is refused at once, where the library has no windows for the network."""
+    job, run, log = submit("--nodes", "2", "--strategy", "adpsgd", "--no-preflight", *SHORT)
+    cluster.wait(lambda: cluster.state(job), 60, log)
+    assert cluster.state(job) == "COMPLETED", log.read_text()
+    assert summary(run)["ranks"] == 4
+
+
+@pytest.mark.parametrize("requeue", ["true", "false"])
+def test_the_last_task_of_an_array_comes_back_alone(cluster, submit, site, tmp_path, requeue):
+    site(f"requeue = {requeue}")
+    job, run, _ = submit("--nodes", "1", "--array", "global-batch=2500,5", "--no-preflight", *LONG)
+    first, last = (run.with_name(f"mlp-{job}-{task}") for task in range(2))
+    cluster.wait(lambda: (first / "summary.json").exists() and steps(last) > 20, 40)
+    cluster("scancel", "--batch", "--signal=USR1", f"{job}_1")
+    cluster.wait(lambda: (last / "summary.json").exists() and not cluster("squeue", "-h"), 90)
+    starts = [line for log in tmp_path.glob("*.out") for line in log.read_text().splitlines() if ", start " in line]
+    assert sorted(re.search(r"runs/\S+-(\d) ", line)[1] for line in starts) == ["0", "1", "1"]
+    assert steps(last) == 1000
+
+
+def test_what_is_typed_beats_variables_also_in_the_next_job(cluster, submit, site):
+    site("requeue = false\ncontiguous = true")
+    variables = {"SBATCH_PARTITION": "urgent", "SBATCH_TIMELIMIT": "7", "SBATCH_OUTPUT": "no", "SBATCH_EXCLUSIVE": ""}
+    job, run, log = submit("-p", "all", "-t", "9", "--no-exclusive", "--no-preflight", *LONG, **variables)
+    cluster.wait(lambda: steps(run) > 0, 40)
+    found = cluster("squeue", "-h", "-o", "%P %l %C %O").splitlines()
+    cluster("scancel", job)
+    assert found == ["all 9:00 2 1"] * 2 and log.exists()
+
+
+PROGRAM_OF_ONES_OWN = """
+import os, signal, sys, time
+from pathlib import Path
+from mpi4py import MPI
+
+world, saved = MPI.COMM_WORLD, Path("saved")
+if saved.exists():
+    print("continued on", world.size, sys.argv[1:])
+    sys.exit()
+signal.signal(signal.SIGUSR1, lambda *_: (saved.touch(), sys.exit(int(sys.argv[2]))))
+world.Barrier()
+print("at work", flush=True)
+time.sleep(100)
+"""
+
+
+@pytest.mark.parametrize(("requeue", "code"), [("true", 75), ("false", 75), ("true", 0), ("false", 3)])
+def test_a_program_comes_back_only_if_it_has_saved_with_any_library(cluster, site, tmp_path, requeue, code):
+    site(f"requeue = {requeue}")
+    (tmp_path / "own.py").write_text(PROGRAM_OF_ONES_OWN)
+    told = cluster(*PROGRAM, "submit", "--ranks-per-node", "2", "own.py", "--time", code, PWD=str(tmp_path))
+    job, log = re.fullmatch(r"job (\d+): its output is (.*)\n", told).groups()
+    cluster.wait(lambda: (tmp_path / log).exists() and (tmp_path / log).read_text().count("at work") == 2, 40)
+    assert "Requeue=0" in cluster("scontrol", "show", "job", job)
+    cluster("scancel", "--batch", "--signal=USR1", job)
+    cluster.wait(lambda: not cluster("squeue", "-h"), 60, tmp_path / log)
+    text = "".join(path.read_text() for path in tmp_path.glob("own-*.out"))
+    assert text.count(f"continued on 2 ['--time', '{code}']") == 2 * (code == 75), text
+    assert (f"exit code {code} after SIGUSR1" in text) == (code != 75), text
+
+
+def test_where_there_is_only_srun_with_any_library(cluster, tmp_path):
+    """`mpitrain run` sees no wheel's launcher, and an mpirun that only points to srun."""
+    for name in ("mpirun", "mpiexec"):
+        (tmp_path / name).write_text("#!/bin/sh\necho installed without the mpiexec/mpirun commands; exit 2\n")
+        (tmp_path / name).chmod(0o755)
+    hide = "from mpitrain import cli; import mpitrain.launch.launcher as l; l._wheel_launcher = lambda: None"
+    run = (sys.executable, "-c", f"{hide}; cli.main()", "run", *SHORT)
+    cluster("salloc", "-n3", *run, PWD=str(tmp_path), PATH=f"{tmp_path}:{cluster.environment['PATH']}")
+    assert summary(next(tmp_path.glob("runs/*")))["ranks"] == 3
+
+
+@pytest.mark.parametrize("kind", ["none", "pmi2", "pmix"])
+def test_in_an_interactive_shell_of_two_tasks(cluster, tmp_path, kind):
+    """What is typed there runs once: by itself, on new ranks, or as a new job."""
+    ways = {"alone": "", "ranks": "run", "job": "submit --ranks-per-node 3 --no-preflight"}
+    lines = [shlex.join([*PROGRAM, *way.split(), "--folder", name, *SHORT]) for name, way in ways.items()]
+    ours, theirs = pty.openpty()
+    with subprocess.Popen(
+        ["srun", "-n2", f"--mpi={kind}", "--pty", "bash", "--norc"], stdin=theirs, stdout=theirs, stderr=theirs,
+        env=cluster.environment, cwd=tmp_path,
+    ) as shell:  # fmt: skip
+        os.write(ours, f"{{ {'; '.join(lines)}; }} </dev/null >log 2>&1; exit\n".encode())
+        shell.wait(60)
+    os.close(ours)
+    os.close(theirs)
+    cluster.wait(lambda: (tmp_path / "job/summary.json").exists(), 40, tmp_path / "log")
+    assert [summary(tmp_path / name)["ranks"] for name in ways] == [1, 2, 3]
+
+
+def test_the_default_is_a_rank_for_each_core_not_each_thread(tmp_path):
+    cluster = Cluster(tmp_path / "slurm", nodes=2, cores=3, threads=2)
+    try:
+        cluster(*PROGRAM, "submit", "--nodes", "2", "--folder", "run", *SHORT, PWD=str(tmp_path))
+        cluster.wait(lambda: cluster.state("1") or cluster.state("2"), 60)
+    finally:
+        cluster.close()
+    assert summary(tmp_path / "run")["ranks"] == 6

@@ -44,8 +44,8 @@ def test_activities_stand_where_they_happened(events):
 
 
 def test_every_message_has_an_arrow(events):
-    begins, ends = ({event["id"] for event in events if event["ph"] == phase} for phase in "sf")
-    assert begins == ends
+    begins, ends = ({(e["cat"], e["name"], e["id"]) for e in events if e["ph"] == phase} for phase in "sf")
+    assert begins == ends and all(type(number) is int for _, _, number in begins)
     assert len(begins) == 3
 
 

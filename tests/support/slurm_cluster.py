@@ -31,7 +31,7 @@ JobAcctGatherType=jobacct_gather/none
 JobCompType=jobcomp/filetxt
 JobCompLoc={folder}/finished
 SelectType=select/cons_tres
-SelectTypeParameters=CR_CPU
+SelectTypeParameters=CR_Core
 SlurmdParameters=config_overrides
 SwitchType=switch/none
 PlugStackConfig={folder}/plugstack.conf
@@ -42,7 +42,7 @@ KillWait=5
 SlurmdTimeout=30
 PropagateResourceLimits=NONE
 SchedulerParameters=sched_interval=2,batch_sched_delay=0,bf_interval=2,sched_min_interval=0
-NodeName=n[1-{nodes}] NodeHostname={host} NodeAddr=127.0.0.1 Port=[{first}-{last}] CPUs={cores} RealMemory=2000
+NodeName=n[1-{nodes}] NodeHostname={host} NodeAddr=127.0.0.1 Port=[{first}-{last}] {cores} RealMemory=2000
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP
@@ -53,7 +53,7 @@ PartitionName=urgent Nodes=ALL PriorityTier=2 MaxTime=INFINITE State=UP
 class Cluster:
     """`environment` is that of a user on its login node."""
 
-    def __init__(self, folder: Path, nodes: int = 4, cores: int = 4):
+    def __init__(self, folder: Path, nodes: int = 4, cores: int = 4, threads: int = 1):
         self.folder, self.nodes, port = folder, nodes, free_ports(nodes + 1)
         for name in ("state", *(f"n{n}/{part}" for n in range(1, nodes + 1) for part in ("spool", "tmp"))):
             (folder / name).mkdir(parents=True)
@@ -62,7 +62,7 @@ class Cluster:
         (folder / "hosts").write_text(Path("/etc/hosts").read_text() + names)
         (folder / "slurm.conf").write_text(CONFIGURATION.format(
             host=socket.gethostname().partition(".")[0], port=port, first=port + 1, last=port + nodes, nodes=nodes,
-            cores=cores, folder=folder,
+            cores=f"Sockets=1 CoresPerSocket={cores} ThreadsPerCore={threads}", folder=folder,
         ))  # fmt: skip
         key = folder / "munge.key"
         key.touch(mode=0o600)

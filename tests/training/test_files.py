@@ -1,6 +1,8 @@
 """What a run leaves on disk: whole or not there, and refused in one line where it does not fit."""
 
+import fcntl
 import json
+import os
 import tomllib
 from contextlib import closing
 from dataclasses import replace
@@ -13,6 +15,7 @@ from hypothesis import strategies as st
 from mpitrain.errors import UsageError
 from mpitrain.training import run_folder
 from mpitrain.training.config import Config
+from mpitrain.training.folder_lock import is_locked
 from mpitrain.training.run_folder import RunFolder, write_whole
 
 
@@ -22,7 +25,7 @@ def test_a_crash_while_writing_leaves_the_old_file(tmp_path, monkeypatch):
     def crash(descriptor):
         raise OSError("the machine goes down")
 
-    monkeypatch.setattr(run_folder.os, "fsync", crash)
+    monkeypatch.setattr(os, "fsync", crash)
     with pytest.raises(
         UsageError, match=r"cannot write .*file: the machine goes down; free some space, or use another"
     ):
@@ -54,7 +57,7 @@ def test_a_file_system_without_locks_will_do(tmp_path, monkeypatch):
     def no_locks(descriptor, operation):
         raise OSError(38, "Function not implemented")
 
-    monkeypatch.setattr(run_folder.fcntl, "flock", no_locks)
+    monkeypatch.setattr(fcntl, "flock", no_locks)
     folder = RunFolder.create(replace(Config().completed(), run_dir=tmp_path))
     assert folder.config.exists()
     folder.close()
@@ -135,3 +138,25 @@ def test_a_configuration_survives_toml(name):
     read = tomllib.loads(config.toml())
     assert (read["name"], read["hidden"], read["lr"], read["nesterov"], read["steps"]) == (name, [3, 4], 1e-7, True, 9)
     assert "global-batch" not in read
+
+
+def test_the_lock_is_on_a_regular_file_which_leaves_with_it(tmp_path):
+    """Another node of an NFS or Lustre sees that lock only."""
+    folder = RunFolder.at(tmp_path)
+    with (tmp_path / ".lock").open("r+") as file, pytest.raises(BlockingIOError):
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    folder.close()
+    assert not list(tmp_path.iterdir()) and not is_locked(tmp_path)
+    with (tmp_path / ".lock").open("w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        assert is_locked(tmp_path)
+        with pytest.raises(UsageError, match="is still running"):
+            RunFolder.at(tmp_path)
+    RunFolder.at(tmp_path).close()  # the file of a run that was killed
+
+
+def test_a_lock_that_is_a_link_makes_no_file_elsewhere(tmp_path):
+    (tmp_path / ".lock").symlink_to(tmp_path / "other")
+    with pytest.raises(UsageError, match="lock: it is a link"):
+        RunFolder.at(tmp_path)
+    assert not (tmp_path / "other").exists()

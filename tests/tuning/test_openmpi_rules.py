@@ -35,7 +35,6 @@ TABLES = [
 def test_the_whole_file():
     """Borders lie at geometric means; what gains less than 3 % keeps the library's own decision."""
     assert rules(TABLES) == (
-        "rule-file-version-2\n"
         "2 # collectives\n"
         "2 # allreduce\n"
         "3 # sizes of communicators\n"

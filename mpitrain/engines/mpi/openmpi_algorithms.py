@@ -10,12 +10,12 @@ import ctypes
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 from mpitrain.engines.mpi.library import library_version
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.errors import UsageError
+from mpitrain.launch.library import loaded_file, version_in
 from mpitrain.tuning.openmpi_rules import FIXED, LibraryAlgorithm
 
 SEGMENTS = (1 << 15, 1 << 17)
@@ -24,15 +24,23 @@ SEGMENTS = (1 << 15, 1 << 17)
 SEGMENTED = ("segmented_ring", "chain", "pipeline", "split_binary_tree", "binary_tree", "binary", "binomial")
 
 
+REMEDY = "measure with Open MPI 4.1.8, 5.0.7 or later"
+
+
 def check_library() -> None:
-    """`UsageError` for a library other than Open MPI, or one without coll/tuned."""
-    if not library_version().startswith("Open MPI"):
-        raise UsageError(f"--export openmpi: expected Open MPI, found {library_version()}: run it under Open MPI")
+    """`UsageError` for a library other than Open MPI, or one whose algorithms a program cannot choose."""
+    name = library_version()
+    if not name.startswith("Open MPI"):
+        raise UsageError(f"--export openmpi: expected Open MPI, found {name}: run it under Open MPI")
+    version = version_in(name)
+    if version < (4, 1, 8) or (5,) <= version < (5, 0, 7):
+        raise UsageError(f"--export openmpi: {name} does not let a program choose its algorithms: {REMEDY}")
     with _tool() as tool:
         if tool.index("coll_tuned_use_dynamic_rules") is None:
             raise UsageError(
                 "--export openmpi: expected Open MPI's component coll/tuned, found none: allow it in OMPI_MCA_coll"
             )
+        tool.write("coll_tuned_use_dynamic_rules", 0)  # a library that refuses this does so before we measure
 
 
 @contextmanager
@@ -107,22 +115,16 @@ class _Tool:
     def _call(self, name: str, *arguments: Any) -> None:
         code = getattr(self._library, name)(*arguments)
         if code != MPI.SUCCESS:
-            raise UsageError(f"--export openmpi: this Open MPI refuses {name}, error {code}: use another version")
+            raise UsageError(f"--export openmpi: this Open MPI refuses {name}, error {code}: {REMEDY}")
 
 
 @contextmanager
 def _tool() -> Iterator[_Tool]:
-    library = ctypes.CDLL(_library_file())
+    if (file := loaded_file()) is None:
+        raise UsageError("--export openmpi: no libmpi.so is loaded: use an Open MPI that is a shared library")
+    library = ctypes.CDLL(str(file))
     library.MPI_T_init_thread(MPI.THREAD_SINGLE, ctypes.byref(ctypes.c_int()))
     try:
         yield _Tool(library)
     finally:
         library.MPI_T_finalize()
-
-
-def _library_file() -> str:
-    """The MPI library that this process has loaded."""
-    found = re.search(r"\S*/libmpi\.so\S*", Path("/proc/self/maps").read_text())
-    if found is None:
-        raise UsageError("--export openmpi: no libmpi.so is loaded: use an Open MPI that is a shared library")
-    return found[0]

@@ -19,6 +19,7 @@ from mpitrain.engines.watch.endings import unlink_startup_segments
 from mpitrain.engines.watch.starting import starting
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import SURVIVE, environment_rank, ranks_on_host
+from mpitrain.launch.library import loaded_file, settings_of_wheel
 from mpitrain.launch.wrong_launcher import wrong_launcher
 
 
@@ -30,10 +31,8 @@ def _cores_of_host() -> int:
         return len(os.sched_getaffinity(0))
 
 
-os.environ.setdefault("OMPI_MCA_osc", "^ucx")  # else Open MPI prints an error at each window it makes
 launched = environment_rank(os.environ)
-if launched is None or launched.size == ranks_on_host(os.environ):
-    os.environ.setdefault("OMPI_MCA_btl", "^ofi")  # on one host it looks for networks all the same, and sleeps a second
+KNOWN_SIZE = launched is None or launched.size is not None  # else rank 0 cannot tell that its launcher is the wrong one
 CROWDED = ranks_on_host(os.environ) > _cores_of_host()
 if CROWDED:
     os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")  # more ranks than cores: let the others run
@@ -48,7 +47,9 @@ STARTING = 60
 if not MPI.Is_initialized():
     trap = wrong_launcher(os.environ, MPI.Get_library_version(), None)
     if trap:
-        raise UsageError(trap, agreed=True)
+        raise UsageError(trap, agreed=KNOWN_SIZE)
+    one_host = launched is None or launched.size == ranks_on_host(os.environ)
+    os.environ.update(settings_of_wheel(loaded_file(), os.environ, one_host))
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # mpi4py suspects the trap too; of_job() names it and the way out, once
         surviving = SURVIVE in os.environ
@@ -96,4 +97,4 @@ def run_endings() -> None:
 
 MANY_THREADS = MPI.Query_thread() == MPI.THREAD_MULTIPLE  # which was asked for; a library may grant less
 
-__all__ = ["CROWDED", "HOGGING", "LEAVING", "LEAVING_ENDS_THE_JOB", "MANY_THREADS", "MPI"]
+__all__ = ["CROWDED", "HOGGING", "KNOWN_SIZE", "LEAVING", "LEAVING_ENDS_THE_JOB", "MANY_THREADS", "MPI"]

@@ -1,8 +1,6 @@
 """The pages in a browser, as a reader uses them: `make test-pages`."""
 
-import os
 import re
-import shutil
 import subprocess
 import sys
 from itertools import pairwise
@@ -12,7 +10,7 @@ import pytest
 pytestmark = pytest.mark.pages
 
 pytest.importorskip("playwright")
-from playwright.sync_api import expect, sync_playwright  # noqa: E402
+from playwright.sync_api import expect  # noqa: E402
 
 OWN = """\
 from mpitrain.collectives.algorithm import collective, per_rank
@@ -25,17 +23,6 @@ def mine(rank, size):
         left, right = (rank - 1) % size, (rank + 1) % size
         yield Step(send=[Send(right, (rank - k) % size)], recv=[Reduce(left, (rank - k - 1) % size)])
 """
-
-
-@pytest.fixture(scope="module")
-def browser():
-    found = os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("google-chrome")
-    assert found, "no browser: install chromium, or name one in CHROMIUM"
-    quiet = ["--disable-gpu", "--disable-quic", "--disable-background-networking", "--disable-component-update"]
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=found, args=[*quiet, "--disable-sync"])
-        yield browser
-        browser.close()
 
 
 @pytest.fixture

@@ -1,0 +1,191 @@
+"""The script of a SLURM job that saves its work before the time limit, and comes back until it is finished."""
+
+import re
+import shlex
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from mpitrain.errors import UsageError
+from mpitrain.escaping import for_sbatch
+
+EARLY = 120
+"""Seconds before the time limit at which a job saves itself."""
+
+Options = Mapping[str, str | int | bool]
+"""Long options of sbatch. True: one without a value; False: it is left out."""
+
+
+class Swept(NamedTuple):
+    """An option that differs from run to run: the numbers of the tasks, and in bash what they stand for."""
+
+    option: str
+    tasks: str
+    values: str
+    first: str
+
+
+class Folder(NamedTuple):
+    """Where a training keeps its run: the option that names it, and the path as bash has it."""
+
+    option: str
+    path: str
+
+
+@dataclass(frozen=True)
+class Job:
+    """`binding` are the names of those `options` that no variable such as SBATCH_ACCOUNT may override.
+
+    `arguments` follow `mpitrain run`. Without a `folder` they name a program of the user's.
+    """
+
+    options: Options
+    binding: frozenset[str]
+    setup: str
+    requeue: bool
+    arguments: Sequence[str]
+    folder: Folder | None
+    ranks_per_node: int | None
+    swept: Swept | None
+
+    def command_line(self) -> list[str]:
+        """Return the options for sbatch itself: these beat its variables, which beat the lines of the script."""
+        chosen = {name: value for name, value in self.options.items() if name in self.binding and value is not False}
+        return [f"--{name}" if value is True else f"--{name}={value}" for name, value in chosen.items()]
+
+    def script(self) -> str:
+        """Return the text for sbatch. `UsageError` for an option that would not stay on its line."""
+        words, before = [*map(shlex.quote, self.arguments)], []
+        if self.swept is not None:
+            before.append(f"values=({self.swept.values})\n")
+            words += [f"--{self.swept.option}", '"${values[$SLURM_ARRAY_TASK_ID]}"']
+        if self.folder is not None:
+            before.append(f"run=${{1:-{self.folder.path}}}\n")
+            words = [self.folder.option, '"$run"', *words]
+        if self.ranks_per_node is not None:
+            words = ["--ranks-per-node", str(self.ranks_per_node), *words]
+        first, last = ENDINGS[self.folder is not None, self.requeue]
+        again = shlex.join(option for option in self.command_line() if not option.startswith("--array="))
+        return SCRIPT.format(
+            options="\n".join(_directive(name, value) for name, value in self.options.items() if value is not False),
+            setup=f"{self.setup}\n\n" if self.setup else "", before="".join(before),
+            run=" $run" * (self.folder is not None), first=first.replace("OPTIONS", again),
+            python=shlex.quote(sys.executable), words=" ".join(words), told=OF_A_RUN if self.folder else OF_A_PROGRAM,
+            last=last.replace("OPTIONS", again),
+        )  # fmt: skip
+
+
+def _directive(name: str, value: str | int | bool) -> str:
+    """Return the line that gives sbatch an option."""
+    try:
+        return f"#SBATCH --{name}" if value is True else f"#SBATCH --{name}={for_sbatch(str(value))}"
+    except ValueError as error:
+        raise UsageError(f"--{'name' if name == 'job-name' else name} {value!r}: {error}, for the job script") from None
+
+
+def early(limit: object) -> int:
+    """Seconds before this time limit at which the job saves itself: `EARLY`, or a quarter of a short one, since SLURM
+    may send its signal a minute early."""
+    days, _, rest = str(limit or EARLY).rpartition("-")
+    parts = rest.split(":")
+    if not all(part.isdecimal() for part in (days or "0", *parts)):
+        if rest.isalpha():  # such as UNLIMITED
+            return EARLY
+        raise UsageError(f"--time {limit}: expected minutes, or hours as in 2:00:00")
+    units = (3600, 60, 1) if days or len(parts) == 3 else (60, 1)
+    seconds = 86400 * int(days or 0) + sum(int(part) * unit for part, unit in zip(parts, units, strict=False))
+    return min(EARLY, seconds // 4)
+
+
+def swept_by(array: str) -> Swept:
+    """Read the value of --array."""
+    found = re.fullmatch(r"([a-z][a-z0-9_-]*)=([^%]+)(%\d+)?", array)
+    if found is None:
+        raise UsageError(f"--array {array}: expected an option and its values, such as seed=0-9 or lr=0.1,0.03")
+    option, values, at_once = found.groups(default="")
+    if bounds := re.fullmatch(r"(\d+)-(\d+)", values):
+        first, last = map(int, bounds.groups())
+        if first > last:
+            raise UsageError(f"--array {array}: expected the smaller number first")
+        return Swept(option, f"0-{last - first}{at_once}", f"{{{first}..{last}}}", str(first))
+    several = values.split(",")
+    return Swept(option, f"0-{len(several) - 1}{at_once}", " ".join(map(shlex.quote, several)), several[0])
+
+
+SCRIPT = """\
+#!/bin/bash
+{options}
+
+{setup}set -uo pipefail
+export SLURM_EXPORT_ENV=ALL  # the ranks get this script's variables, whatever --export has given to the script
+job=$SLURM_JOB_ID  # but the last task of an array has the number of the whole array
+[ -z "${{SLURM_ARRAY_TASK_ID:-}}" ] || job=${{SLURM_ARRAY_JOB_ID}}_${{SLURM_ARRAY_TASK_ID}}
+{before}echo "job $job, start ${{SLURM_RESTART_COUNT:-0}}:{run} on $SLURM_JOB_NODELIST"
+{first}
+# `mpitrain run` starts the ranks on all nodes that the job got, by the launcher that fits the MPI library.
+{python} -m mpitrain run {words} &
+training=$!
+
+# The signal before the time limit comes to this script alone, which passes it on: the run saves itself, and ends.
+warned=no
+trap 'warned=yes; kill -USR1 $training' USR1
+while wait $training; code=$?; kill -0 $training 2>/dev/null; do :; done  # a signal ends `wait`, too
+{told}
+{last}
+exit $code
+"""
+
+OF_A_RUN = """\
+[ $code != 138 ] || echo "SIGUSR1 came before the run had begun: expected a longer --time"
+[ $code = 0 ] || [ $code = 75 ] || [ ! -d "$run/checkpoints" ] || echo "to continue: mpitrain submit --resume $run\""""
+
+OF_A_PROGRAM = """\
+[ $warned = no ] || [ $code = 75 ] || echo "exit code $code after SIGUSR1: to come back, save and exit with 75"
+""".strip()
+
+REQUEUE = """
+if [ $code = 75 ]; then  # saved, but not finished
+    echo "job $job goes back into the queue, and will continue by itself"
+    scontrol requeue "$job"
+fi"""
+
+FORBID_REQUEUE = """
+# Nobody knows whether this program can continue after a preemption or a node's failure, so SLURM may not restart it.
+[ "${SLURM_RESTART_COUNT:-0}" = 0 ] || scontrol update JobId="$job" Requeue=0
+"""
+
+ALLOW_REQUEUE = '[ $code != 75 ] || scontrol update JobId="$job" Requeue=1'
+
+NEXT = '${SLURM_ARRAY_TASK_ID:+--array=$SLURM_ARRAY_TASK_ID} "$0"'
+
+CHAIN = f"""
+# Jobs may not be requeued here. If this one fails, for whatever reason, the next one starts and continues its run.
+next=$(sbatch --parsable --dependency="afternotok:$job" --kill-on-invalid-dep=yes \\
+    OPTIONS \\
+    {NEXT} "$run")
+next=${{next%%;*}}
+trap 'scontrol show job "$job" | grep -q JobState=CANCELLED && scancel "$next"' TERM  # by scancel: all end
+"""
+
+CHAINED = """
+if [ $code != 75 ]; then  # finished, or wrong: not to be continued
+    scancel "$next"
+else
+    echo "job $next will continue this run"
+fi"""
+
+SUBMIT_AGAIN = f"""
+if [ $code = 75 ]; then  # saved, but not finished; jobs may not be requeued here
+    sbatch --dependency="afterany:$job" \\
+        OPTIONS \\
+        {NEXT}
+fi"""
+
+ENDINGS = {
+    (True, True): ("", REQUEUE),
+    (True, False): (CHAIN, CHAINED),
+    (False, True): (FORBID_REQUEUE, ALLOW_REQUEUE + REQUEUE),
+    (False, False): ("", SUBMIT_AGAIN),
+}
+"""Lines before and after the ranks, by whether they train, and whether the job may be requeued."""

@@ -1,0 +1,67 @@
+"""What a SLURM job has been given, and how its srun starts the ranks of an MPI library. Needs nothing but Python."""
+
+import re
+import shutil
+from collections.abc import Collection, Mapping
+
+from mpitrain.launch.library import answer, name_of
+
+OF_A_TASK = ("PMI_RANK", "PMI_SIZE", "PMI_FD", "PMI_JOBID", "PMIX_RANK", "PALS_RANKID", "SLURM_CPU_BIND")
+"""What srun tells one task, and the tasks of another step must not inherit from a shell of `srun --pty`."""
+
+
+def kinds() -> frozenset[str]:
+    """Return what `srun --mpi=` accepts, "none" among it; nothing without an srun."""
+    return frozenset(answer("srun", "--mpi=list")[1].split()) | {"none"} if shutil.which("srun") else frozenset()
+
+
+def kind_for(library: str, environment: Mapping[str, str]) -> str | None:
+    """Return by which kind of `srun --mpi=` a library's ranks find each other; `library` is its description."""
+    name = name_of(library)
+    if name == "Intel MPI" and (client := environment.get("I_MPI_PMI_LIBRARY")):
+        return "pmix" if "pmix" in client else "pmi2" if "pmi2" in client else "none"
+    if name == "Open MPI" or re.search(r"--with-pmi=pmix|--with-pmix=", library):
+        return "pmix"
+    return {"Cray MPICH": "cray_shasta", "MPICH": "pmi2", "MVAPICH": "pmi2", "Intel MPI": "pmi2"}.get(name)
+
+
+def cpus_of_nodes(environment: Mapping[str, str]) -> list[int]:
+    """Return the job's CPUs on each of its nodes. Most sites count each hardware thread as a CPU."""
+    told = environment.get("SLURM_JOB_CPUS_PER_NODE", "")  # such as 4(x2),3
+    found = [int(cpus) for cpus, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", told) for _ in range(int(times or 1))]
+    if not found and "SLURM_CPUS_ON_NODE" in environment:
+        return [int(environment["SLURM_CPUS_ON_NODE"])] * int(environment.get("SLURM_JOB_NUM_NODES", 1))
+    return found
+
+
+def cpus_per_core(environment: Mapping[str, str]) -> int | None:
+    """Return how many CPUs SLURM counts for a core of the job's nodes; None if it does not tell."""
+    if "SLURM_JOB_NODELIST" not in environment or not shutil.which("sinfo"):
+        return None
+    _, told = answer("sinfo", "--all", "-h", "-N", f"--nodes={environment['SLURM_JOB_NODELIST']}", "-o", "%c %X %Y")
+    nodes = re.findall(r"^(\d+) ([1-9]\d*) ([1-9]\d*)$", told, re.MULTILINE)
+    return max((max(1, int(cpus) // (int(sockets) * int(cores))) for cpus, sockets, cores in nodes), default=None)
+
+
+def srun(environment: Mapping[str, str], kind: str | None, ranks: int, per_node: int | None) -> tuple[str, ...]:
+    """Return the command that starts so many ranks in this job; without a `kind`, as the site has set it up."""
+    options, cpus = [f"--mpi={kind}"] * (kind is not None), cpus_of_nodes(environment)
+    if "SLURM_CPUS_PER_TASK" in environment:  # srun no longer takes it over from sbatch by itself
+        options.append(f"--cpus-per-task={environment['SLURM_CPUS_PER_TASK']}")
+    elif per_node is not None and cpus:  # the ranks of a node share its CPUs
+        options.append(f"--cpus-per-task={max(1, min(cpus) // per_node)}")
+    if per_node is not None:
+        options.append(f"--ntasks-per-node={per_node}")
+    if cpus and (ranks > sum(cpus) or (per_node or 0) > min(cpus)):
+        options.append("--overcommit")
+    if environment.get("SLURM_EXPORT_ENV", "ALL") != "ALL":  # srun would inherit `sbatch --export=NONE`
+        options.append("--export=ALL")
+    if "SLURM_STEP_ID" in environment:  # in a shell of `srun --pty`: its step holds the cores we are about to use
+        options.append("--overlap")
+    return ("srun", *options, "-n", str(ranks))
+
+
+def without_task(environment: Collection[str]) -> tuple[str, ...]:
+    """Return what to put before a command, so that it does not pass for a task of the step that we are in."""
+    inherited = [name for name in environment if name.startswith(OF_A_TASK)] if "SLURM_STEP_ID" in environment else []
+    return ("env", *(word for name in sorted(inherited) for word in ("-u", name))) if inherited else ()
