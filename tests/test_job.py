@@ -173,7 +173,8 @@ def test_a_signal_that_comes_after_the_end_changes_nothing(launch, ranks):
     while process.poll() is None:
         process.send_signal(signal.SIGUSR1)
         time.sleep(0.01)
-    assert (process.returncode, process.communicate()[1]) == (0, "")
+    errors = process.communicate()[1].replace("mpirun: Forwarding signal 10 to job\n", "")  # of Open MPI 4.1
+    assert (process.returncode, errors) == (0, "")
 
 
 @pytest.mark.gate

@@ -15,6 +15,7 @@ from mpitrain import __version__
 from mpitrain.errors import CollectiveMismatch, Deadlock, Diverged, RankFailed, ScheduleError, UsageError
 from mpitrain.escaping import escaped_output
 from mpitrain.launch.environment import environment_rank
+from mpitrain.launch.wrong_launcher import WrongLauncher
 
 COMMANDS = {
     "Train": ("train", "compare", "run", "submit", "runs", "report", "models", "mesh"),
@@ -150,7 +151,7 @@ def _fail(error: BaseException, code: int = 2) -> NoReturn:
             raise error  # to the hook that ends the job
         if isinstance(error, UsageError):
             error = _agreed_fault(error)
-    if launched is None or launched.rank == 0:
+    if launched is None or launched.rank == int(isinstance(error, WrongLauncher) and launched.size is None):
         where = ", ".join(getattr(error, "__notes__", ())) if isinstance(error, RankFailed) else ""
         print(f"mpitrain: {str(error) or 'interrupted'}{where and f' ({where})'}", file=sys.stderr, flush=True)
     else:

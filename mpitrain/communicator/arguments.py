@@ -206,5 +206,5 @@ def _many(numbers: Any, blocks: int) -> list[int] | None:
     return found
 
 
-DATATYPES: dict[Any, MPI.Datatype] = MPI._typedict
-"""mpi4py's own: by the characters of NumPy and of the buffer protocol."""
+DATATYPES: dict[Any, MPI.Datatype] = {code: kind for code, kind in MPI._typedict.items() if kind.handle}
+"""mpi4py's own: by the characters of NumPy and of the buffer protocol. In Open MPI 4.1 its float16 is null."""

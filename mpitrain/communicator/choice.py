@@ -1,11 +1,12 @@
 """Which algorithm each collective of a communicator runs, and why; in words for people who ask."""
 
 from collections.abc import Iterator, Mapping
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import NamedTuple
 
 from mpitrain.collectives.algorithm import KINDS, Algorithm
 from mpitrain.collectives.catalogue import LIBRARY, find
+from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.scheduled_world import SHARED, ScheduledWorld
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Choice
@@ -65,6 +66,16 @@ class Selection(NamedTuple):
 BY_LIBRARY = Selection(LIBRARY)
 
 
+@cache
+def _has_persistent_collectives() -> bool:
+    """Return whether the library has those of MPI 4; Open MPI 4.1 lacks them."""
+    try:
+        MPI.COMM_SELF.Barrier_init().Free()
+    except NotImplementedError:
+        return False
+    return True
+
+
 class Choices:
     """Of one communicator. Whatever is decided here follows from what all ranks know alike."""
 
@@ -85,6 +96,7 @@ class Choices:
     ) -> Selection:  # fmt: skip
         """`kept`: for a plan; `started`: for a call that returns before it is done."""
         library = library and self._world.has_library and (nbytes or 0) < 1 << 31  # MPI 3 counts no further
+        library = library and (not kept or _has_persistent_collectives())
         named = self.algorithms.get(collective)
         if named is not None:
             return BY_LIBRARY if named == LIBRARY else Selection(named)

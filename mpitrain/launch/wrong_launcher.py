@@ -2,9 +2,14 @@
 
 from collections.abc import Mapping
 
+from mpitrain.errors import UsageError
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.library import name_of
 from mpitrain.launch.slurm import kind_for
+
+
+class WrongLauncher(UsageError):
+    """Raised with the text of `wrong_launcher`."""
 
 
 def wrong_launcher(environment: Mapping[str, str], library: str, size: int | None) -> str | None:
@@ -13,7 +18,7 @@ def wrong_launcher(environment: Mapping[str, str], library: str, size: int | Non
     Then every process believes it is rank 0 of 1 or, with MPICH under a launcher that speaks PMIx, dies in MPI_Init.
     `library` is what MPI.Get_library_version() says, which may be asked before MPI starts; `size` is that of MPI's
     world, None before MPI starts. To say it once, let only the process speak whose `environment_rank` is 0. If the
-    launcher tells no size, that one cannot know, and the others speak.
+    launcher tells no size, that one cannot know, and rank 1 speaks.
     """
     launched = environment_rank(environment)
     if launched is None or launched.size == 1 or (launched.size is None and launched.rank == 0):

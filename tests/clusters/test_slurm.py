@@ -12,6 +12,8 @@ import sys
 import pytest
 from slurm_cluster import Cluster
 
+from mpitrain.launch.library import description
+
 pytestmark = [
     pytest.mark.slurm,
     pytest.mark.skipif(
@@ -173,11 +175,17 @@ def test_the_wrong_kind_of_srun_is_refused_with_the_right_one(cluster, tmp_path)
 
 
 def test_adpsgd_across_nodes_with_any_library(cluster, submit):
-    """Or it is refused at once, where the library has no windows for the network."""
-    job, run, log = submit("--nodes", "2", "--strategy", "adpsgd", "--no-preflight", *SHORT)
+    """Open MPI 4.1 has no windows over TCP but those of UCX, which Debian switches off."""
+    options, settings = ("--nodes", "2", "--strategy", "adpsgd", "--no-preflight", *SHORT), {}
+    if description().startswith("Open MPI v4"):
+        job, _, log = submit(*options)
+        cluster.wait(lambda: cluster.state(job), 60, log)
+        assert "use Open MPI 5.0 or later, or try OMPI_MCA_osc=ucx,sm" in log.read_text()
+        assert "Traceback" not in log.read_text()
+        settings = {"OMPI_MCA_osc": "ucx,sm"}
+    job, run, log = submit(*options, **settings)
     cluster.wait(lambda: cluster.state(job), 60, log)
-    assert cluster.state(job) == "COMPLETED", log.read_text()
-    assert summary(run)["ranks"] == 4
+    assert (cluster.state(job), summary(run)["ranks"]) == ("COMPLETED", 4), log.read_text()
 
 
 @pytest.mark.parametrize("requeue", ["true", "false"])

@@ -13,8 +13,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from mpitrain.errors import Deadlock
+from mpitrain.errors import Deadlock, UsageError
 from mpitrain.interconnect import Network, Straggler
+from mpitrain.launch.library import description
 from mpitrain.programs.run import on_ranks, program_of, run, with_comm
 
 pytestmark = [pytest.mark.jobs, pytest.mark.gate]
@@ -325,7 +326,11 @@ def test_who_looks_at_its_memory_lets_time_pass():
         window.Free()
         return flag[0]
 
-    assert results(program, 2) == [0, 1]
+    if description().startswith("Open MPI v4"):
+        with pytest.raises(UsageError, match=r"Create on virtual ranks: .* or Open MPI 5.0 or later"):
+            results(program, 2)
+    else:
+        assert results(program, 2) == [0, 1]
 
 
 def test_nobody_sends():

@@ -302,6 +302,7 @@ def test_a_run_saves_itself_within_an_epoch(world, folder, every, steps, monkeyp
     monkeypatch.setattr(
         Writer, "begin", lambda writer, origin, state: SAVED.append((writer.world.rank, state.get("done")))
     )
+    monkeypatch.setattr(loop.RunFolder, "saved", {10: folder})
     monkeypatch.setattr(loop, "write_weights", lambda path, arrays: None)
     monkeypatch.setattr(loop, "read", lambda path: Checkpoint(path, None, ()))
     train(world, replace(config(progress="plain", epochs=1), run_dir=folder, global_batch=500))

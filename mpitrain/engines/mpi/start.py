@@ -17,10 +17,9 @@ import mpi4py
 
 from mpitrain.engines.watch.endings import unlink_startup_segments
 from mpitrain.engines.watch.starting import starting
-from mpitrain.errors import UsageError
 from mpitrain.launch.environment import SURVIVE, environment_rank, ranks_on_host
 from mpitrain.launch.library import loaded_file, settings_of_wheel
-from mpitrain.launch.wrong_launcher import wrong_launcher
+from mpitrain.launch.wrong_launcher import WrongLauncher, wrong_launcher
 
 
 def _cores_of_host() -> int:
@@ -32,7 +31,6 @@ def _cores_of_host() -> int:
 
 
 launched = environment_rank(os.environ)
-KNOWN_SIZE = launched is None or launched.size is not None  # else rank 0 cannot tell that its launcher is the wrong one
 CROWDED = ranks_on_host(os.environ) > _cores_of_host()
 if CROWDED:
     os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")  # more ranks than cores: let the others run
@@ -47,7 +45,7 @@ STARTING = 60
 if not MPI.Is_initialized():
     trap = wrong_launcher(os.environ, MPI.Get_library_version(), None)
     if trap:
-        raise UsageError(trap, agreed=KNOWN_SIZE)
+        raise WrongLauncher(trap, agreed=True)
     one_host = launched is None or launched.size == ranks_on_host(os.environ)
     os.environ.update(settings_of_wheel(loaded_file(), os.environ, one_host))
     with warnings.catch_warnings():
@@ -97,4 +95,4 @@ def run_endings() -> None:
 
 MANY_THREADS = MPI.Query_thread() == MPI.THREAD_MULTIPLE  # which was asked for; a library may grant less
 
-__all__ = ["CROWDED", "HOGGING", "KNOWN_SIZE", "LEAVING", "LEAVING_ENDS_THE_JOB", "MANY_THREADS", "MPI"]
+__all__ = ["CROWDED", "HOGGING", "LEAVING", "LEAVING_ENDS_THE_JOB", "MANY_THREADS", "MPI"]

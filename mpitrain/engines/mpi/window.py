@@ -11,6 +11,7 @@ from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.reductions import may_saturate
 from mpitrain.engines.window_checks import check_access, check_number, operation
+from mpitrain.errors import UsageError
 from mpitrain.world import Array, Window
 
 BY_NAME = {"sum": MPI.SUM, "prod": MPI.PROD, "min": MPI.MIN, "max": MPI.MAX}
@@ -26,7 +27,15 @@ class MPIWindow(Window):
         """`one_node`: all ranks are on it, and can reach each other's memory."""
         self._dtype, self._comm, nbytes = dtype, comm, count * dtype.itemsize
         allocate = MPI.Win.Allocate_shared if one_node else MPI.Win.Allocate
-        self._win = allocate(-(-max(1, nbytes) // LINE) * LINE, 1, comm=comm)
+        try:
+            self._win = allocate(-(-max(1, nbytes) // LINE) * LINE, 1, comm=comm)
+        except MPI.Exception as error:
+            if one_node or error.Get_error_class() != MPI.ERR_WIN:
+                raise
+            raise UsageError(
+                "windows between nodes, which asynchronous strategies need: this MPI library has none for this "
+                "network with its settings: use Open MPI 5.0 or later, or try OMPI_MCA_osc=ucx,sm"
+            ) from None
         self.local = np.asarray(self._win.tomemory()).view(np.uint8)[:nbytes].view(dtype)
         self.local[...] = 0
         self._numbers = np.empty(1, dtype), np.empty(1, dtype)  # before and added

@@ -18,7 +18,7 @@ from mpitrain.engines.mpi.messages import Message, MessageWork, MPIMessenger, as
 from mpitrain.engines.mpi.nodes import File, Tables, agreed_tables, place, tuning_of
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.repeated import COPIED_BYTES, Copied, Repeated
-from mpitrain.engines.mpi.start import CROWDED, KNOWN_SIZE, MANY_THREADS, MPI
+from mpitrain.engines.mpi.start import CROWDED, MANY_THREADS, MPI
 from mpitrain.engines.mpi.survivors import survivors_of
 from mpitrain.engines.mpi.tags import Tags
 from mpitrain.engines.mpi.window import MPIWindow
@@ -34,7 +34,7 @@ from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.tally import new_name
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import SURVIVE
-from mpitrain.launch.wrong_launcher import wrong_launcher
+from mpitrain.launch.wrong_launcher import WrongLauncher, wrong_launcher
 from mpitrain.tuning import Choice, choose
 from mpitrain.tuning.defaults import UNCOMPARED_BYTES
 from mpitrain.world import AlgorithmLike, Array, Envelope, Operation, Window, Work, World
@@ -373,4 +373,4 @@ def without_library(world: World) -> World:
 def check_launcher() -> None:
     """`UsageError` if another MPI's launcher started us, so that every process believes itself alone."""
     if trap := wrong_launcher(os.environ, MPI.Get_library_version(), MPI.COMM_WORLD.Get_size()):
-        raise UsageError(trap, agreed=KNOWN_SIZE)
+        raise WrongLauncher(trap, agreed=True)

@@ -173,7 +173,7 @@ def _hear(heard: int, world: World) -> None:
 OF_ALL = re.compile(r"/dev/shm/mpich_shm_[0-9a-f]+_\d+")
 """What MPICH's ranks of one node meet in when they start; it takes the name away only when they end in peace."""
 
-OF_ONE = re.compile(r"/dev/shm/sm_segment\.\S+")
+OF_ONE = re.compile(r"/dev/shm/(sm|vader)_segment\.\S+")
 """What Open MPI's peers find a rank by, so that the name must stay; a process without peers leaves it for ever."""
 
 

@@ -4,6 +4,8 @@ An access takes the time of a message to that rank, and has ended when it return
 """
 
 from collections import Counter, defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import count
 from typing import Any, Literal
 
@@ -11,6 +13,7 @@ import numpy as np
 
 from mpitrain.communicator.arguments import simple
 from mpitrain.engines.mpi.start import MPI
+from mpitrain.errors import UsageError
 from mpitrain.programs.mpi.groups import Group
 from mpitrain.programs.mpi.messages import called
 from mpitrain.programs.mpi.place import Place, StandIn, here, place_of, reported, running
@@ -61,6 +64,20 @@ def access(name: str, target: int) -> Any:
     return called(name, method)
 
 
+@contextmanager
+def _in_one_process(call: str) -> Iterator[None]:
+    """Turn a library's failure to make a window for one process, as Open MPI 4.1's, into a `UsageError`."""
+    try:
+        yield
+    except MPI.Exception as error:
+        if error.Get_error_class() != MPI.ERR_WIN:
+            raise
+        raise UsageError(
+            f"Win.{call} on virtual ranks: this MPI library makes no such window for one process: use Win.Allocate, "
+            f"or Open MPI 5.0 or later, or MPICH"
+        ) from None
+
+
 @reported
 class Win(MPI.Win, metaclass=StandIn):
     """Memory of each rank that the others reach."""
@@ -88,7 +105,9 @@ class Win(MPI.Win, metaclass=StandIn):
     def Create(
         cls, memory: Any, disp_unit: int = 1, info: MPI.Info = MPI.INFO_NULL, comm: MPI.Comm = MPI.COMM_SELF
     ) -> "Win":
-        return super().Create(memory, disp_unit, info, MPI.COMM_SELF)._opened(comm)
+        with _in_one_process("Create"):
+            made = super().Create(memory, disp_unit, info, MPI.COMM_SELF)
+        return made._opened(comm)
 
     @classmethod
     def Allocate(
@@ -104,7 +123,9 @@ class Win(MPI.Win, metaclass=StandIn):
 
     @classmethod
     def Create_dynamic(cls, info: MPI.Info = MPI.INFO_NULL, comm: MPI.Comm = MPI.COMM_SELF) -> "Win":
-        return super().Create_dynamic(info, MPI.COMM_SELF)._opened(comm)
+        with _in_one_process("Create_dynamic"):
+            made = super().Create_dynamic(info, MPI.COMM_SELF)
+        return made._opened(comm)
 
     def Free(self) -> None:
         self.place.world.barrier()
