@@ -163,6 +163,7 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
     world = init("mpi")
     signal.signal(signal.SIGUSR1, end_program)  # with which `mpitrain run` asks for it
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
+    os.register_at_fork(after_in_child=ignore_warning)
     program, sys.argv = agreed(world, lambda: program_of(command))
     if launched is None:
         virtual = "" if torch else f"exec --virtual 4 {command[0]}, or "
@@ -184,6 +185,12 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
         sys.excepthook(type(error), error, of_program(error))  # ours ends the job; the program may have its own
         return 1
     return 0
+
+
+def ignore_warning() -> None:
+    """Let a forked child, such as a data loader, live on: SLURM sends SIGUSR1 to it, too, and its rank needs it."""
+    if signal.getsignal(signal.SIGUSR1) is end_program:
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 
 
 def end_program(number: int, frame: FrameType | None) -> None:

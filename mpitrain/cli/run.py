@@ -32,9 +32,9 @@ FLAGS = ("--survive", "--dry-run", "--exclusive", "--no-exclusive", "--preflight
 def with_delimiter(arguments: list[str]) -> list[str]:
     """What follows a program is the program's, even -n. Options of training may stand among ours."""
     for place, (before, word) in enumerate(pairwise(arguments), 1):
-        if word == "--" or (word != "exec" and word in chain(*COMMANDS.values())):
-            break
         is_value = before.startswith("-") and "=" not in before and before not in FLAGS and not before[2:].isdigit()
+        if word == "--" or (not is_value and word != "exec" and word in chain(*COMMANDS.values())):
+            break
         if not is_value and (word == "exec" or is_python(word) or is_program(word)):
             return [*arguments[:place], "--", *arguments[place:]]
     return arguments

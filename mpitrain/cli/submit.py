@@ -33,8 +33,8 @@ NEVER = "Requested node configuration is not available"
 JOB, TASK = "$SLURM_JOB_ID", "$SLURM_ARRAY_JOB_ID-$SLURM_ARRAY_TASK_ID"
 """By what runs are named."""
 
-NEEDED = ("job-name", "signal", "requeue", "no-requeue", "open-mode", "output", "array")
-"""Options of sbatch that the script and our messages rely on."""
+NEEDED = ("requeue", "no-requeue", "open-mode", "array")
+"""Options of sbatch that the script relies on."""
 
 VARIABLES = {"time": "SBATCH_TIMELIMIT", "array": "SBATCH_ARRAY_INX"}
 """Those of sbatch that are not named after their options."""
@@ -84,12 +84,14 @@ def submit(
     job_name
         Name of the job and its output. Default: that of the run or the program.
     exclusive
-        Take whole nodes, which is the default; else a core for each rank.
+        Take whole nodes, which is the default; else a core for each of --ranks-per-node, or one.
     preflight
         Before a training, check all nodes and the links between them.
     dry_run
         Only show the job script.
     """
+    if arguments[:1] == ("--name",) and as_command(arguments[2:])[1][:1] == ("exec",):
+        job_name, arguments = arguments[1], arguments[2:]
     asked = {
         "nodes": nodes, "time": time, "gpus-per-node": gpus_per_node, "partition": partition, "account": account,
         "job-name": job_name, "exclusive": exclusive,
@@ -103,6 +105,8 @@ def submit(
     else:
         arguments, config, folder = _training(arguments, swept, bool(gpus_per_node), preflight)
         name = str(config.name)
+        if any(argument.partition("=")[0] == "--name" for argument in arguments):
+            typed.setdefault("job-name", name)
     job = _job(name, typed, arguments, folder, ranks_per_node or gpus_per_node, swept)
     text = job.script()
     if dry_run:
@@ -111,7 +115,10 @@ def submit(
         return 0
     if config is not None:
         config.load()  # before it waits in the queue
-    _tell(job, _queued(job, text, ranks_per_node))
+    _tell(job, number := _queued(job, text, ranks_per_node))
+    if config is None and "--dry-run" in arguments:
+        told = f"job {number} is queued, and its program gets --dry-run; options of submit go before the program"
+        print(f"mpitrain: {told}", file=sys.stderr)
     return 0
 
 
@@ -138,7 +145,10 @@ def _training(
     folder = Folder("--folder", shlex.quote(f"{config.run_dir}/{config.name}-") + (JOB if swept is None else TASK))
     for name, path in (("--folder", options.folder), ("--resume", options.resume)):
         if path is not None:
-            folder, given = Folder(name, shlex.quote(str(path))), _without(given, name)
+            if swept is not None and name == "--resume":
+                raise UsageError("--array: expected no --resume with it; --folder starts or continues each of its runs")
+            own = "" if swept is None else "-$SLURM_ARRAY_TASK_ID"
+            folder, given = Folder(name, shlex.quote(str(path)) + own), _without(given, name)
     return (*given, *["--preflight"] * (preflight and "--preflight" not in given)), config, folder
 
 
@@ -171,7 +181,7 @@ def _job(
     """Return the job: what was `typed` beats the site's file, which beats our defaults."""
     site = read_site(SITE.expanduser())
     setup = str(site.pop("setup", "")).strip()
-    requeue = bool(site.pop("requeue", not site.pop("no-requeue", "SBATCH_NO_REQUEUE" in os.environ)))
+    requeue = bool(site.pop("requeue", not site.pop("no-requeue", False))) and "SBATCH_NO_REQUEUE" not in os.environ
     limit = typed.get("time", os.environ.get(VARIABLES["time"], site.get("time")))
     options = {"signal": f"B:USR1@{early(limit)}", "job-name": name, "nodes": "1"} | site | typed
     if not options.setdefault("exclusive", True) and ranks_per_node is not None:
@@ -223,12 +233,14 @@ def _queued(job: Job, text: str, ranks_per_node: int | None) -> str:
 
 def _tell(job: Job, number: str) -> None:
     """Print where the job's results will be."""
-    marks = {"%x": str(job.options["job-name"]), "%j": number, "%A": number, "%a": "N"}
-    output = re.sub("%[xjAa]", lambda mark: marks[mark[0]], str(job.options["output"]))
+    name = job.options["job-name"] if "job-name" in job.binding else os.environ.get("SBATCH_JOB_NAME")
+    marks = {"%x": str(name or job.options["job-name"]), "%j": number, "%A": number, "%a": "N"}
+    output = re.sub("%[xjAa]", lambda mark: marks[mark[0]], os.environ.get("SBATCH_OUTPUT", str(job.options["output"])))
     if job.folder is None:
         print(f"job {number}: its output is {output}")
     else:
         run = shlex.split(job.folder.path)[0].replace(JOB, number).replace(TASK, f"{number}-N")
+        run = run.replace("$SLURM_ARRAY_TASK_ID", "N")
         print(f"job {number}: its run is {run}, its output {output}")
     if early(job.options.get("time")) < EARLY:
         print(f"its time limit, {job.options['time']}, is a few minutes: for hours write 2:00:00")

@@ -5,6 +5,7 @@ products of matrices in float32 and half types. The other pool sleeps.
 """
 
 import os
+from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -46,9 +47,9 @@ def limit_blas_threads(threads: int) -> None:
     threadpool_limits(threads, user_api="blas")
 
 
-def check_same_products(world: World, option: str) -> None:
+def check_same_products(world: World, option: str, xp: ModuleType = np) -> None:
     """Raise UsageError if the ranks would round reproducible products differently, which `option` needs. Collective."""
-    if len(ways := distinct_texts(world, _product_arithmetic())) > 1:
+    if len(ways := distinct_texts(world, _product_arithmetic(xp))) > 1:
         raise UsageError(
             f"{option}: ranks multiply matrices in different ways ({'; '.join(ways)}), so their replicas would drift "
             f"apart: expected compiled kernels on all ranks (see mpitrain doctor), or nodes of one kind",
@@ -56,8 +57,12 @@ def check_same_products(world: World, option: str) -> None:
         )
 
 
-def _product_arithmetic() -> str:
+def _product_arithmetic(xp: ModuleType) -> str:
     """Return what the bits of a reproducible product depend on here. All compiled paths give the same."""
+    if xp is not np:  # cuBLAS repeats its bits on one kind of GPU, with one version
+        runtime = xp.cuda.runtime
+        name = runtime.getDeviceProperties(xp.cuda.Device().id)["name"].decode()
+        return f"{name} with CUDA {runtime.runtimeGetVersion()}"
     if kernel_path().kernels is not None:
         return "compiled kernels"
     pools = _blas_pools()

@@ -131,17 +131,18 @@ training=$!
 warned=no
 trap 'warned=yes; kill -USR1 $training' USR1
 while wait $training; code=$?; kill -0 $training 2>/dev/null; do :; done  # a signal ends `wait`, too
+[ $code != 138 ] || echo "SIGUSR1 came before the run had begun: expected a longer --time"
 {told}
 {last}
 exit $code
 """
 
 OF_A_RUN = """\
-[ $code != 138 ] || echo "SIGUSR1 came before the run had begun: expected a longer --time"
 [ $code = 0 ] || [ $code = 75 ] || [ ! -d "$run/checkpoints" ] || echo "to continue: mpitrain submit --resume $run\""""
 
 OF_A_PROGRAM = """\
-[ $warned = no ] || [ $code = 75 ] || echo "exit code $code after SIGUSR1: to come back, save and exit with 75"
+[ $warned = no ] || [ $code = 75 ] || [ $code = 138 ] ||
+    echo "exit code $code after SIGUSR1: to come back, save and exit with 75"
 """.strip()
 
 REQUEUE = """
@@ -177,6 +178,7 @@ fi"""
 
 SUBMIT_AGAIN = f"""
 if [ $code = 75 ]; then  # saved, but not finished; jobs may not be requeued here
+    echo "the next job continues this one, with an output file of its own"
     sbatch --dependency="afterany:$job" \\
         OPTIONS \\
         {NEXT}

@@ -188,7 +188,11 @@ def _launcher(machine: Machine, survive: bool) -> tuple[Launcher, tuple[str, ...
     """Return the launcher, and how its command begins. `UsageError` if there is none, or its ranks cannot `survive`."""
     launcher = machine.launcher
     if survive and (launcher is None or launcher.family != "openmpi" or launcher.is_before_openmpi_5):
-        found = "none" if launcher is None else f"{launcher.path} {'.'.join(map(str, launcher.version))}".strip()
+        found = "none" if launcher is None else launcher.path
+        if launcher is not None:
+            found += (
+                f" {'.'.join(map(str, launcher.version))}" if launcher.is_before_openmpi_5 else " of another library"
+            )
         raise UsageError(
             f"--survive: expected the mpirun of Open MPI 5.0 or later, found {found}; without it the job ends when a "
             f"rank dies, and --resume continues the run"

@@ -10,7 +10,12 @@ from pathlib import Path
 
 from mpitrain.errors import UsageError
 
-ASK = "import mpi4py; mpi4py.rc.initialize = False; from mpi4py import MPI; print(MPI.Get_library_version())"
+ASK = """
+import mpi4py
+mpi4py.rc.initialize = False
+from mpi4py import MPI
+print("<<", MPI.Get_library_version(), ">>")  # apart from warnings
+"""
 
 NAMES = {
     "Open MPI": "Open MPI", "CRAY MPICH": "Cray MPICH", "Intel(R) MPI": "Intel MPI", "MVAPICH": "MVAPICH",
@@ -22,7 +27,7 @@ NAMES = {
 def description() -> str:
     """Return what the library says of itself, or "" if there is none. It is loaded in another process, not started."""
     code, text = answer(sys.executable, "-c", ASK)
-    return "" if code else text.replace("\0", "").strip()
+    return "" if code else text.partition("<<")[2].partition(">>")[0].replace("\0", "").strip()
 
 
 def name_of(described: str) -> str:
@@ -44,15 +49,14 @@ def version_in(text: str) -> tuple[int, ...]:
 
 
 def answer(*command: str) -> tuple[int, str]:
-    """Return a command's exit code, and all that it prints. `UsageError` if it cannot run, or hangs."""
+    """Return a command's exit code, its output and then its errors. `UsageError` if it cannot run, or hangs."""
     try:
         done = subprocess.run(
-            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-            errors="replace", timeout=60,
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", timeout=60,
         )  # fmt: skip
     except (OSError, subprocess.TimeoutExpired) as error:
         raise UsageError(f"`{shlex.join(command)}` gave no answer: {error}") from error
-    return done.returncode, done.stdout
+    return done.returncode, done.stdout + done.stderr
 
 
 def loaded_file() -> Path | None:

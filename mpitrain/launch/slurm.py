@@ -47,7 +47,8 @@ def srun(environment: Mapping[str, str], kind: str | None, ranks: int, per_node:
     """Return the command that starts so many ranks in this job; without a `kind`, as the site has set it up."""
     options, cpus = [f"--mpi={kind}"] * (kind is not None), cpus_of_nodes(environment)
     if "SLURM_CPUS_PER_TASK" in environment:  # srun no longer takes it over from sbatch by itself
-        options.append(f"--cpus-per-task={environment['SLURM_CPUS_PER_TASK']}")
+        each = int(environment["SLURM_CPUS_PER_TASK"])
+        options.append(f"--cpus-per-task={max(1, min(each, sum(cpus) // ranks)) if cpus else each}")
     elif per_node is not None and cpus:  # the ranks of a node share its CPUs
         options.append(f"--cpus-per-task={max(1, min(cpus) // per_node)}")
     if per_node is not None:

@@ -110,7 +110,7 @@ def library() -> ctypes.CDLL:
         found = ctypes.CDLL(finder.load_nvidia_dynamic_lib("cublas").abs_path)
     except finder.DynamicLibNotFoundError:
         raise UsageError(
-            "device cuda finds no cuBLAS: load the cluster's CUDA module, or pip install 'cupy-cuda13x[ctk]'"
+            "device cuda finds no cuBLAS: load the cluster's CUDA module, or install CuPy with its extra [ctk]"
         ) from None
     matrices = (c_void_p, c_int, c_int, c_longlong)  # address, type, leading dimension, stride
     found.cublasGemmStridedBatchedEx.argtypes = (

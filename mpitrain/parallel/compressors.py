@@ -63,6 +63,40 @@ class Compressor:
         return {}
 
 
+class SharedExactly(Compressor):
+    """Another compressor for a rank of a tensor-parallel group; the parameters that all its ranks have go as they are.
+
+    Else what is sent of them would depend on each rank's own parameters, and their copies would drift apart.
+    """
+
+    def __init__(self, inner: Compressor):
+        self.inner, self.layout = inner, inner.layout
+        self.spans = [slot.span for slot in inner.layout.slots if slot.cut is None]
+        self.count = sum(span.stop - span.start for span in self.spans)
+
+    def pack(self, vector: Array) -> Array:
+        rest = vector.copy()
+        for span in self.spans:
+            rest[span] = 0
+        return np.concatenate([*(vector[span].view(np.uint8) for span in self.spans), self.inner.pack(rest)])
+
+    def add(self, packed: Array, out: Array, factor: float) -> None:
+        shared = np.concatenate([out[span] for span in self.spans])
+        shared += np.float32(factor) * packed[: 4 * self.count].view(np.float32)
+        self.inner.add(packed[4 * self.count :], out, factor)
+        for span in self.spans:
+            out[span], shared = shared[: span.stop - span.start], shared[span.stop - span.start :]
+
+    def state(self) -> dict[str, Array]:
+        return self.inner.state()
+
+
+def compressor_for(make: Callable[[Layout, int], Compressor], layout: Layout, rank: int) -> Compressor:
+    """Make a replica's compressor. Those with a `mean` of their own treat each parameter by itself anyway."""
+    made, cut = make(layout, rank), {slot.cut is not None for slot in layout.slots}
+    return SharedExactly(made) if len(cut) == 2 and type(made).mean is Compressor.mean else made
+
+
 class Half(Compressor):
     """Rounded to a half type, which is also how they are summed."""
 

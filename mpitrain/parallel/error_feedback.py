@@ -19,8 +19,8 @@ class Feedback:
 
     def __init__(self, world: World, compressor: Compressor, like: Array):
         """Collective."""
-        if isinstance(compressor, PowerSGD) and namespace(like) is np:
-            check_same_products(world, "--compress powersgd")
+        if isinstance(compressor, PowerSGD):
+            check_same_products(world, "--compress powersgd", namespace(like))
         self.world, self.compressor = world, compressor
         self.error = np.zeros_like(like)
 

@@ -64,8 +64,7 @@ class Update:
             options["weights"] = [own(slot.span) for slot in weights]
         if "matrices" in takes:
             options |= self._matrices(portion, own, gathered)
-            if namespace(values) is np:
-                check_same_products(world, "--optimiser muon")
+            check_same_products(world, "--optimiser muon", namespace(values))
         self.optimiser = optimiser(values, **options)
         self.average = Average(values, average) if average else None
         self.loss_scale = LossScale() if scaled else None

@@ -36,6 +36,7 @@ from mpitrain.engines.mpi.start import MPI, before_finalize
 from mpitrain.errors import UsageError
 from mpitrain.torch import outside
 from mpitrain.torch.engine import WORLD
+from mpitrain.training.signals import TRY_AGAIN, for_launcher
 
 PAUSE = 0.01
 """Seconds between two looks of a rank that waits for the parent, or of the parent that waits for a rank."""
@@ -220,6 +221,8 @@ def _run(call: Call) -> None:
         try:
             function(WORLD.rank, *arguments)
         except SystemExit as end:
+            if end.code == TRY_AGAIN:  # it has saved its work; the other ranks may still be saving theirs
+                _end_process(for_launcher(TRY_AGAIN))
             if end.code not in (None, 0):
                 raise RuntimeError(f"process {WORLD.rank} terminated with exit code {end.code}") from None
     except Exception as error:  # a parent that caught it would leave the other ranks waiting
@@ -229,12 +232,12 @@ def _run(call: Call) -> None:
         dist.destroy_process_group()
 
 
-def _end_process() -> NoReturn:
+def _end_process(code: int = 0) -> NoReturn:
     """End a rank that has become a child in the midst of the script, without the parent's `finally` and `atexit`."""
     sys.stdout.flush()
     sys.stderr.flush()
     MPI.Finalize()
-    os._exit(0)
+    os._exit(code)
 
 
 class Started:

@@ -26,7 +26,7 @@ from typing import Any, TextIO
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing, read, write_at_once
 from mpitrain.training.config import Config
-from mpitrain.training.folder_lock import FolderLock
+from mpitrain.training.folder_lock import LOCK, FolderLock
 from mpitrain.training.formats import FORMAT1_FILE, FORMAT1_FOLDER, format1_step, refuse_newer
 
 MANIFEST = "manifest.json"
@@ -165,7 +165,10 @@ class RunFolder:
         try:
             self._lock = FolderLock(self.path)
         except BlockingIOError:
-            raise UsageError(f"{self.path} is still running: wait until it ends, or stop it first") from None
+            raise UsageError(
+                f"{self.path} is still running: wait until it ends, or stop it first; if its node has failed, remove "
+                f"{self.path / LOCK}"
+            ) from None
 
     def write_config(self, config: Config) -> None:
         write_whole(self.config, [config.toml().encode()])

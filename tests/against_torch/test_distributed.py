@@ -124,6 +124,24 @@ def spawning(folder, ranks, *arguments, **environment):
     return run(folder, BIN / "mpirun", "-n", str(ranks), sys.executable, *command, **environment)
 
 
+SAVING = """
+import sys, time, torch.multiprocessing as mp
+def work(rank):
+    if rank == 0:
+        time.sleep(2)
+        print("saved")
+    sys.exit(75)
+if __name__ == "__main__":
+    mp.spawn(work, nprocs=2)
+"""
+
+
+def test_spawned_ranks_that_have_saved_end_the_job_with_75(tmp_path):
+    (tmp_path / "saving.py").write_text(SAVING)
+    done = run(tmp_path, BIN / "mpitrain", "run", "-n", "2", "exec", "--torch", tmp_path / "saving.py")
+    assert (done.returncode, done.stdout, "Traceback" in done.stderr) == (75, "saved\n", False), done.stderr
+
+
 @pytest.mark.gate
 def test_a_script_that_spawns_its_ranks_prints_what_it_prints_alone(tmp_path):
     expected = run(tmp_path, sys.executable, SUPPORT / "torch_spawning.py", "spawn", "2")

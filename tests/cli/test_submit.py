@@ -96,6 +96,7 @@ def test_the_whole_script(told):
         (("--name", "wide"), ["#SBATCH --job-name=wide\n", "run=${1:-runs/wide-$SLURM_JOB_ID}\n"]),
         (("--array", "seed=5-9%2"), ["--array=0-4%2\n", "values=({5..9})"]),
         (("--resume=old", "--epochs", "9"), ["run=${1:-old}\n", '--resume "$run" --epochs 9 --preflight &']),
+        (("--folder", "x", "--array", "seed=1,2"), ["run=${1:-x-$SLURM_ARRAY_TASK_ID}\n"]),
         (("--folder", "my run"), ["run=${1:-'my run'}\n", '--folder "$run" --preflight &']),
     ],
 )
@@ -124,6 +125,8 @@ def test_a_dry_run_names_variables_that_would_beat_its_lines(told, monkeypatch):
     ("words", "command"),
     [
         ("-N 2 --no-exclusive train.py --nodes 5 -t", "run train.py --nodes 5 -t &"),
+        ("-J train -p eval train.py -p 0.5", "run train.py -p 0.5 &"),
+        ("--name train -t 9 train.py", "run train.py &"),
         ("exec --torch train.py --time x", "run exec --torch train.py --time x &"),
         (
             "--array max_lr=1,2 python -u train.py",

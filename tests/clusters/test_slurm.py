@@ -212,7 +212,7 @@ def test_what_is_typed_beats_variables_also_in_the_next_job(cluster, submit, sit
 
 
 PROGRAM_OF_ONES_OWN = """
-import os, signal, sys, time
+import multiprocessing, signal, sys, time
 from pathlib import Path
 from mpi4py import MPI
 
@@ -220,7 +220,16 @@ world, saved = MPI.COMM_WORLD, Path("saved")
 if saved.exists():
     print("continued on", world.size, sys.argv[1:])
     sys.exit()
-signal.signal(signal.SIGUSR1, lambda *_: (saved.touch(), sys.exit(int(sys.argv[2]))))
+loader = multiprocessing.Process(target=time.sleep, args=(100,), daemon=True)
+loader.start()
+
+def save(*_):
+    time.sleep(1)
+    if loader.is_alive():
+        saved.touch()
+    sys.exit(int(sys.argv[2]))
+
+signal.signal(signal.SIGTERM, save)
 world.Barrier()
 print("at work", flush=True)
 time.sleep(100)

@@ -24,6 +24,7 @@ from mpitrain.parallel.portion import Portion
 from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.sharded import Sharded
 from mpitrain.testing import assert_equals_serial
+from mpitrain.training.build import build
 from mpitrain.training.config import Config
 from mpitrain.training.replica import Replica
 from mpitrain.training.trainer import Trainer
@@ -279,3 +280,23 @@ def test_a_rank_holds_its_part_alone(model, expected):
         return Portion(model, Mesh(world, tensor=4), "1f1b", None, np.empty).layout.count
 
     assert virtual.run(count, 4).results == [expected] * 4
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    ("strategy", "compress"),
+    [("sync", "topk"), ("sync", "qsgd"), ("sync", "powersgd"), ("local(every=2)", "sign"), ("dpsgd", "topk")],
+)
+def test_compression_keeps_what_a_tensor_group_shares_identical(strategy, compress):
+    config = Config(hidden=(40, 30, 20), mesh="data=2,tensor=2", strategy=strategy, compress=compress).completed()
+    data = config.load()
+
+    def main(world):
+        trainer = build(world, config, data)
+        for _ in range(4):
+            trainer.step()
+        shared = [trainer.strategy.masters[slot.span] for slot in trainer.layout.slots if slot.cut is None]
+        return trainer.mesh.at["data"], np.concatenate(shared).tobytes()
+
+    found = virtual.run(main, ranks=4).results
+    assert len(set(found)) == 2

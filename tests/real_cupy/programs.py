@@ -182,13 +182,20 @@ def time_of_the_gpu(transport):
 
 def hang(how):
     """Rank 1 does not make the call that rank 0 waits for, inside CuPy."""
-    world = reach_devices(WORLD, DEVICE)
+    world = reach_devices(WORLD, DEVICE).split(0)  # a second communicator, as on a mesh
     world.allreduce(gradients := cupy.ones(1000, np.float32))
     if WORLD.rank == 0:
         GPUS.nccl_seconds, GPUS.nccl_error = math.inf, 6 * (how == "error")
         world.allreduce(gradients)
         gradients.get()
     time.sleep(60)
+
+
+def message_with_gaps():
+    world, x = reach_devices(WORLD, DEVICE), cupy.zeros((3, 3))
+    sending = world.start_send(x[:, :2], 1 - WORLD.rank)
+    say(world.recv(x.T[:2].T, 1 - WORLD.rank).shape)
+    sending.wait()
 
 
 def alignment():

@@ -89,6 +89,7 @@ def test_the_emulated_device_refuses_what_cupy_refuses(on_cupy):
         (0, "alignment", [0, True]),
         (2, "thread_moves", [True, True]),
         (4, "mesh", [1, True, 4]),
+        (2, "message_with_gaps", [3, 2]),
         (2, "reduce_keeps", 1 << 20),
         (2, "time_of_the_gpu nccl", [True]),
         (2, "time_of_the_gpu staged", [True]),

@@ -98,6 +98,17 @@ def test_padding_changes_no_weight_and_is_not_saved(world, options):
     on_cpu.close()
 
 
+@pytest.mark.parametrize("transport", ["nccl", "cuda_aware", "staged"])
+def test_messages_of_arrays_with_gaps(world, transport):
+    device, numbers = find("emulated"), np.arange(12.0).reshape(3, 4)
+    with reach_devices(world, device, transport) as reaching:
+        room = device.xp.zeros((4, 3))
+        sending = reaching.start_send(device.array(numbers)[:, :2], (world.rank + 1) % world.size)
+        reaching.recv(room.T[:, :2], (world.rank - 1) % world.size)
+        sending.wait()
+    assert room.get().T.tolist() == (numbers * [1, 1, 0, 0]).tolist()
+
+
 @pytest.mark.parametrize("compress", COMPRESSORS)
 def test_compressed_gradients_keep_replicas_identical(world, compress):
     with device_trainer(world, compress=compress, hidden=(3, 5), global_batch=64, lr=0.01) as trainer:

@@ -27,19 +27,22 @@ class DeviceMessages:
     def start_send(self, buffer: Array, peer: int, tag: int) -> Work:
         if not self._direct:
             return self._host.start_send(buffer.get(out=pinned_like(self._xp, buffer)), peer, tag)
+        buffer = self._xp.ascontiguousarray(buffer)
         self._xp.cuda.get_current_stream().synchronize()  # MPI knows nothing of streams
         return self._host.start_send(buffer, peer, tag)
 
     def start_recv(self, buffer: Array, peer: int | None, tag: int | None) -> Work:
-        if not self._direct:
+        if not self._direct or not buffer.flags.c_contiguous:
             return GoingUp(self._host.start_recv(pinned_like(self._xp, buffer), peer, tag), buffer, self)
         self._xp.cuda.get_current_stream().synchronize()  # earlier kernels may still use this memory
         return self._host.start_recv(buffer, peer, tag)
 
     def copy_up(self, pinned: np.ndarray, buffer: Array) -> None:
-        """Copy in the current stream, without waiting for it."""
-        stream = self._xp.cuda.get_current_stream()
-        buffer.set(pinned, stream=stream)
+        """Copy flat data to the beginning of `buffer`, in the current stream, without waiting for it."""
+        stream, dense = self._xp.cuda.get_current_stream(), buffer if buffer.flags.c_contiguous else buffer.copy("C")
+        dense.reshape(-1)[: pinned.size].set(pinned, stream=stream)
+        if dense is not buffer:
+            buffer[...] = dense
         self._rising = [*(pair for pair in self._rising if not pair[0].done), (stream.record(), pinned)]
 
 
@@ -64,5 +67,5 @@ class GoingUp(Work):
         pinned = self._arriving.wait()
         if not self._up and self.envelope is not None:
             count, self._up = self.envelope.nbytes // pinned.itemsize, True
-            self._messages.copy_up(pinned.reshape(-1)[:count], self._buffer.reshape(-1)[:count])
+            self._messages.copy_up(pinned.reshape(-1)[:count], self._buffer)
         return self._buffer

@@ -201,7 +201,7 @@ class NcclWorld(StreamWorld):
         nccl_watch.watch(self)
 
     def start_send_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
-        return self._start_message("send", flat("send", buffer, written=False), peer, None)
+        return self._start_message("send", flat("send", self.xp.ascontiguousarray(buffer), written=False), peer, None)
 
     def start_recv_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
         return self._start_message("recv", flat("recv", buffer), peer, buffer)

@@ -6,6 +6,7 @@ ever would keep its process from ending.
 """
 
 import threading
+import time
 from typing import Any, NamedTuple
 
 from mpitrain.engines.devices.streams import StreamWork
@@ -64,18 +65,23 @@ def fault() -> str | None:
 
 
 def abort() -> None:
-    """Abort all communicators. What waited for them goes on with wrong data, so its next call raises."""
+    """Abort all communicators. What waited for them goes on with wrong data, so its next call raises.
 
-    def abort_all() -> None:
-        for world in tuple(_open):
-            world.queue.aborted = True
-            world.queue.device.use()
-            world.nccl.comm.abort()
+    Each has a thread: one abort waits for the whole GPU, and so for the kernel of another communicator that hangs.
+    """
 
-    if _open:
-        thread = threading.Thread(target=abort_all, daemon=True)
+    def abort_one(world: Any) -> None:
+        world.queue.device.use()
+        world.nccl.comm.abort()
+
+    worlds, deadline = tuple(_open), time.monotonic() + ABORTING
+    for world in worlds:
+        world.queue.aborted = True
+    threads = [threading.Thread(target=abort_one, args=(world,), daemon=True) for world in worlds]
+    for thread in threads:
         thread.start()
-        thread.join(ABORTING)
+    for thread in threads:
+        thread.join(max(0.0, deadline - time.monotonic()))
 
 
 HIDDEN_WAITS.append(running_call)

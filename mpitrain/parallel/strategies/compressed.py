@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.nn.layout import Layout
-from mpitrain.parallel.compressors import Compressor
+from mpitrain.parallel.compressors import Compressor, compressor_for
 from mpitrain.parallel.error_feedback import Feedback
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
@@ -34,7 +34,7 @@ class CompressedGradients(Strategy):
         super().__init__(world, layout)
         self.gradients = world.empty(layout.count, dtype)
         self.hold(updating, seed, dtype)
-        self.feedback = Feedback(world, compress(layout, world.rank), self.masters)
+        self.feedback = Feedback(world, compressor_for(compress, layout, world.rank), self.masters)
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
         arrived = self.world.now()

@@ -25,7 +25,7 @@ from mpitrain.collectives.catalogue import catalogued, gossip_named
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast
-from mpitrain.parallel.compressors import Compressor
+from mpitrain.parallel.compressors import Compressor, compressor_for
 from mpitrain.parallel.strategies.buckets import HEADER
 from mpitrain.parallel.strategies.own_models import OwnModels
 from mpitrain.parallel.strategies.strategy import wide
@@ -191,7 +191,7 @@ class Choco(Gossip):
             raise UsageError(f"dpsgd(graph={graph}): expected one round with --compress, such as ring", agreed=True)
         if not takes_means(found, world.size):
             raise no_means(graph)
-        self.compressor = compress(layout, world.rank)
+        self.compressor = compressor_for(compress, layout, world.rank)
         self.weights = mixed(found.schedule(world.size))
         self.shown, self.heard = np.zeros_like(self.masters), np.zeros_like(self.masters)
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from mpitrain.nn.layout import Layout
-from mpitrain.parallel.compressors import Compressor
+from mpitrain.parallel.compressors import Compressor, compressor_for
 from mpitrain.parallel.error_feedback import Feedback
 from mpitrain.parallel.strategies.own_models import OwnModels
 from mpitrain.parallel.update import Update
@@ -37,7 +37,7 @@ class Local(OwnModels):
         self.every = every
         self.plans = [world.plan("allreduce", self.masters, op="mean", algorithm=algorithm)]
         if compress is not None:
-            self.feedback = Feedback(world, compress(layout, world.rank), self.masters)
+            self.feedback = Feedback(world, compressor_for(compress, layout, world.rank), self.masters)
             self.start, self.kept = self.masters.copy(), ("start",)
 
     def learn(self, lr: float) -> bool:

@@ -72,7 +72,7 @@ class GPUs:
         self._busy = defaultdict(float)  # until when, of streams and events
         self._recorded_in, self._capturing = {}, set()
         self._sections, self._kernels, self._blas = {}, {}, {}
-        self._texts = []
+        self._texts, self._comms, self._aborts = [], set(), itertools.count()
 
     @property
     def current(self):
@@ -309,16 +309,24 @@ class GPUs:
         ctypes.memmove(out, bytes(range(128, 256)), 128)
 
     def ncclCommInitRankConfig(self, out):
-        self._new(out)
+        self._comms.add(self._new(out))
+
+    def ncclCommDestroy(self, comm):
+        self._comms.remove(comm)
 
     def ncclGroupStart(self):
         """Calls are checked one by one."""
 
-    ncclGroupEnd = ncclCommDestroy = ncclGroupStart
+    ncclGroupEnd = ncclGroupStart
 
     def ncclCommAbort(self, comm):
+        """It waits for the GPU, and so until every communicator's kernels have been told to end."""
+        self._comms.discard(comm)
+        while self._comms:
+            time.sleep(0.01)
+        if next(self._aborts) == 0:
+            print("the mock's NCCL is aborted", flush=True)
         self.aborted = True
-        print("the mock's NCCL is aborted", flush=True)
 
     def ncclCommGetAsyncError(self, comm, out):
         put(out, self.nccl_error, c_int)
