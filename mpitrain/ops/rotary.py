@@ -31,7 +31,9 @@ def rotate(x: Array, base: float, back: bool = False) -> None:
             args = (x, *sizes, np.int64(x.strides[1] // x.itemsize), np.float64(base), np.int32(back))
             launch(xp, "rotary.cu", f"rotary_{x.dtype.name}", blocks(x, x.size // (2 * heads)), THREADS, args)
         return
-    rows = x.reshape(batch, length, heads * width, copy=False)
+    rows = x.reshape(batch, length, heads * width)
+    if x.size and not np.may_share_memory(rows, x):
+        raise ValueError(f"rotary positions need heads that lie one behind the other, found strides {x.strides}")
     kind = np.result_type(x.dtype, np.complex64)  # of half types, too: they are turned in float32
     turns = _turns(length, heads, width, base, back, kind)
     if is_half(x.dtype):

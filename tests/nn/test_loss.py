@@ -191,5 +191,8 @@ def test_on_a_device_they_are_the_hosts_and_nobody_waits(loss, dtype):
         np.testing.assert_allclose(found[number].get(), expected[number], rtol=1e-5)
     assert found.gradient.dtype == dtype
     np.testing.assert_allclose(
-        found.gradient.get().astype(float), expected.gradient.astype(float), rtol=ml_dtypes.finfo(dtype).eps, atol=1e-6
+        found.gradient.get().astype(float),
+        expected.gradient.astype(float),
+        rtol=float(ml_dtypes.finfo(dtype).eps),
+        atol=1e-6,
     )
