@@ -94,7 +94,7 @@ def test_another_mpis_launcher_is_named(launch):
     )
     communicator = "from mpi4py import MPI; import mpitrain; mpitrain.Communicator(MPI.COMM_WORLD)"
     _, err = launch(0, "-c", communicator, PMI_RANK="0", PMI_SIZE="4").communicate(timeout=60)
-    assert "UsageError: a launcher like MPICH's mpiexec started 4 processes, but in each" in err
+    assert "WrongLauncher: a launcher like MPICH's mpiexec started 4 processes, but in each" in err
     process = launch(0, "-m", "mpitrain", *QUICK, PMI_RANK="2", PMI_SIZE="4")
     assert process.communicate(timeout=60) == ("", "")
     assert process.returncode == 2
@@ -144,7 +144,8 @@ def test_a_run_that_goes_on_cannot_be_resumed(launch, mpitrain, tmp_path):
     (run,) = runs_of(tmp_path)
     code, out, err = mpitrain("--resume", run)
     assert (code, out) == (2, "")
-    assert err == f"mpitrain: {run} is still running: wait until it ends, or stop it first\n"
+    remedy = f"wait until it ends, or stop it first; if its node has failed, remove {run}/.lock"
+    assert err == f"mpitrain: {run} is still running: {remedy}\n"
     process.send_signal(signal.SIGINT)
     _, err = process.communicate(timeout=20)
     assert process.returncode == 130

@@ -71,14 +71,14 @@ SHORTER = {
 
 WORDS = {
     "N": "2", "RUN": "$(ls -d runs/*)", "65536": "1024", "COLLECTIVE": "allreduce", "NAME": "ring",
-    "RANKS": "4", "FILE": "my_ring.py", "mlp|cnn": "mlp",
+    "RANKS": "4", "FILE": "my_ring.py",
 }  # fmt: skip
-"""What stands in the place of some words."""
+"""What stands in the place of some words. Of alternatives, as in mlp|cnn, the first is taken."""
 
 LEFT_OUT = (
-    r"cuda|--size small|--torch|--hosts|calibration\.toml|autopsy|survive|images\.npy|new/|submissions|teach check|"
+    r"cuda|--size small|--torch|--hosts|calibration\.\w+|autopsy|survive|images\.npy|new/|submissions|teach check|"
     r"bench COLLECTIVE|run -n \w+ examples|examples/ring|job\.py|program\.py|my_tree|trace\.json|calls$|runs/2|"
-    r"openmpi FILE|[^-]--\w+$"
+    r"openmpi FILE|sbatch|[^-]--\w+$"
 )
 """Commands that need a GPU, or files that only other tests have; and parts of commands."""
 
@@ -123,7 +123,7 @@ def test_commands_of_the_pages(tmp_path, command):
         shell("python -m mpitrain --model gpt --steps 1", tmp_path)
     more = next(more for words, more in SHORTER.items() if re.search(words, command))
     more = "" if more.partition(" ")[0] in command.split() else more
-    assert shell(" ".join([*(WORDS.get(word, word) for word in command.split()), more]), tmp_path)
+    assert shell(" ".join([*(WORDS.get(word, word.partition("|")[0]) for word in command.split()), more]), tmp_path)
 
 
 @pytest.mark.parametrize("launcher", ["", "mpirun -n 3 "])

@@ -167,6 +167,10 @@ def gpu(report: Report) -> Judgement:
     card, cupy, faults = report.here["gpu"], report.here["cupy"], report.here["faults"]
     if cupy:
         return OK, f"{cupy['count']} x {', '.join(cupy['names'])}, by CuPy {cupy['version']}"
+    if not card and any(
+        name in faults.get("cupy", "") for name in ("cudaErrorInsufficientDriver", "cudaErrorNoDevice")
+    ):
+        return NOTE, "CuPy is installed, but this machine has no GPU", "to check the GPUs, run this on a node with one"
     if "cupy" in faults:
         return (
             FAIL,

@@ -98,4 +98,5 @@ def test_a_rank_that_never_comes_does_not_hang_it(launch, tmp_path, launcher):
     process = launch(3, "start.py")
     out, err = process.communicate(timeout=30)
     assert process.returncode not in (0, None)
-    assert "mpitrain: doctor: rank 0 of 3 got no answer from the others within 3 s" in out + err
+    silent = [f"mpitrain: doctor: rank {rank} of 3 got no answer from the others within 3 s" for rank in (0, 2)]
+    assert any(text in out + err for text in silent)  # on a busy machine rank 0 may start much later than rank 2

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import sys
 
 import pytest
@@ -128,3 +129,10 @@ def test_doctor_asks_the_real_cupy(launch, libraries, nccl, found):
     out, errors = job.communicate(timeout=60)
     facts = json.loads(out or errors)
     assert (facts["names"], (facts["nccl"], facts["nccl_fault"])) == (["Mock"], found)
+
+
+@gate
+@pytest.mark.skipif(shutil.which("nvidia-smi") is not None, reason="this machine has a GPU")
+def test_doctor_is_content_with_cupy_on_a_login_node(mpitrain, libraries):
+    code, out, _ = mpitrain("doctor")
+    assert code == 0 and "CuPy is installed, but this machine has no GPU" in out, out

@@ -681,7 +681,7 @@ def collect(comm, mine):
         comm.Recv(rows[rank][:1], rank)
     return rows
 """, """\
-my_messages.py:44: Exception: MPI_ERR_TRUNCATE: message truncated: recv of 8 bytes from rank 1, any tag: the message has 24 bytes, but the array has room for 8
+my_messages.py:44: Exception: MPI_ERR_TRUNCATE: message truncated: recv of 8 bytes from rank 1, any tag: the message has 24 bytes, but the array has room for 8: rank 1 sends 3 x float64 (24 bytes) at my_messages.py:39; rank 0 receives into 1 x float64 (8 bytes) at my_messages.py:44
 Hint: The array must be of the message's length and type: np.empty_like(mine). What Send has sent needs Recv; what send (with a small s) has sent needs recv.
 """),
     Mistake(1, "running_sum", """

@@ -34,6 +34,7 @@ print("takes them")
 
 LAUNCHERS = (
     "OMPI_COMM_", "OMPI_UNIVERSE", "OMPI_FILE", "OMPI_APP", "PMI", "PRTE_", "HYDRA_", "MPI_LOCAL", "SLURM_",
+    "MV2_COMM_", "MVP_COMM_", "MPIRUN_", "PALS_", "ALPS_",
 )  # fmt: skip
 """How variables begin that make a process believe that it is a rank of a job."""
 
