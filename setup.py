@@ -9,7 +9,10 @@ EXACT = ["-O3", "-fno-fast-math", "-fno-unsafe-math-optimizations", "-pthread"]
 
 KERNELS = Extension(
     "mpitrain.kernels._native",
-    sources=["kernels/native/module.c", "kernels/native/threads.c", *sorted(glob("kernels/native/path_*.c"))],
+    sources=[
+        *(f"kernels/native/{name}.c" for name in ("module", "threads", "executor", "calls")),
+        *sorted(glob("kernels/native/path_*.c")),
+    ],
     depends=sorted(glob("kernels/native/*.[ch]")),
     # No -march: login nodes and compute nodes differ. Products and sums are fused only where the source says so.
     extra_compile_args=[*EXACT, "-std=c11", "-g0", "-ffp-contract=off", "-fno-math-errno", "-fvisibility=hidden"],

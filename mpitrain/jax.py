@@ -21,7 +21,7 @@ import jax
 import numpy as np
 from jax.experimental import io_callback
 
-from mpitrain.engines.watch.whereabouts import LIBRARIES
+from mpitrain.engines.watch.sites import LIBRARIES
 from mpitrain.errors import UsageError
 from mpitrain.world import World
 

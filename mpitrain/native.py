@@ -5,7 +5,7 @@ MPITRAIN_KERNELS names another. The path `numpy` has no kernels: every operation
 """
 
 import os
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import cache
 from importlib import import_module
 from types import ModuleType, SimpleNamespace
@@ -73,6 +73,12 @@ def kernel_path() -> KernelPath:
             f"{VARIABLE}={os.environ[VARIABLE]!r}: expected one of auto, {', '.join([*paths, 'numpy'])}, {here}"
         )
     return KernelPath(wanted, SimpleNamespace(**paths[wanted]))
+
+
+def bound(name: str, *state: object) -> Callable[..., Any] | None:
+    """Return a function of `kernels/native/calls.c`, bound to its state; None where Python's definition serves."""
+    module = None if kernel_path().kernels is None else extension()
+    return None if module is None else module.bind(name, state)
 
 
 def extension() -> ModuleType | None:

@@ -6,6 +6,7 @@ Old modules have no files: a finder makes them when they are imported. All names
 
 import sys
 import warnings
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from functools import partial, wraps
 from importlib import import_module
@@ -64,7 +65,10 @@ def _located(error: Any, chunk: object, expected: object, found: object) -> Any:
 
 MEMBERS: Mapping[str, Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
     "collectives.algorithm": {"Algorithm.description": ("Algorithm.steps.__doc__", lambda a: a.steps.__doc__ or "")},
-    "communicator": {"Communicator.calls_now": ("Communicator.calls", lambda comm: lambda: comm.calls)},
+    "communicator": {
+        "Communicator.by_library": ("Communicator.explain()", lambda comm: defaultdict(set)),
+        "Communicator.calls_now": ("Communicator.calls", lambda comm: lambda: comm.calls),
+    },
     "errors": {
         "ScheduleError.at": ("ScheduleError(text, rank=, step=, chunks=)", lambda error: partial(_at, error)),
         "ScheduleError.chunk": ("ScheduleError.chunks", lambda error: error.chunks),

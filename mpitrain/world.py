@@ -240,29 +240,29 @@ class World:
 
     def bcast(self, buffer: Array, root: int = 0, *, algorithm: AlgorithmLike = "auto") -> Array:
         """Every rank's `buffer` becomes the root's; returns it."""
-        return self._run("bcast", buffer, algorithm, root=root)
+        return self._run("bcast", buffer, algorithm, "sum", root)
 
     def start_bcast(self, buffer: Array, root: int = 0, *, algorithm: AlgorithmLike = "auto") -> Work:
-        return self._start("bcast", buffer, algorithm, root=root)
+        return self._start("bcast", buffer, algorithm, "sum", root)
 
     def reduce_scatter(
         self, buffer: Array, op: Any = "sum", counts: Counts = None, *, algorithm: AlgorithmLike = "auto"
     ) -> Array:
         """Returns this rank's block of `buffer`, combined over all ranks. The other blocks hold nothing of use then."""
-        return self._run("reduce_scatter", buffer, algorithm, op, counts=counts)
+        return self._run("reduce_scatter", buffer, algorithm, op, 0, counts)
 
     def start_reduce_scatter(
         self, buffer: Array, op: Any = "sum", counts: Counts = None, *, algorithm: AlgorithmLike = "auto"
     ) -> Work:
-        return self._start("reduce_scatter", buffer, algorithm, op, counts=counts)
+        return self._start("reduce_scatter", buffer, algorithm, op, 0, counts)
 
     def allgather(self, buffer: Array, counts: Counts = None, *, algorithm: AlgorithmLike = "auto") -> Array:
         """`buffer` has room for the blocks of all ranks. Put this rank's block in its place; afterwards all blocks are
         there. Returns `buffer`."""
-        return self._run("allgather", buffer, algorithm, counts=counts)
+        return self._run("allgather", buffer, algorithm, "sum", 0, counts)
 
     def start_allgather(self, buffer: Array, counts: Counts = None, *, algorithm: AlgorithmLike = "auto") -> Work:
-        return self._start("allgather", buffer, algorithm, counts=counts)
+        return self._start("allgather", buffer, algorithm, "sum", 0, counts)
 
     def gather(
         self,
@@ -277,7 +277,7 @@ class World:
 
         Returns them there, None elsewhere. The root's own block may be the part of `received` in which it ends.
         """
-        return self._run("gather", buffer, algorithm, root=root, counts=counts, received=received)
+        return self._run("gather", buffer, algorithm, "sum", root, counts, received)
 
     def start_gather(
         self,
@@ -288,7 +288,7 @@ class World:
         *,
         algorithm: AlgorithmLike = "auto",
     ) -> Work:
-        return self._start("gather", buffer, algorithm, root=root, counts=counts, received=received)
+        return self._start("gather", buffer, algorithm, "sum", root, counts, received)
 
     def scatter(
         self,
@@ -300,7 +300,7 @@ class World:
         algorithm: AlgorithmLike = "auto",
     ) -> Array:
         """The root's `buffer` holds all ranks' blocks; each arrives in its rank's `received`, which is returned."""
-        return self._run("scatter", buffer, algorithm, root=root, counts=counts, received=received)
+        return self._run("scatter", buffer, algorithm, "sum", root, counts, received)
 
     def start_scatter(
         self,
@@ -311,7 +311,7 @@ class World:
         *,
         algorithm: AlgorithmLike = "auto",
     ) -> Work:
-        return self._start("scatter", buffer, algorithm, root=root, counts=counts, received=received)
+        return self._start("scatter", buffer, algorithm, "sum", root, counts, received)
 
     def alltoall(
         self,
@@ -326,9 +326,7 @@ class World:
 
         Blocks are equal, or as long as this rank's `counts` (given) and `received_counts` say.
         """
-        return self._run(
-            "alltoall", buffer, algorithm, counts=counts, received=received, received_counts=received_counts
-        )
+        return self._run("alltoall", buffer, algorithm, "sum", 0, counts, received, received_counts)
 
     def start_alltoall(
         self,
@@ -339,9 +337,7 @@ class World:
         *,
         algorithm: AlgorithmLike = "auto",
     ) -> Work:
-        return self._start(
-            "alltoall", buffer, algorithm, counts=counts, received=received, received_counts=received_counts
-        )
+        return self._start("alltoall", buffer, algorithm, "sum", 0, counts, received, received_counts)
 
     def scan(self, buffer: Array, op: Any = "sum", *, algorithm: AlgorithmLike = "auto") -> Array:
         """`buffer` becomes the combination of all ranks' up to this one, in rank order."""
@@ -402,15 +398,13 @@ class World:
             collective, buffer, algorithm, op, root, counts, received, received_counts, kept=True, engine=engine
         )
 
-    def _run(self, collective: str, buffer: Array | None, algorithm: AlgorithmLike, *rest: Any, **others: Any) -> Any:
-        """Bind and run once; the arguments are those of `_bound`."""
-        return self._bound(collective, buffer, algorithm, *rest, **others).run()
+    def _run(self, collective: str, *arguments: Any) -> Any:
+        """Bind and run once; the arguments are those of `_bound`, by position."""
+        return self._bound(collective, *arguments).run()
 
-    def _start(
-        self, collective: str, buffer: Array | None, algorithm: AlgorithmLike, *rest: Any, **others: Any
-    ) -> Work:
-        """The same, without waiting."""
-        return self._bound(collective, buffer, algorithm, *rest, started=True, **others).start()
+    def _start(self, collective: str, *arguments: Any) -> Work:
+        """Bind and start once."""
+        return self._bound(collective, *arguments, started=True).start()
 
     def _bound(
         self,

@@ -23,7 +23,7 @@ gradient = np.ones(1000, np.float32)
 odd = world.rank == 1
 """
 FIRST = HEAD.count("\n") + 1
-CALL = r"allreduce\(count=1000, dtype=float32, op=sum, algorithm=\w+, engine=\w+\)"
+CALL = r"allreduce\(count=1000, dtype=float32, op=sum, algorithm=\S+, engine=\w+\)"
 
 
 def test_the_line_where_a_rank_went_another_way_is_named(launch, tmp_path):
@@ -118,6 +118,7 @@ def test_damaged_records_are_one_line(tmp_path, capfd, was, becomes):
 def test_a_rank_that_froze_in_a_call_is_named_after_its_end(launch, tmp_path, capfd):
     """All have made the same calls: only the report of those that waited knows it."""
     program = """\
+time.sleep(0 if odd else 1)  # or the odd rank might finish the call as it starts it
 work = world.start_allreduce(gradient, algorithm="ring")
 if odd:
     os.kill(os.getpid(), signal.SIGSTOP)

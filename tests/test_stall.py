@@ -68,6 +68,8 @@ work.wait()
 }
 
 
+RING_CALLED = "allreduce(count=10, dtype=float64, op=sum, algorithm=ring, engine=shared)"
+
 DIFFER = {
     "plans that are alike": (
         "world = mpitrain.init()\n[world.plan('allreduce', np.ones(200_000)) for _ in 'ab'][world.rank == 1].run()",
@@ -83,8 +85,8 @@ else:
 """,
         f"mpitrain: rank 0 of 3 makes another call than the others; expected the same calls in the same order on every "
         f"rank\n"
-        f"  rank 0: waiting in {RING}, collective 1, called at program.py:9\n"
-        f"  ranks 1, 2: waiting in barrier, collective 1, called at program.py:7\n",
+        f"  rank 0: {RING_CALLED} at program.py:9\n"
+        f"  ranks 1, 2: barrier(algorithm=direct, engine=shared) at program.py:7\n",
     ),
     "one only starts": (
         """
@@ -96,8 +98,8 @@ else:
 """,
         f"mpitrain: rank 1 of 3 makes another call than the others; expected the same calls in the same order on every "
         f"rank\n"
-        f"  ranks 0, 2: waiting in {RING}, collective 1, called at program.py:9\n"
-        f"  rank 1: waiting in start_{RING}, collective 1, called at program.py:7\n",
+        f"  ranks 0, 2: {RING_CALLED} at program.py:9\n"
+        f"  rank 1: start_{RING_CALLED} at program.py:7\n",
     ),
     "one closes its world": (
         """

@@ -2,18 +2,22 @@
 #define Py_LIMITED_API 0x030B0000
 #include <Python.h>
 
-#include "kernel.h"
+#include "executor.h"
 
 typedef struct {
     const char *name;
     const Kernel *const *kernels;
+    Arithmetic *arithmetic;
     bool runs;
 } Path;
 
 extern const Kernel *const portable_kernels[];
+Arithmetic portable_arithmetic;
+PyObject *bind_function(PyObject *module, PyObject *arguments);
 
 #ifdef __x86_64__
 extern const Kernel *const avx2_kernels[], *const avx512_kernels[];
+Arithmetic avx2_arithmetic, avx512_arithmetic;
 #endif
 
 static const struct {
@@ -124,10 +128,12 @@ static bool put(PyObject *dict, const char *key, PyObject *value) {
     return done;
 }
 
-static PyObject *functions_of(const Kernel *const *kernels) {
+/* Return the path's kernels by name, and the address of its arithmetic for the executor. */
+static PyObject *functions_of(const Path *path) {
     static PyMethodDef method = {"kernel", (PyCFunction)(void (*)(void))call_kernel, METH_FASTCALL, NULL};
     PyObject *functions = PyDict_New();
-    for (; functions && *kernels; kernels++) {
+    if (functions && !put(functions, "arithmetic", PyLong_FromSize_t((uintptr_t)path->arithmetic))) Py_CLEAR(functions);
+    for (const Kernel *const *kernels = path->kernels; functions && *kernels; kernels++) {
         PyObject *capsule = PyCapsule_New((void *)*kernels, NULL, NULL);
         if (!capsule || !put(functions, (*kernels)->name, PyCFunction_New(&method, capsule))) Py_CLEAR(functions);
         Py_XDECREF(capsule);
@@ -145,13 +151,17 @@ static PyObject *paths(PyObject *module, PyObject *nothing) {
     bool avx512 = avx2 && __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512bw") &&
                   __builtin_cpu_supports("avx512dq") && __builtin_cpu_supports("avx512vl");
 #endif
-    Path all[] = {{"avx512", avx512_kernels, avx512}, {"avx2", avx2_kernels, avx2}, {"portable", portable_kernels, 1}};
+    Path all[] = {
+        {"avx512", avx512_kernels, avx512_arithmetic, avx512},
+        {"avx2", avx2_kernels, avx2_arithmetic, avx2},
+        {"portable", portable_kernels, portable_arithmetic, true},
+    };
 #else
-    Path all[] = {{"portable", portable_kernels, true}};
+    Path all[] = {{"portable", portable_kernels, portable_arithmetic, true}};
 #endif
     PyObject *found = PyDict_New();
     for (size_t i = 0; found && i < sizeof all / sizeof *all; i++)
-        if (all[i].runs && !put(found, all[i].name, functions_of(all[i].kernels))) Py_CLEAR(found);
+        if (all[i].runs && !put(found, all[i].name, functions_of(&all[i]))) Py_CLEAR(found);
     return found;
 }
 
@@ -173,6 +183,7 @@ PyMODINIT_FUNC PyInit__native(void) {
         {"paths", paths, METH_NOARGS, "Return the kernels of each path that this processor runs, fastest path first."},
         {"threads", threads, METH_NOARGS, "Return how many threads a kernel may use."},
         {"set_threads", set_threads, METH_VARARGS, "Let kernels use so many threads from now on."},
+        {"bind", bind_function, METH_VARARGS, "Return a function of calls.c by its name, bound to a tuple of state."},
         {0},
     };
     static PyModuleDef module = {PyModuleDef_HEAD_INIT, .m_name = "_native", .m_methods = functions};

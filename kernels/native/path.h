@@ -1,6 +1,7 @@
 /* All kernels, for one path. The file that includes this one defines
 
    KERNELS              the name of their list
+   ARITHMETIC           the name of the executor's arithmetic
    LANES                how many numbers of float32 a vector has
    TILE_VECTORS         how many vectors wide the register tile is: 2 with 16 registers, 4 with 32
    TARGET               the instruction sets, if the compiler's default is not enough
@@ -22,6 +23,7 @@ PRAGMA(GCC target(TARGET))
 #include "cast.c"
 #include "norm.c"
 
+#include "arithmetic.c"
 #include "attention.c"
 #include "columns.c"
 #include "convolution.c"

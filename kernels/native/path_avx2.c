@@ -1,10 +1,11 @@
 /* The kernels for x86-64 with AVX2 and FMA: 16 registers of 8 numbers. */
-#include "kernel.h"
+#include "executor.h"
 
 #ifdef __x86_64__
 #include <immintrin.h>
 
 #define KERNELS avx2_kernels
+#define ARITHMETIC avx2_arithmetic
 #define TARGET "avx2,fma"
 #define LANES 8
 #define TILE_VECTORS 2

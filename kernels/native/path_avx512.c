@@ -1,12 +1,13 @@
 /* The kernels for x86-64 with AVX-512: 32 registers of 16 numbers.
 
    The tests define AVX512_AS_AVX2 to run this source, with its 16 lanes, on processors without AVX-512. */
-#include "kernel.h"
+#include "executor.h"
 
 #ifdef __x86_64__
 #include <immintrin.h>
 
 #define KERNELS avx512_kernels
+#define ARITHMETIC avx512_arithmetic
 #define LANES 16
 #define TILE_VECTORS 4
 

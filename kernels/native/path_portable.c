@@ -1,7 +1,8 @@
 /* The kernels for any processor, in vectors of 4 numbers: NEON on aarch64, SSE2 on x86-64. */
-#include "kernel.h"
+#include "executor.h"
 
 #define KERNELS portable_kernels
+#define ARITHMETIC portable_arithmetic
 #define LANES 4
 
 #ifdef __aarch64__
@@ -9,6 +10,9 @@
 #define TILE_VECTORS 4
 #define FUSED_MULTIPLY_ADD(a, b, c) vfmaq_f32(c, a, b)
 #else
+#ifdef __x86_64__
+#include <emmintrin.h>
+#endif
 #define TILE_VECTORS 2
 #endif
 

@@ -8,7 +8,7 @@ import numpy as np
 from mpitrain.cli.arguments import Sizes, sizes_of
 from mpitrain.cli.bench import check_room, room
 from mpitrain.engines.agreement import agreed
-from mpitrain.engines.shared.binding import TILE
+from mpitrain.engines.shared.tables import TILE
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable, read, write_asked
 from mpitrain.measure.alternating import environment

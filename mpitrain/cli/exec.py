@@ -17,7 +17,7 @@ from cyclopts import Parameter
 from mpitrain.cli.arguments import nbytes_of
 from mpitrain.cli.train import network_of
 from mpitrain.collectives.source_lines import spot
-from mpitrain.engines.watch.whereabouts import PACKAGE
+from mpitrain.engines.watch.sites import PACKAGE
 from mpitrain.errors import CollectiveMismatch, Deadlock, RankFailed, UsageError
 from mpitrain.files import check_writable, write_json
 from mpitrain.launch.environment import environment_rank

@@ -96,6 +96,20 @@ def bcast(rank: int, size: int, root: int = 0) -> Iterator[Step]:
         yield Step(send=[Send(peer, rank) for peer in lacking], recv=[Copy(peer, peer) for peer in others(rank, size)])
 
 
+@collective("barrier", chunks=whole, ordered=True)
+def barrier(rank: int, size: int) -> Iterator[Step]:
+    """Everyone tells everyone that it has come.
+
+    steps      1 if p > 1 else 0
+    bytes      n * (p - 1)
+    roundings  0
+    paper      Hensgen, Finkel and Manber, Int. J. Parallel Programming 17(1), 1988, with all its steps at once
+    """
+    if size > 1:
+        peers = others(rank, size)
+        yield Step(send=[Send(peer, 0) for peer in peers], recv=[Reduce(peer, 0) for peer in reversed(peers)])
+
+
 def others(rank: int, size: int) -> list[int]:
     """All other ranks, the right neighbour first."""
     return [(rank + k) % size for k in range(1, size)]

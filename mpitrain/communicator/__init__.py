@@ -5,25 +5,28 @@
 arguments, datatypes, memory   what mpi4py's arguments mean, and the caller's memory as flat arrays
 describe, operations           a call in our engines' words
 choice                         who makes it, an algorithm or the library
-calls, requests, methods       how it is made: at once, in the background, many times
+calls, requests                how an engine makes it: at once, in the background, many times
+methods, dispatch              from mpi4py's methods through the cache of calls, to an engine or the library
 """
 
 import sys
-from collections import defaultdict
 from typing import Any
 
 import numpy as np
 
-from mpitrain.communicator.calls import Calls
 from mpitrain.communicator.choice import Algorithms, algorithms_of
 from mpitrain.communicator.describe import COLLECTIVES, begun
-from mpitrain.communicator.methods import blocking, nonblocking, persistent
+from mpitrain.communicator.dispatch import Dispatch
+from mpitrain.communicator.methods import announced, cached, persistent
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.mpi.world import MPIWorld, check_launcher
 from mpitrain.engines.watch.endings import end_job_on_failure
 from mpitrain.engines.watch.recorder import Notes
 from mpitrain.old_names import add_old_names
 from mpitrain.world import AlgorithmLike
+
+CACHED = (*COLLECTIVES, *map(begun, COLLECTIVES))
+"""The methods that go straight to the cache of calls."""
 
 
 class Communicator(MPI.Intracomm):
@@ -42,9 +45,8 @@ class Communicator(MPI.Intracomm):
         comm.Allreduce(MPI.IN_PLACE, gradients)
     """
 
-    calls: Calls | None = None
-    by_library: dict[str, set[int]]
-    notes: Notes | None = None  # of what the MPI library does, too
+    calls: Dispatch | None = None
+    notes: Notes | None = None  # for the records of what the MPI library does
     _settings: tuple[dict[str, AlgorithmLike], str] = {}, "auto"
 
     def __new__(
@@ -53,9 +55,7 @@ class Communicator(MPI.Intracomm):
         of_virtual_ranks = getattr(comm, "with_algorithms", None)  # whose collectives are ours already
         if of_virtual_ranks is not None:
             return of_virtual_ranks(algorithms_of(algorithm))
-        made = super().__new__(cls, comm)
-        made.by_library = defaultdict(set)
-        return made
+        return super().__new__(cls, comm)
 
     def __init__(self, comm: MPI.Intracomm | None = None, algorithm: Algorithms = "auto", engine: str = "auto"):
         if engine not in ("auto", "mpi", "shared"):
@@ -69,7 +69,9 @@ class Communicator(MPI.Intracomm):
         if self != MPI.COMM_NULL:
             check_launcher()
             comm = MPI.Intracomm(self)
-            self.calls = Calls(MPIWorld(comm, engine=engine), comm, algorithms)
+            self.calls = Dispatch(MPIWorld(comm, engine=engine), comm, algorithms)
+            self.notes = self.calls.notes
+            self.calls.cache.serve(self, Communicator, CACHED)
         return self
 
     def explain(self, collective: str | None = None, nbytes: int = 0) -> Any:
@@ -84,13 +86,12 @@ class Communicator(MPI.Intracomm):
         return self.calls.choices.explained(collective, nbytes)
 
     def empty(self, count: int, dtype: Any = "float32") -> np.ndarray:
-        """An array where blocking and persistent calls work fastest: on one node, in memory that all ranks share.
+        """Return an array on which large calls in place are fastest: on one node, in memory that all ranks share.
 
         Collective; the memory is given back when the communicator is freed.
         """
         if self.calls is None:
             raise MPI.Exception(MPI.ERR_COMM)
-        self.by_library = defaultdict(set)
         return self.calls.empty(count, dtype)
 
     def Dup(self, info: MPI.Info | None = None) -> "Communicator":
@@ -144,14 +145,17 @@ class Communicator(MPI.Intracomm):
 
     def _end(self) -> None:
         calls, self.calls = self.calls, None
+        for name in CACHED:
+            vars(self).pop(name, None)
         if calls is not None:
             calls.close()
 
 
-for name, kind in COLLECTIVES.items():
-    setattr(Communicator, name, blocking(name, kind))
-    setattr(Communicator, begun(name), nonblocking(begun(name), kind))
-    setattr(Communicator, f"{name}_init", persistent(f"{name}_init", kind))
+for name, described in COLLECTIVES.items():
+    setattr(Communicator, name, cached(name))
+    setattr(Communicator, begun(name), cached(begun(name)))
+    setattr(Communicator, f"{name}_init", persistent(f"{name}_init", described))
+Communicator.Alltoallw = announced("Alltoallw")  # type: ignore[method-assign]
 
 
 add_old_names(__name__)

@@ -7,16 +7,15 @@ from typing import Any
 import numpy as np
 
 from mpitrain.collectives.algorithm import Algorithm, Opaque
-from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find
+from mpitrain.collectives.catalogue import CATALOGUE, find
 from mpitrain.collectives.steps import INPUT, OUTPUT, Chunks, Step
-from mpitrain.communicator.choice import AUTO, BY_LIBRARY, Choices, Selection
+from mpitrain.communicator.choice import AUTO, Choices, Selection
 from mpitrain.communicator.describe import Bound, Describe, Description, Member
 from mpitrain.communicator.requests import CollectivePrequest, CollectiveRequest, started
 from mpitrain.engines.binding import schedule_of
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.progress import NONE, THREAD
 from mpitrain.engines.scheduled_world import SHARED, ScheduledWorld
-from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import ScheduleError
 from mpitrain.world import AlgorithmLike, Plan
 
@@ -83,29 +82,11 @@ class Calls:
                 self._place.comm.Call_errhandler(error.Get_error_code())
             raise
 
-    def by_library(self, description: Description, kept: bool = False, started: bool = False) -> bool:
-        """Whether mpi4py's own method is to make this call."""
-        nobody_moves = started and self.world.progress.mode == NONE and description.library
-        if not nobody_moves and self._way(description, kept, started) is not BY_LIBRARY:
-            return False
-        if self.checked and not started:  # a call that only starts must not wait for the others
-            assert self.world.check is not None
-            combination = description.combination
-            self.world.check.agree(Signature.of(description.collective, {
-                "nbytes": description.nbytes, "algorithm": LIBRARY, "root": description.root,
-                "op": None if combination is None else getattr(combination.op, "name", combination.op),
-                "dtype": None if combination is None else combination.dtype,
-            }))  # fmt: skip
-        return True
-
-    def remember(self, name: str, sizes: dict[str, set[int]], description: Description) -> None:
-        """That calls of this name and size are the library's."""
-        if description.nbytes is not None and description.commutative and not self.checked:
-            sizes[name].add(description.nbytes)
-
     def run(self, description: Description) -> None:
         bound = description.bind()
-        arguments = self._arguments(description, self._way(description), bound, self._told(description))
+        self._run(bound, self._arguments(description, self._way(description), bound, self._told(description)))
+
+    def _run(self, bound: Bound, arguments: tuple[Any, ...]) -> None:
         for action in bound.before:
             action()
         self.world._run(*arguments)
@@ -152,8 +133,16 @@ class Calls:
         )  # fmt: skip
 
     def _way(self, description: Description, kept: bool = False, started: bool = False) -> Selection:
+        combination = description.combination
+        ours = combination is None or isinstance(combination.op, str)
         return self.choices.way(
-            description.collective, description.nbytes, description.commutative, description.library, kept, started
+            description.collective,
+            description.nbytes,
+            description.commutative,
+            description.library,
+            kept,
+            started,
+            ours,
         )
 
     def _told(self, description: Description) -> list[int] | None:

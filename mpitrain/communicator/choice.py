@@ -7,10 +7,10 @@ from typing import NamedTuple
 from mpitrain.collectives.algorithm import KINDS, Algorithm
 from mpitrain.collectives.catalogue import LIBRARY, find
 from mpitrain.engines.mpi.start import MPI
-from mpitrain.engines.scheduled_world import SHARED, ScheduledWorld
+from mpitrain.engines.scheduled_world import ScheduledWorld
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Choice
-from mpitrain.tuning.candidates import MIB, size_in_words
+from mpitrain.tuning.candidates import KIB, size_in_words
 from mpitrain.world import AlgorithmLike
 
 AUTO = "auto"
@@ -22,6 +22,9 @@ Algorithms = AlgorithmLike | Mapping[str, AlgorithmLike]
 
 UNKNOWN_TO_SOME = {"gather": "Gatherv", "scatter": "Scatterv", "alltoall": "Alltoallv"}
 """Calls whose whole size no rank knows, or the root alone."""
+
+SMALLEST_PLAN = 16 * KIB
+"""Bytes above which a persistent call in memory that the ranks share is ours."""
 
 LARGEST = 1 << 30
 """Bytes up to which `explain` looks."""
@@ -92,15 +95,19 @@ class Choices:
 
     def _way(
         self, collective: str, nbytes: int | None, commutative: bool, library: bool, kept: bool = False,
-        started: bool = False,
+        started: bool = False, our_op: bool = True,
     ) -> Selection:  # fmt: skip
-        """`kept`: for a plan; `started`: for a call that returns before it is done."""
+        """`kept`: for a plan; `started`: for a call that returns before it is done; `our_op`: our engines combine by
+        themselves, and not by the library's Reduce_local."""
         library = library and self._world.has_library and (nbytes or 0) < 1 << 31  # MPI 3 counts no further
         library = library and (not kept or _has_persistent_collectives())
         named = self.algorithms.get(collective)
         if named is not None:
             return BY_LIBRARY if named == LIBRARY else Selection(named)
-        if library and (nbytes is None or (started and self._one_node)):
+        # Our requests need a thread wherever the program waits in MPI's own functions, and Startall refuses ours.
+        small_plan = kept and not (self.lent and (nbytes or 0) > SMALLEST_PLAN)
+        slower = len(self._world.engines) > 1 and (small_plan or not our_op)
+        if library and (nbytes is None or slower or (started and self._one_node)):
             return BY_LIBRARY
         engine = "mpi" if started and "mpi" in self._world.engines else AUTO
         choice = self.choice(collective, nbytes or 0, commutative, library, not kept, engine)
@@ -110,15 +117,8 @@ class Choices:
         self, collective: str, nbytes: int, commutative: bool = True, library: bool = True, once: bool = True,
         engine: str = AUTO,
     ) -> Choice:  # fmt: skip
-        """What `auto` takes for data in the caller's own memory, unless some of it may be lent."""
-        choice = self._world._choose(collective, nbytes, engine, library=library, commutative=commutative, once=once)
-        if self.lent or choice.engine != SHARED:
-            return choice
-        # A world compares its calls of the library. A communicator does not, so the library wins more often here.
-        if choice.elsewhere or (once and library and (collective != "allreduce" or nbytes <= MIB)):
-            reason = "other ranks cannot reach ordinary arrays"
-            return Choice(collective, LIBRARY, "mpi", reason, str(choice.way))
-        return choice
+        """Return what `auto` takes."""
+        return self._world._choose(collective, nbytes, engine, library=library, commutative=commutative, once=once)
 
     def explained(self, collective: str, nbytes: int) -> Choice:
         """What a blocking call runs."""

@@ -44,6 +44,10 @@ class Description:
     `nbytes`: the size of the whole, alike on all ranks; None where blocks differ and no rank, or the root alone, knows
     them all. `counts` are the blocks that this rank knows: of all ranks, or None. `library`: whether the MPI library
     can do it too.
+
+    `regions` are the call's input and output, which begin at the bytes `starts` of the whole; one may be `overwritten`
+    by the other, out of place. `exchanged`: the bytes that this rank gives to each rank and wants from each, where
+    `nbytes` is None. It is `repeatable` if it follows from its arguments and the sizes of its buffers.
     """
 
     collective: str
@@ -54,6 +58,18 @@ class Description:
     received_counts: list[int] | None = None
     combination: Combination | None = None
     library: bool = True
+    regions: tuple[Region | None, Region | None] = None, None
+    starts: tuple[int, int] = 0, 0
+    overwritten: bool = False
+    exchanged: tuple[list[int], list[int]] | None = None
+    repeatable: bool = True
+
+    @property
+    def element(self) -> str | None:
+        """The type of numbers that are moved as bytes; None for bytes and derived types, which match any."""
+        region = self.regions[1] or self.regions[0]
+        dtype = None if region is None or self.combination is not None else region.form.dtype
+        return dtype.name if dtype is not None and dtype.kind in "iufc" and dtype.itemsize > 1 else None
 
     @property
     def commutative(self) -> bool:
@@ -77,7 +93,7 @@ def bcast(place: Member, buf: Any, root: int = 0) -> Description:
         array, before, after = region.worked(not written, written, writeable=True)
         return Bound(array, None, before, after)
 
-    return Description("bcast", region.nbytes, bind, root, library=region.datatype is not None)
+    return Description("bcast", region.nbytes, bind, root, library=_both(region), regions=(region, region))
 
 
 def check_root(place: Member, root: int) -> None:
@@ -106,7 +122,11 @@ def gather(place: Member, sendbuf: Any, recvbuf: Any, root: int = 0, *, unequal:
         return Bound(block.array, target.array, [*block.before, *target.before], target.after)
 
     known = whole.sizes if unequal and whole is not None else None
-    return Description("gather", None if unequal else mine * place.size, bind, root, known, library=_both(own, whole))
+    return Description(
+        "gather", None if unequal else mine * place.size, bind, root, known, library=_both(own, whole),
+        regions=(own or (whole and whole.block(root)), whole),
+        exchanged=_with_root(place, root, mine, known) if unequal else None,
+    )  # fmt: skip
 
 
 def scatter(place: Member, sendbuf: Any, recvbuf: Any, root: int = 0, *, unequal: bool = False) -> Description:
@@ -126,7 +146,16 @@ def scatter(place: Member, sendbuf: Any, recvbuf: Any, root: int = 0, *, unequal
         return Bound(given.array, block.array, [*given.before, *block.before], block.after)
 
     known = whole.sizes if unequal and whole is not None else None
-    return Description("scatter", None if unequal else mine * place.size, bind, root, known, library=_both(own, whole))
+    return Description(
+        "scatter", None if unequal else mine * place.size, bind, root, known, library=_both(own, whole),
+        regions=(whole, own or (whole and whole.block(root))),
+        exchanged=_with_root(place, root, mine, known)[::-1] if unequal else None,
+    )  # fmt: skip
+
+
+def _with_root(place: Member, root: int, mine: int, of_all: list[int] | None) -> tuple[list[int], list[int]]:
+    """Return the bytes that this rank gives to each rank in a gather, and those that it gets."""
+    return [mine if rank == root else 0 for rank in range(place.size)], of_all or [0] * place.size
 
 
 def allgather(place: Member, sendbuf: Any, recvbuf: Any, *, unequal: bool = False) -> Description:
@@ -141,7 +170,10 @@ def allgather(place: Member, sendbuf: Any, recvbuf: Any, *, unequal: bool = Fals
             before = [*before, *block.before, partial(np.copyto, _own(array, whole, place), block.array)]
         return Bound(array, None, before, after)
 
-    return Description("allgather", whole.nbytes, bind, counts=whole.sizes, library=_both(own, whole))
+    return Description(
+        "allgather", whole.nbytes, bind, counts=whole.sizes, library=_both(own, whole), regions=(own or whole, whole),
+        starts=(0 if own is None else sum(whole.sizes[: place.rank]), 0),
+    )  # fmt: skip
 
 
 def alltoall(place: Member, sendbuf: Any, recvbuf: Any, *, unequal: bool = False) -> Description:
@@ -159,10 +191,16 @@ def alltoall(place: Member, sendbuf: Any, recvbuf: Any, *, unequal: bool = False
         source = given.worked(True, False)
         return Bound(source.array, target.array, [*source.before, *target.before], target.after)
 
-    library = _both(given, gotten)
-    if not unequal:
-        return Description("alltoall", gotten.nbytes, bind, library=library)
-    return Description("alltoall", None, bind, counts=sizes, received_counts=gotten.sizes, library=library)
+    call = Description("alltoall", gotten.nbytes, bind, library=_both(given, gotten), regions=(given or gotten, gotten))
+    call.overwritten = given is None
+    if unequal:
+        call.nbytes, call.counts, call.received_counts, call.exchanged = (
+            None,
+            sizes,
+            gotten.sizes,
+            (sizes, gotten.sizes),
+        )
+    return call
 
 
 def _blocks(spec: Any, written: bool, place: Member, unequal: bool) -> Region:
@@ -208,7 +246,7 @@ def reduce(place: Member, sendbuf: Any, recvbuf: Any, op: MPI.Op = MPI.SUM, root
         array, before, _ = given.region().elements(combined.dtype, True, False, writeable=True)
         return Bound(array, None, before)
 
-    return _description("reduce", given, bind, combined, root)
+    return _description("reduce", given, given, bind, combined, root)
 
 
 def reduce_scatter(
@@ -216,6 +254,7 @@ def reduce_scatter(
 ) -> Description:
     received, here = simple(recvbuf, True), in_place(sendbuf)
     given = received if here else simple(sendbuf, False)
+    repeatable = isinstance(recvcounts, list | tuple)
     if recvcounts is None and not here:
         recvcounts = place.comm.allgather(received.count)
     counts = [index(count) for count in recvcounts]
@@ -227,7 +266,7 @@ def reduce_scatter(
         raise ValueError(f"mismatch in {what} count {given.count} and sum(counts) {sum(counts)}")
     if not here and received.count != counts[place.rank]:
         raise ValueError(f"mismatch in receive count {received.count} and counts[{place.rank}] {counts[place.rank]}")
-    return _reduce_scatter(place, given, received, counts, op)
+    return replace(_reduce_scatter(place, given, received, counts, op), repeatable=repeatable)
 
 
 def reduce_scatter_block(place: Member, sendbuf: Any, recvbuf: Any, op: MPI.Op = MPI.SUM) -> Description:
@@ -261,7 +300,7 @@ def on_all(
         before: list[Action] = [*target.before, *source.before, partial(np.copyto, target.array, source.array)]
         return Bound(target.array, None, before, target.after)
 
-    return _description(collective, received, bind, combined, root)
+    return _description(collective, given or received, received, bind, combined, root)
 
 
 def _reduce_scatter(place: Member, given: Simple, received: Simple, counts: list[int], op: MPI.Op) -> Description:
@@ -278,14 +317,18 @@ def _reduce_scatter(place: Member, given: Simple, received: Simple, counts: list
         before: list[Action] = [*source.before, *target.before, partial(np.copyto, copy, source.array)]
         return Bound(copy, None, before, [partial(np.copyto, target.array, result), *target.after])
 
-    description = _description("reduce_scatter", given, bind, combined)
-    description.counts = counts
+    description = _description("reduce_scatter", given, own, bind, combined)
+    description.counts, description.starts = counts, (0, start * given.form.extent)
+    description.overwritten = _overlap(given, received)
     return description
 
 
-def _description(collective: str, message: Simple, bind: Any, combined: Combination, root: int = 0) -> Description:
-    known = message.datatype is not None and not may_saturate(combined.op, combined.dtype)
-    return Description(collective, message.nbytes, bind, root, combination=combined, library=known)
+def _description(
+    collective: str, given: Simple, received: Simple, bind: Any, combined: Combination, root: int = 0
+) -> Description:
+    known = given.datatype is not None and not may_saturate(combined.op, combined.dtype)
+    regions = given.region(), received.region()
+    return Description(collective, given.nbytes, bind, root, combination=combined, library=known, regions=regions)
 
 
 def _check_types(given: Simple, received: Simple) -> None:
@@ -309,32 +352,23 @@ def _overlap(given: Simple, received: Simple) -> bool:
     return np.may_share_memory(one[given.start :][:length], other[received.start :][:length])
 
 
-class Collective(NamedTuple):
-    """One of mpi4py's collectives of buffers. Argument number `whole`, if there is one, is as long as the data of all
-    ranks together; `op` is the operation."""
-
-    describe: Describe
-    whole: int | None = None
-    op: int | None = None
-
-
-COLLECTIVES = {
-    "Barrier": Collective(barrier),
-    "Bcast": Collective(bcast, whole=0),
-    "Gather": Collective(gather),
-    "Gatherv": Collective(partial(gather, unequal=True)),
-    "Scatter": Collective(scatter),
-    "Scatterv": Collective(partial(scatter, unequal=True)),
-    "Allgather": Collective(allgather, whole=1),
-    "Allgatherv": Collective(partial(allgather, unequal=True)),
-    "Alltoall": Collective(alltoall, whole=1),
-    "Alltoallv": Collective(partial(alltoall, unequal=True)),
-    "Reduce": Collective(reduce, whole=0, op=2),
-    "Allreduce": Collective(partial(on_all, "allreduce"), whole=1, op=2),
-    "Reduce_scatter": Collective(reduce_scatter, whole=0, op=3),
-    "Reduce_scatter_block": Collective(reduce_scatter_block, whole=0, op=2),
-    "Scan": Collective(partial(on_all, "scan"), whole=1, op=2),
-    "Exscan": Collective(partial(on_all, "exscan"), whole=1, op=2),
+COLLECTIVES: dict[str, Describe] = {
+    "Barrier": barrier,
+    "Bcast": bcast,
+    "Gather": gather,
+    "Gatherv": partial(gather, unequal=True),
+    "Scatter": scatter,
+    "Scatterv": partial(scatter, unequal=True),
+    "Allgather": allgather,
+    "Allgatherv": partial(allgather, unequal=True),
+    "Alltoall": alltoall,
+    "Alltoallv": partial(alltoall, unequal=True),
+    "Reduce": reduce,
+    "Allreduce": partial(on_all, "allreduce"),
+    "Reduce_scatter": reduce_scatter,
+    "Reduce_scatter_block": reduce_scatter_block,
+    "Scan": partial(on_all, "scan"),
+    "Exscan": partial(on_all, "exscan"),
 }
 """By the names of their blocking forms."""
 

@@ -178,6 +178,13 @@ class Region:
         dense = self._slice(self.form.extent) if self.form.dtype is not None else None
         return self._on(dense, dtype, read, written, writeable)
 
+    def flat(self, dtype: np.dtype | None) -> np.ndarray | None:
+        """Return the bytes that `worked` gives, or `elements` of that type; None unless they are the caller's own."""
+        if self.memory.device is not None or (dtype is not None and self.form.dtype is None):
+            return None
+        found = self._dense() if dtype is None else self._slice(self.form.extent)
+        return found if found is None or dtype is None or found.view(dtype).flags.aligned else None
+
     def block(self, number: int) -> "Region":
         return Region(self.memory, self.datatype, self.form, [self.pieces[number]])
 
@@ -195,9 +202,11 @@ class Region:
                 after.append(partial(self._write, packed))
         else:
             packed = dense
-            if writeable and not dense.flags.writeable:
+            if (writeable and not dense.flags.writeable) or not dense.view(dtype).flags.aligned:
                 packed = np.empty(dense.size, np.uint8)
                 before.append(partial(np.copyto, packed, dense))
+                if written and dense.flags.writeable:
+                    after.append(partial(np.copyto, dense, packed))
         if device is not None and bytes_ is not None and written:
             after.append(partial(to_device, bytes_, device))
         return Worked(packed.view(dtype), before, after)

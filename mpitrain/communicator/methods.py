@@ -1,7 +1,6 @@
-"""mpi4py's methods of one collective, each in three kinds: blocking, nonblocking, persistent.
+"""mpi4py's methods of one collective. Persistent ones make a plan; the others go to the cache of calls.
 
-Each describes the call, asks what runs it, and hands it to mpi4py's own method if that is the MPI library: with the
-caller's own arguments, so that nothing is lost on the way.
+Where the MPI library makes a call, mpi4py's own method gets the caller's own arguments, so that nothing is lost.
 """
 
 from collections.abc import Callable
@@ -10,8 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.communicator.describe import Collective
-from mpitrain.engines.mpi.progress_thread import WORKS
+from mpitrain.communicator.describe import Describe
 from mpitrain.engines.mpi.start import MPI
 
 Method = Callable[..., Any]
@@ -19,12 +17,8 @@ Method = Callable[..., Any]
 KNOWN = frozenset("?bBhHiIlLqQfdgFDG")
 """Characters of NumPy's types that every MPI library takes."""
 
-
-COMMUTING = frozenset(map(id, (MPI.SUM, MPI.PROD, MPI.MIN, MPI.MAX, MPI.LAND, MPI.LOR, MPI.BAND, MPI.BOR)))
-"""Operations of MPI, by identity: they are constants."""
-
 NUMBERS = frozenset(map(id, (MPI.DOUBLE, MPI.FLOAT, MPI.INT, MPI.LONG, MPI.INT32_T, MPI.INT64_T, MPI.BYTE, MPI.C_BOOL)))
-"""Datatypes whose elements lie close together, likewise."""
+"""Datatypes whose elements lie close together, by identity: they are constants."""
 
 
 def size_of(spec: Any) -> int:
@@ -36,61 +30,28 @@ def size_of(spec: Any) -> int:
     return -1
 
 
-def _known(sizes: set[int], args: Any, named: Any, whole: int | None, op: int | None) -> bool:
-    """Whether such a call has turned out to be the library's before."""
-    if not args:
-        return not named and 0 in sizes  # a barrier
-    if whole is None or len(args) <= whole or size_of(args[whole]) not in sizes:
-        return False
-    if op is None:
-        return True
-    spec = args[whole]
-    if (spec.itemsize if type(spec) is np.ndarray else spec[1].size) <= 2:  # the library may saturate their sums
-        return False
-    if len(args) <= op and not named:
-        return True
-    return id(args[op] if len(args) > op else named.get("op", MPI.SUM)) in COMMUTING
-
-
-def blocking(name: str, kind: Collective) -> Method:
-    library, (described, whole, op) = getattr(MPI.Intracomm, name), kind
+def cached(name: str) -> Method:
+    """Return a blocking or a nonblocking method."""
+    library = getattr(MPI.Intracomm, name)
 
     @wraps(library)
-    def method(self: Any, *args: Any, **named: Any) -> None:
-        if not _known(self.by_library[name], args, named, whole, op):
-            calls = self.calls
-            if calls is not None:  # else it is freed, or null: the library knows the error
-                description = calls.described(name, described, args, named)
-                if not calls.by_library(description):
-                    return calls.run(description)
-                calls.remember(name, self.by_library, description)
-        noted = None if self.notes is None else self.notes[name].begin()
-        try:
-            if not WORKS.under_way:
-                return library(self, *args, **named)
-            with WORKS.blocked():
-                return library(self, *args, **named)
-        finally:
-            if noted is not None:
-                self.notes[name].end(noted)
+    def method(self: Any, *args: Any, **named: Any) -> Any:
+        calls = self.calls
+        if calls is None:  # it is freed, or null: the library knows the error
+            return library(self, *args, **named)
+        return calls.call(name, *args, **named)
 
     return method
 
 
-def nonblocking(name: str, kind: Collective) -> Method:
-    library, (described, whole, op) = getattr(MPI.Intracomm, name), kind
+def announced(name: str) -> Method:
+    """Return a blocking method that is always the library's. The ranks compare its name."""
+    library = getattr(MPI.Intracomm, name)
 
     @wraps(library)
-    def method(self: Any, *args: Any, **named: Any) -> MPI.Request:
-        if not _known(self.by_library[name], args, named, whole, op):
-            calls = self.calls
-            if calls is not None:  # else it is freed, or null: the library knows the error
-                description = calls.described(name, described, args, named)
-                if not calls.by_library(description, started=True):
-                    return calls.start(description)
-                calls.remember(name, self.by_library, description)
-        if self.notes is not None:
-            self.notes[name].end(self.notes[name].begin())  # it has started
+    def method(self: Any, *args: Any, **named: Any) -> Any:
+        if self.calls is not None:
+            self.calls.announce(name)
         return library(self, *args, **named)
 
     return method
@@ -102,8 +63,8 @@ def without_hints(args: tuple[Any, ...], named: dict[str, Any]) -> tuple[tuple[A
     return args[:-1] if given else args, {name: value for name, value in named.items() if name != "info"}
 
 
-def persistent(name: str, kind: Collective) -> Method:
-    library, described = getattr(MPI.Intracomm, name), kind.describe
+def persistent(name: str, described: Describe) -> Method:
+    library = getattr(MPI.Intracomm, name)
 
     @wraps(library)
     def method(self: Any, *args: Any, **named: Any) -> MPI.Prequest:
@@ -112,6 +73,7 @@ def persistent(name: str, kind: Collective) -> Method:
             description = calls.described(name, described, *without_hints(args, named))
             if not calls.by_library(description, kept=True):
                 return calls.keep(description)
+            calls.compare_plan(description)
         return library(self, *args, **named)
 
     return method

@@ -5,14 +5,16 @@ A request is a generalized request of MPI, which our engine completes. MPI's own
 """
 
 import ctypes
-from collections.abc import Iterable, Sequence
+import os
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, Literal, NoReturn
 
 from mpitrain.communicator.describe import Bound
-from mpitrain.engines.mpi.start import MPI
+from mpitrain.engines.mpi.start import HOGGING, MPI
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.reductions import Action
+from mpitrain.engines.shared.channel import Channel
 from mpitrain.world import Plan
 
 
@@ -119,6 +121,52 @@ class CollectiveRequest(_Moving, MPI.Grequest):
     def Free(self) -> NoReturn:
         """MPI allows it for no collective: wait for it."""
         raise MPI.Exception(MPI.ERR_REQUEST)
+
+
+class AnnouncedRequest(MPI.Request):
+    """A request of the library whose call some rank has not compared yet. If that rank makes another, it never ends.
+
+    Then `Wait` and `Test` call `refused`, and raise the error.
+    """
+
+    def __new__(cls, request: MPI.Request, channel: Channel, refused: Callable[[], None]) -> "AnnouncedRequest":
+        return super().__new__(cls, request)
+
+    def __init__(self, request: MPI.Request, channel: Channel, refused: Callable[[], None]):
+        self._channel, self._call, self._refused = channel, channel.state.call - 1, refused
+
+    def Wait(self, status: MPI.Status | None = None) -> Literal[True]:
+        while True:
+            for _ in range(LOOKS):
+                if MPI.Request.Test(self, status):
+                    return True
+                if HOGGING:
+                    os.sched_yield()
+            if self._compared():
+                return MPI.Request.Wait(self, status)
+
+    def Test(self, status: MPI.Status | None = None) -> bool:
+        if not (done := MPI.Request.Test(self, status)):
+            self._compared()
+        return done
+
+    def wait(self, status: MPI.Status | None = None) -> None:
+        self.Wait(status)
+
+    def _compared(self) -> bool:
+        settled = self._channel.settle(self._call)
+        if self._channel.errors:
+            ORPHANS.append(self)
+            self._refused()
+            self._channel.raise_earlier()
+        return settled
+
+
+LOOKS = 20
+"""How often such a request is tested between two comparisons."""
+
+ORPHANS: list[AnnouncedRequest] = []
+"""Those that never end: the library still knows their buffers."""
 
 
 class CollectivePrequest(_Moving, MPI.Prequest):

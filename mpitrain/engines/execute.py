@@ -26,6 +26,9 @@ class Messages:
     def free(self) -> None:
         """They will not be posted again."""
 
+    def give_up(self) -> None:
+        """Their call has failed: nobody will post them, or wait for them."""
+
 
 class Messenger(Protocol):
     """How messages move. `progress` knows the works under way. `failures` say that a message will never come; any other
@@ -109,6 +112,10 @@ class StagedPlan(ReplayedPlan):
 
     def fail(self) -> None:
         super().fail()
+        for steps in self.strands:
+            for step in steps if isinstance(steps, list) else ():  # others are bound as they go
+                if step.messages is not None:
+                    step.messages.give_up()
         self.strands = []
 
     def free(self) -> None:

@@ -70,6 +70,7 @@ def init(
     from mpitrain.engines.cores import cores_of_rank, limit_threads
     from mpitrain.engines.mpi.start import before_finalize
     from mpitrain.engines.mpi.survivors import end_rank_on_failure
+    from mpitrain.engines.mpi.watchdog import watch
     from mpitrain.engines.mpi.world import MPIWorld
     from mpitrain.engines.watch.endings import (
         end_job_on_failure,
@@ -78,7 +79,6 @@ def init(
         unlink_startup_segments,
     )
     from mpitrain.engines.watch.recorder import RECORDER
-    from mpitrain.engines.watch.watchdog import watch
 
     world = MPIWorld.of_job("mpi" if SURVIVE in os.environ else engine, tuning)
     unlink_startup_segments(world.size)  # which the program's own start of MPI has left

@@ -17,10 +17,10 @@ Again = Callable[[np.ndarray], Any]
 class EnginePlan(Plan):
     """What all engines' plans share: one work at a time, and none once it is freed. A subclass says how to `begin`."""
 
-    def __init__(self, progress: Progress, operation: Operation, why: str, result: Any):
+    def __init__(self, progress: Progress, operation: Operation, why: str, result: Any, note: Any = None):
         self.progress, self.operation, self.why, self.result = progress, operation, why, result
         self.algorithm, self.engine = operation.algorithm, operation.engine
-        self.note = progress.tally.note(operation)
+        self.note = note or progress.tally.note(operation)
         self.freed = self.failed = False
         self.called: Signature | None = None  # what must be alike on all ranks
         self.found: object = None  # its algorithm, with all parameters

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache, partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
@@ -19,9 +19,10 @@ from mpitrain.analysis.prove import proved
 from mpitrain.collectives.algorithm import KINDS, Algorithm, Opaque, segments_of
 from mpitrain.collectives.catalogue import LIBRARY, find
 from mpitrain.collectives.load import how
-from mpitrain.collectives.steps import INPUT, OUTPUT, Step
+from mpitrain.collectives.steps import INPUT, OUTPUT, Program, Step
 from mpitrain.engines.binding import Piece, Stage, bind, check_weights, program_of, schedule_of
 from mpitrain.engines.call import Call
+from mpitrain.engines.check import Check, ComparedPlan
 from mpitrain.engines.execute import BoundStep, Messenger, StagedPlan
 from mpitrain.engines.plan import EnginePlan
 from mpitrain.engines.progress import Observer
@@ -34,9 +35,6 @@ from mpitrain.tuning.candidates import Allowed
 from mpitrain.tuning.choose import priced
 from mpitrain.tuning.defaults import UNCOMPARED_BYTES
 from mpitrain.world import AlgorithmLike, Array, Operation, Work, World
-
-if TYPE_CHECKING:
-    from mpitrain.engines.watch.check import Check, ComparedPlan
 
 
 def fitted(algorithm: Algorithm, nbytes: int, node_sizes: tuple[int, ...] | None) -> Algorithm:
@@ -62,7 +60,7 @@ class ScheduledWorld(World):
     node_sizes: tuple[int, ...] | None = (1,)
     strands_from = math.inf  # bytes from which data go in two strands; alike on all ranks
     crowded = False
-    check: "Check | None" = None  # None where no rank could differ, or messages tell
+    check: Check | None = None  # None where no rank could differ, or messages tell
     has_library = False  # an MPI library that can make calls, too
     arithmetic = HOST  # where its programs are bound, and what they compute with
 
@@ -121,7 +119,7 @@ class ScheduledWorld(World):
         engine: str = "auto",
         own_counts: bool = False,
         **named: Any,
-    ) -> "EnginePlan | ComparedPlan":
+    ) -> EnginePlan | ComparedPlan:
         """`own_counts`: this rank knows no counts but its own, so that counts are not compared."""
         with self._telling(f"plan of {collective}" if kept else collective):
             self._check_open()
@@ -144,18 +142,21 @@ class ScheduledWorld(World):
             plan = self._opaque(call, operation, choice.reason)
         else:
             plan = self._plan(call, found, operation, choice, kept)
-        if choice.elsewhere is not None and plan.engine != SHARED:  # it was taken
-            found, call.called = find(collective, plan.algorithm), _called(call, plan.operation, own_counts, started)
         plan.called, plan.found = call.called, found
         number = next(self._plan_numbers) if kept else None
         if kept:  # by its number the watch tells a plan from others that are alike
             plan.called = Signature.of(collective, {**call.called.arguments, "plan": number})
             self._plans = [other for other in self._plans if not other.freed] + [plan]
-        large = plan.algorithm == LIBRARY and call.nbytes > UNCOMPARED_BYTES
-        compared = large or call.exchanged is not None  # of which no rank knows the whole
-        if self.check is not None and (self.check.every or (plan.engine == "mpi" and compared)):
+        if self.check is not None and self._compares_first(call, operation, kept):
             return self.check.plan(plan, call.called, number)
         return plan
+
+    def _compares_first(self, call: Call, operation: Operation, kept: bool) -> bool:
+        """Return True if the ranks compare this call before they make it, or each run of this plan."""
+        assert self.check is not None
+        large = operation.algorithm == LIBRARY and call.nbytes > UNCOMPARED_BYTES
+        unknown = call.exchanged is not None  # no rank knows the whole
+        return self.check.every or (operation.engine == "mpi" and (large or unknown))
 
     @contextmanager
     def _telling(self, call: str) -> Iterator[None]:
@@ -226,7 +227,10 @@ class ScheduledWorld(World):
         return StagedPlan(self.messenger, strands, operation, choice.reason, call.result)
 
     def _steps(self, call: Call, algorithm: Algorithm, kept: bool) -> Iterable[BoundStep]:
-        steps = partial(self._program, algorithm, call.root)
+        steps: Callable[[], Iterable[Step]] = partial(self._program, algorithm, call.root)
+        ends: Sequence[BoundStep] = ()
+        if (around := self._around(call, algorithm, kept)) is not None:
+            steps, ends = partial(iter, around[1]), around[::2]
         layout = call.layout(schedule_of(algorithm, self.size, call.root).chunks)
         output, prologue = call.received, list[Action]()
         if call.collective == "reduce" and self.rank != call.root and any(step.recv for step in steps()):
@@ -238,7 +242,11 @@ class ScheduledWorld(World):
         )
         stages = partial(bind, steps, read, written, layout.lengths, call.op, self.arithmetic)
         tag, epilogue = self._tag(call.called, kept), call.epilogue(self.arithmetic)
-        return self._replayed(partial(self._bound_steps, prologue, stages, epilogue, tag, kept), kept)
+        return self._replayed(partial(self._bound_steps, prologue, stages, epilogue, tag, kept, ends), kept)
+
+    def _around(self, call: Call, algorithm: Algorithm, kept: bool) -> tuple[BoundStep, Program, BoundStep] | None:
+        """Return a first and a last step that need no messages, and the program between them, if there are such."""
+        return None
 
     def _program(self, algorithm: Algorithm, root: int) -> Iterable[Step]:
         """This rank's steps."""
@@ -255,12 +263,15 @@ class ScheduledWorld(World):
         epilogue: Sequence[Action],
         tag: Any,
         kept: bool,
+        ends: Sequence[BoundStep],
     ) -> Iterator[BoundStep]:
         if prologue:
             yield BoundStep(prologue, None, ())
+        yield from ends[:1]
         for stage in stages():
             messages = self.messenger.prepare(stage, tag, kept) if stage.send or stage.recv else None
             yield BoundStep(stage.before, messages, self._after(stage))
+        yield from ends[1:]
         if epilogue:
             yield BoundStep(epilogue, None, ())
 
@@ -312,4 +323,4 @@ def _called(call: Call, operation: Operation, own_counts: bool, started: bool) -
         called = replace(called, arguments={k: v for k, v in called.arguments.items() if k != "count"})
     elif call.given_counts is not None and call.exchanged is None:
         called = replace(called, arguments={**called.arguments, "counts": str(list(call.given_counts))})
-    return replace(called, exchanged=call.exchanged)
+    return replace(called, exchanged=call.exchanged, rank=call.rank)

@@ -9,8 +9,7 @@ import tensorflow as tf
 
 import mpitrain
 from mpitrain.engines.mpi.start import MANY_THREADS
-from mpitrain.engines.mpi.world import without_library
-from mpitrain.engines.watch.whereabouts import LIBRARIES
+from mpitrain.engines.watch.sites import LIBRARIES
 from mpitrain.errors import UsageError
 from mpitrain.world import World
 
@@ -26,7 +25,7 @@ def init(comm: Any = None, process_sets: Any = None) -> None:
     if comm is not None or process_sets:
         raise UsageError("mpitrain.keras.init: subsets of the ranks are not supported: omit comm and process_sets")
     if not _worlds:
-        _worlds.append(without_library(mpitrain.init()))
+        _worlds.append(mpitrain.init())
 
 
 def is_initialized() -> bool:

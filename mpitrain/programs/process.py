@@ -30,8 +30,8 @@ from weakref import WeakValueDictionary
 import numpy as np
 
 from mpitrain.engines.mpi.start import MPI
+from mpitrain.engines.watch.sites import PACKAGE
 from mpitrain.engines.watch.stacks import outwards
-from mpitrain.engines.watch.whereabouts import PACKAGE
 from mpitrain.programs.logging_by_rank import Loggers, Settings
 from mpitrain.programs.system_by_rank import System, Systems
 

@@ -18,11 +18,11 @@ from mpitrain.communicator.describe import COLLECTIVES, begun
 from mpitrain.communicator.methods import size_of
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import LEAVING, MPI, run_endings
+from mpitrain.engines.mpi.watchdog import QUIET
 from mpitrain.engines.progress import Progress
-from mpitrain.engines.watch.recorder import Notes
+from mpitrain.engines.watch.recorder import Note
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.tally import OPEN
-from mpitrain.engines.watch.watchdog import QUIET
 from mpitrain.engines.watch.whereabouts import ANYBODY, TELLERS, Told
 from mpitrain.programs.mpi.place import StandIn
 from mpitrain.programs.mpi.report import Report
@@ -78,10 +78,11 @@ class Call(NamedTuple):
 def point(name: str, ends: Ends) -> Any:
     """A method of a communicator's."""
     library, starts = getattr(MPI.Intracomm, name), name[0] in "Ii"
+    place, keyword, (nobody, _) = ends.place, ends.peer, ends.of((), {})
 
     def method(self: "Watched", *args: Any, **named: Any) -> Any:
-        peer, _ = ends.of(args, named)
-        note = self.progress.tally.note_message(name, None if peer == MPI.ANY_SOURCE else peer, 0)
+        peer = args[place] if len(args) > place else named.get(keyword, nobody)
+        note = self.of_messages.get((name, peer)) or self.note_of(name, peer)
         noted = note.begin()
         try:
             found = library(self, *args, **named)
@@ -99,17 +100,24 @@ OF_OBJECTS = {
 """Collectives that pickle, and which argument is the root, if one is."""
 
 
+def _root_of(name: str, args: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
+    place = OF_OBJECTS[name]
+    return None if place is None else args[place] if len(args) > place else named.get("root", 0)
+
+
 def collective(name: str) -> Any:
     library = getattr(MPI.Intracomm, name)
 
     def method(self: "Watched", *args: Any, **named: Any) -> Any:
-        if self.notes is None:
+        if self.calls is None or self.notes is None:
             return library(self, *args, **named)
-        noted = self.notes[name].begin()
+        note = self.notes[name]
+        noted = note.begin()
         try:
+            self.calls.announce(name, _root_of(name, args, named))
             return library(self, *args, **named)
         finally:
-            self.notes[name].end(noted)
+            note.end(noted)
 
     return wraps(library)(method)
 
@@ -118,6 +126,12 @@ class Watched(Communicator):
     """Whose calls the watch can read."""
 
     progress = Progress(time.perf_counter, WORKS)
+    of_messages: dict[tuple[str, int], Note] = {}  # noqa: RUF012 - belongs to that progress
+
+    def note_of(self, name: str, peer: int) -> Note:
+        """Return what records a message with this peer."""
+        note = self.progress.tally.note_message(name, None if peer == MPI.ANY_SOURCE else peer, 0)
+        return self.of_messages.setdefault((name, peer), note)
 
     def __init__(self, comm: MPI.Comm | None = None):
         """Be another name for `comm`. As in mpi4py this is not collective."""
@@ -140,8 +154,7 @@ class Watched(Communicator):
         super()._begin(*settings)
         if self.calls is not None:
             MPI.Intracomm(self).reduce(0)  # mpi4py's first one holds all threads, also that which would report it
-            self.progress = self.calls.world.progress
-            self.notes = Notes(self.progress.tally)
+            self.progress, self.of_messages = self.calls.world.progress, {}
         return self
 
 
@@ -284,9 +297,7 @@ def told(values: Mapping[str, Any]) -> Told | None:
     if name is None:
         return None
     if name in OF_OBJECTS:
-        place, args = OF_OBJECTS[name], values["args"]
-        root = None if place is None else args[place] if len(args) > place else values["named"].get("root", 0)
-        return name, None, Signature.of(name, {"root": root})
+        return name, None, Signature.of(name, {"root": _root_of(name, values["args"], values["named"])})
     if name in ENDS:
         return *Call(name, values["args"], values["named"]).told(), None
     calls = [request.call for request in values.get("requests", ()) if getattr(request, "call", None) is not None]

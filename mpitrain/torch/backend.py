@@ -17,7 +17,7 @@ from torch.distributed import distributed_c10d
 
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
-from mpitrain.engines.mpi.world import MPIWorld, without_library
+from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.errors import UsageError
 from mpitrain.torch.engine import ENGINE, WORLD
 from mpitrain.torch.group import Group
@@ -118,7 +118,6 @@ def world_of(ranks: Sequence[int], name: str) -> MPIWorld:
         world = MPIWorld(comm)
     for handle in (comm, members, everyone):
         handle.Free()
-    without_library(world)
     return world
 
 

@@ -23,9 +23,10 @@ from torch.futures import Future
 import mpitrain
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import before_finalize
-from mpitrain.engines.mpi.world import MPIWorld, without_library
+from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.engines.progress import Progress
-from mpitrain.engines.watch.whereabouts import HIDDEN_WAITS, LIBRARIES, TELLERS, Told
+from mpitrain.engines.watch.sites import LIBRARIES
+from mpitrain.engines.watch.whereabouts import HIDDEN_WAITS, TELLERS, Told
 from mpitrain.torch.tensors import After
 from mpitrain.world import Work
 
@@ -255,6 +256,6 @@ HIDDEN_WAITS.append(Idleness())
 LIBRARIES.append(str(Path(torch.__file__).parent))
 
 
-WORLD = without_library(mpitrain.init())
+WORLD = mpitrain.init()
 WORKS.looked_after = True
 ENGINE = Engine(PATIENCE if WORLD.node_size == WORLD.size else 0.0)

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from mpitrain.engines.shared.arena import Guest
+from mpitrain.engines.shared.arena import ForeignSegment
 from mpitrain.torch.engine import WORLD
 
 SHARED_BYTES = 1 << 18
@@ -20,7 +20,7 @@ SHARED_BYTES = 1 << 18
 MOST_SHARED = 64
 """Tensors: each costs a file descriptor, for ever."""
 
-_shared: dict[Any, Guest] = {}  # by storage
+_shared: dict[Any, ForeignSegment] = {}  # by storage
 
 
 def share(tensor: torch.Tensor) -> None:
@@ -28,7 +28,7 @@ def share(tensor: torch.Tensor) -> None:
     if tensor.is_sparse or getattr(storage := tensor.untyped_storage(), "mpitrain_seen", False):
         return
     storage.mpitrain_seen = True
-    if storage.is_shared() or storage.nbytes() < SHARED_BYTES or Guest.made == MOST_SHARED:
+    if storage.is_shared() or storage.nbytes() < SHARED_BYTES or ForeignSegment.made == MOST_SHARED:
         return
     free = os.statvfs("/dev/shm")
     if free.f_bavail * free.f_frsize < 2 * WORLD.node_size * storage.nbytes():  # others take of it at the same time
@@ -36,7 +36,7 @@ def share(tensor: torch.Tensor) -> None:
     for unused in [one for one in _shared if torch._C._storage_Use_Count(one._cdata) == 1]:
         _shared.pop(unused).leave()
     file, size = storage._share_fd_cpu_()[:2]
-    _shared[storage] = Guest(file, storage.data_ptr(), size)
+    _shared[storage] = ForeignSegment(file, storage.data_ptr(), size)
 
 
 def asked_by_autograd(frame: FrameType) -> bool:

@@ -35,8 +35,8 @@ THE_LIBRARY = Candidate("mpi", LIBRARY)
 class Choice(NamedTuple):
     """What runs, why, and what would have come second.
 
-    `elsewhere` is what runs instead if the memory of some rank's data cannot be reached by the others. `seconds` and
-    `runner_up_seconds` are what the two are expected to take, None where nobody has measured or priced them.
+    `seconds` and `runner_up_seconds` are what the two are expected to take, None where nobody has measured or priced
+    them. `elsewhere` is always None: the choice does not depend on where the data lie.
     """
 
     collective: str

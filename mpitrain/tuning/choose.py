@@ -11,15 +11,12 @@ from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect.topology import Wire
 from mpitrain.tuning.candidates import KIB, THE_LIBRARY, Allowed, Candidate, Choice, size_in_words, told
-from mpitrain.tuning.defaults import A_CORE_EACH, default, default_elsewhere
+from mpitrain.tuning.defaults import A_CORE_EACH, default
 from mpitrain.tuning.measured import JobShape, Measured, PlaceTable
 
 SMALLEST_ONCE = 64 * KIB
-"""Bytes. Up to here a call without a plan takes the library: finding out where all ranks' data lie costs as much."""
-
-BOUND_ANEW = ("gather", "scatter", "alltoall", "scan", "exscan")
-"""Collectives whose calls without a plan take the library at any size: they would be bound to their buffers anew, or
-copy what lies elsewhere without asking whether that pays."""
+"""Bytes. Up to here a call without a plan takes shared memory whatever a measured table says: a call of the library
+would have to be compared there first, which takes as long as ours."""
 
 CHOSEN = tuple(collective for collective in CATALOGUE if collective != "gossip")
 """The collectives for which there is a choice."""
@@ -49,26 +46,19 @@ def choose(
 
     `library`: whether the MPI library can do it too; `commutative`: whether contributions may change their order;
     `equal_blocks`: whether an alltoall got no counts; `once`: for a call without a plan. Tables are of plans in memory
-    from `World.empty`. A call without a plan takes the library for small data, since finding out where all ranks' data
-    lie would cost it as much; and where memory that ranks share is best but some rank's data do not lie in it, the
-    default tables say what comes instead.
+    from `World.empty`.
     """
     if collective not in CHOSEN:
         raise ScheduleError(f"no choice for {collective!r}: name an algorithm, or one of {', '.join(CHOSEN)}")
     place, equal = tuning.place, equal_blocks and collective == "alltoall"
     allowed = Allowed(engines, library and "mpi" in engines, commutative, tuning.node_sizes is not None, equal)
-    anew = collective in BOUND_ANEW
-    if once and allowed.library and commutative and "shared" in engines and (anew or nbytes <= SMALLEST_ONCE):
-        reason = f"built-in table: {'' if anew else f'up to {size_in_words(SMALLEST_ONCE)} '}without a plan"
-        return Choice(collective, THE_LIBRARY.algorithm, THE_LIBRARY.engine, reason, "none")
-    choice = _measured(tuning.measured.get(collective), collective, nbytes, place, allowed)
+    unmeasured = once and "shared" in engines and nbytes <= SMALLEST_ONCE
+    choice = None if unmeasured else _measured(tuning.measured.get(collective), collective, nbytes, place, allowed)
     if choice is None and place.nodes == 1 and collective in A_CORE_EACH:
         choice = default(collective, nbytes, place.crowded, allowed)
     if choice is None:
         choice = priced(collective, nbytes, place, tuning.node_sizes, allowed)
-    if choice.engine != "shared" or not commutative:
-        return choice
-    return choice._replace(elsewhere=default_elsewhere(collective, nbytes, once, allowed))
+    return choice
 
 
 @lru_cache(maxsize=4096)

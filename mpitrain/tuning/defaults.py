@@ -3,8 +3,8 @@
 A row lists ways from the best down; the first that is possible here is taken, the next one is the runner-up. Where
 every rank has a core, messages travel side by side and the textbooks hold: few steps for small data, few bytes for
 large. Where ranks outnumber cores, each message costs a change of process instead, and ways with few messages in a row
-win. On one node nothing beats working in each other's memory, but for data so small that Python's own steps count:
-there the MPI library's compiled loop does. `docs/records/collectives.md` has the measurements.
+win. On one node nothing beats shared memory, at any size; the other ways serve where ranks cannot share it. There small
+data take one round of flags, in which every rank sums everything, and large data take two, with the sums shared out.
 """
 
 from typing import NamedTuple
@@ -25,128 +25,71 @@ def row(up_to: int | None, *ways: str) -> Row:
     return Row(up_to, tuple(map(Candidate.of, ways)))
 
 
+ONE_ROUND = "shared recursive_multiplying(radix=8)"
+"""An allreduce in one round of flags for up to 8 ranks, and in two for up to 64."""
+
 A_CORE_EACH: Table = {
     "allreduce": (
-        row(16 * KIB, "library", "shared direct", "mpi recursive_doubling", "mpi halving_doubling"),
+        row(2 * KIB, ONE_ROUND, "library", "mpi recursive_doubling", "mpi halving_doubling"),
+        row(16 * KIB, "shared direct", "library", "mpi recursive_doubling", "mpi halving_doubling"),
         row(MIB, "shared direct", "library", "mpi halving_doubling", "mpi ring"),
         row(None, "shared direct", "mpi ring", "library"),
     ),
     "reduce_scatter": (
-        row(16 * KIB, "library", "shared direct", "mpi recursive_halving"),
+        row(16 * KIB, "shared direct", "library", "mpi recursive_halving"),
         row(MIB, "shared direct", "mpi recursive_halving", "mpi ring"),
         row(None, "shared direct", "mpi ring", "mpi direct"),
     ),
     "allgather": (
-        row(16 * KIB, "library", "shared direct", "mpi recursive_doubling"),
+        row(16 * KIB, "shared direct", "library", "mpi recursive_doubling"),
         row(None, "shared direct", "mpi ring", "library"),
     ),
     "bcast": (
-        row(32 * KIB, "library", "shared direct", "mpi binomial_tree"),
+        row(32 * KIB, "shared linear", "library", "mpi binomial_tree"),
         row(None, "shared direct", "mpi scatter_allgather", "library"),
     ),
     "reduce": (
-        row(16 * KIB, "library", "shared direct", "mpi binomial_tree"),
+        row(16 * KIB, "shared linear", "library", "mpi binomial_tree"),
         row(None, "shared direct", "mpi halving_gather", "library"),
     ),
-    "gather": (
-        row(8 * KIB, "library", "shared linear", "mpi linear"),
-        row(None, "shared linear", "library", "mpi linear"),
-    ),
-    "scatter": (
-        row(8 * KIB, "library", "shared linear", "mpi linear"),
-        row(None, "shared linear", "library", "mpi linear"),
-    ),
+    "gather": (row(None, "shared linear", "library", "mpi linear"),),
+    "scatter": (row(None, "shared linear", "library", "mpi linear"),),
     "alltoall": (
-        row(8 * KIB, "library", "shared linear", "mpi linear"),
-        row(None, "shared pairwise", "library", "mpi pairwise"),
+        row(8 * KIB, "shared linear", "library", "mpi linear"),
+        row(None, "shared linear", "library", "mpi pairwise"),
     ),
-    "scan": (
-        row(4 * KIB, "library", "shared linear", "mpi linear"),
-        row(None, "shared linear", "library", "mpi linear"),
-    ),
-    "exscan": (
-        row(4 * KIB, "library", "shared linear", "mpi linear"),
-        row(None, "shared linear", "library", "mpi linear"),
-    ),
-    "barrier": (row(None, "library", "mpi dissemination", "shared dissemination"),),
+    "scan": (row(None, "shared linear", "library", "mpi linear"),),
+    "exscan": (row(None, "shared linear", "library", "mpi linear"),),
+    "barrier": (row(None, "shared direct", "library", "mpi dissemination"),),
 }
 
 MORE_RANKS_THAN_CORES: Table = A_CORE_EACH | {
     "allreduce": (
-        row(16 * KIB, "library", "shared direct", "mpi binomial_tree", "mpi direct"),
-        row(64 * KIB, "shared direct", "library", "mpi binomial_tree"),
+        row(4 * KIB, ONE_ROUND, "library", "mpi binomial_tree", "mpi direct"),
+        row(64 * KIB, "shared direct", "library", "mpi binomial_tree", "mpi direct"),
         row(None, "shared direct", "mpi direct", "library"),
     ),
     "reduce_scatter": (
-        row(16 * KIB, "library", "shared direct", "mpi direct"),
+        row(16 * KIB, "shared direct", "library", "mpi direct"),
         row(None, "shared direct", "mpi direct", "mpi recursive_halving"),
     ),
     "allgather": (
-        row(16 * KIB, "library", "shared direct", "mpi direct"),
+        row(16 * KIB, "shared direct", "library", "mpi direct"),
         row(None, "shared direct", "mpi direct", "library"),
     ),
     "bcast": (
-        row(64 * KIB, "library", "shared direct", "mpi binomial_tree"),
-        row(MIB, "shared direct", "library", "mpi binomial_tree"),
+        row(MIB, "shared linear", "library", "mpi binomial_tree"),
         row(None, "shared direct", "mpi direct", "library"),
     ),
     "reduce": (
-        row(16 * KIB, "library", "shared direct", "mpi binomial_tree"),
+        row(16 * KIB, "shared linear", "library", "mpi binomial_tree"),
+        row(256 * KIB, "shared linear", "mpi binomial_tree", "mpi direct"),
         row(None, "shared direct", "mpi binomial_tree", "mpi direct"),
-    ),
-    "gather": (
-        row(32 * KIB, "library", "shared linear", "mpi linear"),
-        row(None, "shared linear", "library", "mpi linear"),
-    ),
-    "alltoall": (
-        row(32 * KIB, "library", "shared linear", "mpi linear"),
-        row(None, "shared pairwise", "library", "mpi pairwise"),
     ),
 }
 
 UNCOMPARED_BYTES = 64 * KIB
-"""Up to it the MPI library's own calls are compared in checked mode only. Larger ones lose time by the comparison."""
-
-UNCOMPARED = row(UNCOMPARED_BYTES, "library", "shared direct")
-
-ELSEWHERE: Table = {
-    "allreduce": (
-        row(MIB, "shared direct", "library"),
-        row(4 * MIB, "mpi ring", "library"),
-        row(8 * MIB, "library", "shared direct"),
-        row(None, "shared direct", "library"),
-    ),
-    "reduce_scatter": (row(None, "shared direct", "library"),),
-    "allgather": (UNCOMPARED, row(4 * MIB, "mpi direct", "library"), row(None, "library", "shared direct")),
-    "bcast": (UNCOMPARED, row(4 * MIB, "mpi linear", "library"), row(None, "library", "shared direct")),
-    "reduce": (
-        UNCOMPARED,
-        row(4 * MIB, "mpi binomial_tree", "library"),
-        row(8 * MIB, "library", "shared direct"),
-        row(None, "shared direct", "library"),
-    ),
-    "gather": (row(MIB, "shared linear", "library"), row(None, "library", "shared linear")),
-    "scatter": (row(MIB, "shared linear", "library"), row(None, "library", "shared linear")),
-    "alltoall": (row(MIB, "shared pairwise", "library"), row(None, "library", "shared pairwise")),
-}
-"""Where the tables above take shared memory, but data must be copied there and back: what a plan takes instead."""
-
-ONCE_ELSEWHERE: Table = ELSEWHERE | {
-    "allreduce": (
-        row(MIB, "shared direct", "library"),
-        row(32 * MIB, "library", "shared direct"),
-        row(None, "shared direct", "library"),
-    ),
-    "reduce_scatter": (
-        row(MIB, "shared direct", "library"),
-        row(2 * MIB, "library", "shared direct"),
-        row(None, "shared direct", "library"),
-    ),
-    "allgather": (row(None, "library", "shared direct"),),
-    "bcast": (row(None, "library", "shared direct"),),
-    "reduce": (row(8 * MIB, "library", "shared direct"), row(None, "shared direct", "library")),
-}
-"""The same for a call without a plan. It takes no messages of ours: it would have to bind them anew each time."""
+"""Up to it the MPI library's own calls between nodes are compared in checked mode only: it would double their time."""
 
 IN_RANK_ORDER = {"allreduce": "recursive_doubling", "reduce_scatter": "direct", "reduce": "direct"}
 """For operations that do not commute."""
@@ -161,15 +104,6 @@ def default(collective: str, nbytes: int, crowded: bool, allowed: Allowed) -> Ch
     table = MORE_RANKS_THAN_CORES if crowded else A_CORE_EACH
     where = "more ranks than cores" if crowded else "a core for each rank"
     return looked_up(table, collective, nbytes, allowed, where)
-
-
-def default_elsewhere(collective: str, nbytes: int, once: bool, allowed: Allowed) -> Choice | None:
-    """What to take instead of shared memory where data would have to be copied there and back; None: nothing better."""
-    table = ONCE_ELSEWHERE if once else ELSEWHERE
-    if collective not in table or not allowed.library:  # half types: adding takes far longer than copying
-        return None
-    choice = looked_up(table, collective, nbytes, allowed, "memory that ranks do not share")
-    return None if choice.engine == "shared" else choice
 
 
 def looked_up(table: Table, collective: str, nbytes: int, allowed: Allowed, where: str) -> Choice:

@@ -10,7 +10,7 @@ import pytest
 pytest.importorskip("mpi4py.MPI", reason="needs an MPI library")
 
 from mpitrain.engines.mpi.preflight import Link, differences, judged, partners
-from mpitrain.engines.watch.whereabouts import PACKAGE
+from mpitrain.engines.watch.sites import PACKAGE
 from mpitrain.launch.installation import installation
 
 

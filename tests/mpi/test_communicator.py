@@ -18,8 +18,11 @@ def arrays(*shapes, dtype=np.float64, rank=0):
 
 
 def same(comm, plain, call, *kinds):
-    """`call(communicator)`, which makes arrays, changes them in the same way on both; what it returns is compared."""
-    for kind in kinds or ("blocking", "nonblocking", "persistent"):
+    """`call(communicator)`, which makes arrays, changes them in the same way on both; what it returns is compared.
+
+    The second blocking call comes from the cache.
+    """
+    for kind in kinds or ("blocking", "blocking", "nonblocking", "persistent"):
         mine, theirs = call(Kinds(comm, kind)), call(plain)
         for ours, wanted in zip(mine, theirs, strict=True):
             np.testing.assert_array_equal(ours, wanted, err_msg=kind)

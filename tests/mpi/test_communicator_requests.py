@@ -155,7 +155,7 @@ def test_explains_what_it_runs(comm):
             f"allreduce       any size: {comm.calls.world.engine} recursive_doubling: requested; "
         )
     elif comm.size > 1:
-        assert lines[0].startswith("allreduce       small: library: built-in table: up to 64 KiB without a plan; ")
+        assert lines[0].startswith("allreduce       small: shared recursive_multiplying(radix=8): built-in table: ")
     assert comm.explain("allreduce", 8).collective == "allreduce"
 
 
@@ -172,7 +172,7 @@ def test_nonblocking_calls_are_the_librarys_where_nobody_moves_ours(mpi, monkeyp
     monkeypatch.setenv("MPITRAIN_PROGRESS", "none")
     comm = Communicator(mpi.COMM_WORLD, algorithm="ring")
     request = comm.Iallreduce(mpi.IN_PLACE, data := np.ones(1003))
-    assert type(request) is mpi.Request
+    assert not isinstance(request, mpi.Grequest)
     request.Wait()
     assert (data == comm.size).all()
     comm.calls.close()

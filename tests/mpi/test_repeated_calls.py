@@ -27,10 +27,10 @@ def test_each_call_takes_what_is_there_now(world, algorithm, count):
     """Rank 0 forgets the call each time, so that it binds anew what others have bound before."""
     for turn in range(4):
         if world.rank == 0:
-            world._repeated.clear()
+            world.cache.clear()
         array = np.arange(count) * float(world.rank + turn)
         assert world.allreduce(array, algorithm=algorithm) is array
-        assert len(world._repeated) > 0
+        assert len(world.cache.entries) > 0
         ranks = sum(rank + turn for rank in range(world.size))
         np.testing.assert_allclose(array, np.arange(count) * ranks)
 

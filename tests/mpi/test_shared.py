@@ -7,11 +7,10 @@ import pytest
 from cases import CALLED, assert_same, case, check_calls
 from mpi4py import MPI
 
-from mpitrain.collectives.algorithm import KINDS
 from mpitrain.engines.mpi.world import MPIWorld
-from mpitrain.engines.shared import arena
-from mpitrain.engines.shared import binding as segments
+from mpitrain.engines.shared import arena, engine
 from mpitrain.errors import UsageError
+from mpitrain.tuning.choose import CHOSEN
 
 pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 
@@ -23,14 +22,16 @@ def shared():
     world.close()
 
 
-COUNTS = {"one": (0, 1, MPI.COMM_WORLD.size - 1, MPI.COMM_WORLD.size + 1, 1003, 20_003), "segments": (1003, 9_003)}
+COUNTS = (0, 1, MPI.COMM_WORLD.size + 1, 1003, 20_003)
 
 
 @pytest.fixture(scope="module")
 def unchecked():
-    """A world whose calls are not compared, which would keep its ranks in step."""
+    """A world whose calls are not compared, which would keep its ranks in step. Its staging buffers are small."""
     with pytest.MonkeyPatch.context() as environment:
         environment.setenv("MPITRAIN_CHECK", "0")
+        for name in ("BUFFER_BYTES", "CROWDED_BUFFER_BYTES", "CELL_BYTES"):
+            environment.setattr(engine, name, 4096)
         world = MPIWorld(MPI.COMM_WORLD, engine="shared")
     yield world
     world.close()
@@ -51,30 +52,26 @@ def lonely(shared):
 
 
 @pytest.mark.parametrize("place", ["window", "elsewhere", "mixed"])
-@pytest.mark.parametrize("cut", COUNTS)
 @pytest.mark.parametrize(("collective", "algorithm"), CALLED)
-def test_wherever_buffers_lie(unchecked, collective, algorithm, cut, place, monkeypatch):
+def test_wherever_buffers_lie(unchecked, collective, algorithm, place, monkeypatch):
     """On counts around the number of ranks and on some tiles."""
-    if cut == "segments":
-        if not KINDS[collective].by_element:
-            pytest.skip("goes by blocks, which are not cut into segments")
-        monkeypatch.setattr(segments, "STAND_IN_BYTES", 1 << 13)
+    monkeypatch.setattr(engine, "IN_PLACE_FROM", 8)
     in_window = place == "window" or (place == "mixed" and unchecked.rank % 2 == 0)
-    for count in COUNTS[cut]:
+    for count in COUNTS:
         check_calls(unchecked, collective, algorithm, count, lent if in_window else np.copy)
 
 
-def test_more_calls_may_be_started_than_there_are_lanes(shared):
-    works = [shared.start_allreduce(np.full(1003, float(i)), algorithm="ring") for i in range(30)]
+def test_more_calls_may_be_started_than_there_are_slots(shared):
+    works = [shared.start_allreduce(np.full(1003, float(i)), algorithm="ring") for i in range(70)]
     order = works if shared.rank % 2 else works[::-1]
     for work in order:
         work.wait()
-    assert [work.wait()[0] for work in works] == [float(i * shared.size) for i in range(30)]
+    assert [work.wait()[0] for work in works] == [float(i * shared.size) for i in range(70)]
 
 
 @pytest.mark.usefixtures("lonely")
 def test_memory_comes_back():
-    """Plans that are freed give their room to later ones, and calls share theirs."""
+    """Plans that are freed give their staging memory to later ones."""
     world = MPIWorld(MPI.COMM_WORLD, engine="shared")
 
     def some():
@@ -119,14 +116,11 @@ def test_what_others_cannot_reach_as_it_is():
 
 @pytest.mark.usefixtures("lonely")
 def test_memory_of_one_world_is_reached_in_all():
-    """A call on it goes to shared memory there too; the same call on ordinary memory would go to the library."""
     world = MPIWorld(MPI.COMM_WORLD)
-    array, part, heard = world.empty(1 << 19), world.split(0, key=-world.rank), []
+    array, part = world.empty(1 << 19), world.split(0, key=-world.rank)
     array[:] = world.rank
-    part.observe(heard.append)
     assert (part.allreduce(array) == sum(range(world.size))).all()
-    assert (part.allreduce(np.full(1 << 19, world.rank, np.float32)) == sum(range(world.size))).all()
-    assert [event.operation.engine for event in heard] == ["shared", "mpi"]
+    assert part.shared.arrays_at.cache_info().currsize == 1  # the ranks have worked in each other's arrays
     part.close()
     world.close()
 
@@ -169,25 +163,12 @@ def test_a_world_of_several_nodes_does_not_share_memory(shared, monkeypatch):
     )
 
 
-def test_auto_takes_shared_memory_for_much_data_and_the_library_for_little():
-    world = MPIWorld(MPI.COMM_WORLD)
-    if world.size > 1:
-        assert [world.explain("allreduce", 40_000, once).engine for once in (False, True)] == ["shared", "mpi"]
-        choice = world.explain("allreduce", 8 << 20)
-        assert choice[:3] == ("allreduce", "direct", "shared")
-        assert choice.elsewhere.algorithm == "library"
-
-        def way(array):
-            plan = world.plan("allreduce", array)
-            return plan.algorithm, plan.engine
-
-        assert way(world.empty(1 << 18)) == ("direct", "shared")
-        assert way(np.ones(1 << 21, np.float32)) == ("library", "mpi")
-        assert way(np.ones(1 << 18, np.float32)) == ("direct", "shared")
-        assert way(np.ones(1 << 20, np.float16)) == ("direct", "shared"), "the library cannot add halves"
-        assert way(np.ones(10)) == ("library", "mpi")
-        assert way(np.ones(10, np.float16)) == ("direct", "shared")
-    world.close()
+@pytest.mark.usefixtures("lonely")
+def test_auto_takes_shared_memory_at_every_size():
+    with MPIWorld(MPI.COMM_WORLD) as world:
+        for collective in CHOSEN:
+            ways = {world.explain(collective, 8**n, once).engine for n in range(10) for once in (False, True)}
+            assert ways == {"shared"}
 
 
 @pytest.mark.parametrize("collective", ["allreduce", "bcast", "reduce", "allgather", "reduce_scatter"])
@@ -195,10 +176,10 @@ def test_ranks_agree_without_a_word_where_to_go(collective):
     """Call after call some ranks' buffers lie in the window and others' elsewhere; a root may run ahead of all."""
     world, heard = MPIWorld(MPI.COMM_WORLD), []
     world.observe(heard.append)
-    count, root, copied = 30_000, 0, collective in ("allreduce", "reduce_scatter")
+    count, root = 140_000, 0
     window, ordinary = world.empty(count), np.empty(count, np.float32)
     chance = np.random.default_rng(5)
-    for number in range(60):
+    for number in range(25):
         in_window = chance.random(world.size) < chance.choice([0.0, 0.5, 1.0])
         data = chance.integers(-50, 50, (world.size, count)).astype(np.float32)
         buffer = window if in_window[world.rank] else ordinary
@@ -210,19 +191,16 @@ def test_ranks_agree_without_a_word_where_to_go(collective):
             assert_same(got, expected)
         assert world.progress.tally.collectives == counted + 1
         assert len(heard) == number + 1
-        if world.size > 1:
-            assert heard[-1].operation.engine == ("shared" if in_window.all() or copied else "mpi")
     world.close()
 
 
 @pytest.mark.parametrize("collective", ["allreduce", "bcast", "reduce", "allgather"])
-def test_a_plan_takes_our_messages_if_one_rank_has_an_ordinary_array(collective):
+def test_a_plan_where_one_rank_has_an_ordinary_array(collective):
     world, count = MPIWorld(MPI.COMM_WORLD), 270_001
     buffer = world.empty(count) if world.rank else np.empty(count, np.float32)
     data = np.random.default_rng(6).integers(-50, 50, (world.size, count), np.int8).astype(np.float32)
     given, _, arguments, expected = case(collective, data, world.rank, world.size - 1)
     plan = world.plan(collective, buffer, **arguments)
-    assert world.size == 1 or (plan.engine == "mpi" and plan.algorithm != "library")
     for run in (plan.run, lambda: plan.start().wait()):
         buffer[:] = given
         got = run()

@@ -1,7 +1,7 @@
 """Random programs for as long as one likes: python tests/soak/soak.py --minutes 10
 
-Real ranks, 3 and 5, on each engine, with calls compared or not, moved by a thread or not: every result must be what
-NumPy says. Then ranks that disagree in one call, a launch for each: it must end, and say who differs. Then both on
+Real ranks on each engine, in checked mode or not, moved by a thread or not: every result must be what NumPy says.
+Then ranks that disagree in one call, a launch for each: it must end, and say who differs. Then both on
 virtual ranks. Whatever fails is printed with the command that repeats it. At last a training whose ranks are killed,
 frozen and slowed down.
 """
@@ -30,6 +30,11 @@ SETTINGS = [
     for checked, progress in (("0", "auto"), ("1", "auto"), ("0", "thread"))
     for engine in ("auto", "mpi", "shared")
     for ranks in (3, 5)
+]
+SETTINGS[2:2] = [
+    (2, "auto", {"MPITRAIN_CHECK": "0"}),
+    (3, "auto", {"MPITRAIN_CHECK": "0", "MPITRAIN_KERNELS": "numpy"}),
+    (5, "auto", {"MPITRAIN_CHECK": "1", "MPITRAIN_RANKS_PER_NODE": "2"}),
 ]
 STALL = {"MPITRAIN_STALL_WARN": "2", "MPITRAIN_STALL_ABORT": "4"}
 PATIENCE = 60.0  # seconds that a launch may take beyond those it is asked to run

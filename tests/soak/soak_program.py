@@ -213,6 +213,10 @@ class Player:
             call, start = (partial(method, buffer, **arguments) for method in methods)
         if not step.waits:
             return Begun(step, start(), check)
+        for _ in range(step.data % 3):  # these come from the cache of calls
+            check(call())
+            if buffer is not None:
+                buffer[:] = given
         check(call())
         return None
 
@@ -229,7 +233,7 @@ def _compared(step: Step, wanted: np.ndarray | None) -> Callable[[Any], None]:
 
 
 def named(steps: list[Step]) -> list[Step]:
-    """The same without the MPI library's own small calls, which are compared in checked mode only."""
+    """The same without the MPI library's own small calls, which by messages are compared in checked mode only."""
     return [
         replace(step, algorithm=next(iter(CATALOGUE[step.what])))
         if step.what in COLLECTIVES and step.algorithm in ("auto", LIBRARY) and 4 * step.count <= SMALL

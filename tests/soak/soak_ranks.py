@@ -41,7 +41,7 @@ def main() -> None:
         seed, began, time_left = given.seed, time.monotonic(), True
         while time_left:
             steps = program(seed, world.size, LENGTH, lambda name: (*CATALOGUE[name], *library), 150_000)
-            if given.disagree and not checked:
+            if given.disagree and not checked and given.engine == "mpi":
                 steps = named(steps)
             if given.disagree and world.rank == seed % world.size:
                 steps, how = spoilt(steps, world.size, seed)

@@ -61,7 +61,7 @@ def test_operations_that_do_not_commute_get_an_ordered_algorithm(engines):
 @pytest.mark.parametrize(
     ("nbytes", "place", "engines", "way", "reason", "runner_up"),
     [
-        (9, QUIET, ("shared", "mpi"), "library", "up to 16 KiB, a core for each rank", "shared direct"),
+        (9, QUIET, ("mpi",), "library", "up to 2 KiB, a core for each rank", "mpi recursive_doubling"),
         (1 << 30, QUIET, ("shared", "mpi"), "shared direct", "above 1 MiB, a core for each rank", "mpi ring"),
         (1 << 30, QUIET, ("mpi",), "mpi ring", "above 1 MiB, a core for each rank", "library"),
         (1 << 20, CROWDED, ("mpi",), "mpi direct", "above 64 KiB, more ranks than cores", "library"),
@@ -130,17 +130,10 @@ def test_beyond_what_was_measured_the_default_tables_stand(nbytes):
     assert choose("bcast", 2048, HERE) == choose("bcast", 2048, Tuning(QUIET))
 
 
-def test_where_memory_lies_elsewhere_and_calls_without_a_plan():
-    """Both are told by the default tables, also where plans in shared memory were measured."""
-    slow = Tuning(QUIET, {"allgather": Measured((1024, 1 << 24), {Candidate("shared", "ring"): (1.0, 1.0)})})
-    choice = choose("allgather", 1 << 20, slow)
-    assert choice.way == Candidate("shared", "ring")
-    assert choice.elsewhere is not None
-    assert choice.elsewhere.way == Candidate("mpi", "direct")
-    assert choose("allgather", 1 << 20, slow, once=True).elsewhere.way == Candidate("mpi", "library")
-    once = choose("allreduce", 16384, HERE, once=True)
-    assert (once.way, once.reason) == (Candidate("mpi", "library"), "built-in table: up to 64 KiB without a plan")
-    assert choose("allreduce", 65536, HERE, once=True, engines=("shared",)).way == Candidate("shared", "direct")
+def test_small_calls_without_a_plan_take_shared_memory_whatever_was_measured():
+    assert choose("allreduce", 2048, HERE).way == Candidate("mpi", "library")
+    assert choose("allreduce", 2048, HERE, once=True) == choose("allreduce", 2048, Tuning(QUIET))
+    assert choose("allreduce", 2048, HERE, once=True, engines=("mpi",)).reason.startswith("measured")
 
 
 # Prices on a network, where nothing was measured.
@@ -202,10 +195,3 @@ def test_no_algorithm_of_equal_blocks_for_an_alltoall_of_given_counts():
     tuning = Tuning(QUIET, {"alltoall": Measured((1, 1 << 20), seconds)})
     assert choose("alltoall", 8, tuning, engines=("mpi",)).algorithm == "bruck"
     assert choose("alltoall", 8, tuning, engines=("mpi",), equal_blocks=False).algorithm == "pairwise"
-
-
-def test_what_would_be_bound_anew_for_each_call_is_left_to_the_library():
-    assert choose("scan", 1 << 20, Tuning(QUIET)).algorithm == "linear"
-    choice = choose("scan", 1 << 20, Tuning(QUIET), once=True)
-    assert (choice.algorithm, choice.reason) == ("library", "built-in table: without a plan")
-    assert choose("scan", 1 << 20, Tuning(QUIET), once=True, library=False).engine == "shared"

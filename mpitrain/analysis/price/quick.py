@@ -23,9 +23,7 @@ from mpitrain.collectives.steps import Copy, Program, Reduce, Send
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect.topology import Wire
 
-MEETING = (
-    1.03  # what arrives from several ranks at once takes so much longer: direct beside ring, docs/records/hosts.md
-)
+MEETING = 1.03  # what arrives from several ranks at once takes so much longer: direct beside ring, docs/performance.md
 
 
 class Links(NamedTuple):

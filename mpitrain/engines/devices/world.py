@@ -131,8 +131,8 @@ class DeviceWorld(World):
     def abort(self, code: int = 1) -> NoReturn:
         self.host.abort(code)
 
-    def _run(self, collective: str, buffer: Array | None, algorithm: AlgorithmLike, *rest: Any, **others: Any) -> Any:
-        return self._side(buffer, *rest, **others)._run(collective, buffer, algorithm, *rest, **others)
+    def _run(self, collective: str, *arguments: Any) -> Any:
+        return self._side(arguments[0], *arguments[2:])._run(collective, *arguments)
 
     def _bound(self, collective: str, buffer: Array | None, algorithm: AlgorithmLike, *rest: Any, **others: Any) -> Any:
         return self._side(buffer, *rest, **others)._bound(collective, buffer, algorithm, *rest, **others)

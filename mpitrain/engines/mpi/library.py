@@ -38,8 +38,8 @@ def _listed(started: MPI.Request | Requests) -> Requests:
     return started if isinstance(started, list) else [started]
 
 
-class AlikeLibraryCalls:
-    """The library's blocking calls that are alike but for their buffers. `shows(array)` is what MPI is given."""
+class LibraryRoutine:
+    """A kind of blocking call of the library, prepared for any array. `shows(array)` is what MPI is given."""
 
     def __init__(self, messenger: MPIMessenger, comm: MPI.Intracomm, call: Call, operation: Operation):
         self.method, progress = (method := _method(call)), messenger.progress
@@ -88,10 +88,10 @@ class LibraryPlan(StagedPlan):
     """`run` is the library's blocking call, `start` the one that returns a request."""
 
     def __init__(self, messenger: MPIMessenger, comm: MPI.Intracomm, call: Call, operation: Operation, why: str):
-        self.alike = AlikeLibraryCalls(messenger, comm, call, operation)
-        self._array, self._given = call.array, self.alike.shows(call.array)
-        after = [partial(self.alike.finish, call.array)] if self.alike.finish else []
-        starting = partial(self.alike.method.of(comm, blocking=False), self._given)
+        self.routine = LibraryRoutine(messenger, comm, call, operation)
+        self._array, self._given = call.array, self.routine.shows(call.array)
+        after = [partial(self.routine.finish, call.array)] if self.routine.finish else []
+        starting = partial(self.routine.method.of(comm, blocking=False), self._given)
         super().__init__(messenger, [[BoundStep((), LibraryCall(starting), after)]], operation, why, call.result)
 
     def begin(self) -> StagedWork:
@@ -103,11 +103,11 @@ class LibraryPlan(StagedPlan):
 
     def run(self) -> Any:
         self.check_may_start()
-        self.alike.make_recorded(self._given, self._array)
+        self.routine.make_recorded(self._given, self._array)
         return self.result
 
     def again(self, started: bool) -> Again | None:
-        return self.alike.again if KINDS[self.operation.collective].in_place and not started else None
+        return self.routine.again if KINDS[self.operation.collective].in_place and not started else None
 
 
 class BareCall(NamedTuple):

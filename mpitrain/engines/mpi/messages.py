@@ -4,7 +4,11 @@ Messages travel as bytes, so that every type of number can; what is reduced is r
 
 To ranks of other nodes long messages go in segments, all posted at once. MPI libraries send a short message at once and
 ask before they send a long one; over TCP the answer then queues up behind whatever goes the other way, and two ranks
-that exchange long messages take turns instead of sending at the same time (`docs/records/hosts.md`).
+that exchange long messages take turns instead of sending at the same time.
+
+On 4 hosts at 200 Mb/s, whole messages bring halving-doubling to 48 % of the links' rate and segments of 63 KiB to 87 %.
+Segments of 256 KiB or more gain nothing, and neither do larger socket buffers. Between two steps a link is idle until
+the ranks have added what came, so long data go in two strands that each run the whole algorithm; more gain nothing.
 """
 
 import math
@@ -23,7 +27,7 @@ from mpitrain.engines.execute import Messages, Requests
 from mpitrain.engines.mpi.start import HOGGING, MANY_THREADS, MPI
 from mpitrain.engines.progress import Progress, mode_of
 from mpitrain.engines.reductions import MPI_TYPES
-from mpitrain.errors import CollectiveMismatch, UsageError
+from mpitrain.errors import CollectiveFailed, CollectiveMismatch, UsageError
 from mpitrain.rank_names import named
 from mpitrain.world import Array, Envelope, Work
 
@@ -73,7 +77,7 @@ class PersistentMessages(Messages):
 class MPIMessenger:
     """The `Messenger` of real ranks."""
 
-    failures: tuple[type[Exception], ...] = (MPI.Exception, CollectiveMismatch)
+    failures: tuple[type[Exception], ...] = (MPI.Exception, CollectiveMismatch, CollectiveFailed)
     may_block = True
     """In the library's collectives: every rank has a thread that moves its works on meanwhile. Alike on all ranks,
     since a call that blocks never meets one that does not."""

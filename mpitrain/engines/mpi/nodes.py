@@ -1,11 +1,20 @@
-"""Where the ranks are: on which hosts, and what was measured there. Alike on all ranks."""
+"""Where the ranks are: on which hosts, what was measured there, and the memory that those of one host share."""
 
 import os
+import platform
+import threading
+from collections.abc import Callable
+from functools import cache, partial
 from pathlib import Path
+from typing import Any
 
 from mpitrain.engines.mpi.library import library_version
+from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.placement import Placement, placement
+from mpitrain.engines.progress import Progress
+from mpitrain.engines.shared.engine import SharedEngine
+from mpitrain.engines.watch.signature import Mismatch, mismatch_of
 from mpitrain.errors import UsageError
 from mpitrain.tuning.choose import Tuning
 from mpitrain.tuning.measured import JobShape, PlaceTable, read_tables
@@ -26,6 +35,31 @@ def place(comm: MPI.Intracomm) -> Placement:
         first = host.bcast(rank)
         host.Free()
     return placement(comm.allgather(first), rank)
+
+
+def shared_engine(comm: MPI.Intracomm, progress: Progress, crowded: bool) -> SharedEngine:
+    """Return the engine of ranks that share a node. Collective; `OSError` on all if they cannot share memory."""
+
+    def allgather(value: Any) -> list[Any]:
+        with WORKS.blocked():
+            return comm.allgather(value)
+
+    return SharedEngine(comm.Get_rank(), allgather, progress, crowded, _fence(), mismatch_among(comm))
+
+
+def mismatch_among(comm: MPI.Intracomm) -> Mismatch:
+    """Return what makes the error of these ranks' calls."""
+    return partial(mismatch_of, comm.Get_rank(), comm.Get_group().Translate_ranks(None, MPI.COMM_WORLD.Get_group()))
+
+
+@cache
+def _fence() -> Callable[[], object]:
+    """Return a full memory barrier for Python."""
+    if platform.machine() == "x86_64":  # where taking a lock is one; and Open MPI may print errors for a window
+        return lambda: threading.Lock().acquire()
+    window = MPI.Win.Allocate_shared(1, 1, comm=MPI.COMM_SELF)
+    window.Lock_all(MPI.MODE_NOCHECK)
+    return window.Sync
 
 
 # What a world knows when it chooses: its place, and what was measured there. Read by rank 0, alike on all ranks.

@@ -2,22 +2,31 @@
 
 import os
 import time
+from collections.abc import Hashable
+from contextlib import nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, NoReturn
 
 import numpy as np
 
 from mpitrain.collectives.algorithm import KINDS, Algorithm, Opaque
 from mpitrain.collectives.catalogue import LIBRARY
+from mpitrain.collectives.steps import Program
 from mpitrain.engines.agreement import rows
+from mpitrain.engines.arguments import outcome_of, spelled_out, with_plain_arrays
 from mpitrain.engines.buffers import flat
-from mpitrain.engines.call import Call, Counts
+from mpitrain.engines.cache import CallCache, Entry, key_of
+from mpitrain.engines.call import Call
+from mpitrain.engines.check import wanted
+from mpitrain.engines.execute import BoundStep
+from mpitrain.engines.mpi.buffered import COPIED_BYTES, BufferedRoutine
+from mpitrain.engines.mpi.check import MessageCheck
 from mpitrain.engines.mpi.clock import clock_offset
-from mpitrain.engines.mpi.library import AlikeLibraryCalls, LibraryPlan, library_can
+from mpitrain.engines.mpi.library import LibraryPlan, library_can
 from mpitrain.engines.mpi.messages import Message, MessageWork, MPIMessenger, as_bytes, envelope, wildcards
-from mpitrain.engines.mpi.nodes import File, Tables, agreed_tables, place, tuning_of
+from mpitrain.engines.mpi.nodes import File, Tables, agreed_tables, mismatch_among, place, shared_engine, tuning_of
 from mpitrain.engines.mpi.progress_thread import WORKS
-from mpitrain.engines.mpi.repeated import COPIED_BYTES, Copied, Repeated
 from mpitrain.engines.mpi.start import CROWDED, MANY_THREADS, MPI
 from mpitrain.engines.mpi.survivors import survivors_of
 from mpitrain.engines.mpi.tags import Tags
@@ -26,9 +35,8 @@ from mpitrain.engines.plan import EnginePlan
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.scheduled_world import SHARED, ScheduledWorld
 from mpitrain.engines.shared import arena
-from mpitrain.engines.shared.calls import AlikeCalls, CallPlan
-from mpitrain.engines.shared.engine import SharedEngine
-from mpitrain.engines.watch.check import Check, wanted
+from mpitrain.engines.shared.engine import SharedCheck, SharedCollective, SharedEngine, SharedPlan, shape_of
+from mpitrain.engines.shared.nodes import Node
 from mpitrain.engines.watch.endings import BEFORE_ABORT, say
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.tally import new_name
@@ -39,8 +47,11 @@ from mpitrain.tuning import Choice, choose
 from mpitrain.tuning.defaults import UNCOMPARED_BYTES
 from mpitrain.world import AlgorithmLike, Array, Envelope, Operation, Window, Work, World
 
-NAMES = (str, Algorithm)
-"""What algorithms are asked for by."""
+CACHED = (
+    "_run", "_start", "start_barrier",
+    *(verb + name for name in KINDS if name not in ("barrier", "gossip") for verb in ("", "start_")),
+)  # fmt: skip
+"""The methods that go straight to the cache of calls."""
 
 
 class MPIWorld(ScheduledWorld):
@@ -67,12 +78,19 @@ class MPIWorld(ScheduledWorld):
             self.crowded, self.messenger.may_block = any(crowded), all(threads)
             self.tuning = tuning_of(self._talk, ranks, self.crowded, tables)
             self.shared = self._shared_engine(engine)
-            if self.size > 1:
-                self.check = Check(self._talk, self.messenger, every=any(checked))
+            self._node: Node | None = None
+            self._node_comm = MPI.COMM_NULL
+            if self.shared is not None:
+                self.check = SharedCheck(self.shared, self.messenger, any(checked))
+            elif self.size > 1:
+                self.check = MessageCheck(self._talk, self.messenger, any(checked), mismatch_among(self._talk))
+                if engine != "mpi" and 1 < len(self.node_sizes or ()) < self.size:
+                    self._share_node()
         self.strands_from = self.messenger.strands_from
         self.engines = ("mpi",) if self.shared is None else (SHARED,) if engine == SHARED else (SHARED, "mpi")
         self.engine = self.engines[0]
-        self._repeated, self._closing = Repeated(), False
+        self.cache, self._closing = CallCache(self._first_call, self.progress), False
+        self.cache.serve(self, MPIWorld, CACHED if self.shared is None else (*CACHED, "barrier"))
         self.tags = Tags(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767, self.progress)  # others may not say
         self.progress.tally.open(names[0], self.rank)
         self._barrier = self.progress.tally.note(Operation("barrier", "library", "mpi", None, "", 0, 0))
@@ -90,7 +108,7 @@ class MPIWorld(ScheduledWorld):
             return None
         if self.node_size == self.size:
             try:
-                return SharedEngine(self._talk, self.progress, self.crowded)
+                return shared_engine(self._talk, self.progress, self.crowded)
             except OSError as error:
                 why = f"{error}: are the ranks in separate containers?"
                 if asked != SHARED and self.rank == 0:
@@ -104,6 +122,15 @@ class MPIWorld(ScheduledWorld):
                 agreed=True,
             )
         return None
+
+    def _share_node(self) -> None:
+        """Let the ranks of this node share memory for the steps of hierarchical algorithms, if they can. Collective."""
+        self._node_comm = MPI.Intracomm(self._talk.Split(self.node, self.rank))
+        first = self.rank - self.node_rank
+        if self.node_size > 1:
+            with suppress(OSError):  # then they send messages, as to other nodes
+                engine = shared_engine(self._node_comm, self.progress, self.crowded)
+                self._node = Node(engine, range(first, first + self.node_size))
 
     def empty(self, count: int, dtype: Any = "float32") -> np.ndarray:
         """Aligned to 64 bytes, a cache line; on one node, in memory that all ranks share."""
@@ -130,7 +157,7 @@ class MPIWorld(ScheduledWorld):
         ]
 
     def barrier(self, *, algorithm: AlgorithmLike = "auto") -> None:
-        if algorithm != "auto":
+        if self.shared is not None or algorithm != "auto":
             return super().barrier(algorithm=algorithm)
         self._check_open()
         if self.check is not None and self.check.every:
@@ -198,8 +225,9 @@ class MPIWorld(ScheduledWorld):
             if not self._closing:  # else a work's error has ended the first try, and the others wait below
                 self._agree("close")
                 self._closing = True
+            if self.shared is not None:
+                self.shared.channel.raise_earlier()
             super().close()
-            self._repeated.clear()
             with WORKS.blocked():
                 self._talk.Barrier()  # until now others may look at our flags
             self._release()
@@ -209,21 +237,20 @@ class MPIWorld(ScheduledWorld):
 
         If not, others may still read this rank's memory: keep the world, and call this again later.
         """
-        if not self.closed and (self.shared is None or self.shared.leave()):
+        engine = self.shared if self._node is None else self._node.engine
+        if not self.closed and (engine is None or engine.leave()):
             super().close()
-            self._repeated.clear()
             self._release()
         return self.closed
 
     def _release(self) -> None:
         with WORKS.blocked():
-            for comm in (self._comm, self._talk, self._large):
+            for comm in filter(None, (self._comm, self._talk, self._large, self._node_comm)):
                 comm.Free()
         if self.check is not None:
             self.check.every = False  # its plans may still be asked
-        if self.shared is not None:
-            self.shared.release()
-        self.check = self.shared = None
+        self.cache.clear()
+        self.check = self.shared = self._node = None
         self.progress.tally.close()
 
     def survivors(self, error: Exception) -> World | None:
@@ -232,6 +259,7 @@ class MPIWorld(ScheduledWorld):
         if left is None:
             return None
         self.closed = True
+        self.cache.clear()
         if self.check is not None:
             self.check.every = False
         return MPIWorld(left, self._clock_offset, self._engine_asked, self.tuning.tables)
@@ -242,64 +270,54 @@ class MPIWorld(ScheduledWorld):
         MPI.COMM_WORLD.Abort(code)
         raise SystemExit(code)
 
-    def _run(
-        self,
-        collective: str,
-        buffer: Array | None,
-        algorithm: AlgorithmLike,
-        op: Any = "sum",
-        root: int = 0,
-        counts: Counts = None,
-        received: Array | None = None,
-        received_counts: Counts = None,
-    ) -> Any:
-        """A call like an earlier one is made without finding out anew what to do: most calls of a program are."""
-        known = type(op) is str and type(root) is int and type(algorithm) in NAMES  # others may be wrong, or no keys
-        if type(buffer) is not np.ndarray or not known or counts is not None or received is not None:
-            return super()._run(collective, buffer, algorithm, op, root, counts, received, received_counts)
-        kind = (collective, algorithm, op, root, buffer.dtype, buffer.size)
-        again = self._repeated.get(kind)
+    def _first_call(self, key: Hashable, arrays: list[np.ndarray], given: tuple[Any, ...], named: Any) -> Any:
+        """Make a call that the cache does not know, and remember it."""
+        started, collective, arguments = spelled_out(given[0], given[1:], named)
+        if (plain := with_plain_arrays(arguments)) is not arguments:
+            return (self._start if started else self._run)(collective, *plain)
+        plan = self._bound(collective, *arguments, started=started)
         try:
-            if again is not None and buffer.flags.carray:
-                return again(buffer)
-            plan = self._bound(collective, buffer, algorithm, op, root)
-            result = plan.run()
+            result = plan.start() if started else plan.run()
         except MPI.Exception as error:
-            if self.check is not None and not self.check.every:
+            if self.shared is None and self.check is not None and not self.check.every:
                 error.add_note("Do all ranks make the same call? With MPITRAIN_CHECK=1 those that differ are named.")
             raise
-        again = plan.again(started=False)
-        if again is None and buffer.nbytes <= COPIED_BYTES and KINDS[collective].in_place:
-            again = Copied(self, *kind)
-        if again is not None:
-            self._repeated.remember(kind, again)
+        self._remember(key, arrays, arguments, plan, started)
         return result
 
-    def _start(
-        self,
-        collective: str,
-        buffer: Array | None,
-        algorithm: AlgorithmLike,
-        op: Any = "sum",
-        root: int = 0,
-        counts: Counts = None,
-        received: Array | None = None,
-        received_counts: Counts = None,
-    ) -> Work:
-        known = type(op) is str and type(root) is int and type(algorithm) in NAMES  # others may be wrong, or no keys
-        if type(buffer) is not np.ndarray or not known or counts is not None or received is not None:
-            return super()._start(collective, buffer, algorithm, op, root, counts, received, received_counts)
-        kind = ("start", collective, algorithm, op, root, buffer.dtype, buffer.size)
-        again = self._repeated.get(kind)
-        if again is not None and buffer.flags.carray:
-            self._check_open()
-            return again(buffer)
-        plan = self._bound(collective, buffer, algorithm, op, root, started=True)
-        work = plan.start()
-        again = plan.again(started=True)
-        if again is not None:
-            self._repeated.remember(kind, again)
-        return work
+    def routine(self, collective: str, *arguments: Any) -> SharedCollective | None:
+        """Return a blocking call, prepared for any arrays like these; None unless it runs in shared memory."""
+        key, arrays = key_of(("_run", collective, *arguments), {})
+        if (entry := self.cache.entries.get(key)) is not None:
+            return entry.routine
+        plan = self._bound(collective, *arguments) if self._is_shared(collective, arguments) else None
+        if not isinstance(plan, SharedPlan):
+            return None
+        self._remember(key, arrays, arguments, plan, started=False)
+        return plan.routine
+
+    def _is_shared(self, collective: str, arguments: tuple[Any, ...]) -> bool:
+        with self._telling(collective):
+            call = Call(collective, self.rank, self.size, arguments[0], *arguments[2:])
+            return self._chosen(call, arguments[1], "auto", once=True)[1].engine == SHARED
+
+    def _remember(
+        self, key: Hashable, arrays: list[np.ndarray], arguments: tuple[Any, ...], plan: Any, started: bool
+    ) -> None:
+        collective = plan.operation.collective
+        outcome = None if key is None or self.closed else outcome_of(self, plan.operation, arrays, arguments)
+        if outcome is None:
+            return
+        if isinstance(plan, SharedPlan):
+            routine = plan.routine
+            again = outcome.again(routine.start if started else routine.run)
+            self.cache.remember(key, Entry(again, None if started else routine.shortcut(outcome), routine))
+        elif (repeat := plan.again(started)) is not None:
+            self.cache.remember(key, Entry(lambda arrays, *_: repeat(arrays[0] if arrays else np.zeros(1, np.uint8))))
+        elif not started and arrays and KINDS[collective].in_place and arrays[0].nbytes <= COPIED_BYTES:
+            rest, tag = arguments[1:], partial(self._tag, kept=False)
+            buffered = BufferedRoutine(arrays[0], lambda own: self._bound(collective, own, *rest), tag)
+            self.cache.remember(key, Entry(outcome.again(buffered.run), nbytes=arrays[0].nbytes))
 
     def _tag(self, called: Signature | None, kept: bool) -> int:
         if kept:
@@ -328,25 +346,25 @@ class MPIWorld(ScheduledWorld):
     def _library_can(self, call: Call) -> bool:
         return library_can(call)
 
+    def _compares_first(self, call: Call, operation: Operation, kept: bool) -> bool:
+        if self.shared is None:
+            return super()._compares_first(call, operation, kept)
+        assert self.check is not None
+        if kept:  # our plans have channels or tags of their own
+            return self.check.every or operation.algorithm == LIBRARY
+        return operation.engine != SHARED
+
     def _plan(self, call: Call, algorithm: Algorithm, operation: Operation, choice: Choice, kept: bool) -> EnginePlan:
         if operation.engine != SHARED:
             return super()._plan(call, algorithm, operation, choice, kept)
-        assert self.shared is not None and self.check is not None
-        elsewhere, library = choice.elsewhere, None
-        if elsewhere is not None:
-            other = replace(operation, algorithm=elsewhere.algorithm, engine=elsewhere.engine)
-            assert kept or other.algorithm == LIBRARY, "only plans can turn to our messages"
-            library = None if kept else AlikeLibraryCalls(self.messenger, self._comm, call, other)
-        alike = AlikeCalls(self.shared, call, algorithm, operation, self.check.mismatch, library, once=not kept)
-        if not kept:
-            return CallPlan(alike, call.buffers, choice.reason, call.result)
-        if plan := alike.plan(choice.reason, arena_only=elsewhere is not None):
-            return plan
-        assert elsewhere is not None
-        found, _ = self._chosen(call, other.algorithm, other.engine, once=False)
-        if isinstance(found, Opaque):
-            return self._opaque(call, other, elsewhere.reason)
-        return super()._plan(call, found, other, elsewhere, kept)
+        assert self.shared is not None and self.check is not None and call.called is not None
+        meets = not kept and (self.check.every or call.called.call.startswith("start_"))
+        with nullcontext() if kept else self._telling(call.collective):
+            routine = SharedCollective(self.shared, shape_of(call, algorithm, meets), operation, call.called)
+        return (SharedPlan.kept if kept else SharedPlan.once)(routine, call, choice.reason)
+
+    def _around(self, call: Call, algorithm: Algorithm, kept: bool) -> tuple[BoundStep, Program, BoundStep] | None:
+        return None if self._node is None else self._node.around(call, algorithm, kept)
 
     def _opaque(self, call: Call, operation: Operation, why: str) -> LibraryPlan:
         comm = self._large if call.nbytes > UNCOMPARED_BYTES or call.exchanged is not None else self._comm
@@ -361,13 +379,6 @@ def _say_once(text: str) -> None:
     if not _SAID:
         say(text)
     _SAID.add(text)
-
-
-def without_library(world: World) -> World:
-    """From now on no call of ranks that share a node goes to the MPI library, which does not compare what they call."""
-    if isinstance(world, MPIWorld) and world.shared is not None:
-        world.engines = (SHARED,)
-    return world
 
 
 def check_launcher() -> None:

@@ -1,1 +1,8 @@
-"""Ranks of one node, which work in each other's memory."""
+"""The engine for ranks of one node: schedules run through memory that all ranks share.
+
+staging, lowering   a schedule as waits, copies, reductions and posts: for ordinary arrays, and for those of the arena
+tables              these as a table for one size and type
+protocol            how ranks synchronise, and the interpreter that defines the executor
+channel, engine     calls in order, with their errors; blocking calls, works and plans
+nodes               the steps of a hierarchical algorithm that stay within a node
+"""

@@ -17,6 +17,7 @@ import os
 import stat
 import weakref
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cache
 from tempfile import TemporaryFile
 from typing import Any, NamedTuple
@@ -26,15 +27,21 @@ import numpy as np
 from mpitrain.memory import Figures, Pool, PoolLoan, Segment
 
 BYTE = np.dtype(np.uint8)
-LINE = 64  # bytes of a cache line: two ranks never write to one
 OFFSET = 40  # bits of a position that count bytes
 KNOWN = 1024  # arrays whose position is remembered
+
+RANGES: list[tuple[int, int]] = []
+"""The address and the length of every segment of this process."""
 
 
 class SharedSegment(Segment):
     """A file in memory, open as `descriptor` as long as this process lives."""
 
     give_back = mmap.MADV_REMOVE
+
+    def __init__(self, size: int):
+        super().__init__(size)
+        RANGES.append((self.address, size))
 
     def mapped(self, size: int) -> mmap.mmap:
         self.descriptor = file_in_memory()
@@ -78,12 +85,6 @@ def figures() -> Figures:
     return _own().figures()
 
 
-def zeros(nbytes: int) -> np.ndarray:
-    memory = empty(nbytes)
-    memory[:] = 0
-    return memory
-
-
 def place_of(array: np.ndarray) -> int:
     """The position of what `empty` gave."""
     position = position_of(array)
@@ -100,7 +101,7 @@ def position_of(array: np.ndarray) -> int | None:
     address = array.__array_interface__["data"][0]
     segment: SharedSegment | None = _own().segment_of(address)
     if segment is None:
-        segment = next((guest for guest in _guests if 0 <= address - guest.address < guest.size), None)
+        segment = next((each for each in _foreign if 0 <= address - each.address < each.size), None)
     if segment is not None and array.size:
         position = (segment.descriptor << OFFSET) + address - segment.address
     if len(_positions) >= KNOWN:
@@ -109,33 +110,36 @@ def position_of(array: np.ndarray) -> int | None:
     return position
 
 
-class Guest(SharedSegment):
-    """Memory that another library has put into a file, mapped at `address`. The file must live as long as the guest is
-    here; the descriptor stays, so that its number never means another file to those who have mapped it."""
+class ForeignSegment(SharedSegment):
+    """Memory that another library has put into a file, mapped at `address`. The file must live as long as the segment
+    does; the descriptor stays, so that its number never means another file to those who have mapped it."""
 
     made = 0  # ever
 
     def __init__(self, file: int, address: int, size: int):
         self.descriptor, self.address, self.size = os.dup(file), address, size
         self.memory = (ctypes.c_byte * size).from_address(address)  # type: ignore[assignment]
-        _guests.append(self)
-        Guest.made += 1
+        _foreign.append(self)
+        RANGES.append((address, size))
+        ForeignSegment.made += 1
 
     def leave(self) -> None:
-        """Nobody uses it any more."""
-        _guests.remove(self)
+        """Give its memory back: nobody uses it any more."""
+        _foreign.remove(self)
+        RANGES.remove((self.address, self.size))
         os.ftruncate(self.descriptor, 0)
 
 
-_guests: list[Guest] = []
+_foreign: list[ForeignSegment] = []
 
 
 class Process(NamedTuple):
-    """How others find this process's memory: its number in /proc, and the token that is at `position` there."""
+    """How others find this process's memory: its number in /proc, and its token, at `position` and `address`."""
 
     number: int
     token: bytes
     position: int
+    address: int
 
 
 @cache
@@ -151,7 +155,7 @@ def this_process() -> Process:
         number = int(os.readlink("/proc/self"))  # unlike getpid, also right in a namespace that has the host's /proc
     except OSError:
         number = os.getpid()
-    return Process(number, _token().tobytes(), place_of(_token()))
+    return Process(number, _token().tobytes(), place_of(_token()), _token().ctypes.data)
 
 
 def prove(process: Process) -> None:
@@ -165,13 +169,33 @@ def prove(process: Process) -> None:
         raise OSError(f"process {process.number} is not the rank that has this number in its own PID namespace")
 
 
+def transfer(process: int, address: int, own: np.ndarray, pushes: bool) -> None:
+    """Let the operating system copy `own` to any memory of another process, or from it. `OSError` if it refuses."""
+    copy = getattr(ctypes.CDLL(None, use_errno=True), "process_vm_writev" if pushes else "process_vm_readv")
+    here, there = ((ctypes.c_size_t * 2)(at, own.nbytes) for at in (own.ctypes.data, address))
+    if copy(process, here, ctypes.c_ulong(1), there, ctypes.c_ulong(1), ctypes.c_ulong(0)) != own.nbytes:
+        raise OSError(f"cannot copy {own.nbytes} bytes of process {process}: {os.strerror(ctypes.get_errno())}")
+
+
+def may_transfer(process: Process) -> bool:
+    """Return True if `transfer` reaches that process. Containers and rules for ptrace often forbid it."""
+    found = np.zeros(len(process.token), np.uint8)
+    with suppress(OSError):
+        transfer(process.number, process.address, found, pushes=False)
+        if found.tobytes() == process.token:
+            transfer(process.number, process.address, found, pushes=True)
+            return True
+    return False
+
+
 class Arena:
     """The memory of several ranks, given by their `processes`, as this one sees it. `OSError` if one is not found."""
 
     def __init__(self, processes: Sequence[Process]):
         self._processes = processes
-        for process in processes:
+        for rank, process in enumerate(processes):
             prove(process)
+            self.view(rank, process.position, len(process.token))  # reading may be allowed where mapping is not
 
     def view(self, rank: int, position: int, count: int, dtype: Any = BYTE) -> np.ndarray:
         """`count` elements of `rank`'s memory. `OSError` if the system does not let us."""
@@ -187,7 +211,7 @@ class Arena:
 
 def _map(process: Process, descriptor: int) -> np.ndarray:
     if process.token == _token().tobytes():
-        own: Sequence[SharedSegment] = [*_own().segments, *_guests]  # type: ignore[list-item]
+        own: Sequence[SharedSegment] = [*_own().segments, *_foreign]  # type: ignore[list-item]
         return np.frombuffer(next(one.memory for one in own if one.descriptor == descriptor), np.uint8)
     file = os.open(f"/proc/{process.number}/fd/{descriptor}", os.O_RDWR)
     try:

@@ -1,4 +1,4 @@
-"""Lower a schedule to shared memory: who reads and writes whose memory, in which order, and who waits for whom.
+"""Lower a schedule for arrays that all ranks reach: who reads and writes whose memory, and who waits for whom.
 
 In shared memory nothing need be sent. What a message did becomes one action on the memory of two ranks, done by one of
 them: the receiver *pulls*, or the sender *pushes*. Waiting takes the place of the message (`Conflicts`).
@@ -10,7 +10,7 @@ them: the receiver *pulls*, or the sender *pushes*. Waiting takes the place of t
 
 - Who does it is chosen so that values are used while they are in a cache, and that work is shared (`Tasks`).
 - Where a step both sends and overwrites a chunk, partners would overwrite what the other is still to read (the exchange
-  race). Such a message is *staged*: read to private memory, acknowledged by what follows from the conflicts, combined.
+  race). Such a message is *staged*: read to staging memory, acknowledged by what follows from the conflicts, combined.
 - Actions of a rank that follow each other on the same chunk are fused into a *group*: it is done tile by tile, so that
   a tile is summed and handed to all while it is in cache.
 
@@ -20,11 +20,13 @@ The caller takes part: its memory is its own before its rank enters, and again o
 import heapq
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from fractions import Fraction
+from functools import lru_cache
 from graphlib import CycleError, TopologicalSorter
 from itertools import count, pairwise
 from typing import NamedTuple
 
 from mpitrain.analysis.replay import replay
+from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.steps import (
     INPUT,
@@ -41,6 +43,7 @@ from mpitrain.collectives.steps import (
     Step,
     scratch_chunks,
 )
+from mpitrain.engines.binding import schedule_of
 
 # Where ranks must wait for each other when they work in each other's memory, and nowhere else.
 #
@@ -125,14 +128,14 @@ def least_waits(order: Sequence[Sequence[int]], before: dict[int, set[int]]) -> 
     return [[waits[task] for task in tasks] for tasks in order]
 
 
-# Ranks whose caller's memory must stay as it is though their programs write: they work in a room of their own.
+# Ranks whose caller's memory must stay as it is though their programs write: they work in staging memory.
 #
-# MPI promises so on all ranks of a reduce but the root. Only chunks that the program writes need the room; all others
+# MPI promises so on all ranks of a reduce but the root. Only chunks that the program writes need it; all others
 # are read where the caller has them.
 
 
 def kept_chunks(schedule: Schedule, rank: int) -> frozenset[int]:
-    """The output chunks for which this rank needs room; none for most. Chunks that are named together stay together."""
+    """Return the output chunks that this rank stages; mostly none. Chunks that are named together stay together."""
     if schedule.algorithm.collective != "reduce" or rank == schedule.root:
         return frozenset()
     program = schedule.programs[rank]
@@ -169,7 +172,7 @@ def _named(program: Program) -> Iterator[Chunks]:
 # broadcast's work is shared.
 #
 # Where a step both sends and overwrites a chunk, partners would overwrite what the other is still to read (the
-# exchange race). Such a message is *staged*: read to private memory, and combined once what follows from the conflicts
+# exchange race). Such a message is *staged*: read to staging memory, and combined once what follows from the conflicts
 # allows it.
 
 Cell = tuple[int, Space, int] | tuple[int, int]
@@ -177,7 +180,7 @@ Cell = tuple[int, Space, int] | tuple[int, int]
 
 
 class Location(NamedTuple):
-    """Chunks in the memory of one rank; `staged` numbers a message in that rank's private memory instead."""
+    """Chunks in the memory of one rank; `staged` numbers a message in that rank's staging memory instead."""
 
     rank: int
     chunks: Chunks
@@ -207,18 +210,6 @@ class Action(NamedTuple):
         return f"{self.target} {'+=' if isinstance(self.how, Reduce | Combine) else '='} {self.source}"
 
 
-class Caller(NamedTuple):
-    """What becomes of the memory that a rank's caller gave, by (space, chunk).
-
-    `shared`: other ranks read or write it, or it is named together with such; `read`: the caller's value is used;
-    `written`: it gets another value.
-    """
-
-    shared: frozenset[tuple[Space, int]]
-    read: frozenset[tuple[Space, int]]
-    written: frozenset[tuple[Space, int]]
-
-
 class Tasks:
     """A reading of the walk: every action, who does it, and the conflicts between them."""
 
@@ -230,7 +221,6 @@ class Tasks:
         self.turns: list[int] = []  # when it ends in the walk
         self._turn = count()
         self.made: set[Cell] = set()  # cells whose value is no longer the caller's
-        self._used: set[Cell] = set()  # cells whose caller's value is read
         self._movable: list[int] = []  # copies of what a caller gave: they are no better pushed than pulled
         self.moved = [kept_chunks(schedule, rank) for rank in range(schedule.size)]
         for rank in range(schedule.size):
@@ -293,25 +283,6 @@ class Tasks:
             sorter.done(task)
         return order
 
-    def callers(self) -> tuple[Caller, ...]:
-        """Of every rank."""
-        done = [(rank, action) for rank, action in zip(self.ranks, self.actions, strict=True) if action is not None]
-        places = {place for _, action in done for place in (action.source, action.target) if place.staged is None}
-        shared = {
-            cell
-            for rank, action in done
-            for place in (action.source, action.target)
-            if place.staged is None and place.rank != rank
-            for cell in place.cells()
-        }
-        named = [set(place.cells()) for place in places]
-        while more := {cell for cells in named if not shared.isdisjoint(cells) for cell in cells - shared}:
-            shared |= more
-        return tuple(
-            Caller(*(_of_rank(rank, cells) for cells in (shared, self._used, self.made)))
-            for rank in range(self.schedule.size)
-        )
-
     def _place(self, rank: int, chunks: Chunks) -> Location:
         kept_input = self.moved[rank] and chunks.space is OUTPUT and chunks.start not in self.moved[rank]
         return Location(rank, INPUT[chunks.start : chunks.stop] if kept_input else chunks)
@@ -342,25 +313,18 @@ class Tasks:
     def _read(self, source: Location) -> int:
         task = self._task(source.rank)
         self.conflicts.reads(task, source.cells())
-        self._used.update(set(source.cells()) - self.made)
         return task
 
     def _write(self, task: int, rank: int, action: Action) -> None:
         self.ranks[task], self.actions[task] = rank, action
         self.turns[task] = next(self._turn)
         self.conflicts.writes(task, action.target.cells())
-        if isinstance(action.how, Reduce | Combine):
-            self._used.update(set(action.target.cells()) - self.made)
         self.made.update(action.target.cells())
 
 
 def _length(action: Action) -> int:
     """In chunks."""
     return action.target.chunks.stop - action.target.chunks.start
-
-
-def _of_rank(rank: int, cells: set[Cell]) -> frozenset[tuple[Space, int]]:
-    return frozenset((cell[1], cell[2]) for cell in cells if cell[0] == rank and len(cell) == 3)
 
 
 def _is_sent(chunks: Chunks, steps: Iterable[Step]) -> bool:
@@ -378,12 +342,11 @@ class Group(NamedTuple):
 class Lowered(NamedTuple):
     """Every rank's groups: the first is its entry and the last its leaving, without actions.
 
-    Ranks in `kept` work in a room of their own as their output, and their caller's memory, as their input, stays as it
+    Ranks in `kept` have staging memory as their output, and their caller's memory, as their input, stays as it
     is. `scratch` is how many chunks of scratch any rank uses.
     """
 
     groups: tuple[tuple[Group, ...], ...]
-    callers: tuple[Caller, ...]
     kept: frozenset[int]
     scratch: int
 
@@ -398,6 +361,12 @@ def lower(schedule: Schedule) -> Lowered:
         return _lower(schedule, direct=True)
     except CycleError:
         return _lower(schedule, direct=False)
+
+
+@lru_cache(maxsize=64)
+def lowered_of(algorithm: Algorithm, size: int, root: int) -> Lowered:
+    """Return all ranks' groups. They are kept, since training calls the same collectives again and again."""
+    return lower(schedule_of(algorithm, size, root))
 
 
 def _lower(schedule: Schedule, direct: bool) -> Lowered:
@@ -415,7 +384,6 @@ def _lower(schedule: Schedule, direct: bool) -> Lowered:
             )
             for rank, own in enumerate(groups)
         ),
-        tasks.callers(),
         frozenset(rank for rank in range(schedule.size) if tasks.moved[rank]),
         max(scratch_chunks(program) for program in schedule.programs),
     )

@@ -10,7 +10,7 @@ import numpy as np
 from mpitrain.engines.progress import Progress, Works
 from mpitrain.engines.virtual.kernel import Kernel, Task, TaskLock
 from mpitrain.engines.virtual.stragglers import Pace, bursts
-from mpitrain.engines.watch.whereabouts import call_site
+from mpitrain.engines.watch.sites import call_site
 from mpitrain.errors import Deadlock
 from mpitrain.interconnect import Network, Number
 from mpitrain.rank_names import named

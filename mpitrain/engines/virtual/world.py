@@ -24,8 +24,8 @@ from mpitrain.engines.virtual.messages import VirtualMessageWork, VirtualMesseng
 from mpitrain.engines.virtual.rank import BackgroundWork
 from mpitrain.engines.virtual.window import VirtualWindow
 from mpitrain.engines.watch.signature import Signature
+from mpitrain.engines.watch.sites import call_site
 from mpitrain.engines.watch.tally import VIRTUAL
-from mpitrain.engines.watch.whereabouts import call_site
 from mpitrain.errors import Deadlock, ScheduleError, UsageError
 from mpitrain.tuning import Choice
 from mpitrain.world import Activity, Array, Envelope, Event, Operation, Window, Work

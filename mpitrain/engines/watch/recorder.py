@@ -9,6 +9,7 @@ Times are in ns since 1970; a call that has not ended has 0. Kinds of calls that
 Until `keep` names a folder, the ring lies in memory alone.
 """
 
+import ctypes
 import json
 import mmap
 import os
@@ -16,10 +17,13 @@ import socket
 import struct
 import sys
 import time
+from array import array
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from mpitrain import native
+from mpitrain.engines.watch.sites import INSIDE, LIBRARIES, PACKAGE, place
 from mpitrain.errors import UsageError
 
 ENTRIES = 1000
@@ -36,20 +40,32 @@ STARTED = 1 << 31
 _pack = struct.Struct(f"<{WORDS}q").pack_into
 _frame, _now = sys._getframe, time.time_ns
 
+Site = tuple[int, bytes]
+"""A line of the program: its number in the file of records, and `file.py:line`."""
+
+SOME_LINE: Site = 0, b"some line"
+
+ADDRESS, RING_WORDS, AT = range(3)
+"""The words of a cursor: the ring's address, its length, and where its latest entry begins."""
+
 
 class Recorder:
     """That of this process."""
 
     def __init__(self) -> None:
-        self.memory = mmap.mmap(-1, RING)
-        self.words = memoryview(self.memory).cast("q")
-        self.at = 0  # in the ring, in bytes
-        self.sites: dict[int, int] = {}  # by the place of an instruction in memory
+        self.cursor = array("q", [0, ENTRIES * WORDS, 0])
+        self._use(mmap.mmap(-1, RING))
+        self.sites: dict[int, dict[int, Site] | None] = {}  # by code and instruction; None: not the program's code
+        self._texts = [SOME_LINE[1]]
         self._kinds: dict[tuple[object, ...], int] = {}
         self._lines = ["line some line"]
         self._codes: list[Any] = []  # which stay where they are
         self._file: int | None = None
         self.who: dict[str, object] = {}
+
+    def _use(self, memory: mmap.mmap) -> None:
+        self.cursor[ADDRESS] = ctypes.addressof(ctypes.c_char.from_buffer(memory))
+        self.memory, self.words = memory, memoryview(memory).cast("q")
 
     def of(self, rank: int, size: int) -> None:
         """Whose calls they are."""
@@ -71,7 +87,7 @@ class Recorder:
                 f"cannot record calls in {path}: {error.strerror}; MPITRAIN_RECORD names another folder"
             ) from None
         memory[:] = self.memory[:]
-        self.memory, self.words = memory, memoryview(memory).cast("q")
+        self._use(memory)
         if self._file is not None:
             os.close(self._file)
         self._file = file
@@ -124,68 +140,87 @@ class Recorder:
         """This rank belongs to a world of that name, even if it never makes a call there."""
         self._write(f"world {json.dumps(name)}")
 
-    def site(self, frame: FrameType) -> int:
-        """That of a line of the program, which is new."""
-        from mpitrain.engines.watch.whereabouts import PACKAGE, place
+    def site(self, frame: FrameType | None) -> Site:
+        """Return the line of the program in which this frame was called: the first outside of worlds and frameworks."""
+        while frame is not None:
+            code = frame.f_code
+            if id(code) not in self.sites:
+                if len(self._codes) >= LINES:
+                    return SOME_LINE
+                self._codes.append(code)
+                self.sites[id(code)] = None if code.co_filename.startswith((*INSIDE, *LIBRARIES)) else {}
+            if (lines := self.sites[id(code)]) is not None:
+                if frame.f_lasti not in lines and len(self._texts) <= LINES:
+                    text = place(frame).removeprefix(f"{PACKAGE.parent}/")
+                    lines[frame.f_lasti] = len(self._texts), text.encode(errors="replace")
+                    self._texts.append(lines[frame.f_lasti][1])
+                    self._write(f"line {text}")
+                return lines.get(frame.f_lasti, SOME_LINE)
+            frame = frame.f_back
+        return SOME_LINE
 
-        text = f"line {place(frame).removeprefix(f'{PACKAGE.parent}/')}"
-        self._codes.append(frame.f_code)
-        number = self.sites[id(frame.f_code) + frame.f_lasti] = len(self.sites) + 1
-        self._write(text)
-        return number
+    def latest(self) -> int:
+        """Return when the latest call began, a message or a collective."""
+        return self.words[self.cursor[AT] + 3]
+
+    def caller(self) -> bytes:
+        """Return `file.py:line` of the call that this thread is in."""
+        return self.site(_frame(1))[1]
+
+    def site_of(self, at: int) -> bytes:
+        """Return the same of the entry that `Note.begin` has just written."""
+        return self._texts[self.words[at] >> 32]
 
 
 RECORDER = Recorder()
+_find_site = RECORDER.site
 
 
 class Note:
-    """A kind of call of one world; `begin` and `end` note that it is made.
+    """A kind of call of one world; `begin` and `end` note that it is made. `collective`: it counts as one.
 
-    `collective`: it counts as one. Its place in the program is `depth` frames up, mostly: that is tried first.
+    The two have twins in `kernels/native/calls.c`, whose struct `Note` is at its `address`.
     """
 
-    __slots__ = ("collective", "count", "depth", "kind", "seen", "tally")
+    __slots__ = ("_fields", "address", "begin", "end", "tally")
 
     def __init__(self, tally: Any, call: str, arguments: tuple[object, ...] = (), count: int = 0, collective: int = 1):
-        self.tally, self.count, self.collective, self.depth = tally, count, collective, 1
-        self.kind = RECORDER.kind(tally.name, call, arguments)
-        self.seen: dict[int, int] = {}  # this kind with its lines, by the place of the instruction
+        self.tally = tally
+        addresses = [words.buffer_info()[0] for words in (tally.counted, RECORDER.cursor)]
+        kind = RECORDER.kind(tally.name, call, arguments)
+        self._fields = array("q", [kind, count, collective, *addresses, id(RECORDER.sites), id(_find_site), 0, 0, 0])
+        self.address = self._fields.buffer_info()[0]
+        state = self.address, self._fields, tally.counted
+        self.begin = native.bound("begin", *state) or self._begin
+        self.end = native.bound("end", *state) or self._end
 
-    def begin(self) -> int:
-        """Where the end is to be noted."""
-        tally, recorder = self.tally, RECORDER
-        tally.collectives = counted = tally.collectives + self.collective
-        try:
-            frame = _frame(self.depth)
-            what = self.seen[id(frame.f_code) + frame.f_lasti]
-        except (KeyError, ValueError):
-            what = self._search()
-        recorder.at = at = (recorder.at + ENTRY) % RING
-        _pack(recorder.memory, at, what, counted, self.count, _now(), 0)
-        return at >> 3
+    @classmethod
+    def silent(cls, tally: Any) -> "Note":
+        """Return one for which a shortcut writes no entry: its caller does."""
+        note = cls(tally, "unrecorded", collective=0)
+        note._fields[0] = -1
+        return note
 
-    def start(self) -> int:
-        """The same of a call that does not wait for its end."""
-        at = self.begin()
-        RECORDER.words[at] |= STARTED
+    def set_count(self, count: int) -> None:
+        self._fields[1] = count
+
+    def _begin(self) -> int:
+        """Write an entry; return where its end is to be noted."""
+        (kind, count, collective, *_), cursor, counted = self._fields, RECORDER.cursor, self.tally.counted
+        line, _ = RECORDER.site(_frame(1))
+        counted[0] += collective
+        cursor[AT] = at = (cursor[AT] + WORDS) % cursor[RING_WORDS]
+        _pack(RECORDER.memory, 8 * at, kind | line << 32, counted[0], count, _now(), 0)
         return at
 
-    def end(self, at: int) -> None:
-        RECORDER.words[at + 4] = _now()
+    def _end(self, at: int) -> None:
+        RECORDER.words[at + WORDS - 1] = _now()
 
-    def _search(self) -> int:
-        from mpitrain.engines.watch.whereabouts import INSIDE
-
-        depth, frame = 0, _frame(2)  # that of who called `begin`
-        while frame.f_code.co_filename.startswith(INSIDE) and frame.f_back is not None:
-            depth, frame = depth + 1, frame.f_back
-        self.depth = depth + 1
-        place = id(frame.f_code) + frame.f_lasti
-        line = RECORDER.sites.get(place)
-        if line is None and len(RECORDER.sites) >= LINES:
-            return self.kind
-        what = self.seen[place] = self.kind | (RECORDER.site(frame) if line is None else line) << 32
-        return what
+    def start(self) -> int:
+        """Write the entry of a call that does not wait for its end."""
+        at = self.begin()
+        RECORDER.words[at] |= STARTED
+        return int(at)
 
 
 class Notes(dict[str, Note]):

@@ -1,11 +1,14 @@
 """What a rank calls, with all that must be alike on every rank; and where it is not, who is odd, and in what."""
 
 import json
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from hashlib import blake2b
 from typing import Any
+
+import numpy as np
 
 from mpitrain.errors import CollectiveMismatch
 from mpitrain.rank_names import listed, numbered
@@ -16,7 +19,8 @@ from mpitrain.world import Operation
 class Signature:
     """What one rank calls. `arguments` are those that must be alike on all ranks; `error`: what it raised instead;
     `site`: where in the program, None if nowhere. `earlier` stands for the calls that it made before, as far as nobody
-    has compared them; `exchanged`: how much it gives to each rank, and wants from each."""
+    has compared them; `exchanged`: how much this `rank` gives to each rank, and wants from each. `element`: the type of
+    the data that it moves as bytes, None if it cannot tell."""
 
     call: str
     arguments: Mapping[str, str]
@@ -24,6 +28,8 @@ class Signature:
     site: str | None = None
     earlier: int = 0
     exchanged: tuple[Sequence[int], Sequence[int]] | None = None
+    rank: int = 0
+    element: str | None = None
 
     @classmethod
     def of(cls, call: str, arguments: Mapping[str, Any]) -> "Signature":
@@ -32,6 +38,8 @@ class Signature:
 
     @classmethod
     def of_operation(cls, operation: Operation) -> "Signature":
+        if operation.collective == "barrier":  # whose data are only a token
+            return cls.of("barrier", {"algorithm": operation.algorithm, "engine": operation.engine})
         return cls.of(operation.collective, {
             "count": operation.count, "dtype": operation.dtype, "op": operation.op, "algorithm": operation.algorithm,
             "engine": operation.engine, "root": operation.root,
@@ -45,9 +53,23 @@ class Signature:
         fit = f"{wanted[odd[0]]} from rank {odd[0]}, which gives {given[odd[0]]}" if odd else "as given"
         return replace(self, arguments={**self.arguments, "received_counts": fit}, exchanged=None)
 
-    def encoded(self) -> bytes:
-        """For other ranks."""
-        return json.dumps([self.call, dict(self.arguments), self.error, self.site, self.earlier]).encode()
+    def in_elements(self) -> "Signature":
+        """Return the same call with the type of its elements, and counted in those instead of bytes."""
+        arguments = {**self.arguments, "dtype": self.element or "any"}
+        if self.element is not None and "count" in arguments:
+            arguments["count"] = str(int(arguments["count"]) // np.dtype(self.element).itemsize)
+        return replace(self, arguments=arguments)
+
+    def encoded(self, most: float = math.inf) -> bytes:
+        """Return it for other ranks, in at most so many bytes: long texts are cut."""
+        exchanged = self.exchanged and [[*map(int, counts)] for counts in self.exchanged]
+        for longest in (None, 200, 40, 0):
+            arguments = {name: value[:longest] for name, value in self.arguments.items()}
+            error = self.error and self.error[:longest]
+            fields = [self.call, arguments, error, self.site, self.earlier, exchanged, self.rank, self.element]
+            if len(text := json.dumps(fields).encode()) <= most:
+                break
+        return text
 
     @classmethod
     def decoded(cls, text: bytes) -> "Signature":
@@ -58,7 +80,20 @@ class Signature:
         """A hash of the signature, from 1 up; 0 for errors, which need not be alike."""
         if self.error is not None:
             return 0
-        return 1 + int.from_bytes(blake2b(self.text.encode(), digest_size=7).digest(), "little") + self.earlier
+        return _hash(self.text) + self.earlier
+
+    @property
+    def element_number(self) -> int:
+        """A hash of the `element`; 0 for None."""
+        return 0 if self.element is None else _hash(self.element)
+
+    @property
+    def balance(self) -> int:
+        """A number that adds up to 0 over all ranks, modulo 2^64, if each gives what the others want of it."""
+        given, wanted = self.exchanged or ((), ())
+        total = sum(_hash(f"{self.rank} {peer} {count}") for peer, count in enumerate(given) if count)
+        total -= sum(_hash(f"{peer} {self.rank} {count}") for peer, count in enumerate(wanted) if count)
+        return (total + (1 << 63)) % (1 << 64) - (1 << 63)
 
     @property
     def text(self) -> str:
@@ -71,8 +106,23 @@ class Signature:
         return self.text if self.site is None else f"{self.text} at {self.site}"
 
 
+def _hash(text: str) -> int:
+    return 1 + int.from_bytes(blake2b(text.encode(errors="replace"), digest_size=7).digest(), "little")
+
+
 Mismatch = Callable[[list[Signature]], CollectiveMismatch]
 """Makes the error of what every rank calls."""
+
+
+def mismatch_of(rank: int, job_ranks: Sequence[int], calls: Sequence[Signature]) -> CollectiveMismatch:
+    """Return this rank's error for what every rank calls. `job_ranks` are the ranks' numbers in the whole job."""
+    if len({call.text for call in calls}) == 1 and all(call.exchanged for call in calls):
+        given = zip(*(call.exchanged[0] for call in calls if call.exchanged), strict=True)
+        calls = [call.once_told(counts) for call, counts in zip(calls, given, strict=True)]
+    if all(call.element for call in calls) or len({call.element for call in calls} - {None}) > 1:
+        calls = [call.in_elements() for call in calls]
+    first = next((number for number, call in enumerate(calls) if call.error is None), 0)
+    return CollectiveMismatch(mismatch_text(calls, job_ranks), rank == first)
 
 
 def mismatch_text(calls: Sequence[Signature], job_ranks: Sequence[int]) -> str:

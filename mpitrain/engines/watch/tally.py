@@ -4,6 +4,8 @@ To count is all that a call pays for the reports of hangs: what a rank waits in,
 off the stack of its main thread, once it has waited for long.
 """
 
+from array import array
+
 from mpitrain.engines.watch.recorder import RECORDER, Note
 from mpitrain.world import Operation
 
@@ -17,17 +19,26 @@ VIRTUAL = -1
 class Tally:
     """Counts of one world, which only grow.
 
-    `collectives` were called, alike on ranks in step; `messages` are the caller's own; works have `begun` and `ended`.
+    `collectives` were called, alike on ranks in step; works have `begun` and `ended`.
     `rank` is this process's in that world. `uncompared`: the sum of the signatures of calls that nobody has compared: a
     root's may be over before.
     """
 
-    __slots__ = ("_notes", "begun", "collectives", "ended", "messages", "name", "rank", "uncompared")
+    __slots__ = ("_notes", "begun", "counted", "ended", "name", "rank", "uncompared")
 
     def __init__(self) -> None:
-        self.collectives = self.messages = self.begun = self.ended = self.rank = self.uncompared = 0
+        self.counted = array("q", [0])  # the collectives, where compiled code counts them, too
+        self.begun = self.ended = self.rank = self.uncompared = 0
         self.name: Name | None = None
         self._notes: dict[tuple[str, int | None], Note] = {}
+
+    @property
+    def collectives(self) -> int:
+        return self.counted[0]
+
+    @collectives.setter
+    def collectives(self, count: int) -> None:
+        self.counted[0] = count
 
     def open(self, name: Name, rank: int) -> None:
         """From now on other ranks can ask for it."""
@@ -46,11 +57,10 @@ class Tally:
 
     def note_message(self, call: str, peer: int | None, nbytes: int) -> Note:
         """The same for one that is sent to a rank or comes from one, or from any (None)."""
-        self.messages += 1
         note = self._notes.get((call, peer))
         if note is None:
             note = self._notes[call, peer] = Note(self, call, (peer,), collective=0)
-        note.count = nbytes
+        note.set_count(nbytes)
         return note
 
     def count_anew(self) -> None:
@@ -73,7 +83,7 @@ class Count:
         self.tally = tally
 
     def begin(self) -> int:
-        self.tally.collectives += 1
+        self.tally.counted[0] += 1
         return 0
 
     start = begin
@@ -88,8 +98,8 @@ CLOSED: dict[Name, Tally] = {}
 
 def stamp() -> tuple[object, ...]:
     """Another one whenever the process has got somewhere."""
-    counts = [(tally.collectives, tally.messages, tally.begun, tally.ended) for tally in list(OPEN.values())]
-    return len(CLOSED), counts
+    counts = [(tally.collectives, tally.begun, tally.ended) for tally in list(OPEN.values())]
+    return len(CLOSED), counts, RECORDER.latest()
 
 
 def new_name(rank: int) -> Name:

@@ -4,58 +4,16 @@ Read off the thread's stack from another thread, so that calls need not note any
 """
 
 import contextlib
-import sys
 import sysconfig
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
 
-from mpitrain.collectives.source_lines import spot
-from mpitrain.engines.thread_work import ThreadWork
 from mpitrain.engines.watch.signature import Signature
-from mpitrain.engines.watch.stacks import outwards, stack_of, variables_of
+from mpitrain.engines.watch.sites import INSIDE, PACKAGE, call_site, place
+from mpitrain.engines.watch.stacks import stack_of, variables_of
 from mpitrain.engines.watch.tally import VIRTUAL, Name, Tally
 from mpitrain.world import Operation
-
-# Where in the user's program a call was made, as `file.py:line`.
-
-PACKAGE = Path(__file__).parents[2]
-INSIDE = tuple(
-    str(PACKAGE / part)
-    for part in ("engines", "communicator", "programs/mpi", "programs/real_ranks.py", "torch", "world.py")
-)
-"""Where a World's own code lies."""
-
-LIBRARIES: list[str] = [contextlib.__file__]
-"""Where other libraries lie that call us for the user's program."""
-
-COMMAND_LINE = str(PACKAGE / "cli")
-
-
-def call_site(stack: Iterable[FrameType] | None = None) -> str:
-    """The first frame of the user's program, in `stack` (by default: the caller's), the innermost first.
-
-    Under our own command line that is none of the user's, and the first outside the World's own code says more.
-    """
-    first = nearest = None
-    for here in outwards(sys._getframe(1)) if stack is None else stack:
-        name = here.f_code.co_filename
-        if nearest is None and not name.startswith((*INSIDE, *LIBRARIES)):
-            nearest = here
-        if name.startswith(COMMAND_LINE):
-            first = nearest
-            break
-        if first is None and not name.startswith((str(PACKAGE), *LIBRARIES)):
-            first = here
-    found = first or nearest
-    return "nowhere" if found is None else place(found)
-
-
-def place(frame: FrameType) -> str:
-    """`file.py:line`."""
-    return spot(frame.f_code.co_filename, frame.f_lineno)
-
 
 NO_WAIT = ("abort", "background", "compute", "explain", "move_on", "now", "observe", "probe", "sleep", "test")
 """Methods in which nobody waits for another rank."""
@@ -70,8 +28,8 @@ STRANGERS = (sysconfig.get_path("stdlib"), sysconfig.get_path("purelib"), syscon
 MPI4PY = str(PACKAGE / "programs" / "mpi" / "place.py")
 """Calls that are named as the program names them, whatever they consist of."""
 
-VIRTUAL_RANKS = str(PACKAGE / "engines" / "virtual" / "run.py")
-"""What runs them, in a thread that waits for no other rank."""
+ALONE = tuple(str(PACKAGE / "engines" / name) for name in ("virtual/run.py", "thread_work.py"))
+"""Files in which a thread waits for no other rank: what runs virtual ranks, and functions in the background."""
 
 ANYBODY = -1
 """The peer of a receive that takes anybody's message."""
@@ -121,9 +79,7 @@ def waiting_at(stack: Sequence[FrameType]) -> Waiting | None:
             inside.append(frame)
         elif inside and frame.f_code.co_filename != contextlib.__file__:
             break
-    if not inside or inside[-1].f_code.co_name in NO_WAIT or isinstance(_owner(inside[-1]), ThreadWork):
-        return None
-    if inside[-1].f_code.co_filename == VIRTUAL_RANKS:
+    if not inside or inside[-1].f_code.co_name in NO_WAIT or inside[-1].f_code.co_filename in ALONE:
         return None
     method = variables_of(inside[-1]).get("name") or inside[-1].f_code.co_name  # `communicator` has one for all
     inwards = inside[::-1]  # what the program waits for comes first; further in, other works may only be moved on
@@ -192,6 +148,8 @@ def _described(frame: FrameType) -> Told | None:
         return f"the check of {called.text}" if called.arguments else called.call, None, called
     event = getattr(owner, "event", None)
     operation = getattr(owner, "operation", None) or getattr(event, "operation", None)
+    if isinstance(method := getattr(owner, "method", None), str):
+        return method, None, owner.called  # type: ignore[union-attr]
     if not isinstance(operation, Operation):
         return None
     called = getattr(owner, "called", None) or Signature.of_operation(operation)

@@ -150,11 +150,11 @@ def listed(place: Place, objects: Any) -> list[np.ndarray]:
 class Collectives:
     """The calls of a communicator that concern all its ranks."""
 
-    for name, (described, *_) in COLLECTIVES.items():
+    for name, described in COLLECTIVES.items():
         locals()[name] = at_once(name, described)
         locals()[begun(name)] = nonblocking(begun(name), starting(name, described))
         locals()[f"{name}_init"] = kept(f"{name}_init", described)
-    del name, described, _
+    del name, described
 
     Alltoallw, Ialltoallw = blocking("Alltoallw", alltoallw), nonblocking("Ialltoallw", alltoallw)
     Alltoallw_init = kept_exchange("Alltoallw_init", alltoallw)

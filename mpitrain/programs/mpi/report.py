@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
-from mpitrain.engines.watch.whereabouts import call_site
+from mpitrain.engines.watch.sites import call_site
 
 
 class Call(NamedTuple):

@@ -90,6 +90,7 @@ def test_only_exchanges_are_staged(algorithm, size):
     core = 1 << (size.bit_length() - 1)
     wanted = {
         "recursive_doubling.allreduce": core * (core.bit_length() - 1),
+        "direct.barrier": size * (size - 1),
         "dissemination.barrier": size * (size - 1).bit_length(),
     }
     if algorithm.collective == "gossip":
@@ -97,24 +98,6 @@ def test_only_exchanges_are_staged(algorithm, size):
             len(step.send) for program in algorithm.schedule(size).programs for step in program
         )
     assert len(staged) == wanted.get(str(algorithm), 0)
-
-
-def keeps_in_step(schedule):
-    """Whether each rank waits for every other to get beyond its entry, so that nobody leaves before all are in."""
-    return all(
-        {wait.rank for group in own for wait in group.waits if wait.task > 0} == {*range(schedule.size)} - {rank}
-        for rank, own in enumerate(lower(schedule).groups)
-    )
-
-
-def test_direct_algorithms_keep_ranks_in_step():
-    """What calls without a plan rely on, to agree on where to go; a tree's leaves do not wait for each other."""
-    for size in (2, 3, 4, 5, 8, 16, 17):
-        for collective, family in CATALOGUE.items():
-            if "direct" in family and collective != "gossip":
-                assert keeps_in_step(family["direct"].schedule(size))
-    for algorithm in (binomial_tree.bcast, ring.allgather):
-        assert not keeps_in_step(algorithm.schedule(4))
 
 
 def test_a_ring_waits_for_its_neighbours_alone():

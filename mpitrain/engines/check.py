@@ -1,33 +1,29 @@
 """The ranks compare what they are about to call, so that calls that differ never meet.
 
-Plans are compared when they are made, and the MPI library's own calls above 64 KiB whenever they are made: of
-different lengths they would write beyond their buffers. In checked mode, MPITRAIN_CHECK=1, every collective call is.
-(What our schedules send, or do in shared memory, is compared on its way: by its tags, and in `shared.calls`.)
+On one node every call is compared, in shared memory (`shared.engine`). By messages (`mpi.check`) plans are compared
+when they are made, and the MPI library's own calls above 64 KiB: of different lengths they would write beyond their
+buffers. Our own messages are told apart by their tags. In checked mode, MPITRAIN_CHECK=1, every call is compared first.
 
-A comparison is one nonblocking allreduce of a hash. Only if hashes differ do the ranks exchange what they call and from
-where, and all of them raise. A call that only starts compares in the background, and begins once that is over. A rank
-that raises before its call (for a bad argument) takes part with the error. One that has ended the watch reports.
+A call that only starts compares in the background, and begins once that is over. In checked mode a rank that raises
+before its call (for a bad argument) takes part with the error. One that has ended the watch reports.
 """
 
-from array import array
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Generator, Mapping
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
-from mpitrain.engines.execute import Requests
-from mpitrain.engines.mpi.messages import MPIMessenger
-from mpitrain.engines.mpi.start import MPI
+from mpitrain.engines.execute import Messenger, Requests
 from mpitrain.engines.plan import Again, EnginePlan, EngineWork
 from mpitrain.engines.progress import THREAD, Progress
-from mpitrain.engines.watch.signature import Signature, mismatch_text
-from mpitrain.engines.watch.whereabouts import call_site
-from mpitrain.errors import CollectiveMismatch, UsageError
+from mpitrain.engines.watch.signature import Signature
+from mpitrain.engines.watch.sites import call_site
+from mpitrain.errors import UsageError
 from mpitrain.world import Event, Plan, Work
 
-Comparison = Generator[Requests, None, list[Signature] | None]
-"""Yields requests, to be continued once they are done; returns what every rank calls, None if all call the same."""
+Comparison = Generator[Requests, None, Exception | None]
+"""Yields requests, to be continued once they are done; returns the error, None if all ranks call the same."""
 
 
 def wanted(environment: Mapping[str, str]) -> bool:
@@ -39,34 +35,22 @@ def wanted(environment: Mapping[str, str]) -> bool:
 
 
 class Check:
-    """The comparisons of one world, one after the other, on a communicator of their own. Collective to make.
+    """The comparisons of one world, one after the other. `every`: of all calls, in checked mode."""
 
-    `every`: of all calls, in checked mode.
-    """
+    counts_mistakes = False
+    """Whether a call in which ranks differ counts as one of their collectives."""
 
-    def __init__(self, comm: MPI.Intracomm, messenger: MPIMessenger, every: bool):
-        self.comm, self.messenger, self.every = comm, messenger, every
-        self._job_ranks = comm.Get_group().Translate_ranks(None, MPI.COMM_WORLD.Get_group())
+    def __init__(self, messenger: Messenger, every: bool):
+        self.messenger, self.every = messenger, every
         self.latest: Compared | None = None  # the last that was started
-        self._extremes = array("q", [0, 0])
-        self._find_extremes = _starting(comm, self._extremes)
 
     def agree(self, called: Signature) -> None:
         """Return once all ranks are about to make this call; `CollectiveMismatch` on every rank if some are not."""
-        if self.latest is not None:
-            self.settle()
-        self.messenger.wait(self._show(called))
-        if self._alike and called.exchanged is None:
-            return
-        rest = self._rest(called)
-        while True:
-            try:
-                requests = next(rest)
-            except StopIteration as end:
-                if end.value is not None:
-                    raise self.mismatch(end.value) from None
-                return
-            self.messenger.wait(requests)
+        raise NotImplementedError
+
+    def comparison(self, called: Signature) -> Comparison:
+        """Return the same as a comparison that does not wait."""
+        raise NotImplementedError
 
     def settle(self) -> None:
         """Return once all that was started has been compared, and has begun."""
@@ -76,6 +60,7 @@ class Check:
     def failed(self, call: str, error: Exception) -> None:
         """This rank raises `error` in the place of its call: the others, which may not, hear of it."""
         if self.every:
+            self.messenger.progress.tally.collectives += self.counts_mistakes
             Compared(self, Signature(call, {}, f"{type(error).__name__}: {error}", call_site()), None)
 
     def plan(self, plan: EnginePlan, called: Signature, number: int | None) -> "ComparedPlan":
@@ -86,55 +71,6 @@ class Check:
         return ComparedPlan(
             self, plan, *(replace(called, call=f"{verb} of {name}") for verb in ("run", "start", "free"))
         )
-
-    def mismatch(self, calls: list[Signature]) -> CollectiveMismatch:
-        """The error of what every rank calls."""
-        raising = [rank for rank, call in enumerate(calls) if call.error is None]
-        return CollectiveMismatch(mismatch_text(calls, self._job_ranks), self.comm.rank == raising[0])
-
-    def comparison(self, called: Signature) -> Comparison:
-        """Of calls, and then of the counts of those that exchange blocks of different lengths."""
-        yield self._show(called)
-        return (yield from self._rest(called))
-
-    def _show(self, called: Signature) -> Requests:
-        self._extremes[0], self._extremes[1] = called.number, -called.number
-        return self._find_extremes()
-
-    @property
-    def _alike(self) -> bool:
-        """Whether all ranks have shown the same."""
-        return self._extremes[0] == -self._extremes[1]
-
-    def _rest(self, called: Signature) -> Comparison:
-        """What follows once all have shown theirs."""
-        if self._alike:
-            if called.exchanged is None:
-                return None
-            given = np.empty(self.comm.size, np.int64)
-            yield [self.comm.Ialltoall(np.array(called.exchanged[0], np.int64), given)]
-            return (yield from self.comparison(called.once_told(given.tolist())))
-        own = replace(called, site=called.site or call_site()).encoded()
-        lengths = np.empty(self.comm.size, np.int64)
-        yield [self.comm.Iallgather(np.array([len(own)]), lengths)]
-        texts = np.empty((self.comm.size, lengths.max()), np.uint8)
-        yield [self.comm.Iallgather(np.frombuffer(own.ljust(lengths.max()), np.uint8), texts)]
-        return [Signature.decoded(text.tobytes()) for text in texts]
-
-
-def _starting(comm: MPI.Intracomm, extremes: array) -> Callable[[], Requests]:
-    """Starts to replace both numbers by their least on all ranks. Collective."""
-    try:
-        request = comm.Allreduce_init(MPI.IN_PLACE, extremes, MPI.MIN)
-    except NotImplementedError:  # before MPI 4
-        return lambda: [comm.Iallreduce(MPI.IN_PLACE, extremes, MPI.MIN)]
-    requests = [request]
-
-    def start() -> Requests:
-        request.Start()
-        return requests
-
-    return start
 
 
 class Compared(Work):
@@ -204,12 +140,13 @@ class Compared(Work):
             return self._earlier is None or self._earlier.compared
         return self._check.messenger.test(self._requests)
 
-    def _end(self, calls: list[Signature] | None) -> None:
+    def _end(self, error: Exception | None) -> None:
         """Begin; those that were started later do so after that."""
         if self._plan is not None:
-            self._plan.progress.tally.collectives -= 1  # it is counted again if it begins
-            if calls is not None:
-                self._error = self._check.mismatch(calls)
+            if error is None or not self._check.counts_mistakes:
+                self._plan.progress.tally.collectives -= 1  # it is counted again if it begins
+            if error is not None:
+                self._error = error
                 self.progress.unheard[self] = self.progress
             else:
                 self._begun = self._plan.start()

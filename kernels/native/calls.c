@@ -1,0 +1,382 @@
+/* From a call in Python to the executor: the cache of calls, and the flight record.
+
+   Defined in mpitrain/engines/cache.py and mpitrain/engines/watch/recorder.py. All state belongs to Python: each
+   function is bound to a tuple of it (`bind_function`). */
+#define Py_LIMITED_API 0x030B0000
+#define PY_SSIZE_T_CLEAN
+#include <Python.h>
+
+#include <time.h>
+
+#include "executor.h"
+
+#define ITEM PyTuple_GetItem
+
+static PyObject *DTYPE, *F_BACK, *F_LASTI; /* names of attributes */
+
+/* The flight record */
+
+enum { ENTRY_WORDS = 5 };
+
+typedef struct {
+    Word *ring, words, at;
+} Cursor;
+
+/* The recorder keeps all these objects alive. `site` is that of the instruction `lasti` of `code`. */
+typedef struct {
+    Word kind, count, collective, *collectives;
+    Cursor *cursor;
+    PyObject *sites, *find_site, *code, *site;
+    Word lasti;
+} Note;
+
+static Word time_ns(void) {
+    struct timespec now;
+    clock_gettime(CLOCK_REALTIME, &now);
+    return now.tv_sec * INT64_C(1000000000) + now.tv_nsec;
+}
+
+/* Return a borrowed value of the dict, or NULL. Gives up the key, which may be NULL. */
+static PyObject *lookup(PyObject *dict, PyObject *key) {
+    PyObject *found = key ? PyDict_GetItemWithError(dict, key) : NULL;
+    Py_XDECREF(key);
+    return found;
+}
+
+/* Return the number and the text of the line of the program that makes this call. */
+static PyObject *site_of_caller(Note *note) {
+    PyObject *frame = Py_XNewRef((PyObject *)PyEval_GetFrame()), *site = NULL;
+    while (frame && frame != Py_None) {
+        PyObject *code = (PyObject *)PyFrame_GetCode((PyFrameObject *)frame);
+        Py_DECREF(code); /* the frame has it */
+        PyObject *lines = code == note->code ? NULL : lookup(note->sites, PyLong_FromVoidPtr(code));
+        if (lines != Py_None) {
+            PyObject *place = PyObject_GetAttr(frame, F_LASTI);
+            Word lasti = place ? PyLong_AsLong(place) : -1;
+            if (code == note->code && lasti == note->lasti) {
+                site = note->site;
+            } else if (place && (lines || (lines = lookup(note->sites, PyLong_FromVoidPtr(code)))) &&
+                       (site = PyDict_GetItemWithError(lines, place))) {
+                note->code = code, note->lasti = lasti, note->site = site;
+            }
+            Py_XDECREF(place);
+            break;
+        }
+        PyObject *back = PyObject_GetAttr(frame, F_BACK);
+        Py_DECREF(frame);
+        frame = back;
+    }
+    if (site || PyErr_Occurred()) {
+        Py_XINCREF(site);
+    } else {
+        site = PyObject_CallFunctionObjArgs(note->find_site, frame ? frame : Py_None, NULL);
+    }
+    Py_XDECREF(frame);
+    return site;
+}
+
+/* Write an entry, and return its first word's place in the ring. */
+static Word record(const Note *note, PyObject *site) {
+    Cursor *cursor = note->cursor;
+    cursor->at = cursor->at + ENTRY_WORDS < cursor->words ? cursor->at + ENTRY_WORDS : 0;
+    *note->collectives += note->collective;
+    Word entry[] = {note->kind | PyLong_AsLongLong(ITEM(site, 0)) << 32, *note->collectives, note->count, time_ns(), 0};
+    memcpy(cursor->ring + cursor->at, entry, sizeof entry);
+    return cursor->at;
+}
+
+static PyObject *begin(PyObject *bound, PyObject *nothing) {
+    (void)nothing;
+    Note *note = PyLong_AsVoidPtr(ITEM(bound, 0));
+    PyObject *site = site_of_caller(note);
+    if (!site) return NULL;
+    Word at = record(note, site);
+    Py_DECREF(site);
+    return PyLong_FromLongLong(at);
+}
+
+static PyObject *end(PyObject *bound, PyObject *place) {
+    const Note *note = PyLong_AsVoidPtr(ITEM(bound, 0));
+    Word at = PyLong_AsLongLong(place);
+    if (at < 0 || at + ENTRY_WORDS > note->cursor->words) return PyErr_Format(PyExc_ValueError, "no entry %R", place);
+    note->cursor->ring[at + ENTRY_WORDS - 1] = time_ns();
+    return Py_NewRef(Py_None);
+}
+
+/* The executor */
+
+static const Py_buffer NO_BUFFER;
+
+/* Return what `execute` returns, or -1 with an exception. `table`, `announcement` and `site` are bytes. */
+static int run(Channel *channel, PyObject *table, PyObject *announcement, PyObject *site, const Py_buffer *input,
+               const Py_buffer *output, const Word *addresses, Word patience) {
+    Call call = {.input = input->buf, .output = output->buf, .addresses = addresses};
+    call.table = (const Table *)PyBytes_AsString(table);
+    call.announcement = (const Announcement *)PyBytes_AsString(announcement);
+    if (!call.table || !call.announcement || PyBytes_AsStringAndSize(site, (char **)&call.site, &call.site_bytes))
+        return -1;
+    if (call.table->input_bytes > input->len || call.table->output_bytes > output->len) {
+        PyErr_SetString(PyExc_ValueError, "execute: the table is for larger arrays");
+        return -1;
+    }
+    int status = WAITING;
+    if (call.table->in_slot) status = execute(channel, &call, -patience); /* a few bytes take less than the GIL does */
+    if (status != WAITING || (call.table->in_slot && !patience)) return status;
+    PyThreadState *state = PyEval_SaveThread();
+    status = execute(channel, &call, patience);
+    PyEval_RestoreThread(state);
+    return status;
+}
+
+static PyObject *execute_table(PyObject *bound, PyObject *arguments) {
+    PyObject *table, *announcement, *site, *arrays[2], *addresses;
+    long long patience;
+    if (!PyArg_ParseTuple(arguments, "LSSSOOS", &patience, &table, &announcement, &site, &arrays[0], &arrays[1],
+                          &addresses))
+        return NULL;
+    Py_buffer buffers[2] = {NO_BUFFER, NO_BUFFER};
+    int status = 0;
+    for (int i = 0; i < 2 && !status; i++)
+        if (arrays[i] != Py_None) status = PyObject_GetBuffer(arrays[i], &buffers[i], PyBUF_SIMPLE);
+    if (!status)
+        status = run(PyLong_AsVoidPtr(ITEM(bound, 0)), table, announcement, site, &buffers[0], &buffers[1],
+                     (const Word *)PyBytes_AsString(addresses), patience);
+    for (int i = 0; i < 2; i++) PyBuffer_Release(&buffers[i]);
+    return status < 0 ? NULL : PyLong_FromLong(status);
+}
+
+static PyObject *settled(PyObject *bound, PyObject *nothing) {
+    (void)nothing;
+    return PyBool_FromLong(!PyList_Size(ITEM(bound, 1)) && is_settled(PyLong_AsVoidPtr(ITEM(bound, 0))));
+}
+
+/* The cache */
+
+enum { CACHE_RECENT, CACHE_MISSED, CACHE_NDARRAY, CACHE_UNDER_WAY, CACHE_OBSERVERS };
+enum { RECENT_IDENTITY, RECENT_AGAIN, RECENT_SHORTCUT };
+enum { MOST_ARRAYS = 2, MOST_DEPTH = 4, MOST_WORDS = 1024 };
+enum { IS_INT = 1, IS_BUFFER, IS_ARRAY, IS_LIST, IS_TUPLE, IS_NAMED }; /* no object has such an address */
+
+typedef struct {
+    Channel *channel;
+    Note *note;
+    Word patience, source, target, result;
+    PyObject *queue, *errors, *table, *announcement, *addresses, *resume, *arena, *allocate, *part, *then;
+} Shortcut;
+
+/* A call's arguments: the buffers among them, and words that tell it from every other kind of call. */
+typedef struct {
+    PyObject *const *values, *names;
+    Py_ssize_t given;
+    PyTypeObject *ndarray;
+    int arrays, words;
+    Py_buffer buffers[MOST_ARRAYS + 1]; /* one may be allocated */
+    Word identity[MOST_WORDS];
+} Arguments;
+
+INLINE bool add(Arguments *a, Word word) { return a->words < MOST_WORDS && (a->identity[a->words++] = word, true); }
+
+static bool identify_array(Arguments *a, PyObject *array, bool is_buffer) {
+    Py_buffer *buffer = &a->buffers[a->arrays];
+    if ((is_buffer && a->arrays == MOST_ARRAYS) || PyObject_GetBuffer(array, buffer, PyBUF_ND)) return false;
+    PyObject *dtype = PyObject_GetAttr(array, DTYPE);
+    Py_XDECREF(dtype); /* the array has it */
+    bool done = dtype && add(a, is_buffer ? IS_BUFFER : IS_ARRAY) && add(a, (intptr_t)dtype) &&
+                add(a, is_buffer && buffer->readonly ? ~buffer->len : buffer->len);
+    if (is_buffer) {
+        a->arrays++;
+        return done && !((uintptr_t)buffer->buf & ((buffer->itemsize & -buffer->itemsize) - 1) & 15); /* aligned */
+    }
+    for (Size at = 0; done && at < buffer->len; at += sizeof(Word)) {
+        Word word = 0;
+        memcpy(&word, (char *)buffer->buf + at, smaller(buffer->len - at, sizeof word));
+        done = add(a, word);
+    }
+    PyBuffer_Release(buffer);
+    return done;
+}
+
+/* Add the words of a value: those of `key_of`, but objects count by identity. False if the call can have no key. */
+static bool identify(Arguments *a, PyObject *value, int depth, bool may_be_buffer) {
+    PyTypeObject *type = Py_TYPE(value);
+    if (type == a->ndarray) return identify_array(a, value, may_be_buffer);
+    if (type == &PyLong_Type) {
+        Word number = PyLong_AsLongLong(value);
+        return (number != -1 || !PyErr_Occurred()) && add(a, IS_INT) && add(a, number);
+    }
+    if (type != &PyList_Type && type != &PyTuple_Type) return add(a, (intptr_t)value);
+    Py_ssize_t length = PySequence_Size(value);
+    bool done = depth < MOST_DEPTH && add(a, type == &PyList_Type ? IS_LIST : IS_TUPLE) && add(a, length);
+    for (Py_ssize_t i = 0; done && i < length; i++)
+        done = identify(a, type == &PyList_Type ? PyList_GetItem(value, i) : ITEM(value, i), depth + 1, !depth && !i);
+    return done;
+}
+
+static bool identify_call(Arguments *a) {
+    bool done = true;
+    for (Py_ssize_t at = 0, all = a->given + (a->names ? PyTuple_Size(a->names) : 0); done && at < all; at++) {
+        if (at >= a->given) done = add(a, IS_NAMED) && add(a, (intptr_t)ITEM(a->names, at - a->given));
+        done = done && identify(a, a->values[at], 0, true);
+    }
+    if (!done || a->arrays < 2) return done;
+    Size apart = (uintptr_t)a->buffers[1].buf - (uintptr_t)a->buffers[0].buf;
+    return -a->buffers[1].len < apart && apart < a->buffers[0].len ? add(a, 0) && add(a, apart) : true;
+}
+
+/* Return the first of the two places in the list of recent calls where this one may be. */
+static Py_ssize_t place_of(const Arguments *a, PyObject *recent) {
+    uint64_t hash = 0;
+    for (int i = 0; i < a->words; i++) hash = ((hash << 7 | hash >> 57) ^ a->identity[i]) * 0x9E3779B97F4A7C15u;
+    return hash >> 40 & (PyList_Size(recent) - 1);
+}
+
+static PyObject *find(const Arguments *a, PyObject *recent, Py_ssize_t place) {
+    PyObject *found = PyList_GetItem(recent, place);
+    char *identity;
+    Py_ssize_t bytes;
+    if (found == Py_None || PyBytes_AsStringAndSize(ITEM(found, RECENT_IDENTITY), &identity, &bytes)) return NULL;
+    return bytes == a->words * (Size)sizeof(Word) && !memcmp(identity, a->identity, bytes) ? found : NULL;
+}
+
+/* Return function(first, arguments by position, arguments by name), and give up `first`. If that is NULL, return what
+   the function returns for the arguments themselves, without the name of the call. */
+static PyObject *call_python(PyObject *function, PyObject *first, const Arguments *a) {
+    Py_ssize_t skipped = !first;
+    PyObject *given = PyTuple_New(a->given - skipped), *named = PyDict_New(), *result = NULL;
+    for (Py_ssize_t i = skipped; given && i < a->given; i++)
+        PyTuple_SetItem(given, i - skipped, Py_NewRef(a->values[i]));
+    for (Py_ssize_t i = 0; named && a->names && i < PyTuple_Size(a->names); i++)
+        if (PyDict_SetItem(named, ITEM(a->names, i), a->values[a->given + i])) Py_CLEAR(named);
+    if (given && named)
+        result = first ? PyObject_CallFunctionObjArgs(function, first, given, named, NULL)
+                       : PyObject_Call(function, given, named);
+    Py_XDECREF(first);
+    Py_XDECREF(given);
+    Py_XDECREF(named);
+    return result;
+}
+
+/* `ranges` is None, or has the first address and the length of each segment of the arena. */
+static bool is_in_arena(PyObject *ranges, const Arguments *a) {
+    for (Py_ssize_t at = 0; ranges != Py_None && at < PyList_Size(ranges); at++) {
+        PyObject *range = PyList_GetItem(ranges, at);
+        size_t first = PyLong_AsSize_t(ITEM(range, 0)), length = PyLong_AsSize_t(ITEM(range, 1));
+        for (int i = 0; i < a->arrays; i++)
+            if ((uintptr_t)a->buffers[i].buf - first < length) return true;
+    }
+    return false;
+}
+
+static bool may_take(const Shortcut *s, PyObject *cache, const Arguments *a) {
+    return s && !(PyList_Size(ITEM(cache, CACHE_UNDER_WAY)) || PyList_Size(ITEM(cache, CACHE_OBSERVERS)) ||
+                  s->channel->entered || s->channel->row || PyList_Size(s->queue) || PyList_Size(s->errors) ||
+                  is_in_arena(s->arena, a));
+}
+
+INLINE const Py_buffer *buffer_at(const Arguments *a, Word at) {
+    return 0 <= at && at < a->arrays ? &a->buffers[at] : &NO_BUFFER;
+}
+
+INLINE PyObject *array_of(const Py_buffer *buffer) { return buffer->obj ? buffer->obj : Py_None; }
+
+static bool allocate(PyObject *function, Arguments *a) {
+    PyObject *made = PyObject_CallNoArgs(function);
+    bool done = made && PyObject_GetBuffer(made, &a->buffers[a->arrays], PyBUF_ND) == 0;
+    a->arrays += done;
+    Py_XDECREF(made);
+    return done;
+}
+
+static PyObject *result_of(const Shortcut *s, const Arguments *a) {
+    if (s->then != Py_None) return call_python(s->then, NULL, a);
+    const Py_buffer *buffer = buffer_at(a, s->result);
+    if (s->part == Py_None) return Py_NewRef(array_of(buffer));
+    PyObject *flat = buffer->ndim == 1 ? Py_NewRef(buffer->obj) : PyObject_CallMethod(array_of(buffer), "ravel", NULL);
+    PyObject *part = flat ? PyObject_GetItem(flat, s->part) : NULL;
+    Py_XDECREF(flat);
+    return part;
+}
+
+static PyObject *take(const Shortcut *s, Arguments *a) {
+    if (s->allocate != Py_None && !allocate(s->allocate, a)) return NULL;
+    PyObject *site = site_of_caller(s->note);
+    if (!site) return NULL;
+    const Py_buffer *input = buffer_at(a, s->source), *output = buffer_at(a, s->target);
+    const Word *addresses = (const Word *)PyBytes_AsString(s->addresses);
+    Word at = s->note->kind < 0 ? -1 : record(s->note, site);
+    int status = run(s->channel, s->table, s->announcement, ITEM(site, 1), input, output, addresses, s->patience);
+    if (status > DONE) {
+        PyObject *none =
+            PyObject_CallFunctionObjArgs(s->resume, array_of(input), array_of(output), ITEM(site, 1), NULL);
+        status = none ? DONE : -1;
+        Py_XDECREF(none);
+    }
+    PyObject *result = status == DONE ? result_of(s, a) : NULL;
+    if (at >= 0) s->note->cursor->ring[at + ENTRY_WORDS - 1] = time_ns();
+    Py_DECREF(site);
+    return result;
+}
+
+static PyObject *call_again(PyObject *again, const Arguments *a) {
+    PyObject *arrays = PyList_New(a->arrays);
+    for (int i = 0; arrays && i < a->arrays; i++) PyList_SetItem(arrays, i, Py_NewRef(a->buffers[i].obj));
+    return arrays ? call_python(again, arrays, a) : NULL;
+}
+
+static PyObject *call(PyObject *cache, PyObject *const *values, Py_ssize_t given, PyObject *names) {
+    Arguments a; /* too large to be filled with zeros in every call */
+    a.values = values, a.given = given, a.names = names, a.arrays = a.words = 0;
+    a.ndarray = (PyTypeObject *)ITEM(cache, CACHE_NDARRAY);
+    PyObject *recent = ITEM(cache, CACHE_RECENT), *found = NULL, *result = NULL;
+    Py_ssize_t place = identify_call(&a) ? place_of(&a, recent) : -1;
+    if (place >= 0 && ((found = find(&a, recent, place)) || (found = find(&a, recent, place ^ 1)))) {
+        Py_INCREF(found);
+        const Shortcut *shortcut = PyLong_AsVoidPtr(ITEM(found, RECENT_SHORTCUT));
+        result = may_take(shortcut, cache, &a) ? take(shortcut, &a) : call_again(ITEM(found, RECENT_AGAIN), &a);
+        Py_DECREF(found);
+    } else {
+        PyErr_Clear(); /* the call itself says what is wrong with its arguments */
+        PyObject *where = Py_BuildValue("ny#", place, (char *)a.identity, (Py_ssize_t)(a.words * sizeof(Word)));
+        result = where ? call_python(ITEM(cache, CACHE_MISSED), where, &a) : NULL;
+    }
+    while (a.arrays) PyBuffer_Release(&a.buffers[--a.arrays]);
+    return result;
+}
+
+/* Run a plan. Its state has the works under way and the observers at the same places as a cache's. */
+static PyObject *run_plan(PyObject *plan, PyObject *nothing) {
+    (void)nothing;
+    enum { PLAN_SHORTCUT, PLAN_RUN, PLAN_RESULT, PLAN_INPUT = CACHE_OBSERVERS + 1 };
+    const Shortcut *shortcut = PyLong_AsVoidPtr(ITEM(plan, PLAN_SHORTCUT));
+    Arguments a;
+    a.arrays = 0;
+    if (!may_take(shortcut, plan, &a)) return PyObject_CallNoArgs(ITEM(plan, PLAN_RUN));
+    while (a.arrays < 2 && !PyObject_GetBuffer(ITEM(plan, PLAN_INPUT + a.arrays), &a.buffers[a.arrays], PyBUF_ND))
+        a.arrays++;
+    PyObject *none = a.arrays == 2 ? take(shortcut, &a) : NULL;
+    while (a.arrays) PyBuffer_Release(&a.buffers[--a.arrays]);
+    Py_XDECREF(none);
+    return none ? Py_NewRef(ITEM(plan, PLAN_RESULT)) : NULL;
+}
+
+PyObject *bind_function(PyObject *module, PyObject *arguments) {
+    (void)module;
+    static PyMethodDef methods[] = {
+        {"begin", begin, METH_NOARGS, NULL},
+        {"end", end, METH_O, NULL},
+        {"is_settled", settled, METH_NOARGS, NULL},
+        {"run", run_plan, METH_NOARGS, NULL},
+        {"execute", execute_table, METH_VARARGS, NULL},
+        {"call", (PyCFunction)(void (*)(void))call, METH_FASTCALL | METH_KEYWORDS, NULL},
+    };
+    const char *name;
+    PyObject *state;
+    if (!PyArg_ParseTuple(arguments, "sO!", &name, &PyTuple_Type, &state)) return NULL;
+    if (!F_LASTI &&
+        !((DTYPE = PyUnicode_InternFromString("dtype")) && (F_BACK = PyUnicode_InternFromString("f_back")) &&
+          (F_LASTI = PyUnicode_InternFromString("f_lasti"))))
+        return NULL;
+    for (size_t i = 0; i < sizeof methods / sizeof *methods; i++)
+        if (!strcmp(name, methods[i].ml_name)) return PyCFunction_New(&methods[i], state);
+    return PyErr_Format(PyExc_ValueError, "bind: no function %s", name);
+}

@@ -1,0 +1,269 @@
+"""The calls of a communicator of real ranks: each kind is described once, given to an engine or to the MPI library, and
+remembered in the cache. Where the ranks share memory, they compare the library's calls there first."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+import numpy as np
+
+from mpitrain.collectives.catalogue import LIBRARY
+from mpitrain.communicator.calls import Calls
+from mpitrain.communicator.choice import AUTO, BY_LIBRARY
+from mpitrain.communicator.describe import COLLECTIVES, Bound, Description, begun
+from mpitrain.communicator.memory import Region
+from mpitrain.communicator.requests import AnnouncedRequest
+from mpitrain.engines.binding import program_of
+from mpitrain.engines.buffers import address
+from mpitrain.engines.cache import Again, CallCache, Entry, Outcome
+from mpitrain.engines.mpi.progress_thread import WORKS
+from mpitrain.engines.mpi.start import MPI
+from mpitrain.engines.mpi.world import MPIWorld
+from mpitrain.engines.progress import NONE
+from mpitrain.engines.shared.engine import Announcer, SharedCollective, SharedRoutine
+from mpitrain.engines.shared.protocol import TRANSFER
+from mpitrain.engines.watch.recorder import RECORDER, Note, Notes
+from mpitrain.engines.watch.signature import Signature
+from mpitrain.errors import CollectiveMismatch
+from mpitrain.world import AlgorithmLike
+
+BLOCKING_NAMES = {begun(name): name for name in COLLECTIVES}
+"""By the names of the nonblocking methods."""
+
+CONSTANTS = frozenset(id(each) for each in vars(MPI).values() if isinstance(each, MPI.Op | MPI.Datatype))
+"""The identities of MPI's own operations and datatypes. Others may be freed."""
+
+ANNOUNCE = "announce"
+"""In the place of a method's name: only compare the name and the root that follow."""
+
+Arguments = tuple[Any, ...]
+
+
+class Dispatch(Calls):
+    """`call(name, *args, **named)` makes the call of mpi4py's method of that name."""
+
+    world: MPIWorld
+
+    def __init__(self, world: MPIWorld, comm: MPI.Intracomm, algorithms: dict[str, AlgorithmLike]):
+        super().__init__(world, comm, algorithms)
+        self.notes = Notes(world.progress.tally)
+        self.cache = CallCache(self._first_call, world.progress)
+        self.call = self.cache.call
+        self._library_starts = world.progress.mode == NONE  # nobody would move our nonblocking calls on
+        self._library_in_step = True
+
+    def close(self) -> None:
+        self.cache.clear()
+        super().close()
+
+    def by_library(self, description: Description, kept: bool = False, started: bool = False) -> bool:
+        """Return True if mpi4py's own method is to make this call. Alike on all ranks."""
+        if started and not self._library_in_step:
+            return False
+        nobody_moves = started and self._library_starts and description.library
+        return nobody_moves or self._way(description, kept, started) is BY_LIBRARY
+
+    def compare_plan(self, description: Description) -> None:
+        """Compare a persistent call of the library, if the ranks compare its calls. Collective."""
+        if self.world.check is not None and (self.world.shared is not None or self.checked):
+            self.world.check.agree(self._signature(description, "plan of "))
+
+    def announce(self, name: str, root: Any = None) -> None:
+        """Compare the name and the root of a call of the library, without waiting for other ranks."""
+        if self.world.shared is not None:
+            self.call(ANNOUNCE, name, root)
+
+    def _first_call(self, key: Any, arrays: list[np.ndarray], given: Arguments, named: Mapping[str, Any]) -> Any:
+        name, args = cast(str, given[0]), given[1:]
+        if name == ANNOUNCE:
+            return self._remembered(key, self._announcing(*args))(arrays, args, named)
+        started = name in BLOCKING_NAMES
+        description = self.described(name, COLLECTIVES[BLOCKING_NAMES.get(name, name)], args, named)
+        if not (description.repeatable and all(map(_is_constant, (*args, *named.values())))):
+            key = None
+        if self.by_library(description, started=started):
+            entry = self._starting(name, description) if started else self._blocking(name, description)
+            return self._remembered(key, entry)(arrays, given, named)
+        if started:
+            return self.start(description)
+        bound = description.bind()
+        arguments = self._arguments(description, self._way(description), bound, self._told(description))
+        routine = None if self.world.shared is None else self.world.routine(*arguments)
+        if routine is None:
+            return self._run(bound, arguments)
+        if (places := _places(description, routine)) is None:
+            return self._with_copies(name, description, bound, routine, (args, named))
+        (source, target), shifts = places
+        routine = routine.variant(description.element, shifts, self._reported_as(name, description))
+        if key is not None and description.nbytes is not None:
+            outcome = Outcome(_number_of(source, arrays), _number_of(target, arrays))
+            self.cache.remember(key, Entry(outcome.again(routine.run), routine.shortcut(outcome)))
+        routine.run(source, target)
+        return routine.linger()
+
+    def _reported_as(self, name: str, description: Description) -> str | None:
+        """Return the method's name for reports of hangs; None if they should show the algorithm that was asked for."""
+        return None if description.collective in self.choices.algorithms else name
+
+    def _remembered(self, key: Any, entry: Entry) -> Again:
+        self.cache.remember(key, entry)
+        return entry.again
+
+    def _with_copies(
+        self, name: str, description: Description, bound: Bound, routine: SharedCollective,
+        given: tuple[Arguments, Mapping[str, Any]],
+    ) -> None:  # fmt: skip
+        """Make a call whose data must be packed or fetched from a device. If all ranks' must, the library does it."""
+        routine = routine.variant(description.element, (0, 0), self._reported_as(name, description))
+        arrays = bound.buffer, bound.buffer if bound.received is None else bound.received
+        prepare = partial(_do, bound.before)
+        if description.library and self._way(description).algorithm == AUTO and not description.overwritten:
+            noted = self.notes[name].begin()
+            try:
+                if not routine.run_unless_all_decline(*arrays, RECORDER.site_of(noted), prepare):
+                    return self._by_library(name, *given)
+            finally:
+                self.notes[name].end(noted)
+        else:
+            prepare()
+            routine.run(*arrays)
+        _do(bound.after)
+        return routine.linger()
+
+    def _by_library(self, name: str, args: Arguments, named: Mapping[str, Any]) -> Any:
+        method = getattr(self._place.comm, name)
+        if not WORKS.under_way:
+            return method(*args, **named)
+        with WORKS.blocked():
+            return method(*args, **named)
+
+    def _signature(self, description: Description, verb: str = "") -> Signature:
+        combination, counts = description.combination, description.counts
+        arguments = {
+            "nbytes": description.nbytes,
+            "counts": counts if description.nbytes is not None and len(set(counts or ())) > 1 else None,
+            "dtype": None if combination is None else combination.dtype,
+            "op": None if combination is None else getattr(combination.op, "name", combination.op),
+            "algorithm": LIBRARY,
+            "root": description.root,
+        }
+        signature = Signature.of(verb + description.collective, arguments)
+        return replace(signature, exchanged=description.exchanged, rank=self._place.rank, element=description.element)
+
+    def _blocking(self, name: str, description: Description) -> Entry:
+        """Return how the library makes a blocking call, once the ranks have compared it."""
+        world, note, signature = self.world, self.notes[name], self._signature(description)
+        routine = None if world.shared is None else SharedRoutine(world.shared, signature, note, name)
+
+        def again(arrays: object, args: Arguments, named: Mapping[str, Any]) -> None:
+            if routine is None and world.check is not None and world.check.every:
+                world.check.agree(signature)
+            noted = note.begin()
+            try:
+                if routine is not None:
+                    routine.finish(routine.staged_run(None, None, RECORDER.site_of(noted)))
+                self._by_library(name, args[1:], named)
+            finally:
+                note.end(noted)
+            if routine is not None:
+                routine.engine.channel.raise_earlier()
+
+        return Entry(
+            again, None if routine is None else routine.shortcut(Outcome(then=getattr(self._place.comm, name)))
+        )
+
+    def _starting(self, name: str, description: Description) -> Entry:
+        """Return how the library starts a nonblocking call, unless a rank is known to make another."""
+        engine, note, method = self.world.shared, self.notes[name], getattr(self._place.comm, name)
+        signature = self._signature(description, "start_")
+        routine = None if engine is None else _Starter(engine, signature, note, self._out_of_step)
+
+        def library(*args: Any, **named: Any) -> Any:
+            request = method(*args, **named)
+            if engine is None or engine.channel.is_settled():
+                return request
+            return AnnouncedRequest(request, engine.channel, self._out_of_step)
+
+        def again(arrays: object, args: Arguments, named: Mapping[str, Any]) -> Any:
+            note.end(noted := note.begin())
+            if routine is not None:
+                routine.finish(routine.staged_run(None, None, RECORDER.site_of(noted)))
+            return library(*args[1:], **named)
+
+        return Entry(again, None if routine is None else routine.shortcut(Outcome(then=library)))
+
+    def _out_of_step(self) -> None:
+        """Some rank may have started a call of the library that others have not: it would meet their next one."""
+        self._library_in_step = False
+        self.cache.clear()
+
+    def _announcing(self, name: str, root: Any) -> Entry:
+        assert self.world.shared is not None
+        routine = Announcer(
+            self.world.shared, Signature.of(name, {"root": root}), Note.silent(self.world.progress.tally)
+        )
+
+        def again(*_: object) -> None:
+            routine.finish(routine.staged_run(None, None, RECORDER.caller()))
+            routine.engine.channel.raise_earlier()
+
+        return Entry(again, routine.shortcut(Outcome()))
+
+
+class _Starter(Announcer):
+    """Announces a nonblocking call of the library, and calls `refused` if it may not be made."""
+
+    def __init__(self, engine: Any, signature: Signature, note: Note, refused: Any):
+        super().__init__(engine, signature, note)
+        self._refused = refused
+
+    def finish(self, run: Any) -> None:
+        try:
+            super().finish(run)
+        except CollectiveMismatch:
+            self._refused()
+            raise
+
+
+def _do(actions: Any) -> None:
+    for action in actions:
+        action()
+
+
+def _is_constant(value: Any) -> bool:
+    """Return True if what stands for this argument in a key will always mean the same."""
+    if type(value) in (list, tuple):
+        return all(map(_is_constant, value))
+    if isinstance(value, MPI.Op | MPI.Datatype):
+        return id(value) in CONSTANTS
+    return (
+        value is None or value is MPI.IN_PLACE or type(value) in (np.ndarray, int, str) or isinstance(value, np.integer)
+    )
+
+
+def _places(description: Description, routine: SharedCollective) -> tuple[list[Any], tuple[int, int]] | None:
+    """Return the caller's memory for input and output, and the shifts in it; None unless the data can stay there."""
+    shape, combination = routine.shape, description.combination
+    if description.overwritten:  # right if a rank sends all before it receives, and the blocks lie on each other
+        steps = program_of(shape.algorithm, shape.rank, shape.size, description.root)
+        at_once = len(steps) == 1 and all(row.does != TRANSFER for row in routine.table.rows)
+        if not at_once or len(set(description.counts or ())) > 1 or description.nbytes is None:
+            return None
+    memories: list[Any] = [None, None]
+    shifts = [0, 0]
+    for at, region in enumerate(description.regions):
+        if isinstance(region, Region):
+            if (flat := region.flat(None if combination is None else combination.dtype)) is None:
+                return None
+            if flat.size:
+                memories[at] = region.memory.bytes
+                shifts[at] = address(flat) - address(memories[at]) - description.starts[at]
+    return memories, (shifts[0], shifts[1])
+
+
+def _number_of(memory: np.ndarray | None, arrays: list[np.ndarray]) -> int:
+    """Return which of a call's arrays has this memory."""
+    if memory is None:
+        return -1
+    return [(address(array), array.nbytes) for array in arrays].index((address(memory), memory.nbytes))
