@@ -1,64 +1,62 @@
-"""mpitrain.Communicator beside the communicator that it was made of: mpirun -n 2 python benchmarks/communicator.py
+"""What a `Communicator` adds to a World's call, and gains over mpi4py's: mpirun -n 2 python benchmarks/communicator.py
 
-For each call and size the two take turns; a row has their medians in microseconds, and the median of the ratios.
+Under `mpitrain run -n 2 exec` it measures that command's COMM_WORLD instead, also for messages and pickled objects.
+The sides take turns; a row has their medians in microseconds.
 """
 
-import statistics
-import time
 from collections.abc import Callable, Iterator
 
 import numpy as np
 from mpi4py import MPI
 
-from mpitrain import Communicator
+import mpitrain
+from mpitrain.measure.alternating import calls_in_a_row, take_turns
 
-BLOCKING = ("Allreduce", "Bcast", "Reduce", "Allgather", "Alltoall")
 SIZES = (8, 4096, 100_000, 1 << 20, 32 << 20)
-ROUNDS = 5
+ROUNDS = 15
+
+Call = Callable[[], object]
 
 
-def arguments(name: str, nbytes: int, size: int) -> tuple[object, ...]:
-    """Of data of `nbytes` bytes, those of all ranks together where there are blocks."""
-    block = max(nbytes // 8 // size, 1)
-    whole, other, part = np.ones(block * size), np.ones(block * size), np.ones(block)
-    if name == "Bcast":
-        return (whole,)
-    return (part if name == "Allgather" else other, whole)
+def calls_of(comm: MPI.Intracomm, data: np.ndarray, other: np.ndarray) -> dict[str, Call]:
+    peer = (comm.rank + 1) % comm.size
+    return {
+        "Allreduce": lambda: comm.Allreduce(MPI.IN_PLACE, data),
+        "Allreduce out of place": lambda: comm.Allreduce(other, data),
+        "Bcast": lambda: comm.Bcast(data),
+        "Alltoall": lambda: comm.Alltoall(other, data),
+        "Iallreduce": lambda: comm.Iallreduce(MPI.IN_PLACE, data).Wait(),
+        "Sendrecv": lambda: comm.Sendrecv(other, peer, 0, data),
+        "allreduce of an int": lambda: comm.allreduce(1),
+    }
 
 
-def ways(comm: MPI.Intracomm, name: str, given: tuple[object, ...], started: bool) -> Callable[[], object]:
-    method = getattr(comm, f"I{name.lower()}" if started else name)
-    return (lambda: method(*given).Wait()) if started else (lambda: method(*given))
-
-
-def seconds(comm: MPI.Intracomm, call: Callable[[], object], calls: int) -> float:
-    """Of a call, on the slowest rank."""
-    comm.Barrier()
-    began = time.perf_counter()
-    for _ in range(calls):
-        call()
-    return comm.allreduce(time.perf_counter() - began, MPI.MAX) / calls
-
-
-def rows() -> Iterator[tuple[str, int, float, float, float]]:
-    plain = MPI.COMM_WORLD.Dup()
-    ours = Communicator(MPI.COMM_WORLD)
-    for started in (False, True):
-        for name in BLOCKING:
-            for nbytes in SIZES:
-                given = arguments(name, nbytes, plain.size)
-                calls = max(1, min(200, (4 << 20) // nbytes))
-                pair = [ways(comm, name, given, started) for comm in (plain, ours)]
-                times = [[seconds(plain, way, calls) for way in pair] for _ in range(1 + ROUNDS)][1:]
-                medians = [statistics.median(each) * 1e6 for each in zip(*times, strict=True)]
-                ratio = statistics.median(b / a for a, b in times)
-                yield f"I{name.lower()}" if started else name, nbytes, *medians, ratio  # type: ignore[misc]
+def rows(world: mpitrain.World) -> Iterator[tuple[str, int, np.ndarray]]:
+    plain = MPI.Intracomm(MPI.COMM_WORLD).Dup()
+    ours = (
+        MPI.COMM_WORLD if isinstance(MPI.COMM_WORLD, mpitrain.Communicator) else mpitrain.Communicator(MPI.COMM_WORLD)
+    )
+    for nbytes in SIZES:
+        data, other = np.zeros((2, max(nbytes // 8 // world.size, 1) * world.size))
+        of_world = {
+            "Allreduce": lambda data=data: world.allreduce(data),
+            "Bcast": lambda data=data: world.bcast(data),
+            "Alltoall": lambda data=data, other=other: world.alltoall(other, data),
+        }
+        theirs = calls_of(plain, data, other)
+        for name, call in calls_of(ours, data, other).items():
+            ways = [theirs[name], call, *([of_world[name]] if name in of_world else [])]
+            yield name, data.nbytes, 1e6 * np.median(take_turns(world, ways, ROUNDS, calls_in_a_row(nbytes)), axis=0)
 
 
 def main() -> None:
-    for name, nbytes, theirs, ours, ratio in rows():
-        if MPI.COMM_WORLD.rank == 0:
-            print(f"{name:12} {nbytes:>10,} B  {theirs:10.1f} us  {ours:10.1f} us  {ratio:5.2f}", flush=True)
+    with mpitrain.init() as world:
+        if world.rank == 0:
+            print(f"{'call':24}{'bytes':>12}{'mpi4py':>11}{'ours':>11}{'ratio':>7}{'ours - World':>14}")
+        for name, nbytes, (theirs, ours, *of_world) in rows(world):
+            added = f"{ours - of_world[0]:+14.2f}" if of_world else ""
+            if world.rank == 0:
+                print(f"{name:24}{nbytes:12,}{theirs:11.2f}{ours:11.2f}{theirs / ours:7.2f}{added}", flush=True)
 
 
 if __name__ == "__main__":

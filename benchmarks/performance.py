@@ -1,6 +1,6 @@
-"""Measure what docs/performance.md and its records tell, and write it there: `make bench`.
+"""Measure what docs/performance.md tells, and write it there: `make bench`.
 
-    python benchmarks/performance.py [--jobs 3] [--only allreduce small ...]
+    python benchmarks/performance.py [--jobs 3] [--only allreduce plain ...]
 
 Every command runs in several jobs, all commands once before any runs again, so that a busy minute does not spoil all
 jobs of one. The page is written once all is measured; what a section is made of stands in it as a command.
@@ -23,9 +23,9 @@ import performance_tables as tables
 from mpitrain.launch.launcher import plan, survey
 
 HERE = Path(__file__).resolve().parent
-PAGES = [HERE.parent / "docs" / name for name in ("performance.md", "records/collectives.md")]
+PAGE = HERE.parent / "docs" / "performance.md"
 RANKS = (2, 4, 8)
-COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "bcast", "reduce")
+COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "bcast", "reduce", "alltoall")
 FEW = "--rounds 9"  # there are several jobs
 
 
@@ -64,24 +64,20 @@ def on_two(
 def sections() -> dict[str, Section]:
     """All that can be measured here, by name."""
     bench = "-m mpitrain bench"
-    found = {name: by_ranks(f"{bench} {name} {FEW}", tables.collective) for name in COLLECTIVES}
-    every = {(name, ranks): command for name in COLLECTIVES for ranks, command in found[name].commands.items()}
-    found["overview"] = Section(f"mpirun -n N python {bench} COLLECTIVE {FEW}", every, tables.overview)
-    small = f"{bench} {{}} --nbytes 8,256,2K --call {{}}"
-    found["small"] = Section(
-        str(Command(2, small.format("COLLECTIVE", "plan|adhoc"))),
-        {(name, call): Command(2, small.format(name, call)) for name in COLLECTIVES for call in ("plan", "adhoc")},
-        tables.small,
-    )
-    foreign = f"--memory foreign --nbytes 64K,256K,1M,4M,16M,64M {FEW}"
-    columns = {name: Command(2, f"{bench} {name} {foreign}") for name in COLLECTIVES}
-    columns["allreduce, adhoc"] = Command(2, f"{bench} allreduce {foreign} --call adhoc")
-    found["foreign"] = Section(str(Command(2, f"{bench} COLLECTIVE {foreign}")), columns, tables.ratios)
-    messages = f"--engine mpi --algorithm all --memory foreign --nbytes 1K,64K,1M,4M,16M {FEW}"
+    found = {"allreduce": by_ranks(f"{bench} allreduce {FEW}", tables.collective)}
+    for title, names, table in (
+        ("plain", (*COLLECTIVES, "barrier"), tables.plain),
+        ("plans", COLLECTIVES, tables.plans),
+    ):
+        every = {(name, ranks): Command(ranks, f"{bench} {name} {FEW}") for name in names for ranks in RANKS}
+        found[title] = Section(f"mpirun -n N python {bench} COLLECTIVE {FEW}", every, table)
+    messages = f"--engine mpi --algorithm all --memory foreign --nbytes 1K,64K,1M,16M {FEW}"
     found["messages"] = by_ranks(f"{bench} allreduce {messages}", tables.algorithms)
     types = ("float16", "bfloat16", "float32")
-    found["dtypes"] = on_two(f"{bench} allreduce {FEW} --dtype {{}}", types, tables.dtypes)
-    found["tuning"] = by_ranks("benchmarks/tuning_check.py", tables.tuning, (2, 4))
+    found["dtypes"] = on_two(
+        f"{bench} allreduce --call adhoc --memory foreign --nbytes 1M --dtype {{}}", types, tables.dtypes
+    )
+    found["tuning"] = by_ranks("benchmarks/tuning_check.py", tables.tuning, (2,))
     found["step"] = on_two(f"{bench} step --model {{}}", ("mlp", "cnn"), tables.steps)
     numpy = Command(1, "benchmarks/versus_numpy.py")
     found["versus_numpy"] = Section(str(numpy), {"all": numpy}, tables.versus_numpy)
@@ -97,12 +93,7 @@ def sections() -> dict[str, Section]:
 
 def rewrite(written: Mapping[str, str]) -> None:
     """Each section, by name, between its markers. `ValueError` for one that has no place."""
-    pages = {path: path.read_text() for path in PAGES}
-    for name, content in written.items():
-        path = next((path for path, page in pages.items() if f"<!-- make bench: {name} -->" in page), PAGES[0])
-        pages[path] = tables.rewritten(pages[path], {name: content})
-    for path, page in pages.items():
-        path.write_text(page)
+    PAGE.write_text(tables.rewritten(PAGE.read_text(), dict(written)))
 
 
 def run(command: Command, file: Path) -> Result:
@@ -136,7 +127,7 @@ def measure(commands: Sequence[Command], jobs: int) -> Results:
 def main(
     *, jobs: int = 3, only: Annotated[tuple[str, ...], cyclopts.Parameter(consume_multiple=True, negative="")] = ()
 ) -> None:
-    """Measure, and rewrite docs/performance.md and its records.
+    """Measure, and rewrite docs/performance.md.
 
     Parameters
     ----------

@@ -4,7 +4,7 @@ A result is what a command writes with --json. Several jobs of one command becom
 """
 
 import statistics
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 Record = dict[str, Any]
@@ -48,66 +48,49 @@ def machine(facts: dict[str, Any], date: str, jobs: int) -> str:
     )
 
 
-def overview(jobs: Mapping[tuple[str, int], Sequence[Result]]) -> str:
-    """By collective and number of ranks: how many times as fast we are, the mean over sizes that count."""
+def plain(jobs: Mapping[tuple[str, int], Sequence[Result]]) -> str:
+    """By collective and number of ranks: the mean and the smallest ratio of plain calls, over all sizes."""
+    return _overview(jobs, lambda records: [record["ratio"] for record in _of_call("adhoc", records)])
+
+
+def plans(jobs: Mapping[tuple[str, int], Sequence[Result]]) -> str:
+    """The same of plans, over the sizes that count."""
+    return _overview(jobs, lambda records: _counted(_of_call("plan", records)))
+
+
+def _overview(jobs: Mapping[tuple[str, int], Sequence[Result]], ratios: Callable[[list[Record]], list[float]]) -> str:
     rows: dict[str, list[str]] = {}
     for (name, _), found in jobs.items():
-        rows.setdefault(name, [name]).append(f"{statistics.geometric_mean(_counted(medians(found))):.2f}")
+        own = ratios(medians(found))
+        rows.setdefault(name, [name]).append(f"{statistics.geometric_mean(own):.2f}; {min(own):.2f}")
     return markdown(
         ["collective", *(f"{ranks} ranks" for ranks in dict.fromkeys(ranks for _, ranks in jobs))], rows.values(), 1
     )
 
 
+def _of_call(call: str, records: Iterable[Record]) -> list[Record]:
+    return [record for record in records if record["call"] == call]
+
+
 def collective(by_ranks: Mapping[int, Sequence[Result]]) -> str:
-    """A line a size; for each number of ranks our time, bus bandwidth and ratio. Then the means, and what ran."""
-    titles, known = ["bytes"], {ranks: medians(jobs) for ranks, jobs in by_ranks.items()}
-    for ranks in known:
-        titles += [f"{ranks} ranks: us", "GB/s", "ratio"]
-    rows = []
-    for alike in zip(*known.values(), strict=True):
-        rows.append([_bytes(alike[0])])
-        for record in alike:
-            rows[-1] += [f"{record['median_us']:,.1f}", f"{record['busbw']:.2f}", f"{record['ratio']:.2f}"]
-    remarks = [f"- {ranks} ranks: {_mean(records)}; {_taken(records)}." for ranks, records in known.items()]
-    return "\n".join([markdown(titles, rows), "", *remarks])
-
-
-def small(by_call: Mapping[tuple[str, str], Sequence[Result]]) -> str:
-    """What ours adds to the library's call: by plan, and by a call without one."""
+    """A line a size; for each number of ranks the time and the ratio of the plain call."""
+    titles = ["bytes", *(title for ranks in by_ranks for title in (f"{ranks} ranks: us", "ratio"))]
     rows = [
-        [name, _bytes(plan), f"{plan['library_median_us']:.2f}", _added(plan), _added(adhoc)]
-        for name in dict.fromkeys(name for name, _ in by_call)
-        for plan, adhoc in zip(*(medians(by_call[name, call]) for call in ("plan", "adhoc")), strict=True)
+        [_bytes(alike[0]), *(cell for one in alike for cell in (f"{one['median_us']:,.1f}", f"{one['ratio']:.2f}"))]
+        for alike in zip(*(_of_call("adhoc", medians(jobs)) for jobs in by_ranks.values()), strict=True)
     ]
-    return markdown(("collective", "bytes", "library, us", "a plan adds, us", "a call adds, us"), rows, words=1)
-
-
-def ratios(by_title: Mapping[str, Sequence[Result]]) -> str:
-    """A line a size, a ratio in each column; the last lines are the mean and the smallest from 64 KiB on."""
-    columns = [medians(jobs) for jobs in by_title.values()]
-    rows = [[_bytes(alike[0]), *(f"{one['ratio']:.2f}" for one in alike)] for alike in zip(*columns, strict=True)]
-    counted = [_counted(records) for records in columns]
-    rows.append(["geometric mean", *(f"{statistics.geometric_mean(column):.2f}" for column in counted)])
-    rows.append(["smallest", *(f"{min(column):.2f}" for column in counted)])
-    return markdown(("bytes", *by_title), rows)
+    return markdown(titles, rows)
 
 
 def algorithms(by_ranks: Mapping[int, Sequence[Result]]) -> str:
-    """A table for each number of ranks: a line a size, the microseconds of each algorithm, and of the library."""
-    found = []
-    for ranks, jobs in by_ranks.items():
-        by_size: dict[int, list[Record]] = {}
-        for record in medians(jobs):
-            if record["algorithm"] != "library":
-                by_size.setdefault(record["nbytes"], []).append(record)
-        rows = [
-            [_bytes(alike[0]), *(f"{one['median_us']:,.1f}" for one in alike)]
-            + [f"{_median(alike, 'library_median_us'):,.1f}", f"{max(one['ratio'] for one in alike):.2f}"]
-            for alike in by_size.values()
-        ]
-        names = dict.fromkeys(record["algorithm"] for alike in by_size.values() for record in alike)
-        found.append(f"{ranks} ranks, microseconds:\n\n{markdown(('bytes', *names, 'library', 'best ratio'), rows)}")
-    return "\n\n".join(found)
+    """A line a size; for each number of ranks the best of our algorithms, and its ratio."""
+    rows: dict[int, list[str]] = {}
+    for jobs in by_ranks.values():
+        ours = [record for record in medians(jobs) if record["algorithm"] != "library"]
+        for nbytes in dict.fromkeys(record["nbytes"] for record in ours):
+            best = max((record for record in ours if record["nbytes"] == nbytes), key=lambda record: record["ratio"])
+            rows.setdefault(nbytes, [_bytes(best)]).append(f"{best['algorithm']} {best['ratio']:.2f}")
+    return markdown(["bytes", *(f"{ranks} ranks" for ranks in by_ranks)], rows.values())
 
 
 def dtypes(by_dtype: Mapping[str, Sequence[Result]]) -> str:
@@ -118,21 +101,17 @@ def dtypes(by_dtype: Mapping[str, Sequence[Result]]) -> str:
 
 
 def tuning(by_ranks: Mapping[int, Sequence[Result]]) -> str:
-    """A line a collective; for each number of ranks, by how much the choice was worse than the best: in the mean over
+    """A line for each number of ranks: by how much the choice was worse than the best, in the mean over collectives and
     sizes, at most, and at how many sizes by more than 15 %. Each size counts with the median of its jobs."""
-    titles = ["collective"]
-    rows: dict[str, list[str]] = {}
+    rows = []
     for ranks, jobs in by_ranks.items():
-        titles += [f"{ranks} ranks: sizes", "mean", "largest", "above 1.15"]
         ratios: dict[tuple[str, int], list[float]] = {}
         for record in (record for job in jobs for record in job["records"]):
             ratios.setdefault((record["collective"], record["nbytes"]), []).append(record["ratio"])
-        medians = {key: statistics.median(found) for key, found in ratios.items()}
-        for name in [*dict.fromkeys(name for name, _ in medians), "all"]:
-            found = [ratio for (of, _), ratio in medians.items() if name in (of, "all")]
-            mean, above = statistics.geometric_mean(found), sum(ratio > 1.15 for ratio in found)
-            rows.setdefault(name, [name]).extend([str(len(found)), f"{mean:.3f}", f"{max(found):.2f}", str(above)])
-    return markdown(titles, rows.values(), words=1)
+        found = [statistics.median(each) for each in ratios.values()]
+        mean, above = statistics.geometric_mean(found), sum(ratio > 1.15 for ratio in found)
+        rows.append([str(ranks), str(len(found)), f"{mean:.3f}", f"{max(found):.2f}", str(above)])
+    return markdown(("ranks", "sizes", "mean", "largest", "above 1.15"), rows)
 
 
 def steps(by_model: Mapping[str, Sequence[Result]]) -> str:
@@ -176,36 +155,12 @@ def _counted(records: Iterable[Record]) -> list[float]:
     return [record["ratio"] for record in records if record["nbytes"] >= COUNTED_FROM]
 
 
-def _mean(records: Sequence[Record]) -> str:
-    counted = _counted(records)
-    return (
-        f"geometric mean of the ratios from 64 KiB on {statistics.geometric_mean(counted):.2f}, smallest "
-        f"{min(counted):.2f}"
-    )
-
-
-def _taken(records: Sequence[Record]) -> str:
-    """Which way ran from which size on."""
-    changes: list[str] = []
-    before = None
-    for record in records:
-        way = "the library's" if record["algorithm"] == "library" else f"{record['engine']} {record['algorithm']}"
-        if way != before:
-            changes.append(f"{way} from {_bytes(record)} bytes on")
-        before = way
-    return f"taken: {', '.join(changes)}"
-
-
 def _median(results: Iterable[Result], key: str) -> float:
     return statistics.median(result[key] for result in results)
 
 
 def _milliseconds(results: Iterable[Result], key: str) -> str:
     return f"{1e3 * _median(results, key):.2f}"
-
-
-def _added(record: Record) -> str:
-    return f"{record['median_us'] - record['library_median_us']:+.2f}"
 
 
 def _bytes(record: Record) -> str:

@@ -15,7 +15,7 @@ import mpitrain
 from mpitrain.data import Form
 from mpitrain.engines.agreement import texts
 from mpitrain.engines.perfetto import as_text, events_of
-from mpitrain.engines.watch.tally import Count, Tally
+from mpitrain.engines.watch.tally import Tally
 from mpitrain.training.checkpoint import Origin, Writer
 from mpitrain.world import Activity, Event, Operation
 
@@ -38,17 +38,13 @@ def saving(world: mpitrain.World, folder: Path, nbytes: int) -> tuple[float, flo
 
 
 def noting() -> float:
-    """Seconds that it takes to note a call in a loop, beyond counting it."""
-    tally, allreduce = Tally(), Operation("allreduce", "ring", "mpi", "sum", "float32", 1000, 4000)
-    counting = Count(tally)
+    """Seconds that it takes to record a call in a loop."""
+    tally = Tally()
     tally.open((0, 999), 0)
-    note = tally.note(allreduce)
-    taken = [
-        min(timeit.repeat("each.end(each.begin())", globals={"each": each}, number=CALLS, repeat=9)) / CALLS
-        for each in (note, counting)
-    ]
+    note = tally.note(Operation("allreduce", "ring", "mpi", "sum", "float32", 1000, 4000))
+    taken = min(timeit.repeat("note.end(note.begin())", globals={"note": note}, number=CALLS, repeat=9)) / CALLS
     tally.close()
-    return taken[0] - taken[1]
+    return taken
 
 
 def observed(world: mpitrain.World) -> tuple[float, float]:

@@ -3,7 +3,7 @@
 import os
 import statistics
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
@@ -59,9 +59,10 @@ class Options:
     dtype
         float16, bfloat16, float32, float64, int8, int16, int32 or int64.
     memory
-        Where our data lie: window (from world.empty), or foreign (an ordinary NumPy array).
+        Where our data lie: window (from world.empty), or foreign (an ordinary NumPy array). Default: see --call.
     call
-        plan: bound to its memory once, run many times; adhoc: world.allreduce(buffer).
+        plan: bound to its memory once, run many times; adhoc: world.allreduce(buffer). If both this and --memory are
+        omitted, adhoc on foreign memory comes first, then plan on window; if one is, it is plan or window.
     rounds
         Samples to take of each algorithm.
     seed
@@ -78,12 +79,12 @@ class Options:
         The .json file of `mpitrain calibrate`: also print the predicted times, and how large their errors are.
     """
 
-    nbytes: Sizes = ("1K", "64K", "256K", "1M", "4M", "16M", "64M")
+    nbytes: Sizes = ("8", "64", "256", "1K", "4K", "16K", "64K", "256K", "1M", "4M", "16M", "64M")
     algorithm: str = "auto"
     engine: Literal["auto", "mpi", "shared"] = "auto"
     dtype: str = "float32"
-    memory: Literal["window", "foreign"] = "window"
-    call: Literal["plan", "adhoc"] = "plan"
+    memory: Literal["window", "foreign"] | None = None
+    call: Literal["plan", "adhoc"] | None = None
     rounds: Whole = 20
     seed: Whole = 0
     json: Path | None = None
@@ -95,6 +96,18 @@ class Options:
     @property
     def sizes(self) -> list[int]:
         return sizes_of(self.nbytes)
+
+    @property
+    def several(self) -> bool:
+        """Whether more than one algorithm is measured."""
+        return "all" in listed(self.algorithm) or "," in self.algorithm
+
+    def tables(self) -> list["Options"]:
+        """Return the options of each table. Pictures, predictions and comparisons of algorithms are of one."""
+        own = replace(self, memory=self.memory or "window", call=self.call or "plan")
+        if self.memory or self.call or self.several or self.plot or self.predict:
+            return [own]
+        return [replace(self, memory="foreign", call="adhoc"), own]
 
     def check(self, collective: str) -> None:
         """`UsageError` or `ScheduleError` for the first value that is wrong."""
@@ -109,7 +122,7 @@ class Options:
             if value < least:
                 raise UsageError(f"--{name} {value}: expected {least} or more")
         for name, wanted in CALIBRATED.items() if self.predict is not None else ():
-            if (found := getattr(self, name)) != wanted:
+            if (found := getattr(self, name)) not in (None, wanted):
                 raise UsageError(f"--predict {self.predict}: expected --{name} {wanted}, found {found}")
         if self.plot is not None and BENCHED[collective].bus is None:
             raise UsageError(f"--plot {self.plot}: expected a collective with data; {collective} has none")
@@ -167,7 +180,7 @@ COLUMNS = {
 Record = dict[str, Any]
 
 
-def header(collective: str, dtype: str, memory: str, call: str, rounds: int, facts: dict[str, Any]) -> str:
+def header(collective: str, dtype: str, memory: Any, call: Any, rounds: int, facts: dict[str, Any]) -> str:
     where = {"window": "memory from world.empty", "foreign": "ordinary arrays"}[memory]
     how = {"plan": "plan.run()", "adhoc": f"world.{collective}(buffer)"}[call]
     ranks = f"{facts['ranks']} rank{'s' if facts['ranks'] > 1 else ''}"
@@ -180,7 +193,9 @@ def header(collective: str, dtype: str, memory: str, call: str, rounds: int, fac
 
 
 def line(record: Record) -> str:
-    return " ".join(f"{_shown(record[key], style):{width}}" for key, width, style in COLUMNS.values()).rstrip()
+    """Return a row of the table. A name that is too long for it is shown without its parameters."""
+    shown = record | {"algorithm": record["algorithm"].partition("(")[0]} if len(record["algorithm"]) > 21 else record
+    return " ".join(f"{_shown(shown[key], style):{width}}" for key, width, style in COLUMNS.values()).rstrip()
 
 
 def side_by_side(records: Sequence[Record]) -> str:
@@ -204,19 +219,19 @@ def _shown(value: object, style: str) -> str:
     return "-" if value is None else format(value, style)
 
 
-def summary(records: Sequence[Record]) -> str:
-    """How the ratios are from 64 KiB on: their geometric mean and the smallest."""
+def summary(records: Sequence[Record], every_size: bool = False) -> str:
+    """Return the geometric mean of the ratios and the smallest, from 64 KiB on or of every size."""
     reasons = dict.fromkeys(record["why_no_ratio"] for record in records if record["ratio"] is None)
     if reasons:
         return f"nothing to compare with: {'; '.join(reasons)}"
-    counted = [record for record in records if record["nbytes"] >= COUNTED_FROM]
+    counted = [record for record in records if every_size or record["nbytes"] >= COUNTED_FROM]
     if not counted:
         return "library / ours: no size of 64 KiB or more"
     smallest = min(counted, key=lambda record: record["ratio"])
     mean = statistics.geometric_mean(record["ratio"] for record in counted)
     return (
-        f"library / ours over {len(counted)} size{'s' * (len(counted) > 1)} from 64 KiB on: geometric mean {mean:.2f}, "
-        f"smallest {smallest['ratio']:.2f} (at {smallest['nbytes']:,} bytes)"
+        f"library / ours over {len(counted)} size{'s' * (len(counted) > 1)}{'' if every_size else ' from 64 KiB on'}: "
+        f"geometric mean {mean:.2f}, smallest {smallest['ratio']:.2f} (at {smallest['nbytes']:,} bytes)"
     )
 
 
@@ -227,6 +242,8 @@ def bench_collective(
     collective: str = "allreduce", *, options: Annotated[Options, Parameter(name="*")] = DEFAULTS
 ) -> None:
     """Measure a collective on all ranks, in turns with the MPI library's own.
+
+    First comes the plain call on an ordinary array, with its checks and records; then a plan on memory of world.empty.
 
     A sample is a number of calls in a row after a barrier: as many as move 16 MiB, at most 100. Its time is that of the
     slowest rank. Bandwidths, in GB/s, are the algorithm and bus bandwidth of nccl-tests. The other side is mpi4py's own
@@ -246,16 +263,9 @@ def bench_collective(
         facts = environment(world)
         if options.explain:
             print(f"{explained(world, {collective: options.sizes})}\n", flush=True)
-        print(header(collective, options.dtype, options.memory, options.call, options.rounds, facts), flush=True)
-        records = []
-        for record in measure(world, collective, options):
-            print(line(record), flush=True)
-            records.append(record)
-        several = "all" in listed(options.algorithm) or "," in options.algorithm
-        if several:
-            print(f"\n{side_by_side(records)}", flush=True)
-        if not several or records[0]["why_no_ratio"]:
-            print(summary(records), flush=True)
+        records: list[Record] = []
+        for table in options.tables():
+            records += print_table(world, collective, table, facts, "\n" if records else "")
         if calibrations:
             bench_predict.predict(world, calibrations, records)
             print(f"\n{bench_predict.table(calibrations, records)}", flush=True)
@@ -268,6 +278,20 @@ def bench_collective(
             link = ping_pong(world, options.sizes)
             if world.rank == 0:
                 draw_times(options.plot, collective, records, link, facts)
+
+
+def print_table(world: World, collective: str, options: Options, facts: dict[str, Any], before: str) -> list[Record]:
+    """Measure, print each row as it comes, and return the records. Collective."""
+    print(before + header(collective, options.dtype, options.memory, options.call, options.rounds, facts), flush=True)
+    records = []
+    for record in measure(world, collective, options):
+        print(line(record), flush=True)
+        records.append(record)
+    if options.several:
+        print(f"\n{side_by_side(records)}", flush=True)
+    if not options.several or records[0]["why_no_ratio"]:
+        print(summary(records, every_size=options.call == "adhoc"), flush=True)
+    return records
 
 
 def measure(world: World, collective: str, options: Options) -> Iterator[dict[str, Any]]:

@@ -187,7 +187,8 @@ def our_contender(world: World, collective: str, memory: Memory, algorithm: str,
         return way
     kind, both = BENCHED[collective], (memory.given, memory.received)
     arguments = both[: (kind.gives is not Share.NOTHING) + (kind.gets is not Share.NOTHING)]
-    run, heard = partial(getattr(world, collective), *arguments, algorithm=algorithm), list[Event]()
+    asked = {} if algorithm == "auto" else {"algorithm": algorithm}
+    run, heard = partial(getattr(world, collective), *arguments, **asked), list[Event]()
     clear(memory)
     stop = world.observe(heard.append)  # without a plan `auto` may choose otherwise
     run()

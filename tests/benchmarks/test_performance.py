@@ -35,7 +35,7 @@ def test_a_page_without_its_markers_is_refused(page):
 
 def test_the_pages_have_a_place_for_every_section():
     names = {*performance.sections(), "machine", "step", "versus_ddp", "versus_torch", "versus_threads"}
-    page = "".join(path.read_text() for path in performance.PAGES)
+    page = performance.PAGE.read_text()
     tables.rewritten(page, dict.fromkeys(names, ""))
     assert page.count("<!-- make bench: ") == len(names)
 
@@ -44,7 +44,7 @@ def record(nbytes, us, library, way="shared direct", **more):
     engine, algorithm = way.split()
     return {
         "nbytes": nbytes, "engine": engine, "algorithm": algorithm, "median_us": us, "library_median_us": library,
-        "busbw": nbytes / us / 1000, "ratio": library and library / us,
+        "busbw": nbytes / us / 1000, "ratio": library and library / us, "call": "adhoc",
     } | more  # fmt: skip
 
 
@@ -55,28 +55,26 @@ def test_a_number_is_the_median_of_its_jobs():
     assert (second["median_us"], second["library_median_us"], second["ratio"]) == (8.0, None, None)
 
 
+TWO = [
+    record(1024, 2.0, 1.0),
+    record(65536, 1000.0, 8000.0),
+    record(8, 1, 9, call="plan"),
+    record(65536, 1, 5, call="plan"),
+]
+
+
 def test_a_collective():
-    two = [record(1024, 2.0, 1.0, "mpi library"), record(65536, 4.0, 8.0), record(1 << 20, 1000.0, 8000.0)]
-    four = [record(1024, 3.0, 6.0), record(65536, 8.0, 4.0), record(1 << 20, 4000.0, 8000.0)]
-    assert tables.collective({2: [{"records": two}], 4: [{"records": four}]}) == (
-        "| bytes | 2 ranks: us | GB/s | ratio | 4 ranks: us | GB/s | ratio |\n"
-        "| ---: | ---: | ---: | ---: | ---: | ---: | ---: |\n"
-        "| 1,024 | 2.0 | 0.51 | 0.50 | 3.0 | 0.34 | 2.00 |\n"
-        "| 65,536 | 4.0 | 16.38 | 2.00 | 8.0 | 8.19 | 0.50 |\n"
-        "| 1,048,576 | 1,000.0 | 1.05 | 8.00 | 4,000.0 | 0.26 | 2.00 |\n"
-        "\n"
-        "- 2 ranks: geometric mean of the ratios from 64 KiB on 4.00, smallest 2.00; "
-        "taken: the library's from 1,024 bytes on, shared direct from 65,536 bytes on.\n"
-        "- 4 ranks: geometric mean of the ratios from 64 KiB on 1.00, smallest 0.50; "
-        "taken: shared direct from 1,024 bytes on."
+    assert tables.collective({2: [{"records": TWO}]}) == (
+        "| bytes | 2 ranks: us | ratio |\n| ---: | ---: | ---: |\n| 1,024 | 2.0 | 0.50 |\n| 65,536 | 1,000.0 | 8.00 |"
     )
 
 
-def test_the_overview():
-    jobs = [{"records": [record(1 << 16, 4.0, 8.0), record(1 << 20, 1000.0, 8000.0)]}]
-    assert tables.overview({("reduce", 2): jobs, ("reduce", 4): jobs}) == (
-        "| collective | 2 ranks | 4 ranks |\n| --- | ---: | ---: |\n| reduce | 4.00 | 4.00 |"
+def test_plain_calls_count_at_every_size_and_plans_from_64_kib():
+    jobs = {("reduce", ranks): [{"records": TWO}] for ranks in (2, 4)}
+    assert tables.plain(jobs) == (
+        "| collective | 2 ranks | 4 ranks |\n| --- | ---: | ---: |\n| reduce | 2.00; 0.50 | 2.00; 0.50 |"
     )
+    assert tables.plans(jobs).endswith("| reduce | 5.00; 5.00 | 5.00; 5.00 |")
 
 
 def test_a_choice_beside_the_best():
@@ -87,19 +85,12 @@ def test_a_choice_beside_the_best():
         ]}  # fmt: skip
 
     jobs = [job(1.0, 1.5, 1.0), job(1.0, 1.2, 4.0), job(1.0, 1.44, 1.0)]
-    assert tables.tuning({2: jobs}) == (
-        "| collective | 2 ranks: sizes | mean | largest | above 1.15 |\n| --- | ---: | ---: | ---: | ---: |\n"
-        "| reduce | 2 | 1.200 | 1.44 | 1 |\n| scan | 1 | 1.000 | 1.00 | 0 |\n| all | 3 | 1.129 | 1.44 | 1 |"
-    )
+    assert tables.tuning({2: jobs}).endswith("\n| 2 | 3 | 1.129 | 1.44 | 1 |")
 
 
 def test_the_other_tables():
-    small = tables.small({
-        ("reduce", call): [{"records": [record(8, *us)]}] for call, us in (("plan", (1.5, 1.0)), ("adhoc", (2.0, 2.25)))
-    })  # fmt: skip
-    assert small.endswith("\n| reduce | 8 | 1.00 | +0.50 | -0.25 |")
     found = [record(8, 2.0, 4.0, "mpi ring"), record(8, 5.0, 5.0, "mpi direct"), record(8, 9.0, 9.0, "mpi library")]
-    assert tables.algorithms({2: [{"records": found}]}).endswith("\n| 8 | 2.0 | 5.0 | 4.5 | 2.00 |")
+    assert tables.algorithms({2: [{"records": found}]}).endswith("\n| 8 | ring 2.00 |")
     jobs = [{"step_seconds": s, "step_seconds_alone": 0.004, "ratio": s / 0.004} for s in (0.005, 0.009, 0.006)]
     assert tables.steps({"mlp": jobs}).endswith("\n| mlp | 1.50 |")
 

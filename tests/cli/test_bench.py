@@ -128,11 +128,14 @@ def test_a_real_run_prints_once_and_writes_every_number(mpitrain, tmp_path, coll
         sizes = [(0, 0, 100)]
     if collective == "gather":  # in blocks of equal length
         sizes = [(1008, 252, 100), (65544, 16386, 100)]
-    assert [(r["nbytes"], r["count"], r["calls"]) for r in records] == sizes
+    assert [(r["nbytes"], r["count"], r["calls"]) for r in records] == 2 * sizes
+    ways = [("foreign", "adhoc")] * len(sizes) + [("window", "plan")] * len(sizes)
+    assert [(r["memory"], r["call"]) for r in records] == ways
+    assert f"library / ours over {len(sizes)} size{'s' * (len(sizes) > 1)}: geometric mean " in out
     for r in records:
         assert (r["collective"], r["ranks"], r["dtype"], r["rounds"]) == (collective, 3, "float32", 2)
-        assert (r["memory"], r["call"], r["why_no_ratio"]) == ("window", "plan", None)
-        assert r["why"].startswith("built-in table: ")
+        assert (r["engine"], r["why_no_ratio"]) == ("shared", None)
+        assert r["why"].startswith("built-in table: " if r["call"] == "plan" else "a call without a plan")
         assert r["min_us"] <= r["median_us"] <= r["max_us"]
         assert r["library_min_us"] <= r["library_median_us"] <= r["library_max_us"]
         assert r["ratio"] == r["library_median_us"] / r["median_us"]
@@ -153,9 +156,12 @@ def test_every_algorithm_on_every_engine(mpitrain, tmp_path):
     assert "\nthe library's own call " in out
 
 
-def test_calls_without_a_plan_are_named_by_what_they_took(mpitrain, tmp_path):
-    _, out, _ = mpitrain("bench", "allreduce", *QUICK, "--call", "adhoc", "--json", "x.json", ranks=2)
-    assert measured(tmp_path, out)[1][-1]["algorithm"] == "library", "a plan of 64 KiB takes shared memory"
+@pytest.mark.parametrize(
+    ("flag", "way"), [("--call=adhoc", ("window", "adhoc")), ("--memory=foreign", ("foreign", "plan"))]
+)
+def test_one_of_call_and_memory_gives_one_table(mpitrain, tmp_path, flag, way):
+    _, out, _ = mpitrain("bench", "allreduce", *QUICK, flag, "--json", "x.json", ranks=2)
+    assert [(r["memory"], r["call"]) for r in measured(tmp_path, out)[1]] == [way] * 2
 
 
 def test_calls_without_a_plan_in_ordinary_memory(mpitrain, tmp_path):
@@ -175,7 +181,7 @@ def test_what_cannot_be_compared_is_said(mpitrain, tmp_path):
     assert (code, err) == (0, "")
     environment, records = measured(tmp_path, out)
     assert environment["mpi_library"] is None
-    assert [r["ratio"] for r in records] == [None, None]
+    assert [r["ratio"] for r in records] == [None] * 4
     assert out.splitlines()[-1] == (
         "nothing to compare with: one rank alone sends nothing; start more, with mpitrain run -n 2"
     )
