@@ -122,6 +122,7 @@ static int reserve(Channel *c, const Call *call) {
             status = until_posted(c, call, rank, (c->segment - BUFFERS + 1) * call->table->posts);
     } else if (*used >= c->met && *used < c->call) {
         status = until_all_retired(c, *used);
+        if (status == WAITING) status = meet(c, call); /* a rank that has left this call, too, may retire nothing */
     }
     if (status == GO_ON) *used = c->call;
     return status;

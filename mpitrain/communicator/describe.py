@@ -66,9 +66,9 @@ class Description:
 
     @property
     def element(self) -> str | None:
-        """The type of numbers that are moved as bytes; None for bytes and derived types, which match any."""
+        """The type of numbers that are moved as bytes; None for no data, bytes and derived types: they match any."""
         region = self.regions[1] or self.regions[0]
-        dtype = None if region is None or self.combination is not None else region.form.dtype
+        dtype = None if region is None or not region.nbytes or self.combination is not None else region.form.dtype
         return dtype.name if dtype is not None and dtype.kind in "iufc" and dtype.itemsize > 1 else None
 
     @property

@@ -72,7 +72,7 @@ class Dispatch(Calls):
     def announce(self, name: str, root: Any = None) -> None:
         """Compare the name and the root of a call of the library, without waiting for other ranks."""
         if self.world.shared is not None:
-            self.call(ANNOUNCE, name, root)
+            self.call(ANNOUNCE, name, root if root is None or type(root) is int else str(root))
 
     def _first_call(self, key: Any, arrays: list[np.ndarray], given: Arguments, named: Mapping[str, Any]) -> Any:
         name, args = cast(str, given[0]), given[1:]
@@ -80,7 +80,7 @@ class Dispatch(Calls):
             return self._remembered(key, self._announcing(*args))(arrays, args, named)
         started = name in BLOCKING_NAMES
         description = self.described(name, COLLECTIVES[BLOCKING_NAMES.get(name, name)], args, named)
-        if not (description.repeatable and all(map(_is_constant, (*args, *named.values())))):
+        if not _key_tells_all(description, arrays, (*args, *named.values())):
             key = None
         if self.by_library(description, started=started):
             entry = self._starting(name, description) if started else self._blocking(name, description)
@@ -101,6 +101,12 @@ class Dispatch(Calls):
             self.cache.remember(key, Entry(outcome.again(routine.run), routine.shortcut(outcome)))
         routine.run(source, target)
         return routine.linger()
+
+    def _told(self, description: Description) -> list[int] | None:
+        world = self.world
+        if description.exchanged and description.received_counts is None and world.shared and world.check:
+            world.check.agree(self._signature(description))  # before the root's counts go through the library
+        return super()._told(description)
 
     def _reported_as(self, name: str, description: Description) -> str | None:
         """Return the method's name for reports of hangs; None if they should show the algorithm that was asked for."""
@@ -229,6 +235,16 @@ class _Starter(Announcer):
 def _do(actions: Any) -> None:
     for action in actions:
         action()
+
+
+def _key_tells_all(description: Description, arrays: list[np.ndarray], arguments: Arguments) -> bool:
+    """Return True if every call with the same key is this call, on the `arrays` in the same places."""
+    if not description.repeatable or isinstance(description.root, np.ndarray):  # a key has only its size
+        return False
+    known = {(address(array), array.nbytes) for array in arrays}
+    memories = (region.memory.bytes for region in description.regions if region is not None and region.nbytes)
+    in_arrays = all(memory is not None and (address(memory), memory.nbytes) in known for memory in memories)
+    return in_arrays and all(map(_is_constant, arguments))
 
 
 def _is_constant(value: Any) -> bool:

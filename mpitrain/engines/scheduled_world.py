@@ -317,10 +317,12 @@ _priced = lru_cache(maxsize=4096)(priced)  # calls without a plan ask each time
 def _called(call: Call, operation: Operation, own_counts: bool, started: bool) -> Signature:
     """What must be alike on all ranks."""
     called = Signature.of_operation(operation)
+    if call.dtype.names is not None or not call.dtype.isnative:  # which the type's name does not tell
+        called = replace(called, arguments={**called.arguments, "dtype": str(call.dtype)})
     if started:  # as in MPI, it does not meet a call that waits
         called = replace(called, call=f"start_{called.call}")
     if own_counts:
         called = replace(called, arguments={k: v for k, v in called.arguments.items() if k != "count"})
     elif call.given_counts is not None and call.exchanged is None:
-        called = replace(called, arguments={**called.arguments, "counts": str(list(call.given_counts))})
+        called = replace(called, arguments={**called.arguments, "counts": str([*map(int, call.given_counts)])})
     return replace(called, exchanged=call.exchanged, rank=call.rank)

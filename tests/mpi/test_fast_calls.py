@@ -157,6 +157,39 @@ def test_counts_that_change_in_place(world, comm, kind):
         assert data.tolist() == [owner] * 3
 
 
+def test_roots_and_buffers_that_are_numbers_of_numpy(comm):
+    for turn in range(3 * SIZE):
+        comm.Bcast(data := np.full(2, RANK), root=np.array(turn % SIZE))
+        comm.Allreduce(np.int64(turn), total := np.zeros(1, np.int64))
+        assert (data[0], total[0]) == (turn % SIZE, turn * SIZE)
+
+
+def test_calls_that_are_only_spelled_differently(world, comm):
+    counts = [2] * SIZE if RANK else list(np.full(SIZE, 2))
+    assert world.allgather(np.full(2 * SIZE, RANK), counts)[-1] == LAST
+    whole = np.zeros(LAST, np.int32)
+    comm.Gatherv(np.array([]) if ODD else np.array([7], np.int32), [whole, [1] * LAST + [0]])
+    assert RANK or (whole == 7).all()
+
+
+def test_elements_that_are_larger_than_the_staging_buffer(world):
+    data = np.zeros(1, [("weights", "f4", (512, 512))])
+    data["weights"] = RANK + 1
+    assert (world.bcast(data)["weights"] == 1).all()
+
+
+@compiled
+def test_an_alltoall_in_place_in_memory_that_all_ranks_reach(executor, monkeypatch):
+    monkeypatch.setattr(arena, "may_transfer", lambda process: False)
+    comm = mpitrain.Communicator(MPI.COMM_WORLD)
+    data = comm.empty(SIZE * 40_000, "float64")
+    for _ in range(3):
+        data[:] = np.repeat(10 * RANK + np.arange(SIZE), 40_000)
+        comm.Alltoall(MPI.IN_PLACE, data)
+        assert_same(data, np.repeat(10.0 * np.arange(SIZE) + RANK, 40_000))
+    comm.free()
+
+
 def test_other_buffers_take_the_same_path(world):
     for _ in range(3):
         assert world.allreduce(data := array.array("d", [1.0, 2.0])).tolist() == data.tolist() == [SIZE, 2 * SIZE]
@@ -187,6 +220,8 @@ def calls_of_world(world):
     return {
         "count": lambda odd, n: world.allreduce(np.ones(n + odd)),
         "dtype": lambda odd, n: world.bcast(np.ones(n, "i8" if odd else "f8")),
+        "byte order": lambda odd, n: world.allreduce(np.ones(n, ">f8" if odd else "<f8")),
+        "fields": lambda odd, n: world.allgather(np.zeros(n, "f4,i4" if odd else "i4,f4")),
         "op": lambda odd, n: world.reduce(np.ones(n), "max" if odd else "sum"),
         "root": lambda odd, n: world.bcast(np.ones(n), LAST * odd),
         "order": lambda odd, n: world.barrier() if odd else world.allgather(np.ones(n)),
@@ -207,7 +242,7 @@ def calls_of_comm(comm):
 
 
 NAMED = {"order": "another call|different calls", "library": "in count", "started": "in count"}
-NAMED["way to wait"] = NAMED["order"]
+NAMED |= {"way to wait": NAMED["order"], "byte order": "in dtype", "fields": "in dtype"}
 
 
 def check_disagreement(call, count, name, barrier):

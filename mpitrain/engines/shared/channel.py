@@ -233,7 +233,10 @@ class Channel:
             pushes = row.left.rank == self.rank
             near, (peer, memory, at) = (row.left, row.target) if pushes else (row.target, row.left)
             at += self.interpreter.details(peer, state.call).arrays[memory is Memory.OUTPUT] + skipped
-            transfer(self._addresses[state.size + peer], at, view(near), pushes)
+            try:
+                transfer(self._addresses[state.size + peer], at, view(near), pushes)
+            except OSError as error:
+                raise CollectiveFailed(f"rank {peer} has died, or its array cannot be reached: {error}") from None
             return
         target, also, left, right = map(view, (row.target, row.also, row.left, row.right))
         if right is not None and address(right) == address(target):

@@ -257,8 +257,8 @@ class SharedCollective(SharedRoutine):
         return run.table is not MEETING
 
     def offer(self, source: Array, target: Array) -> Offer:
-        """Return the positions of the arrays, if other ranks can reach them."""
-        if self.shape.algorithm.kind.in_place and source is not target:
+        """Return the positions of the arrays, if other ranks can work in them."""
+        if self.shape.algorithm.kind.in_place != (source is target):  # not as the schedule has them
             return NO_OFFER
         first = 1 if source is None else arena.position_of(source)
         second = first if target is source else 1 if target is None else arena.position_of(target)

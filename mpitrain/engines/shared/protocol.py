@@ -314,6 +314,8 @@ class Interpreter:
             status = next(filter(None, (self._until_posted(rank, flag) for rank in range(state.size))), None)
         elif state.met <= state.used[buffer] < state.call:  # who has entered a call is done with all earlier ones
             status = self._until_all_retired(state.used[buffer])
+            if status == WAITING:  # a rank that has left this call, too, may retire nothing
+                status = self._meet()
         if status is None:
             state.used[buffer] = state.call
         return status

@@ -173,7 +173,7 @@ class _Builder:
         self.longest = itemsize * max(exchanged or shape.lengths.lengths)
         self._streams = shape.op is None and itemsize * sum(shape.lengths.lengths) >= STREAMED_FROM
         tile = 32 * TILE if transfers else TILE  # nothing of a transfer stays in the cache
-        unit = LINE if LINE % itemsize == 0 else itemsize
+        unit = LINE if shape.op is None or LINE % itemsize == 0 else itemsize
         self._step, self._in_slot = (buffer_bytes // cells if cells else tile) // unit * unit or unit, 0
         self._stride = rounded(min(self._step, self.longest), LINE if self.longest > LINE else 16)
         if cells and cells * rounded(self.longest, 16) <= SLOT_DATA:

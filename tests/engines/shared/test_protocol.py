@@ -114,6 +114,15 @@ def test_ranks_that_differ_touch_nothing_and_go_on(executor, seed):
     assert all(part.is_right for part in later)
 
 
+def test_a_sender_that_waits_for_its_buffer_still_notices_that_another_has_differed(executor):
+    """Rank 2 makes its three calls before the others come, and then no other."""
+    ends = channels(3, depth=4)
+    large, small, last, odd = (parts("reduce", "linear", 3, count, "staged") for count in (600, 2, 600, 2))
+    play(ends[2:], [[large[2]], [small[2]], [odd[2]]])
+    play(ends[:2], [large, small, last])
+    assert all(isinstance(part.run.error, CollectiveMismatch) for part in last[:2])
+
+
 @pytest.mark.parametrize("seed", range(12))
 def test_of_ranks_that_do_not_wait_those_that_go_on_agree_and_all_hear_of_it(executor, seed):
     ends, signatures = channels(3, depth=4), (A, B, A)
