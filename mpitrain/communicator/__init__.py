@@ -9,6 +9,7 @@ calls, requests                how an engine makes it: at once, in the backgroun
 methods, dispatch              from mpi4py's methods through the cache of calls, to an engine or the library
 """
 
+import os
 import sys
 from typing import Any
 
@@ -24,6 +25,9 @@ from mpitrain.engines.watch.endings import end_job_on_failure
 from mpitrain.engines.watch.recorder import Notes
 from mpitrain.old_names import add_old_names
 from mpitrain.world import AlgorithmLike
+
+ULFM = "OMPI_MCA_mpi_ft_enable"
+"""What `mpirun --with-ft ulfm` sets."""
 
 CACHED = (*COLLECTIVES, *map(begun, COLLECTIVES))
 """The methods that go straight to the cache of calls."""
@@ -69,6 +73,8 @@ class Communicator(MPI.Intracomm):
         if self != MPI.COMM_NULL:
             check_launcher()
             comm = MPI.Intracomm(self)
+            if engine == "auto" and os.environ.get(ULFM, "0") not in ("0", "false"):
+                engine = "mpi"  # only the library notices a rank that has died, and tells the survivors
             self.calls = Dispatch(MPIWorld(comm, engine=engine), comm, algorithms)
             self.notes = self.calls.notes
             self.calls.cache.serve(self, Communicator, CACHED)
@@ -127,6 +133,11 @@ class Communicator(MPI.Intracomm):
         if comm == MPI.COMM_NULL:
             return comm
         return type(self).__new__(type(self), comm)._begin(*self._settings)
+
+    def Revoke(self) -> None:
+        super().Revoke()
+        if self.calls is not None:
+            self.calls.note_revocation()
 
     def Free(self) -> None:
         super().Free()

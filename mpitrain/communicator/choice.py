@@ -73,7 +73,7 @@ BY_LIBRARY = Selection(LIBRARY)
 def _has_persistent_collectives() -> bool:
     """Return whether the library has those of MPI 4; Open MPI 4.1 lacks them."""
     try:
-        MPI.COMM_SELF.Barrier_init().Free()
+        MPI.Intracomm(MPI.COMM_SELF).Barrier_init().Free()
     except NotImplementedError:
         return False
     return True

@@ -2,6 +2,7 @@
 remembered in the cache. Where the ranks share memory, they compare the library's calls there first."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, cast
@@ -25,7 +26,7 @@ from mpitrain.engines.shared.engine import Announcer, SharedCollective, SharedRo
 from mpitrain.engines.shared.protocol import TRANSFER
 from mpitrain.engines.watch.recorder import RECORDER, Note, Notes
 from mpitrain.engines.watch.signature import Signature
-from mpitrain.errors import CollectiveMismatch
+from mpitrain.errors import CollectiveFailed, CollectiveMismatch
 from mpitrain.world import AlgorithmLike
 
 BLOCKING_NAMES = {begun(name): name for name in COLLECTIVES}
@@ -36,6 +37,9 @@ CONSTANTS = frozenset(id(each) for each in vars(MPI).values() if isinstance(each
 
 ANNOUNCE = "announce"
 """In the place of a method's name: only compare the name and the root that follow."""
+
+_LEFT: list[MPIWorld] = []
+"""The worlds of revoked communicators, whose memory other ranks may still read."""
 
 Arguments = tuple[Any, ...]
 
@@ -51,11 +55,34 @@ class Dispatch(Calls):
         self.cache = CallCache(self._first_call, world.progress)
         self.call = self.cache.call
         self._library_starts = world.progress.mode == NONE  # nobody would move our nonblocking calls on
-        self._library_in_step = True
+        self._library_in_step, self._revoked = True, False
+        if world.shared is not None:
+            world.shared.in_long_waits = self._raise_if_revoked
+
+    def note_revocation(self) -> bool:
+        """Return True if a rank has revoked the communicator. Then the library gets all calls, to refuse them."""
+        with suppress(NotImplementedError):  # a library without ULFM
+            if not self._revoked and self._place.comm.Is_revoked():
+                self._revoked = True
+                self.cache.clear()
+        return self._revoked
+
+    def _raise_if_revoked(self) -> None:
+        if self.note_revocation():
+            raise MPI.Exception(MPI.ERR_REVOKED)
 
     def close(self) -> None:
         self.cache.clear()
-        super().close()
+        if self.world.shared is not None:
+            self.world.shared.in_long_waits = None  # the communicator may be freed already
+        with suppress(CollectiveFailed):  # another rank has left, for it knew of a revocation
+            if not self._revoked:
+                return super().close()
+        if self.world.shared is not None:
+            self.world.shared.channel.leave(failed=True)
+        if not self.world.leave():
+            _LEFT.append(self.world)
+        return None
 
     def by_library(self, description: Description, kept: bool = False, started: bool = False) -> bool:
         """Return True if mpi4py's own method is to make this call. Alike on all ranks."""
@@ -71,13 +98,15 @@ class Dispatch(Calls):
 
     def announce(self, name: str, root: Any = None) -> None:
         """Compare the name and the root of a call of the library, without waiting for other ranks."""
-        if self.world.shared is not None:
+        if self.world.shared is not None and not self._revoked:
             self.call(ANNOUNCE, name, root if root is None or type(root) is int else str(root))
 
     def _first_call(self, key: Any, arrays: list[np.ndarray], given: Arguments, named: Mapping[str, Any]) -> Any:
         name, args = cast(str, given[0]), given[1:]
         if name == ANNOUNCE:
             return self._remembered(key, self._announcing(*args))(arrays, args, named)
+        if self._revoked:
+            return self._by_library(name, args, named)
         started = name in BLOCKING_NAMES
         description = self.described(name, COLLECTIVES[BLOCKING_NAMES.get(name, name)], args, named)
         if not _key_tells_all(description, arrays, (*args, *named.values())):

@@ -289,6 +289,21 @@ def test_nonblocking_calls_of_the_library_that_disagree_never_meet(executor):
     comm.calls.close()
 
 
+@compiled
+@pytest.mark.skipif("Open MPI v5" not in MPI.Get_library_version(), reason="takes ULFM")
+def test_a_revoked_communicator_refuses_calls_and_can_be_freed(executor):
+    comm = mpitrain.Communicator(MPI.COMM_WORLD.Dup())
+    for _ in range(3):
+        comm.Barrier()
+    if ODD:
+        comm.Revoke()
+    for _ in range(2 * ODD):  # without --with-ft the library tells no other rank
+        with pytest.raises(MPI.Exception) as error:
+            comm.Barrier()
+        assert error.value.Get_error_class() == MPI.ERR_REVOKED
+    comm.Free()
+
+
 def test_counts_of_a_gatherv_that_do_not_fit(comm):
     with pytest.raises(CollectiveMismatch, match=f"received_counts=16 from rank {LAST}, which gives 8"):
         comm.Gatherv(np.ones(2 - ODD), [np.ones(2 * SIZE), [2] * SIZE])

@@ -1,7 +1,10 @@
 """Which of mpi4py's tests run."""
 
+import sys
 import unittest
 from collections.abc import Collection
+
+sys.modules["cupy"] = None  # their tests would use it if it is installed, also without a GPU
 
 
 def tests_in(module: str, but: Collection[str]) -> list[unittest.TestCase]:

@@ -41,6 +41,9 @@ from mpitrain.errors import CollectiveFailed
 SPINS = 300
 """How often a rank with a core of its own looks at a flag before it starts to yield that core: some 10 us."""
 
+LEFT, FAILED = 1, 2
+"""How a rank has left a channel."""
+
 
 def announcement_of(called: Signature, size: int) -> bytes:
     """Return what a rank writes when it enters this call: the words that are compared, and the call in words."""
@@ -255,19 +258,22 @@ class Channel:
         if also is not None:
             also[...] = target
 
-    def leave(self) -> bool:
-        """Tell the others that this rank touches their regions no more; return whether all have said so to us."""
+    def leave(self, failed: bool = False) -> bool:
+        """Tell the others that this rank touches their regions no more; return whether all have said so to us.
+
+        If it has `failed`, so do their later calls.
+        """
         own = self._left[self.rank]
         if not own[self.rank]:  # only once: after that, their memory may serve something else
             self.interpreter.fence()
             for marks in self._left:
-                marks[self.rank] = 1
+                marks[self.rank] = FAILED if failed else LEFT
         return bool(own.all())
 
     def _deserters(self) -> list[int]:
-        """Return the ranks that have left the channel without entering the current call."""
+        """Return the ranks that have failed and left without entering the current call."""
         call, marks = self.state.call, self._left[self.rank].tobytes()
-        if 1 not in marks:
+        if FAILED not in marks:
             return []
         self.interpreter.fence()
-        return [rank for rank, left in enumerate(marks) if left and self.interpreter.header(rank, call)[CALL] < call]
+        return [r for r, mark in enumerate(marks) if mark == FAILED and self.interpreter.header(r, call)[CALL] < call]

@@ -94,6 +94,7 @@ class SharedEngine:
         self.limits = Limits(self.buffer_bytes, all(allgather(all(map(arena.may_transfer, processes)))), crowded)
         self._channels: list[Channel] = []  # all that some rank may still use
         self._freed: list[Channel] = []
+        self.in_long_waits: Callable[[], None] | None = None  # may raise why the other ranks will never come
         self.arrays_at = lru_cache(256)(partial(_arrays_at, self.arena))
         self.channel = self.new_channel(DEPTH, self.buffer_bytes)
 
@@ -111,9 +112,9 @@ class SharedEngine:
         self._channels.append(Channel(self.rank, regions, layout, *self._settings))
         return self._channels[-1]
 
-    def free(self, channel: Channel) -> None:
+    def free(self, channel: Channel, failed: bool = False) -> None:
         """Leave a channel. Its memory is given back once all ranks have left."""
-        channel.leave()
+        channel.leave(failed)
         if channel not in self._freed:
             self._freed.append(channel)
 
@@ -144,6 +145,8 @@ class SharedEngine:
         if works.under_way:
             works.move_on()
         works.polled()
+        if self.in_long_waits is not None:
+            self.in_long_waits()
 
     def look(self, channel: Channel, run: Run) -> bool:
         """Move a run on, and wait only briefly, for ranks that are in the same call. Return True if it is done."""
@@ -406,7 +409,7 @@ class SharedPlan(ReplayedPlan):
         if self._kept and not self.channel.errors:
             self.channel.errors.append(ValueError())  # which keeps a shortcut that somebody still holds from running
             vars(self).pop("run", None)
-            self.engine_of_node.free(self.channel)
+            self.engine_of_node.free(self.channel, self.failed)
 
     def free(self) -> None:
         self.check_idle("it is freed")

@@ -31,6 +31,9 @@ MPI4PY = str(PACKAGE / "programs" / "mpi" / "place.py")
 ALONE = tuple(str(PACKAGE / "engines" / name) for name in ("virtual/run.py", "thread_work.py"))
 """Files in which a thread waits for no other rank: what runs virtual ranks, and functions in the background."""
 
+SPAWN = str(PACKAGE / "torch" / "spawn.py")
+"""What runs a whole program for PyTorch: it is no call of a World."""
+
 ANYBODY = -1
 """The peer of a receive that takes anybody's message."""
 
@@ -75,6 +78,8 @@ def waiting_at(stack: Sequence[FrameType]) -> Waiting | None:
     """The call of a World that a stack is in, None if in none. Its innermost frame comes first."""
     inside: list[FrameType] = []
     for frame in stack:
+        if frame.f_code.co_filename == SPAWN:
+            break
         if frame.f_code.co_filename.startswith(INSIDE) and frame.f_code.co_name != "<module>":  # which is imported
             inside.append(frame)
         elif inside and frame.f_code.co_filename != contextlib.__file__:
