@@ -81,3 +81,13 @@ def test_memory_without_the_token_is_not_mapped(change):
     arena.Arena([arena.this_process()])
     with pytest.raises(OSError, match=r"is not the rank that has this number|No such file"):
         arena.Arena([arena.this_process()._replace(**change)])
+
+
+def test_arrays_that_are_only_read_may_be_read_only(one_engine):
+    world, frozen = one_engine, np.frombuffer(bytes(range(one_engine.size)), np.uint8)
+    sending = world.start_send(frozen, (world.rank + 1) % world.size)
+    assert world.recv(np.empty_like(frozen)).tolist() == frozen.tolist()
+    sending.wait()
+    for algorithm in ("auto", "linear", "library"):
+        for _ in range(3):
+            assert world.alltoall(frozen, algorithm=algorithm).tolist() == [world.rank] * world.size

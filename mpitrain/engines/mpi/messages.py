@@ -249,7 +249,7 @@ def _type_of(nbytes: int, each: int) -> MPI.Datatype:
 def as_bytes(array: Array) -> Any:
     """Return the same memory, on the host or on a device, as mpi4py takes it without a look at its type."""
     if type(array) is np.ndarray or namespace(array) is np:
-        memory = MPI.buffer.frombuffer(array)
+        memory = MPI.buffer.frombuffer(array, readonly=not array.flags.writeable)
     else:
         memory = MPI.buffer.fromaddress(address(array), array.nbytes)
     return [memory, MPI.BYTE] if array.nbytes <= MOST_BYTES else [memory, *counted(array.nbytes)]
