@@ -61,6 +61,7 @@ SHORTER = {
     "gallery": "-n 3",
     "submit": "--dry-run",
     "bench step": "--steps 1",
+    "bench memory": "",
     "bench": "--rounds 2",
     "calibrate": "--nbytes 1K,64K --rounds 3",
     "tune": "--nbytes 1K --rounds 2",
@@ -78,7 +79,7 @@ WORDS = {
 LEFT_OUT = (
     r"cuda|--size small|--torch|--hosts|calibration\.\w+|autopsy|survive|images\.npy|new/|submissions|teach check|"
     r"bench COLLECTIVE|run -n \w+ examples|examples/ring|job\.py|program\.py|my_tree|trace\.json|calls$|runs/2|"
-    r"openmpi FILE|sbatch|[^-]--\w+$"
+    r"openmpi FILE|sbatch|exec benchmarks/|[^-]--\w+$"
 )
 """Commands that need a GPU, or files that only other tests have; and parts of commands."""
 
