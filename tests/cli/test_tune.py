@@ -61,7 +61,7 @@ def test_a_table_is_made_and_used_where_it_was_made_only(mpitrain, tmp_path, tun
     )
     code, out, err = mpitrain("explain", "allreduce", "--nbytes", "9000", ranks=3, MPITRAIN_TUNING="t.json")
     assert (code, err) == (0, "")
-    assert ": built-in table: up to 16 KiB, " in out
+    assert ": built-in table: above " in out
 
 
 def test_collectives_with_two_buffers_and_with_none(mpitrain, tmp_path):
