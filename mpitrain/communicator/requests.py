@@ -166,7 +166,7 @@ LOOKS = 20
 """How often such a request is tested between two comparisons."""
 
 ORPHANS: list[AnnouncedRequest] = []
-"""Those that never end: the library still knows their buffers."""
+"""Requests that will never end, kept because the library may still write to their buffers."""
 
 
 class CollectivePrequest(_Moving, MPI.Prequest):

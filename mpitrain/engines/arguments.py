@@ -16,7 +16,7 @@ from mpitrain.engines.reductions import Op
 from mpitrain.world import Operation, World
 
 PARAMETERS = ("buffer", "algorithm", "op", "root", "counts", "received", "received_counts")
-"""Those of `World._run` after the name of the collective; the last ones may be omitted."""
+"""The parameters of `World._run` that follow the collective's name. A call may omit the last ones."""
 
 
 class _Listener(World):

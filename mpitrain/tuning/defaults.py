@@ -89,7 +89,7 @@ MORE_RANKS_THAN_CORES: Table = A_CORE_EACH | {
 }
 
 UNCOMPARED_BYTES = 64 * KIB
-"""Up to it the MPI library's own calls between nodes are compared in checked mode only: it would double their time."""
+"""Up to it the MPI library's own calls between nodes are compared in checked mode only: that takes a second call."""
 
 IN_RANK_ORDER = {"allreduce": "recursive_doubling", "reduce_scatter": "direct", "reduce": "direct"}
 """For operations that do not commute."""

@@ -49,8 +49,8 @@ DEPTH, PLAN_DEPTH = 32, 4
 """By how many calls a rank that only sends may be ahead of the others."""
 
 BUFFER_BYTES, CROWDED_BUFFER_BYTES, CELL_BYTES = 128 << 10, 512 << 10, 16 << 10
-"""Of a staging buffer: it stays in a core's cache. It is larger where every wait costs a switch between processes, and
-has at least a cell for each rank."""
+"""Bytes of a staging buffer, so that it stays in a core's cache; its bytes where ranks outnumber cores, and every wait
+costs a switch between processes; and the least that it has for each rank."""
 
 IN_PLACE_FROM, PLANS_IN_PLACE_FROM = 512 << 10, 8 << 10
 """Bytes from which it pays to work in each other's arrays. A call without a plan must first find them."""

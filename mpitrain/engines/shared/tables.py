@@ -64,7 +64,7 @@ TYPES = (
     "", "int8", "uint8", "int16", "uint16", "int32", "uint32", "int64", "uint64", "float16", "bfloat16", "float32",
     "float64",
 )  # fmt: skip
-"""Those that the compiled executor knows, by their numbers in executor.h."""
+"""The types of numbers that the compiled executor combines, in the order of their numbers in executor.h."""
 
 OP_NUMBERS = {"sum": 1, "mean": 1, "prod": 2, "min": 3, "max": 4}
 
@@ -88,7 +88,11 @@ class Shape(NamedTuple):
 
 
 class Limits(NamedTuple):
-    """Of the ranks of a node: the bytes of a staging buffer, whether they may `transfer`, and if they are `crowded`."""
+    """What a node allows a table to use.
+
+    `buffer_bytes`: of one staging buffer. `transfer`: the operating system copies between the ranks' processes.
+    `crowded`: ranks outnumber cores.
+    """
 
     buffer_bytes: int
     transfer: bool = False

@@ -67,7 +67,7 @@ class Errors(NamedTuple):
 @dataclass(frozen=True, eq=False)
 class CostModel:
     """`counted`: seconds of each thing; `moved`: seconds a byte at each knot. `eager`: bytes from which messages are
-    long; `tile`: bytes of a call of NumPy in shared memory. `errors`: on the `samples` it was fitted to."""
+    long; `tile`: bytes of one row's turn in shared memory. `errors`: on the `samples` it was fitted to."""
 
     engine: str
     eager: int

@@ -61,7 +61,7 @@ def in_order(programs: Sequence[Sequence[Part]]) -> list[Placed]:
 
 
 def group_parts(schedule: Schedule, nbytes: float, tile: int) -> list[list[Part]]:
-    """Return each rank's parts in shared memory, one for each lowered group. One call of NumPy takes `tile` bytes."""
+    """Return each rank's parts in shared memory, one for each lowered group. A row does `tile` bytes at a time."""
     lowered, in_place = lower(schedule), schedule.algorithm.kind.in_place
     chunk = nbytes / schedule.chunks
 
