@@ -139,13 +139,13 @@ $(BIN)/python:
 	$(PYTHON) -m venv $(VENV)
 
 $(VENV)/installed: $(PACKAGE) | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --editable '.[$(WHEEL)plot]'
+	$(BIN)/python -m pip install --quiet --editable '.[$(WHEEL)plot,tables,images]'
 	$(SETTINGS_OF_$(MPI))
 	@touch $@
 
 # The tools of the tests, and one extra. Few of their modules are used: Python compiles those itself.
 $(VENV)/installed-%: $(PACKAGE) $(CONSTRAINTS) | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --no-compile $(CONSTRAINTS:%=--constraint %) --editable '.[$(WHEEL)plot,test,$*]'
+	$(BIN)/python -m pip install --quiet --no-compile $(CONSTRAINTS:%=--constraint %) --editable '.[$(WHEEL)plot,data,test,$*]'
 	$(SETTINGS_OF_$(MPI))
 	@touch $@ $(VENV)/installed-test $(VENV)/installed
 

@@ -21,7 +21,7 @@ import mpitrain
 from mpitrain.cli.bench_step import lasting
 from mpitrain.training import trainer as training
 from mpitrain.training.build import build
-from mpitrain.training.config import Engine, Whole
+from mpitrain.training.option_types import Engine, Whole
 
 LAYER = {"forward": "forward", "backward": "backward"}
 UNCOUNTED_STEPS = 10

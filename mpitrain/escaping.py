@@ -16,6 +16,8 @@ from typing import Any, TextIO
 CONTROLS = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028\u2029\u202a-\u202e\u2066-\u2069\ud800-\udfff]")
 """What steers a terminal or turns the direction of writing, and bytes of file names that are not UTF-8."""
 
+NUMBER = re.compile(r"[+-]?\d+(\.\d+)?(e[+-]?\d+)?", re.ASCII)
+
 
 def for_terminal(text: str) -> str:
     r"""Return `text` with its control characters written as in \x1b; newlines and tabs stay."""
@@ -50,7 +52,8 @@ def csv_text(rows: Iterable[Sequence[Any]]) -> str:
     def cell(value: Any) -> Any:
         if not isinstance(value, str):
             return value
-        return "'" * value.lstrip().startswith(("=", "+", "-", "@")) + for_terminal(value)
+        formula = value.lstrip().startswith(("=", "+", "-", "@")) and not NUMBER.fullmatch(value)
+        return "'" * formula + for_terminal(value)
 
     file = io.StringIO()
     csv.writer(file).writerows([cell(value) for value in row] for row in rows)

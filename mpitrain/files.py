@@ -1,5 +1,6 @@
 """Files: those that others wrote, with one line for whatever is wrong with them; and our own, whole or not there."""
 
+import codecs
 import gzip
 import io
 import json
@@ -16,8 +17,11 @@ from mpitrain.errors import UsageError
 GZIP_MAGIC = b"\x1f\x8b"
 BROKEN_GZIP = gzip.BadGzipFile, zlib.error
 
-ROOM, TIMES = 1 << 28, 100
-"""Bytes of memory that any file may fill; and how many times its own size a larger one may."""
+ROOM, ROOM_ON_DISK, TIMES = 1 << 28, 1 << 32, 100
+"""Bytes of memory, and of the cache, that any file may fill; and how many times its own size a larger one may."""
+
+MAX_MIB = "MPITRAIN_MAX_MIB"
+"""The environment variable that raises these limits."""
 
 FAULTS: tuple[type[Exception], ...] = (
     ValueError,  # of JSON, TOML, UTF-8 and NumPy's headers; and of int(), for more than 4,300 digits
@@ -50,10 +54,25 @@ def parsing(wrong: str, expected: str, *kinds: type[Exception]) -> Iterator[None
         raise UsageError(f"{wrong} ({reason[:200]}), {expected}") from None
 
 
+def decoded(content: bytes) -> str:
+    """Return the text of a file in UTF-8, or in what its byte order mark says. Raise `ValueError` if it is neither."""
+    return content.decode(marked_encoding(content) or "utf-8")
+
+
+def marked_encoding(head: bytes) -> str | None:
+    """Return the encoding that the byte order mark at the start of a file names; None if there is none."""
+    marks = {
+        "utf-32": (codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE),
+        "utf-16": (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE),
+        "utf-8-sig": (codecs.BOM_UTF8,),
+    }
+    return next((name for name, starts in marks.items() if head.startswith(starts)), None)
+
+
 def toml(text: str | bytes, wrong: str, expected: str) -> dict[str, Any]:
     """The table that a text is; see `parsing`. Every value in it can be shown in a message."""
     with parsing(wrong, expected):
-        table = tomllib.loads(text if isinstance(text, str) else text.decode())
+        table = tomllib.loads(text if isinstance(text, str) else decoded(text))
         repr(table)  # int() refuses numbers of more than 4,300 digits, but not hexadecimal ones: this does
     return table
 
@@ -70,16 +89,27 @@ def check_folder(folder: Path, content: str) -> None:
         raise UsageError(f"{folder}: not a folder, expected a folder of {content}; check --data-dir")
 
 
-def check_room(path: Path, nbytes: int) -> None:
-    """UsageError if what is in a file wants so many bytes of memory, and no honest file of its size would.
+def allowed_bytes() -> int:
+    """Return the limit that MPITRAIN_MAX_MIB sets, in bytes; 0 if it is not set."""
+    mib = os.environ.get(MAX_MIB) or "0"
+    if not (mib.isascii() and mib.isdigit() and len(mib) < 16):
+        raise UsageError(f"{MAX_MIB}={mib}: expected a whole number of MiB, such as 8192")
+    return int(mib) << 20
+
+
+def check_room(path: Path, nbytes: int, on_disk: bool = False) -> None:
+    """Raise `UsageError` if a file or folder unpacks to suspiciously many bytes, of memory or `on_disk`.
 
     Data shrink to a tenth when they are packed, rarely to a hundredth; a file made to do harm, to a thousandth.
     """
-    most = max(ROOM, TIMES * path.stat().st_size)
+    most = max(ROOM_ON_DISK if on_disk else ROOM, allowed_bytes())
+    if nbytes > most:
+        files = path.rglob("*") if path.is_dir() else [path]
+        most = max(most, TIMES * sum(file.stat().st_size for file in files if file.is_file()))
     if nbytes > most:
         raise UsageError(
-            f"{path}: would take more than {most >> 20} MiB of memory, expected at most {TIMES} times the file's size; "
-            f"is it the right file?"
+            f"{path}: would take more than {most >> 20} MiB{'' if on_disk else ' of memory'}, expected at most {TIMES} "
+            f"times the file's size; if it is the right file, set {MAX_MIB} to the MiB that it may take"
         )
 
 

@@ -18,7 +18,7 @@ from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.wrong_launcher import WrongLauncher
 
 COMMANDS = {
-    "Train": ("train", "compare", "run", "submit", "runs", "report", "models", "mesh"),
+    "Train": ("train", "data", "compare", "run", "submit", "runs", "report", "models", "mesh"),
     "Use what a run has learnt": ("eval", "predict", "generate", "checkpoint"),
     "Run programs written for mpi4py or PyTorch": ("exec",),
     "Study algorithms, without MPI": ("prove", "draw", "gallery", "price", "scale", "teach"),
@@ -134,6 +134,9 @@ def _run_command(arguments: list[str]) -> NoReturn:
         _fail(error)
     except (CollectiveMismatch, Diverged, Deadlock, RankFailed) as error:
         _fail(error, 1)
+    except MemoryError as error:
+        why = f" ({error})" if str(error) else ""
+        _fail(UsageError(f"out of memory{why}; use a smaller --batch or more --microbatches, or fewer ranks on a node"))
     except KeyboardInterrupt as error:
         _fail(error, 130)
     except BrokenPipeError:  # whoever reads it has seen enough, as in `mpitrain prove | head`

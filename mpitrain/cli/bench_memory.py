@@ -20,7 +20,8 @@ from mpitrain.memory import Loan, give_back, pool
 from mpitrain.nn.cost import counting, owned
 from mpitrain.parallel.strategies.sharded import Rooms
 from mpitrain.training.build import build
-from mpitrain.training.config import Config, Whole
+from mpitrain.training.config import Config
+from mpitrain.training.option_types import Whole
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
 
@@ -135,14 +136,13 @@ def memory(
     config = options.completed()
     if config.device != "cpu":
         raise UsageError(f"bench memory --device {config.device}: expected none: the summary of a run has the device's")
-    from mpitrain.data import load
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
+    from mpitrain.training.reading import samples_for
 
     with init(config.engine, tuning=config.tuning) as world:
-        sequence = config.recipe.gpt_size.sequence
-        dataset = agreed(world, lambda: load(config.recipe.data, config.data_dir, sequence=sequence))
-        measured = footprint(world, config, dataset)
+        dataset = samples_for(world, config)
+        measured = footprint(world, config.suited(dataset), dataset)
         if world.rank == 0:
             Console().print(table(measured, top))
         agreed(world, lambda: write_json(json, measured) if json is not None and world.rank == 0 else None)

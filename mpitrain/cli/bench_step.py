@@ -13,7 +13,8 @@ from rich.table import Table
 from mpitrain.console import Console
 from mpitrain.files import write_json
 from mpitrain.measure.alternating import take_turns
-from mpitrain.training.config import Config, Engine, Whole
+from mpitrain.training.config import Config
+from mpitrain.training.option_types import Engine, Whole
 from mpitrain.world import World
 
 MEASURED = {

@@ -1,60 +1,61 @@
 """`mpitrain eval RUN`: loss and score of a trained network on held-out data, its own or others."""
 
-from dataclasses import replace
+import sys
+from dataclasses import fields, replace
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 from cyclopts import Parameter
 
-from mpitrain.cli.options import configuration, options_of
-from mpitrain.data import NAMES, Form, Samples
+from mpitrain.cli.options import configuration, options_of, with_other_data
+from mpitrain.data.catalogue import NAMES, notes_of
 from mpitrain.errors import UsageError
+from mpitrain.training.data_options import DataOptions, FileOptions
 from mpitrain.training.run_folder import RunFolder
+
+DEFAULTS = FileOptions()
 
 
 def eval(
     run: Path,
     *,
-    data: Annotated[str | None, Parameter(choices=NAMES)] = None,
+    data: str | None = None,
     data_dir: Path | None = None,
+    options: Annotated[FileOptions, Parameter(name="*")] = DEFAULTS,
 ) -> int:
-    """Evaluate the newest checkpoint of a run, on all ranks: mpitrain run -n 8 eval RUN
+    """Evaluate the newest checkpoint of a run, on all ranks: mpitrain run -n 8 eval RUN --data next_year.csv
 
     Parameters
     ----------
     run
         Folder of a run.
     data
-        Other data than those of the run, of the same shape. They are normalised like those of the training.
+        A file or folder, all of whose samples are scored; or a name, whose held-out samples are. They are read through
+        the schema of the run. Default: the held-out samples of the run.
     data_dir
-        Folder or file of the data.
+        Folder or file, if the data are given by a name.
     """
-    import numpy as np
-
-    from mpitrain.data.labelled import Labelled
-    from mpitrain.data.normalise import Statistics
-    from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
     from mpitrain.training.build import build
     from mpitrain.training.checkpoint import Weights, newest
+    from mpitrain.training.reading import samples_for, schema_of
 
     folder = RunFolder(run)
-    options = options_of(run)
-    kept = {key: value for key, value in options.items() if key in KEPT and not (data and key == "data-dir")}
-    given = {"data": data, "data-dir": data_dir}
-    config = configuration(kept | {key: value for key, value in given.items() if value is not None}, folder.config)
+    own = configuration({key: value for key, value in options_of(run).items() if key in KEPT}, folder.config)
+    config = with_other_data(own, data, data_dir, options)
+    whole = data is not None and data not in NAMES
     with init() as world:
         found = newest(world, folder)
         if found is None:
             raise UsageError(f"{run}: no checkpoint there, expected a run that has saved itself", agreed=True)
-        samples = agreed(world, config.load)
-        form = found.origin.samples or agreed(world, lambda: _own_form(run, options, samples))
-        if samples.shape != form.shape:
-            raise UsageError(
-                f"--data {samples.name}: {samples.shape}, expected {form.shape} as in the run", agreed=True
-            )
-        if isinstance(samples, Labelled):
-            samples = samples.normalised_by(Statistics(np.array(form.mean), np.array(form.deviation)))
+        schema = schema_of(world, own, run, found)
+        if schema is None and config != own:
+            print("the run's own data are gone: the given data are normalised by their own mean and deviation instead")
+        samples = samples_for(
+            world, config, run, schema, "score" if whole and schema else "train", old_rules=schema is None
+        )
+        for note in notes_of(samples) if config != own and world.rank == 0 else ():
+            print(note, file=sys.stderr)
         trainer = build(world, replace(config, global_batch=world.size), samples, initial=Weights(found))
         held_out, score = trainer.evaluate(), trainer.task.score
         if world.rank == 0:
@@ -66,16 +67,8 @@ def eval(
     return 0
 
 
-def _own_form(run: Path, options: dict[str, Any], given: Samples) -> Form:
-    """Return the form of the data of a run whose checkpoint lacks it; that of the `given` data if they are gone."""
-    try:
-        return Form.of(configuration(options, RunFolder(run).config).load())
-    except UsageError as error:
-        print(f"{error}: the given data are normalised by their own mean and deviation instead")
-        return Form.of(given)
-
-
 KEPT = frozenset((
-    "model", "hidden", "channels", "size", "sequence", "dropout", "batch-norm", "data", "data-dir",
+    "model", "hidden", "channels", "size", "dropout", "batch-norm", "data", "data-dir",
+    *(field.name.replace("_", "-") for field in fields(DataOptions)),
 ))  # fmt: skip
-"""Options of the run that say what its network is."""
+"""Options of the run that say what its network and its data are."""

@@ -31,7 +31,7 @@ from mpitrain.training.config import Config
 
 def mesh(
     *,
-    model: Annotated[str, Parameter(choices=tuple(MODELS))] = "gpt",
+    model: Annotated[str, Parameter(choices=tuple(name for name, one in MODELS.items() if one.recipe.data))] = "gpt",
     size: Annotated[str | None, Parameter(choices=tuple(SIZES))] = None,
     ranks: Ranks = 8,
     shard: Annotated[str | None, Parameter(choices=tuple(filter(None, SHARDED)))] = None,

@@ -24,7 +24,12 @@ def models() -> None:
             for field in fields(model.recipe)
             if field.name not in INNER and getattr(model.recipe, field.name) != field.default
         }
-        table.add_row(name, f"{', '.join(model.kinds)}: {model.recipe.data}", model.task.score.label, _shown(options))
+        table.add_row(
+            name,
+            f"{', '.join(model.kinds)}: {model.recipe.data or 'your own'}",
+            model.task.score.label,
+            _shown(options),
+        )
     common = {
         f.name: f.default for f in fields(Recipe) if f.default not in (MISSING, None, (), 0) and f.name not in INNER
     }

@@ -2,7 +2,8 @@
 
 import os
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import fields, replace
+from itertools import islice
 from pathlib import Path
 from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
@@ -10,10 +11,14 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Union, get_args, get
 from cyclopts import App, ArgumentCollection
 from cyclopts.config import Dict
 
+from mpitrain.data import NAMES
+from mpitrain.data.catalogue import locate
+from mpitrain.data.folders import walk
 from mpitrain.errors import UsageError
 from mpitrain.files import toml
 from mpitrain.launch.environment import environment_rank
 from mpitrain.training.config import CHANGEABLE, Config, Conflict, as_typed, option, unused_options
+from mpitrain.training.data_options import DataOptions, FileOptions
 from mpitrain.training.run_folder import RunFolder
 
 if TYPE_CHECKING:
@@ -21,6 +26,9 @@ if TYPE_CHECKING:
 
 ASKED_ANEW = ("steps", "trace")
 """What a resumed run does not take from its file: where it stopped, and which file to write over."""
+
+SMALL_FILES, SMALL_BYTES = 200, 1 << 23
+"""Data up to this size are read by one process before a job starts."""
 
 DROPPABLE = ("pipeline", "shard", "weights", "algorithm", "engine", "network")
 """Options that say how a run computes, not what. A resumed run drops them if the new options do not allow them."""
@@ -32,13 +40,14 @@ def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection
     config, resume, folder = (_given(arguments, name) for name in ("--config", "--resume", "--folder"))
     if resume is not None:
         for argument in arguments:
-            if argument.tokens and argument.name[2:] not in ("resume", "preflight", *CHANGEABLE):
+            moved = argument.name == "--data" and _given(arguments, "--data") not in NAMES
+            if argument.tokens and not moved and argument.name[2:] not in ("resume", "preflight", *CHANGEABLE):
                 raise UsageError(
                     f"{argument.name} cannot change when a run is resumed: it continues as its config.toml says; "
                     f"omit it, or start a new run"
                 )
     if config is not None:
-        _give(app, arguments, Path(config), f"--config {config}")
+        _give(app, arguments, Path(os.path.expanduser(config)), f"--config {config}")
     begun = resume or folder
     if begun is not None:
         RunFolder(Path(begun)).check_format()
@@ -52,6 +61,8 @@ def _give(app: App, arguments: ArgumentCollection, path: Path, what: str, but: S
     content = {name: value for name, value in read_options(path, what).items() if name not in but}
     if _given(arguments, "--batch") is not None:
         content.pop("global-batch", None)
+    if isinstance(content.get("target"), list):
+        content["target"] = ",".join(content["target"])
     Dict(content, source=str(path))(_WithoutCommands(app), (), arguments)  # type: ignore[arg-type]
 
 
@@ -90,7 +101,9 @@ def read_options(path: Path, what: str) -> dict[str, Any]:
         if key not in hints:
             raise UsageError(f"{path}: unknown key {key!r}: expected some of {', '.join(sorted(hints))}")
         expected, holds = _kind(*hints[key])
-        if not holds(value):
+        if key == "image-size" and _is_whole(value):
+            value = content[key] = [value]
+        if not holds(value) and not (key == "target" and _are_names(value)):
             raise UsageError(f"{path}: {key} = {value!r}: expected {expected}")
     return content
 
@@ -111,6 +124,27 @@ def train_options(arguments: Sequence[str]) -> Asked:
     given = bound.arguments
     resume, folder = given.get("resume"), given.get("folder")
     return Asked(checked_options(given.get("options", Config()), resume or folder)[0], resume, folder)
+
+
+def check_data(asked: Asked) -> None:
+    """Raise `UsageError` for what is wrong with small data, before any rank starts or waits in a queue.
+
+    Of large ones it only checks that they are there: all ranks prepare them together.
+    """
+    config, run = asked.config, asked.resume or asked.folder
+    source = locate(config.recipe.data, config.data_dir)
+    continues = run is not None and bool(RunFolder(run).saved_steps)  # then its schema says how they are read
+    if source is None or not source.exists() or (not continues and _is_small(source)):
+        samples = config.load(runs=None if run is None else run.absolute().parent)
+        config.suited(samples)
+
+
+def _is_small(source: Path) -> bool:
+    try:
+        files = [source / name for name in islice(walk(source), SMALL_FILES + 1)] if source.is_dir() else [source]
+        return len(files) <= SMALL_FILES and sum(file.stat().st_size for file in files) <= SMALL_BYTES
+    except OSError:
+        return True  # to read them says what is wrong
 
 
 def checked_options(given: Config, run: Path | None) -> tuple[Config, list[str]]:
@@ -162,6 +196,19 @@ def configuration(options: dict[str, Any], path: Path) -> Config:
     return completed(Config(**given), path)
 
 
+def with_other_data(config: Config, data: str | None, data_dir: Path | None, options: FileOptions) -> Config:
+    """Return the configuration of a run with the data and the options of files that `eval` or `predict` are given.
+
+    Other data get none of the run's options for data: its schema says all that they have decided.
+    """
+    if data is not None:
+        unset: dict[str, Any] = {field.name: None for field in fields(DataOptions) if field.name != "sequence"}
+        config = replace(config, **unset, data=data, data_dir=None, augment=None, progress="auto")
+    given: dict[str, Any] = vars(options) | {"data_dir": data_dir}
+    given = {name: value for name, value in given.items() if value is not None}
+    return replace(config, **given).completed() if given or data is not None else config
+
+
 def completed(config: Config, path: Path) -> Config:
     """A run's own configuration, checked. `UsageError` names its file: nobody has typed these options."""
     try:
@@ -177,10 +224,15 @@ def _is_whole(value: Any) -> bool:
     return type(value) is int and abs(value) < 1 << 63
 
 
+def _are_names(value: Any) -> bool:
+    return isinstance(value, str) or (isinstance(value, list) and all(isinstance(name, str) for name in value))
+
+
 TOML_TYPES: dict[Any, tuple[str, Holds]] = {
     bool: ("true or false", lambda value: isinstance(value, bool)),
     int: ("a whole number", _is_whole),
     float: ("a number", lambda value: isinstance(value, float) or _is_whole(value)),
+    tuple[str, ...]: ("a list of names", _are_names),
     tuple[int, ...]: ("a list of whole numbers", lambda value: isinstance(value, list) and all(map(_is_whole, value))),
 }
 """What a field of this type looks like in TOML; all others are text."""

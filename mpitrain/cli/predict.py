@@ -1,47 +1,132 @@
 """`mpitrain predict RUN INPUTS`: what a trained network says of new samples."""
 
+import io
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import count, islice
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import numpy as np
 from cyclopts import Parameter
 
-from mpitrain.cli.options import trained
-from mpitrain.data.arrays import open_npy
+from mpitrain.cli.options import trained, with_other_data
+from mpitrain.data.catalogue import NAMES, notes_of
+from mpitrain.data.request import Keys
+from mpitrain.data.schema import Schema
+from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.files import check_writable
+from mpitrain.escaping import csv_text, one_line
+from mpitrain.files import check_writable, write_asked
+from mpitrain.training.data_options import FileOptions
+
+DEFAULTS = FileOptions()
 
 
 def predict(
-    run: Path, inputs: Path, *, output: Annotated[Path | None, Parameter(name=["--output", "-o"], negative="")] = None
+    run: Path,
+    inputs: Path,
+    *,
+    output: Annotated[Path | None, Parameter(name=["--output", "-o"], negative="")] = None,
+    options: Annotated[FileOptions, Parameter(name="*")] = DEFAULTS,
 ) -> int:
-    """Print a line for each sample: its class, or the predicted numbers.
+    """Print a line for each sample: the name of its class, or the predicted numbers in their own unit.
+
+    For a folder of images, sounds or texts, each line begins with the file and a tab. For ratings it is the probability
+    that the user likes the item.
 
     Parameters
     ----------
     run
-        Folder of a run on images, series or rows of numbers.
+        Folder of a run.
     inputs
-        .npy file of samples like those of the training, (n, ...). They are normalised like those.
+        File or folder of samples, in any format that training takes. They need no classes or targets.
     output
-        Write the outputs of the network to this .npy file instead; of classes, one number for each.
+        Write to this file instead. A .csv gets a table, with the probability of each class that is chosen; any other
+        name a .npy array of the network's outputs: for classes, one number for each.
     """
+    from mpitrain.training.reading import samples_for, schema_of
+
     if output is not None:
         check_writable("--output", output)
-    network = trained(run)
-    if network.form.kind in ("text", "table"):
-        remedy = "; `mpitrain generate` continues a text" if network.form.kind == "text" else ""
-        raise UsageError(f"{run}: a run on {network.form.kind}, expected one on images, series or features{remedy}")
-    samples = open_npy(inputs)
-    try:
-        found = network(samples)
-    except UsageError as error:
-        raise UsageError(f"{inputs}: {error}") from None
-    if output is not None:
-        with output.open("wb") as file:
-            np.save(file, found)
-    elif network.form.classes is not None:
-        print("\n".join(map(str, found.argmax(axis=1))))
+        if output.exists() and inputs.exists() and output.samefile(inputs):
+            raise UsageError(f"--output {output}: expected another file than the inputs, which would be lost")
+    network, world = trained(run), SoloWorld()
+    if network.form.kind == "text":
+        raise UsageError(
+            f"{run}: a run that continues text, expected one that predicts classes or numbers; use `mpitrain generate`"
+        )
+    schema = schema_of(world, network.config, run, network.checkpoint) or Schema.of_form(network.form)
+    config = with_other_data(
+        network.config, str(inputs.absolute()) if str(inputs) in NAMES else str(inputs), None, options
+    )
+    samples: Any = samples_for(world, config, run, schema, "predict")
+    for note in notes_of(samples):
+        print(note, file=sys.stderr)
+    blocks = (_in_own_unit(schema, outputs) for outputs in _outputs(network, samples, inputs))
+    keys = samples.report.keys
+    if output is None:
+        named = keys is not None and keys.names == ("file",) and inputs.is_dir()
+        for key, answer in _rows(schema, keys if named else None, blocks):
+            shown = one_line(answer[0]) if schema.classes else " ".join(answer)
+            print(f"{one_line(key[0])}\t{shown}" if named else shown)
+    elif output.suffix.lower() == ".csv":
+        write_asked("--output", output, _csv(schema, keys, blocks))
     else:
-        print("\n".join(" ".join(f"{number:.6g}" for number in row) for row in found))
+        write_asked("--output", output, _npy(samples.test_count, blocks))
     return 0
+
+
+def _outputs(network: Any, samples: Any, path: Path) -> Iterator[np.ndarray]:
+    try:
+        yield from network.outputs(samples)
+    except UsageError as error:
+        raise UsageError(str(error) if str(path) in str(error) else f"{path}: {error}") from None
+
+
+def _in_own_unit(schema: Schema, outputs: np.ndarray) -> np.ndarray:
+    scaled = any(schema.target_mean) or any(deviation != 1 for deviation in schema.target_deviation)
+    return outputs * np.array(schema.target_deviation) + np.array(schema.target_mean) if scaled else outputs
+
+
+def _answers(schema: Schema, outputs: np.ndarray) -> list[list[str]]:
+    """Return for each sample its class and the probability of that, or its numbers, as text."""
+    if schema.kind == "table":
+        return [[f"{0.5 + 0.5 * np.tanh(logit / 2):.4f}"] for logit in outputs.tolist()]
+    if not schema.classes:
+        digits = 6 if outputs.dtype == np.float32 else 9
+        return [[f"{number:.{digits}g}" for number in row] for row in outputs.tolist()]
+    chances = 1 / np.exp(outputs - outputs.max(axis=1, keepdims=True)).sum(axis=1)
+    return [
+        [schema.classes[best], f"{chance:.4f}"] for best, chance in zip(outputs.argmax(axis=1), chances, strict=True)
+    ]
+
+
+def _rows(schema: Schema, keys: Keys | None, blocks: Iterable[np.ndarray]) -> Iterator[tuple[Sequence[Any], list[str]]]:
+    """Yield for each sample what names it, by default its number from 1, and the answer."""
+    answers = (answer for outputs in blocks for answer in _answers(schema, outputs))
+    return zip(keys.rows() if keys else ([number] for number in count(1)), answers, strict=keys is not None)
+
+
+def _csv(schema: Schema, keys: Keys | None, blocks: Iterable[np.ndarray]) -> Iterator[bytes]:
+    names = list(schema.targets)
+    if schema.kind == "table":
+        names = ["probability_liked"]
+    elif schema.classes:
+        names = [names[0] if schema.columns else "class", "probability"]
+    elif len(names) != len(schema.target_mean):
+        names = [f"{names[0] if names else 'value'}_{number}" for number in range(1, len(schema.target_mean) + 1)]
+    yield csv_text([[*(name or "index" for name in (keys.names if keys else ["row"])), *names]]).encode()
+    rows = ([*key, *answer] for key, answer in _rows(schema, keys, blocks))
+    while some := list(islice(rows, 1024)):
+        yield csv_text(some).encode()
+
+
+def _npy(samples: int, blocks: Iterable[np.ndarray]) -> Iterator[bytes]:
+    for number, outputs in enumerate(blocks):
+        if number == 0:
+            header = io.BytesIO()
+            about = {"descr": outputs.dtype.str, "fortran_order": False, "shape": (samples, *outputs.shape[1:])}
+            np.lib.format.write_array_header_1_0(header, about)
+            yield header.getvalue()
+        yield outputs.tobytes()

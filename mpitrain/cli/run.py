@@ -19,7 +19,7 @@ from uuid import uuid4
 from cyclopts import Parameter
 
 from mpitrain.cli import COMMANDS
-from mpitrain.cli.options import train_options
+from mpitrain.cli.options import check_data, train_options
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import SAVED
 from mpitrain.launch.hosts import check_alike, hosts_of
@@ -86,7 +86,7 @@ def run(
     if training:
         asked = train_options(arguments)
         if not (hosts or dry_run):
-            asked.config.load()  # a missing file is reported here, before any rank starts
+            check_data(asked)
     elif survive:
         raise UsageError("--survive: expected options of training: other programs end when a rank dies")
     command = (sys.executable, *interpreter, "-m", "mpitrain", *arguments)

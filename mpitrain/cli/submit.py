@@ -14,12 +14,11 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 
 from mpitrain.cli.exec import with_delimiter as with_delimiter_of_exec
-from mpitrain.cli.options import train_options
+from mpitrain.cli.options import Asked, check_data, train_options
 from mpitrain.cli.run import as_command, with_delimiter
 from mpitrain.errors import UsageError
 from mpitrain.files import toml
 from mpitrain.launch.job_script import EARLY, Folder, Job, Swept, early, swept_by
-from mpitrain.training.config import Config
 
 __all__ = ["submit", "with_delimiter"]
 
@@ -101,10 +100,10 @@ def submit(
         raise UsageError(f"--ranks-per-node {ranks_per_node}: expected 1 or more")
     swept = None if array is None else swept_by(array)
     if (command := as_command(arguments)[1])[:1] == ("exec",):
-        config, folder, name = None, None, _name_of_program(command)
+        training, folder, name = None, None, _name_of_program(command)
     else:
-        arguments, config, folder = _training(arguments, swept, bool(gpus_per_node), preflight)
-        name = str(config.name)
+        arguments, training, folder = _training(arguments, swept, bool(gpus_per_node), preflight)
+        name = str(training.config.name)
         if any(argument.partition("=")[0] == "--name" for argument in arguments):
             typed.setdefault("job-name", name)
     job = _job(name, typed, arguments, folder, ranks_per_node or gpus_per_node, swept)
@@ -113,10 +112,10 @@ def submit(
         print(text, end="")
         _warn_of_variables(job)
         return 0
-    if config is not None:
-        config.load()  # before it waits in the queue
+    if training is not None:
+        check_data(training)
     _tell(job, number := _queued(job, text, ranks_per_node))
-    if config is None and "--dry-run" in arguments:
+    if training is None and "--dry-run" in arguments:
         told = f"job {number} is queued, and its program gets --dry-run; options of submit go before the program"
         print(f"mpitrain: {told}", file=sys.stderr)
     return 0
@@ -135,7 +134,7 @@ def _name_of_program(command: Sequence[str]) -> str:
 
 def _training(
     arguments: Sequence[str], swept: Swept | None, on_gpus: bool, preflight: bool
-) -> tuple[tuple[str, ...], Config, Folder]:
+) -> tuple[tuple[str, ...], Asked, Folder]:
     """Return the options of the training without its folder, what they mean, and the folder."""
     given = list(arguments)
     if on_gpus and not any(argument.startswith("--device") for argument in arguments):
@@ -149,7 +148,7 @@ def _training(
                 raise UsageError("--array: expected no --resume with it; --folder starts or continues each of its runs")
             own = "" if swept is None else "-$SLURM_ARRAY_TASK_ID"
             folder, given = Folder(name, shlex.quote(str(path)) + own), _without(given, name)
-    return (*given, *["--preflight"] * (preflight and "--preflight" not in given)), config, folder
+    return (*given, *["--preflight"] * (preflight and "--preflight" not in given)), options, folder
 
 
 def _without(arguments: Sequence[str], name: str) -> list[str]:

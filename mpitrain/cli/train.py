@@ -76,7 +76,7 @@ def train(
     if preflight and environment_rank(os.environ) is not None:
         from mpitrain.engines.mpi import preflight as checks
 
-        checks.preflight(checked.data_dir)
+        checks.preflight(Path(str(checked.data)).expanduser() if checked.has_path else checked.data_dir)
     stall_warn, stall_abort, signals = checked.stall_warn, checked.stall_abort, Signals()
     with (
         signals.heard(),

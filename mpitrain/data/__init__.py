@@ -4,6 +4,7 @@ from mpitrain.data.catalogue import NAMES, load
 from mpitrain.data.images import read_idx
 from mpitrain.data.labelled import Features, Images, Series
 from mpitrain.data.samples import Form, Indices, Inputs, SampleKind, Samples
+from mpitrain.data.schema import Schema
 from mpitrain.data.shuffle import epoch_order, share
 from mpitrain.old_names import add_old_names
 
@@ -16,6 +17,7 @@ __all__ = [
     "Inputs",
     "SampleKind",
     "Samples",
+    "Schema",
     "Series",
     "epoch_order",
     "load",

@@ -1,313 +1,373 @@
-"""A data set of arrays with names: in a folder of .npy files, a .npz archive or a .safetensors file.
+"""Samples from arrays with names: which array holds the inputs, which the targets, and what their axes are.
 
-| name                          | holds                                                                     |
-| images                        | (n, height, width) or (n, height, width, colours), uint8 or floats        |
-| series                        | (n, length) or (n, length, channels), numbers; NaN is missing             |
-| features                      | (n, features), a table of numbers; NaN is missing                         |
-| labels                        | (n,), whole numbers: the class of each                                    |
-| targets, or angles            | (n,) or (n, values), numbers: what is to be predicted                     |
-| test_images, test_labels, ... | the same of the samples held out                                          |
+| name                             | holds                                                                  |
+| images                           | (n, height, width), with colours as the last or the second axis        |
+| series                           | (n, length) or (n, length, channels); NaN is missing                   |
+| features                         | (n, features); NaN is missing                                          |
+| x, inputs, data                  | any of these, told by its shape                                        |
+| labels                           | the class of each: whole numbers, strings, or one-hot rows             |
+| targets, angles                  | (n,) or (n, values), numbers to predict                                |
+| y                                | classes or numbers, told by its values                                 |
+| x_train, test_images, val/y, ... | the same, of data that come split                                      |
 
-There are images, series or features, with labels or targets. Without `test_` arrays every tenth sample is held out; of
-samples with targets, which are often recorded in one go, the last tenth of each of ten stretches. Arrays stay in their
-files.
+`--inputs` and `--target` name other arrays. The files are opened by `array_files.py` and `chunked.py`.
 """
 
-import io
-import json
 import math
-import struct
-import zipfile
-import zlib
-from collections.abc import Mapping
+import re
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
-from tokenize import TokenError
-from typing import Any, BinaryIO
 
 import numpy as np
 
-from mpitrain.data.holdout import Split, Subset
+from mpitrain.data.array_files import open_npy, open_npz, open_safetensors
+from mpitrain.data.assemble import Found, Part, assemble
+from mpitrain.data.cache import SMALL
+from mpitrain.data.chunked import FEWEST_LANES, Openers, chunked_in, open_hdf5, open_zarr
+from mpitrain.data.folders import PARTS
 from mpitrain.data.images import MOST_CLASSES
-from mpitrain.data.labelled import Features, Images, Series
-from mpitrain.data.samples import Rows, check_size, described, sides_of
+from mpitrain.data.labelled import Labelled
+from mpitrain.data.request import Request
+from mpitrain.data.samples import Converted, Rows, SampleKind, described
+from mpitrain.data.schema import Schema
+from mpitrain.data.tables.cells import CLASS_NAMES, are_classes, canonical, in_order, number_text
+from mpitrain.data.wording import counted, find_name, listed, resolved
 from mpitrain.errors import UsageError
-from mpitrain.files import check_folder, check_room, parsing, size, unreadable
+from mpitrain.files import check_folder
 
-# Arrays in .npy files and .npz archives, mapped into memory: a row is read from the file when it is asked for.
-#
-# An archive's members are mapped where they are stored as they are (`np.savez`). Compressed ones are unpacked whole,
-# as far as `check_room` permits. Formats: numpy.lib.format, and PKWARE's APPNOTE for what stands before a member's
-# bytes.
-
-LONGEST_HEADER = 1 << 16  # bytes; NumPy's are some hundreds
-LOCAL_HEADER = 30  # bytes, and then the name and an extra field
-BROKEN_ZIP = zipfile.BadZipFile, zlib.error, NotImplementedError, RuntimeError
-"""What zipfile raises beside `FAULTS`: the third for a later version of the format, the last for a password."""
-
-NO_HEADER = SyntaxError, TokenError, MemoryError
-"""What NumPy raises beside `FAULTS`: it has Python read the header, which may be no Python, or nested too deeply."""
-
-HEADERS = {(1, 0): np.lib.format.read_array_header_1_0, (2, 0): np.lib.format.read_array_header_2_0}
-
-
-def open_npy(path: Path) -> np.ndarray:
-    """The array in a file. UsageError, naming it, for what is not one whole array of numbers."""
-    nbytes = size(path, "a .npy file")
-    with path.open("rb") as file:
-        return _mapped(str(path), path, file, nbytes)
-
-
-def open_npz(path: Path) -> dict[str, np.ndarray]:
-    """All arrays of an archive by name. UsageError, naming it, for what is not one."""
-    size(path, "a .npz archive")
-    try:
-        with parsing(f"{path}: broken archive", "expected a .npz; fetch it again", *BROKEN_ZIP):
-            archive = zipfile.ZipFile(path)
-        with archive, path.open("rb") as file:
-            members = archive.infolist()
-            check_room(path, sum(member.file_size for member in members if member.compress_type != zipfile.ZIP_STORED))
-            return {member.filename.removesuffix(".npy"): _member(path, file, archive, member) for member in members}
-    except OSError as fault:
-        raise unreadable(path, fault, "a .npz archive") from None
-
-
-def _member(path: Path, file: BinaryIO, archive: zipfile.ZipFile, member: zipfile.ZipInfo) -> np.ndarray:
-    where = f"{path}: {member.filename}"
-    if not member.filename.endswith(".npy"):
-        raise UsageError(f"{where} is not an array, expected only .npy files in a .npz")
-    if member.compress_type == zipfile.ZIP_STORED:
-        file.seek(member.header_offset)
-        name, extra = struct.unpack_from("<HH", file.read(LOCAL_HEADER).ljust(LOCAL_HEADER, b"\0"), 26)
-        begin = member.header_offset + LOCAL_HEADER + name + extra
-        file.seek(begin)
-        return _mapped(where, path, file, begin + member.file_size)
-    if member.compress_type != zipfile.ZIP_DEFLATED:  # the only one that unpacks no more than it is asked for
-        raise UsageError(f"{where} has an unknown compression, expected a file from np.savez or np.savez_compressed")
-    broken = parsing(f"{where}: broken", "expected a file from np.savez_compressed; fetch it again", *BROKEN_ZIP)
-    with broken, archive.open(member) as unpacked:
-        content = unpacked.read(member.file_size)
-    shape, dtype, begin = _npy_header(where, io.BytesIO(content), len(content))
-    return np.frombuffer(content, dtype, offset=begin).reshape(shape)
-
-
-def _mapped(where: str, path: Path, file: BinaryIO, end: int) -> np.ndarray:
-    """The array that begins where `file` is and ends at `end`."""
-    shape, dtype, begin = _npy_header(where, file, end)
-    return np.memmap(path, dtype, "r", begin, shape)
-
-
-def _npy_header(where: str, file: BinaryIO, end: int) -> tuple[tuple[int, ...], np.dtype[Any], int]:
-    """Shape and type of an array, and where its elements begin, which are all there up to `end`."""
-    start = file.tell()
-    head = io.BytesIO(file.read(min(end - start, LONGEST_HEADER)))
-    with parsing(f"{where}: no .npy header", "expected a complete file from np.save", *NO_HEADER):
-        version = np.lib.format.read_magic(head)
-        if version not in HEADERS:
-            raise ValueError(f"version {version[0]}.{version[1]}")
-        shape, columns_first, dtype = HEADERS[version](head)
-        if any(side < 0 for side in shape):
-            raise ValueError(f"shape {shape}")
-    begin = start + head.tell()
-    if dtype.kind not in "biuf":
-        raise UsageError(f"{where}: elements of {dtype.name}, expected numbers")
-    if columns_first and len(shape) > 1:
-        raise UsageError(f"{where}: stored columns first, expected rows first; save np.ascontiguousarray(array)")
-    expected = math.prod(shape) * dtype.itemsize
-    check_size(where, end - begin, expected, shape, dtype)
-    if expected == 0:
-        raise UsageError(f"{where}: {sides_of(shape) or 'no'} elements, expected at least one sample")
-    return shape, dtype, begin
-
-
-# Tensors in a .safetensors file, mapped into memory: a row is read from the file when it is asked for.
-#
-# 8 bytes: length of the header, little-endian | the header, JSON | the tensors' bytes, rows first, little-endian
-# header: {"images": {"dtype": "U8", "shape": [60, 8, 8], "data_offsets": [0, 3840]}, "__metadata__": {...}, ...}
-
-DTYPES = {
-    "BOOL": "bool", "U8": "u1", "I8": "i1", "U16": "<u2", "I16": "<i2", "U32": "<u4", "I32": "<i4", "U64": "<u8",
-    "I64": "<i8", "F16": "<f2", "BF16": "bfloat16", "F32": "<f4", "F64": "<f8",
-}  # fmt: skip
-LENGTH = 8  # bytes
-
-
-def open_safetensors(path: Path) -> dict[str, np.ndarray]:
-    """All tensors of a file by name. UsageError, naming it, for what is not a whole file of tensors with elements."""
-    nbytes = size(path, "a .safetensors file")
-    begin, entries = _safetensors_header(path, nbytes)
-    tensors: dict[str, np.ndarray] = {}
-    end = 0
-    for name, entry in sorted(entries.items(), key=lambda item: _offsets(path, *item)):
-        kind, shape = DTYPES.get(str(entry.get("dtype"))), entry.get("shape")
-        if kind is None or not isinstance(shape, list) or not all(type(s) is int and s >= 0 for s in shape):
-            raise UsageError(
-                f"{path}: {name} has dtype {entry.get('dtype')} and shape {shape}, expected one of {', '.join(DTYPES)} "
-                f"and whole numbers"
-            )
-        if kind == "bfloat16":
-            import ml_dtypes  # noqa: F401  (NumPy knows the name from it)
-        dtype = np.dtype(kind)
-        first, last = _offsets(path, name, entry)
-        if first != end or last - first != math.prod(shape) * dtype.itemsize:
-            raise UsageError(
-                f"{path}: {name} is at bytes {first} to {last} in the header, expected {end} to "
-                f"{end + math.prod(shape) * dtype.itemsize}; fetch it again"
-            )
-        if last > nbytes - begin:
-            raise UsageError(f"{path}: truncated, {nbytes} bytes, expected {begin + last} for {name}; fetch it again")
-        if first == last:
-            raise UsageError(f"{path}: {name} has no elements, expected at least one sample")
-        tensors[name], end = np.memmap(path, dtype, "r", begin + first, tuple(shape)), last
-    if begin + end != nbytes:
-        raise UsageError(
-            f"{path}: trailing bytes, {nbytes} bytes, expected {begin + end} for all tensors; fetch it again"
-        )
-    return tensors
-
-
-def _safetensors_header(path: Path, nbytes: int) -> tuple[int, dict[str, Any]]:
-    """Where the tensors begin, and what is said of each."""
-    with path.open("rb") as file:
-        if nbytes < LENGTH:
-            raise UsageError(f"{path}: only {nbytes} bytes, expected a .safetensors file; fetch it again")
-        (length,) = struct.unpack("<Q", file.read(LENGTH))
-        if length > nbytes - LENGTH:
-            raise UsageError(
-                f"{path}: {nbytes} bytes, but the header alone would end at {LENGTH + length}, expected a "
-                f".safetensors file; is it complete?"
-            )
-        text = file.read(length)
-    with parsing(f"{path}: the header is not JSON", "expected a .safetensors file"):
-        entries = json.loads(text)
-    if not isinstance(entries, dict) or not all(isinstance(entry, dict) for entry in entries.values()):
-        raise UsageError(f"{path}: the header is not a table of tensors, expected a .safetensors file")
-    entries.pop("__metadata__", None)
-    return LENGTH + length, entries
-
-
-def _offsets(path: Path, name: str, entry: dict[str, Any]) -> tuple[int, int]:
-    offsets = entry.get("data_offsets")
-    if not isinstance(offsets, list) or len(offsets) != 2 or not all(type(offset) is int for offset in offsets):
-        raise UsageError(f"{path}: {name} has data_offsets {offsets}, expected two whole numbers")
-    return offsets[0], offsets[1]
-
-
-DATA_SETS: dict[str, type[Images | Series]] = {"images": Images, "series": Series, "features": Features}
-DIMENSIONS = {"images": (3, 4), "series": (2, 3), "features": (2, 2)}  # without the last of its axes, and with all
-TARGETS = ("labels", "targets", "angles")
-TEST = "test_"
+KINDS: dict[str, SampleKind] = {"images": "images", "image": "images", "series": "series", "features": "features"}
+INPUTS = (*KINDS, "x", "inputs", "input", "data")
+NUMBERS = ("targets", "angles")
+TARGETS = ("labels", "label", *NUMBERS, "target", "y")
 MOST_COLOURS = 4
-FEWEST = 10  # samples, where some are to be held out
-AT_ONCE = 1 << 20  # numbers looked at together
+AT_ONCE = 1 << 18  # targets looked at together
 
 
-def read_arrays(path: Path) -> Images | Series:
-    """The data set in an archive or a folder. UsageError, naming file and array, for what is none."""
-    if path.is_file() or path.suffix == ".npz":
-        return _named("arrays", path, open_npz(path))
-    check_folder(path, ".npy files")
-    return _named("arrays", path, {file.stem: open_npy(file) for file in sorted(path.glob("*.npy"))})
+def read_npz(request: Request) -> Labelled:
+    """Read a .npz archive."""
+    return _samples(request, open_npz(request.path, request))
 
 
-def read_safetensors(path: Path) -> Images | Series:
-    """The data set in a .safetensors file. UsageError, naming file and tensor, for what is none."""
-    return _named("safetensors", path, open_safetensors(path))
+def read_npy(request: Request) -> Labelled:
+    """Read a folder of .npy files, or one such file."""
+    path = request.path
+    if not path.is_file():
+        check_folder(path, ".npy files")
+    files = [path] if path.is_file() else sorted(file for file in path.glob("*.npy") if not file.name.startswith("."))
+    return _samples(request, {file.stem: partial(open_npy, file) for file in files})
 
 
-def _named(name: str, path: Path, arrays: Mapping[str, np.ndarray]) -> Images | Series:
-    """The data set, once the arrays are what their names say and fit each other."""
-    found = {array.removeprefix(TEST) for array in arrays}
-    inputs, targets = sorted(found & set(DATA_SETS)), sorted(found & set(TARGETS))
-    if len(inputs) != 1 or len(targets) != 1 or len(found) > 2:
-        raise UsageError(
-            f"{path}: arrays {', '.join(sorted(arrays)) or 'none'}, expected images, series or features, and labels, "
-            f"targets or angles, and optionally the same as {TEST}..."
-        )
-    pair = [inputs[0], targets[0]]
-    missing = [array for array in pair if array not in arrays]
-    if any(array.startswith(TEST) for array in arrays):
-        missing += [TEST + array for array in pair if TEST + array not in arrays]
-    if missing:
-        raise UsageError(
-            f"{path}: no {' and no '.join(missing)}, expected them together with {', '.join(sorted(arrays))}"
-        )
-    held_out = len(arrays) > len(pair)
-    train = _checked(path, pair, arrays)
-    if held_out:
-        test = _checked(path, [TEST + array for array in pair], arrays)
-        for array, ours, theirs in zip(pair, train, test, strict=True):
-            if ours.shape[1:] != theirs.shape[1:]:
-                raise UsageError(f"{path}: {TEST}{array} of shape {theirs.shape}, expected {(-1, *ours.shape[1:])}")
-        parts: tuple[Rows, Rows, Rows, Rows] = (*train, *test)
-    else:
-        parts = _split(path, train, labelled=pair[1] == "labels")
-    classes = None
-    if pair[1] == "labels":
-        classes = 1 + max(_most(f"{path}: {array}", arrays[array]) for array in arrays if array.endswith("labels"))
-    return DATA_SETS[pair[0]](name, classes, *parts)
+def read_safetensors(request: Request) -> Labelled:
+    """Read a .safetensors file."""
+    arrays = open_safetensors(request.path)
+    return _samples(request, {name: partial(arrays.__getitem__, name) for name in arrays})
 
 
-def _checked(path: Path, pair: list[str], arrays: Mapping[str, np.ndarray]) -> tuple[np.ndarray, np.ndarray]:
-    """Inputs and targets with all their dimensions."""
-    inputs, targets = (arrays[name] for name in pair)
-    kind = pair[0].removeprefix(TEST)
-    fewest, most = DIMENSIONS[kind]
-    fits = kind != "images" or inputs.dtype == np.uint8 or inputs.dtype.kind == "f" or inputs.dtype.name == "bfloat16"
-    if not (fits and fewest <= inputs.ndim <= most):
-        numbers = "uint8 or floats" if kind == "images" else "numbers"
-        dimensions = f"{fewest} or {most}" if fewest < most else fewest
-        raise UsageError(f"{path}: {pair[0]}: {described(inputs)}, expected {dimensions} dimensions of {numbers}")
-    if kind == "images" and inputs.ndim == 4 and inputs.shape[3] > MOST_COLOURS:
-        raise UsageError(
-            f"{path}: {pair[0]}: {inputs.shape[3]} colours, expected 1 to {MOST_COLOURS}; store images as (n, height, "
-            f"width, colours)"
-        )
-    if pair[1].endswith("labels"):
-        if targets.ndim != 1 or targets.dtype.kind not in "iub":
+def read_hdf5(request: Request) -> Labelled:
+    """Read an HDF5 or NetCDF-4 file."""
+    return _samples(request, open_hdf5(request.path))
+
+
+def read_zarr(request: Request) -> Labelled:
+    """Read a Zarr folder."""
+    return _samples(request, open_zarr(request.path))
+
+
+def _samples(request: Request, arrays: Openers) -> Labelled:
+    inputs, target, names = _chosen(request, list(arrays))
+    opened = [{base: arrays[name]() for base, name in part.items()} for part in names]
+    parts, kind = [], None
+    for part, rows in zip(names, opened, strict=True):
+        first = rows[inputs[0]]
+        for base, other in rows.items():
+            if not other.shape or len(other) != len(first):
+                found = f"{len(other)} of them" if other.shape else "one number"
+                expected = f"{len(first)}, as many as {part[inputs[0]]}" if first.shape else "a row for each sample"
+                raise UsageError(f"{request.path}: {part[base]}: {found}, expected {expected}")
+        joined = _joined(request, {part[base]: _fit_to_shuffle(request, part[base], rows[base]) for base in inputs})
+        kind, shaped = _with_axes(request, part[inputs[0]], inputs[0], joined, len(inputs) > 1, kind)
+        parts.append(Part(shaped, None))
+        if shaped.shape[1:] != (expected_shape := parts[0].inputs.shape[1:]):
             raise UsageError(
-                f"{path}: {pair[1]}: {described(targets)}, expected 1 dimension of whole numbers; "
-                f"{pair[1]}.ravel().astype(int) makes them"
+                f"{request.path}: {part[inputs[0]]} of shape {shaped.shape}, expected {(-1, *expected_shape)}"
             )
-    elif not 1 <= targets.ndim <= 2 or targets.dtype.kind not in "iuf":
-        raise UsageError(f"{path}: {pair[1]}: {described(targets)}, expected 1 or 2 dimensions of numbers")
-    else:
-        _check_finite(f"{path}: {pair[1]}", targets)
-        targets = targets.reshape(len(targets), -1)
-    if len(inputs) != len(targets):
-        raise UsageError(f"{path}: {pair[1]}: {len(targets)} of them, expected {len(inputs)}, as many as {pair[0]}")
-    return inputs if inputs.ndim == most else inputs[..., np.newaxis], targets
+    assert kind is not None
+    classes: tuple[str, ...] = ()
+    if target is not None:
+        targets, classes = _targets(
+            request, target, {part[target]: rows[target] for part, rows in zip(names, opened, strict=True)}
+        )
+        parts = [part._replace(targets=own) for part, own in zip(parts, targets, strict=True)]
+    schema = Schema(kind=kind, inputs=tuple(inputs), targets=(target,) if target else (), classes=classes)
+    identity = [names, parts[0].inputs.shape, len(classes)]
+    return assemble(request, Found(schema, parts, identity, recorded=True))
 
 
-def _split(path: Path, arrays: tuple[np.ndarray, np.ndarray], labelled: bool) -> tuple[Rows, Rows, Rows, Rows]:
-    count = len(arrays[0])
-    if count < FEWEST:
-        raise UsageError(f"{path}: {count} samples, expected at least {FEWEST}, or {TEST}... arrays as held-out data")
-    split = Split.every_tenth(count) if labelled else Split.blocks(count)
-    train, test = (tuple(Subset(array, split, held_out) for array in arrays) for held_out in (False, True))
-    return train[0], train[1], test[0], test[1]
+# Which arrays are used.
 
 
-def _most(where: str, labels: np.ndarray) -> int:
-    """The largest of them, all of which are checked, some at a time."""
-    most = 0
-    for start in range(0, len(labels), AT_ONCE):
-        part = labels[start : start + AT_ONCE]
-        wrong = (part < 0) | (part >= MOST_CLASSES)
-        if wrong.any():
-            place = int(wrong.argmax())
+def _split_name(name: str) -> tuple[str, str]:
+    """Return the part that an array is of, and its name without that: ("test", "x") for x_test or test/x."""
+    words = "|".join(sorted(PARTS, key=len, reverse=True))
+    found = re.fullmatch(rf"(?P<part>{words})(?:_set)?[-_/.](?P<base>.+)", name, re.IGNORECASE)
+    found = found or re.fullmatch(rf"(?P<base>.+)[-_/.](?P<part>{words})", name, re.IGNORECASE)
+    return (PARTS[found["part"].lower()], found["base"]) if found else ("train", name)
+
+
+def _chosen(request: Request, names: Sequence[str]) -> tuple[list[str], str | None, list[dict[str, str]]]:
+    """Return the names of the inputs and of the target without their parts, and for each part their full names."""
+    by_part: dict[str, dict[str, str]] = {"train": {}, "val": {}, "test": {}}
+    for name in names:
+        part, base = _split_name(name)
+        by_part[part][base if base not in by_part[part] else name] = name
+    bases = list(dict.fromkeys(base for part in by_part.values() for base in part))
+    options, schema, labelled = request.options, request.schema, request.purpose != "predict"
+    target = _named(request, "--target", options.target, schema.targets if schema else (), TARGETS, bases, labelled)
+    rest = [base for base in bases if base not in target]
+    inputs = _named(request, "--inputs", options.inputs, schema.inputs if schema else (), INPUTS, rest, True)
+    if len(target) > 1:
+        raise UsageError(f"--target {','.join(target)}: expected one array, which may have several columns")
+    wanted = [*inputs, *target] if labelled else inputs
+    there = [part for part in by_part if by_part[part].keys() & set(wanted)]
+    used = there if request.purpose != "train" else ["train", *[part for part in there if part != "train"][:1]]
+    for part in used:
+        if missing := [base for base in wanted if base not in by_part[part]]:
             raise UsageError(
-                f"{where}: label {part[place]} of sample {start + place} is out of range, expected 0 to "
-                f"{MOST_CLASSES - 1}"
+                f"{request.path}: no {' and no '.join(missing)} of the part {part}, expected them together with "
+                f"{listed(sorted(names))}"
             )
-        most = max(most, int(part.max()))
-    return most
+    chosen = [{base: by_part[part][base] for base in wanted} for part in used]
+    taken = {name for part in chosen for name in part.values()}
+    if labelled and (unused := [name for name in names if name not in taken]):
+        request.note(f"{counted(len(unused), 'array')} not used: {listed(unused)}")
+    return inputs, target[0] if labelled else None, chosen
 
 
-def _check_finite(where: str, targets: np.ndarray) -> None:
-    for start in range(0, len(targets), AT_ONCE):
-        part = targets[start : start + AT_ONCE]
-        with np.errstate(over="ignore"):  # as large numbers are, too, once they are float32
-            wrong = ~np.isfinite(part.astype(np.float32)).reshape(len(part), -1).all(axis=1)
-        if wrong.any():
-            place = int(wrong.argmax())
-            raise UsageError(f"{where}: the target of sample {start + place} is not a finite number, expected one")
+def _named(
+    request: Request,
+    option: str,
+    given: Sequence[str],
+    known: Sequence[str],
+    usual: Sequence[str],
+    bases: Sequence[str],
+    needed: bool,
+) -> list[str]:
+    """Return the arrays that an option names; else those `known` from the run; else the one that has a `usual` name."""
+    if given:
+        given = [name if find_name(name, bases) else _split_name(name)[1] for name in given]
+        return resolved(option, given, bases, f"the arrays of {request.path}")
+    if known and all(name in bases for name in known):
+        return list(known)
+    found = [base for base in bases if base.rpartition("/")[2].lower() in usual]
+    if option == "--inputs" and not found and len(bases) == 1:
+        return list(bases)
+    if len(found) != 1 and needed:
+        what = "inputs" if option == "--inputs" else "what is to be predicted"
+        arrays = f"the arrays {listed(found or bases)}" if bases else "no array"
+        raise UsageError(
+            f"{request.path}: {arrays} for {what}, expected one with a name such as {listed(usual[:1])} or "
+            f"{'x' if option == '--inputs' else 'y'}; name it with {option}"
+        )
+    return found[:1]
+
+
+# The inputs.
+
+
+def _fit_to_shuffle(request: Request, name: str, rows: Rows) -> Rows:
+    """Return the array, or a copy if it is stored so that single rows are slow: columns first, or in huge chunks."""
+    if rows.dtype.kind in "SUOT":
+        raise UsageError(f"{request.path}: {name}: strings, expected numbers as inputs; choose others with --inputs")
+    chunked = chunked_in(rows)
+    if chunked is not None:
+        slow = chunked.lanes < FEWEST_LANES
+    else:
+        slow = isinstance(rows, np.ndarray) and not rows.flags.c_contiguous
+    if not slow:
+        return rows
+    if math.prod(rows.shape) * rows.dtype.itemsize <= SMALL:
+        return np.ascontiguousarray(rows[:])
+    fill = ("rows", f"copying {name}", rows.shape, rows.dtype, rows.__getitem__, chunked.rows if chunked else 0)
+    return request.prepared(["rows first", name], lambda draft: draft.fill(*fill)).arrays["rows"]
+
+
+def _joined(request: Request, arrays: dict[str, Rows]) -> Rows:
+    """Return the one array; or several as the channels of one, in the cache."""
+    (first, rows), *others = arrays.items()
+    if not others:
+        return rows
+    for name, other in others:
+        if other.shape != rows.shape:
+            raise UsageError(f"{request.path}: {name} of shape {other.shape}, expected {rows.shape} like {first}")
+    dtype = np.result_type(*(array.dtype for array in arrays.values()))
+
+    def stacked(part: slice) -> np.ndarray:
+        return np.stack([array[part] for array in arrays.values()], axis=-1)
+
+    chunked = chunked_in(rows)
+    fill = ("rows", "joining the arrays", (*rows.shape, len(arrays)), dtype, stacked, chunked.rows if chunked else 0)
+    return request.prepared(["joined", list(arrays)], lambda draft: draft.fill(*fill)).arrays["rows"]
+
+
+def _with_axes(
+    request: Request, name: str, base: str, rows: Rows, stacked: bool, kind: SampleKind | None
+) -> tuple[SampleKind, Rows]:
+    """Return what kind of samples these are, and the rows with the channels last. `stacked`: they are last already."""
+    sides, schema = rows.shape[1:], request.schema
+    by_name = KINDS.get(base.rpartition("/")[2].lower())
+    kind = kind or (schema.kind if schema and schema.kind in KINDS else by_name) or _kind(request, name, rows, stacked)
+    fewest, most = {"images": (2, 3), "series": (1, 2), "features": (0, 1)}[kind]
+    if not fewest <= len(sides) <= most:
+        if schema is not None:
+            return kind, rows  # its shape is reported
+        raise UsageError(
+            f"{request.path}: {name}: {described(rows)}, expected {fewest + 1} or {most + 1} dimensions for {kind}"
+        )
+    if len(sides) == fewest:
+        return kind, _viewed(rows, lambda some: some[..., np.newaxis])
+    if schema is not None:
+        first = sides[-1] != schema.shape[-1] and sides[0] == schema.shape[-1]
+    elif kind == "images":
+        first = sides[-1] > MOST_COLOURS and sides[0] < min(sides[1:])
+    else:
+        first = kind == "series" and by_name is None and sides[0] < sides[1]
+    if stacked or not first:
+        return kind, rows
+    request.note(f"{name} of shape {rows.shape} is taken to have its {counted(sides[0], 'channel')} first")
+    return kind, _viewed(rows, lambda some: np.moveaxis(some, 1, -1))
+
+
+def _viewed(rows: Rows, view: Callable[[np.ndarray], np.ndarray]) -> Rows:
+    return view(rows) if isinstance(rows, np.ndarray) else Converted(rows, view)
+
+
+def _kind(request: Request, name: str, rows: Rows, stacked: bool) -> SampleKind:
+    """Return the kind of inputs whose name does not say it: by their shape, and by what the model takes."""
+    sides = rows.shape[1:]
+    possible: tuple[SampleKind, ...] = ("features", "series") if len(sides) < 2 else ("images",)
+    if len(sides) == 2:
+        looks_like_images = not stacked and (rows.dtype == np.uint8 or sides[0] == sides[1])
+        possible = ("images", "series") if looks_like_images else ("series", "images")
+    taken = [kind for kind in possible if kind in request.kinds]
+    if len(sides) == 2 and not taken:
+        other = "--model wav takes them as series" if possible[0] == "images" else "--model cnn takes them as images"
+        request.note(f"{name} of shape {rows.shape} is taken for {possible[0]}; {other}")
+    return (taken or possible)[0]
+
+
+# The targets.
+
+
+def _blocks(rows: Rows) -> Iterator[tuple[int, np.ndarray]]:
+    step = max(1, AT_ONCE // math.prod(rows.shape[1:]))
+    for start in range(0, len(rows), step):
+        block = np.asarray(rows[start : start + step])
+        yield start, block.reshape(len(block), -1)
+
+
+def _targets(request: Request, base: str, arrays: dict[str, Rows]) -> tuple[list[Rows], tuple[str, ...]]:
+    """Return the targets of each part, and the names of the classes; none for numbers."""
+    for name, rows in arrays.items():
+        first = next(iter(arrays.values()))
+        if len(rows.shape) > 2 or (rows.dtype.kind in "SUOT" and math.prod(rows.shape[1:]) > 1):
+            raise UsageError(
+                f"{request.path}: {name}: {described(rows)}, expected a class or a row of numbers for each sample"
+            )
+        if rows.shape[1:] != first.shape[1:]:
+            raise UsageError(f"{request.path}: {name} of shape {rows.shape}, expected {(-1, *first.shape[1:])}")
+    classes = request.once(lambda: _classes(request, base, arrays), "reading the targets")
+    if classes is None:
+        numbers = [
+            Converted(rows, lambda some: some.reshape(len(some), math.prod(some.shape[1:]))) for rows in arrays.values()
+        ]
+        return [_kept(request, name, rows) for name, rows in zip(arrays, numbers, strict=True)], ()
+    encode = partial(_class_numbers, {name: number for number, name in enumerate(classes)})
+    return [_kept(request, name, Converted(rows, encode), classes) for name, rows in arrays.items()], tuple(classes)
+
+
+def _kept(request: Request, name: str, rows: Converted, classes: Sequence[str] = ()) -> Rows:
+    """Return converted targets as an array: in memory if it is small, else in the cache."""
+    if max(math.prod(rows.shape) * rows.dtype.itemsize, math.prod(rows.rows.shape)) <= SMALL:
+        return rows[:]
+    step = max(1, AT_ONCE // math.prod(rows.rows.shape[1:]))
+    fill = ("targets", f"reading {name}", rows.shape, rows.dtype, rows.__getitem__, step)
+    return request.prepared(["targets", name, classes], lambda draft: draft.fill(*fill)).arrays["targets"]
+
+
+def _class_names(labels: np.ndarray) -> tuple[list[str], np.ndarray]:
+    """Return the names of the different labels (n,) or (n, 1), and for each label the place of its name."""
+    values, places = np.unique(labels.reshape(len(labels)), return_inverse=True)
+    if labels.dtype.kind not in "SUOT":
+        return [
+            number_text(float(value) if labels.dtype.kind not in "iu" else value) for value in values.tolist()
+        ], places
+    texts = (value.decode(errors="replace") if isinstance(value, bytes) else str(value) for value in values.tolist())
+    return [canonical(text) for text in texts], places
+
+
+def _class_numbers(numbers: dict[str, int], labels: np.ndarray) -> np.ndarray:
+    if math.prod(labels.shape[1:]) > 1:
+        return labels.argmax(axis=1).astype(np.int32)
+    names, places = _class_names(labels)
+    return np.array([numbers[name] for name in names], np.int32)[places]
+
+
+def _classes(request: Request, base: str, arrays: dict[str, Rows]) -> list[str] | None:
+    """Check the targets, and return the names of their classes in order; None if they are numbers to predict."""
+    first, short = next(iter(arrays.values())), base.rpartition("/")[2].lower()
+    strings, width = first.dtype.kind in "SUOT", math.prod(first.shape[1:])
+    wanted = _wanted_as_classes(request, base, short) if not strings else True
+    names: set[str] = set()
+    one_hot = width > 1
+    for name, rows in arrays.items():
+        for start, block in _blocks(rows):
+            if not strings:
+                _check_finite(request.path, name, start, block)
+            if width > 1:
+                one_hot = one_hot and bool(((block == 0) | (block == 1)).all() and (block.sum(axis=1) == 1).all())
+            elif wanted is not False and len(names) <= MOST_CLASSES:
+                names.update(_class_names(block)[0])
+    whole = one_hot or (width == 1 and len(names) <= MOST_CLASSES and all(re.fullmatch(r"-?\d+", n) for n in names))
+    if wanted is None:
+        count = sum(map(len, arrays.values()))
+        wanted = one_hot or (whole and are_classes([int(name) for name in names], count))
+        if whole:
+            taken, other = ("classes", "--numbers") if wanted else ("numbers", "--categories")
+            request.note(f"{base} is taken for {taken} to predict; {other} {base} changes that")
+    if not wanted:
+        return None
+    if len(names) > MOST_CLASSES:
+        raise UsageError(
+            f"{request.path}: {base}: more than {MOST_CLASSES:,} classes; to predict numbers, add --numbers {base}"
+        )
+    if not (whole or strings):
+        raise UsageError(
+            f"{request.path}: {base}: {described(first)} that are no classes, expected whole numbers, strings or "
+            f"one-hot "
+            f"rows; to predict these numbers, add --numbers {base}"
+        )
+    if one_hot:
+        known = request.schema.classes if request.schema else ()
+        return list(known) if len(known) == width else [str(number) for number in range(width)]
+    if request.named and whole and not strings and all(0 <= int(name) < MOST_CLASSES for name in names):
+        return [str(number) for number in range(max(map(int, names)) + 1)]
+    return in_order(names)
+
+
+def _wanted_as_classes(request: Request, base: str, short: str) -> bool | None:
+    """Return whether the run, an option or its name says that the target has classes; None if nothing does."""
+    if request.schema is not None:
+        return bool(request.schema.classes)
+    for option, given in (("--numbers", request.options.numbers), ("--categories", request.options.categories)):
+        if resolved(option, [_split_name(name)[1] for name in given], [base], "the targets"):
+            return option == "--categories"
+    return True if short in CLASS_NAMES else False if short in NUMBERS and request.named else None
+
+
+def _check_finite(path: Path, name: str, start: int, block: np.ndarray) -> None:
+    with np.errstate(over="ignore"):  # as large numbers are, too, once they are float32
+        wrong = ~np.isfinite(block.astype(np.float32)).all(axis=1)
+    if wrong.any():
+        place = start + int(wrong.argmax())
+        raise UsageError(f"{path}: {name}: the target of sample {place} is not a finite number, expected one")

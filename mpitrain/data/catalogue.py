@@ -1,133 +1,274 @@
-"""Data sets by name: those that are embedded or drawn, and readers of files."""
+"""`load`: data by name, which are embedded or have a reader of that name, or by path, whose reader is recognised."""
 
-from collections.abc import Callable, Iterator
-from functools import cache, lru_cache
+import errno
+import logging
+import os
+from collections.abc import Callable, Sequence
+from dataclasses import fields, replace
+from difflib import get_close_matches
+from functools import lru_cache, partial
+from importlib import import_module
 from os import PathLike
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, overload
 
-import numpy as np
-
-from mpitrain.data.arrays import read_arrays, read_safetensors
-from mpitrain.data.images import read_cifar, read_idx, read_images
+from mpitrain.data.cache import SMALL, VARIABLE, Cache, Stamp, cache_folder, stamp_of
 from mpitrain.data.labelled import Images
-from mpitrain.data.ratings import read_ratings
-from mpitrain.data.road import road
-from mpitrain.data.samples import Samples
-from mpitrain.data.text import read_text, topics
-from mpitrain.data.ts import read_pair
-from mpitrain.data.wav import read_wavs
+from mpitrain.data.request import Options, Purpose, Request
+from mpitrain.data.samples import SampleKind, Samples
+from mpitrain.data.schema import Schema
+from mpitrain.data.team import Team
 from mpitrain.errors import UsageError
 from mpitrain.files import unreadable
 
 EMBEDDED_FOLDER = Path(__file__).parent
 FASHION_FOLDER = EMBEDDED_FOLDER / "fashion6k"
-FASHION_TRAIN = 5000  # of 6,000; the rest is held out
 
-
-class Windows(NamedTuple):
-    """How text is cut: bytes in a sample, and from the beginning of one to that of the next to train on."""
-
-    sequence: int
-    stride: int
+FORMATS = {
+    "table": ("tables.read:read_table", ""),
+    "pictures": ("pictures:read_pictures", "image files"),
+    "sounds": ("sounds:read_sounds", "sound files"),
+    "npy": ("arrays:read_npy", ".npy"),
+    "npz": ("arrays:read_npz", ".npz"),
+    "safetensors": ("arrays:read_safetensors", "safetensors"),
+    "hdf5": ("arrays:read_hdf5", "HDF5"),
+    "zarr": ("arrays:read_zarr", "Zarr"),
+    "text": ("corpus:read_text", "plain text"),
+    "text classes": ("corpus:read_text_classes", "text files"),
+    "tokens": ("corpus:read_tokens", "token files"),
+    "ts": ("ts:read_series", ".ts"),
+    "idx": ("images:read_idx_folder", "IDX"),
+    "mnist": ("images:read_mnist", "IDX"),
+    "cifar10": ("images:read_cifar10", "CIFAR-10"),
+    "cifar100": ("images:read_cifar100", "CIFAR-100"),
+    "fashion": ("images:read_fashion", "IDX"),
+    "road": ("road:read_road", "computed"),
+    "topics": ("corpus:read_topics", "part of Python"),
+}
+"""For each format its reader, whose module is imported when it is needed, and its name for people."""
 
 
 class Embedded(NamedTuple):
-    """Data that need no files: how to get them, which name reads the like from files, and how they come to be there."""
+    """Data that need no files of the user. `reader` is the name that reads the like from files."""
 
-    get: Callable[[Windows], Samples]
+    format: str
+    kind: SampleKind
+    path: Path
     reader: str
     how: str = "embedded"
 
 
 class Reader(NamedTuple):
-    """Data from files: how to read them, and what they are."""
+    """A name for data in files: their format, their usual kind, and what --data-dir must be."""
 
-    read: Callable[[Path, Windows], Samples]
+    format: str
+    kind: SampleKind
     needs: str
 
 
-def _fashion() -> Images:
-    images = read_idx(FASHION_FOLDER / "fashion6k-images-idx3-ubyte.gz")[..., np.newaxis]
-    labels = read_idx(FASHION_FOLDER / "fashion6k-labels-idx1-ubyte.gz").astype(np.int64)
-    train, test = slice(FASHION_TRAIN), slice(FASHION_TRAIN, None)
-    return Images("fashion", 10, images[train], labels[train], images[test], labels[test])
-
-
 EMBEDDED = {
-    "fashion": Embedded(lambda windows: _fashion(), "arrays"),
-    "topics": Embedded(lambda windows: topics(*windows), "text"),
-    "vowels": Embedded(lambda windows: read_pair("vowels", EMBEDDED_FOLDER / "vowels"), "series"),
-    "lectures": Embedded(
-        lambda windows: read_ratings("lectures", EMBEDDED_FOLDER / "lectures" / "lectures.csv.gz"), "ratings"
-    ),
-    "road": Embedded(lambda windows: road(), "arrays", "generated"),
+    "fashion": Embedded("fashion", "images", FASHION_FOLDER, "arrays"),
+    "topics": Embedded("topics", "text", Path("topics"), "text"),
+    "vowels": Embedded("ts", "series", EMBEDDED_FOLDER / "vowels", "series"),
+    "lectures": Embedded("table", "table", EMBEDDED_FOLDER / "lectures" / "lectures.csv.gz", "ratings"),
+    "road": Embedded("road", "images", Path("road"), "arrays", "generated"),
 }
 READERS = {
-    "mnist": Reader(lambda path, windows: read_images("mnist", path, 10, (28, 28)), "a folder of IDX files"),
-    "idx": Reader(lambda path, windows: read_images("idx", path), "a folder of IDX files"),
-    "cifar10": Reader(lambda path, windows: read_cifar("cifar10", path), "a folder of its .bin files"),
-    "cifar100": Reader(lambda path, windows: read_cifar("cifar100", path), "a folder of its .bin files"),
-    "arrays": Reader(lambda path, windows: read_arrays(path), "a .npz or a folder of .npy files"),
-    "safetensors": Reader(lambda path, windows: read_safetensors(path), "a .safetensors file"),
-    "drive": Reader(lambda path, windows: read_arrays(path), "a folder of images.npy and angles.npy"),
-    "wav": Reader(lambda path, windows: read_wavs("wav", path), "a folder with one folder of WAV files for each class"),
-    "text": Reader(lambda path, windows: read_text(path, *windows), "a file, or a folder of files"),
-    "series": Reader(lambda path, windows: read_pair("series", path), "a folder with a pair of .ts files"),
-    "ratings": Reader(lambda path, windows: read_ratings("ratings", path), "a CSV file of user, item, rating"),
+    "mnist": Reader("mnist", "images", "a folder of IDX files"),
+    "idx": Reader("idx", "images", "a folder of IDX files"),
+    "cifar10": Reader("cifar10", "images", "a folder of its .bin files"),
+    "cifar100": Reader("cifar100", "images", "a folder of its .bin files"),
+    "arrays": Reader("npy", "images", "a .npz or a folder of .npy files"),
+    "safetensors": Reader("safetensors", "images", "a .safetensors file"),
+    "drive": Reader("npy", "images", "a folder of images.npy and angles.npy"),
+    "wav": Reader("sounds", "series", "a folder with one folder of WAV files for each class"),
+    "text": Reader("text", "text", "a file, or a folder of files"),
+    "series": Reader("ts", "series", "a folder with a pair of .ts files"),
+    "ratings": Reader("table", "table", "a CSV file of user, item, rating"),
 }
 NAMES = (*EMBEDDED, *READERS)
+
+TAKEN_BY = {
+    "target": ("table", "npy", "npz", "safetensors", "hdf5", "zarr", "text classes"),
+    **dict.fromkeys(("inputs", "categories", "numbers"), ("table", "npy", "npz", "safetensors", "hdf5", "zarr")),
+    **dict.fromkeys(("ignore", "separator", "decimal", "header", "dates", "sheet"), ("table",)),
+    "encoding": ("table", "text", "text classes"),
+    "image_size": ("pictures",),
+    "tokenizer": ("table", "text", "text classes", "tokens", "topics"),
+}
+"""The formats to which an option applies. To give it for another is an error."""
 
 
 @overload
 def load(name: Literal["fashion", "mnist", "idx"], path: str | PathLike[str] | None = None) -> Images: ...
 @overload
+def load(name: str | PathLike[str], path: str | PathLike[str] | None = None, **options: Any) -> Samples: ...
 def load(
-    name: str, path: str | PathLike[str] | None = None, *, sequence: int = 128, stride: int | None = None
-) -> Samples: ...
-def load(
-    name: str, path: str | PathLike[str] | None = None, *, sequence: int = 128, stride: int | None = None
+    name: str | PathLike[str],
+    path: str | PathLike[str] | None = None,
+    *,
+    sequence: int | None = None,
+    stride: int | None = None,
+    schema: Schema | None = None,
+    **options: Any,
 ) -> Samples:
-    """The data set of that name: embedded, or read from a file or folder.
+    """Return the samples in a file or folder, such as `load("plants.csv", target="species")`, or those of a name.
 
-    Text alone knows `sequence`, bytes in a sample, and `stride`, bytes between two samples' beginnings in the part to
-    train on, by default `sequence`. The same data are given again while their files stay alike, so that all ranks of
-    one process share them. Raises UsageError for anything a user may have got wrong: name, path, files and what is in
-    them.
+    Args:
+        name: A path, or one of `NAMES`. A string that is both is the name.
+        path: The file or folder of a name that is not embedded.
+        sequence: Bytes or tokens in a sample of text (default: 128), or the length of sounds.
+        stride: Bytes or tokens between the beginnings of two samples of text to train on. Default: `sequence`.
+        schema: The `schema` of other samples. These are read alike, and all of them count as held out.
+        **options: The command line's options for data, such as `target`, `ignore`, `image_size` or `tokenizer`.
+
+    What was left out or converted is logged as a warning of the logger `mpitrain.data`. The same samples are given
+    again while their files do not change, so that all ranks of one process share them.
+
+    Raises:
+        UsageError: The name, an option or the content of a file is wrong.
     """
-    windows = Windows(sequence, sequence if stride is None else stride)
-    if name in EMBEDDED:
+    if unknown := options.keys() - {one.name for one in fields(Options)}:
+        raise TypeError(f"load() got an unexpected keyword argument {min(unknown)!r}")
+    for one in fields(Options):
+        if one.default == () and (value := options.get(one.name, ())) != ():
+            several = isinstance(value, Sequence) and not isinstance(value, str)
+            options[one.name] = () if value is None else tuple(value) if several else (value,)
+    given = Options(sequence=sequence, stride=stride, **options)
+    samples = read(name, path, given, schema=schema, purpose="train" if schema is None else "score")
+    for note in notes_of(samples):
+        logging.getLogger("mpitrain.data").warning("%s: %s", samples.name, note)
+    return samples
+
+
+def notes_of(samples: Samples) -> tuple[str, ...]:
+    """Return what the reader of these samples has left out, converted or decided."""
+    return tuple(getattr(getattr(samples, "report", None), "notes", ()))
+
+
+class Job(NamedTuple):
+    """All that decides what is read."""
+
+    name: str
+    path: Path
+    format: str | None  # None: it is to be recognised
+    options: Options
+    schema: Schema | None
+    purpose: Purpose
+    old_rules: bool
+
+
+def read(
+    name: str | PathLike[str],
+    path: str | PathLike[str] | None,
+    options: Options,
+    *,
+    schema: Schema | None = None,
+    purpose: Purpose = "train",
+    old_rules: bool = False,
+    team: Team | None = None,
+    runs: Path = Path("runs"),
+) -> Samples:
+    """Return samples as `load` does, prepared by a `team` in the cache beside `runs`. See `Request` for the others."""
+    team, old_rules = team or Team(), old_rules or (schema is not None and schema.old_rules and purpose == "train")
+    if isinstance(name, str) and name in EMBEDDED:
+        embedded = EMBEDDED[name]
         if path is not None:
-            _, reader, how = EMBEDDED[name]
             raise UsageError(
-                f"data {name} is {how} and needs no folder, found {path}; to read your own files, use data {reader}"
+                f"data {name} is {embedded.how} and needs no folder, found {path}; to read your own files, use data "
+                f"{embedded.reader}"
             )
-        return _embedded(name, windows if name == "topics" else Windows(0, 0))
-    if name not in READERS:
-        raise UsageError(f"no data named {name}, expected one of {', '.join(NAMES)}; files are for --data-dir")
-    if path is None:
-        raise UsageError(f"data {name} needs {READERS[name].needs}; give it with --data-dir")
+        options = replace(options, kinds=(embedded.kind,))
+        if name != "topics":
+            options = replace(options, sequence=None, stride=None)
+        return _embedded(Job(name, embedded.path, embedded.format, options, schema, purpose, False))
+    job = _job(name, path, options)._replace(schema=schema, purpose=purpose, old_rules=old_rules)
+    stamp = Stamp(*team.once(lambda: stamp_of(job.path), f"looking at {job.path.name}"))
+    folder = team.once(lambda: str(cache_folder(runs) or ""))
+    if not folder or (job.format is not None and stamp.nbytes <= SMALL and VARIABLE not in os.environ):
+        return _alone(job, stamp, None)  # each process for itself, in a temporary folder
+    return _alone(job, stamp, Path(folder)) if type(team) is Team else _read(job, stamp, Path(folder), team)
+
+
+def locate(name: str | PathLike[str], path: str | PathLike[str] | None) -> Path | None:
+    """Return the file or folder of data; None for embedded ones. Raise `UsageError` if a path is not there."""
+    return None if name in EMBEDDED else _job(name, path, Options()).path
+
+
+def _job(name: str | PathLike[str], path: str | PathLike[str] | None, options: Options) -> Job:
+    if isinstance(name, str) and name in READERS:
+        reader = READERS[name]
+        if path is None:
+            hint = f"; ./{name} is the path of that name" if os.path.exists(name) else ""
+            raise UsageError(f"data {name} needs {reader.needs}; give it with --data-dir{hint}")
+        source = Path(os.path.expanduser(path))
+        archive = reader.format == "npy" and (os.path.isfile(source) or source.suffix == ".npz")
+        options = replace(options, kinds=("table",)) if name == "ratings" else options
+        return Job(name, source, "npz" if archive else reader.format, options, None, "train", False)
+    source = Path(os.path.expanduser(name))
+    if not os.path.exists(source) or name == "":
+        near = get_close_matches(str(name), NAMES, 1)
+        with_others = [str(other) for other in source.parent.glob("*")] if os.path.isdir(source.parent) else []
+        near = near or get_close_matches(str(source), with_others[:10_000], 1, 0.8)
+        meant = "".join(f"; did you mean {one}?" for one in near)
+        raise UsageError(f"{name}: no such file or folder, expected a path, or one of {', '.join(NAMES)}{meant}")
+    if path is not None:
+        raise UsageError(f"--data-dir {path}: expected none with --data {name}, which is a path itself")
+    return Job(source.absolute().name or str(source), source, None, options, None, "train", False)
+
+
+def _read(job: Job, stamp: Stamp, folder: Path | None, team: Team) -> Samples:
+    cache = Cache(folder, team, job.path, stamp.digest)
+    named = job.format is not None
+    request = Request(job.name, job.path, cache, job.options, job.schema, job.purpose, named, job.old_rules)
     try:
-        return _from_files(name, Path(path), windows, tuple(_stamps(Path(path))))
-    except OSError as fault:  # of folders and names: readers speak for their files themselves
-        raise unreadable(Path(path), fault, READERS[name].needs) from None
+        format = job.format or request.once(partial(import_module("mpitrain.data.recognise").recognise, request))
+        for option, formats in TAKEN_BY.items():
+            if getattr(job.options, option) not in (None, ()) and format not in formats:
+                raise UsageError(
+                    f"--{option.replace('_', '-')}: expected none for {job.name}, whose format "
+                    f"({FORMATS[format][1] or format}) has "
+                    f"no use for it"
+                )
+        module, _, function = FORMATS[format][0].partition(":")
+        request.format = FORMATS[format][1]
+        reader: Callable[[Request], Samples] = getattr(import_module(f"mpitrain.data.{module}"), function)
+        samples = reader(request)
+    except (OSError, MemoryError) as fault:
+        raise explained(job.path, fault) from None
+    finally:
+        cache.close()
+    if job.options.tokenizer is not None and samples.kind not in ("text", "texts"):
+        raise UsageError(
+            f"--tokenizer: expected none for {job.name}, which is read as {samples.kind}; name its text with --inputs"
+        )
+    if job.options.augment:
+        if not isinstance(samples, Images):
+            raise UsageError(f"--augment: expected images, found {samples.kind} in {job.name}")
+        return replace(samples, augment=True)
+    return samples
 
 
-@cache
-def _embedded(name: str, windows: Windows) -> Samples:
-    return EMBEDDED[name].get(windows)
+def explained(path: Path, fault: OSError | MemoryError) -> UsageError:
+    """Return the line for an error of the system while `path` is read."""
+    if isinstance(fault, MemoryError) or fault.errno == errno.ENOMEM:
+        return UsageError(
+            f"{path}: out of memory while it is read; give each rank more memory, or use fewer ranks on a node"
+        )
+    return unreadable(
+        Path(os.fsdecode(fault.filename)) if isinstance(fault.filename, str | bytes | Path) else path, fault, "data"
+    )
+
+
+@lru_cache(maxsize=16)
+def _embedded(job: Job) -> Samples:
+    return _read(job, Stamp("", 0), None, Team())
 
 
 @lru_cache(maxsize=1)
-def _from_files(name: str, path: Path, windows: Windows, stamps: tuple[Any, ...]) -> Samples:
-    return READERS[name].read(path, windows)
+def _remembered(job: Job, stamp: Stamp, folder: Path | None, where: str) -> Samples:
+    return _read(job, stamp, folder, Team())
 
 
-def _stamps(path: Path) -> Iterator[tuple[Any, ...]]:
-    """Alike as long as the file is, or all files below the folder."""
-    try:
-        for file in (path, *sorted(path.rglob("*"))):
-            stat = file.stat()
-            yield str(file), stat.st_mtime_ns, stat.st_size, stat.st_ino
-    except OSError:
-        return  # said where the files are read
+def _alone(job: Job, stamp: Stamp, folder: Path | None) -> Samples:
+    return _remembered(job, stamp, folder, os.path.abspath(job.path))

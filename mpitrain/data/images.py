@@ -8,8 +8,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.labelled import Images
+from mpitrain.data.assemble import Found, Part, assemble
+from mpitrain.data.labelled import Images, Labelled
+from mpitrain.data.request import Request
 from mpitrain.data.samples import Joined, check_size, described, sides_of
+from mpitrain.data.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.files import check_folder, read, size
 
@@ -62,7 +65,33 @@ def read_idx(path: str | PathLike[str]) -> np.ndarray:
 # Labelled images in a folder of IDX files, under the names the field has settled on.
 
 MOST_CLASSES = 65536  # where nobody says how many: a label beyond is a broken file
+FASHION_TRAIN = 5000  # of 6,000; the rest is held out
 SUFFIXES = ("", ".gz")
+
+
+def described_images(request: Request, images: Images) -> Labelled:
+    """Return images that come split and with numbered classes, with a schema, or fitted to that of the request."""
+    schema = Schema(kind="images", classes=tuple(map(str, range(images.classes or 0))))
+    parts = [Part(images.train_inputs, images.train_targets), Part(images.test_inputs, images.test_targets)]
+    return assemble(request, Found(schema, parts))
+
+
+def read_idx_folder(request: Request) -> Labelled:
+    """Read a folder of IDX files."""
+    return described_images(request, read_images(request.name, request.path))
+
+
+def read_mnist(request: Request) -> Labelled:
+    """Read a folder of IDX files that have MNIST's size and classes."""
+    return described_images(request, read_images(request.name, request.path, 10, (28, 28)))
+
+
+def read_fashion(request: Request) -> Labelled:
+    """Read the embedded part of Fashion-MNIST."""
+    images = read_idx(request.path / "fashion6k-images-idx3-ubyte.gz")[..., np.newaxis]
+    labels = read_idx(request.path / "fashion6k-labels-idx1-ubyte.gz").astype(np.int64)
+    train, test = slice(FASHION_TRAIN), slice(FASHION_TRAIN, None)
+    return described_images(request, Images("fashion", 10, images[train], labels[train], images[test], labels[test]))
 
 
 def read_images(name: str, folder: Path, classes: int | None = None, sides: tuple[int, int] | None = None) -> Images:
@@ -143,6 +172,16 @@ VERSIONS = {
     "cifar10": Version(tuple(f"data_batch_{i}.bin" for i in range(1, 6)), "test_batch.bin", labels=1, classes=10),
     "cifar100": Version(("train.bin",), "test.bin", labels=2, classes=100),
 }
+
+
+def read_cifar10(request: Request) -> Labelled:
+    """Read the binary version of CIFAR-10."""
+    return described_images(request, read_cifar("cifar10", request.path))
+
+
+def read_cifar100(request: Request) -> Labelled:
+    """Read the binary version of CIFAR-100."""
+    return described_images(request, read_cifar("cifar100", request.path))
 
 
 def read_cifar(name: str, folder: Path) -> Images:

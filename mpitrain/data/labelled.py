@@ -1,13 +1,18 @@
 """Inputs with their classes or with numbers to predict, to train on and held out: what images and series share."""
 
-from dataclasses import dataclass, replace
+from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass, replace
 from functools import cached_property
 from typing import ClassVar, Self
 
 import numpy as np
 
+from mpitrain.data.augment import crop_and_flip
 from mpitrain.data.normalise import Statistics
+from mpitrain.data.request import Report
 from mpitrain.data.samples import Indices, Rows, SampleKind, in_files
+from mpitrain.data.schema import Schema
+from mpitrain.data.shuffle import Order, epoch_order, order_of_many
 from mpitrain.errors import UsageError
 
 
@@ -16,7 +21,8 @@ class Labelled:
     """Rows of inputs, whose last axis is that of the channels, in a part to train on and a part held out.
 
     Targets are whole numbers (n,), less than `classes`; where `classes` is None, numbers to predict (n, values). Rows
-    may lie in files: batches read only their own. Batches are normalised.
+    may lie in files: batches read only their own. Batches are normalised. Data that `load` has read have a `schema`,
+    which gives the statistics and scales the numbers to predict, and a `report` of how they were read.
     """
 
     name: str
@@ -25,7 +31,13 @@ class Labelled:
     train_targets: Rows
     test_inputs: Rows
     test_targets: Rows
+    _: KW_ONLY
+    schema: Schema | None = None
+    report: Report = Report()  # noqa: RUF009 - a tuple
+    own_order: Callable[[int, int, int], Order] | None = None  # from global batch, seed and epoch
+    many: bool = False  # a long order is computed, not listed
 
+    kind: ClassVar[SampleKind]
     predictions: ClassVar[int] = 1
     gaps: ClassVar[bool] = True  # inputs may be NaN
     axes: ClassVar[tuple[str, ...]]  # of one input
@@ -61,6 +73,11 @@ class Labelled:
                 )
 
     @property
+    def shape(self) -> tuple[int, ...]:
+        """The sides of one input."""
+        return tuple(self.train_inputs.shape[1:])
+
+    @property
     def count(self) -> int:
         """Samples to train on."""
         return len(self.train_targets)
@@ -86,7 +103,15 @@ class Labelled:
     @cached_property
     def statistics(self) -> Statistics:
         """Of the inputs to train on, channel by channel."""
+        if self.schema is not None and self.schema.mean:
+            return Statistics(np.array(self.schema.mean), np.array(self.schema.deviation))
         return Statistics.of(self.train_inputs)
+
+    def order(self, global_batch: int, seed: int, epoch: int) -> Order:
+        """Return the order of the samples to train on in an epoch."""
+        if self.own_order is not None:
+            return self.own_order(global_batch, seed, epoch)
+        return (order_of_many if self.many else epoch_order)(self.count, seed, epoch)
 
     def normalised_by(self, statistics: Statistics) -> Self:
         """The same data for a network that was trained on others."""
@@ -99,6 +124,8 @@ class Labelled:
 
     def _targets(self, rows: np.ndarray) -> np.ndarray:
         if self.classes is None:
+            if self.schema is not None:
+                rows = (rows - np.array(self.schema.target_mean)) / np.array(self.schema.target_deviation)
             return rows.astype(np.float32, copy=False)[(...,) if rows.ndim > 1 else (slice(None), None)]
         return rows.astype(np.int64, copy=False)
 
@@ -108,7 +135,10 @@ class Labelled:
 
 @dataclass(frozen=True, eq=False)
 class Images(Labelled):
-    """Images (n, height, width, colours), uint8 or floats."""
+    """Images (n, height, width, colours), uint8 or floats. With `augment`, training crops and flips them."""
+
+    _: KW_ONLY
+    augment: bool = False
 
     kind: ClassVar[SampleKind] = "images"
     axes: ClassVar[tuple[str, ...]] = ("height", "width", "colours")
@@ -119,6 +149,11 @@ class Images(Labelled):
         """Height, width and colours of an image."""
         _, height, width, colours = self.train_inputs.shape
         return height, width, colours
+
+    def training_batch(self, indices: np.ndarray, seed: int, epoch: int) -> tuple[np.ndarray, np.ndarray]:
+        """Return these samples as `batch` does, augmented if that is asked for."""
+        images, targets = self.batch(indices)
+        return crop_and_flip(images, indices, seed, epoch) if self.augment else images, targets
 
 
 # Series, and rows of features, with their classes or with numbers to predict, to train on and held out.
@@ -152,3 +187,20 @@ class Features(Series):
     def shape(self) -> tuple[int]:  # type: ignore[override]
         """How many there are."""
         return (self.train_inputs.shape[1],)
+
+
+@dataclass(frozen=True, eq=False)
+class Texts(Labelled):
+    """Texts (n, sequence) as ids of bytes or tokens. One more id, the last, fills up those that are shorter."""
+
+    kind: ClassVar[SampleKind] = "texts"
+    axes: ClassVar[tuple[str, ...]] = ("sequence",)
+    statistics: ClassVar[None] = None  # type: ignore[assignment]
+
+    @property
+    def cardinalities(self) -> tuple[int]:
+        """The number of different ids, with the one that fills up."""
+        return (((self.schema and self.schema.vocabulary) or 256) + 1,)
+
+    def _normalised(self, inputs: np.ndarray) -> np.ndarray:
+        return inputs.astype(np.int64, copy=False)

@@ -62,6 +62,14 @@ class Statistics(NamedTuple):
         return normalised
 
 
+def spread(rows: Rows) -> list[float]:
+    """Return the lowest and the highest number of up to 256 evenly spaced rows; zeros if all are missing."""
+    row_bytes = max(1, int(np.prod(rows.shape[1:])) * rows.dtype.itemsize)
+    few = max(1, min(len(rows), 256, 8 * AT_ONCE // row_bytes))
+    some = np.asarray(rows[np.arange(few) * len(rows) // few])
+    return [float(np.nan_to_num(float(extreme.reduce(some, axis=None)))) for extreme in (np.fmin, np.fmax)]
+
+
 def _parts(rows: Rows) -> Iterator[np.ndarray]:
     """Rows to look at, some at a time, as (values, channels)."""
     row_bytes = max(1, int(np.prod(rows.shape[1:])) * rows.dtype.itemsize)

@@ -1,200 +1,449 @@
-"""Ratings of items by users, from a CSV file: did the user like the item?
+"""Ratings of items by users, from a table: did the user like the item? Liked is a rating of 4 or more.
 
-    user,item,rating[,more columns]         the first three by place, whatever they are called
-    17,b-4,5,...                            liked: a rating of 4 or more
+    userId,movieId,rating,timestamp         the columns are found by their names, such as these
+    17::4::5::874724710                     without a header, or with unknown names, they are the first three
 
-Every column but the rating is of ids: its values that occur in the part to train on are 1, 2, ... in order, all others
-0. A further column with more than MOST_IDS different values that are all numbers is a feature instead. The other
-features: the logarithms of how often user and item occur in the part to train on. (Not their mean ratings: with its
-user's mean without itself a rating can be told, since the sum of all the user's ratings is learnt with the id.)
+Every other column is of ids, too: its values that occur in the part to train on are 1, 2, ... in order, and all others
+0. But one with dates, or with more than MOST_IDS different numbers, is a feature. The other features are the logarithms
+of how often user and item occur in the part to train on. (Not their mean ratings: with its user's mean without itself a
+rating can be told, since the sum of all the user's ratings is learnt with the id.)
 
-One row in ten is held out, by a hash of its number, so that it does not matter how a file is sorted. Columns are kept
-as codes of 4 bytes; every rank reads all of the file, since ids are numbered by all of it.
+One row in ten is held out, by a hash of its number, so that it does not matter how a file is sorted.
 """
 
-import csv
-import io
-import math
-from array import array
-from collections.abc import Iterator
-from dataclasses import dataclass, field
-from pathlib import Path
-from typing import ClassVar, NamedTuple
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, ClassVar
 
 import numpy as np
 
-from mpitrain.data.samples import Indices, SampleKind, positions
+from mpitrain.data.assemble import sampled
+from mpitrain.data.cache import SMALL, Draft
+from mpitrain.data.holdout import Chosen, Split, Subset
+from mpitrain.data.normalise import Statistics
+from mpitrain.data.request import Report, Request
+from mpitrain.data.samples import Converted, Indices, Rows, SampleKind, in_files, positions
+from mpitrain.data.schema import Column, ColumnKind, Schema
+from mpitrain.data.shuffle import Order, epoch_order, mixed, order_of_many
+from mpitrain.data.tables.cells import number_text
+from mpitrain.data.tables.prepare import Prepared, prepare
+from mpitrain.data.tables.table import Table
+from mpitrain.data.wording import counted, folded, listed
 from mpitrain.errors import UsageError
-from mpitrain.files import parsing, size, unpacked, unreadable
 
 LIKED = 4.0
 MOST_IDS = 100
-NAMED = 3  # columns that have a meaning by their place
-
-
-class Rows(NamedTuple):
-    """Features float32 (n, features), ids int32 (n, columns), whether liked float32 (n,)."""
-
-    features: np.ndarray
-    ids: np.ndarray
-    liked: np.ndarray
+AT_ONCE = 1 << 18  # rows
+ROLES = {
+    "user": re.compile(r"(u|user|customer|student|reviewer|member)[ _-]?(id)?"),
+    "item": re.compile(r"(i|item|movie|product|book|song|business|anime|lecturer)[ _-]?(id)?|asin|isbn"),
+    "rating": re.compile(r"(book[ _-])?ratings?|stars|overall|score"),
+}
+"""The usual names of the three columns, in small letters."""
 
 
 @dataclass(frozen=True, eq=False)
 class Ratings:
     """Inputs are (float32 (n, features), int64 (n, columns)), targets float32 (n,), 1 for liked.
 
-    `cardinalities`: ids of a column are less than this. Features have mean 0 and deviation 1 over the part to train on.
+    A row of `train` and `test` has the normalised features, the ids, and whether the item was liked.
     """
 
     name: str
-    cardinalities: tuple[int, ...]
     train: Rows
     test: Rows
+    schema: Schema
+    report: Report
+    many: bool  # a long order is computed, not listed
 
     kind: ClassVar[SampleKind] = "table"
     classes: ClassVar[None] = None
     predictions: ClassVar[int] = 1
-    streamed: ClassVar[bool] = False
 
     @property
-    def shape(self) -> tuple[int, int]:
-        """Features, and columns of ids."""
-        return self.train.features.shape[1], self.train.ids.shape[1]
+    def cardinalities(self) -> tuple[int, ...]:
+        """For each column of ids, a number that all of them are less than."""
+        return cardinalities(self.schema)
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """The number of features, and of columns of ids."""
+        return self.schema.shape
 
     @property
     def count(self) -> int:
         """Ratings to train on."""
-        return len(self.train.liked)
+        return len(self.train)
 
     @property
     def test_count(self) -> int:
         """Ratings held out."""
-        return len(self.test.liked)
+        return len(self.test)
+
+    @property
+    def streamed(self) -> bool:
+        """Whether rows are read from the cache when a batch asks."""
+        return in_files(self.train)
 
     def batch(self, indices: Indices) -> tuple[tuple[np.ndarray, np.ndarray], np.ndarray]:
-        """These rows of the part to train on."""
-        return _chosen(self.train, indices)
+        """Return these rows of the part to train on."""
+        return self._batch(self.train, indices)
 
     def test_batch(self, indices: Indices) -> tuple[tuple[np.ndarray, np.ndarray], np.ndarray]:
-        """These rows of the part held out."""
-        return _chosen(self.test, indices)
+        """Return these rows of the part held out."""
+        return self._batch(self.test, indices)
+
+    def order(self, global_batch: int, seed: int, epoch: int) -> Order:
+        """Return the order of the ratings to train on in an epoch."""
+        return (order_of_many if self.many else epoch_order)(self.count, seed, epoch)
+
+    def _batch(self, part: Rows, indices: Indices) -> tuple[tuple[np.ndarray, np.ndarray], np.ndarray]:
+        rows, features = part[positions(indices, len(part))], self.shape[0]
+        inputs = rows[:, :features].astype(np.float32), rows[:, features:-1].astype(np.int64)
+        return inputs, rows[:, -1].astype(np.float32)
 
 
-def _chosen(rows: Rows, indices: Indices) -> tuple[tuple[np.ndarray, np.ndarray], np.ndarray]:
-    chosen = positions(indices, len(rows.liked))
-    return (rows.features[chosen], rows.ids[chosen].astype(np.int64)), rows.liked[chosen]
+def cardinalities(schema: Schema) -> tuple[int, ...]:
+    """Return for each column of ids of a schema how many the network knows, with the one for all others."""
+    return tuple(len(column.values) + 1 for column in schema.columns if column.values)
 
 
-@dataclass
-class Column:
-    """Values as codes in order of appearance."""
-
-    name: str
-    codes: array = field(default_factory=lambda: array("i"))
-    known: dict[str, int] = field(default_factory=dict)
-
-    def add(self, value: str) -> None:
-        self.codes.append(self.known.setdefault(value, len(self.known)))
-
-    def numbers(self) -> np.ndarray | None:
-        """The values' numbers, float64, by code; None unless all are finite numbers."""
-        try:
-            numbers = np.array([float(value) for value in self.known])
-        except ValueError:
-            return None
-        return numbers if np.isfinite(numbers).all() else None
+def held_out(count: int, start: int = 0) -> np.ndarray:
+    """Return which of so many rows, from `start` on, are held out."""
+    return mixed(np.arange(start, start + count, dtype=np.uint64)) % np.uint64(10) == 0
 
 
-def held_out(count: int) -> np.ndarray:
-    """Which of so many rows are, bool. The hash is the end of SplitMix64 (G. Steele, D. Lea, C. Flood, 2014)."""
-    z = np.arange(1, count + 1, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
-    z = (z ^ (z >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
-    z = (z ^ (z >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-    return (z ^ (z >> np.uint64(31))) % np.uint64(10) == 0
+# Which column is which.
 
 
-def read_ratings(name: str, path: Path) -> Ratings:
-    """The ratings in a file, plain or gzipped. UsageError, naming file and line, for what is none."""
-    columns, ratings = _read(path)
-    liked = (np.frombuffer(ratings, np.float64) >= LIKED).astype(np.float32)
-    test = held_out(len(liked))
-    for part, rows in (("to train on", liked[~test]), ("held out", liked[test])):
-        if len(rows) == 0:
-            raise UsageError(f"{path}: {len(liked)} ratings, none of them {part}, expected at least some dozens")
-    if liked[~test].min() == liked[~test].max():
+def _by_name(table: Table) -> list[str] | None:
+    """Return the columns of user, item and rating if their names say it."""
+    found = [[name for name in table.names if pattern.fullmatch(folded(name))] for pattern in ROLES.values()]
+    if table.request.options.target:
+        found[2] = table.resolved("--target", table.request.options.target)
+    return [names[0] for names in found] if all(len(names) == 1 for names in found) else None
+
+
+def looks_like_ratings(table: Table) -> bool:
+    """Return whether a table has users, items and their ratings: by its names, or in a layout of MovieLens."""
+    if table.source.has_header:
+        roles = _by_name(table)
+        rated = roles and ROLES["rating"].fullmatch(folded(roles[2])) and table.profile(roles[2]).kind == "number"
+        return bool(rated) and not table.request.options.inputs
+    if table.request.options.target or len(table.names) not in (3, 4):
+        return False
+    user, item, rating = table.profiles[:3]
+    return user.whole and item.whole and rating.kind == "number" and 0 <= rating.low < rating.high <= 5
+
+
+def _roles(table: Table) -> list[str]:
+    """Return the columns of user, item and rating."""
+    request, schema = table.request, table.request.schema
+    if not table.source.has_header and len(table.names) <= 4 and table.names[0] == "1":
+        table.names[:] = ["user", "item", "rating", "timestamp"][: len(table.names)]
+    if schema is not None and schema.columns:
+        known = [schema.columns[0].name, schema.columns[1].name, *schema.targets]
+        if all(map(table.has, known[: 2 if request.purpose == "predict" else 3])):
+            return known
+    if request.old_rules and schema is None:
+        return table.names[:3]
+    if named := _by_name(table):
+        return named
+    names = [name for name in table.names if not table.is_index(name)]
+    if len(names) > 3 and table.profile(names[0]).counts_rows:
+        del names[0]
+    target = table.resolved("--target", request.options.target)
+    names = [name for name in names if name not in target][: 3 - len(target)] + target
+    if len(names) != 3:
         raise UsageError(
-            f"{path}: ratings from {min(ratings):g} to {max(ratings):g}, expected some of {LIKED:g} or more and some "
-            f"of less; scale them to 1 to 5"
+            f"{table.source.path}: the columns {listed(table.names)}, expected user, item, rating and perhaps more"
         )
-    return _numbered(name, columns, liked, test)
+    if schema is not None and table.source.has_header and not request.named:
+        table.place(table.source, schema.columns[0].name)  # says what is missing
+        table.place(table.source, schema.columns[1].name)
+    request.note(f"the columns {names[0]}, {names[1]} and {names[2]} are taken for user, item and rating")
+    return names
 
 
-def _numbered(name: str, columns: list[Column], liked: np.ndarray, test: np.ndarray) -> Ratings:
-    features, ids, cardinalities = [], [], []
-    for place, column in enumerate(columns):
-        codes = np.frombuffer(column.codes, np.int32)
-        numbers = column.numbers()
-        if place >= NAMED - 1 and len(column.known) > MOST_IDS and numbers is not None:
-            features.append(numbers[codes])
-            continue
-        seen = np.bincount(codes[~test], minlength=len(column.known))
-        values = list(column.known) if numbers is None else numbers.tolist()
-        order = sorted((code for code in range(len(seen)) if seen[code]), key=values.__getitem__)
-        number = np.zeros(len(seen), np.int32)
-        number[order] = np.arange(1, len(order) + 1)
-        ids.append(number[codes])
-        cardinalities.append(len(order) + 1)
-        if place < NAMED - 1:
-            features.append(np.log1p(seen)[codes])
-    table = np.stack(features, axis=1)
-    deviation = table[~test].std(axis=0)
-    table = ((table - table[~test].mean(axis=0)) / np.where(deviation > 0, deviation, 1)).astype(np.float32)
-    rows = Rows(table, np.stack(ids, axis=1), liked)
-    return Ratings(name, tuple(cardinalities), Rows(*(a[~test] for a in rows)), Rows(*(a[test] for a in rows)))
+def _columns(table: Table, roles: Sequence[str]) -> list[Column]:
+    """Return how user, item and the further columns are read."""
+    request, schema, options = table.request, table.request.schema, table.request.options
+    if schema is not None:
+        names = [*roles[:2], *(column.name for column in schema.columns[2:])]
+        kinds = [
+            one.kind if not one.values else _id_kind(table, name)
+            for name, one in zip(names, schema.columns, strict=True)
+        ]
+        return [
+            table.column(name, kind, one.spelling) for name, kind, one in zip(names, kinds, schema.columns, strict=True)
+        ]
+    ignored, categories = table.resolved("--ignore", options.ignore), table.resolved("--categories", options.categories)
+    columns = []
+    for name in [*roles[:2], *(name for name in table.names if name not in (*roles, *ignored))]:
+        profile, further = table.profile(name), name not in roles and name not in categories
+        useless = table.is_index(name) or profile.counts_rows or profile.all_different or not profile.filled
+        if further and useless and not request.old_rules:
+            why = "it only names the rows" if profile.filled else "it is empty"
+            request.note(f"{f'column {name}' if name else 'the first column'} is left out: {why}")
+        elif further and profile.kind == "date" and not request.old_rules:
+            columns.append(table.column(name, "date"))
+        else:
+            many = further and profile.kind == "number" and profile.distinct > MOST_IDS
+            columns.append(
+                table.column(name, "category" if name in categories else "number" if many else _id_kind(table, name))
+            )
+    return columns
 
 
-def _read(path: Path) -> tuple[list[Column], array]:
-    """All columns but the rating, and the ratings, float64."""
-    lines = _lines(path)
-    header = next(lines, [])
-    if len(header) < NAMED:
-        raise UsageError(f"{path}: {len(header)} columns, expected a header of user, item, rating and perhaps more")
-    if _number(header[NAMED - 1]) is not None:
-        raise UsageError(f"{path}: line 1 has a number in the column of ratings, expected the names of all columns")
-    columns = [Column(name) for name in (*header[: NAMED - 1], *header[NAMED:])]
-    ratings = array("d")
-    for line, values in enumerate(lines, 2):
-        if len(values) != len(header):
-            raise UsageError(f"{path}: line {line} has {len(values)} values, expected {len(header)}; is it complete?")
-        if "" in values:
-            name = header[values.index("")]
-            raise UsageError(f"{path}: line {line} has no {name}, expected a value in every column")
-        rating = _number(values.pop(NAMED - 1))
-        if rating is None:
-            raise UsageError(f"{path}: line {line} has no number for the {header[NAMED - 1]}, expected one")
-        ratings.append(rating)
-        for column, value in zip(columns, values, strict=True):
-            column.add(value)
-    return columns, ratings
+def _id_kind(table: Table, name: str) -> ColumnKind:
+    """Return how ids are read: as numbers, which is faster, if the sample has nothing else."""
+    profile = table.profile(name)
+    return "number" if profile.kind == "number" and profile.pure and not profile.codes else "category"
 
 
-def _lines(path: Path) -> Iterator[list[str]]:
-    """The values of each line, read as they are asked for."""
-    expected = "a CSV file of ratings"
-    if size(path, expected) == 0:
-        raise UsageError(f"{path}: empty, expected {expected}")
-    try:
-        no_csv = parsing(f"{path}: not CSV", f"expected {expected}", csv.Error)
-        with no_csv, io.TextIOWrapper(unpacked(path, expected), encoding="utf-8-sig", newline="") as text:
-            yield from csv.reader(text, strict=True)
-    except OSError as fault:
-        raise unreadable(path, fault, expected) from None
+# From cells to samples.
 
 
-def _number(text: str) -> float | None:
-    try:
-        number = float(text)
-    except ValueError:
-        return None
-    return number if math.isfinite(number) else None
+def read_ratings(table: Table) -> Ratings:
+    """Return the ratings of a table. Raise `UsageError`, with file and line, for what is none."""
+    request, schema = table.request, table.request.schema
+    if schema is not None and not schema.columns:
+        raise UsageError(
+            f"{request.path}: the run has not stored its users and items, and its own data are gone; restore them"
+        )
+    roles = _roles(table)
+    columns = _columns(table, roles)
+    targets = [table.column(roles[2], "number", ".")] if request.purpose != "predict" else []
+    prepared = prepare(request, table.readings([*columns, *targets]), len(targets))
+    cells = prepared.cells
+    split, how = _split(request, prepared)
+    trained = split if schema is None else None
+    counts = request.prepared(
+        ["ids", prepared.identity, schema is None], partial(_count, request, prepared, columns, trained)
+    )
+    found = [_present(prepared, at, column, counts.arrays) for at, column in enumerate(columns)]
+    if schema is None:
+        low, high, liked = counts.about
+        if liked in (0, split.train_count if split else 0):
+            raise UsageError(
+                f"{request.path}: ratings from {low:g} to {high:g}, expected some of {LIKED:g} or more and some of "
+                f"less; "
+                f"scale them to 1 to 5"
+            )
+        if not request.named:
+            request.note(
+                f"a {roles[2]} of {LIKED:g} or more counts as liked; --model mlp --target {roles[2]} predicts it as it "
+                f"is"
+            )
+        known = [_learnt(at, column, *present) for at, (column, present) in enumerate(zip(columns, found, strict=True))]
+        schema = Schema(
+            kind="table",
+            columns=tuple(known),
+            header=tuple(table.names),
+            targets=(roles[2],),
+            old_rules=request.old_rules,
+        )
+    encoder = Encoder(request, schema, columns, prepared, found, labelled=bool(targets))
+    if request.schema is None:
+        assert split is not None
+        raw = Converted(Subset(cells, split, held_out=False), encoder.features)
+        mean, deviation = request.once(
+            lambda: [one.tolist() for one in Statistics.of(raw if request.named else sampled(raw, None))]
+        )
+        shape = len(mean), len(cardinalities(schema))
+        schema = encoder.schema = replace(schema, shape=shape, mean=tuple(mean), deviation=tuple(deviation))
+    rows: Any = Converted(cells, encoder)
+    rows = rows[:] if len(rows) * rows.shape[1] * rows.dtype.itemsize <= SMALL else rows
+    train, test = (rows, rows) if split is None else (Subset(rows, split, held) for held in (False, True))
+    if isinstance(rows, np.ndarray):
+        train, test = train[:], test[:]
+    report = request.report(how, keys=table.keys([column.name for column in columns[:2]]))
+    return Ratings(request.name, train, test, schema, report, many=not request.named)
+
+
+def _split(request: Request, prepared: Prepared) -> tuple[Split | Chosen | None, str]:
+    """Return which rows are held out, None if all are, and that in words."""
+    count = len(prepared.cells)
+    if request.purpose != "train":
+        return None, "all"
+    if prepared.parts[1:]:
+        return Split(count, count, count - prepared.train), "as the data come"
+
+    def held() -> Iterator[np.ndarray]:
+        return (
+            start + np.flatnonzero(held_out(min(AT_ONCE, count - start), start)) for start in range(0, count, AT_ONCE)
+        )
+
+    split = Chosen.of(request, ["split of ratings", count], count, held)
+    if 0 in (split.train_count, split.test_count):
+        part = "held out" if split.train_count else "to train on"
+        raise UsageError(
+            f"{request.path}: {counted(count, 'rating')}, none of them {part}, expected at least some dozens"
+        )
+    return split, "a tenth, by a hash"
+
+
+def _is_feature(at: int, column: Column, distinct: int) -> bool:
+    return column.kind == "date" or (at >= 2 and column.kind == "number" and distinct > MOST_IDS)
+
+
+def _count(
+    request: Request, prepared: Prepared, columns: Sequence[Column], split: Split | Chosen | None, draft: Draft
+) -> Any:
+    """Write, for each column of ids, its values and how often each is trained on; all rows count if `split` is None.
+
+    Return the lowest and the highest rating, and how many of those to train on are liked.
+    """
+    cells = prepared.cells
+    held = np.empty(0, np.int64)
+
+    def blocks(at: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
+        """Yield all values of some rows, and those of them that are held out."""
+        for start in range(0, len(cells), AT_ONCE):
+            values = np.ascontiguousarray(cells[start : start + AT_ONCE, at])
+            if isinstance(split, Split):
+                yield values, values[max(0, split.train_count - start) :]
+            else:
+                yield values, values[held if split is None else held_out(len(values), start)]
+
+    def task(at: int) -> Any:
+        if at == len(columns):
+            low, high, liked = np.inf, -np.inf, 0
+            for values, out in blocks(at):
+                low, high = min(low, float(values.min())), max(high, float(values.max()))
+                liked += int(np.count_nonzero(values >= LIKED)) - int(np.count_nonzero(out >= LIKED))
+            return low, high, liked
+        tally = Tally()
+        for values, out in blocks(at):
+            tally.add(values, out)
+            if _is_feature(at, columns[at], tally.distinct) and not (
+                request.schema and request.schema.columns[at].values
+            ):
+                break
+        with draft.writing():
+            np.stack(tally.result()).tofile(draft.scratch / str(at))
+        return tally.distinct
+
+    found = request.team.map("counting users and items", task, range(len(columns) + (split is not None)))
+    for at in range(len(columns)):
+        draft.stream(str(at), "", np.float64, partial(lambda at: [np.fromfile(draft.scratch / str(at))], at))
+    return found[-1]
+
+
+class Tally:
+    """Counts values: small whole numbers in a table, and others by sorting."""
+
+    def __init__(self) -> None:
+        self.small = np.zeros((2, 0), np.int64)  # by number: how often in all, and held out
+        self.values, self.counts = np.empty(0), np.empty(0)
+
+    @property
+    def distinct(self) -> int:
+        """How many different values there were."""
+        return int(np.count_nonzero(self.small[0])) + len(self.values)
+
+    def add(self, values: np.ndarray, held: np.ndarray) -> None:
+        """Count `values`, of which those `held` out count as 0."""
+        if not len(self.values) and 0 <= values.min() <= values.max() < 1 << 21:
+            whole = values.astype(np.intp)
+            if (whole == values).all():
+                length = max(self.small.shape[1], int(whole.max()) + 1)
+                self.small = np.pad(self.small, ((0, 0), (0, length - self.small.shape[1])))
+                self.small += [np.bincount(some, minlength=length) for some in (whole, held.astype(np.intp))]
+                return
+        known, counts = self.result()
+        weights = np.concatenate([counts, np.ones(len(values)), -np.ones(len(held))])
+        values, places = np.unique(np.concatenate([known, values, held]), return_inverse=True)
+        there = ~np.isnan(values)
+        self.small, self.values, self.counts = self.small[:, :0], values[there], np.bincount(places, weights)[there]
+
+    def result(self) -> tuple[np.ndarray, np.ndarray]:
+        """Return the values in order, and their counts, as float64."""
+        if len(self.values):
+            return self.values, self.counts
+        values = np.flatnonzero(self.small[0])
+        return values.astype(np.float64), (self.small[0] - self.small[1])[values].astype(np.float64)
+
+
+def _present(
+    prepared: Prepared, at: int, column: Column, arrays: dict[str, np.ndarray]
+) -> tuple[np.ndarray, list[Any], np.ndarray]:
+    """Return the different cells of a column, sorted, with the ids that they stand for and their counts."""
+    values, counts = arrays[str(at)].reshape(2, -1)
+    if column.kind != "category":
+        return (
+            values,
+            (
+                values.astype(np.int64) if (values == np.rint(values)).all() and (abs(values) < 2**53).all() else values
+            ).tolist(),
+            counts,
+        )
+    names, there = list(prepared.categories[at]), values >= 0
+    return values[there], [names[code] for code in values[there].astype(np.intp).tolist()], counts[there]
+
+
+def _learnt(at: int, column: Column, cells: np.ndarray, ids: list[Any], counts: np.ndarray) -> Column:
+    """Return a column with the ids that are trained on; without any if it is a feature."""
+    if _is_feature(at, column, len(ids)):
+        return column
+    trained = counts > 0
+    values = tuple(np.array(ids, object)[trained].tolist()) or ("",)
+    return column._replace(
+        values=values, counts=tuple(counts[trained].astype(np.int64).tolist() or [0]) if at < 2 else ()
+    )
+
+
+class Encoder:
+    """Turns prepared cells into rows of normalised features, ids, and whether the item was liked."""
+
+    def __init__(
+        self,
+        request: Request,
+        schema: Schema,
+        columns: Sequence[Column],
+        prepared: Prepared,
+        found: Sequence[Any],
+        labelled: bool,
+    ):
+        self.schema, self.labelled = schema, labelled
+        self.lookups: dict[int, tuple[np.ndarray, np.ndarray]] = {}  # by column: its sorted cells, and their ids
+        for at, (known, (cells, ids, counts)) in enumerate(zip(schema.columns, found, strict=True)):
+            if not known.values:
+                continue
+            if request.schema is None:
+                numbers = np.cumsum(counts > 0) * (counts > 0)
+            else:
+                places = {_id_text(value): place for place, value in enumerate(known.values, 1)}
+                numbers = np.array([places.get(_id_text(value), 0) for value in ids], np.int64)
+                if request.purpose != "train" and (numbers == 0).any():
+                    request.note(
+                        f"column {columns[at].name}: {counted(int(counts[numbers == 0].sum()), 'row')} with an id that "
+                        f"the run does "
+                        f"not know: {listed((ids[place] for place in np.flatnonzero(numbers == 0)), 3)}"
+                    )
+            self.lookups[at] = np.append(cells, np.nan), np.append(numbers, 0)
+        self.often = [np.log1p([0, *column.counts]) for column in schema.columns[:2]]
+
+    def ids(self, cells: np.ndarray, at: int) -> np.ndarray:
+        """Return the network's numbers for the cells of a column; 0 for unknown and missing ones."""
+        known, numbers = self.lookups[at]
+        places = np.searchsorted(known, cells[:, at])
+        return np.where(known[places] == cells[:, at], numbers[places], 0)
+
+    def features(self, cells: np.ndarray, ids: Sequence[np.ndarray] = ()) -> np.ndarray:
+        """Return the features before they are normalised. `ids` are those of user and item, if they are known."""
+        often = [self.often[at][ids[at] if ids else self.ids(cells, at)] for at in range(2)]
+        further = [cells[:, at] for at in range(2, len(self.schema.columns)) if at not in self.lookups]
+        return np.stack([*often, *further], axis=1)
+
+    def __call__(self, cells: np.ndarray) -> np.ndarray:
+        ids = [self.ids(cells, at) for at in self.lookups]
+        features = np.nan_to_num((self.features(cells, ids) - self.schema.mean) / self.schema.deviation)
+        return np.column_stack([features, *ids, cells[:, -1] >= LIKED if self.labelled else np.zeros(len(cells))])
+
+
+def _id_text(value: Any) -> str:
+    """Return an id as text, whether its file has it as a number or as a category."""
+    return value if isinstance(value, str) else number_text(value)

@@ -17,7 +17,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.data.labelled import Images
+from mpitrain.data.images import described_images
+from mpitrain.data.labelled import Images, Labelled
+from mpitrain.data.request import Request
 
 TRAIN, TEST = 4000, 800  # frames
 HEIGHT, WIDTH, HORIZON = 30, 40, 9  # pixels; rows above the horizon are sky
@@ -107,6 +109,11 @@ def draw(scenes: Scenes, generator: np.random.Generator | None = None) -> np.nda
             grey += noise
         frames[part, ..., 0] = np.rint(np.clip(grey, 0, 255, out=grey), out=grey)
     return frames
+
+
+def read_road(request: Request) -> Labelled:
+    """Compute the frames and their angles."""
+    return described_images(request, road())
 
 
 def road() -> Images:

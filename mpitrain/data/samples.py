@@ -1,13 +1,13 @@
 """What training sees of a data set, whatever it is and wherever it lies."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np
 
 from mpitrain.errors import UsageError
 
-SampleKind = Literal["images", "text", "series", "features", "table"]
+SampleKind = Literal["images", "text", "texts", "series", "features", "table"]
 Indices = np.ndarray | slice
 Inputs = np.ndarray | tuple[np.ndarray, np.ndarray]
 
@@ -17,7 +17,8 @@ class Samples(Protocol):
 
     | kind     | one input                                            | one target                                     |
     | images   | float32 (height, width, colours)                     | int64 class, or float32 (values,) (regression) |
-    | text     | int64 (sequence,), bytes                             | int64 (sequence,), the bytes that come next    |
+    | text     | int64 (sequence,), bytes or tokens                   | int64 (sequence,), those that come next        |
+    | texts    | int64 (sequence,), the same, filled up with one id   | int64 class, or float32 (values,)              |
     | series   | float32 (length, channels)                           | int64 class, or float32 (values,)              |
     | features | float32 (features,)                                  | int64 class, or float32 (values,)              |
     | table    | float32 (features,) and int64 (columns,), two arrays | float32, 1 or 0                                |
@@ -76,7 +77,7 @@ class Form(NamedTuple):
     shape: tuple[int, ...]
     classes: int | None = None
     values: int = 1  # in a target, where there are no classes
-    cardinalities: tuple[int, ...] = ()  # of a table
+    cardinalities: tuple[int, ...] = ()  # of a table, and of texts
     mean: tuple[float, ...] = ()  # of each channel of the inputs, which are normalised by them; none: they are not
     deviation: tuple[float, ...] = ()
 
@@ -132,6 +133,22 @@ def in_files(rows: Rows) -> bool:
     return isinstance(array, np.memmap)
 
 
+class Converted:
+    """Rows that pass through `convert` when they are read. It must keep their number and order, and take none, too."""
+
+    def __init__(self, rows: Rows, convert: Callable[[np.ndarray], np.ndarray]):
+        self.rows, self.convert = rows, convert
+        none = convert(np.empty((0, *rows.shape[1:]), rows.dtype))
+        self.shape, self.dtype = (len(rows), *none.shape[1:]), none.dtype
+        self.in_files = in_files(rows)
+
+    def __len__(self) -> int:
+        return self.shape[0]
+
+    def __getitem__(self, indices: Indices) -> np.ndarray:
+        return self.convert(np.asarray(self.rows[indices]))
+
+
 class Joined:
     """The rows of several arrays, one array after another. They differ in their numbers of rows alone."""
 
@@ -158,8 +175,8 @@ class Joined:
 # What readers say of arrays.
 
 
-def described(array: np.ndarray) -> str:
-    return f"{array.ndim} dimension{'' if array.ndim == 1 else 's'} of {array.dtype.name}"
+def described(array: Rows) -> str:
+    return f"{len(array.shape)} dimension{'' if len(array.shape) == 1 else 's'} of {array.dtype.name}"
 
 
 def sides_of(shape: tuple[int, ...]) -> str:

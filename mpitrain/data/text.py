@@ -1,37 +1,42 @@
-"""Bytes of text in windows: each window's targets are the bytes that come one later.
+"""Bytes or tokens of text in windows: each window's targets are those that come one later.
 
     bytes     0 1 2 3 4 5 6 7 8 ...         sequence 4, stride 4
     sample 0  0 1 2 3 -> 1 2 3 4            a byte is the input of one sample
     sample 1          4 5 6 7 -> 5 6 7 8    a stride of 2 lets windows overlap: more samples, other beginnings
 
-The last tenth of the bytes is held out, in windows that do not overlap, so that each of its bytes counts once.
+The end of the text is held out, by default a tenth, in windows that do not overlap, so that each byte counts once.
+`corpus.py` has the readers.
 """
 
-import pydoc_data.topics
 from bisect import bisect_right
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass
 from itertools import accumulate
 from pathlib import Path
 from typing import ClassVar, NamedTuple, Protocol
 
 import numpy as np
 
-from mpitrain.data.samples import Indices, SampleKind, positions
+from mpitrain.data.request import Report
+from mpitrain.data.samples import Indices, SampleKind, in_files, positions
+from mpitrain.data.schema import Schema
+from mpitrain.data.shuffle import Order, epoch_order, order_of_many
 from mpitrain.errors import UsageError
 from mpitrain.files import size, unreadable
 
 HELD_OUT = 10  # the last of so many parts
 BYTES = 256
+SEQUENCE = 128
 
 
 class Source(Protocol):
-    """Bytes in a row."""
+    """Bytes or tokens in a row."""
 
     @property
     def size(self) -> int: ...
 
-    def read(self, start: int, count: int) -> bytes:
-        """Some that are all there."""
+    def read(self, start: int, count: int) -> bytes | np.ndarray:
+        """Return some that are all there."""
 
 
 class Memory(NamedTuple):
@@ -67,6 +72,19 @@ class Files:
         return b"".join(pieces)
 
 
+class Tokens:
+    """Arrays of ids one after another."""
+
+    def __init__(self, arrays: Sequence[np.ndarray]):
+        self.arrays, self.ends = arrays, list(accumulate(map(len, arrays)))
+        self.size = self.ends[-1]
+
+    def read(self, start: int, count: int) -> np.ndarray:
+        i = bisect_right(self.ends, start)
+        piece = self.arrays[i][start - self.ends[i] + len(self.arrays[i]) :][:count]
+        return piece if len(piece) == count else np.concatenate([piece, self.read(self.ends[i], count - len(piece))])
+
+
 def _piece(path: Path, start: int, count: int) -> bytes:
     try:
         with path.open("rb", buffering=0) as file:
@@ -81,15 +99,24 @@ def _piece(path: Path, start: int, count: int) -> bytes:
 
 @dataclass(frozen=True, eq=False)
 class Text:
-    """Inputs and targets are int64 (n, sequence), bytes."""
+    """Inputs and targets are int64 (n, sequence): bytes, or the tokens that the `schema` says."""
 
     name: str
     source: Source
     sequence: int
     stride: int
+    _: KW_ONLY
+    held: int | None = None  # so many at the end are held out; None: a tenth
+    schema: Schema | None = None
+    report: Report = Report()  # noqa: RUF009 - a tuple
+    many: bool = False  # a long order is computed, not listed
 
     kind: ClassVar[SampleKind] = "text"
-    classes: ClassVar[int] = BYTES
+
+    @property
+    def classes(self) -> int:
+        """The number of different bytes or tokens."""
+        return (self.schema and self.schema.vocabulary) or BYTES
 
     @property
     def shape(self) -> tuple[int]:
@@ -103,22 +130,27 @@ class Text:
 
     @property
     def train_bytes(self) -> int:
-        return self.source.size - self.source.size // HELD_OUT
+        """How many bytes or tokens come before those held out."""
+        return self.source.size - (self.source.size // HELD_OUT if self.held is None else self.held)
 
     @property
     def count(self) -> int:
-        """Windows to train on."""
-        return (self.train_bytes - self.sequence - 1) // self.stride + 1
+        """Windows to train on. If all are held out, these are the same."""
+        return ((self.train_bytes or self.source.size) - self.sequence - 1) // self.stride + 1
 
     @property
     def test_count(self) -> int:
         """Windows held out."""
-        return (self.source.size // HELD_OUT - 1) // self.sequence
+        return (self.source.size - self.train_bytes - 1) // self.sequence
 
     @property
     def streamed(self) -> bool:
         """Whether windows are read from files when a batch asks."""
-        return isinstance(self.source, Files)
+        return isinstance(self.source, Files) or any(map(in_files, getattr(self.source, "arrays", ())))
+
+    def order(self, global_batch: int, seed: int, epoch: int) -> Order:
+        """Return the order of the windows to train on in an epoch."""
+        return (order_of_many if self.many else epoch_order)(self.count, seed, epoch)
 
     def batch(self, indices: Indices) -> tuple[np.ndarray, np.ndarray]:
         """These windows of the part to train on, and the bytes that come next."""
@@ -131,35 +163,26 @@ class Text:
     def _windows(self, starts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         windows = np.empty((len(starts), self.sequence + 1), np.int64)
         for window, start in zip(windows, starts.tolist(), strict=True):
-            window[:] = np.frombuffer(self.source.read(start, self.sequence + 1), np.uint8)
+            found = self.source.read(start, self.sequence + 1)
+            window[:] = np.frombuffer(found, np.uint8) if isinstance(found, bytes) else found
         return windows[:, :-1], windows[:, 1:]
 
 
-def topics(sequence: int, stride: int) -> Text:
-    """The help on Python that every Python has, in order of its headings. Another Python may have other words."""
-    texts = pydoc_data.topics.topics
-    return _checked(
-        Text("topics", Memory("".join(texts[name] for name in sorted(texts)).encode()), sequence, stride), ""
-    )
-
-
-def read_text(path: Path, sequence: int, stride: int) -> Text:
-    """A file, or all files below a folder in order of their paths, whatever they hold."""
-    paths = [path]
-    if path.is_dir():
-        paths = sorted(entry for entry in path.rglob("*") if entry.is_file())
-        if not paths:
-            raise UsageError(f"{path}: no files, expected a text file or a folder of text files; check --data-dir")
-    return _checked(Text("text", Files(paths), sequence, stride), f"{path}: ")
-
-
-def _checked(text: Text, where: str) -> Text:
+def checked(text: Text, where: str) -> Text:
+    """Return the text. Raise `UsageError`, which begins with `where`, if a part of it has no window."""
+    unit = "token" if text.schema and text.schema.vocabulary else "byte"
     if not 1 <= text.stride <= text.sequence:
-        raise UsageError(f"stride {text.stride}, expected 1 to the sequence's {text.sequence} bytes")
+        raise UsageError(f"stride {text.stride}, expected 1 to the sequence's {text.sequence} {unit}s")
     least = HELD_OUT * (text.sequence + 1)
-    if text.source.size < least:
+    if text.held is None and text.source.size < least:
         raise UsageError(
-            f"{where}{text.source.size} bytes of text, expected at least {least}, since the last tenth "
-            f"must hold a sequence of {text.sequence} and one byte more; use more text or a shorter sequence"
+            f"{where}{text.source.size} {unit}s of text, expected at least {least}, since the last tenth "
+            f"must hold a sequence of {text.sequence} and one {unit} more; use more text or a shorter sequence"
+        )
+    if min(text.count, text.test_count) < 1:
+        part, found = ("to train on", text.train_bytes) if text.test_count > 0 else ("held out", text.held)
+        raise UsageError(
+            f"{where}{found} {unit}s {part}, expected more than a sequence of {text.sequence}; use more text or a "
+            f"shorter sequence"
         )
     return text

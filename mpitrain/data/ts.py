@@ -1,6 +1,6 @@
 """Series in .ts files, a pair to train on and to test, as in the UEA and UCR archives. Plain or gzipped.
 
-    # a comment
+    # a comment, or % a comment
     @problemName JapaneseVowels
     @dimensions 12                          others: @univariate, @equalLength, @seriesLength, @missing, @timeStamps
     @classLabel true 1 2 3                  or @targetLabel true: a number to predict
@@ -14,14 +14,19 @@ Bagnall et al., The UEA multivariate time series classification archive, 2018.
 import math
 import re
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.labelled import Series
+from mpitrain.data.assemble import Found, Part, assemble
+from mpitrain.data.cache import Draft
+from mpitrain.data.labelled import Labelled
+from mpitrain.data.request import Request
+from mpitrain.data.schema import Schema
 from mpitrain.errors import UsageError
-from mpitrain.files import check_folder, check_room, read
+from mpitrain.files import check_folder, check_room, decoded, read
 
+COMMENTS = ("#", "%")
 KNOWN = ("classlabel", "targetlabel", "data", "dimension", "dimensions", "equallength", "missing", "problemname",
          "serieslength", "timestamps", "univariate")  # fmt: skip
 
@@ -31,6 +36,7 @@ class Header(NamedTuple):
 
     classes: tuple[str, ...] | None
     channels: int | None
+    labelled: bool = True  # each case ends in its class or number
 
 
 class Cases(NamedTuple):
@@ -49,35 +55,55 @@ class Cases(NamedTuple):
         return max(len(channel) for channels in self.series for channel in channels)
 
 
-def read_pair(name: str, folder: Path) -> Series:
-    """The pair `..._TRAIN.ts` and `..._TEST.ts` in a folder, each perhaps with .gz. UsageError for any fault."""
-    check_folder(folder, ".ts files")
-    train_path, test_path = _find(folder, "_TRAIN"), _find(folder, "_TEST")
-    train, test = read_ts(train_path), read_ts(test_path)
+def read_series(request: Request) -> Labelled:
+    """Read the pair `..._TRAIN.ts` and `..._TEST.ts` in a folder, each perhaps with .gz, or one such file."""
+    path = request.path
+    if request.named or not path.is_file():
+        check_folder(path, ".ts files")
+    paths = [path] if path.is_file() else [_find(path, "_TRAIN"), _find(path, "_TEST")]
+
+    def make(draft: Draft) -> Any:
+        arrays: dict[str, np.ndarray] = {}  # on the member that parses them
+        about = request.once(lambda: _parse(paths, request.purpose != "predict", arrays), f"reading {path.name}")
+        for name, dtype in (("series", np.float32), ("targets", np.int64 if about["classes"] else np.float32)):
+            draft.stream(name, "", dtype, lambda name=name: [arrays[name]])  # type: ignore[misc]
+        return about
+
+    entry = request.prepared(["ts", request.purpose == "predict"], make)
+    classes, ends = tuple(entry.about["classes"] or ()), np.cumsum(entry.about["counts"])[:-1]
+    series = entry.arrays["series"].reshape(-1, *entry.about["shape"])
+    targets = entry.arrays["targets"] if classes else entry.arrays["targets"][:, np.newaxis]
+    parts = [Part(*both) for both in zip(np.split(series, ends), np.split(targets, ends), strict=True)]
+    return assemble(request, Found(Schema(kind="series", classes=classes), parts))
+
+
+def _parse(paths: list[Path], labelled: bool, arrays: dict[str, np.ndarray]) -> dict[str, Any]:
+    """Put the series and targets of the files into `arrays`. Return their classes, counts and shape."""
+    files = [read_ts(path, labelled) for path in paths]
     for what, ours, theirs in (
-        ("classes", train.header.classes, test.header.classes),
-        ("channels", train.channels, test.channels),
+        ("classes", files[0].header.classes, files[-1].header.classes),
+        ("channels", files[0].channels, files[-1].channels),
     ):
         if ours != theirs:
-            raise UsageError(f"{test_path}: {what} {theirs}, expected {ours}, as in {train_path.name}")
-    length = max(train.longest, test.longest)
-    classes = None if train.header.classes is None else len(train.header.classes)
-    return Series(
-        name, classes, _whole(train_path, train, length), train.targets, _whole(test_path, test, length), test.targets
-    )
+            raise UsageError(f"{paths[-1]}: {what} {theirs}, expected {ours}, as in {paths[0].name}")
+    length = max(cases.longest for cases in files)
+    arrays["series"] = np.concatenate([_whole(path, cases, length) for path, cases in zip(paths, files, strict=True)])
+    arrays["targets"] = np.concatenate([cases.targets for cases in files])
+    counts = [len(cases.series) for cases in files]
+    return {"classes": files[0].header.classes, "counts": counts, "shape": (length, files[0].channels)}
 
 
-def read_ts(path: Path) -> Cases:
+def read_ts(path: Path, labelled: bool = True) -> Cases:
     """What is in one file. UsageError, naming file and line, for what is not of this format."""
     try:
-        lines = read(path, "a .ts file").decode().splitlines()
+        lines = decoded(read(path, "a .ts file")).splitlines()
     except UnicodeDecodeError as fault:
         raise UsageError(f"{path}: not text ({fault.reason} at byte {fault.start}), expected a .ts file") from None
-    begin, header = _header(path, lines)
+    begin, header = _header(path, lines, labelled)
     cases = [
         _case(f"{path}: line {number}", line.strip(), header)
         for number, line in enumerate(lines[begin:], begin + 1)
-        if line.strip() and not line.startswith("#")
+        if line.strip() and not line.lstrip().startswith(COMMENTS)
     ]
     if not cases:
         raise UsageError(f"{path}: no cases after @data, expected one in each line; fetch it again")
@@ -101,33 +127,35 @@ def _find(folder: Path, part: str) -> Path:
     return found[0]
 
 
-def _header(path: Path, lines: list[str]) -> tuple[int, Header]:
+def _header(path: Path, lines: list[str], labelled: bool) -> tuple[int, Header]:
     """Where the cases begin, and what was said of them."""
     said: dict[str, list[str]] = {}
     for number, line in enumerate(lines, 1):
         words = line.split()
-        if not words or line.startswith("#"):
+        if not words or words[0].startswith(COMMENTS):
             continue
         key = words[0].removeprefix("@").lower()
-        if not line.startswith("@") or key not in KNOWN:
+        if not words[0].startswith("@") or key not in KNOWN:
             known = ", ".join(f"@{name}" for name in KNOWN)
             raise UsageError(f"{path}: line {number}: {line[:40]!r} before @data, expected one of {known}")
         if key == "data":
-            return number, _told(path, said)
-        said[key] = words[1:]
+            return number, _described(path, said, labelled)
+        said[key] = [word.lower() for word in words[1:2]] + words[2:]
     raise UsageError(f"{path}: no @data in {len(lines)} lines, expected a .ts file; is it complete?")
 
 
-def _told(path: Path, said: dict[str, list[str]]) -> Header:
+def _described(path: Path, said: dict[str, list[str]], labelled: bool) -> Header:
     if said.get("timestamps", ["false"])[:1] != ["false"]:
         raise UsageError(f"{path}: @timeStamps true, expected series without timestamps; remove them")
     sides = said.get("dimensions") or said.get("dimension")
     if sides and not re.fullmatch(r"0*[1-9]\d{0,8}", sides[0], re.ASCII):
         raise UsageError(f"{path}: @dimensions {sides[0]}, expected a number of channels, at least 1")
     channels = int(sides[0]) if sides else 1 if said.get("univariate") == ["true"] else None
-    if said.get("targetlabel", [""])[0] == "true":
+    if said.get("targetlabel", [])[:1] == ["true"]:
         return Header(None, channels)
-    classes = said.get("classlabel", ["false"])
+    classes = said.get("classlabel") or ["false"]
+    if classes == ["false"] and not labelled:
+        return Header(None, channels, labelled=False)
     if classes[0] != "true" or len(set(classes[1:])) != len(classes) - 1 or len(classes) < 3:
         raise UsageError(
             f"{path}: @classLabel {' '.join(classes)}, expected @classLabel true and the names of two classes or more, "
@@ -137,7 +165,7 @@ def _told(path: Path, said: dict[str, list[str]]) -> Header:
 
 
 def _case(where: str, line: str, header: Header) -> tuple[list[np.ndarray], float]:
-    *channels, label = line.split(":")
+    *channels, label = line.split(":") + ([] if header.labelled else ["0"])
     if len(channels) != (header.channels or len(channels)) or not channels:
         raise UsageError(
             f"{where}: {len(channels)} channels and a label, expected {header.channels or 'some'}; is it complete?"

@@ -17,6 +17,7 @@ crash = 7
 at = "2 ms"
 """
 
+import codecs
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
@@ -36,7 +37,7 @@ Parser = Callable[[str, Any], Any]
 
 def read(given: str | Path, option: str = "--network") -> Network:
     """A file, or the name of a preset. `UsageError`, naming the option, for what is wrong with it."""
-    path = Path(given)
+    path = Path(os.path.expanduser(given))
     preset = files("mpitrain.interconnect") / "presets" / f"{given}.toml"
     if not path.suffix and not os.path.exists(path):
         if str(given) not in presets():
@@ -47,6 +48,7 @@ def read(given: str | Path, option: str = "--network") -> Network:
             content = path.read_bytes()
         except OSError as error:
             raise UsageError(f"{option} {given}: {error.strerror}; expected a TOML file") from None
+    content = content.removeprefix(codecs.BOM_UTF8)
     if content.lstrip().startswith(b"{") or path.suffix == ".json":
         with parsing(f"{option} {given}: no calibration", "expected one, or a network in TOML", LookupError, TypeError):
             table = dict(read_json(content)["places"][-1]["flat"])  # that of the last `mpitrain calibrate`

@@ -13,6 +13,7 @@ from mpitrain.models.mlp import mlp
 from mpitrain.models.recipe import Recipe
 from mpitrain.models.resnet import resnet
 from mpitrain.models.task import CLASSES, LIKED, NEXT_BYTE, NUMBERS, Task
+from mpitrain.models.textcnn import textcnn
 from mpitrain.models.wav import wav
 from mpitrain.nn.layer import Layer
 
@@ -80,6 +81,12 @@ MODELS = {
             channels=(64, 128, 64),
         ),
     ),
+    "textcnn": Model(
+        lambda form, recipe: textcnn(form.cardinalities[0], form.outputs, recipe.channels, recipe.batch_norm),
+        kinds=("texts",),
+        task=CLASSES,
+        recipe=ADAMW(data="", lr=3e-3, base_batch=32, epochs=5, global_batch=32, channels=(64, 128, 64)),
+    ),
     # Three seeds gave 64.4 to 65.0 % (to say no to all gives 55.2 %); with a decay of 1e-5, two gave 63.1 and 63.4 %
     # after 5 epochs, having learnt users by heart since the second.
     "dlrm": Model(
@@ -114,3 +121,6 @@ MODELS = {
         ),
     ),
 }
+
+SUITED = {"images": "cnn", "features": "mlp", "series": "wav", "text": "gpt", "texts": "textcnn", "table": "dlrm"}
+"""The model for each kind of samples, if the user names none."""

@@ -29,7 +29,7 @@ class Recipe:
     has a `global_batch` is one mathematics on any number of ranks.
     """
 
-    data: str
+    data: str  # "": the model has none of its own
     optimiser: str = "sgd"
     lr: float
     base_batch: int = 256

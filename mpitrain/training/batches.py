@@ -13,6 +13,7 @@ import numpy as np
 
 from mpitrain.data import epoch_order, share
 from mpitrain.data.samples import Inputs, Samples
+from mpitrain.data.shuffle import Order
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.world import World
 
@@ -95,8 +96,8 @@ class Batches:
         self.steps_an_epoch = math.ceil(samples.count / self.global_batch)
         self.steps = self.steps_an_epoch * epochs
         self.last = min(self.steps, most or self.steps)
-        self._shuffled = (-1, np.empty(0, np.int64))  # an epoch and its order
-        self._last: tuple[Any, Dealt] = (None, Dealt(self._shuffled[1], ()))  # what was asked for last
+        self._shuffled: tuple[int, Order] = (-1, np.empty(0, np.int64))  # an epoch and its order
+        self._last: tuple[Any, Dealt] = (None, Dealt(np.empty(0, np.int64), ()))  # what was asked for last
         self._ahead: Prefetch | None = None
         if samples.streamed:
             self._ahead = Prefetch(world.background, self._read, self.last * microbatches)
@@ -116,14 +117,14 @@ class Batches:
 
     def dealt(self, step: int, number: int) -> Dealt:
         """Which samples of a microbatch of a step, both from 0, are this rank's."""
-        asked = step, number, self.place
-        if self._last[0] != asked:
-            self._last = asked, self._deal(step, number)
-        return self._last[1]
+        asked, last = (step, number, self.place), self._last  # read once: the thread that reads ahead sets it, too
+        if last[0] != asked:
+            last = self._last = asked, self._deal(step, number)
+        return last[1]
 
     def _deal(self, step: int, number: int) -> Dealt:
         epoch, position = divmod(step, self.steps_an_epoch)
-        batch = self._order(epoch)[position * self.global_batch :][: self.global_batch]
+        batch = self._order(epoch)[position * self.global_batch : (position + 1) * self.global_batch]
         batch = batch[_indices(share(len(batch), number, self.microbatches))]  # alike on any number of ranks
         own = batch[_indices(share(len(batch), self.place, self.ranks))]
         return Dealt(own, tuple(len(share(len(batch), rank, self.ranks)) for rank in self.group))
@@ -140,12 +141,19 @@ class Batches:
 
     def _read(self, place: int) -> Microbatch:
         """The microbatch at that place in the run."""
-        return Microbatch(*self.samples.batch(self.dealt(*divmod(place, self.microbatches)).samples))
+        step, number = divmod(place, self.microbatches)
+        own, samples = self.dealt(step, number).samples, self.samples
+        if hasattr(samples, "training_batch"):  # which may augment them
+            return Microbatch(*samples.training_batch(own, self.seed, step // self.steps_an_epoch))
+        return Microbatch(*samples.batch(own))
 
-    def _order(self, epoch: int) -> np.ndarray:
-        if self._shuffled[0] != epoch:
-            self._shuffled = (epoch, epoch_order(self.samples.count, self.seed, epoch))
-        return self._shuffled[1]
+    def _order(self, epoch: int) -> Order:
+        shuffled, samples = self._shuffled, self.samples
+        if shuffled[0] != epoch:
+            own = getattr(samples, "order", None)
+            order = own(self.global_batch, self.seed, epoch) if own else epoch_order(samples.count, self.seed, epoch)
+            shuffled = self._shuffled = epoch, order
+        return shuffled[1]
 
 
 def _indices(part: range) -> np.ndarray:

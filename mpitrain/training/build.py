@@ -11,12 +11,12 @@ from mpitrain.analysis.prove import proved
 from mpitrain.array import Array
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import find
-from mpitrain.data.arrays import open_safetensors
+from mpitrain.data.array_files import open_safetensors
 from mpitrain.data.samples import Form, Samples
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.models import CLASSES, MODELS, NUMBERS, Task
+from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Task
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
@@ -36,6 +36,7 @@ def build(
 ) -> Trainer:
     """`UsageError` on all ranks if its parts do not fit together. `initial`: the weights of a run that goes on.
     Collective."""
+    config = config.completed() if config.model == "auto" and not config.has_path else config.suited(samples)
     agreed(world, lambda: _check(config, samples, world))
     recipe = config.recipe
     model, task = MODELS[config.model].build(Form.of(samples), recipe), _task(config, samples)
@@ -81,6 +82,9 @@ def _optimiser(config: Config) -> Callable[..., Optimiser]:
 def _task(config: Config, samples: Samples) -> Task:
     """The model's; one that tells classes apart learns numbers where the data have those."""
     task = MODELS[config.model].task
+    schema = getattr(samples, "schema", None)
+    if task is NEXT_BYTE and schema is not None and schema.vocabulary:
+        return NEXT_TOKEN
     return NUMBERS if task is CLASSES and samples.classes is None else task
 
 

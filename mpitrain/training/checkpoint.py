@@ -3,6 +3,7 @@
     checkpoints/1200/                  after step 1200
         0-9f8a7b6c.safetensors         of rank 0; the name ends in the checksum of the content
         3-00c4d1e2.safetensors         of rank 3, the first that has these layers
+        schema.json                    what the columns, classes and tokens of the data mean, if `load` has read them
         manifest.json                  written last: its format (formats.py), which files there are, and of what run
 
 It holds numbers, arrays, and `Piece`s of parameters, which ranks of any mesh can take: it knows nothing of ranks. No
@@ -25,8 +26,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from safetensors import SafetensorError, safe_open
 
-from mpitrain.data.arrays import DTYPES
+from mpitrain.data.array_files import DTYPES
 from mpitrain.data.samples import Form
+from mpitrain.data.schema import Schema
 from mpitrain.engines.agreement import agreed, texts
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
@@ -35,7 +37,7 @@ from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import Piece, gathered
 from mpitrain.training.config import lasting
 from mpitrain.training.formats import FORMAT, FORMAT1_FOLDER, Manifest, from_format1, migrate, refuse_newer
-from mpitrain.training.run_folder import MANIFEST, RunFolder, cannot_write, write_whole
+from mpitrain.training.run_folder import MANIFEST, SCHEMA, RunFolder, cannot_write, write_whole
 from mpitrain.training.trainer import STATISTICS, vector_of
 from mpitrain.world import World
 
@@ -56,6 +58,7 @@ class Origin(NamedTuple):
     configuration: str  # `Config.mathematics`
     samples: Form | None  # None: not stored, as in format 1
     data: str = ""  # a checksum of some samples
+    schema: str = ""  # the checksum of schema.json; none if there is no such file
 
     @property
     def global_batch(self) -> int | None:
@@ -83,14 +86,16 @@ class Checkpoint(NamedTuple):
     path: Path
     origin: Origin
     states: Sequence[Mapping[str, Any]]
+    schema: Schema | None = None  # if the checkpoint is in memory only
 
 
 class Writer:
     """Writes the checkpoints of a run into `folder`, and keeps the newest `keep`. `since`: the step from which the run
     goes on; later ones are damaged, or of a part that is done again."""
 
-    def __init__(self, world: World, folder: Path, keep: int, since: float = math.inf):
+    def __init__(self, world: World, folder: Path, keep: int, since: float = math.inf, schema: Schema | None = None):
         self.world, self.folder, self.keep = world, folder, keep
+        self._schema = schema.to_json().encode() if schema is not None and world.rank == 0 else b""
         sealed = {int(path.parent.name) for path in folder.glob(f"*/{MANIFEST}") if path.parent.name.isdigit()}
         self._good = [step for step in sorted(sealed) if step <= since]
         self._thread = ThreadPoolExecutor(1, "checkpoint")
@@ -138,6 +143,9 @@ class Writer:
                     f"cannot save: rank 0 does not see {path / name}, which another rank wrote: expected a --run-dir "
                     f"on a disk that all nodes share"
                 )
+        if self._schema:
+            write_whole(path / SCHEMA, [self._schema])
+            origin = origin._replace(schema=f"{zlib.crc32(self._schema):08x}")
         content = {"format": FORMAT} | origin._asdict() | {"samples": origin.samples and origin.samples._asdict()}
         content |= {"files": {name: (path / name).stat().st_size for name in names}}
         write_whole(path / MANIFEST, [json.dumps(content | {"checksum": _checksum(content)}, indent=1).encode(), b"\n"])
@@ -265,6 +273,25 @@ def _origin(manifest: Manifest) -> Origin:
     return Origin(**fields)
 
 
+def read_schema(checkpoint: Checkpoint) -> Schema | None:
+    """Return the schema of a checkpoint; None if it has none. Raise `UsageError` if its file is damaged."""
+    if checkpoint.schema is not None or not checkpoint.origin.schema:
+        return checkpoint.schema
+    content = _schema_bytes(checkpoint.path, checkpoint.origin)
+    with parsing(f"{checkpoint.path / SCHEMA}: unknown", "expected a schema of this version of mpitrain", TypeError):
+        return Schema.from_json(content)
+
+
+def _schema_bytes(path: Path, origin: Origin) -> bytes:
+    try:
+        content = (path / SCHEMA).read_bytes()
+    except OSError as error:
+        raise UsageError(f"{path / SCHEMA}: {error.strerror}, expected a part of the checkpoint") from None
+    if f"{zlib.crc32(content):08x}" != origin.schema:
+        raise UsageError(f"{path / SCHEMA}: damaged: expected the checksum {origin.schema}")
+    return content
+
+
 def verify(path: Path, rank: int = 0, size: int = 1) -> None:
     """Read all files, or this rank's share of them. `UsageError` names the first that is not as it was written.
 
@@ -273,7 +300,9 @@ def verify(path: Path, rank: int = 0, size: int = 1) -> None:
     if path.name == FORMAT1_FOLDER:
         read(path)
         return
-    _, sizes = _manifest(path)
+    origin, sizes = _manifest(path)
+    if origin.schema and rank == 0:
+        _schema_bytes(path, origin)
     for name, nbytes in list(sizes.items())[rank::size]:
         file, named = path / name, FILE.fullmatch(name)
         try:

@@ -5,7 +5,7 @@ import json
 import math
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, replace
 from functools import partial
@@ -15,10 +15,14 @@ from typing import Annotated, Any, Literal, NamedTuple, NoReturn
 from cyclopts import Group, Parameter
 
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, near, own_file
-from mpitrain.data import NAMES, load
+from mpitrain.data.catalogue import EMBEDDED, NAMES, READERS, read
+from mpitrain.data.request import Purpose
 from mpitrain.data.samples import Samples
+from mpitrain.data.schema import Schema
+from mpitrain.data.team import Team
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.models import MODELS, Recipe
+from mpitrain.models.catalogue import SUITED
 from mpitrain.models.recipe import SIZES
 from mpitrain.nn.batch_norm import NORMALISATIONS
 from mpitrain.optim import OPTIMISERS
@@ -27,42 +31,9 @@ from mpitrain.parallel import SHARDED, SharedWeights, Strategy
 from mpitrain.parallel.mesh import sides_of
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
 from mpitrain.parallel.strategies.catalogue import strategy_named
+from mpitrain.training.data_options import DataOptions
+from mpitrain.training.option_types import Engine, Seed, Several, Whole
 from mpitrain.training.precision import PRECISIONS
-
-# How options look on the command line: whole numbers, several widths, names.
-
-
-def _whole(kind: Any, tokens: Sequence[Any]) -> Any:
-    """Integers from the command line; the library would round fractions."""
-    for token in tokens:
-        if not re.fullmatch(r"[+-]?\d+", token.value):
-            raise ValueError(f'expected a whole number, found "{token.value}"')
-    numbers = tuple(int(token.value) for token in tokens)
-    return numbers if kind == tuple[int, ...] else numbers[0]
-
-
-Whole = Annotated[int, Parameter(converter=_whole)]
-"""An integer option."""
-
-
-def _seed(kind: Any, tokens: Sequence[Any]) -> int:
-    """A whole number, or `array` for this job's number in its SLURM array."""
-    (token,) = tokens
-    if token.value != "array":
-        return int(_whole(int, tokens))
-    if not (index := os.environ.get("SLURM_ARRAY_TASK_ID", "")).isdigit():
-        raise ValueError("array works only in a SLURM job array (sbatch --array=0-9): no SLURM_ARRAY_TASK_ID")
-    return int(index)
-
-
-Seed = Annotated[int, Parameter(converter=_seed)]
-"""An integer option that takes `array`, too."""
-
-Engine = Literal["auto", "mpi", "shared", "solo"]
-"""The engine of a world."""
-
-Several = Parameter(converter=_whole, consume_multiple=(1, None), negative="", allow_repeating=False)
-"""Of an option that takes several integers."""
 
 
 def option(name: str) -> str:
@@ -81,8 +52,10 @@ CHANGEABLE = frozenset((
 
 
 def lasting(configuration: str) -> list[str]:
-    """Its lines that are alike in a run and in its continuation."""
-    return [line for line in configuration.splitlines() if line.split(" = ")[0] not in {"run-dir", "name", *CHANGEABLE}]
+    """Return the lines that are alike in a run and in its continuation. The path of the data is not: they may move."""
+    pairs = [line.partition(" = ")[::2] for line in configuration.splitlines()]
+    kept = [(key, value) for key, value in pairs if key not in {"run-dir", "name", *CHANGEABLE}]
+    return [f"{key} = {value}" for key, value in kept if key != "data" or value.strip('"') in NAMES]
 
 
 def _value(value: object) -> str:
@@ -106,7 +79,8 @@ Holds = Callable[[Any], Any]
 
 def _encodable(name: object) -> bool:
     """Whether config.toml can hold it: the names of files may be any bytes."""
-    return str(name) == str(name).encode(errors="replace").decode()
+    text = "".join(name) if isinstance(name, tuple) else str(name)
+    return text == text.encode(errors="replace").decode()
 
 
 PERIOD, FACTOR = re.compile(r"0*[1-9]\d{0,8}[smh]?"), r"\d{1,9}:0*[1-9]\d*(\.\d+)?"
@@ -115,6 +89,12 @@ NUMBERS: tuple[tuple[str, str, Holds], ...] = (
     ("batch global_batch epochs steps keep bucket_bytes", "1 or more", lambda value: value >= 1),
     ("virtual microbatches sequence", "1 or more", lambda value: value >= 1),
     ("seed warmup_steps weight_decay", "0 or more", lambda value: value >= 0),
+    (
+        "image_size",
+        "a side, or height and width, of 1 to 16384",
+        lambda value: len(value) <= 2 and all(1 <= side <= 16384 for side in value),
+    ),
+    ("header", "the number of a line, or 0 for no header", lambda value: value >= 0),
     ("hidden channels", "widths of 1 or more", lambda value: all(width >= 1 for width in value)),
     ("lr", "a number above 0", lambda value: value > 0 and math.isfinite(value)),
     ("stall_warn stall_abort", "seconds, more than 0", lambda value: value > 0),
@@ -123,7 +103,11 @@ NUMBERS: tuple[tuple[str, str, Holds], ...] = (
     ("clip", "a number above 0", lambda value: value > 0),
     ("slow", "a rank and a factor of 1 or more, such as 1:4.0", re.compile(f"{FACTOR}(,{FACTOR})*").fullmatch),
     ("weight_decay", "a finite number", math.isfinite),
-    ("name run_dir data_dir tuning trace init_weights", "a name in UTF-8", _encodable),
+    (
+        "name run_dir data data_dir target inputs ignore categories numbers sheet tokenizer tuning trace init_weights",
+        "a name in UTF-8",
+        _encodable,
+    ),
     ("name", "a name without /", lambda value: value not in ("", ".", "..") and "/" not in value),
 )
 """Options, what is expected of them, and whether a value is that. None stands for a value that was not given."""
@@ -147,6 +131,8 @@ def check(config: "Config") -> None:
         for name in names.split():
             if (value := getattr(config, name)) is not None and not holds(value):
                 _refuse(config, name, expected)
+    if config.data == "":
+        raise UsageError(f"--model {config.model}: expected --data with it, since this model has no data of its own")
     if config.model == "cnn" and not 1 <= len(config.channels or ()) <= 2:
         _refuse(config, "channels", "one or two convolutions")
     if config.nesterov and config.momentum == 0:
@@ -227,30 +213,32 @@ def as_typed(config: "Config", name: str) -> str:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config:
+class Config(DataOptions):
     """Options of a training run; None stands for a default that depends on others.
 
     Parameters
     ----------
     model
-        Network to train. Each has a recipe: defaults for the options that show none here. `mpitrain models` lists them.
+        Network to train; auto: one that suits the data. Each has a recipe: defaults for the options that show none
+        here. `mpitrain models` lists them.
     hidden
         Widths of the hidden linear layers, such as 1024 1024 (mlp, cnn).
     channels
         Channels of the one or two convolutions (cnn).
     size
         Size of gpt: nano (4 blocks of width 128), small (12 of 768) or medium (24 of 1024).
-    sequence
-        Bytes in a sample of text. Default: depends on --size.
     dropout
         Share of numbers that are set to 0 at the end of each branch (gpt).
     batch_norm
         Normalise over the samples of all ranks (sync), or of each rank alone (local) (resnet20, resnet56, wav).
     data
-        Data set. Included: fashion, topics, vowels, lectures and road. Read from --data-dir: mnist, idx, cifar10,
-        cifar100, arrays, safetensors, drive, wav, text, series and ratings. Default: the model's own.
+        A file or folder: a table, images, arrays, text, sounds, series or ratings; `mpitrain data PATH` shows how it is
+        read. Or a name. Included: fashion, topics, vowels, lectures and road. Read from --data-dir: mnist, idx,
+        cifar10, cifar100, arrays, safetensors, drive, wav, text, series and ratings. Default: the model's own.
     data_dir
-        Folder or file of the data.
+        Folder or file, if the data are given by a name.
+    augment
+        Shift and mirror the images at random in training.
     batch
         Samples for each rank in each step.
     global_batch
@@ -355,15 +343,15 @@ class Config:
         live: a progress bar; plain: one line for each epoch; auto: live on a terminal; none.
     """
 
-    model: Annotated[str, Parameter(choices=tuple(MODELS))] = "mlp"
+    model: Annotated[str, Parameter(choices=("auto", *MODELS))] = "auto"
     hidden: Annotated[tuple[int, ...] | None, Several] = None
     channels: Annotated[tuple[int, ...] | None, Several] = None
     size: Annotated[str | None, Parameter(choices=tuple(SIZES))] = None
-    sequence: Whole | None = None
     dropout: float | None = None
     batch_norm: Annotated[str | None, Parameter(choices=tuple(NORMALISATIONS))] = None
-    data: Annotated[str | None, Parameter(choices=NAMES)] = None
+    data: str | None = None
     data_dir: Path | None = None
+    augment: Annotated[bool | None, Parameter(negative="")] = None
     batch: Annotated[Whole | None, Parameter(alias="--batch-size")] = None
     global_batch: Whole | None = None
     microbatches: Whole | None = None
@@ -411,7 +399,7 @@ class Config:
     @property
     def recipe(self) -> Recipe:
         """That of the model, with what is given here in its place."""
-        recipe = MODELS[self.model].recipe
+        recipe = MODELS[self._model].recipe
         given = {name: getattr(self, name) for name in RECIPE_OPTIONS if getattr(self, name) is not None}
         if self.optimiser is None and self.strategy != "sync":
             given = dict(self.strategy_kind.recipe) | given
@@ -422,14 +410,68 @@ class Config:
     def completed(self) -> "Config":
         """Return the options with the model's recipe filled in, and without those that the optimiser does not take.
 
+        The options for data of a path are only checked: what they leave open depends on the data, see `suited`.
         `UsageError` names the first value that is wrong.
         """
+        paths: dict[str, Any] = {
+            one.name: Path(os.path.expanduser(path))
+            for one in fields(self)
+            if isinstance(path := getattr(self, one.name), Path)
+        }
+        config = replace(self, **paths)
+        filled = config._filled()
+        if not self.has_path:
+            return filled
+        name = self.model if self.model != "auto" else Path(str(self.data)).absolute().stem.lstrip(".") or "run"
+        return replace(
+            filled, **{name: getattr(self, name) for name in (*RECIPE_OPTIONS, *OPEN)}, name=self.name or name
+        )
+
+    def suited(self, samples: Samples) -> "Config":
+        """Return the completed options for these samples of a path: with a model that suits them, if none is given.
+
+        The recipes are for thousands of samples. Fewer get a smaller batch and more epochs, unless those are given.
+        """
+        if not self.has_path:
+            return self
+        small = samples.kind == "images" and min(samples.shape[:2]) < 4
+        config = self if self.model != "auto" else replace(self, model="mlp" if small else SUITED[samples.kind])
+        recipe = config.recipe
+        if recipe.global_batch is None and self.batch is None and samples.count < 256 * STEPS_AN_EPOCH:
+            config = replace(config, global_batch=max(32, 1 << (samples.count // STEPS_AN_EPOCH).bit_length()))
+        batch = config.recipe.global_batch
+        if self.epochs is None and batch and samples.kind not in ("text", "table"):
+            wanted = math.ceil(FEWEST_STEPS / math.ceil(samples.count / batch))
+            config = replace(config, epochs=max(recipe.epochs, min(wanted, MOST_EPOCHS)))
+        return replace(config._filled(), data=os.path.abspath(os.path.expanduser(str(self.data))))
+
+    @property
+    def has_path(self) -> bool:
+        """Whether the data are given as a path, not by a name."""
+        return bool(self.data) and self.data not in NAMES
+
+    @property
+    def is_embedded(self) -> bool:
+        """Whether the data need no files of the user."""
+        return self.recipe.data in EMBEDDED
+
+    @property
+    def _model(self) -> str:
+        """The model; for auto the one that suits the data of a name, and until the data of a path are read, mlp."""
+        if self.model != "auto":
+            return self.model
+        named = EMBEDDED.get(self.data or "") or READERS.get(self.data or "")
+        return "mlp" if named is None or named.kind == "images" else SUITED[named.kind]
+
+    def _filled(self) -> "Config":
         recipe, stages = self.recipe, self._stages
         samples = recipe.global_batch or recipe.batch * stages  # of a step, at least
         config = replace(
             self,
             **{name: getattr(recipe, name) for name in RECIPE_OPTIONS},
-            name=self.model if self.name is None else self.name,
+            model=self._model,
+            name=self._model if self.name is None else self.name,
+            tokenizer=None if self.tokenizer is None else located(self.tokenizer),
             device="cuda" if self.device == "gpu" else self.device,
             shard=None if self.shard == "none" else self.shard,
             compress=None if self.compress == "none" else self.compress,
@@ -466,9 +508,31 @@ class Config:
         pairs = [part.partition(":") for part in (self.slow or "").split(",") if part]
         return {int(rank): float(factor) for rank, _, factor in pairs}
 
-    def load(self) -> Samples:
-        """The data to train on. `UsageError` where there are none."""
-        return load(self.recipe.data, self.data_dir, sequence=self.recipe.gpt_size.sequence)
+    def load(
+        self,
+        schema: Schema | None = None,
+        purpose: Purpose = "train",
+        old_rules: bool = False,
+        team: Team | None = None,
+        runs: Path | None = None,
+    ) -> Samples:
+        """Return the data, as `mpitrain.data.catalogue.read` does. Raise `UsageError` if they cannot be read."""
+        recipe = self.recipe
+        sized = self.model == "gpt" or (self.model == "auto" and self.size is not None)
+        options = self.for_reader(
+            sequence=recipe.gpt_size.sequence if sized else self.sequence,
+            kinds=() if self.model == "auto" else MODELS[self.model].kinds,
+        )
+        return read(
+            recipe.data,
+            self.data_dir,
+            options,
+            schema=schema,
+            purpose=purpose,
+            old_rules=old_rules,
+            team=team,
+            runs=runs or self.run_dir,
+        )
 
     @property
     def mathematics(self) -> str:
@@ -477,13 +541,16 @@ class Config:
 
     def toml(self) -> str:
         """Every option that has a value, one a line, as --config reads them."""
-        lines = [f"{option(f.name)[2:]} = {_value(getattr(self, f.name))}" for f in fields(self)]
+        lines = [
+            f"{option(f.name)[2:]} = {_value(getattr(self, f.name))}"
+            for f in sorted(fields(self), key=lambda f: f.name in DATA_OPTIONS)
+        ]
         return "".join(f"{line}\n" for line in lines if not line.endswith(" = "))
 
 
 HEADINGS = {
-    "Network": "model hidden channels size sequence dropout batch_norm",
-    "Data": "data data_dir batch global_batch microbatches init_weights seed",
+    "Network": "model hidden channels size dropout batch_norm",
+    "Data": "data data_dir augment batch global_batch microbatches init_weights seed",
     "Optimisation": "epochs steps optimiser lr schedule momentum nesterov weight_decay warmup_steps clip average",
     "Computation": "device precision graphs",
     "Parallelism": "mesh pipeline shard weights recompute",
@@ -498,6 +565,14 @@ for heading, names in HEADINGS.items():
     group = Parameter(group=Group.create_ordered(heading))
     for name in names.split():
         Config.__annotations__[name] = Annotated[Config.__annotations__[name], group]
+
+DATA_OPTIONS = frozenset(field.name for field in fields(DataOptions))
+
+OPEN = ("model", "microbatches", "momentum", "nesterov")
+"""What depends on the data of a path, besides the options of a recipe."""
+
+STEPS_AN_EPOCH, FEWEST_STEPS, MOST_EPOCHS = 100, 400, 40
+"""What `Config.suited` aims at for few samples."""
 
 RECIPE_OPTIONS = {field.name for field in fields(Recipe)} & {field.name for field in fields(Config)}
 
@@ -518,5 +593,6 @@ def every(text: str) -> Every:
 
 def located(name: str) -> str:
     """The same network or algorithm from any working directory: a file by its whole path, a name as it is."""
+    name = os.path.expanduser(name)
     file = own_file(name) or name
     return f"{Path(file).absolute()}{name[len(file) :]}" if os.path.exists(file) else name

@@ -3,6 +3,7 @@
     1    release 0.1.0: one file of flat vectors, state/checkpoint.safetensors, and no manifest
     2    release 0.2.0: checkpoints/STEP, with arrays by name and a manifest that has no number
     3    the same, with "format" in the manifest
+    4    the same, with schema.json in a checkpoint and its checksum in the manifest
 
 Migrations work in memory: to open a run never changes its files. Each format has stored samples in tests/released/.
 """
@@ -26,7 +27,7 @@ from mpitrain.training.config import RECIPE_OPTIONS, unused_options
 
 Manifest = dict[str, Any]
 
-FORMAT = 3
+FORMAT = 4
 """The format that this version writes, and the newest that it reads."""
 
 UNNUMBERED = 2
@@ -37,7 +38,12 @@ def _add_number(manifest: Manifest) -> Manifest:
     return manifest | {"format": 3}
 
 
-MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {2: _add_number}
+def _add_schema(manifest: Manifest) -> Manifest:
+    """Say that there is no schema. Such a run reads its data by the rules that it began with: see `reading.py`."""
+    return manifest | {"format": 4, "schema": ""}
+
+
+MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {2: _add_number, 3: _add_schema}
 """For each older format, the function that turns its manifest into one of the next format."""
 
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.data.catalogue import notes_of
 from mpitrain.data.samples import Form
 from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed, rows, texts
@@ -25,9 +26,10 @@ from mpitrain.launch.environment import SURVIVE
 from mpitrain.nn.layer import described
 from mpitrain.optim import SCALINGS
 from mpitrain.training.build import build
-from mpitrain.training.checkpoint import Checkpoint, Origin, Weights, Writer, newest, read, write_weights
+from mpitrain.training.checkpoint import Checkpoint, Origin, Weights, Writer, newest, read, read_schema, write_weights
 from mpitrain.training.config import Config, every
 from mpitrain.training.display import display, terminal
+from mpitrain.training.reading import samples_for
 from mpitrain.training.run_folder import RunFolder, tensorboard_writer
 from mpitrain.training.signals import Asked, Questions, Signals
 from mpitrain.training.summary import apart, ranks_as, show, summarise
@@ -112,7 +114,6 @@ def _train_on(
 ) -> dict[str, Any] | None:  # fmt: skip
     """`remembered`: what ranks that are left go on from."""
     began = world.now()
-    samples = agreed(world, config.load)
     with ExitStack() as at_the_end:
         folder = agreed(world, lambda: _reopened(world, resumed, into))
         if folder is not None:
@@ -126,6 +127,12 @@ def _train_on(
         else:
             config = replace(config, global_batch=config.global_batch or saved.origin.global_batch)
             saved.origin.check(config.mathematics)  # before a changed one could ask for anything
+        schema = None if saved is None else agreed(world, lambda: read_schema(saved))
+        old_rules = saved is not None and schema is None
+        samples = samples_for(world, config, resumed or into, schema, old_rules=old_rules)
+        for note in notes_of(samples) if world.rank == 0 else ():
+            print(note, flush=True)
+        config = agreed(world, lambda: config.suited(samples))
         initial = None if saved is None else Weights(saved, latest=True)
         trainer = build(world, config, samples, device, initial)
         at_the_end.callback(trainer.batches.close)
@@ -174,7 +181,8 @@ def _remembered(left: World, run: "Run") -> Checkpoint:
     if left.rank == 0:
         who = "a rank has" if lost == 1 else f"{lost} ranks have"
         print(f"{who} died: the other {left.size} continue from step {steps.max()}", flush=True)
-    return Checkpoint(run.path.path, Origin(int(steps.max()), left.size, blas_threads(), run.about, run.form), [state])
+    origin = Origin(int(steps.max()), left.size, blas_threads(), run.about, run.form)
+    return Checkpoint(run.path.path, origin, [state], run.schema)
 
 
 def fit(
@@ -345,7 +353,8 @@ class Run:
         self.path = RunFolder(Path(texts(trainer.world, str(folder.path) if folder else "")[0]))
         if network is None and trainer.world.size > 1 and "MPITRAIN_RECORD" not in os.environ:
             agreed(trainer.world, lambda: RECORDER.keep(self.path.calls, trainer.world.rank, trainer.world.size))
-        self.writer = Writer(trainer.world, self.path.checkpoints, keep, since=trainer.done)
+        self.schema = getattr(trainer.samples, "schema", None)
+        self.writer = Writer(trainer.world, self.path.checkpoints, keep, since=trainer.done, schema=self.schema)
         self.form = Form.of(trainer.samples)
         self.data = _fingerprint(trainer) if trainer.world.rank == 0 else ""  # which writes the manifests
         self.written = 0.0  # by so many ranks

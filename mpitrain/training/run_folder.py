@@ -32,7 +32,11 @@ from mpitrain.training.formats import FORMAT1_FILE, FORMAT1_FOLDER, format1_step
 MANIFEST = "manifest.json"
 """In the folder of a checkpoint once all else is there."""
 
-UNSEALED = re.compile(r"\d+(/(\d+(-[0-9a-f]{8})?\.safetensors(\.unfinished)?|manifest\.json\.unfinished))?")
+SCHEMA = "schema.json"
+
+UNSEALED = re.compile(
+    r"\d+(/(\d+(-[0-9a-f]{8})?\.safetensors(\.unfinished)?|(manifest|schema)\.json\.unfinished|schema\.json))?"
+)
 """What a run that was killed in its first save leaves below checkpoints/."""
 
 METRICS_BEGIN = b'{"kind": "'

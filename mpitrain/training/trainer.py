@@ -135,6 +135,7 @@ class Trainer:
         """
         if not isinstance(task, Task):
             raise TypeError(f"task {task!r}: expected a Task, such as mpitrain.models.CLASSES, before the samples")
+        task = task.in_unit(getattr(getattr(samples, "schema", None), "target_deviation", ()))
         self.world, self.samples, self.seed, self.precision = world, samples, seed, precision
         self.model = model  # all of it, of which the replica may have a part
         for wrong, told in (

@@ -1,0 +1,115 @@
+"""`mpitrain data PATH`: what training would read, and how."""
+
+from pathlib import Path
+from typing import Annotated, Any
+
+from cyclopts import Parameter
+
+from mpitrain.data import Samples
+from mpitrain.data.catalogue import notes_of
+from mpitrain.data.schema import Column, Schema
+from mpitrain.data.wording import counted, listed
+from mpitrain.escaping import one_line
+from mpitrain.models import MODELS
+from mpitrain.training.config import Config
+from mpitrain.training.data_options import DataOptions
+
+DEFAULTS = DataOptions()
+MOST_COLUMNS = 40
+
+
+def data(
+    path: str,
+    *,
+    data_dir: Path | None = None,
+    model: Annotated[str, Parameter(choices=("auto", *MODELS))] = "auto",
+    run_dir: Path = Path("runs"),
+    options: Annotated[DataOptions, Parameter(name="*")] = DEFAULTS,
+) -> int:
+    """Show what training would read from a file or folder, and how: mpitrain data plants.csv --target species
+
+    Nothing is trained. What is prepared stays in the cache; many ranks prepare faster: mpitrain run -n 8 data PATH
+
+    Parameters
+    ----------
+    path
+        File or folder, or a name that --data takes.
+    data_dir
+        Folder or file, if the data are given by a name.
+    model
+        The network that the data are for. It settles what a file leaves open.
+    run_dir
+        Folder for all runs. The cache is in it.
+    """
+    from mpitrain.engines.init import init
+    from mpitrain.training.reading import samples_for
+
+    config = Config(data=path, data_dir=data_dir, model=model, run_dir=run_dir, **vars(options)).completed()
+    with init() as world:
+        samples = samples_for(world, config)
+        if world.rank == 0:
+            lines = [
+                *describe(samples),
+                ("model", config.suited(samples).model),
+                *(("note", note) for note in notes_of(samples)),
+            ]
+            print("\n".join(f"{label:<9} {one_line(text)}".rstrip() for label, text in lines))
+    return 0
+
+
+def describe(samples: Samples) -> list[tuple[str, str]]:
+    """Return a label and a line for each fact about samples that `load` has read."""
+    loaded: Any = samples
+    schema, report = loaded.schema, loaded.report
+    lines = [
+        ("data", f"{samples.name}: {report.format}"),
+        ("samples", f"{samples.count:,} to train on, {samples.test_count:,} held out ({report.split})"),
+        ("inputs", _inputs(schema)),
+    ]
+    if schema.kind in ("features", "table"):
+        shown = schema.columns[:MOST_COLUMNS]
+        width = max((len(column.name) for column in shown), default=0)
+        lines += [("", f"  {column.name:<{width}}  {_column(column, schema)}") for column in shown]
+        lines += [("", f"  and {len(schema.columns) - len(shown):,} more")] * (len(schema.columns) > len(shown))
+    name = f"{', '.join(schema.targets)}: " * bool(schema.targets)
+    if schema.classes:
+        counts = listed(
+            (f"{one} ({count:,})" for one, count in zip(schema.classes, report.class_counts, strict=True)), 20
+        )
+        lines.append(("target", f"{name}{counted(len(schema.classes), 'class')}: {counts}"))
+    elif schema.target_mean:
+        scales = zip(schema.target_mean, schema.target_deviation, strict=True)
+        lines.append(
+            (
+                "target",
+                f"{name}numbers, scaled by {listed((f'mean {m:.6g} and deviation {d:.6g}' for m, d in scales), 4)}",
+            )
+        )
+    else:
+        lines.append(("target", f"{name}liked or not" if schema.kind == "table" else "what comes next"))
+    return lines
+
+
+def _inputs(schema: Schema) -> str:
+    name, shape = f"{', '.join(schema.inputs)}: " * bool(schema.inputs), schema.shape
+    within = ", from {:.6g} to {:.6g}".format(*schema.value_range) if schema.value_range else ""
+    if schema.kind == "images":
+        return f"{name}images of {shape[0]} x {shape[1]} pixels with {counted(shape[2], 'colour')}{within}"
+    if schema.kind == "series":
+        what = f"sounds at {schema.rate:,} Hz" if schema.rate else "series"
+        return f"{name}{what} of {counted(shape[0], 'step')} with {counted(shape[1], 'channel')}{within}"
+    if schema.kind == "features":
+        origin = f" from {counted(len(schema.columns), 'column')}" if schema.columns else within
+        return f"{name}{counted(shape[0], 'feature')}{origin}"
+    if schema.kind == "table":
+        return f"ratings, with {counted(shape[0], 'feature')} and {counted(shape[1], 'column')} of ids"
+    unit = f"tokens, of {schema.vocabulary:,} different ones" if schema.vocabulary else "bytes"
+    name = "".join(f"{column.name}: " for column in schema.columns)
+    return f"{name}{'windows of text' if schema.kind == 'text' else 'texts'} of {shape[0]:,} {unit}"
+
+
+def _column(column: Column, schema: Schema) -> str:
+    if column.values:
+        return f"{len(column.values):,} {'ids' if schema.kind == 'table' else 'categories'}: {listed(column.values, 6)}"
+    spelled = {",": ", with a decimal comma", "dmy": ", day first", "mdy": ", month first"}.get(column.spelling, "")
+    return f"{column.kind}{spelled}{f', in {column.unit}' * bool(column.unit)}{', some missing' * column.gaps}"

@@ -1,0 +1,95 @@
+"""Files in a folder for each class, perhaps below train/ and val/. Their list is kept in the cache."""
+
+import os
+import unicodedata
+from collections.abc import Callable, Iterator
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+import numpy as np
+
+from mpitrain.data.assemble import Part
+from mpitrain.data.cache import Draft
+from mpitrain.data.folders import in_parts, note_others, part_of, walk
+from mpitrain.data.request import Keys, Request
+from mpitrain.data.samples import Converted, Rows
+from mpitrain.data.wording import counted, listed
+from mpitrain.errors import UsageError
+
+
+class ClassFolder:
+    """The files that `takes` accepts, with their classes; those to train on come first. Make it on the whole team.
+
+    `what` names such files, such as "images". To predict, files need no classes, and the path may be one file.
+    """
+
+    def __init__(self, request: Request, takes: Callable[[str], bool], what: str):
+        self.request, self.path = request, request.path
+        self.identity = [what, request.purpose, request.named, request.old_rules]
+
+        def make(draft: Draft) -> Any:
+            found: dict[str, Any] = {}  # on the member that lists them
+            about = request.once(lambda: self._list(takes, what, found), f"listing the {what}")
+            draft.stream("names", "", np.uint8, lambda: found["names"])
+            draft.stream("ends", "", np.int64, lambda: [np.cumsum([0, *map(len, found["names"])])])
+            draft.stream("labels", "", np.int32, lambda: [np.array(found["labels"])])
+            return about
+
+        entry = request.prepared(["files", self.identity], make)
+        self._names, self._ends, self.labels = (entry.arrays[name] for name in ("names", "ends", "labels"))
+        self.classes, self._train = tuple(entry.about[0]), entry.about[1]
+        self.count = len(self.labels)
+
+    def names(self, part: slice) -> Iterator[str]:
+        """Yield the paths of these files, relative to the folder."""
+        for i in range(*part.indices(self.count)):
+            yield os.fsdecode(self._names[self._ends[i] : self._ends[i + 1]].tobytes())
+
+    def paths(self, part: slice) -> list[Path]:
+        """Return the paths of these files."""
+        return [self.path / name for name in self.names(part)]
+
+    @property
+    def keys(self) -> Keys:
+        """The names of the files, for the output of `predict`."""
+        return Keys(("file",), lambda: ([name or self.path.name] for name in self.names(slice(None))))
+
+    def parts(self, rows: Rows) -> list[Part]:
+        """Return the parts of rows, one for each file, with their labels."""
+        stretches = [slice(self._train), slice(self._train, None)] if self._train < self.count else [slice(None)]
+        if isinstance(rows, Converted):
+            return [Part(Converted(rows.rows[part], rows.convert), self.labels[part]) for part in stretches]
+        return [Part(rows[part], self.labels[part]) for part in stretches]
+
+    def _list(self, takes: Callable[[str], bool], what: str, found: dict[str, Any]) -> tuple[list[str], int]:
+        """Put names and labels into `found`. Return the names of the classes, and how many files are for training."""
+        request, expected = self.request, f"expected one folder of {what} for each class"
+        if not self.path.is_dir():
+            if request.purpose != "predict":
+                raise UsageError(f"{self.path}: one file, {expected}")
+            found |= {"names": [b""], "labels": [0]}
+            return [], 1
+        names: list[str] = []
+        others: list[str] = []
+        for name in walk(self.path, hidden_files=True):
+            (names if not PurePosixPath(name).name.startswith(".") and takes(name) else others).append(name)
+        note_others(others, what, request.note)
+        if not names:
+            raise UsageError(f"{self.path}: no {what}, {expected}")
+        if request.purpose == "predict":
+            found |= {"names": [os.fsencode(name) for name in names], "labels": [0] * len(names)}
+            return [], len(names)
+        split = not request.old_rules and any(name.count("/") > 1 and part_of(name) for name in names)
+        depths = {name: int(split and "/" in name and bool(part_of(name))) for name in names}  # of its class's folder
+        loose = [name for name in names if name.count("/") <= depths[name]]
+        if len(loose) == len(names):
+            raise UsageError(f"{self.path}: {what} without classes, {expected}; move them into such folders")
+        if loose:
+            request.note(f"{counted(len(loose), 'file')} not used, since in no folder of a class: {listed(loose, 3)}")
+        names = [name for name in names if name.count("/") > depths[name]]
+        parts = in_parts(names, request.note) if split and request.purpose == "train" else [names]
+        names = [name for part in parts for name in part]
+        labels = [unicodedata.normalize("NFC", name.split("/")[depths[name]]) for name in names]
+        numbers = {label: number for number, label in enumerate(sorted(set(labels)))}
+        found |= {"names": [os.fsencode(name) for name in names], "labels": [numbers[label] for label in labels]}
+        return list(numbers), len(parts[0])

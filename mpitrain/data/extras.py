@@ -1,0 +1,35 @@
+"""The libraries that parse other people's formats. Each belongs to an extra, and is imported when a file needs it."""
+
+from importlib import import_module
+from typing import Any
+
+from mpitrain.errors import UsageError
+
+EXTRAS = {
+    "pyarrow": "tables",
+    "openpyxl": "tables",
+    "PIL": "images",
+    "h5py": "arrays",
+    "zarr": "arrays",
+    "soundfile": "audio",
+    "soxr": "audio",
+    "tokenizers": "hub",
+    "huggingface_hub": "hub",
+}
+
+
+def install_command(module: str) -> str:
+    """Return the command that installs the extra of a module."""
+    return f'pip install "mpitrain[{EXTRAS[module.partition(".")[0]]}]"'
+
+
+def library(module: str, needed_by: str) -> Any:
+    """Import and return a module. Raise `UsageError`, with the command that installs it, if it is missing.
+
+    `needed_by` begins the message, such as "a.parquet: Parquet".
+    """
+    try:
+        return import_module(module)
+    except (ImportError, OSError) as fault:  # the second if its compiled library does not load
+        why = "" if isinstance(fault, ModuleNotFoundError) else f" ({fault})"
+        raise UsageError(f"{needed_by} needs {module.partition('.')[0]}{why}: {install_command(module)}") from None

@@ -1,0 +1,166 @@
+"""Which reader a path is for: by the first bytes of a file, by the files in a folder, and by what is asked for."""
+
+import re
+from collections import Counter
+from itertools import islice
+from pathlib import Path
+
+from mpitrain.data import pictures, sounds
+from mpitrain.data.corpus import is_llm_c
+from mpitrain.data.folders import ending, walk
+from mpitrain.data.request import Request
+from mpitrain.data.tables import table
+from mpitrain.data.tables.cells import number
+from mpitrain.data.tables.layout import SEPARATORS, SPACES
+from mpitrain.data.text_files import head_of, is_text, wide_encoding
+from mpitrain.errors import UsageError
+
+MAGIC = {
+    b"\x93NUMPY": "npy",
+    b"\x89HDF\r\n\x1a\n": "hdf5",
+    b"PAR1": "table",
+    b"\x89PNG": "pictures",
+    b"\xff\xd8\xff": "pictures",
+    b"fLaC": "sounds",
+}
+"""How the files of each reader begin."""
+
+BY_ENDING = {
+    **dict.fromkeys(table.ENDINGS, "table"),
+    **dict.fromkeys(pictures.ENDINGS, "pictures"),
+    **dict.fromkeys(sounds.ENDINGS, "sounds"),
+    **dict.fromkeys((".h5", ".hdf5", ".hdf", ".nc", ".nc4", ".mat"), "hdf5"),
+    ".npy": "npy",
+    ".npz": "npz",
+    ".safetensors": "safetensors",
+    ".bin": "tokens",
+}
+
+OTHERS = {
+    b"CDF": "NetCDF-3, expected NetCDF-4; convert it with: nccopy -k nc4 OLD NEW",
+    b"\xd0\xcf\x11\xe0": "an old Excel file, or one with a password, expected xlsx or CSV; save it as such",
+    b"MATLAB 5.0": "a MATLAB file before version 7.3, expected HDF5; save it with -v7.3",
+    b"ARROW1": "an Arrow file, expected Parquet or CSV; save it as such",
+    b"SQLite format": "a database, expected a table in Parquet or CSV; export one",
+    **dict.fromkeys(
+        (b"\x80\2", b"\x80\3", b"\x80\4", b"\x80\5"),
+        "a pickle, which is never read, since it can run code; save the data with np.savez, or as Parquet or CSV",
+    ),
+}
+"""How files begin that are not read, and what to say of them."""
+
+LOOKED_AT = 3000  # files of a folder
+
+
+def recognise(request: Request) -> str:
+    """Return the name of the reader for the request's path. Raise `UsageError` if there is none."""
+    return _of_folder(request) if request.path.is_dir() else _of_file(request, request.path)
+
+
+def _of_file(request: Request, path: Path) -> str:
+    if not path.is_file():
+        raise UsageError(
+            f"{path}: a pipe or a device, expected a file, which all ranks can read; save its content as one"
+        )
+    head, by_ending = head_of(path), BY_ENDING.get(ending(path))
+    if not head:
+        raise UsageError(f"{path}: empty, expected data")
+    if found := next((reader for magic, reader in MAGIC.items() if head.startswith(magic)), None):
+        return found
+    if head.startswith(b"PK\3\4"):
+        name = head[30 : 30 + int.from_bytes(head[26:28], "little")]
+        if name.endswith(b".npy") or by_ending == "npz":
+            return "npz"
+        if by_ending == "table" or name.startswith((b"[Content_Types]", b"xl/", b"docProps", b"_rels")):
+            return "table"
+        raise UsageError(f"{path}: a zip archive, expected a .npz or xlsx file; unpack it, and give the folder")
+    if is_llm_c(head):
+        return "tokens"
+    if head[:4] + head[8:12] == b"RIFFWAVE":
+        return "sounds"
+    if not is_text(head):
+        if other := next((text for magic, text in OTHERS.items() if head.startswith(magic)), None):
+            raise UsageError(f"{path}: {other}")
+        if head[257:262] == b"ustar":
+            raise UsageError(f"{path}: a tar archive, expected data; unpack it, and give the folder")
+        if by_ending is None and head[8:10] != b'{"':
+            raise UsageError(
+                f"{path}: an unknown format, expected a table, arrays, text or tokens; docs/data.md lists them"
+            )
+        return by_ending or "safetensors"
+    text = head.decode(wide_encoding(head) or "utf-8", "replace")
+    if ending(path) == ".ts" and re.search(
+        r"(?im)^\s*@(problemname|data|classlabel)", text + "\n@data" * text.startswith(("#", "%"))
+    ):
+        return "ts"
+    if by_ending in ("safetensors", "tokens", "pictures"):  # which may look like text
+        return by_ending
+    return "table" if _is_table(request, text, by_ending == "table") else "text"
+
+
+def _is_table(request: Request, text: str, by_ending: bool) -> bool:
+    """Return whether a text file that begins with `text` is a table."""
+    options = request.options
+    if options.target or options.inputs or options.separator or by_ending or text.startswith('{"'):
+        return True
+    if request.kinds:
+        return not set(request.kinds) <= {"text", "texts"}
+    lines = [line for line in text.splitlines()[:-1] if line.strip()] or text.splitlines()
+    for separator in (*SEPARATORS, SPACES):
+        rows = [line.split(None if separator == SPACES else separator) for line in lines]
+        width, count = Counter(map(len, rows)).most_common(1)[0]
+        numeric = sum(any(number(cell) is not None for cell in row) for row in rows)
+        if width > 1 and min(count, numeric) >= max(1, 0.9 * len(rows) - 1):
+            return True
+    return False
+
+
+def _of_folder(request: Request) -> str:
+    path = request.path
+    top = {entry.name for entry in islice(path.iterdir(), 10 * LOOKED_AT)}
+    if top & {"zarr.json", ".zgroup", ".zarray"}:
+        return "zarr"
+    if any(re.fullmatch(r"train-images.idx3-ubyte(\.gz)?", name) for name in top):
+        return "idx"
+    if "data_batch_1.bin" in top:
+        return "cifar10"
+    if {"train.bin", "test.bin"} <= top and all(
+        (path / name).stat().st_size % 3074 == 0 for name in ("train.bin", "test.bin")
+    ):
+        return "cifar100"
+    if top & set(table.MOVIELENS):
+        return "table"
+    if any(re.fullmatch(r".*_TRAIN\.ts(\.gz)?", name) for name in top):
+        return "ts"
+    if any(re.fullmatch(r".*_TRAIN(\.\w+)*", name) for name in top):
+        return "table"
+    names = list(islice(walk(path), LOOKED_AT))
+    if not names:
+        raise UsageError(f"{path}: no files, expected data")
+    data = [
+        name for name in names if not re.match(r"(?i)readme|licen[cs]e|meta\.pkl|dataset_info", name.rpartition("/")[2])
+    ]
+    votes = Counter(
+        BY_ENDING.get(ending(name), "text") for name in data or names if ending(name) not in BESIDE or len(data) < 2
+    )
+    found = max(
+        votes or ["table" if any(ending(name) == ".json" for name in names) else "text"],
+        key=lambda reader: (_suits(request, reader), votes[reader], reader != "text"),
+    )
+    if found == "text" and (request.kinds == ("texts",) or request.options.target == ("folder",)):
+        return "text classes"
+    if found in ("npz", "hdf5", "safetensors"):
+        example = next(name for name in names if BY_ENDING.get(ending(name)) == found)
+        raise UsageError(f"{path}: a folder of files with arrays, expected one such file, such as {path / example}")
+    return found
+
+
+BESIDE = (".json", ".xml")
+"""The endings of files that more often describe data than hold them."""
+
+KINDS = {"pictures": {"images"}, "sounds": {"series"}, "text": {"text", "texts"}, "tokens": {"text"}}
+
+
+def _suits(request: Request, reader: str) -> bool:
+    """Return whether a reader gives what the model or the run takes. Any does if nothing is asked for."""
+    return not request.kinds or reader not in KINDS or bool(KINDS[reader] & set(request.kinds))

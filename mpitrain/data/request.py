@@ -1,0 +1,107 @@
+"""What a reader is asked for, and what it reports."""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+from mpitrain.data.cache import Cache, Draft, Entry
+from mpitrain.data.samples import SampleKind
+from mpitrain.data.schema import Schema
+from mpitrain.data.team import Team
+
+Purpose = Literal["train", "score", "predict"]
+"""train: hold a part out. score: all samples count as held out. predict: the same, and they need no targets."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    """How data are to be read. Each field is the command line's option of that name; docs/data.md explains them."""
+
+    target: tuple[str, ...] = ()
+    inputs: tuple[str, ...] = ()
+    ignore: tuple[str, ...] = ()
+    categories: tuple[str, ...] = ()
+    numbers: tuple[str, ...] = ()
+    image_size: tuple[int, ...] = ()
+    augment: bool = False
+    tokenizer: str | None = None
+    sequence: int | None = None
+    stride: int | None = None
+    separator: str | None = None
+    decimal: str | None = None
+    encoding: str | None = None
+    header: int | None = None
+    dates: str | None = None
+    sheet: str | None = None
+    kinds: tuple[SampleKind, ...] = ()  # that the model takes: they settle what a file leaves open
+
+
+class Keys(NamedTuple):
+    """What tells samples apart in the output of `predict`: names of columns, and a function that yields their rows."""
+
+    names: tuple[str, ...]
+    rows: Callable[[], Iterable[Sequence[Any]]]
+
+
+class Report(NamedTuple):
+    """How data were read, for people."""
+
+    format: str = ""
+    split: str = ""  # how the held-out samples were chosen
+    notes: tuple[str, ...] = ()  # all that was left out, converted or decided
+    class_counts: tuple[int, ...] = ()
+    keys: Keys | None = None
+
+
+@dataclass
+class Request:
+    """One reading of a file or folder. With a `schema`, the data are read through it; else the reader makes one.
+
+    `named`: the data were asked for as `--data NAME`, for which the rules of the releases hold. `old_rules`: they are
+    those of a run that was begun before format 4, and must stay as they were even where that was wrong.
+    """
+
+    name: str
+    path: Path
+    cache: Cache
+    options: Options
+    schema: Schema | None = None
+    purpose: Purpose = "train"
+    named: bool = False
+    old_rules: bool = False
+    format: str = ""
+    notes: list[str] = field(default_factory=list)
+
+    @property
+    def team(self) -> Team:
+        """The team that prepares the data."""
+        return self.cache.team
+
+    @property
+    def kinds(self) -> tuple[SampleKind, ...]:
+        """The kinds of samples that are wanted; none if any will do."""
+        return self.options.kinds if self.schema is None else (self.schema.kind,)
+
+    def note(self, text: str) -> None:
+        """Record something that the user must hear of."""
+        if text not in self.notes:
+            self.notes.append(text)
+
+    def once(self, action: Callable[[], Any], title: str = "") -> Any:
+        """Return what `action` returns on the first member of the team; all members get its notes."""
+        result, self.notes = self.team.once(lambda: (action(), self.notes), title)
+        return result
+
+    def prepared(self, what: object, make: Callable[[Draft], Any]) -> Entry:
+        """Return the entry of the cache for `what`, as `Cache.entry` does. The notes of `make` are kept with it."""
+        before = len(self.notes)
+        entry = self.cache.entry(what, lambda draft: (make(draft), self.notes[before:]))
+        about, notes = entry.about
+        for note in notes:
+            self.note(note)
+        return entry._replace(about=about)
+
+    def report(self, split: str, class_counts: Sequence[int] = (), keys: Keys | None = None) -> Report:
+        """Return the report of this reading."""
+        return Report(self.format, split, tuple(self.notes), tuple(class_counts), keys)

@@ -1,0 +1,82 @@
+"""What the columns, classes, ranges and tokens of some data mean.
+
+Training makes a schema, and a run stores it. `eval`, `predict` and `--resume` read data through it, so that a column,
+a class or an id has the same number for the network in every file.
+"""
+
+import json
+from dataclasses import dataclass, field, fields
+from typing import Any, Literal, NamedTuple
+
+from mpitrain.data.samples import Form, SampleKind
+
+ColumnKind = Literal["number", "category", "date", "text"]
+
+
+class Column(NamedTuple):
+    """A column of a table, and how its cells become inputs."""
+
+    name: str
+    kind: ColumnKind
+    spelling: str = ""  # of numbers: the decimal mark; of dates: dmy, mdy or ymd
+    unit: str = ""  # stands beside each number, such as "%"
+    values: tuple[Any, ...] = ()  # the categories or ids that the network knows, in its order
+    counts: tuple[int, ...] = ()  # of ratings: how often each id was trained on
+    gaps: bool = False  # some cells were missing in training, so one more input says which
+
+
+@dataclass(frozen=True, kw_only=True)
+class Schema:
+    """Describes data as a network has learnt them. `load(path, schema=samples.schema)` reads other data alike."""
+
+    kind: SampleKind
+    shape: tuple[int, ...] = ()  # of one input
+    mean: tuple[float, ...] = ()  # of each channel of the inputs
+    deviation: tuple[float, ...] = ()
+    value_range: tuple[float, ...] = ()  # the lowest and the highest of some inputs
+    inputs: tuple[str, ...] = ()  # names of the arrays
+    columns: tuple[Column, ...] = ()  # of a table: those that are inputs
+    header: tuple[str, ...] = ()  # of a table: all names in order, for files that have no header
+    identifiers: tuple[str, ...] = ()  # of a table: columns that only name the rows; `predict` copies them
+    targets: tuple[str, ...] = ()  # names of the columns or the array to predict
+    classes: tuple[str, ...] = ()  # their names, by number; none if numbers are predicted
+    target_mean: tuple[float, ...] = ()  # the network learns (number - mean) / deviation
+    target_deviation: tuple[float, ...] = ()
+    rate: int = 0  # of sounds, in Hz
+    vocabulary: int = 0  # of text: ids are less than this; 0 for bytes
+    tokenizer: str = field(default="", repr=False)  # the content of its tokenizer.json
+    old_rules: bool = False  # the run was begun before format 4, and keeps the split and the files that it had
+
+    @classmethod
+    def of_form(cls, form: Form) -> "Schema":
+        """Return as much of a schema as a checkpoint before format 4 knows."""
+        classes = 0 if form.kind == "text" else form.classes or 0
+        numbers = form.values if form.classes is None else 0
+        return cls(
+            kind=form.kind,
+            shape=form.shape,
+            mean=form.mean,
+            deviation=form.deviation,
+            classes=tuple(map(str, range(classes))),
+            target_mean=(0.0,) * numbers,
+            target_deviation=(1.0,) * numbers,
+            old_rules=True,
+        )
+
+    def to_json(self) -> str:
+        """Return the schema as JSON, without the fields that have their default."""
+        content = {one.name: getattr(self, one.name) for one in fields(self) if getattr(self, one.name) != one.default}
+        if self.columns:
+            content["columns"] = [column._asdict() for column in self.columns]
+        return json.dumps(content) + "\n"
+
+    @classmethod
+    def from_json(cls, text: str | bytes) -> "Schema":
+        """Return the schema that `to_json` has written."""
+        content = _with_tuples(json.loads(text))
+        content["columns"] = tuple(Column(**_with_tuples(column)) for column in content.get("columns", ()))
+        return cls(**content)
+
+
+def _with_tuples(content: dict[str, Any]) -> dict[str, Any]:
+    return {name: tuple(value) if isinstance(value, list) else value for name, value in content.items()}

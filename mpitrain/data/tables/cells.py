@@ -1,0 +1,230 @@
+"""What the text in a cell means: a number, a date or a category, in the spellings that people use."""
+
+import math
+import re
+import unicodedata
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+import numpy as np
+
+MISSING = frozenset(("", "na", "n/a", "#n/a", "<na>", "nan", "nat", "null", "none", "?", "-", "--", ".", "\\n"))
+"""What stands for a missing number or date, in small letters."""
+
+NO_CLASS = frozenset(("", "NA", "N/A", "n/a", "#N/A", "<NA>", "NaN", "nan", "null", "NULL", "?"))
+"""What stands for a missing class. "None" and "-" may be the name of one."""
+
+CLASS_NAMES = frozenset(("label", "labels", "class", "classes", "category", "digit"))
+"""A target of such a name has classes, also if they are many numbers."""
+
+FEW_CLASSES = 20
+
+
+class Coded(NamedTuple):
+    """Cells of text: cell i is `values[codes[i]]`."""
+
+    codes: np.ndarray
+    values: list[str]
+
+    @classmethod
+    def of(cls, cells: Sequence[str]) -> "Coded":
+        """Return these cells, with each different text stored once."""
+        places = {value: place for place, value in enumerate(dict.fromkeys(cells))}
+        return cls(np.fromiter(map(places.__getitem__, cells), np.int32, len(cells)), list(places))
+
+
+Cells = Coded | np.ndarray
+"""Some cells of a column: text, or what a library has parsed already: numbers with NaN, or datetime64."""
+
+
+def as_coded(cells: Cells) -> Coded:
+    """Return cells as text."""
+    if isinstance(cells, Coded):
+        return cells
+    values, codes = np.unique(cells, return_inverse=True)
+    if cells.dtype.kind == "M":
+        return Coded(codes, ["" if text == "NaT" else text for text in np.datetime_as_string(values).tolist()])
+    return Coded(codes, [number_text(value) for value in values.tolist()])
+
+
+def number_text(number: float) -> str:
+    """Return a number as a cell: whole ones without a point, NaN as an empty one."""
+    if isinstance(number, int):
+        return str(number)
+    return (
+        "" if math.isnan(number) else str(int(number)) if number.is_integer() and abs(number) < 1e16 else repr(number)
+    )
+
+
+_WHOLE = re.compile(r"-?(0|[1-9]\d{0,14})[.,]0{1,2}|-?\d\.\d+[eE][+-]?\d{1,2}", re.ASCII)
+
+
+def canonical(text: str) -> str:
+    """Return the name of a category without what saving a file changes: spaces at its ends, accents, 1.0 for 1."""
+    text = text.strip().strip("\0")
+    if not text.isascii():
+        return unicodedata.normalize("NFC", text)
+    return number_text(float(text.replace(",", "."))) if _WHOLE.fullmatch(text) else text
+
+
+def in_order(names: Iterable[str]) -> list[str]:
+    """Return names sorted: as numbers if all are, else as text."""
+    names = sorted(names)
+    try:
+        numbers = [float(name) for name in names]
+    except ValueError:
+        return names
+    return [name for _, name in sorted(zip(numbers, names, strict=True))] if np.isfinite(numbers).all() else names
+
+
+def are_classes(values: Collection[float], count: int) -> bool:
+    """Return whether the different whole numbers of `count` targets look like classes: few, or numbered from 0 or 1."""
+    if len(values) <= FEW_CLASSES:
+        return 2 * len(values) <= count or len(values) <= 2
+    return min(values) in (0, 1) and max(values) - min(values) + 1 == len(values) <= count / 5
+
+
+class BadCell(Exception):
+    """The text at this `place` among the values is not what its column holds."""
+
+    def __init__(self, place: int):
+        self.place = place
+
+
+# Numbers.
+
+_NUMBERS = {
+    mark: re.compile(
+        rf"[+-]?(?:(?:[1-9]\d{{0,2}}(?:[{other} ']\d{{3}})+|\d+)(?:[{mark}]\d*)?|[{mark}]\d+)(?:e[+-]?\d+)?"
+        r"|[+-]?inf(?:inity)?",
+        re.ASCII | re.IGNORECASE,
+    )
+    for mark, other in (".,", ",.")
+}
+_UNIT = re.compile(r"[+-]?(?P<before>[$€£¥₹])? ?[+-]?[\d.,' ]*\d(?P<after> ?[%$€£¥₹]| ?°[CF]?| [^\d\s]{1,6})?")
+
+
+def plain(text: str) -> str:
+    """Return a cell without spaces at its ends, and with ASCII digits, spaces and minus signs."""
+    if not text.isascii():
+        text = unicodedata.normalize("NFKC", text).replace("\u2212", "-").replace("\u2019", "'")
+    return text.strip()
+
+
+def is_missing(text: str) -> bool:
+    """Return whether a cell stands for a missing number or date."""
+    return text.strip().lower() in MISSING
+
+
+def unit_of(text: str) -> str:
+    """Return the currency or unit beside the number in a cell; "" if there is none."""
+    found = _UNIT.fullmatch(plain(text))
+    return (found["before"] or found["after"] or "").strip() if found else ""
+
+
+def number(text: str, mark: str = ".", unit: str = "") -> float | None:
+    """Return the number in a cell with this decimal mark, perhaps with thousands apart; None if it has none."""
+    text = plain(text)
+    if unit:
+        text = text.replace(unit, "", 1).strip()
+    if text[:1] + text[-1:] == "()":  # as accountants write negative numbers
+        text = f"-{text[1:-1]}"
+    elif text[-1:] == "-":
+        text = f"-{text[:-1]}"
+    if not _NUMBERS[mark].fullmatch(text):
+        return None
+    digits = text.replace(" ", "").replace("'", "").replace("," if mark == "." else ".", "")
+    return float(digits.replace(",", "."))
+
+
+def plain_numbers(values: Sequence[str], mark: str = ".") -> np.ndarray | None:
+    """Return the numbers of cells that Python reads as they are, quickly; None if any is spelled otherwise."""
+    joined = "".join(values)
+    if "_" in joined or (mark == "," and "." in joined):
+        return None
+    try:
+        return np.array([(text.replace(",", ".") if mark == "," else text) or "nan" for text in values], np.float64)
+    except ValueError:
+        return None
+
+
+def numbers(values: Sequence[str], mark: str, unit: str) -> np.ndarray:
+    """Return the numbers in cells, with NaN for missing ones. Raise `BadCell` for the first that is neither."""
+    found = plain_numbers(values, mark)
+    if found is None:
+        found = np.empty(len(values))
+        for place, text in enumerate(values):
+            value = math.nan if is_missing(text) else number(text, mark, unit)
+            if value is None:
+                raise BadCell(place)
+            found[place] = value
+    return found
+
+
+# Dates.
+
+_NAMED_MONTHS = ("%d %b %Y", "%d %B %Y", "%b %d, %Y", "%B %d, %Y", "%b %d %Y", "%d-%b-%Y", "%d-%b-%y")
+DATES = {
+    "ymd": ("%Y-%m-%d", "%Y/%m/%d", "%Y.%m.%d", "%Y-%m", *_NAMED_MONTHS),
+    "dmy": ("%d.%m.%Y", "%d/%m/%Y", "%d-%m-%Y", "%d.%m.%y", "%d/%m/%y"),
+    "mdy": ("%m/%d/%Y", "%m-%d-%Y", "%m/%d/%y"),
+}
+"""The formats of each spelling. The first has all that cannot be mistaken."""
+
+_TIMES = ("", " %H:%M:%S", " %H:%M", " %H:%M:%S.%f", " %I:%M:%S %p", " %I:%M %p")
+_ISO = re.compile(r"\d{4}-\d\d-\d\d")
+_DATE_LIKE = re.compile(r"\d{1,4}[-/. ]\w{1,9}[-/. ]\d{1,4}|\d{4}-\d\d$|[A-Za-z]{3,9} \d\d?,? \d{4}")
+DAY = 86400  # seconds
+
+
+class DateReader:
+    """Gives the days since 1970 of the date in a cell, or None. A time without a zone counts as UTC."""
+
+    def __init__(self, spelling: str):
+        self.formats = [day + time for day in DATES[spelling] for time in _TIMES]
+
+    def __call__(self, text: str) -> float | None:
+        text = plain(text)
+        moment = self._moment(text) if _DATE_LIKE.match(text) else None
+        if moment is None:
+            return None
+        return (moment.replace(tzinfo=moment.tzinfo or UTC) - datetime(1970, 1, 1, tzinfo=UTC)).total_seconds() / DAY
+
+    def _moment(self, text: str) -> datetime | None:
+        for place, form in enumerate(["iso", *self.formats] if _ISO.match(text) else self.formats):
+            try:
+                moment = (
+                    datetime.fromisoformat(text.removesuffix(" UTC"))
+                    if form == "iso"
+                    else datetime.strptime(text, form)
+                )
+            except ValueError:
+                continue
+            if place and form != "iso":  # the next cell will be alike
+                self.formats.insert(0, self.formats.pop(self.formats.index(form)))
+            return moment
+        return None
+
+
+def days_of(moments: np.ndarray) -> np.ndarray:
+    """Return the days since 1970 of datetime64, with NaN for NaT."""
+    return np.asarray((moments.astype("datetime64[us]") - np.datetime64(0, "us")) / np.timedelta64(1, "s") / DAY)
+
+
+_ISO_CELLS = re.compile(r"(?:(?:\d{4}-\d\d-\d\d(?:[ T]\d\d:\d\d(?::\d\d(?:\.\d{1,6})?)?)?)?\n)*+")
+
+
+def dates(values: Sequence[str], spelling: str) -> np.ndarray:
+    """Return the days since 1970 of cells, with NaN for missing ones. Raise `BadCell` for the first that is neither."""
+    if _ISO_CELLS.fullmatch("\n".join(values) + "\n"):
+        with suppress(ValueError):  # the loop below finds the cell
+            return days_of(np.array(values, "datetime64[us]"))
+    read, found = DateReader(spelling), np.empty(len(values))
+    for place, text in enumerate(values):
+        value = math.nan if is_missing(text) else read(text)
+        if value is None:
+            raise BadCell(place)
+        found[place] = value
+    return found

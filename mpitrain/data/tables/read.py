@@ -1,0 +1,138 @@
+"""What a table is: ratings, texts, UCR's series, or rows of features."""
+
+import re
+
+import numpy as np
+
+from mpitrain.data.assemble import Found, assemble
+from mpitrain.data.corpus import padded, windows
+from mpitrain.data.fitting import check_kind
+from mpitrain.data.labelled import Labelled
+from mpitrain.data.ratings import looks_like_ratings, read_ratings
+from mpitrain.data.request import Request
+from mpitrain.data.samples import Samples
+from mpitrain.data.schema import Column, Schema
+from mpitrain.data.tables.features import read_features
+from mpitrain.data.tables.prepare import prepare
+from mpitrain.data.tables.table import Table
+from mpitrain.data.tables.targets import note_lookalikes, parts_of, target_columns, target_names
+from mpitrain.data.text import Tokens
+from mpitrain.data.tokenizer import tokenizer_for
+from mpitrain.data.wording import counted, folded, listed
+from mpitrain.errors import UsageError
+
+TEXT_NAMES = ("text", "content", "sentence", "review", "body", "document", "message", "comment", "tweet")
+PROSE = 4  # words in a cell, on average
+UCR = re.compile(r".*_(TRAIN|TEST)(\.\w+)*")
+
+
+def read_table(request: Request) -> Samples:
+    """Read a table, or a folder of tables with the same columns."""
+    table, kinds = Table(request), request.kinds
+    if not table.source.has_header and (kinds == ("series",) or (not kinds and UCR.fullmatch(table.source.path.name))):
+        return _read_series(table)
+    if kinds == ("table",) or (not kinds and looks_like_ratings(table)):
+        return read_ratings(table)
+    if (name := _text_column(table)) is not None:
+        return _read_texts(table, name)
+    check_kind(request, "features")
+    return read_features(table)
+
+
+def _text_column(table: Table) -> str | None:
+    """Return the column whose texts are the samples; None if the samples are rows of features."""
+    request, schema = table.request, table.request.schema
+    demanded = bool(request.kinds) and set(request.kinds) <= {"text", "texts"}
+    if request.kinds and not demanded:
+        return None
+    chosen = table.resolved("--inputs", request.options.inputs)
+    if schema is not None and schema.columns and not chosen:
+        return schema.columns[0].name
+    left_out = [*target_names(table), *table.resolved("--ignore", request.options.ignore)]
+    left_out += table.resolved("--categories", request.options.categories)
+    names = chosen or [name for name in table.names if name not in left_out]
+    profiles = {name: table.profile(name) for name in names if not table.is_index(name)}
+    texts = [name for name, profile in profiles.items() if profile.kind == "category"]
+    if len(chosen) == 1 and (
+        demanded or (texts and (profiles[texts[0]].all_different or profiles[texts[0]].words >= PROSE))
+    ):
+        return chosen[0]
+    prose = [name for name in texts if profiles[name].words >= PROSE]
+    named = [name for name in texts if folded(name) in TEXT_NAMES]
+    found = (
+        [name for name in named if folded(name) == "text"]
+        or [name for name in named if name in prose]
+        or prose
+        or named
+    )
+    others = [
+        name
+        for name, profile in profiles.items()
+        if name not in found and profile.filled and not profile.counts_rows and not profile.all_different
+    ]
+    if (
+        not demanded
+        and target_names(table)
+        and others
+        and found[:1] != ["text"]
+        and not set(found) & set(named) & set(prose)
+    ):
+        return None
+    if len(found) > 1 or (demanded and not found):
+        raise UsageError(
+            f"{table.source.path}: {'the columns of text' if found else 'no text among'} {listed(found or names)}, "
+            f"expected "
+            f"one column with the text; name it with --inputs"
+        )
+    if found and (unused := [name for name in profiles if name != found[0] and profiles[name].filled]):
+        request.note(f"the text is the column {found[0]}; not used: {listed(unused)}; --inputs chooses other columns")
+    return found[0] if found else None
+
+
+def _read_texts(table: Table, name: str) -> Samples:
+    """Return one long text of a column's cells; with a target, each cell as a sample."""
+    request, tokenizer = table.request, tokenizer_for(table.request)
+    labelled = request.kinds == ("texts",) or (request.kinds != ("text",) and bool(target_names(table)))
+    if request.options.target and not labelled:
+        raise UsageError(f"--target {request.options.target[0]}: expected none for a model that continues text")
+    column, targets = table.column(name, "text"), target_columns(table) if labelled else []
+    prepared = prepare(request, table.readings([column, *targets]), len(targets), tokenizer, ends=not labelled)
+    if prepared.missing[0]:
+        request.note(f"{counted(prepared.missing[0], 'row')} with no text in {name}")
+    if not labelled:
+        held = len(prepared.ids) - int(prepared.parts[1][0, 0]) if prepared.parts[1:] else None
+        return windows(request, Tokens([prepared.ids]), tokenizer, held, columns=(column,))
+    for target in targets:
+        note_lookalikes(request, target.name, prepared.categories[-1])
+    parts, classes = parts_of(
+        prepared, targets, lambda cells: padded(request, prepared.ids, cells[:, :2], tokenizer, prepared.longest)
+    )
+    numbering = [name for name, profile in zip(table.names, table.profiles, strict=True) if profile.counts_rows]
+    schema = Schema(
+        kind="texts",
+        columns=(column,),
+        header=tuple(table.names),
+        identifiers=tuple(numbering),
+        targets=tuple(target.name for target in targets),
+        classes=classes,
+        vocabulary=tokenizer.vocabulary,
+        tokenizer=tokenizer.definition,
+    )
+    return assemble(
+        request, Found(schema, parts, prepared.identity, keys=table.keys((request.schema or schema).identifiers))
+    )
+
+
+def _read_series(table: Table) -> Labelled:
+    """Return the series of a file of the UCR archive: each row has a class, and then the values."""
+    request, schema = table.request, table.request.schema
+    request.format = f"UCR series in {request.format}"
+    unlabelled = request.purpose == "predict" and schema is not None and len(table.names) == schema.shape[0]
+    columns = [table.column(name, "number") for name in table.names[0 if unlabelled else 1 :]]
+    if not columns:
+        raise UsageError(f"{table.source.path}: one column, expected a class and the values of a series in each row")
+    has_classes = bool(schema.classes) if schema else table.profiles[0].whole or table.profiles[0].kind == "category"
+    targets = [Column(table.names[0], "category" if has_classes else "number", ".")] * (request.purpose != "predict")
+    prepared = prepare(request, table.readings([*columns, *targets]), len(targets))
+    parts, classes = parts_of(prepared, targets, lambda cells: cells[:, : len(columns), np.newaxis])
+    return assemble(request, Found(Schema(kind="series", classes=classes), parts, prepared.identity))

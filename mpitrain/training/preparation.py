@@ -1,0 +1,176 @@
+"""All ranks of a world as the team that prepares data, with a progress bar.
+
+Each rank works through its share of the tasks in threads. Meanwhile the ranks meet several times a second, to add up
+what is done. So a task may take hours, and no rank seems to stall.
+"""
+
+import json
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from rich.progress import BarColumn, TaskProgressColumn, TextColumn, TimeElapsedColumn
+
+from mpitrain.console import Console
+from mpitrain.data.catalogue import explained
+from mpitrain.data.samples import Samples
+from mpitrain.data.team import Team
+from mpitrain.engines.agreement import agreed, rows, texts
+from mpitrain.engines.cores import blas_threads
+from mpitrain.errors import UsageError
+from mpitrain.escaping import one_line
+from mpitrain.launch.environment import stdout_terminal
+from mpitrain.training.display import WholeLines
+from mpitrain.world import World
+
+MEETING = 0.1  # seconds between two
+MOST_THREADS = 8
+BAR_AFTER, LINE_AFTER, LINE_EVERY = 0.3, 2.0, 15.0  # seconds
+
+
+class Bar:
+    """Shows how far some work is, once it takes a while: a bar on a terminal, else a line now and then."""
+
+    def __init__(self, title: str, total: int, progress: str):
+        """`progress` is as --progress."""
+        self.title, self.total, self.began = title, total, time.monotonic()
+        self.live = stdout_terminal(os.environ) is not None if progress == "auto" else progress == "live"
+        self.due = 0 if progress == "live" and total > 1 else BAR_AFTER if self.live else LINE_AFTER
+        if progress == "none" or not title:
+            self.due = float("inf")
+        self._bar: WholeLines | None = None
+
+    def show(self, done: int) -> None:
+        """Show that so many of the tasks are done."""
+        seconds = time.monotonic() - self.began
+        if seconds < self.due:
+            return
+        if not self.live:
+            share = f"{done / self.total:.0%}, " * (self.total > 1)
+            print(f"{self.title}: {share}{seconds:.0f} s", file=sys.stderr, flush=True)
+            self.due = seconds + LINE_EVERY
+            return
+        if self._bar is None:
+            console = Console(stderr=True, force_terminal=True, width=(stdout_terminal(os.environ) or (100,))[0])
+            columns = (
+                TextColumn("{task.description}", markup=False),
+                BarColumn(),
+                TaskProgressColumn(),
+                TimeElapsedColumn(),
+            )
+            self._bar = WholeLines(
+                *columns, console=console, auto_refresh=False, redirect_stdout=False, redirect_stderr=False
+            )
+            self._task = self._bar.add_task(one_line(self.title), total=self.total if self.total > 1 else None)
+            self._bar.start()
+            console.show_cursor(True)  # else a job that is killed leaves the terminal without one
+        self._bar.update(self._task, completed=done, refresh=True)
+
+    def close(self) -> None:
+        """End the bar, if there is one."""
+        if self._bar is not None:
+            self._bar.stop()
+
+
+class Share:
+    """The tasks of one rank, which its threads work through in order. No task after the `last` is begun."""
+
+    def __init__(self, function: Callable[[Any], Any], tasks: Sequence[Any], places: range, source: Path, threads: int):
+        self.function, self.tasks, self.source = function, tasks, source
+        self.results: dict[int, Any] = {}
+        self.faults: dict[int, BaseException] = {}
+        self.last = len(tasks)
+        self._places = iter(places)
+        count = min(len(places), threads)
+        self._threads = [threading.Thread(target=self._work, name="prepare", daemon=True) for _ in range(count)]
+        for thread in self._threads:
+            thread.start()
+
+    def wait(self, seconds: float) -> bool:
+        """Wait for the threads, at most so long. Return True if they have ended."""
+        end = time.monotonic() + seconds
+        for thread in self._threads:
+            thread.join(max(0, end - time.monotonic()))
+        return not any(thread.is_alive() for thread in self._threads)
+
+    def _work(self) -> None:
+        for place in self._places:
+            if place > self.last:
+                return
+            try:
+                self.results[place] = self.function(self.tasks[place])
+            except BaseException as fault:  # the rank's main thread raises it
+                self.faults[place] = (
+                    explained(self.source, fault) if isinstance(fault, OSError | MemoryError) else fault
+                )
+                self.last = min(self.last, place)
+
+
+class Ranks(Team):
+    """The ranks of a world as a team. `source` is named in errors of the system; `progress` is as --progress."""
+
+    def __init__(self, world: World, source: Path, progress: str):
+        self.world, self.size, self.source = world, world.size, source
+        self.threads = min(MOST_THREADS, blas_threads())  # the rank's share of the cores
+        self.progress = progress if world.rank == 0 else "none"
+
+    def map(self, title: str, function: Callable[[Any], Any], tasks: Sequence[Any]) -> list[Any]:
+        share = Share(function, tasks, range(self.world.rank, len(tasks), self.size), self.source, self.threads)
+        bar = Bar(title, len(tasks), self.progress)
+        try:
+            while not self._meet(share, bar):
+                pass
+        finally:
+            share.last = min([share.last, *share.faults]) if sys.exception() is None else -1
+            bar.close()
+        if share.last < len(tasks):
+            owner = share.last % self.size
+            raise UsageError(texts(self.world, str(share.faults.get(share.last, "")))[owner], agreed=True)
+        results: list[Any] = [None] * len(tasks)
+        own = json.dumps([result for _, result in sorted(share.results.items())])
+        for rank, text in enumerate(texts(self.world, own) if len(tasks) > 1 else [self._from_first(own)]):
+            results[rank :: self.size] = json.loads(text)
+        return results
+
+    def _meet(self, share: Share, bar: Bar) -> bool:
+        """Wait a while, and learn how far all ranks are. Return True if all have ended."""
+        ended = share.wait(MEETING)
+        for fault in list(share.faults.values()):
+            if not isinstance(fault, UsageError):
+                raise fault
+        agreed(self.world, lambda: None)  # a rank whose reader has failed outside of a task says so here
+        table = rows(self.world, np.array([ended, len(share.results), min([len(share.tasks), *share.faults])]))
+        share.last = min(share.last, int(table[:, 2].min()))
+        bar.show(int(table[:, 1].sum()))
+        return bool(table[:, 0].all())
+
+    def _from_first(self, text: str) -> str:
+        content = np.frombuffer(text.encode(), np.uint8).copy()
+        (length,) = self.world.bcast(np.array([len(content)]))
+        return bytes(self.world.bcast(content if self.world.rank == 0 else np.empty(length, np.uint8))).decode()
+
+
+def read_together(world: World, source: Path | None, progress: str, read: Callable[[Team], Samples]) -> Samples:
+    """Return `read(team)` for the team of a world. Raise `UsageError` on all ranks if any has one. Collective.
+
+    `source` is the file or folder; None for embedded data. Those need no team, and virtual ranks share one process.
+    """
+    if source is None or getattr(world, "engine", "") == "virtual":
+        return agreed(world, lambda: read(Team()))
+    try:
+        samples = read(Ranks(world, source, progress))
+    except UsageError as error:
+        if error.agreed:
+            raise
+        fault = error
+
+        def fail() -> Samples:
+            raise fault
+
+        return agreed(world, fail)
+    return agreed(world, lambda: samples)
