@@ -144,8 +144,9 @@ $(VENV)/installed: $(PACKAGE) | $(BIN)/python
 	@touch $@
 
 # The tools of the tests, and one extra. Few of their modules are used: Python compiles those itself.
+READERS = $(if $(filter test-frameworks test-torch test-trainers,$*),,data$(COMMA))
 $(VENV)/installed-%: $(PACKAGE) $(CONSTRAINTS) | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --no-compile $(CONSTRAINTS:%=--constraint %) --editable '.[$(WHEEL)plot,data,test,$*]'
+	$(BIN)/python -m pip install --quiet --no-compile $(CONSTRAINTS:%=--constraint %) --editable '.[$(WHEEL)plot,$(READERS)test,$*]'
 	$(SETTINGS_OF_$(MPI))
 	@touch $@ $(VENV)/installed-test $(VENV)/installed
 

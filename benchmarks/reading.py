@@ -70,7 +70,9 @@ def job(ranks: int, folder: Path, *arguments: object) -> dict:
     launcher = ["-m", "mpitrain", "run", "-n", str(ranks)] if ranks > 1 else []
     command = [sys.executable, *launcher, __file__, "--as-rank", *map(str, arguments)]
     environment = os.environ | {"MPITRAIN_CACHE": str(folder / "cache")}
-    return json.loads(subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE).stdout.splitlines()[-1])
+    return json.loads(
+        subprocess.run(command, env=environment, check=True, stdout=subprocess.PIPE).stdout.splitlines()[-1]
+    )
 
 
 def pandas_seconds(path: str) -> dict:
@@ -173,18 +175,26 @@ def main(parts: list[str], folder: Path) -> None:
             [job(1, folder, "pandas", path), *(job(n, folder, "ready", *options_for(path, name)) for n in (1, 2))]
             for _ in range(TURNS)
         ]
-        print(f"{name}, {path.stat().st_size / 1e6:.0f} MB: pandas {statistics.median(t[0]['seconds'] for t in turns):.2f} s")
+        print(
+            f"{name}, {path.stat().st_size / 1e6:.0f} MB: pandas "
+            f"{statistics.median(t[0]['seconds'] for t in turns):.2f} s"
+        )
         for ranks in (1, 2):
             first, again = (statistics.median(turn[ranks][key] for turn in turns) for key in ("seconds", "again"))
             ratio = statistics.median(turn[ranks]["seconds"] / turn[0]["seconds"] for turn in turns)
-            print(f"  {ranks} ranks: {first:.2f} s, {ratio:.2f} times as long; from the cache {again:.2f} s", flush=True)
+            print(
+                f"  {ranks} ranks: {first:.2f} s, {ratio:.2f} times as long; from the cache {again:.2f} s", flush=True
+            )
     for name in TARGETS if "memory" in parts else ():
-        peaks = [job(2, folder, "memory", *options_for(table(folder, name, n), name))["MiB"] for n in (ROWS // 10, ROWS)]
+        peaks = [
+            job(2, folder, "memory", *options_for(table(folder, name, n), name))["MiB"] for n in (ROWS // 10, ROWS)
+        ]
         print(f"{name}, a rank's own memory on 2 ranks: {peaks[0]:.0f} MiB; with ten times the rows {peaks[1]:.0f} MiB")
     for model, side in (("cnn", 64), ("resnet20", 32), ("mlp", 32)) if "photos" in parts else ():
         found = job(2, folder, "epoch", "--data", photos(folder), "--model", model, "--image-size", side)
         print(
-            f"{PHOTOS:,} photos at {side} pixels, {model}, 2 ranks: prepared in {found['prepared']:.1f} s; an epoch takes "
+            f"{PHOTOS:,} photos at {side} pixels, {model}, 2 ranks: prepared in {found['prepared']:.1f} s; an epoch "
+            f"takes "
             f"{found['folder']:.2f} s, {found['folder'] / found['memory']:.3f} times that in memory"
         )
 

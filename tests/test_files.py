@@ -19,8 +19,13 @@ def test_a_small_file_that_unpacks_to_much_is_refused(tmp_path, monkeypatch, fil
     monkeypatch.setattr(files, "ROOM", 1_000_000)
     assert refused(files.read, path, "zeros") == (
         f"{path}: would take more than {max(1_000_000, 100 * path.stat().st_size) >> 20} MiB of memory, expected at "
-        f"most 100 times the file's size; is it the right file?"
+        f"most 100 times the file's size; if it is the right file, set MPITRAIN_MAX_MIB to the MiB that it may take"
     )
+    monkeypatch.setenv("MPITRAIN_MAX_MIB", "lots")
+    assert refused(files.read, path, "zeros") == "MPITRAIN_MAX_MIB=lots: expected a whole number of MiB, such as 8192"
+    monkeypatch.setenv("MPITRAIN_MAX_MIB", "12")
+    assert files.read(path, "zeros") == content
+    monkeypatch.delenv("MPITRAIN_MAX_MIB")
     monkeypatch.setattr(files, "TIMES", 2000)
     assert files.read(path, "zeros") == content
 

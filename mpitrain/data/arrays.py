@@ -15,6 +15,7 @@
 
 import math
 import re
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -41,6 +42,7 @@ INPUTS = (*KINDS, "x", "inputs", "input", "data")
 NUMBERS = ("targets", "angles")
 TARGETS = ("labels", "label", *NUMBERS, "target", "y")
 MOST_COLOURS = 4
+FEW_CHANNELS = 16  # of series: so few, before a much longer axis, are taken for the channels
 AT_ONCE = 1 << 18  # targets looked at together
 
 
@@ -75,7 +77,7 @@ def read_zarr(request: Request) -> Labelled:
 
 
 def _samples(request: Request, arrays: Openers) -> Labelled:
-    inputs, target, names = _chosen(request, list(arrays))
+    inputs, target, names = _chosen(request, sorted(arrays))
     opened = [{base: arrays[name]() for base, name in part.items()} for part in names]
     parts, kind = [], None
     for part, rows in zip(names, opened, strict=True):
@@ -231,7 +233,7 @@ def _with_axes(
     elif kind == "images":
         first = sides[-1] > MOST_COLOURS and sides[0] < min(sides[1:])
     else:
-        first = kind == "series" and by_name is None and sides[0] < sides[1]
+        first = kind == "series" and by_name is None and sides[0] <= FEW_CHANNELS and 2 * sides[0] < sides[1]
     if stacked or not first:
         return kind, rows
     request.note(f"{name} of shape {rows.shape} is taken to have its {counted(sides[0], 'channel')} first")
@@ -322,6 +324,11 @@ def _classes(request: Request, base: str, arrays: dict[str, Rows]) -> list[str] 
     one_hot = width > 1
     for name, rows in arrays.items():
         for start, block in _blocks(rows):
+            if (
+                block.dtype.kind == "U"
+                and np.ascontiguousarray(block).view(block.dtype.str[0] + "u4").max() > sys.maxunicode
+            ):
+                raise UsageError(f"{request.path}: {name}: damaged strings, expected Unicode; copy the file again")
             if not strings:
                 _check_finite(request.path, name, start, block)
             if width > 1:

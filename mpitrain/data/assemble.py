@@ -31,7 +31,7 @@ CLASSES_OF: dict[str, type[Images | Series | Texts]] = {
     "texts": Texts,
 }
 FEWEST = 10  # samples, where some are to be held out
-MEASURED = 1 << 17  # samples, at most, from which the statistics of a path come
+MEASURED = 1 << 16  # samples, at most, from which the statistics of a path come
 
 
 class Part(NamedTuple):
@@ -206,7 +206,8 @@ def _statistics(request: Request, rows: Rows) -> Statistics:
     try:
         return Statistics.of(rows)
     except UsageError as error:
-        raise UsageError(f"{request.path}: {error}") from None
+        named = str(error).startswith(str(request.path))  # by the reader of the rows
+        raise error if named else UsageError(f"{request.path}: {error}") from None
 
 
 def sampled(rows: Rows, bounds: np.ndarray | None) -> Rows:

@@ -1,7 +1,7 @@
 """The cache of what had to be parsed or decoded: arrays that all ranks write together once, and then map.
 
     .mpitrain-cache/
-        plants-3f2a91c04be7-8d01c55e/     the source's name, a hash of what was made of it, a hash of its state
+        plants-3f2a91-8d01c5-77b0e2/      the source's name; hashes of its path, of its state, and of what was made
             entry.json                    shape and type of each array, and what the reader wants to remember
             cells                         an array: its bytes, rows first
 
@@ -17,6 +17,7 @@ import os
 import re
 import shutil
 import tempfile
+import threading
 import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator
@@ -90,6 +91,7 @@ class Draft:
     def __init__(self, folder: Path, team: Team):
         self.folder, self.scratch, self.team = folder, folder / "scratch", team
         self.arrays: dict[str, tuple[tuple[int, ...], str]] = {}
+        self._syncing = threading.Lock()
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -122,6 +124,22 @@ class Draft:
                 fcntl.lockf(file, fcntl.LOCK_EX, max(1, rows.nbytes), offset)
             file.seek(offset)
             file.write(rows.reshape(-1).view(np.uint8).data)
+        if rows.nbytes >= AT_ONCE // 8 and self._syncing.acquire(blocking=False):
+            threading.Thread(target=self._sync, args=(name,), name="sync", daemon=True).start()
+
+    def _sync(self, name: str) -> None:
+        """Send an array to the disk beside the next tasks, so that little is left to wait for at the end."""
+        try:
+            with suppress(OSError), (self.folder / name).open("rb") as file:  # the last sync reports errors
+                os.fdatasync(file.fileno())
+        finally:
+            self._syncing.release()
+
+    def shorten(self, name: str, rows: int) -> None:
+        """Keep only the first rows of an array. Call it on all members of the team."""
+        shape, dtype = self.arrays[name]
+        self.arrays[name] = (rows, *shape[1:]), dtype
+        self.team.once(lambda: os.truncate(self.folder / name, rows * math.prod(shape[1:]) * np.dtype(dtype).itemsize))
 
     def fill(
         self, name: str, title: str, shape: tuple[int, ...], dtype: Any, rows: Callable[[slice], Any], step: int = 0
@@ -179,8 +197,8 @@ class Cache:
         folder = self.folder
 
         def find() -> tuple[str, str]:
-            key = hashlib.sha256(json.dumps([VERSION, os.path.realpath(self.source), what]).encode()).hexdigest()
-            name = f"{re.sub(r'[^A-Za-z0-9_]+', '_', self.source.stem)[:40]}-{key[:12]}-{self.stamp}"
+            path, made = (_digest(part) for part in (os.path.realpath(self.source), [VERSION, what]))
+            name = f"{re.sub(r'[^A-Za-z0-9_]+', '_', self.source.stem)[:40]}-{path}-{self.stamp}-{made}"
             return name, "" if _index(folder / name) else _begin(folder, name)
 
         name, unfinished = self.team.once(find)
@@ -213,6 +231,10 @@ class Cache:
                 raise UsageError(f"not all ranks see {folder}; set {VARIABLE} to a folder that all nodes share")
 
         self.team.map("", check, range(self.team.size))
+
+
+def _digest(content: object) -> str:
+    return hashlib.sha256(json.dumps(content).encode()).hexdigest()[:12]
 
 
 def _index(folder: Path) -> dict[str, Any] | None:
@@ -264,8 +286,13 @@ def _finish(draft: Draft, about: Any, final: Path, lasting: bool) -> None:
 
 def _remove_outdated(entry: Path) -> None:
     """Remove the entries of earlier states of the source, but for the last one: a running job may still read it."""
-    alike = sorted(entry.parent.glob(f"{entry.name.rpartition('-')[0]}-*"), key=lambda path: path.stat().st_mtime)
-    earlier = [path for path in alike if path != entry and not path.suffix]
-    abandoned = [path for path in alike if path.suffix and time.time() - path.stat().st_mtime > ABANDONED]
-    for path in (*earlier[:-1], *abandoned):
-        shutil.rmtree(path, ignore_errors=True)
+    stem, path, state, _ = entry.name.split("-")
+    alike = sorted(entry.parent.glob(f"{stem}-{path}-*-*"), key=lambda other: other.stat().st_mtime)
+    earlier = [found for other in alike if (found := other.name.split("-")[2]) != state]
+    for other in alike:
+        if other.suffix:
+            outdated = time.time() - other.stat().st_mtime > ABANDONED
+        else:
+            outdated = other.name.split("-")[2] not in (state, *earlier[-1:])
+        if outdated:
+            shutil.rmtree(other, ignore_errors=True)

@@ -147,15 +147,15 @@ def read_text(request: Request) -> Text:
     return windows(request, Tokens([entry.arrays["ids"]]), tokenizer, entry.about[0] if parts[1:] else None)
 
 
-def join_scratch(draft: Draft, name: str, dtype: Any, counts: Sequence[int], prefix: str = "") -> None:
+def join_scratch(draft: Draft, name: str, dtype: Any, counts: Sequence[int]) -> None:
     """Make one array of the scratch files that tasks 0, 1, ... have written, with so many elements each."""
     starts = np.cumsum([0, *counts]).tolist()
     draft.allocate(name, (starts[-1],), dtype)
 
     def copy(number: int) -> None:
-        with (draft.scratch / f"{prefix}{number}").open("rb") as file:
-            for start in range(0, counts[number], BLOCK):
-                draft.write(name, starts[number] + start, np.fromfile(file, dtype, BLOCK))
+        for start in range(0, counts[number], BLOCK):
+            some = np.fromfile(draft.scratch / str(number), dtype, BLOCK, offset=start * np.dtype(dtype).itemsize)
+            draft.write(name, starts[number] + start, some)
 
     draft.team.map("joining the pieces", copy, range(len(counts)))
 

@@ -109,10 +109,12 @@ class Chosen(NamedTuple):
 
     def train_before(self, places: np.ndarray) -> np.ndarray:
         """Return how many samples to train on come before these places among all."""
-        held = np.zeros(len(places), np.int64)
-        for start in range(0, self.test_count, AT_ONCE):
-            held += np.searchsorted(self.test(np.arange(start, min(start + AT_ONCE, self.test_count))), places)
-        return places - held
+        low, high = np.zeros(len(places), np.int64), np.full(len(places), self.test_count)
+        while (low < high).any():  # bisect the held-out samples, for all places at once
+            middle = np.minimum((low + high) // 2, self.test_count - 1)
+            earlier = self.test(middle) < places
+            low, high = np.where(earlier, middle + 1, low), np.where(earlier, high, middle)
+        return places - low
 
 
 def class_counts(labels: Rows, classes: int, step: int = 1) -> np.ndarray:
@@ -151,7 +153,7 @@ class Subset:
     """The rows to train on, or those held out, of rows that hold both."""
 
     def __init__(self, rows: Rows, split: Split | Chosen, held_out: bool):
-        self.rows = rows
+        self.rows, self.split = rows, split
         self.shape = (split.test_count if held_out else split.train_count, *rows.shape[1:])
         self.dtype = rows.dtype
         self.in_files = in_files(rows)

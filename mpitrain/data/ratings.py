@@ -28,7 +28,7 @@ from mpitrain.data.samples import Converted, Indices, Rows, SampleKind, in_files
 from mpitrain.data.schema import Column, ColumnKind, Schema
 from mpitrain.data.shuffle import Order, epoch_order, mixed, order_of_many
 from mpitrain.data.tables.cells import number_text
-from mpitrain.data.tables.prepare import Prepared, prepare
+from mpitrain.data.tables.prepare import Plan, Prepared, prepare
 from mpitrain.data.tables.table import Table
 from mpitrain.data.wording import counted, folded, listed
 from mpitrain.errors import UsageError
@@ -36,6 +36,7 @@ from mpitrain.errors import UsageError
 LIKED = 4.0
 MOST_IDS = 100
 AT_ONCE = 1 << 18  # rows
+IN_CACHE = 1 << 13  # hashes that are computed together
 ROLES = {
     "user": re.compile(r"(u|user|customer|student|reviewer|member)[ _-]?(id)?"),
     "item": re.compile(r"(i|item|movie|product|book|song|business|anime|lecturer)[ _-]?(id)?|asin|isbn"),
@@ -112,7 +113,11 @@ def cardinalities(schema: Schema) -> tuple[int, ...]:
 
 def held_out(count: int, start: int = 0) -> np.ndarray:
     """Return which of so many rows, from `start` on, are held out."""
-    return mixed(np.arange(start, start + count, dtype=np.uint64)) % np.uint64(10) == 0
+    held = np.empty(count, bool)
+    for first in range(0, count, IN_CACHE):
+        hashes = mixed(np.arange(start + first, start + min(count, first + IN_CACHE), dtype=np.uint64))
+        held[first : first + IN_CACHE] = hashes // np.uint64(10) * np.uint64(10) == hashes  # faster than %
+    return held
 
 
 # Which column is which.
@@ -216,7 +221,7 @@ def read_ratings(table: Table) -> Ratings:
     roles = _roles(table)
     columns = _columns(table, roles)
     targets = [table.column(roles[2], "number", ".")] if request.purpose != "predict" else []
-    prepared = prepare(request, table.readings([*columns, *targets]), len(targets))
+    prepared = prepare(request, table.readings([*columns, *targets]), Plan(len(targets)))
     cells = prepared.cells
     split, how = _split(request, prepared)
     trained = split if schema is None else None
@@ -297,16 +302,16 @@ def _count(
     Return the lowest and the highest rating, and how many of those to train on are liked.
     """
     cells = prepared.cells
-    held = np.empty(0, np.int64)
 
     def blocks(at: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         """Yield all values of some rows, and those of them that are held out."""
         for start in range(0, len(cells), AT_ONCE):
             values = np.ascontiguousarray(cells[start : start + AT_ONCE, at])
-            if isinstance(split, Split):
-                yield values, values[max(0, split.train_count - start) :]
+            if split is None:
+                yield values, values[:0]
             else:
-                yield values, values[held if split is None else held_out(len(values), start)]
+                ends = np.array([start, start + len(values)])
+                yield values, values[split.test(np.arange(*(ends - split.train_before(ends)))) - start]
 
     def task(at: int) -> Any:
         if at == len(columns):

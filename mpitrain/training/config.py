@@ -431,6 +431,7 @@ class Config(DataOptions):
         """Return the completed options for these samples of a path: with a model that suits them, if none is given.
 
         The recipes are for thousands of samples. Fewer get a smaller batch and more epochs, unless those are given.
+        The rates of mlp and cnn are for small inputs, and diverge on some others: so their gradient is clipped.
         """
         if not self.has_path:
             return self
@@ -439,6 +440,13 @@ class Config(DataOptions):
         recipe = config.recipe
         if recipe.global_batch is None and self.batch is None and samples.count < 256 * STEPS_AN_EPOCH:
             config = replace(config, global_batch=max(32, 1 << (samples.count // STEPS_AN_EPOCH).bit_length()))
+        if config.model in ("mlp", "cnn") and (self.lr, self.clip, self.optimiser, self.strategy) == (
+            None,
+            None,
+            None,
+            "sync",
+        ):
+            config = replace(config, clip=CLIP)
         batch = config.recipe.global_batch
         if self.epochs is None and batch and samples.kind not in ("text", "table"):
             wanted = math.ceil(FEWEST_STEPS / math.ceil(samples.count / batch))
@@ -573,6 +581,8 @@ OPEN = ("model", "microbatches", "momentum", "nesterov")
 
 STEPS_AN_EPOCH, FEWEST_STEPS, MOST_EPOCHS = 100, 400, 40
 """What `Config.suited` aims at for few samples."""
+
+CLIP = 3.0
 
 RECIPE_OPTIONS = {field.name for field in fields(Recipe)} & {field.name for field in fields(Config)}
 

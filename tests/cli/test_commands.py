@@ -17,7 +17,10 @@ from mpitrain.training.config import Config, option
 @pytest.mark.parametrize(
     ("content", "fault"),
     [
-        ("epoch = 3", "run.toml: unknown key 'epoch': expected some of algorithm, average, batch, batch-norm, "),
+        (
+            "epoch = 3",
+            "run.toml: unknown key 'epoch': expected some of algorithm, augment, average, batch, batch-norm, ",
+        ),
         ('epochs = "x"', "run.toml: epochs = 'x': expected a whole number"),
         ("epochs = 2.5", "run.toml: epochs = 2.5: expected a whole number"),
         ("epochs = true", "run.toml: epochs = True: expected a whole number"),
@@ -42,7 +45,7 @@ def test_help_names_every_option_and_its_default(mpitrain):
     assert code == 0
     for field in fields(Config):
         assert option(field.name) in out
-    for default in ("[default: mlp]", "[default: 1048576]", "[default: runs]"):
+    for default in ("[default: auto]", "[default: 1048576]", "[default: runs]"):
         assert default in out
 
 
@@ -90,7 +93,8 @@ def test_the_command_line_wins_over_the_file_and_the_file_over_defaults(mpitrain
     assert (written["epochs"], written["batch"], written["hidden"], written["seed"]) == (1, 500, [6], 8)
     assert written.keys() == {option(f.name)[2:] for f in fields(Config)} - {
         "channels", "clip", "compress", "data-dir", "init-weights", "mesh", "momentum", "network", "sequence",
-        "shard", "slow", "stall-abort", "trace", "tuning", "virtual",
+        "shard", "slow", "stall-abort", "trace", "tuning", "virtual", "augment", "categories", "dates", "decimal",
+        "encoding", "header", "ignore", "image-size", "inputs", "numbers", "separator", "sheet", "target", "tokenizer",
     }  # fmt: skip
 
 

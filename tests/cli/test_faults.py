@@ -6,7 +6,7 @@ from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.measure.contenders import BENCHED
 from mpitrain.models import MODELS
 
-CHOICES = ", ".join(f'"{name}"' for name in MODELS)
+CHOICES = ", ".join(f'"{name}"' for name in ("auto", *MODELS))
 FAULTS = {
     "--bach 3": "Unknown option: --bach. Did you mean --batch?",
     "--batch many": 'Invalid value for --batch: expected a whole number, found "many"',

@@ -1,6 +1,7 @@
-"""Writers of IDX files, written from the format's description and apart from the reader."""
+"""A cache for each test; writers of IDX files, written from the format's description and apart from the reader."""
 
 import struct
+import sys
 
 import numpy as np
 import pytest
@@ -39,3 +40,22 @@ def folder(tmp_path):
     )
     write.path = tmp_path
     return write
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path_factory, monkeypatch):
+    """The folder of the cache: a new one for each test."""
+    folder = tmp_path_factory.mktemp("cache")
+    monkeypatch.setenv("MPITRAIN_CACHE", str(folder))
+    return folder
+
+
+@pytest.fixture
+def without(monkeypatch):
+    """Call it with the name of a library to make it seem not installed."""
+
+    def hide(library):
+        for name in {library, *(name for name in sys.modules if name.startswith(f"{library}."))}:
+            monkeypatch.setitem(sys.modules, name, None)
+
+    return hide

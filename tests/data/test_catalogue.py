@@ -15,8 +15,8 @@ from mpitrain.training.config import Config
 def test_names():
     assert refused(load, "mnist") == "data mnist needs a folder of IDX files; give it with --data-dir"
     assert refused(load, "ratings") == "data ratings needs a CSV file of user, item, rating; give it with --data-dir"
-    assert (
-        refused(load, "cifar") == f"no data named cifar, expected one of {', '.join(NAMES)}; files are for --data-dir"
+    assert refused(load, "cifar") == (
+        f"cifar: no such file or folder, expected a path, or one of {', '.join(NAMES)}; did you mean cifar10?"
     )
     assert refused(load, "fashion", "here") == (
         "data fashion is embedded and needs no folder, found here; to read your own files, use data arrays"
@@ -89,11 +89,11 @@ def test_embedded_files_are_the_ones_their_readmes_name():
 def test_files_are_read_again_when_they_change(tmp_path):
     file = tmp_path / "deeper" / "text"
     file.parent.mkdir()
-    file.write_bytes(bytes(100))
+    file.write_bytes(b"a" * 100)
     first = load("text", tmp_path, sequence=4)
     assert load("text", str(tmp_path), sequence=4) is first
     assert load("text", tmp_path, sequence=5) is not first
-    file.write_bytes(bytes(150))
+    file.write_bytes(b"a" * 150)
     assert load("text", tmp_path, sequence=4).count > first.count
     second = load("text", tmp_path, sequence=4)
     os.utime(file, ns=(1, 1))

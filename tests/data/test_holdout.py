@@ -1,11 +1,13 @@
 """What is held out is a partition, whatever the numbers."""
 
+from unittest import mock
+
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mpitrain.data.holdout import Split, Subset
+from mpitrain.data.holdout import Chosen, Split, Subset, by_class
 
 
 @given(samples=st.integers(0, 300), period=st.integers(1, 40), data=st.data())
@@ -44,3 +46,22 @@ def test_a_part_is_rows_in_the_order_asked_for():
         with pytest.raises(IndexError) as error:
             train[wrong]
         assert str(error.value) == f"samples {wrong[0]} to {wrong[0]} requested, expected 0 to 26"
+
+
+@given(labels=st.lists(st.integers(0, 4), max_size=400), block=st.sampled_from([1, 7, 1000]))
+def test_each_class_gives_one_of_each_ten_however_it_is_read(labels, block):
+    labels = np.array(labels, int)
+    counts = np.bincount(labels, minlength=5)
+    whole = np.concatenate([[], *by_class(labels, counts)]).astype(int)
+    with mock.patch("mpitrain.data.holdout.AT_ONCE", block):
+        np.testing.assert_array_equal(np.concatenate([[], *by_class(labels, counts)]), whole)
+    for label, count in enumerate(counts):
+        tens = np.searchsorted(np.flatnonzero(labels == label), whole[labels[whole] == label]) // 10
+        assert tens.tolist() in (
+            [list(range(count // 10)), list(range(-(-count // 10)))] if count >= 10 else [[0] * int(count > 1)]
+        )
+    split = Chosen(len(labels), whole - np.arange(len(whole)))
+    train = split.train(np.arange(split.train_count))
+    np.testing.assert_array_equal(train, np.setdiff1d(np.arange(len(labels)), whole))
+    places = np.arange(len(labels) + 1)
+    np.testing.assert_array_equal(split.train_before(places), np.searchsorted(train, places))

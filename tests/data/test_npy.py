@@ -11,9 +11,14 @@ from refusals import refused
 from safetensors.numpy import save
 
 from mpitrain import files
-from mpitrain.data.arrays import open_npy, open_npz, open_safetensors
+from mpitrain.data import array_files
+from mpitrain.data.array_files import open_npy, open_safetensors
 
 ARRAY = np.arange(24, dtype=np.int16).reshape(2, 3, 4)
+
+
+def open_npz(path):
+    return {name: opened() for name, opened in array_files.open_npz(path).items()}
 
 
 def npy_bytes(array, **options):
@@ -63,11 +68,10 @@ NO_HEADER = "no .npy header ({}), expected a complete file from np.save"
         (GOOD[:-1], "truncated, 47 bytes, expected 48 for 2 x 3 x 4 elements of int16; fetch it again"),
         (GOOD + b"x", "trailing bytes, 49 bytes, expected 48 for 2 x 3 x 4 elements of int16; fetch it again"),
         (npy_bytes(ARRAY[:0]), "0 x 3 x 4 elements, expected at least one sample"),
-        (npy_bytes(np.asfortranarray(ARRAY)),
-         "stored columns first, expected rows first; save np.ascontiguousarray(array)"),
-        (npy_bytes(np.array([{}]), allow_pickle=True), "elements of object, expected numbers"),
-        (npy_bytes(np.array(["a"])), "elements of str32, expected numbers"),
-        (npy_bytes(np.zeros(2, "c8")), "elements of complex64, expected numbers"),
+        (npy_bytes(np.array([{}]), allow_pickle=True),
+         "Python objects, which are never unpickled, expected numbers or strings; save array.astype(str), or "
+         "array.astype(float)"),
+        (npy_bytes(np.zeros(2, "c8")), "elements of complex64, expected numbers or strings"),
     ],
 )  # fmt: skip
 def test_damaged_npy(tmp_path, content, line):

@@ -3,7 +3,6 @@
 import codecs
 import csv
 import gzip
-import zlib
 from collections import Counter
 
 import numpy as np
@@ -74,39 +73,74 @@ GOOD = HEAD + "".join(f"{i % 7},{i % 5},{i % 5 + 1}\n" for i in range(60))
 @pytest.mark.parametrize(
     ("content", "line"),
     [
-        ("", "empty, expected a CSV file of ratings"),
-        ("user,item\n1,2\n", "2 columns, expected a header of user, item, rating and perhaps more"),
-        (GOOD.removeprefix(HEAD), "line 1 has a number in the column of ratings, expected the names of all columns"),
-        (GOOD[:-3], "line 61 has 2 values, expected 3; is it complete?"),
-        (GOOD + "1,2,3,4\n", "line 62 has 4 values, expected 3; is it complete?"),
-        (GOOD + "\n", "line 62 has 0 values, expected 3; is it complete?"),
-        (GOOD + "1,,3\n", "line 62 has no item, expected a value in every column"),
-        (GOOD + "1,2,good\n", "line 62 has no number for the rating, expected one"),
-        (GOOD + "1,2,nan\n", "line 62 has no number for the rating, expected one"),
-        (HEAD, "0 ratings, none of them to train on, expected at least some dozens"),
-        (HEAD + "1,2,3\n", "1 ratings, none of them held out, expected at least some dozens"),
+        ("", "empty, expected a table"),
+        ("user,item\n1,2\n", "the columns user, item, expected user, item, rating and perhaps more"),
+        (GOOD[:-3], "line 61 has 2 cells ('3,4'), expected 3; complete the row, or give --separator or --header"),
+        (GOOD + "1,2,good\n",
+         "line 62, column rating: 'good', expected a number such as 1.5 or an empty cell; mend it, or remove the row"),
+        (HEAD, "no rows below the header, expected one for each sample"),
+        (HEAD + "1,2,3\n", "1 rating, none of them held out, expected at least some dozens"),
         (HEAD + "1,2,1\n1,3,0\n" * 30,
          "ratings from 0 to 1, expected some of 4 or more and some of less; scale them to 1 to 5"),
-        (b"\xff\xfe\x00\x00", "not CSV ('utf-8' codec can't decode byte 0xff in position 0: invalid start byte), "
-                              "expected a CSV file of ratings"),
-        (HEAD + '1,"2,3\n', "not CSV (unexpected end of data), expected a CSV file of ratings"),
         (gzip.compress(GOOD.encode())[:-9],
          "broken gzip (Compressed file ended before the end-of-stream marker was reached), expected a whole file; "
          "fetch it again"),
-        (gzip.compress(GOOD.encode())[:-8] + bytes(8),
-         "broken gzip (CRC check failed 0x0 != 0x{crc:x}), expected a whole file; fetch it again"),
     ],
 )  # fmt: skip
 def test_damaged_files(tmp_path, content, line):
     file = tmp_path / "ratings.csv"
     file.write_bytes(content.encode() if isinstance(content, str) else content)
-    if "{crc" in line:
-        line = line.format(crc=zlib.crc32(GOOD.encode()))
     assert refused(load, "ratings", file) == f"{file}: {line}"
 
 
-def test_paths_that_are_no_file(tmp_path):
-    assert refused(load, "ratings", tmp_path) == f"{tmp_path}: a folder, expected a CSV file of ratings"
-    assert (
-        refused(load, "ratings", tmp_path / "gone") == f"{tmp_path}/gone: no such file, expected a CSV file of ratings"
-    )
+ROWS = np.random.default_rng(0).integers([1, 1, 1, 9e8], [30, 50, 6, 1e9], (500, 4)).tolist()
+NAMES = ["userId", "movieId", "rating", "timestamp"]
+LAYOUTS = {
+    "with_index.csv": [["", *NAMES], *([number, *row] for number, row in enumerate(ROWS))],
+    "reversed.csv": [row[::-1] for row in (NAMES, *ROWS)],
+    "u.data": ROWS,
+    "ratings.dat": ROWS,
+}
+
+
+def written(path, rows):
+    separator = {".data": "\t", ".dat": "::"}.get(path.suffix, ",")
+    path.write_text("".join(f"{separator.join(map(str, row))}\n" for row in rows))
+    return path
+
+
+def held_out_rows(data):
+    (features, ids), liked = data.test_batch(slice(None))
+    return np.column_stack([features, ids, liked])
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+@pytest.mark.parametrize("name", LAYOUTS)
+def test_every_layout_gives_the_same_ratings(tmp_path, name, by_name):
+    expected, path = load(written(tmp_path / "plain.csv", [NAMES, *ROWS])), written(tmp_path / name, LAYOUTS[name])
+    data = load("ratings", path) if by_name else load(path)
+    assert data.cardinalities == (30, 50)
+    np.testing.assert_array_equal(held_out_rows(data), held_out_rows(expected))
+    everything = held_out_rows(load(path, schema=expected.schema))
+    np.testing.assert_array_equal(everything[held_out(500)], held_out_rows(expected))
+
+
+def test_ids_keep_their_numbers_in_another_file(tmp_path):
+    first = load(written(tmp_path / "first.csv", [NAMES, *ROWS]))
+    later = [["nobody" if user == 1 else user, *rest] for user, *rest in ROWS]
+    data = load(written(tmp_path / "later.csv", [NAMES, *later]), schema=first.schema)
+    (_, ids), _ = data.test_batch(slice(None))
+    assert ids.tolist() == [[0 if user == 1 else user, item] for user, item, _, _ in ROWS]
+    count = sum(row[0] == 1 for row in ROWS)
+    assert data.report.notes == (f"column userId: {count} rows with an id that the run does not know: nobody",)
+
+
+@pytest.mark.parametrize("spread", [1, 10**9])
+def test_ratings_counted_in_many_blocks(tmp_path, monkeypatch, spread):
+    path = written(tmp_path / "a.csv", [NAMES, *([user * spread, *rest] for user, *rest in ROWS)])
+    expected = load(path).schema
+    monkeypatch.setattr("mpitrain.data.ratings.AT_ONCE", 37)
+    monkeypatch.setenv("MPITRAIN_CACHE", str(tmp_path / "another"))
+    assert load(path).schema == expected
+    users = Counter(row[0] * spread for row, out in zip(ROWS, held_out(500), strict=True) if not out)
+    assert dict(zip(expected.columns[0].values, expected.columns[0].counts, strict=True)) == users

@@ -120,8 +120,28 @@ def test_a_small_file_that_asks_for_much_memory_is_refused(pair):
     folder = pair(HEAD + f"{'1,' * 99_999}1:up\n" + "1:down\n" * 16_000, HEAD + "1:up\n")
     assert refused(load, "series", folder) == (
         f"{folder}/Waves_TRAIN.ts: would take more than 256 MiB of memory, expected at most 100 times the file's size; "
-        "is it the right file?"
+        "if it is the right file, set MPITRAIN_MAX_MIB to the MiB that it may take"
     )
+
+
+def test_a_mark_comments_and_capitals_as_the_archives_have_them(pair):
+    plain = load("series", pair()).batch(slice(None))
+    spelled = "\ufeff% from the archive\r\n" + TRAIN.replace("false", "False").replace("true", "TRUE").replace(
+        "\n", "\r\n"
+    )
+    data = load(pair(spelled))
+    assert data.schema.classes == ("up", "down")
+    np.testing.assert_array_equal(data.batch(slice(None))[0], plain[0])
+
+
+def test_ucr_files_have_a_class_and_a_series_in_each_row(tmp_path):
+    (tmp_path / "Waves_TRAIN.tsv").write_text("-1\t1\t2\t3\n1\t4\t5\tNaN\n" * 3)
+    (tmp_path / "Waves_TEST.tsv").write_text("1.0000000e+00\t7\t8\t9\n")
+    (tmp_path / "README.md").write_text("Waves.")
+    data = load(tmp_path)
+    assert (data.kind, data.shape, data.schema.classes, data.count) == ("series", (3, 1), ("-1", "1"), 6)
+    np.testing.assert_array_equal(data.train_inputs[:2][..., 0], [[1, 2, 3], [4, 5, np.nan]])
+    assert data.test_batch(slice(None))[1].tolist() == [1]
 
 
 def test_files_that_are_missing_too_many_or_no_text(pair):

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import soundfile
 from refusals import refused
 
 from mpitrain.data import load
@@ -44,7 +45,6 @@ def test_contents(folder):
     (folder / "low" / ".hidden").touch()
     data = load("wav", folder)
     assert (data.kind, data.shape, data.classes, data.count, data.test_count) == ("series", (LENGTH, 2), 2, 11, 1)
-    assert data.streamed
     np.testing.assert_array_equal(data.train_targets[:], [0] * 6 + [1] * 5)
     np.testing.assert_array_equal(data.train_inputs[np.array([7])][0], real_sound() / np.float32(32768))
     low = data.train_inputs[np.array([3])][0]
@@ -73,55 +73,59 @@ PATH = "string/2.wav"
 WHOLE = (PLUCK / "pluck-pcm16.wav").read_bytes()
 
 
-@pytest.mark.parametrize(
-    ("content", "line"),
-    [
-        (b"", "not a WAV file (it ends too early), expected uncompressed whole numbers"),
-        (WHOLE[:30], "not a WAV file (it ends too early), expected uncompressed whole numbers"),
-        (b"FORM" + WHOLE[4:], "not a WAV file (file does not start with RIFF id), expected uncompressed whole numbers"),
-        (WHOLE[:20] + b"\3" + WHOLE[21:], "not a WAV file (unknown format: 3), expected uncompressed whole numbers"),
-        (WHOLE[:-200], "truncated, 13126 bytes of sound, expected 13228 as in the header; fetch it again"),
-    ],
-)
-def test_damaged_files(folder, content, line):
+@pytest.mark.parametrize("content", [b"", WHOLE[:30], b"FORM" + WHOLE[4:]])
+def test_a_file_that_is_no_sound(folder, content):
     (folder / PATH).write_bytes(content)
-    found = refused(load, "wav", folder)
-    if "truncated" in line:
-        nbytes = 4 * LENGTH
-        line = line.replace("13126", str(nbytes - 200 + len(WHOLE) - WHOLE.index(b"data") - 8 - nbytes))
-        line = line.replace("13228", str(nbytes))
-    assert found == f"{folder}/{PATH}: {line}"
+    line = refused(load, "wav", folder)
+    assert line.startswith(f"{folder}/{PATH}: no sound (") and line.endswith("or the like; replace or remove it")
 
 
-def test_sounds_that_do_not_fit(folder):
-    write(folder / PATH, real_sound()[:, :1].copy())
-    assert refused(load, "wav", folder) == (
-        f"{folder}/{PATH}: 1 channels at 11025 Hz, expected 2 at 11025 Hz, as in 0.wav"
-    )
-    write(folder / PATH, real_sound(), rate=8000)
-    assert (
-        refused(load, "wav", folder) == f"{folder}/{PATH}: 2 channels at 8000 Hz, expected 2 at 11025 Hz, as in 0.wav"
-    )
-    write(folder / PATH, real_sound()[:0])
-    assert (
-        refused(load, "wav", folder) == f"{folder}/{PATH}: 0 samples of 16 bits, expected at least one of 8 to 32 bits"
+@pytest.mark.parametrize(("subtype", "width"), [("PCM_16", 2), ("FLOAT", 4)])
+def test_a_truncated_file(folder, subtype, width):
+    soundfile.write(folder / PATH, real_sound(), 11025, subtype)
+    (folder / PATH).write_bytes((folder / PATH).read_bytes()[:-200])
+    nbytes = 2 * width * LENGTH
+    assert refused(load, folder) == (
+        f"{folder}/{PATH}: truncated, {nbytes - 200} bytes of sound, expected {nbytes} as in the header; fetch it again"
     )
 
 
-def test_folders_that_are_none(folder):
-    classes = "expected two folders or more, one for each class, and nothing else"
-    shutil.rmtree(folder / "low")
-    assert refused(load, "wav", folder) == f"{folder}: 1 folders, {classes}"
-    (folder / "low").mkdir()
-    assert refused(load, "wav", folder) == f"{folder}/low: no files, expected WAV files of class low"
-    shutil.copy(folder / PATH, folder / "low" / "a.wav")
-    assert refused(load, "wav", folder) == f"{folder}: 7 WAV files, expected at least 10, of which one is held out"
-    shutil.copy(folder / PATH, folder / "z.wav")
-    assert refused(load, "wav", folder) == f"{folder}: z.wav, {classes}"
+@pytest.mark.parametrize(
+    ("name", "how"),
+    [("2.wav", {"subtype": "FLOAT"}), ("2.WAV", {"format": "WAVEX", "subtype": "PCM_24"}), ("2.flac", {})],
+)
+def test_other_formats_hold_the_same_sound(folder, name, how):
+    (folder / PATH).unlink()
+    soundfile.write(folder / "string" / name, real_sound() / 32768, 11025, **how)
+    whole = load(folder, schema=load(folder).schema)
+    np.testing.assert_allclose(whole.test_inputs[8], real_sound() / 32768, atol=1 / 32768)
 
 
-def test_a_sound_that_changes_meanwhile(folder):
-    data = load("wav", folder)
-    (folder / PATH).write_bytes(WHOLE[:-200])
-    line = refused(lambda: data.train_inputs[np.array([8])])
-    assert line == f"{folder}/{PATH}: the file has changed since training began; start again"
+def test_another_rate_and_one_channel_are_converted(folder):
+    def tone(rate, count):
+        return 0.5 * np.sin(2 * np.pi * 440 * np.arange(count) / rate)
+
+    soundfile.write(folder / PATH, tone(48000, 9600), 48000, "FLOAT")
+    whole = load(folder, schema=load(folder).schema)
+    np.testing.assert_allclose(whole.test_inputs[8][100:2100], np.c_[2 * (tone(11025, 2100)[100:],)], atol=1e-3)
+    assert whole.report.notes == (
+        f"1 sound converted from another rate to 11,025 Hz: {PATH}",
+        f"1 sound converted to 2 channels: {PATH}",
+    )
+
+
+def test_one_long_sound_is_cut_and_named(folder):
+    write(folder / PATH, np.tile(real_sound(), (100, 1)))
+    data = load(folder)
+    assert data.shape == (LENGTH, 2)
+    assert data.report.notes == (f"1 sound cut after 3,307 samples (0.3 s; --sequence sets the length): {PATH}",)
+    assert load(folder, sequence=5000).shape == (5000, 2)
+
+
+def test_whole_numbers_need_no_extra_and_others_say_which(folder, without):
+    without("soundfile")
+    assert load(folder).count == 10
+    soundfile.write(folder / PATH, real_sound(), 11025, "FLOAT")
+    assert refused(load, folder) == (
+        f'{folder}/{PATH}: no WAV file of whole numbers, so it needs soundfile: pip install "mpitrain[audio]"'
+    )

@@ -8,6 +8,8 @@ import argparse
 import contextlib
 import gzip
 import io
+import json
+import logging
 import os
 import re
 import resource
@@ -26,18 +28,29 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
+from unittest import mock
 
+import h5py
 import numpy as np
+import openpyxl
+import pyarrow as pa
+import soundfile
+import zarr
 from matplotlib.figure import Figure
+from pyarrow import parquet
 from safetensors.numpy import save_file
 
 from mpitrain.cli import main
 from mpitrain.data import load
+from mpitrain.data.tables import delimited
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.measure.costs.file import read_calibrations
 from mpitrain.tuning import Candidate, JobShape, Measured
 from mpitrain.tuning.measured import PlaceTable, as_text, read_tables
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
+from own_files import HEADER, as_text, plants, write_photos, write_table, write_tokenizer
 
 MEMORY = 1 << 30  # bytes, beside what the program takes before it reads anything
 NUMBERS = (
@@ -127,6 +140,79 @@ def _used(name: str, path: Path) -> None:
     data = load(name, path, sequence=4)
     for batch, count in ((data.batch, data.count), (data.test_batch, data.test_count)):
         batch(np.arange(min(count, 3)))
+
+
+def _own(path: Path, **options: object) -> None:
+    """Read a path, and the same through its schema, each with some batches."""
+    data = load(path, **{"sequence": 4} | options)
+    again = load(path, schema=data.schema)
+    for batch, count in ((data.batch, data.count), (again.test_batch, again.test_count)):
+        batch(np.arange(0, count, 1 + count // 5))
+
+
+TABLE = [["", "day", *HEADER], *([row[0], f"{13 + row[0] % 9}/01/2024", *row] for row in plants(30))]
+RECORDS = [dict(zip(TABLE[0][1:], row[1:], strict=True)) for row in TABLE[1:]]
+
+
+def _workbook(path: Path) -> None:
+    book = openpyxl.Workbook()
+    for row in TABLE:
+        book.active.append(row)
+    book.save(path)
+
+
+def _in_pieces(path: Path) -> None:
+    """Read a small CSV file as a large one is: by pyarrow."""
+    with mock.patch.multiple(delimited, PIECE=300, WHOLE=0):
+        _own(path, target="species")
+
+
+def _hdf5(path: Path) -> None:
+    with h5py.File(path, "w") as file:
+        file.create_dataset("images", data=_arrays()["images"], chunks=(5, 5, 4), compression="gzip")
+        file["labels"] = _arrays()["labels"]
+
+
+def _zarr(path: Path) -> None:
+    group = zarr.open_group(path, mode="w")
+    for name, array in _arrays().items():
+        group.create_array(name, shape=array.shape, dtype=array.dtype, chunks=(5, *array.shape[1:]))[:] = array
+
+
+def _other_sounds(folder: Path) -> None:
+    for number in range(10):
+        path = folder / ("high" if number % 2 else "low") / f"{number}.{'wav' if number < 5 else 'flac'}"
+        path.parent.mkdir(exist_ok=True)
+        soundfile.write(
+            path, np.sin(np.arange(50)), 16000 if number == 3 else 8000, "FLOAT" if number < 5 else "PCM_16"
+        )
+
+
+def _tokens(folder: Path) -> None:
+    for name in ("train", "val"):
+        header = np.array([20240520, 1, 40, *[0] * 253], "<i4")
+        (folder / f"{name}.bin").write_bytes(header.tobytes() + np.arange(40, dtype="<u2").tobytes())
+
+
+def _tokenized(folder: Path) -> None:
+    (folder / "a.txt").write_text("one two three " * 30)
+    write_tokenizer(folder / "tokenizer.json", "one two three")
+
+
+def _ucr(folder: Path) -> None:
+    for part in ("TRAIN", "TEST"):
+        (folder / f"Waves_{part}.tsv").write_text("1\t0.5\t2\tNaN\n-1\t3\t4\t5\n" * 3)
+
+
+def _texts(folder: Path) -> None:
+    for number in range(10):
+        (folder / "ab"[number % 2]).mkdir(exist_ok=True)
+        (folder / "ab"[number % 2] / f"{number}.txt").write_text("good film " * number)
+
+
+def _file(name: str, write: Callable[[Path], object], **options: object) -> Reader:
+    """The reader of one file of this name."""
+    return Reader(lambda folder: write(folder / name), "**/*", lambda folder: _own(folder / name, **options))
 
 
 def _arrays() -> dict[str, np.ndarray]:
@@ -300,6 +386,41 @@ READERS = {
     "ratings, gzipped": Reader(
         lambda folder: _ratings(folder / "stranger", packed), "*", lambda folder: _used("ratings", folder / "stranger")
     ),
+    "csv": _file("a.csv", lambda path: write_table(path, TABLE, separator=";", decimal=","), target="species"),
+    "csv, in pieces": Reader(
+        lambda folder: write_table(folder / "a.csv", TABLE), "*", lambda folder: _in_pieces(folder / "a.csv")
+    ),
+    "csv, utf-16": _file(
+        "a.csv", lambda path: path.write_bytes(packed(as_text(TABLE).encode("utf-16"))), target="height"
+    ),
+    "parquet": _file(
+        "a.parquet", lambda path: parquet.write_table(pa.Table.from_pylist(RECORDS), path), target="species"
+    ),
+    "xlsx": _file("a.xlsx", _workbook, target="species"),
+    "json lines": _file(
+        "a.jsonl",
+        lambda path: path.write_text("\n".join(map(json.dumps, RECORDS))),
+        target="species",
+        inputs="soil",
+        kinds=("texts",),
+    ),
+    "movielens": _file(
+        "ratings.dat", lambda path: path.write_text("".join(f"{n % 7}::{n % 9}::{n % 5 + 1}::{n}\n" for n in range(60)))
+    ),
+    "ucr": Reader(_ucr, "*", _own),
+    "hdf5": _file("a.h5", _hdf5),
+    "zarr": _file("a.zarr", _zarr),
+    "npz, strings": _file(
+        "a.npz", lambda path: np.savez(path, X=np.asfortranarray(_arrays()["images"]), y=np.array(list("abc" * 4)))
+    ),
+    "images": Reader(lambda folder: write_photos(folder, 10), "*/*", _own),
+    "sounds": Reader(_other_sounds, "*/*", lambda folder: _own(folder, sequence=None)),
+    "text, gzipped": _file("a.txt.gz", lambda path: path.write_bytes(packed("Zürich ".encode() * 40))),
+    "texts": Reader(_texts, "*/*", lambda folder: _own(folder, target="folder")),
+    "tokens": Reader(_tokens, "*", _own),
+    "tokenizer": Reader(
+        _tokenized, "*.json", lambda folder: _own(folder / "a.txt", tokenizer=str(folder / "tokenizer.json"))
+    ),
     "tuning": Reader(lambda folder: _tuning(folder / "stranger"), "*", lambda folder: read_tables(folder / "stranger")),
     "network": Reader(
         lambda folder: (folder / "stranger").write_text(NETWORK), "*", lambda folder: _priced(folder / "stranger")
@@ -323,9 +444,8 @@ def _wrong(read: Callable[[Path], object], folder: Path, damaged: Path) -> str:
         read(folder)
     except UsageError as error:
         text = str(error)
-        named = any(
-            name in text for name in (damaged.name, str(damaged.parent), "--data-dir", "--ranks")
-        )  # or what does not fit it
+        whole = (f"{folder}: ", ".zarr: ")  # data that are a folder
+        named = any(name in text for name in (damaged.name, str(damaged.parent), *whole, "--data-dir", "--ranks"))
         return "" if named else f"it does not name {damaged}: {text}"
     except Exception:
         return traceback.format_exc()
@@ -348,6 +468,7 @@ def fuzz(name: str, seeds: range) -> int:
                 faults += 1
                 print(f"{wrong}\nfuzz: failed: {__file__} --reader '{name}' --seed {seed} --mutations 1", flush=True)
             shutil.rmtree(folder)
+            shutil.rmtree("runs", ignore_errors=True)  # the cache
     return faults
 
 
@@ -365,6 +486,7 @@ if __name__ == "__main__":
     parser.add_argument("--reader", action="append", choices=READERS, help="default: all")
     asked = parser.parse_args()
     warnings.simplefilter("ignore")
+    logging.disable()
     Figure.savefig = lambda *arguments, **options: None  # which would take most of the time
     limit_blas_threads(1)
     limit_memory()
@@ -373,5 +495,5 @@ if __name__ == "__main__":
         began = time.perf_counter()
         faults = fuzz(name, range(asked.seed, asked.seed + asked.mutations))
         failed += faults
-        print(f"{name:<18} {asked.mutations} files, {faults} faults, {time.perf_counter() - began:.1f} s", flush=True)
+        print(f"{name:<24} {asked.mutations} files, {faults} faults, {time.perf_counter() - began:.1f} s", flush=True)
     sys.exit(failed > 0)

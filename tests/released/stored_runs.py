@@ -48,6 +48,8 @@ RECIPES = {
     "topk": Recipe(2, 13, f"{TINY} --compress topk(share=0.1)"),
     "ratings": Recipe(2, 13, f"--model dlrm --hidden 8 --data ratings --data-dir inputs/ratings.csv --batch 8 {SHORT}"),
     "numbers": Recipe(2, 13, f"--hidden 8 --data arrays --data-dir inputs/numbers.npz --batch 10 --lr 0.01 {SHORT}"),
+    "table": Recipe(2, 13, f"--hidden 8 --data inputs/plants.csv --target species --global-batch 10 {SHORT}"),
+    "prices": Recipe(3, 13, f"--hidden 8 --data inputs/plants.csv --target height --global-batch 10 {SHORT}"),
     "fit": Recipe(2, 13, "inputs/disc.py"),
     "fit_transformer": Recipe(2, 13, "inputs/transformer.py"),
 }

@@ -50,4 +50,8 @@ def _table(generator, count):
     return (generator.standard_normal((count, 3)).astype(np.float32), ids), generator.integers(0, 2, count).astype("f4")
 
 
-DRAWN = {"images": _images, "series": _series, "text": _text, "table": _table}
+def _texts(generator, count):
+    return generator.integers(0, 7, (count, 20)), generator.integers(0, CLASSES, count)
+
+
+DRAWN = {"images": _images, "texts": _texts, "series": _series, "text": _text, "table": _table}

@@ -81,7 +81,7 @@ class Slow:
 )
 def test_nothing_is_being_read_after_a_run_that_fails(monkeypatch, tmp_path, failing, reads, error):
     data, before = Slow(load("fashion"), failing), threading.active_count()
-    monkeypatch.setattr("mpitrain.training.config.load", lambda *arguments, **options: data)
+    monkeypatch.setattr("mpitrain.training.config.read", lambda *arguments, **options: data)
     with pytest.raises((UsageError, Diverged), match=error):
         train(SoloWorld(), Config(hidden=(4,), progress="plain", run_dir=tmp_path).completed())
     assert data.reads == reads and threading.active_count() == before

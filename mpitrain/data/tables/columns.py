@@ -21,6 +21,7 @@ NO_NAME = re.compile(r"|Unnamed: \d+(\.\d+)?|__index_level_\d+__|\.\.\.1")
 
 ID_NAME = re.compile(r"(?i:(.*[ _.-])?(id|idx|index|key|no|nr|row|#))|.*[a-z](Id|ID)")
 DATES_LOOKED_AT = 2000
+LISTED = 1000  # different cells
 
 
 class Profile(NamedTuple):
@@ -40,6 +41,7 @@ class Profile(NamedTuple):
     low: float = 0.0
     high: float = 0.0
     words: float = 0.0  # in a cell, on average
+    values: Sequence[str] = ()  # the different cells in order, if they are few
 
     @property
     def all_different(self) -> bool:
@@ -91,6 +93,7 @@ def _of_numbers(name: str, values: np.ndarray, counts: np.ndarray) -> Profile:
         counts_rows=whole and len(values) == filled > 1 and bool(dense or ID_NAME.fullmatch(name)),
         low=float(values[0]),
         high=float(values[-1]),
+        values=[cells.number_text(value) for value in values.tolist()] if len(values) <= LISTED and whole else (),
     )
 
 
@@ -103,8 +106,9 @@ def _of_text(name: str, counted: Counter[str]) -> Profile:
     if found is not None:
         return found._replace(pure=found.filled == counted.total() - counted[""])
     words = sum(max(len(text.split()), len(text) // 12) * counted[text] for text in texts) / counts.sum()
-    distinct = len(set(map(cells.canonical, texts)))
-    return Profile("category", int(counts.sum()), distinct, example=texts[0][:60], words=float(words))
+    names = set(map(cells.canonical, texts))
+    values = cells.in_order(names) if len(names) <= LISTED and words < 4 else ()
+    return Profile("category", int(counts.sum()), len(names), example=texts[0][:60], words=float(words), values=values)
 
 
 def _as_numbers(name: str, texts: list[str], counts: np.ndarray) -> Profile | None:
@@ -129,8 +133,9 @@ def _as_numbers(name: str, texts: list[str], counts: np.ndarray) -> Profile | No
     marked = (
         text for text, value in zip(texts, values.tolist(), strict=True) if value == value and re.search("[.,]", text)
     )
-    example = next(marked, None)
-    zeros = profile.whole and bool(re.search(r"(?m)^0\d+$", "\n".join(texts)))
+    joined = "\n".join(texts)
+    example = next(marked, None) if "." in joined or "," in joined else None
+    zeros = profile.whole and bool(re.search(r"\n0\d+\n", f"\n{joined}\n"))
     spellings = () if example is None else marks
     return profile._replace(spellings=spellings, unit=unit, example=example or texts[0], codes=profile.codes or zeros)
 
@@ -173,7 +178,7 @@ def column_for(
         spelling = fitting[0] if len(fitting) == 1 else request.options.dates or (None if fitting else was or "ymd")
         remedy = "say whether the day or the month comes first with --dates dmy or --dates mdy"
     else:
-        return Column(name, kind)
+        return Column(name, kind, values=tuple(profile.values) if kind == "category" else ())
     if spelling is None and was not in fitting:
         raise UsageError(f"{source.path}: column {name}: {profile.example!r} can be read in two ways; {remedy}")
     if spelling is None:

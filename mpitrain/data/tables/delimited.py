@@ -10,7 +10,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from importlib.util import find_spec
-from itertools import islice
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -67,8 +67,16 @@ class Lines:
 
     def line_at(self, offset: int) -> int:
         """Return the number of the line that begins at this byte."""
-        blocks = (self.read(start, min(start + PIECE, offset)) for start in range(0, offset, PIECE))
-        return 1 + sum(block.count(b"\n") or block.count(b"\r") for block in blocks)
+        return 1 + sum(self.count(start, min(stop, offset)) for start, stop in pairwise(self.bounds) if start < offset)
+
+    def count(self, start: int, stop: int) -> int:
+        """Return how many lines these bytes have."""
+        content = self.read(start, stop)
+        characters = np.frombuffer(content, np.uint8)
+        ends = characters == ord("\n")
+        if b"\r" in content:
+            ends[:-1] |= (characters[:-1] == ord("\r")) & ~ends[1:]
+        return int(np.count_nonzero(ends[:-1])) + bool(content)
 
     def _scan(self, request: Request, quoted: bool) -> list[int]:
         """Return where pieces begin, and the end of the file. Return none if it is not UTF-8."""
@@ -184,6 +192,11 @@ class Delimited(Source):
                 content = self.lines.read(start, stop)
             yield self._parsed(start, content, everything, cut=start + len(content) < stop)
 
+    def most_rows(self, task: int) -> int:
+        pieces = [self.bounds[piece : piece + 2] for piece in pieces_of(task, len(self.bounds) - 1)]
+        shortest = max(1, sum(map(bool, self.names)) - 1)  # bytes of a row
+        return sum(min(self.lines.count(start, stop), 1 + (stop - start) // shortest) for start, stop in pieces)
+
     def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
         for piece in pieces_of(task, len(self.bounds) - 1):
             start = self.bounds[piece]
@@ -241,7 +254,9 @@ class Delimited(Source):
         if len(separator) > 1:
             content, separator = content.replace(separator.encode(), STAND_IN.encode()), STAND_IN
         has_quotes = self.layout.quoted and b'"' in content
-        if not separator.isascii() or (has_quotes and (b' "' in content or content.count(b'"') % 2)):
+        if not separator.isascii() or (
+            has_quotes and (b' "' in content or b'" ' in content or content.count(b'"') % 2)
+        ):
             return None
         marks = [column.spelling for column in wanted.values() if column.kind == "number"]
         mark = "," if marks.count(",") > marks.count(".") else "."

@@ -20,7 +20,7 @@ from mpitrain.data.labelled import Labelled
 from mpitrain.data.request import Request
 from mpitrain.data.samples import Converted, Rows
 from mpitrain.data.schema import Column, ColumnKind, Schema
-from mpitrain.data.tables.prepare import prepare
+from mpitrain.data.tables.prepare import Plan, prepare
 from mpitrain.data.tables.table import Table
 from mpitrain.data.tables.targets import note_lookalikes, parts_of, target_columns
 from mpitrain.data.wording import counted, folded, listed
@@ -42,10 +42,11 @@ def read_features(table: Table) -> Labelled:
         columns = [table.column(one.name, one.kind, one.spelling) for one in schema.columns]
         identifiers = list(schema.identifiers)
         _note_new_columns(table, schema, targets)
-    prepared = prepare(request, table.readings([*columns, *targets]), len(targets))
+    prepared = prepare(request, table.readings([*columns, *targets]), Plan(len(targets)))
     for column, counts in zip([*columns, *targets], prepared.categories, strict=True):
         note_lookalikes(request, column.name, counts)
-    if gaps := [f"{count:,} of {one.name}" for one, count in zip(columns, prepared.missing, strict=False) if count]:
+    gaps = [f"{count:,} of {one.name}" for one, count in zip(columns, prepared.missing, strict=False) if count]
+    if gaps and (schema is None or request.purpose != "train"):
         request.note(f"missing cells: {listed(gaps, 6)}")
     found = list(zip(columns, prepared.categories, prepared.missing, strict=False))
     known = schema.columns if schema else tuple(_learnt(table, *about) for about in found)

@@ -55,6 +55,10 @@ class Parquet(Source):
         for group in sampled(len(self.starts) - 1):
             yield from islice(self._group(group, plain), 1)
 
+    def most_rows(self, task: int) -> int:
+        groups = pieces_of(task, len(self.starts) - 1)
+        return max(0, int(self.starts[groups.stop] - self.starts[groups.start]))
+
     def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
         for group in pieces_of(task, len(self.starts) - 1):
             yield from self._group(group, list(wanted))
@@ -164,6 +168,10 @@ class JsonLines(Source):
     def sample(self) -> Iterator[Batch]:
         plain = [place for place in range(len(self.names)) if place not in self.nested]
         return (self._batch(piece, plain) for piece in sampled(len(self.lines.bounds) - 1))
+
+    def most_rows(self, task: int) -> int:
+        bounds = self.lines.bounds
+        return sum(self.lines.count(bounds[piece], bounds[piece + 1]) for piece in pieces_of(task, len(bounds) - 1))
 
     def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
         return (self._batch(piece, wanted) for piece in pieces_of(task, len(self.lines.bounds) - 1))

@@ -3,14 +3,13 @@
 A number stays itself, a date becomes days since 1970, and what is missing NaN. A category becomes its place among the
 sorted ones, or -1. A text takes two columns: where its ids begin and end in a second array.
 
-The team does it in two rounds. First each task parses its rows into a scratch file, with its own numbers for the
-categories that it meets. Then all counts and categories are known, and each task copies its rows to their place.
+Each task writes its rows where they belong if every line is a row and the sample has shown all categories. If that
+turns out to be wrong, a second round copies the rows to their right places, with the right numbers of categories.
 """
 
 import json
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -30,7 +29,7 @@ AT_ONCE = 1 << 18  # cells
 
 
 class Reading(NamedTuple):
-    """A file, and for each wanted column its place there and how it is spelled there."""
+    """A file, and the wanted columns by their places in it. A column's `values` are the categories of the sample."""
 
     source: Source
     columns: dict[int, Column]
@@ -55,135 +54,170 @@ class Prepared(NamedTuple):
         return [self.cells[: self.train], self.cells[self.train :]] if split else [self.cells]
 
 
-def prepare(
-    request: Request, readings: Sequence[Reading], targets: int, tokenizer: Bytes | None = None, ends: bool = False
-) -> Prepared:
-    """Return the table in the cache. Call it on the whole team.
+class Plan(NamedTuple):
+    """What is made of a table's columns.
 
-    The last `targets` columns are what is predicted: a row that lacks one is left out. With a `tokenizer` the first
-    column is a text; with `ends`, the end of a document follows each.
+    The last `targets` are what is predicted: a row that lacks one is left out. With a `tokenizer` the first is a text;
+    with `ends`, the end of a document follows each.
     """
-    tasks = [(reading, task) for reading in readings for task in range(reading.source.tasks)]
-    columns = list(readings[0].columns.values())
-    width = len(columns) + (tokenizer is not None)
 
-    def make(draft: Draft) -> dict[str, Any]:
-        def parse(number: int) -> dict[str, Any]:
-            return _parse(draft, number, *tasks[number], targets, tokenizer, ends)
+    targets: int
+    tokenizer: Bytes | None = None
+    ends: bool = False
 
-        found = request.team.map(f"reading {request.path.name}", parse, range(len(tasks)))
-        starts, first_ids = (np.cumsum([0, *(one[key] for one in found)]).tolist() for key in ("rows", "ids"))
-        if dropped := sum(one["dropped"] for one in found):
-            names, first = (
-                " or ".join(column.name for column in columns[-targets:]),
-                next(filter(None, (one["first_dropped"] for one in found))),
-            )
-            if starts[-1] == 0:
-                raise UsageError(f"{request.path}: no row has a {names}, expected one in each; choose another --target")
-            request.note(f"{counted(dropped, 'row')} without {names} left out; the first is {first}")
-        categories = request.once(lambda: _merged(draft, len(tasks), len(columns)))
-        numbers = [{name: number for number, name in enumerate(counts)} for counts in categories]
-        draft.allocate("cells", (starts[-1], width), np.float64)
 
-        def place(number: int) -> None:
-            own = json.loads((draft.scratch / f"{number}.json").read_bytes())
-            lookups = {
-                at: np.array([*(numbers[at][name] if count else -1 for name, count in own[at].items()), -1])
-                for at in range(len(own))
-                if own[at]
-            }
-            with (draft.scratch / f"{number}.cells").open("rb") as file:
-                for start in range(starts[number], starts[number + 1], step := max(1, AT_ONCE // width)):
-                    rows = np.fromfile(file, np.float64, step * width).reshape(-1, width)
-                    for at, lookup in lookups.items():
-                        rows[:, at + width - len(columns)] = lookup[rows[:, at + width - len(columns)].astype(np.intp)]
-                    if tokenizer is not None:
-                        rows[:, :2] += first_ids[number]
-                    draft.write("cells", start, rows)
-            (draft.scratch / f"{number}.cells").unlink()
-
-        request.team.map("joining the pieces", place, range(len(tasks)))
-        if tokenizer is not None:
-            join_scratch(draft, "ids", tokenizer.dtype, [one["ids"] for one in found])
-        return {
-            "train": sum(one["rows"] for one, (reading, _) in zip(found, tasks, strict=True) if not reading.held_out),
-            "categories": categories,
-            "missing": np.sum([one["missing"] for one in found], axis=0).tolist(),
-            "longest": max(one["longest"] for one in found),
-        }
-
+def prepare(request: Request, readings: Sequence[Reading], plan: Plan) -> Prepared:
+    """Return the table in the cache. Call it on the whole team."""
     files = [
-        [
-            str(one.source.path.relative_to(request.path)),
-            one.source.format,
-            one.source.names,
-            one.held_out,
-            list(one.columns.items()),
-        ]
-        for one in readings
+        [str(source.path.relative_to(request.path)), source.format, source.names, held, list(columns.items())]
+        for source, columns, held in readings
     ]
-    options = request.options
-    identity = ["table", files, targets, tokenizer and identity_of(tokenizer), ends, options.encoding, options.header]
-    entry = request.prepared(identity, make)
+    tokenizer, options = plan.tokenizer and identity_of(plan.tokenizer), request.options
+    identity = ["table", files, plan.targets, tokenizer, plan.ends, options.encoding, options.header]
+    entry = request.prepared(identity, lambda draft: _make(request, readings, plan, draft))
     return Prepared(entry.arrays["cells"], ids=entry.arrays.get("ids", np.empty(0)), identity=identity, **entry.about)
+
+
+def _make(request: Request, readings: Sequence[Reading], plan: Plan, draft: Draft) -> dict[str, Any]:
+    tasks = [(reading, task) for reading in readings for task in range(reading.source.tasks)]
+    columns, team = list(readings[0].columns.values()), request.team
+    width = len(columns) + (plan.tokenizer is not None)
+    most = team.map("counting the rows", lambda pair: pair[0].source.most_rows(pair[1]), tasks)
+    guessed = np.cumsum([0, *most]).tolist()
+    draft.allocate("cells", (guessed[-1], width), np.float64)
+
+    def parse(number: int) -> dict[str, Any]:
+        reading, task = tasks[number]
+        parser = Parser(draft, plan, reading, number, range(guessed[number], guessed[number + 1]))
+        for batch in reading.source.batches(task, reading.columns):
+            parser.add(batch)
+        return parser.finish()
+
+    found = team.map(f"reading {request.path.name}", parse, range(len(tasks)))
+    starts = np.cumsum([0, *(one["rows"] for one in found)]).tolist()
+    if dropped := sum(one["dropped"] for one in found):
+        names = " or ".join(column.name for column in columns[-plan.targets :])
+        if starts[-1] == 0:
+            raise UsageError(f"{request.path}: no row has a {names}, expected one in each; choose another --target")
+        first = next(one["first_dropped"] for one in found if one["dropped"])
+        request.note(f"{counted(dropped, 'row')} without {names} left out; the first is {first}")
+    categories = request.once(lambda: _merged(draft, len(tasks), len(columns)))
+    as_sampled = all(list(counts) == list(column.values) for counts, column in zip(categories, columns, strict=True))
+    if as_sampled and starts[:-1] == guessed[:-1] and plan.tokenizer is None:
+        draft.shorten("cells", starts[-1])
+    else:
+        _move(draft, guessed, starts, categories, [one["ids"] for one in found])
+    if plan.tokenizer is not None:
+        join_scratch(draft, "ids", plan.tokenizer.dtype, [one["ids"] for one in found])
+    return {
+        "train": sum(one["rows"] for one, (reading, _) in zip(found, tasks, strict=True) if not reading.held_out),
+        "categories": categories,
+        "missing": np.sum([one["missing"] for one in found], axis=0).tolist(),
+        "longest": max(one["longest"] for one in found),
+    }
+
+
+def _categories_of(draft: Draft, task: int) -> list[dict[str, int]]:
+    """Return for each column the categories of a task, in the order of its numbers, with their counts."""
+    return list(json.loads((draft.scratch / f"{task}.json").read_bytes()))
 
 
 def _merged(draft: Draft, tasks: int, columns: int) -> list[dict[str, int]]:
     """Return for each column how often each category occurs in all tasks, in the order of the categories."""
     totals: list[Counter[str]] = [Counter() for _ in range(columns)]
-    for number in range(tasks):
-        for total, own in zip(totals, json.loads((draft.scratch / f"{number}.json").read_bytes()), strict=True):
+    for task in range(tasks):
+        for total, own in zip(totals, _categories_of(draft, task), strict=True):
             total.update(own)
     return [{name: total[name] for name in cells.in_order(+total)} for total in totals]
 
 
-def _parse(
-    draft: Draft, number: int, reading: Reading, task: int, targets: int, tokenizer: Bytes | None, ends: bool
-) -> dict[str, Any]:
-    """Write the rows of a task to scratch files, and return their counts."""
-    source, columns = reading.source, list(reading.columns.values())
-    own: list[dict[str, int]] = [{} for _ in columns]  # the task's numbers of the categories
-    counts = [np.zeros(0, np.int64) for _ in columns]
-    found: dict[str, Any] = {"rows": 0, "ids": 0, "longest": 0, "dropped": 0, "first_dropped": ""}
-    missing = np.zeros(len(columns), np.int64)
-    with ExitStack() as files:
-        with draft.writing():
-            rows_file = files.enter_context((draft.scratch / f"{number}.cells").open("wb"))
-            ids_file = files.enter_context((draft.scratch / str(number)).open("wb")) if tokenizer else None
-        for batch in source.batches(task, reading.columns):
-            converted = [
-                _converted(source, batch, place, column, own[at], is_target=at >= len(columns) - targets)
-                for at, (place, column) in enumerate(reading.columns.items())
-            ]
-            gaps = [np.isnan(values) if values.dtype.kind == "f" else values < 0 for values in converted]
-            if targets and (lacking := np.any(gaps[-targets:], axis=0)).any():
-                if not found["dropped"]:
-                    found["first_dropped"] = f"{batch.place(int(lacking.argmax()))} of {source.path.name}"
-                found["dropped"] += int(lacking.sum())
-                converted, gaps = ([values[~lacking] for values in both] for both in (converted, gaps))
-            missing += [np.count_nonzero(gap) for gap in gaps]
-            for at, column in enumerate(columns):
-                if column.kind == "category":
-                    more = np.bincount(converted[at] + 1, minlength=len(own[at]) + 1)[1:]
-                    counts[at] = more + np.pad(counts[at], (0, len(more) - len(counts[at])))
-            if tokenizer is not None and ids_file is not None:
-                texts = tokenizer.encode([*cells.as_coded(batch.cells[next(iter(reading.columns))]).values, ""])
-                texts = [np.concatenate([ids, tokenizer.end]) if ends and len(ids) else ids for ids in texts]
-                lengths = np.array([len(ids) for ids in texts])[converted[0]]
-                stops = found["ids"] + np.cumsum(lengths)
-                with draft.writing():
-                    ids_file.writelines(texts[code].tobytes() for code in converted[0].tolist())
-                found["ids"] += int(lengths.sum())
-                found["longest"] = max(found["longest"], int(lengths.max(initial=0)))
-                converted[:1] = stops - lengths, stops
-            with draft.writing():
-                rows_file.write(np.stack(converted, axis=1, dtype=np.float64).reshape(-1).data)
-            found["rows"] += len(converted[0])
-        with draft.writing():
-            files.close()
-            met = [dict(zip(names, some.tolist(), strict=True)) for names, some in zip(own, counts, strict=True)]
-            (draft.scratch / f"{number}.json").write_text(json.dumps(met))
-    return found | {"missing": missing.tolist()}
+def _move(
+    draft: Draft, guessed: list[int], starts: list[int], categories: list[dict[str, int]], ids: list[int]
+) -> None:
+    """Copy each task's rows from where they were `guessed` to where they start, and correct the numbers in them."""
+    (_, width), _ = draft.arrays["cells"]
+    texts = width - len(categories)  # the one more column that a text takes
+    numbers = [{name: number for number, name in enumerate(counts)} for counts in categories]
+    first_ids, old = np.cumsum([0, *ids]), draft.scratch / "cells"
+    draft.team.once(lambda: str((draft.folder / "cells").rename(old)))
+    draft.allocate("cells", (starts[-1], width), np.float64)
+
+    def copy(task: int) -> None:
+        met = {at: names for at, names in enumerate(_categories_of(draft, task)) if names}
+        lookups = {at + texts: np.array([*(numbers[at].get(name, -1) for name in met[at]), -1]) for at in met}
+        step = max(1, AT_ONCE // width)
+        with old.open("rb") as file:
+            file.seek(8 * width * guessed[task])
+            for start in range(starts[task], starts[task + 1], step):
+                rows = np.fromfile(file, np.float64, min(step, starts[task + 1] - start) * width).reshape(-1, width)
+                for at, lookup in lookups.items():
+                    rows[:, at] = lookup[rows[:, at].astype(np.intp)]
+                rows[:, : 2 * texts] += first_ids[task]
+                draft.write("cells", start, rows)
+
+    draft.team.map("joining the pieces", copy, range(len(ids)))
+
+
+class Parser:
+    """Converts the batches of task `number`, and writes their rows to its `room` in the array of cells."""
+
+    def __init__(self, draft: Draft, plan: Plan, reading: Reading, number: int, room: range):
+        self.draft, self.plan, self.number, self.room = draft, plan, number, room
+        self.source, self.columns = reading.source, reading.columns
+        # For each column the task's numbers of the categories, and how often it has met each.
+        self.known = [{name: at for at, name in enumerate(column.values)} for column in self.columns.values()]
+        self.counts = [np.zeros(len(known), np.int64) for known in self.known]
+        self.missing = np.zeros(len(self.columns), np.int64)
+        self.rows = self.ids = self.longest = self.dropped = 0
+        self.first_dropped = ""
+
+    def add(self, batch: Batch) -> None:
+        """Convert and write a batch."""
+        targets = self.plan.targets
+        converted = [
+            _converted(self.source, batch, place, column, self.known[at], is_target=at >= len(self.known) - targets)
+            for at, (place, column) in enumerate(self.columns.items())
+        ]
+        gaps = [np.isnan(values) if values.dtype.kind == "f" else values < 0 for values in converted]
+        if targets and (lacking := np.any(gaps[-targets:], axis=0)).any():
+            if not self.dropped:
+                self.first_dropped = f"{batch.place(int(lacking.argmax()))} of {self.source.path.name}"
+            self.dropped += int(lacking.sum())
+            converted, gaps = ([values[~lacking] for values in both] for both in (converted, gaps))
+        self.missing += [np.count_nonzero(gap) for gap in gaps]
+        for at, column in enumerate(self.columns.values()):
+            if column.kind == "category":
+                more = np.bincount(converted[at] + 1, minlength=len(self.known[at]) + 1)[1:]
+                self.counts[at] = more + np.pad(self.counts[at], (0, len(more) - len(self.counts[at])))
+        if self.plan.tokenizer is not None:
+            texts = cells.as_coded(batch.cells[next(iter(self.columns))]).values
+            converted[:1] = self._spans(self.plan.tokenizer, texts, converted[0])
+        if self.rows + len(converted[0]) > len(self.room):
+            raise UsageError(f"{self.source.path}: more rows than were counted; if it is being written, start again")
+        self.draft.write("cells", self.room.start + self.rows, np.stack(converted, axis=1, dtype=np.float64))
+        self.rows += len(converted[0])
+
+    def _spans(self, tokenizer: Bytes, texts: list[str], codes: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
+        """Write the ids of these texts to the task's scratch file. Return where each begins and ends in it."""
+        encoded = tokenizer.encode([*texts, ""])
+        encoded = [np.concatenate([ids, tokenizer.end]) if self.plan.ends and len(ids) else ids for ids in encoded]
+        lengths = np.array([len(ids) for ids in encoded])[codes]
+        stops = self.ids + np.cumsum(lengths)
+        with self.draft.writing(), (self.draft.scratch / str(self.number)).open("ab") as file:
+            file.writelines(encoded[code].tobytes() for code in codes.tolist())
+        self.ids, self.longest = self.ids + int(lengths.sum()), max(self.longest, int(lengths.max(initial=0)))
+        return stops - lengths, stops
+
+    def finish(self) -> dict[str, Any]:
+        """Write the task's categories to a scratch file, and return its counts."""
+        met = [
+            dict(zip(known, counts.tolist(), strict=True))
+            for known, counts in zip(self.known, self.counts, strict=True)
+        ]
+        with self.draft.writing():
+            (self.draft.scratch / f"{self.number}.json").write_text(json.dumps(met))
+        found = {name: getattr(self, name) for name in ("rows", "ids", "longest", "dropped", "first_dropped")}
+        return found | {"missing": self.missing.tolist()}
 
 
 def _converted(
@@ -217,7 +251,9 @@ def _converted(
                 "dmy": " with the day first",
                 "mdy": " with the month first",
             }
-            remedy = "remove the row" if is_target else f"train with --ignore {column.name} or --categories {column.name}"
+            remedy = (
+                "remove the row" if is_target else f"train with --ignore {column.name} or --categories {column.name}"
+            )
             raise UsageError(
                 f"{source.path}: {where}, column {column.name}: {text!r}, expected a {column.kind}"
                 f"{like.get(column.spelling, '')} or an empty cell; mend it, or {remedy}"

@@ -34,6 +34,10 @@ class Source:
         """Yield all rows of a small file; of a large one, some from its start, middle and end."""
         raise NotImplementedError
 
+    def most_rows(self, task: int) -> int:
+        """Return how many rows a task has at most, without parsing them."""
+        raise NotImplementedError
+
     def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
         """Yield the rows of a task, with the cells of the `wanted` columns. Empty rows are left out."""
         raise NotImplementedError

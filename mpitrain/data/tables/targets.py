@@ -91,7 +91,8 @@ def note_lookalikes(request: Request, name: str, counts: dict[str, int]) -> None
         other = seen.setdefault(folded(value).strip(".,;:") or value, value)
         if other != value:
             request.note(
-                f"column {name}: {other!r} ({counted(counts[other], 'row')}) and {value!r} ({counts[value]:,}) count as "
+                f"column {name}: {other!r} ({counted(counts[other], 'row')}) and {value!r} ({counts[value]:,}) count "
+                f"as "
                 f"different; if they are the same, mend the file"
             )
             return
