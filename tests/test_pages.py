@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from own_files import HEADER, plants, write_photos, write_table
 from wrong_programs import RING, source
 
 from mpitrain.cli import main
@@ -56,7 +57,7 @@ def test_what_is_shown_is_printed(tmp_path, monkeypatch, capsys, command, own, o
 # Commands, shortened, and each in a folder of its own; and the programs in examples/.
 
 SHORTER = {
-    r"mpitrain (run -n \w+ )?(checkpoint|doctor|explain|mesh|models|prove|price|draw|scale|report|teach)\b": "",
+    r"mpitrain (run -n \w+ )?(checkpoint|data|doctor|eval|predict|explain|mesh|models|prove|price|draw|scale|report|teach)\b": "",
     "--help": "",
     "gallery": "-n 3",
     "submit": "--dry-run",
@@ -72,14 +73,14 @@ SHORTER = {
 
 WORDS = {
     "N": "2", "RUN": "$(ls -d runs/*)", "65536": "1024", "COLLECTIVE": "allreduce", "NAME": "ring",
-    "RANKS": "4", "FILE": "my_ring.py",
+    "RANKS": "4", "FILE": "my_ring.py", "PATH": "disc.npz",
 }  # fmt: skip
 """What stands in the place of some words. Of alternatives, as in mlp|cnn, the first is taken."""
 
 LEFT_OUT = (
     r"cuda|--size small|--torch|--hosts|calibration\.\w+|autopsy|survive|images\.npy|new/|submissions|teach check|"
     r"bench COLLECTIVE|run -n \w+ examples|examples/ring|job\.py|program\.py|my_tree|trace\.json|calls$|runs/2|"
-    r"openmpi FILE|sbatch|exec benchmarks/|[^-]--\w+$"
+    r"RUN --data PATH|openmpi FILE|sbatch|exec benchmarks/|[^-]--\w+$"
 )
 """Commands that need a GPU, or files that only other tests have; and parts of commands."""
 
@@ -120,7 +121,13 @@ def test_commands_of_the_pages(tmp_path, command):
         (tmp_path / "my_ring.py").write_text(source(RING))
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     np.savez(tmp_path / "disc.npz", features=np.eye(50, 2, dtype="float32"), labels=np.arange(50) % 2)
-    if "RUN" in command:
+    for name in ("plants.csv", "next_year.csv"):
+        write_table(tmp_path / name, [HEADER, *plants()])
+    if "photos/" in command:
+        write_photos(tmp_path / "photos")
+    if "RUN next_year" in command or "RUN --data next_year" in command:
+        shell("python -m mpitrain --data plants.csv --target species --steps 1", tmp_path)
+    elif "RUN" in command:
         shell("python -m mpitrain --model gpt --steps 1", tmp_path)
     more = next(more for words, more in SHORTER.items() if re.search(words, command))
     more = "" if more.partition(" ")[0] in command.split() else more

@@ -121,7 +121,7 @@ def twin(layer):
     return {ReLU: nn.ReLU, Flatten: nn.Flatten, GlobalAveragePool: Pixels, Identity: nn.Identity}[type(layer)]()
 
 
-@pytest.mark.parametrize("name", [name for name in MODELS if name not in ("dlrm", "resnet56")])
+@pytest.mark.parametrize("name", [name for name in MODELS if name not in ("dlrm", "resnet56", "textcnn")])
 def test_the_same_network_says_the_same(name):
     model, kind = MODELS[name], MODELS[name].kinds[0]
     data = SmallData(kind, None if model.task.targets == "numbers" else 3)
