@@ -14,6 +14,7 @@ from mpitrain.cli.options import trained, with_other_data
 from mpitrain.data.catalogue import NAMES, notes_of
 from mpitrain.data.request import Keys
 from mpitrain.data.schema import Schema
+from mpitrain.data.wording import counted
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.escaping import csv_text, one_line
@@ -72,6 +73,7 @@ def predict(
             print(f"{one_line(key[0])}\t{shown}" if named else shown)
     elif output.suffix.lower() == ".csv":
         write_asked("--output", output, _csv(schema, keys, blocks))
+        print(f"{output}: {counted(samples.test_count, 'row')}")
     else:
         write_asked("--output", output, _npy(samples.test_count, blocks))
     return 0

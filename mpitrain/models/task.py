@@ -33,7 +33,7 @@ class Task(NamedTuple):
     targets: str = "classes"
 
     def in_unit(self, deviation: Sequence[float]) -> "Task":
-        """Return the task for targets that were divided by `deviation`: its RMSE is over all of them, in their own unit."""
+        """Return the task for targets that were divided by `deviation`: its RMSE is in their own unit."""
         if self.score.key != "rmse" or all(one == 1 for one in deviation):
             return self
         unit = math.hypot(*deviation) / math.sqrt(len(deviation))  # so that the sums stay small enough for any type

@@ -80,7 +80,7 @@ SPELLINGS = {
     "spaces after commas": as_text([HEADER, *ROWS], ", ").encode(),
     "pandas' index": as_text([["", *HEADER], *([n, *row] for n, row in enumerate(ROWS))]).encode(),
     "R's row names": as_text([HEADER, *([f'"{n}"', *row] for n, row in enumerate(ROWS))]).encode(),
-    "a title and empty rows": f"Plants, 2024\n\n{PLAIN.replace('sand,alder', 'sand,alder' + chr(10), 1)},,,,\n \n".encode(),
+    "a title and empty rows": f"Plants, 2024\n\n{as_text([HEADER, *ROWS[:9], [], *ROWS[9:]])},,,,\n \n".encode(),
     "a title that fills the row": f"Plants,,,,\n,Measures,,,\n{PLAIN}".encode(),
     "Excel's sep": f"sep=;\n{as_text([HEADER, *ROWS], ';')}".encode(),
     "a separator at each end": as_text([HEADER, *ROWS], end=",\n").encode(),
@@ -226,8 +226,8 @@ def test_what_can_be_read_in_two_ways_is_refused_with_the_option(tmp_path, separ
 
 @pytest.mark.parametrize(
     ("text", "mark", "value"),
-    [("1,234.5", ".", 1234.5), ("1.234,5", ",", 1234.5), ("1\xa0234,5", ",", 1234.5), ("\u22123", ".", -3), ("(2.5)", ".", -2.5),
-     ("1,5", ".", None), ("1_000", ".", None), ("0,123.4", ".", None), ("1.2.3", ".", None)],
+    [("1,234.5", ".", 1234.5), ("1.234,5", ",", 1234.5), ("1\xa0234,5", ",", 1234.5), ("\u22123", ".", -3),
+     ("(2.5)", ".", -2.5), ("1,5", ".", None), ("1_000", ".", None), ("0,123.4", ".", None), ("1.2.3", ".", None)],
 )  # fmt: skip
 def test_spellings_of_numbers(text, mark, value):
     assert cells.number(text, mark) == value
