@@ -57,7 +57,8 @@ def test_what_is_shown_is_printed(tmp_path, monkeypatch, capsys, command, own, o
 # Commands, shortened, and each in a folder of its own; and the programs in examples/.
 
 SHORTER = {
-    r"mpitrain (run -n \w+ )?(checkpoint|data|doctor|eval|predict|explain|mesh|models|prove|price|draw|scale|report|teach)\b": "",
+    r"mpitrain (run -n \w+ )?(checkpoint|doctor|explain|mesh|models|prove|price|draw|scale|report|teach)\b": "",
+    r"mpitrain (run -n \w+ )?(data|eval|predict) ": "",
     "--help": "",
     "gallery": "-n 3",
     "submit": "--dry-run",

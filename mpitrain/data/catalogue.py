@@ -146,7 +146,7 @@ def notes_of(samples: Samples) -> tuple[str, ...]:
     return tuple(getattr(getattr(samples, "report", None), "notes", ()))
 
 
-class Job(NamedTuple):
+class Wanted(NamedTuple):
     """All that decides what is read."""
 
     name: str
@@ -181,21 +181,21 @@ def read(
         options = replace(options, kinds=(embedded.kind,))
         if name != "topics":
             options = replace(options, sequence=None, stride=None)
-        return _embedded(Job(name, embedded.path, embedded.format, options, schema, purpose, False))
-    job = _job(name, path, options)._replace(schema=schema, purpose=purpose, old_rules=old_rules)
-    stamp = Stamp(*team.once(lambda: stamp_of(job.path), f"looking at {job.path.name}"))
+        return _embedded(Wanted(name, embedded.path, embedded.format, options, schema, purpose, False))
+    wanted = _wanted(name, path, options)._replace(schema=schema, purpose=purpose, old_rules=old_rules)
+    stamp = Stamp(*team.once(lambda: stamp_of(wanted.path), f"looking at {wanted.path.name}"))
     folder = team.once(lambda: str(cache_folder(runs) or ""))
-    if not folder or (job.format is not None and stamp.nbytes <= SMALL and VARIABLE not in os.environ):
-        return _alone(job, stamp, None)  # each process for itself, in a temporary folder
-    return _alone(job, stamp, Path(folder)) if type(team) is Team else _read(job, stamp, Path(folder), team)
+    if not folder or (wanted.format is not None and stamp.nbytes <= SMALL and VARIABLE not in os.environ):
+        return _alone(wanted, stamp, None)  # each process for itself, in a temporary folder
+    return _alone(wanted, stamp, Path(folder)) if type(team) is Team else _read(wanted, stamp, Path(folder), team)
 
 
 def locate(name: str | PathLike[str], path: str | PathLike[str] | None) -> Path | None:
     """Return the file or folder of data; None for embedded ones. Raise `UsageError` if a path is not there."""
-    return None if name in EMBEDDED else _job(name, path, Options()).path
+    return None if name in EMBEDDED else _wanted(name, path, Options()).path
 
 
-def _job(name: str | PathLike[str], path: str | PathLike[str] | None, options: Options) -> Job:
+def _wanted(name: str | PathLike[str], path: str | PathLike[str] | None, options: Options) -> Wanted:
     if isinstance(name, str) and name in READERS:
         reader = READERS[name]
         if path is None:
@@ -204,7 +204,7 @@ def _job(name: str | PathLike[str], path: str | PathLike[str] | None, options: O
         source = Path(os.path.expanduser(path))
         archive = reader.format == "npy" and (os.path.isfile(source) or source.suffix == ".npz")
         options = replace(options, kinds=("table",)) if name == "ratings" else options
-        return Job(name, source, "npz" if archive else reader.format, options, None, "train", False)
+        return Wanted(name, source, "npz" if archive else reader.format, options, None, "train", False)
     source = Path(os.path.expanduser(name))
     if not os.path.exists(source) or name == "":
         near = get_close_matches(str(name), NAMES, 1)
@@ -214,19 +214,21 @@ def _job(name: str | PathLike[str], path: str | PathLike[str] | None, options: O
         raise UsageError(f"{name}: no such file or folder, expected a path, or one of {', '.join(NAMES)}{meant}")
     if path is not None:
         raise UsageError(f"--data-dir {path}: expected none with --data {name}, which is a path itself")
-    return Job(source.absolute().name or str(source), source, None, options, None, "train", False)
+    return Wanted(source.absolute().name or str(source), source, None, options, None, "train", False)
 
 
-def _read(job: Job, stamp: Stamp, folder: Path | None, team: Team) -> Samples:
-    cache = Cache(folder, team, job.path, stamp.digest)
-    named = job.format is not None
-    request = Request(job.name, job.path, cache, job.options, job.schema, job.purpose, named, job.old_rules)
+def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> Samples:
+    cache = Cache(folder, team, wanted.path, stamp.digest)
+    named = wanted.format is not None
+    request = Request(
+        wanted.name, wanted.path, cache, wanted.options, wanted.schema, wanted.purpose, named, wanted.old_rules
+    )
     try:
-        format = job.format or request.once(partial(import_module("mpitrain.data.recognise").recognise, request))
+        format = wanted.format or request.once(partial(import_module("mpitrain.data.recognise").recognise, request))
         for option, formats in TAKEN_BY.items():
-            if getattr(job.options, option) not in (None, ()) and format not in formats:
+            if getattr(wanted.options, option) not in (None, ()) and format not in formats:
                 raise UsageError(
-                    f"--{option.replace('_', '-')}: expected none for {job.name}, whose format "
+                    f"--{option.replace('_', '-')}: expected none for {wanted.name}, whose format "
                     f"({FORMATS[format][1] or format}) has "
                     f"no use for it"
                 )
@@ -235,16 +237,16 @@ def _read(job: Job, stamp: Stamp, folder: Path | None, team: Team) -> Samples:
         reader: Callable[[Request], Samples] = getattr(import_module(f"mpitrain.data.{module}"), function)
         samples = reader(request)
     except (OSError, MemoryError) as fault:
-        raise explained(job.path, fault) from None
+        raise explained(wanted.path, fault) from None
     finally:
         cache.close()
-    if job.options.tokenizer is not None and samples.kind not in ("text", "texts"):
+    if wanted.options.tokenizer is not None and samples.kind not in ("text", "texts"):
         raise UsageError(
-            f"--tokenizer: expected none for {job.name}, which is read as {samples.kind}; name its text with --inputs"
+            f"--tokenizer: expected none for {wanted.name}, which is read as {samples.kind}; name its text with --inputs"
         )
-    if job.options.augment:
+    if wanted.options.augment:
         if not isinstance(samples, Images):
-            raise UsageError(f"--augment: expected images, found {samples.kind} in {job.name}")
+            raise UsageError(f"--augment: expected images, found {samples.kind} in {wanted.name}")
         return replace(samples, augment=True)
     return samples
 
@@ -261,14 +263,14 @@ def explained(path: Path, fault: OSError | MemoryError) -> UsageError:
 
 
 @lru_cache(maxsize=16)
-def _embedded(job: Job) -> Samples:
-    return _read(job, Stamp("", 0), None, Team())
+def _embedded(wanted: Wanted) -> Samples:
+    return _read(wanted, Stamp("", 0), None, Team())
 
 
 @lru_cache(maxsize=1)
-def _remembered(job: Job, stamp: Stamp, folder: Path | None, where: str) -> Samples:
-    return _read(job, stamp, folder, Team())
+def _remembered(wanted: Wanted, stamp: Stamp, folder: Path | None, where: str) -> Samples:
+    return _read(wanted, stamp, folder, Team())
 
 
-def _alone(job: Job, stamp: Stamp, folder: Path | None) -> Samples:
-    return _remembered(job, stamp, folder, os.path.abspath(job.path))
+def _alone(wanted: Wanted, stamp: Stamp, folder: Path | None) -> Samples:
+    return _remembered(wanted, stamp, folder, os.path.abspath(wanted.path))

@@ -1,7 +1,7 @@
 """Readers of text: plain files and folders, token files, and texts in a folder for each class.
 
 Plain files are read where they are. What must be unpacked, decoded or tokenized goes to the cache. Texts in the column
-of a table are read by `tables/texts.py`.
+of a table are read by `tables/read.py`.
 
 Token files are those of nanoGPT (uint16, and nothing else) and of llm.c, which have a header of 256 int32: a magic
 number, a version and the number of tokens.

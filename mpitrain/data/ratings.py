@@ -11,7 +11,6 @@ rating can be told, since the sum of all the user's ratings is learnt with the i
 One row in ten is held out, by a hash of its number, so that it does not matter how a file is sorted.
 """
 
-import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -25,24 +24,19 @@ from mpitrain.data.holdout import Chosen, Split, Subset
 from mpitrain.data.normalise import Statistics
 from mpitrain.data.request import Report, Request
 from mpitrain.data.samples import Converted, Indices, Rows, SampleKind, in_files, positions
-from mpitrain.data.schema import Column, ColumnKind, Schema
+from mpitrain.data.schema import Column, Schema
 from mpitrain.data.shuffle import Order, epoch_order, mixed, order_of_many
 from mpitrain.data.tables.cells import number_text
-from mpitrain.data.tables.prepare import Plan, Prepared, prepare
+from mpitrain.data.tables.prepare import Conversion, Prepared, prepare
+from mpitrain.data.tables.rating_columns import MOST_IDS, columns_of, roles_of
 from mpitrain.data.tables.table import Table
-from mpitrain.data.wording import counted, folded, listed
+from mpitrain.data.tally import Tally
+from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
 
 LIKED = 4.0
-MOST_IDS = 100
 AT_ONCE = 1 << 18  # rows
 IN_CACHE = 1 << 13  # hashes that are computed together
-ROLES = {
-    "user": re.compile(r"(u|user|customer|student|reviewer|member)[ _-]?(id)?"),
-    "item": re.compile(r"(i|item|movie|product|book|song|business|anime|lecturer)[ _-]?(id)?|asin|isbn"),
-    "rating": re.compile(r"(book[ _-])?ratings?|stars|overall|score"),
-}
-"""The usual names of the three columns, in small letters."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -120,97 +114,6 @@ def held_out(count: int, start: int = 0) -> np.ndarray:
     return held
 
 
-# Which column is which.
-
-
-def _by_name(table: Table) -> list[str] | None:
-    """Return the columns of user, item and rating if their names say it."""
-    found = [[name for name in table.names if pattern.fullmatch(folded(name))] for pattern in ROLES.values()]
-    if table.request.options.target:
-        found[2] = table.resolved("--target", table.request.options.target)
-    return [names[0] for names in found] if all(len(names) == 1 for names in found) else None
-
-
-def looks_like_ratings(table: Table) -> bool:
-    """Return whether a table has users, items and their ratings: by its names, or in a layout of MovieLens."""
-    if table.source.has_header:
-        roles = _by_name(table)
-        rated = roles and ROLES["rating"].fullmatch(folded(roles[2])) and table.profile(roles[2]).kind == "number"
-        return bool(rated) and not table.request.options.inputs
-    if table.request.options.target or len(table.names) not in (3, 4):
-        return False
-    user, item, rating = table.profiles[:3]
-    return user.whole and item.whole and rating.kind == "number" and 0 <= rating.low < rating.high <= 5
-
-
-def _roles(table: Table) -> list[str]:
-    """Return the columns of user, item and rating."""
-    request, schema = table.request, table.request.schema
-    if not table.source.has_header and len(table.names) <= 4 and table.names[0] == "1":
-        table.names[:] = ["user", "item", "rating", "timestamp"][: len(table.names)]
-    if schema is not None and schema.columns:
-        known = [schema.columns[0].name, schema.columns[1].name, *schema.targets]
-        if all(map(table.has, known[: 2 if request.purpose == "predict" else 3])):
-            return known
-    if request.old_rules and schema is None:
-        return table.names[:3]
-    if named := _by_name(table):
-        return named
-    names = [name for name in table.names if not table.is_index(name)]
-    if len(names) > 3 and table.profile(names[0]).counts_rows:
-        del names[0]
-    target = table.resolved("--target", request.options.target)
-    names = [name for name in names if name not in target][: 3 - len(target)] + target
-    if len(names) != 3:
-        raise UsageError(
-            f"{table.source.path}: the columns {listed(table.names)}, expected user, item, rating and perhaps more"
-        )
-    if schema is not None and table.source.has_header and not request.named:
-        table.place(table.source, schema.columns[0].name)  # says what is missing
-        table.place(table.source, schema.columns[1].name)
-    request.note(f"the columns {names[0]}, {names[1]} and {names[2]} are taken for user, item and rating")
-    return names
-
-
-def _columns(table: Table, roles: Sequence[str]) -> list[Column]:
-    """Return how user, item and the further columns are read."""
-    request, schema, options = table.request, table.request.schema, table.request.options
-    if schema is not None:
-        names = [*roles[:2], *(column.name for column in schema.columns[2:])]
-        kinds = [
-            one.kind if not one.values else _id_kind(table, name)
-            for name, one in zip(names, schema.columns, strict=True)
-        ]
-        return [
-            table.column(name, kind, one.spelling) for name, kind, one in zip(names, kinds, schema.columns, strict=True)
-        ]
-    ignored, categories = table.resolved("--ignore", options.ignore), table.resolved("--categories", options.categories)
-    columns = []
-    for name in [*roles[:2], *(name for name in table.names if name not in (*roles, *ignored))]:
-        profile, further = table.profile(name), name not in roles and name not in categories
-        useless = table.is_index(name) or profile.counts_rows or profile.all_different or not profile.filled
-        if further and useless and not request.old_rules:
-            why = "it only names the rows" if profile.filled else "it is empty"
-            request.note(f"{f'column {name}' if name else 'the first column'} is left out: {why}")
-        elif further and profile.kind == "date" and not request.old_rules:
-            columns.append(table.column(name, "date"))
-        else:
-            many = further and profile.kind == "number" and profile.distinct > MOST_IDS
-            columns.append(
-                table.column(name, "category" if name in categories else "number" if many else _id_kind(table, name))
-            )
-    return columns
-
-
-def _id_kind(table: Table, name: str) -> ColumnKind:
-    """Return how ids are read: as numbers, which is faster, if the sample has nothing else."""
-    profile = table.profile(name)
-    return "number" if profile.kind == "number" and profile.pure and not profile.codes else "category"
-
-
-# From cells to samples.
-
-
 def read_ratings(table: Table) -> Ratings:
     """Return the ratings of a table. Raise `UsageError`, with file and line, for what is none."""
     request, schema = table.request, table.request.schema
@@ -218,10 +121,10 @@ def read_ratings(table: Table) -> Ratings:
         raise UsageError(
             f"{request.path}: the run has not stored its users and items, and its own data are gone; restore them"
         )
-    roles = _roles(table)
-    columns = _columns(table, roles)
+    roles = roles_of(table)
+    columns = columns_of(table, roles)
     targets = [table.column(roles[2], "number", ".")] if request.purpose != "predict" else []
-    prepared = prepare(request, table.readings([*columns, *targets]), Plan(len(targets)))
+    prepared = prepare(request, table.readings([*columns, *targets]), Conversion(len(targets)))
     cells = prepared.cells
     split, how = _split(request, prepared)
     trained = split if schema is None else None
@@ -250,7 +153,7 @@ def read_ratings(table: Table) -> Ratings:
             targets=(roles[2],),
             old_rules=request.old_rules,
         )
-    encoder = Encoder(request, schema, columns, prepared, found, labelled=bool(targets))
+    encoder = RatingsEncoder(request, schema, columns, prepared, found, labelled=bool(targets))
     if request.schema is None:
         assert split is not None
         raw = Converted(Subset(cells, split, held_out=False), encoder.features)
@@ -337,41 +240,6 @@ def _count(
     return found[-1]
 
 
-class Tally:
-    """Counts values: small whole numbers in a table, and others by sorting."""
-
-    def __init__(self) -> None:
-        self.small = np.zeros((2, 0), np.int64)  # by number: how often in all, and held out
-        self.values, self.counts = np.empty(0), np.empty(0)
-
-    @property
-    def distinct(self) -> int:
-        """How many different values there were."""
-        return int(np.count_nonzero(self.small[0])) + len(self.values)
-
-    def add(self, values: np.ndarray, held: np.ndarray) -> None:
-        """Count `values`, of which those `held` out count as 0."""
-        if not len(self.values) and 0 <= values.min() <= values.max() < 1 << 21:
-            whole = values.astype(np.intp)
-            if (whole == values).all():
-                length = max(self.small.shape[1], int(whole.max()) + 1)
-                self.small = np.pad(self.small, ((0, 0), (0, length - self.small.shape[1])))
-                self.small += [np.bincount(some, minlength=length) for some in (whole, held.astype(np.intp))]
-                return
-        known, counts = self.result()
-        weights = np.concatenate([counts, np.ones(len(values)), -np.ones(len(held))])
-        values, places = np.unique(np.concatenate([known, values, held]), return_inverse=True)
-        there = ~np.isnan(values)
-        self.small, self.values, self.counts = self.small[:, :0], values[there], np.bincount(places, weights)[there]
-
-    def result(self) -> tuple[np.ndarray, np.ndarray]:
-        """Return the values in order, and their counts, as float64."""
-        if len(self.values):
-            return self.values, self.counts
-        values = np.flatnonzero(self.small[0])
-        return values.astype(np.float64), (self.small[0] - self.small[1])[values].astype(np.float64)
-
-
 def _present(
     prepared: Prepared, at: int, column: Column, arrays: dict[str, np.ndarray]
 ) -> tuple[np.ndarray, list[Any], np.ndarray]:
@@ -400,7 +268,7 @@ def _learnt(at: int, column: Column, cells: np.ndarray, ids: list[Any], counts: 
     )
 
 
-class Encoder:
+class RatingsEncoder:
     """Turns prepared cells into rows of normalised features, ids, and whether the item was liked."""
 
     def __init__(

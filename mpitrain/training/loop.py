@@ -129,7 +129,7 @@ def _train_on(
             saved.origin.check(config.mathematics)  # before a changed one could ask for anything
         schema = None if saved is None else agreed(world, lambda: read_schema(saved))
         old_rules = saved is not None and schema is None
-        samples = samples_for(world, config, resumed or into, schema, old_rules=old_rules)
+        samples = samples_for(world, config, resumed or into, schema, old_rules=old_rules, signals=signals)
         for note in notes_of(samples) if world.rank == 0 else ():
             print(note, flush=True)
         config = agreed(world, lambda: config.suited(samples))

@@ -26,6 +26,7 @@ from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.launch.environment import stdout_terminal
 from mpitrain.training.display import WholeLines
+from mpitrain.training.signals import Signals
 from mpitrain.world import World
 
 MEETING = 0.1  # seconds between two
@@ -77,7 +78,7 @@ class Bar:
             self._bar.stop()
 
 
-class Share:
+class RankTasks:
     """The tasks of one rank, which its threads work through in order. No task after the `last` is begun."""
 
     def __init__(self, function: Callable[[Any], Any], tasks: Sequence[Any], places: range, source: Path, threads: int):
@@ -112,15 +113,18 @@ class Share:
 
 
 class Ranks(Team):
-    """The ranks of a world as a team. `source` is named in errors of the system; `progress` is as --progress."""
+    """The ranks of a world as a team. `source` is named in errors of the system; `progress` is as --progress.
 
-    def __init__(self, world: World, source: Path, progress: str):
-        self.world, self.size, self.source = world, world.size, source
+    If `signals` ask the run to end, long work is interrupted: there is nothing to save yet.
+    """
+
+    def __init__(self, world: World, source: Path, progress: str, signals: Signals | None = None):
+        self.world, self.size, self.source, self.signals = world, world.size, source, signals
         self.threads = min(MOST_THREADS, blas_threads())  # the rank's share of the cores
         self.progress = progress if world.rank == 0 else "none"
 
     def map(self, title: str, function: Callable[[Any], Any], tasks: Sequence[Any]) -> list[Any]:
-        share = Share(function, tasks, range(self.world.rank, len(tasks), self.size), self.source, self.threads)
+        share = RankTasks(function, tasks, range(self.world.rank, len(tasks), self.size), self.source, self.threads)
         bar = Bar(title, len(tasks), self.progress)
         try:
             while not self._meet(share, bar):
@@ -137,14 +141,17 @@ class Ranks(Team):
             results[rank :: self.size] = json.loads(text)
         return results
 
-    def _meet(self, share: Share, bar: Bar) -> bool:
+    def _meet(self, share: RankTasks, bar: Bar) -> bool:
         """Wait a while, and learn how far all ranks are. Return True if all have ended."""
         ended = share.wait(MEETING)
         for fault in list(share.faults.values()):
             if not isinstance(fault, UsageError):
                 raise fault
         agreed(self.world, lambda: None)  # a rank whose reader has failed outside of a task says so here
-        table = rows(self.world, np.array([ended, len(share.results), min([len(share.tasks), *share.faults])]))
+        stop = self.signals is not None and self.signals.ending != 0 and time.monotonic() - bar.began > LINE_AFTER
+        table = rows(self.world, np.array([ended, len(share.results), min([len(share.tasks), *share.faults]), stop]))
+        if table[:, 3].any():
+            raise KeyboardInterrupt(f"interrupted while {self.source} was prepared")
         share.last = min(share.last, int(table[:, 2].min()))
         bar.show(int(table[:, 1].sum()))
         return bool(table[:, 0].all())
@@ -155,7 +162,9 @@ class Ranks(Team):
         return bytes(self.world.bcast(content if self.world.rank == 0 else np.empty(length, np.uint8))).decode()
 
 
-def read_together(world: World, source: Path | None, progress: str, read: Callable[[Team], Samples]) -> Samples:
+def read_together(
+    world: World, source: Path | None, progress: str, read: Callable[[Team], Samples], signals: Signals | None = None
+) -> Samples:
     """Return `read(team)` for the team of a world. Raise `UsageError` on all ranks if any has one. Collective.
 
     `source` is the file or folder; None for embedded data. Those need no team, and virtual ranks share one process.
@@ -163,7 +172,7 @@ def read_together(world: World, source: Path | None, progress: str, read: Callab
     if source is None or getattr(world, "engine", "") == "virtual":
         return agreed(world, lambda: read(Team()))
     try:
-        samples = read(Ranks(world, source, progress))
+        samples = read(Ranks(world, source, progress, signals))
     except UsageError as error:
         if error.agreed:
             raise

@@ -12,6 +12,7 @@ from mpitrain.errors import UsageError
 from mpitrain.training.checkpoint import Checkpoint, read_schema
 from mpitrain.training.config import Config
 from mpitrain.training.preparation import read_together
+from mpitrain.training.signals import Signals
 from mpitrain.world import World
 
 
@@ -22,12 +23,13 @@ def samples_for(
     schema: Schema | None = None,
     purpose: Purpose = "train",
     old_rules: bool = False,
+    signals: Signals | None = None,
 ) -> Samples:
     """Return the data of a configuration, as `Config.load` does. The cache is beside `run`, if given. Collective."""
     runs = config.run_dir if run is None else run.absolute().parent
     source = None if config.is_embedded else agreed(world, lambda: locate(config.recipe.data, config.data_dir))
     return read_together(
-        world, source, config.progress, lambda team: config.load(schema, purpose, old_rules, team, runs)
+        world, source, config.progress, lambda team: config.load(schema, purpose, old_rules, team, runs), signals
     )
 
 

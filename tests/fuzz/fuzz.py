@@ -50,7 +50,7 @@ from mpitrain.tuning import Candidate, JobShape, Measured
 from mpitrain.tuning.measured import PlaceTable, as_text, read_tables
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
-from own_files import HEADER, as_text, plants, write_photos, write_table, write_tokenizer
+from own_files import HEADER, plants, write_photos, write_table, write_tokenizer
 
 MEMORY = 1 << 30  # bytes, beside what the program takes before it reads anything
 NUMBERS = (
@@ -391,7 +391,9 @@ READERS = {
         lambda folder: write_table(folder / "a.csv", TABLE), "*", lambda folder: _in_pieces(folder / "a.csv")
     ),
     "csv, utf-16": _file(
-        "a.csv", lambda path: path.write_bytes(packed(as_text(TABLE).encode("utf-16"))), target="height"
+        "a.csv",
+        lambda path: path.write_bytes(packed(write_table(path, TABLE).read_text().encode("utf-16"))),
+        target="height",
     ),
     "parquet": _file(
         "a.parquet", lambda path: parquet.write_table(pa.Table.from_pylist(RECORDS), path), target="species"

@@ -10,7 +10,7 @@ import numpy as np
 from mpitrain.data.request import Request
 from mpitrain.data.schema import Column, ColumnKind
 from mpitrain.data.tables import cells
-from mpitrain.data.tables.source import Source
+from mpitrain.data.tables.source import TableFile
 from mpitrain.errors import UsageError
 
 MOSTLY = 0.8
@@ -50,7 +50,7 @@ class Profile(NamedTuple):
         return self.kind == "category" and many and 2 * self.distinct > self.filled
 
 
-def profiles_of(source: Source) -> list[Profile]:
+def profiles_of(source: TableFile) -> list[Profile]:
     """Return the profile of each column of a file."""
     counts: list[Counter[str]] = [Counter() for _ in source.names]
     parsed: list[list[np.ndarray]] = [[] for _ in source.names]
@@ -159,7 +159,7 @@ def _as_dates(texts: list[str], counts: np.ndarray) -> Profile | None:
 
 
 def column_for(
-    request: Request, source: Source, profiles: Sequence[Profile], place: int, kind: ColumnKind, was: str = ""
+    request: Request, source: TableFile, profiles: Sequence[Profile], place: int, kind: ColumnKind, was: str = ""
 ) -> Column:
     """Return how the cells of a column are to be read as this `kind`. `was` is their spelling in the run, if known.
 

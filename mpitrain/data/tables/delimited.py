@@ -21,7 +21,7 @@ from mpitrain.data.request import Options, Request
 from mpitrain.data.schema import Column
 from mpitrain.data.tables.cells import Cells, Coded
 from mpitrain.data.tables.layout import SPACES, STAND_IN, Layout, is_empty, layout_of, reader
-from mpitrain.data.tables.source import MOST_TASKS, Batch, Source, pieces_of, sampled
+from mpitrain.data.tables.source import MOST_TASKS, Batch, TableFile, pieces_of, sampled
 from mpitrain.data.text_files import head_of, is_packed, is_text, is_utf8, utf8_copy, wide_encoding
 from mpitrain.data.wording import counted, shortened
 from mpitrain.errors import UsageError
@@ -127,7 +127,7 @@ def _first_odd_end(block: bytes, newline: bytes) -> int | None:
     return int(odd[0]) + 1 if len(odd) else None
 
 
-class Delimited(Source):
+class Delimited(TableFile):
     """A file of rows with a separator between their cells. Make it on the whole team.
 
     A row with one of the `known` names is its header. `file` is a CSV file that stands for `path`, a workbook.

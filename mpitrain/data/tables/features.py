@@ -20,7 +20,7 @@ from mpitrain.data.labelled import Labelled
 from mpitrain.data.request import Request
 from mpitrain.data.samples import Converted, Rows
 from mpitrain.data.schema import Column, ColumnKind, Schema
-from mpitrain.data.tables.prepare import Plan, prepare
+from mpitrain.data.tables.prepare import Conversion, prepare
 from mpitrain.data.tables.table import Table
 from mpitrain.data.tables.targets import note_lookalikes, parts_of, target_columns
 from mpitrain.data.wording import counted, folded, listed
@@ -42,7 +42,7 @@ def read_features(table: Table) -> Labelled:
         columns = [table.column(one.name, one.kind, one.spelling) for one in schema.columns]
         identifiers = list(schema.identifiers)
         _note_new_columns(table, schema, targets)
-    prepared = prepare(request, table.readings([*columns, *targets]), Plan(len(targets)))
+    prepared = prepare(request, table.readings([*columns, *targets]), Conversion(len(targets)))
     for column, counts in zip([*columns, *targets], prepared.categories, strict=True):
         note_lookalikes(request, column.name, counts)
     gaps = [f"{count:,} of {one.name}" for one, count in zip(columns, prepared.missing, strict=False) if count]
@@ -50,7 +50,9 @@ def read_features(table: Table) -> Labelled:
         request.note(f"missing cells: {listed(gaps, 6)}")
     found = list(zip(columns, prepared.categories, prepared.missing, strict=False))
     known = schema.columns if schema else tuple(_learnt(table, *about) for about in found)
-    encoder = Encoder(known, [_lookup(request, one, counts) for one, (_, counts, _) in zip(known, found, strict=True)])
+    encoder = FeatureEncoder(
+        known, [_lookup(request, one, counts) for one, (_, counts, _) in zip(known, found, strict=True)]
+    )
     parts, classes = parts_of(prepared, targets, partial(kept_if_small, encoder))
     described = Schema(
         kind="features",
@@ -64,7 +66,7 @@ def read_features(table: Table) -> Labelled:
     return assemble(request, Found(described, parts, identity, keys=table.keys(identifiers), channels=encoder.names))
 
 
-def kept_if_small(convert: "Encoder", cells: np.ndarray) -> Rows:
+def kept_if_small(convert: "FeatureEncoder", cells: np.ndarray) -> Rows:
     """Return converted cells: as an array if that is small, since it is quicker to take rows of one."""
     rows = Converted(cells, convert)
     return rows[:] if math.prod(rows.shape) * rows.dtype.itemsize <= SMALL else rows
@@ -147,7 +149,7 @@ def _lookup(request: Request, column: Column, counts: dict[str, int]) -> np.ndar
     return np.append(numbers, -1)
 
 
-class Encoder:
+class FeatureEncoder:
     """Turns prepared cells (n, columns or more) into features (n, width), float64."""
 
     def __init__(self, columns: Sequence[Column], lookups: Sequence[np.ndarray]):

@@ -19,7 +19,7 @@ from mpitrain.data.request import Request
 from mpitrain.data.schema import Column
 from mpitrain.data.tables.cells import Cells, Coded, canonical, number_text
 from mpitrain.data.tables.delimited import Delimited, Lines, from_arrow
-from mpitrain.data.tables.source import MOST_TASKS, Batch, Source, pieces_of, sampled
+from mpitrain.data.tables.source import MOST_TASKS, Batch, TableFile, pieces_of, sampled
 from mpitrain.data.wording import folded, listed, resolved
 from mpitrain.errors import UsageError
 from mpitrain.files import check_room, parsing
@@ -27,7 +27,7 @@ from mpitrain.files import check_room, parsing
 CELLS_AT_ONCE = 1 << 18
 
 
-class Parquet(Source):
+class Parquet(TableFile):
     """A Parquet file. Its groups of rows are shared out."""
 
     format = "Parquet"
@@ -100,7 +100,7 @@ class Parquet(Source):
         return from_arrow(pa.chunked_array([array.cast(pa.large_string()).dictionary_encode()]))
 
 
-class JsonLines(Source):
+class JsonLines(TableFile):
     """A file with a JSON object on each line, or one JSON list of objects. Make it on the whole team.
 
     Its columns are the keys that its sample has.
@@ -182,7 +182,7 @@ def _cell(value: Any) -> str:
     return "" if value is None else number_text(value) if isinstance(value, float) else str(value)
 
 
-def open_workbook(request: Request, path: Path, known: Collection[str]) -> Source:
+def open_workbook(request: Request, path: Path, known: Collection[str]) -> TableFile:
     """Return a sheet of an xlsx file, through a CSV file in the cache that has a line for each of its rows."""
     openpyxl = library("openpyxl", f"{path}: xlsx")
 

@@ -19,7 +19,7 @@ from mpitrain.data.corpus import identity_of, join_scratch
 from mpitrain.data.request import Request
 from mpitrain.data.schema import Column
 from mpitrain.data.tables import cells
-from mpitrain.data.tables.source import Batch, Source
+from mpitrain.data.tables.source import Batch, TableFile
 from mpitrain.data.tokenizer import Bytes
 from mpitrain.data.wording import counted, shortened
 from mpitrain.errors import UsageError
@@ -31,7 +31,7 @@ AT_ONCE = 1 << 18  # cells
 class Reading(NamedTuple):
     """A file, and the wanted columns by their places in it. A column's `values` are the categories of the sample."""
 
-    source: Source
+    source: TableFile
     columns: dict[int, Column]
     held_out: bool
 
@@ -54,7 +54,7 @@ class Prepared(NamedTuple):
         return [self.cells[: self.train], self.cells[self.train :]] if split else [self.cells]
 
 
-class Plan(NamedTuple):
+class Conversion(NamedTuple):
     """What is made of a table's columns.
 
     The last `targets` are what is predicted: a row that lacks one is left out. With a `tokenizer` the first is a text;
@@ -66,29 +66,29 @@ class Plan(NamedTuple):
     ends: bool = False
 
 
-def prepare(request: Request, readings: Sequence[Reading], plan: Plan) -> Prepared:
+def prepare(request: Request, readings: Sequence[Reading], conversion: Conversion) -> Prepared:
     """Return the table in the cache. Call it on the whole team."""
     files = [
         [str(source.path.relative_to(request.path)), source.format, source.names, held, list(columns.items())]
         for source, columns, held in readings
     ]
-    tokenizer, options = plan.tokenizer and identity_of(plan.tokenizer), request.options
-    identity = ["table", files, plan.targets, tokenizer, plan.ends, options.encoding, options.header]
-    entry = request.prepared(identity, lambda draft: _make(request, readings, plan, draft))
+    tokenizer, options = conversion.tokenizer and identity_of(conversion.tokenizer), request.options
+    identity = ["table", files, conversion.targets, tokenizer, conversion.ends, options.encoding, options.header]
+    entry = request.prepared(identity, lambda draft: _make(request, readings, conversion, draft))
     return Prepared(entry.arrays["cells"], ids=entry.arrays.get("ids", np.empty(0)), identity=identity, **entry.about)
 
 
-def _make(request: Request, readings: Sequence[Reading], plan: Plan, draft: Draft) -> dict[str, Any]:
+def _make(request: Request, readings: Sequence[Reading], conversion: Conversion, draft: Draft) -> dict[str, Any]:
     tasks = [(reading, task) for reading in readings for task in range(reading.source.tasks)]
     columns, team = list(readings[0].columns.values()), request.team
-    width = len(columns) + (plan.tokenizer is not None)
+    width = len(columns) + (conversion.tokenizer is not None)
     most = team.map("counting the rows", lambda pair: pair[0].source.most_rows(pair[1]), tasks)
     guessed = np.cumsum([0, *most]).tolist()
     draft.allocate("cells", (guessed[-1], width), np.float64)
 
     def parse(number: int) -> dict[str, Any]:
         reading, task = tasks[number]
-        parser = Parser(draft, plan, reading, number, range(guessed[number], guessed[number + 1]))
+        parser = Parser(draft, conversion, reading, number, range(guessed[number], guessed[number + 1]))
         for batch in reading.source.batches(task, reading.columns):
             parser.add(batch)
         return parser.finish()
@@ -96,19 +96,19 @@ def _make(request: Request, readings: Sequence[Reading], plan: Plan, draft: Draf
     found = team.map(f"reading {request.path.name}", parse, range(len(tasks)))
     starts = np.cumsum([0, *(one["rows"] for one in found)]).tolist()
     if dropped := sum(one["dropped"] for one in found):
-        names = " or ".join(column.name for column in columns[-plan.targets :])
+        names = " or ".join(column.name for column in columns[-conversion.targets :])
         if starts[-1] == 0:
             raise UsageError(f"{request.path}: no row has a {names}, expected one in each; choose another --target")
         first = next(one["first_dropped"] for one in found if one["dropped"])
         request.note(f"{counted(dropped, 'row')} without {names} left out; the first is {first}")
     categories = request.once(lambda: _merged(draft, len(tasks), len(columns)))
     as_sampled = all(list(counts) == list(column.values) for counts, column in zip(categories, columns, strict=True))
-    if as_sampled and starts[:-1] == guessed[:-1] and plan.tokenizer is None:
+    if as_sampled and starts[:-1] == guessed[:-1] and conversion.tokenizer is None:
         draft.shorten("cells", starts[-1])
     else:
         _move(draft, guessed, starts, categories, [one["ids"] for one in found])
-    if plan.tokenizer is not None:
-        join_scratch(draft, "ids", plan.tokenizer.dtype, [one["ids"] for one in found])
+    if conversion.tokenizer is not None:
+        join_scratch(draft, "ids", conversion.tokenizer.dtype, [one["ids"] for one in found])
     return {
         "train": sum(one["rows"] for one, (reading, _) in zip(found, tasks, strict=True) if not reading.held_out),
         "categories": categories,
@@ -161,8 +161,8 @@ def _move(
 class Parser:
     """Converts the batches of task `number`, and writes their rows to its `room` in the array of cells."""
 
-    def __init__(self, draft: Draft, plan: Plan, reading: Reading, number: int, room: range):
-        self.draft, self.plan, self.number, self.room = draft, plan, number, room
+    def __init__(self, draft: Draft, conversion: Conversion, reading: Reading, number: int, room: range):
+        self.draft, self.conversion, self.number, self.room = draft, conversion, number, room
         self.source, self.columns = reading.source, reading.columns
         # For each column the task's numbers of the categories, and how often it has met each.
         self.known = [{name: at for at, name in enumerate(column.values)} for column in self.columns.values()]
@@ -173,7 +173,7 @@ class Parser:
 
     def add(self, batch: Batch) -> None:
         """Convert and write a batch."""
-        targets = self.plan.targets
+        targets = self.conversion.targets
         converted = [
             _converted(self.source, batch, place, column, self.known[at], is_target=at >= len(self.known) - targets)
             for at, (place, column) in enumerate(self.columns.items())
@@ -189,9 +189,9 @@ class Parser:
             if column.kind == "category":
                 more = np.bincount(converted[at] + 1, minlength=len(self.known[at]) + 1)[1:]
                 self.counts[at] = more + np.pad(self.counts[at], (0, len(more) - len(self.counts[at])))
-        if self.plan.tokenizer is not None:
+        if self.conversion.tokenizer is not None:
             texts = cells.as_coded(batch.cells[next(iter(self.columns))]).values
-            converted[:1] = self._spans(self.plan.tokenizer, texts, converted[0])
+            converted[:1] = self._spans(self.conversion.tokenizer, texts, converted[0])
         if self.rows + len(converted[0]) > len(self.room):
             raise UsageError(f"{self.source.path}: more rows than were counted; if it is being written, start again")
         self.draft.write("cells", self.room.start + self.rows, np.stack(converted, axis=1, dtype=np.float64))
@@ -200,7 +200,9 @@ class Parser:
     def _spans(self, tokenizer: Bytes, texts: list[str], codes: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Write the ids of these texts to the task's scratch file. Return where each begins and ends in it."""
         encoded = tokenizer.encode([*texts, ""])
-        encoded = [np.concatenate([ids, tokenizer.end]) if self.plan.ends and len(ids) else ids for ids in encoded]
+        encoded = [
+            np.concatenate([ids, tokenizer.end]) if self.conversion.ends and len(ids) else ids for ids in encoded
+        ]
         lengths = np.array([len(ids) for ids in encoded])[codes]
         stops = self.ids + np.cumsum(lengths)
         with self.draft.writing(), (self.draft.scratch / str(self.number)).open("ab") as file:
@@ -221,7 +223,7 @@ class Parser:
 
 
 def _converted(
-    source: Source, batch: Batch, place: int, column: Column, own: dict[str, int], is_target: bool
+    source: TableFile, batch: Batch, place: int, column: Column, own: dict[str, int], is_target: bool
 ) -> np.ndarray:
     """Return the cells of a column as float64; categories as their numbers in `own`, texts as their codes, or -1."""
     some = batch.cells[place]

@@ -8,12 +8,13 @@ from mpitrain.data.assemble import Found, assemble
 from mpitrain.data.corpus import padded, windows
 from mpitrain.data.fitting import check_kind
 from mpitrain.data.labelled import Labelled
-from mpitrain.data.ratings import looks_like_ratings, read_ratings
+from mpitrain.data.ratings import read_ratings
 from mpitrain.data.request import Request
 from mpitrain.data.samples import Samples
 from mpitrain.data.schema import Column, Schema
 from mpitrain.data.tables.features import read_features
-from mpitrain.data.tables.prepare import Plan, prepare
+from mpitrain.data.tables.prepare import Conversion, prepare
+from mpitrain.data.tables.rating_columns import looks_like_ratings
 from mpitrain.data.tables.table import Table
 from mpitrain.data.tables.targets import note_lookalikes, parts_of, target_columns, target_names
 from mpitrain.data.text import Tokens
@@ -96,7 +97,9 @@ def _read_texts(table: Table, name: str) -> Samples:
     if request.options.target and not labelled:
         raise UsageError(f"--target {request.options.target[0]}: expected none for a model that continues text")
     column, targets = table.column(name, "text"), target_columns(table) if labelled else []
-    prepared = prepare(request, table.readings([column, *targets]), Plan(len(targets), tokenizer, ends=not labelled))
+    prepared = prepare(
+        request, table.readings([column, *targets]), Conversion(len(targets), tokenizer, ends=not labelled)
+    )
     if prepared.missing[0]:
         request.note(f"{counted(prepared.missing[0], 'row')} with no text in {name}")
     if not labelled:
@@ -133,6 +136,6 @@ def _read_series(table: Table) -> Labelled:
         raise UsageError(f"{table.source.path}: one column, expected a class and the values of a series in each row")
     has_classes = bool(schema.classes) if schema else table.profiles[0].whole or table.profiles[0].kind == "category"
     targets = [Column(table.names[0], "category" if has_classes else "number", ".")] * (request.purpose != "predict")
-    prepared = prepare(request, table.readings([*columns, *targets]), Plan(len(targets)))
+    prepared = prepare(request, table.readings([*columns, *targets]), Conversion(len(targets)))
     parts, classes = parts_of(prepared, targets, lambda cells: cells[:, : len(columns), np.newaxis])
     return assemble(request, Found(Schema(kind="series", classes=classes), parts, prepared.identity))

@@ -19,7 +19,7 @@ class Batch(NamedTuple):
     place: Callable[[int], str]
 
 
-class Source:
+class TableFile:
     """One file. Its rows are shared out in `tasks`, which members of a team read on their own."""
 
     path: Path

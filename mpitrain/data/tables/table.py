@@ -12,7 +12,7 @@ from mpitrain.data.tables.columns import NO_NAME, Profile, column_for, profiles_
 from mpitrain.data.tables.delimited import Delimited
 from mpitrain.data.tables.formats import JsonLines, Parquet, open_workbook
 from mpitrain.data.tables.prepare import Reading
-from mpitrain.data.tables.source import Source
+from mpitrain.data.tables.source import TableFile
 from mpitrain.data.text_files import head_of
 from mpitrain.data.wording import find_name, listed, resolved
 from mpitrain.errors import UsageError
@@ -62,7 +62,7 @@ class Table:
         names = [name for name in names if ending(name) == chosen]
         return in_parts(names, request.note) if request.purpose == "train" else [names]
 
-    def _name_columns(self, source: Source) -> None:
+    def _name_columns(self, source: TableFile) -> None:
         """Give a file without a header the run's names, by place. Refuse a name that two columns have."""
         schema = self.request.schema
         if not source.has_header and schema is not None and schema.header:
@@ -97,7 +97,7 @@ class Table:
         """Return whether the first file has a column of this name."""
         return find_name(name, self.names) is not None
 
-    def place(self, source: Source, name: str) -> int:
+    def place(self, source: TableFile, name: str) -> int:
         """Return the place of a column in a file. Raise `UsageError` if it has none of that name."""
         found = find_name(name, source.names)
         if found is None:
@@ -141,7 +141,7 @@ class Table:
         return Keys(tuple(names), rows) if names else None
 
 
-def _open(request: Request, path: Path, known: Sequence[str]) -> Source:
+def _open(request: Request, path: Path, known: Sequence[str]) -> TableFile:
     """Return the source for a file, by its content."""
     head = head_of(path, 64)
     if head.startswith(b"PAR1") or (ending(path) in (".parquet", ".pq") and b"," not in head):
