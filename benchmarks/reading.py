@@ -194,8 +194,7 @@ def main(parts: list[str], folder: Path) -> None:
         found = job(2, folder, "epoch", "--data", photos(folder), "--model", model, "--image-size", side)
         print(
             f"{PHOTOS:,} photos at {side} pixels, {model}, 2 ranks: prepared in {found['prepared']:.1f} s; an epoch "
-            f"takes "
-            f"{found['folder']:.2f} s, {found['folder'] / found['memory']:.3f} times that in memory"
+            f"takes {found['folder']:.2f} s, {found['folder'] / found['memory']:.3f} times that in memory"
         )
 
 

@@ -43,7 +43,7 @@ def predict(
     inputs
         File or folder of samples, in any format that training takes. They need no classes or targets.
     output
-        Write to this file instead. A .csv gets a table, with the probability of each class that is chosen; any other
+        Write to this file instead. A .csv gets a table, with the probability of each predicted class; any other
         name a .npy array of the network's outputs: for classes, one number for each.
     """
     from mpitrain.training.reading import samples_for, schema_of

@@ -16,7 +16,7 @@
 import math
 import re
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -68,16 +68,23 @@ def read_safetensors(request: Request) -> Labelled:
 
 def read_hdf5(request: Request) -> Labelled:
     """Read an HDF5 or NetCDF-4 file."""
-    return _samples(request, open_hdf5(request.path))
+    file = open_hdf5(request.path)
+    request.cache.depends_on(lambda: file.other_files)
+    return _samples(request, file.arrays, file.axes)
 
 
 def read_zarr(request: Request) -> Labelled:
     """Read a Zarr folder."""
-    return _samples(request, open_zarr(request.path))
+    group = open_zarr(request.path)
+    return _samples(request, group.arrays, group.axes)
 
 
-def _samples(request: Request, arrays: Openers) -> Labelled:
+def _samples(request: Request, arrays: Openers, axes: Mapping[str, Sequence[str]] | None = None) -> Labelled:
     inputs, target, names = _chosen(request, sorted(arrays))
+    order = _same_axes(
+        request,
+        {name: tuple((axes or {}).get(name, ())[1:]) for part in names for name in map(part.get, inputs) if name},
+    )
     opened = [{base: arrays[name]() for base, name in part.items()} for part in names]
     parts, kind = [], None
     for part, rows in zip(names, opened, strict=True):
@@ -101,7 +108,7 @@ def _samples(request: Request, arrays: Openers) -> Labelled:
             request, target, {part[target]: rows[target] for part, rows in zip(names, opened, strict=True)}
         )
         parts = [part._replace(targets=own) for part, own in zip(parts, targets, strict=True)]
-    schema = Schema(kind=kind, inputs=tuple(inputs), targets=(target,) if target else (), classes=classes)
+    schema = Schema(kind=kind, inputs=tuple(inputs), axes=order, targets=(target,) if target else (), classes=classes)
     identity = [names, parts[0].inputs.shape, len(classes)]
     return assemble(request, Found(schema, parts, identity, recorded=True))
 
@@ -175,6 +182,18 @@ def _named(
 
 
 # The inputs.
+
+
+def _same_axes(request: Request, axes: dict[str, tuple[str, ...]]) -> tuple[str, ...]:
+    """Return the names of an input's axes. Raise `UsageError` if an array, or the run, has them in another order."""
+    expected = (request.schema and request.schema.axes) or next(iter(axes.values()))
+    for name, found in axes.items():
+        if all(found) and sorted(found) == sorted(expected) and found != expected:
+            raise UsageError(
+                f"{request.path}: {name} has the axes {', '.join(found)}, expected {', '.join(expected)} like the "
+                f"other inputs of the run; transpose it"
+            )
+    return expected if all(expected) else ()
 
 
 def _fit_to_shuffle(request: Request, name: str, rows: Rows) -> Rows:
@@ -351,8 +370,7 @@ def _classes(request: Request, base: str, arrays: dict[str, Rows]) -> list[str] 
     if not (whole or strings):
         raise UsageError(
             f"{request.path}: {base}: {described(first)} that are no classes, expected whole numbers, strings or "
-            f"one-hot "
-            f"rows; to predict these numbers, add --numbers {base}"
+            f"one-hot rows; to predict these numbers, add --numbers {base}"
         )
     if one_hot:
         known = request.schema.classes if request.schema else ()

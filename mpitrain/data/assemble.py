@@ -92,7 +92,7 @@ def assemble(request: Request, found: Found) -> Labelled:
         schema=schema,
         report=request.report(how, counts, found.keys),
         own_order=order,
-        many=not request.named,
+        from_path=not request.named,
     )
 
 
@@ -108,7 +108,15 @@ def _all_held_out(request: Request, found: Found, parts: Sequence[Part], counts:
     report = request.report("all", counts, found.keys)
     kind = CLASSES_OF[schema.kind]
     return kind(
-        request.name, len(schema.classes) or None, inputs, targets, inputs, targets, schema=schema, report=report
+        request.name,
+        len(schema.classes) or None,
+        inputs,
+        targets,
+        inputs,
+        targets,
+        schema=schema,
+        report=report,
+        from_path=not request.named,
     )
 
 
@@ -145,6 +153,8 @@ def _check_classes(request: Request, classes: Sequence[str], each: np.ndarray) -
         )
     if untrained := [name for name, count in zip(classes, each[0], strict=True) if count == 0]:
         request.note(f"nothing to train on for {counted(len(untrained), 'class')}: {listed(untrained, 5)}")
+    if untested := [name for name, count in zip(classes, each[-1], strict=True) if count == 0 and len(each) > 1]:
+        request.note(f"nothing is held out of {counted(len(untested), 'class')}: {listed(untested, 5)}")
 
 
 def _split(request: Request, found: Found, part: Part, counts: Sequence[int]) -> tuple[Split | Chosen, str]:
@@ -185,6 +195,8 @@ def _measured(request: Request, found: Found, train: Part, bounds: np.ndarray | 
         if found.schema.kind != "texts":
             some = inputs if request.named else sampled(inputs, bounds)
             mean, deviation = _statistics(request, some)
+            if found.schema.kind == "images" and not request.named and np.isnan(some[:1]).any():
+                request.note("the images have NaN: these pixels count as missing, and become the mean")
             plain = np.array([not name for name in found.channels] or False)
             mean, deviation = np.where(plain, 0, mean), np.where(plain, 1, deviation)
             measured |= {"mean": mean.tolist(), "deviation": deviation.tolist(), "value_range": spread(some)}

@@ -27,11 +27,12 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.folders import CACHE_NAME, walk
+from mpitrain.data.folders import walk
 from mpitrain.data.team import Team
 from mpitrain.errors import UsageError
 
 VARIABLE = "MPITRAIN_CACHE"
+CACHE_NAME = ".mpitrain-cache"
 
 VERSION = 1
 """Raise this number when a reader makes something else of the same file: older entries are then not found."""
@@ -55,7 +56,7 @@ def stamp_of(source: Path) -> Stamp:
     """Return the stamp of a file or folder: from names, sizes and times, and from both ends of a single file."""
     digest, nbytes = hashlib.sha256(), 0
     with suppress(OSError):  # the reader reports what cannot be read
-        for name in walk(source, hidden_files=True) if source.is_dir() else [""]:
+        for name in walk(source, hidden_files=True, strict=False) if source.is_dir() else [""]:
             with suppress(OSError):
                 state = os.stat(os.path.join(source, name) if name else source)
                 digest.update(f"{name!a} {state.st_size} {state.st_mtime_ns}\n".encode())
@@ -217,6 +218,11 @@ class Cache:
             raise UsageError(f"{folder / name}: changed while it was opened; start again")
         arrays = {array: _open(folder / name / array, *kind) for array, kind in index["arrays"].items()}
         return Entry(index["about"], arrays, folder / name)
+
+    def depends_on(self, files: Callable[[], list[Path]]) -> None:
+        """Let the entries from here on be made anew when one of these other files changes, too."""
+        if stamps := self.team.once(lambda: [stamp_of(file).digest for file in files()]):
+            self.stamp = _digest([self.stamp, stamps])
 
     def close(self) -> None:
         """Remove the temporary folder, if there is one. Arrays that are mapped from it stay valid."""

@@ -184,8 +184,9 @@ def read(
         return _embedded(Wanted(name, embedded.path, embedded.format, options, schema, purpose, False))
     wanted = _wanted(name, path, options)._replace(schema=schema, purpose=purpose, old_rules=old_rules)
     stamp = Stamp(*team.once(lambda: stamp_of(wanted.path), f"looking at {wanted.path.name}"))
-    folder = team.once(lambda: str(cache_folder(runs) or ""))
-    if not folder or (wanted.format is not None and stamp.nbytes <= SMALL and VARIABLE not in os.environ):
+    small = wanted.format is not None and stamp.nbytes <= SMALL  # by a name, and as quickly read as found again
+    folder = team.once(lambda: "" if small and VARIABLE not in os.environ else str(cache_folder(runs) or ""))
+    if not folder:
         return _alone(wanted, stamp, None)  # each process for itself, in a temporary folder
     return _alone(wanted, stamp, Path(folder)) if type(team) is Team else _read(wanted, stamp, Path(folder), team)
 
@@ -229,8 +230,7 @@ def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> Samp
             if getattr(wanted.options, option) not in (None, ()) and format not in formats:
                 raise UsageError(
                     f"--{option.replace('_', '-')}: expected none for {wanted.name}, whose format "
-                    f"({FORMATS[format][1] or format}) has "
-                    f"no use for it"
+                    f"({FORMATS[format][1] or format}) has no use for it"
                 )
         module, _, function = FORMATS[format][0].partition(":")
         request.format = FORMATS[format][1]
@@ -242,7 +242,8 @@ def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> Samp
         cache.close()
     if wanted.options.tokenizer is not None and samples.kind not in ("text", "texts"):
         raise UsageError(
-            f"--tokenizer: expected none for {wanted.name}, which is read as {samples.kind}; name its text with --inputs"
+            f"--tokenizer: expected none for {wanted.name}, which is read as {samples.kind}; name its text with "
+            f"--inputs"
         )
     if wanted.options.augment:
         if not isinstance(samples, Images):

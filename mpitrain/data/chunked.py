@@ -7,11 +7,11 @@ has read last; `shuffle.order_by_chunks` sees to it that these are the ones that
 import math
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -96,10 +96,21 @@ def chunked_in(rows: Any) -> Chunked | None:
     return rows if isinstance(rows, Chunked) else None
 
 
-def open_hdf5(path: Path) -> Openers:
+class Container(NamedTuple):
+    """The arrays of a file, the names of the axes of those that have any, and other files that hold their data."""
+
+    arrays: Openers
+    axes: Mapping[str, Sequence[str]]
+    other_files: list[Path]
+
+
+def open_hdf5(path: Path) -> Container:
     """Return the arrays of an HDF5 or NetCDF-4 file by their paths in it, without NetCDF's coordinates."""
     h5py = library("h5py", f"{path}: HDF5")
     found: dict[str, Callable[[], Rows]] = {}
+
+    axes: dict[str, list[str]] = {}
+    others: list[str] = []
 
     def opened(name: str, array: Any) -> Rows:
         where = f"{path}: {name}"
@@ -114,13 +125,16 @@ def open_hdf5(path: Path) -> Openers:
     def visit(name: str, item: Any) -> None:
         if isinstance(item, h5py.Dataset) and item.shape and not item.is_scale:
             found[str(name)] = partial(opened, name, item)
+            axes[name] = [axis[0].name.rpartition("/")[2] if len(axis) else "" for axis in item.dims]
+            others.extend(source.file_name for source in (item.virtual_sources() if item.is_virtual else ()))
+            others.extend(file for file, _, _ in item.external or ())
 
     with _library_faults(str(path)):
         h5py.File(path, "r", locking=False, rdcc_nbytes=0).visititems(visit)
-    return found
+    return Container(found, axes, [path.parent / name for name in dict.fromkeys(others) if name != "."])
 
 
-def open_zarr(path: Path) -> Openers:
+def open_zarr(path: Path) -> Container:
     """Return the arrays of a Zarr group by their paths in it, or the one array that the folder is."""
     zarr = library("zarr", f"{path}: Zarr")
 
@@ -132,7 +146,12 @@ def open_zarr(path: Path) -> Openers:
         root = zarr.open(zarr.storage.LocalStore(path, read_only=True), mode="r")
         members = [(path.stem, root)] if isinstance(root, zarr.Array) else list(root.members(max_depth=None))
         arrays = sorted((name, item) for name, item in members if isinstance(item, zarr.Array) and item.shape)
-    return {name: partial(opened, name, array) for name, array in arrays}
+        axes = {
+            name: getattr(one.metadata, "dimension_names", None) or one.attrs.get("_ARRAY_DIMENSIONS")
+            for name, one in arrays
+        }
+        axes = {name: [str(axis or "") for axis in names or ()] for name, names in axes.items()}
+    return Container({name: partial(opened, name, array) for name, array in arrays}, axes, [])
 
 
 def _checked(path: Path, where: str, array: Any, attributes: Mapping[str, Any], mapped: Rows | None = None) -> Rows:

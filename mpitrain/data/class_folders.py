@@ -2,7 +2,7 @@
 
 import os
 import unicodedata
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -10,7 +10,7 @@ import numpy as np
 
 from mpitrain.data.assemble import Part
 from mpitrain.data.cache import Draft
-from mpitrain.data.folders import in_parts, note_others, part_of, walk
+from mpitrain.data.folders import in_parts, note_others, part_named, shared_folders, walk
 from mpitrain.data.request import Keys, Request
 from mpitrain.data.samples import Converted, Rows
 from mpitrain.data.wording import counted, listed
@@ -79,17 +79,44 @@ class ClassFolder:
         if request.purpose == "predict":
             found |= {"names": [os.fsencode(name) for name in names], "labels": [0] * len(names)}
             return [], len(names)
-        split = not request.old_rules and any(name.count("/") > 1 and part_of(name) for name in names)
-        depths = {name: int(split and "/" in name and bool(part_of(name))) for name in names}  # of its class's folder
-        loose = [name for name in names if name.count("/") <= depths[name]]
+        top, split = (0, False) if request.old_rules else _layout(names)
+        depths = {name: _class_depth(name.split("/"), top, split) for name in names}
+        loose = [name for name in names if depths[name] is None]
         if len(loose) == len(names):
             raise UsageError(f"{self.path}: {what} without classes, {expected}; move them into such folders")
         if loose:
             request.note(f"{counted(len(loose), 'file')} not used, since in no folder of a class: {listed(loose, 3)}")
-        names = [name for name in names if name.count("/") > depths[name]]
-        parts = in_parts(names, request.note) if split and request.purpose == "train" else [names]
+        parts = [[name for name in names if depths[name] is not None]]
+        if split and request.purpose == "train":
+            parts = in_parts(parts[0], request.note, lambda name: (part_named(step := name.split("/")[top]), step))
         names = [name for part in parts for name in part]
-        labels = [unicodedata.normalize("NFC", name.split("/")[depths[name]]) for name in names]
+        labels = [unicodedata.normalize("NFC", name.split("/")[depths[name] or 0]) for name in names]
         numbers = {label: number for number, label in enumerate(sorted(set(labels)))}
         found |= {"names": [os.fsencode(name) for name in names], "labels": [numbers[label] for label in labels]}
         return list(numbers), len(parts[0])
+
+
+def _layout(names: Sequence[str]) -> tuple[int, bool]:
+    """Return how many folders only wrap all files, as unpacking leaves them, and whether the next ones are parts.
+
+    A class may be named train, too: parts have folders inside, and there is one to hold out or nothing beside them.
+    """
+    top = max(0, min(shared_folders(names), min(name.count("/") for name in names) - 1))
+    folders = {
+        (part_named(steps[top]), len(steps) > top + 2) for name in names if len(steps := name.split("/")) > top + 1
+    }
+    parts = {part for part, _ in folders}
+    return top, any(part and deep for part, deep in folders) and ("" not in parts or len(parts) > 2)
+
+
+def _class_depth(steps: Sequence[str], top: int, split: bool) -> int | None:
+    """Return which of the steps of a file's path is its class; None if it has none."""
+    at = top
+    if split:
+        part = part_named(steps[top])
+        if not part:
+            return None
+        at += 1
+        while at < len(steps) - 2 and steps[at] == steps[top]:  # as in seg_train/seg_train/forest
+            at += 1
+    return at if at < len(steps) - 1 else None

@@ -21,7 +21,7 @@ from mpitrain.data.assemble import Found, assemble
 from mpitrain.data.cache import Draft
 from mpitrain.data.class_folders import ClassFolder
 from mpitrain.data.fitting import check_kind
-from mpitrain.data.folders import ending, in_parts, note_others, walk
+from mpitrain.data.folders import ending, in_parts, note_others, shared_folders, walk
 from mpitrain.data.labelled import Labelled
 from mpitrain.data.request import Request
 from mpitrain.data.samples import Converted, Rows
@@ -83,7 +83,7 @@ def windows(
         held=held,
         schema=schema,
         report=request.report(how),
-        many=not request.named,
+        from_path=not request.named,
     )
     return checked(text, f"{request.path}: ")
 
@@ -178,13 +178,14 @@ def _text_files(request: Request) -> tuple[list[list[str]], bool]:
         return [names], True
     plain = not request.options.encoding
     plain = plain and not any(is_packed(path / name) or wide_encoding(head_of(path / name)) for name in names)
-    splits = request.purpose == "train" and not request.named and all(map(_is_part, names))
+    shared = shared_folders(names)
+    splits = request.purpose == "train" and not request.named and all(_is_part(name, shared) for name in names)
     return in_parts(names, request.note) if splits else [names], plain
 
 
-def _is_part(name: str) -> bool:
+def _is_part(name: str, shared: int) -> bool:
     """Return whether a file is named like a part of a corpus, or only describes one. A test_x.py is neither."""
-    top = name.lower().partition("/")[0]
+    top = name.lower().split("/")[shared]
     return bool(
         re.fullmatch(
             r"(.*[-_.])?(train|val|valid|validation|dev|test)([-_.][^a-z]*)?(txt|raw|tokens)?(\.gz)?|readme.*|licen[cs]e.*",

@@ -62,8 +62,7 @@ def _in_shape(request: Request, schema: Schema, inputs: Rows) -> Rows:
         return Converted(inputs, partial(with_length, schema.shape[0]))
     raise UsageError(
         f"{request.path}: inputs of shape {tuple(inputs.shape)}, expected (n, {', '.join(map(str, schema.shape))}) "
-        f"like "
-        f"those that the network was trained on"
+        f"like those that the network was trained on"
     )
 
 
@@ -109,8 +108,7 @@ def _compare(request: Request, schema: Schema, inputs: Rows, channels: Sequence[
         request.note(
             f"another range than in training, in {listed((names[place] for place in odd), 3)}: mean {mean[first]:.4g}"
             f"{f' and deviation {deviation[first]:.4g}' * bool(varied[first])}, where the run had "
-            f"{was_mean[first]:.4g} "
-            f"and deviation {was_deviation[first]:.4g}; is the unit the same?"
+            f"{was_mean[first]:.4g} and deviation {was_deviation[first]:.4g}; is the unit the same?"
         )
 
 
@@ -122,6 +120,8 @@ def numbers_of(values: Sequence[str], known: Sequence[str]) -> np.ndarray:
     loose: dict[str, int] = {}
     for place, value in enumerate(known):
         loose[folded(value)] = -1 if folded(value) in loose else place
+    for digit, word in (("0", "false"), ("1", "true")):
+        loose |= {digit: loose.get(digit, loose.get(word, -1)), word: loose.get(word, loose.get(digit, -1))}
     return np.array([exact.get(value, loose.get(folded(value), -1)) for value in values], np.int64)
 
 
@@ -139,7 +139,6 @@ def fitted_classes(request: Request, classes: Sequence[str], counts: np.ndarray)
         raise UsageError(
             f"{request.path}: {counted(int(counts[unknown].sum()), 'sample')} of the unknown "
             f"{'class' if len(unknown) == 1 else 'classes'} {listed((repr(classes[i]) for i in unknown.tolist()), 5)}, "
-            f"expected "
-            f"those of the run: {listed(schema.classes)}; remove these samples, or train anew"
+            f"expected those of the run: {listed(schema.classes)}; remove these samples, or train anew"
         )
     return np.maximum(numbers, 0)

@@ -4,12 +4,10 @@ import os
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from pathlib import Path, PurePosixPath
 
 from mpitrain.data.wording import counted, listed
-
-CACHE_NAME = ".mpitrain-cache"
-"""The name of the cache, which is beside the runs. A folder that has one holds runs, not data."""
 
 PARTS = {
     **dict.fromkeys(("train", "training"), "train"),
@@ -21,23 +19,36 @@ PARTS = {
 PACKED = (".gz", ".bz2", ".xz")
 
 
-def walk(folder: Path, hidden_files: bool = False) -> Iterator[str]:
-    """Yield the files below `folder` as relative paths, sorted. Follow links; skip what is hidden."""
-    yield from _walk(str(folder), "", hidden_files, (os.path.realpath(folder),))
+def walk(folder: Path, hidden_files: bool = False, strict: bool = True) -> Iterator[str]:
+    """Yield the files below `folder` as relative paths, sorted. Follow links; skip what is hidden, and runs.
+
+    A folder that cannot be read raises `OSError` if `strict`, and is skipped otherwise.
+    """
+
+    def below(path: str, prefix: str, above: tuple[str, ...]) -> Iterator[str]:
+        try:
+            with os.scandir(path) as found:
+                entries = sorted(found, key=lambda entry: entry.name)
+        except OSError:
+            if strict:
+                raise
+            return
+        if prefix and _is_run({entry.name for entry in entries}):
+            return
+        for entry in entries:
+            hidden = entry.name.startswith(".") or entry.name in ("__MACOSX", "lost+found")
+            if entry.is_dir():
+                if not hidden and (real := os.path.realpath(entry.path)) not in above:
+                    yield from below(entry.path, f"{prefix}{entry.name}/", (*above, real))
+            elif (hidden_files or not hidden) and (entry.is_file() or entry.is_symlink()):
+                yield prefix + entry.name
+
+    return below(str(folder), "", (os.path.realpath(folder),))
 
 
-def _walk(folder: str, prefix: str, hidden_files: bool, above: tuple[str, ...]) -> Iterator[str]:
-    with os.scandir(folder) as found:
-        entries = sorted(found, key=lambda entry: entry.name)
-    if prefix and any(entry.name == CACHE_NAME for entry in entries):
-        return
-    for entry in entries:
-        hidden = entry.name.startswith(".") or entry.name == "__MACOSX"
-        if entry.is_dir():
-            if not hidden and (real := os.path.realpath(entry.path)) not in above:
-                yield from _walk(entry.path, f"{prefix}{entry.name}/", hidden_files, (*above, real))
-        elif (hidden_files or not hidden) and (entry.is_file() or entry.is_symlink()):
-            yield prefix + entry.name
+def _is_run(names: set[str]) -> bool:
+    """Return whether a folder with these entries is one of our runs, which may be inside of its own data."""
+    return len(names & {"config.toml", "metrics.jsonl", "checkpoints", "timeline.json", ".lock"}) >= 2
 
 
 def ending(name: str | Path) -> str:
@@ -46,33 +57,48 @@ def ending(name: str | Path) -> str:
     return os.path.splitext(stem)[1] if suffix in PACKED else suffix
 
 
-def part_of(name: str) -> str:
-    """Return train, val or test if the first folder of a relative path, or the name of a file, says so; else ""."""
-    first, below, _ = name.lower().partition("/")
-    words = [first] if below else re.split(r"[^a-z]+", first)
+@lru_cache(maxsize=4096)
+def part_named(name: str) -> str:
+    """Return train, val or test if the name of a file or folder says so, as test_set and fraudTrain.csv do; else ""."""
+    words = re.split(r"[^a-z]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower())
     found = {PARTS[word] for word in words if word in PARTS}
     return found.pop() if len(found) == 1 else ""
 
 
-def in_parts(names: Sequence[str], note: Callable[[str], None]) -> list[list[str]]:
-    """Return the files to train on and those held out, if their names say so; else all files as one part."""
+def shared_folders(names: Sequence[str]) -> int:
+    """Return how many folders all of these relative paths begin with."""
+    return os.path.commonprefix(list(names)).count("/")
+
+
+def _part_and_place(name: str, shared: int) -> tuple[str, str]:
+    """Return the part that the first name after the `shared` folders says, and the path up to that name."""
+    steps = name.split("/")
+    at = next((at for at in range(shared, len(steps)) if part_named(steps[at])), shared)
+    return part_named(steps[at]), "/".join(steps[: at + 1])
+
+
+def in_parts(
+    names: Sequence[str], note: Callable[[str], None], part_of: Callable[[str], tuple[str, str]] | None = None
+) -> list[list[str]]:
+    """Return the files to train on and those held out, if their names say so; else all files as one part.
+
+    `part_of` gives the part of a file and the name that says it, in the place of the usual rule.
+    """
     parts: dict[str, list[str]] = {"train": [], "val": [], "test": [], "": []}
+    places: dict[str, dict[str, None]] = {part: {} for part in parts}
+    shared = shared_folders(names)
     for name in names:
-        parts[part_of(name)].append(name)
-    held = parts["val"] or parts["test"]
-    if not parts["train"] or (not held and any(parts[""])):
+        part, place = _part_and_place(name, shared) if part_of is None else part_of(name)
+        parts[part].append(name)
+        places[part][place] = None
+    held, shown = parts["val"] or parts["test"], {part: listed(found, 3) for part, found in places.items()}
+    if not parts["train"] or (not held and parts[""]):
         return [list(names)]
     if parts["val"] and parts["test"]:
-        note(f"{_tops(parts['val'])} is held out; {_tops(parts['test'])} is not used: score it with `mpitrain eval`")
+        note(f"{shown['val']} is held out; {shown['test']} is not used: score it with `mpitrain eval`")
     if parts[""]:
-        note(
-            f"{counted(len(parts['']), 'file')} beside the parts for training and testing not used: {_tops(parts[''])}"
-        )
+        note(f"{counted(len(parts['']), 'file')} beside the parts for training and testing not used: {shown['']}")
     return [parts["train"], held] if held else [parts["train"]]
-
-
-def _tops(names: Sequence[str]) -> str:
-    return listed(dict.fromkeys("".join(name.partition("/")[:2]) for name in names), 3)
 
 
 def note_others(others: Sequence[str], expected: str, note: Callable[[str], None]) -> None:

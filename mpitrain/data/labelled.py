@@ -1,9 +1,9 @@
 """Inputs with their classes or with numbers to predict, to train on and held out: what images and series share."""
 
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass, replace
+from dataclasses import KW_ONLY, dataclass
 from functools import cached_property
-from typing import ClassVar, Self
+from typing import ClassVar
 
 import numpy as np
 
@@ -35,7 +35,7 @@ class Labelled:
     schema: Schema | None = None
     report: Report = Report()  # noqa: RUF009 - a tuple
     own_order: Callable[[int, int, int], Order] | None = None  # from global batch, seed and epoch
-    many: bool = False  # a long order is computed, not listed
+    from_path: bool = False  # not by a name: a long order is computed, and NaN is missing in images, too
 
     kind: ClassVar[SampleKind]
     predictions: ClassVar[int] = 1
@@ -111,16 +111,10 @@ class Labelled:
         """Return the order of the samples to train on in an epoch."""
         if self.own_order is not None:
             return self.own_order(global_batch, seed, epoch)
-        return (order_of_many if self.many else epoch_order)(self.count, seed, epoch)
-
-    def normalised_by(self, statistics: Statistics) -> Self:
-        """The same data for a network that was trained on others."""
-        alike = replace(self)
-        vars(alike)["statistics"] = statistics
-        return alike
+        return (order_of_many if self.from_path else epoch_order)(self.count, seed, epoch)
 
     def _normalised(self, inputs: np.ndarray) -> np.ndarray:
-        return self.statistics.normalised(inputs, self.gaps)
+        return self.statistics.normalised(inputs, self.gaps or self.from_path)
 
     def _targets(self, rows: np.ndarray) -> np.ndarray:
         if self.classes is None:

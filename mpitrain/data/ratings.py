@@ -51,7 +51,7 @@ class Ratings:
     test: Rows
     schema: Schema
     report: Report
-    many: bool  # a long order is computed, not listed
+    from_path: bool  # not by a name: a long order is computed, not listed
 
     kind: ClassVar[SampleKind] = "table"
     classes: ClassVar[None] = None
@@ -92,7 +92,7 @@ class Ratings:
 
     def order(self, global_batch: int, seed: int, epoch: int) -> Order:
         """Return the order of the ratings to train on in an epoch."""
-        return (order_of_many if self.many else epoch_order)(self.count, seed, epoch)
+        return (order_of_many if self.from_path else epoch_order)(self.count, seed, epoch)
 
     def _batch(self, part: Rows, indices: Indices) -> tuple[tuple[np.ndarray, np.ndarray], np.ndarray]:
         rows, features = part[positions(indices, len(part))], self.shape[0]
@@ -123,13 +123,18 @@ def read_ratings(table: Table) -> Ratings:
         )
     roles = roles_of(table)
     columns = columns_of(table, roles)
-    targets = [table.column(roles[2], "number", ".")] if request.purpose != "predict" else []
+    targets = (
+        [table.column(roles[2], "number", schema.target_spelling if schema else "")]
+        if request.purpose != "predict"
+        else []
+    )
     prepared = prepare(request, table.readings([*columns, *targets]), Conversion(len(targets)))
     cells = prepared.cells
     split, how = _split(request, prepared)
     trained = split if schema is None else None
     counts = request.prepared(
-        ["ids", prepared.identity, schema is None], partial(_count, request, prepared, columns, trained)
+        ["ids", prepared.identity, schema and [bool(one.values) for one in schema.columns]],
+        partial(_count, request, prepared, columns, trained),
     )
     found = [_present(prepared, at, column, counts.arrays) for at, column in enumerate(columns)]
     if schema is None:
@@ -137,8 +142,7 @@ def read_ratings(table: Table) -> Ratings:
         if liked in (0, split.train_count if split else 0):
             raise UsageError(
                 f"{request.path}: ratings from {low:g} to {high:g}, expected some of {LIKED:g} or more and some of "
-                f"less; "
-                f"scale them to 1 to 5"
+                f"less; scale them to 1 to 5"
             )
         if not request.named:
             request.note(
@@ -168,7 +172,7 @@ def read_ratings(table: Table) -> Ratings:
     if isinstance(rows, np.ndarray):
         train, test = train[:], test[:]
     report = request.report(how, keys=table.keys([column.name for column in columns[:2]]))
-    return Ratings(request.name, train, test, schema, report, many=not request.named)
+    return Ratings(request.name, train, test, schema, report, from_path=not request.named)
 
 
 def _split(request: Request, prepared: Prepared) -> tuple[Split | Chosen | None, str]:
@@ -293,8 +297,7 @@ class RatingsEncoder:
                 if request.purpose != "train" and (numbers == 0).any():
                     request.note(
                         f"column {columns[at].name}: {counted(int(counts[numbers == 0].sum()), 'row')} with an id that "
-                        f"the run does "
-                        f"not know: {listed((ids[place] for place in np.flatnonzero(numbers == 0)), 3)}"
+                        f"the run does not know: {listed((ids[place] for place in np.flatnonzero(numbers == 0)), 3)}"
                     )
             self.lookups[at] = np.append(cells, np.nan), np.append(numbers, 0)
         self.often = [np.log1p([0, *column.counts]) for column in schema.columns[:2]]

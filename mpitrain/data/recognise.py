@@ -95,7 +95,9 @@ def _of_file(request: Request, path: Path) -> str:
         return "ts"
     if by_ending in ("safetensors", "tokens", "pictures"):  # which may look like text
         return by_ending
-    return "table" if _is_table(request, text, by_ending == "table") else "text"
+    if _is_table(request, text, by_ending == "table"):
+        return "table"
+    return "text classes" if request.kinds == ("texts",) else "text"
 
 
 def _is_table(request: Request, text: str, by_ending: bool) -> bool:
@@ -149,6 +151,11 @@ def _of_folder(request: Request) -> str:
     )
     if found == "text" and (request.kinds == ("texts",) or request.options.target == ("folder",)):
         return "text classes"
+    if found == "text" and request.options.target:
+        raise UsageError(
+            f"{path}: a folder of text files, expected tables that end in .csv or .tsv for --target; give one file, "
+            f"such as {path / (data or names)[0]}, or --target folder if each folder is a class"
+        )
     if found in ("npz", "hdf5", "safetensors"):
         example = next(name for name in names if BY_ENDING.get(ending(name)) == found)
         raise UsageError(f"{path}: a folder of files with arrays, expected one such file, such as {path / example}")

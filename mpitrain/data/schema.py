@@ -35,10 +35,12 @@ class Schema:
     deviation: tuple[float, ...] = ()
     value_range: tuple[float, ...] = ()  # the lowest and the highest of some inputs
     inputs: tuple[str, ...] = ()  # names of the arrays
+    axes: tuple[str, ...] = ()  # names of the axes of an input, as NetCDF has them
     columns: tuple[Column, ...] = ()  # of a table: those that are inputs
     header: tuple[str, ...] = ()  # of a table: all names in order, for files that have no header
     identifiers: tuple[str, ...] = ()  # of a table: columns that only name the rows; `predict` copies them
     targets: tuple[str, ...] = ()  # names of the columns or the array to predict
+    target_spelling: str = ""  # of the first of them, in a table
     classes: tuple[str, ...] = ()  # their names, by number; none if numbers are predicted
     target_mean: tuple[float, ...] = ()  # the network learns (number - mean) / deviation
     target_deviation: tuple[float, ...] = ()

@@ -109,7 +109,7 @@ class Text:
     held: int | None = None  # so many at the end are held out; None: a tenth
     schema: Schema | None = None
     report: Report = Report()  # noqa: RUF009 - a tuple
-    many: bool = False  # a long order is computed, not listed
+    from_path: bool = False  # not by a name: a long order is computed, not listed
 
     kind: ClassVar[SampleKind] = "text"
 
@@ -150,7 +150,7 @@ class Text:
 
     def order(self, global_batch: int, seed: int, epoch: int) -> Order:
         """Return the order of the windows to train on in an epoch."""
-        return (order_of_many if self.many else epoch_order)(self.count, seed, epoch)
+        return (order_of_many if self.from_path else epoch_order)(self.count, seed, epoch)
 
     def batch(self, indices: Indices) -> tuple[np.ndarray, np.ndarray]:
         """These windows of the part to train on, and the bytes that come next."""

@@ -138,8 +138,7 @@ def decoded_blocks(path: Path, encoding: str) -> Iterator[str]:
         lines += fault.object[: fault.start].count(b"\n") if isinstance(fault, UnicodeDecodeError) else 0
         raise UsageError(
             f"{path}: line {lines:,} is not {encoding.removesuffix('-sig')}, expected text in one encoding; name it "
-            f"with "
-            f"--encoding, or save the file as UTF-8"
+            f"with --encoding, or save the file as UTF-8"
         ) from None
 
 

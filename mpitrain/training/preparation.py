@@ -165,7 +165,7 @@ class Ranks(Team):
 def read_together(
     world: World, source: Path | None, progress: str, read: Callable[[Team], Samples], signals: Signals | None = None
 ) -> Samples:
-    """Return `read(team)` for the team of a world. Raise `UsageError` on all ranks if any has one. Collective.
+    """Return `read(team)` for the team of a world. A `UsageError` of any rank is raised on all. Collective.
 
     `source` is the file or folder; None for embedded data. Those need no team, and virtual ranks share one process.
     """

@@ -215,8 +215,7 @@ def test_training_in_float32_does_not_load_what_half_types_need(launch):
 def test_proving_needs_neither_mpi_nor_numpy():
     code = (
         "import sys, mpitrain; from mpitrain.collectives import ring; "
-        "print(mpitrain.prove(ring.allreduce.schedule(4)).alike, "
-        "[m for m in ('mpi4py', 'numpy') if m in sys.modules])"
+        "print(mpitrain.prove(ring.allreduce.schedule(4)).alike, [m for m in ('mpi4py', 'numpy') if m in sys.modules])"
     )
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True).stdout == "True []\n"
 

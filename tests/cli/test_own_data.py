@@ -140,6 +140,8 @@ def test_texts_with_labels_are_learnt(told, tmp_path):
     )
     write_table(tmp_path / "new.csv", [["review"], ["so good was the film"], ["poor film was so the"]])
     assert told("predict", "run", "new.csv") == "5\n1\n"
+    (tmp_path / "one.txt").write_text("so good was the film")
+    assert told("predict", "run", "one.txt") == "5\n"
 
 
 def test_a_run_keeps_its_tokenizer(told, tmp_path):
@@ -153,6 +155,12 @@ def test_a_run_keeps_its_tokenizer(told, tmp_path):
         told("generate", "run", "--prompt", "one two", "--nbytes", 4, "--temperature", 0)
         == "one two three four one two\n"
     )
+
+
+def test_a_run_inside_of_its_data_is_no_part_of_them(here, tmp_path):
+    (tmp_path / "a.txt").write_text("one two three " * 50)
+    assert here("--data", ".", "--sequence", 4, "--steps", 1, "--folder", "runs/it")[0] == 0
+    assert here("eval", "runs/it")[1].startswith(f"{tmp_path.name}, 17 held-out samples")
 
 
 def test_running_out_of_memory_is_one_line(here):

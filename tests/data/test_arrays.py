@@ -10,7 +10,7 @@ from refusals import refused
 from safetensors.numpy import save_file
 
 from mpitrain import files
-from mpitrain.data import load, share
+from mpitrain.data import catalogue, load, share
 from mpitrain.data.chunked import Chunked, chunked_in
 from mpitrain.data.holdout import Subset
 from mpitrain.errors import UsageError
@@ -287,3 +287,25 @@ def test_a_large_packed_array_goes_to_the_cache_and_not_to_memory(tmp_path, monk
     assert refused(load, tmp_path / "words.npz", target="labels").endswith(
         "set MPITRAIN_MAX_MIB to the MiB that it may take"
     )
+
+
+def test_axes_in_another_order_are_refused_and_masked_pixels_are_missing(tmp_path):
+    for name, axes in (("a", ["time", "lat", "lon"]), ("b", ["time", "lon", "lat"])):
+        group = zarr.open_group(tmp_path / name, mode="w")
+        group.create_array("images", data=np.where(np.eye(6), np.nan, RGB[:, :6, :, 0]), dimension_names=axes)
+        group["labels"] = TURNS
+    data = load(tmp_path / "a")
+    assert not data.batch(slice(None))[0][:, range(6), range(6)].any() and "count as missing" in data.report.notes[0]
+    assert "images has the axes lon, lat, expected lat, lon" in refused(load, tmp_path / "b", schema=data.schema)
+
+
+def test_a_virtual_dataset_follows_the_file_behind_it(tmp_path):
+    for level in (1, 2):
+        to_hdf5(tmp_path / "behind.h5", {"x": np.full((COUNT, 2), level, "f4")})
+        if level == 1:
+            layout = h5py.VirtualLayout((COUNT, 2), "f4")
+            layout[:] = h5py.VirtualSource("behind.h5", "x", (COUNT, 2))
+            with h5py.File(to_hdf5(tmp_path / "a.h5", {"labels": TURNS}), "a") as file:
+                file.create_virtual_dataset("x", layout)
+        assert (load(tmp_path / "a.h5").test_inputs[:] == level).all()
+        catalogue._remembered.cache_clear()

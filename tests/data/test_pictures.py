@@ -61,12 +61,21 @@ def test_classes_are_folders_and_other_files_are_counted(tmp_path):
     assert data.report.notes[0] == "3 files passed over as not images: 1 .txt, 1 .DS_Store, 1 .png"
 
 
-@pytest.mark.parametrize("held", ["val", "Test"])
-def test_parts_are_folders_too_and_may_lack_a_class(tmp_path, held):
-    write_photos(tmp_path / "train", 12, ("a", "b", "c"))
+@pytest.mark.parametrize(
+    "names",
+    ["train val", "training_set test_set", "seg_train/seg_train seg_test/seg_test", "all/TrainData all/TestData"],
+)
+def test_parts_are_folders_too_and_may_lack_a_class(tmp_path, names):
+    train, held = names.split()
+    write_photos(tmp_path / train, 12, ("a", "b", "c"))
     write_photos(tmp_path / held, 4, ("b", "c"))
     data = load(tmp_path)
     assert (data.count, data.schema.classes, data.test_targets[:].tolist()) == (12, ("a", "b", "c"), [1, 1, 2, 2])
+
+
+def test_a_class_may_be_named_train_and_a_folder_may_wrap_all(tmp_path):
+    write_photos(tmp_path / "unpacked", 20, ("car", "train/steam"))
+    assert load(tmp_path).schema.classes == ("car", "train")
 
 
 def test_what_is_wrong_is_named(tmp_path, monkeypatch):

@@ -5,6 +5,7 @@ import datetime
 import gzip
 import io
 import json
+from urllib.parse import quote
 
 import numpy as np
 import openpyxl
@@ -84,6 +85,15 @@ SPELLINGS = {
     "a title that fills the row": f"Plants,,,,\n,Measures,,,\n{PLAIN}".encode(),
     "Excel's sep": f"sep=;\n{as_text([HEADER, *ROWS], ';')}".encode(),
     "a separator at each end": as_text([HEADER, *ROWS], end=",\n").encode(),
+    "a separator at the header's end": PLAIN.replace("species", "species,").encode(),
+    "a row of units": as_text([HEADER, ["", "cm", "[m]", "", ""], *ROWS]).encode(),
+    "R's write.table": as_text(
+        [
+            [f'"{name}"' for name in HEADER],
+            *([f'"{n}"', n, h, w or "NA", f'"{soil}"', kind] for n, h, w, soil, kind in ROWS),
+        ],
+        " ",
+    ).encode(),
     "totals": f"{PLAIN}Total,9000,1000,,\n".encode(),
     "other order and case": as_text([[name.upper() for name in HEADER[::-1]], *(row[::-1] for row in ROWS)]).encode(),
     "n/a": PLAIN.replace(",,", ",n/a,").encode(),
@@ -317,3 +327,104 @@ def test_csv_needs_no_extra_and_parquet_says_which(tmp_path, expected, in_pieces
         refused(load, tmp_path / "a.parquet")
         == f'{tmp_path}/a.parquet: Parquet needs pyarrow: pip install "mpitrain[tables]"'
     )
+
+
+@pytest.mark.parametrize(
+    "names", ["data/train-0.csv data/validation-0.csv", "fraudTrain.csv fraudTest.csv", "en/train/a.csv en/test/a.csv"]
+)
+def test_parts_are_found_below_a_folder_and_inside_of_names(tmp_path, names):
+    for name, rows in zip(names.split(), (ROWS[:200], ROWS[200:]), strict=True):
+        (tmp_path / name).parent.mkdir(exist_ok=True, parents=True)
+        write_table(tmp_path / name, [HEADER, *rows])
+    assert load(tmp_path, target="species").test_count == 100
+    write_table(tmp_path / name, [row[:4] for row in (HEADER, *rows)])  # as in a competition
+    data = load(tmp_path, target="species")
+    assert data.count + data.test_count == 200 and "has no species, and is not used" in data.report.notes[0]
+
+
+def test_columns_in_the_names_of_folders(tmp_path):
+    table = pa.Table.from_pylist([dict(zip(HEADER, row, strict=True)) for row in ROWS])
+    for soil, kind in {tuple(row[3:]) for row in ROWS}:
+        (folder := tmp_path / "parts" / f"soil={quote(soil)}" / f"species={kind}").mkdir(parents=True)
+        chosen = [row[0] for row in ROWS if row[3:] == [soil, kind]]
+        parquet.write_table(table.take(chosen).drop_columns(["soil", "species"]), folder / "0.parquet")
+    plain = write_table(tmp_path / "a.csv", [HEADER, *ROWS])
+    schema = load(plain, target="species").schema
+    rows = [
+        sorted(np.column_stack(load(path, schema=schema).test_batch(slice(None))).tolist())
+        for path in (plain, tmp_path / "parts")
+    ]
+    assert rows[0] == rows[1]
+    assert load(tmp_path / "parts", target="species").schema.columns[1] == schema.columns[1]
+
+
+def test_all_files_of_a_folder_say_what_a_column_holds(tmp_path):
+    write_table(tmp_path / "a.csv", [["x", "w", "y"], *([2 * n, None, "pq"[n % 2]] for n in range(20))], separator=";")
+    write_table(
+        tmp_path / "b.csv",
+        [["x", "w", "y", "z"], *([f"{n + 1},125", n % 3, "pq"[n % 2], 1] for n in range(20))],
+        separator=";",
+    )
+    assert "column x: '1,125' can be read in two ways" in refused(load, tmp_path)
+    data = load(tmp_path, decimal=",")
+    assert [column.name for column in data.schema.columns] == ["w", "x"]
+    assert "1 column not used, since not in a.csv: z" in data.report.notes
+
+
+def test_what_the_sample_has_missed_is_not_lost(tmp_path, in_pieces):
+    rows = [[2 * n, n if 200 < n < 220 else None, None, "pq"[n % 2]] for n in range(900)]
+    path = write_table(tmp_path / "a.csv", [["x", "w", "v", "y"], *rows], separator=";")
+    data = load(path)
+    assert [column.name for column in data.schema.columns] == ["w", "x"]
+    assert data.report.notes[1:] == ("column v is left out: it is empty", "missing cells: 881 of w")
+    rows[300][0] = "1,125"
+    write_table(path, [["x", "w", "v", "y"], *rows], separator=";")
+    assert refused(load, path).endswith("name the decimal mark with --decimal . or --decimal ,")
+
+
+def test_na_may_be_a_class(tmp_path):
+    path = write_table(tmp_path / "a.csv", [["x", "label"], *([n / 2, ("EU", "NA", "APAC")[n % 3]] for n in range(60))])
+    assert (
+        "20 rows without label left out (NA counts as none; --categories label makes it a class)"
+        in load(path).report.notes[1]
+    )
+    schema = load(path, categories="label").schema
+    assert schema.classes == ("APAC", "EU", "NA") and load(path, schema=schema).test_count == 60
+
+
+def test_a_header_of_numbers_and_text_without_a_header(tmp_path):
+    spectra = write_table(tmp_path / "a.csv", [[400, 410, "kind"], *([n / 2, n / 4, "pq"[n % 2]] for n in range(60))])
+    assert refused(load, spectra).endswith("predict: 400, 410, kind; to train on it as text, add --model gpt")
+    messages = write_table(
+        tmp_path / "a.tsv", [[("ham", "spam")[n % 2], f"call me at {n} if you can"] for n in range(60)], separator="\t"
+    )
+    data = load(messages, target="1")
+    assert (data.kind, data.count + data.test_count) == ("texts", 60)
+
+
+def test_the_spelling_of_the_run_settles_new_data_and_another_unit_is_named(tmp_path):
+    rows = [[f"1.0{n + 10},50", f"{n / 2} kg".replace(".", ","), n % 2 == 0, "pq"[n % 2]] for n in range(40)]
+    schema = load(write_table(tmp_path / "a.tsv", [["x", "z", "zz", "y"], *rows], separator="\t")).schema
+    data = load(
+        write_table(tmp_path / "b.tsv", [["x", "z", "zz", "y"], ["1.025", "12 lb", 1, "p"]], separator="\t"),
+        schema=schema,
+    )
+    assert data.test_inputs[:].tolist() == [[1025, 12, 0, 1]]
+    assert "column z is in lb, and was in kg in training; it is not converted" in data.report.notes
+
+
+def test_copies_of_one_file_are_cut_into_pieces_of_their_own(tmp_path, expected, in_pieces):
+    (tmp_path / "a.json").write_text(json.dumps([dict(zip(HEADER, row, strict=True)) for row in ROWS], indent=3))
+    assert samples(tmp_path / "a.json") == expected
+    book = openpyxl.Workbook()
+    for sheet, rows in ((book.active, [[*HEADER[:4], "other"], *ROWS[:200]]), (book.create_sheet(), [HEADER, *ROWS])):
+        for row in rows:
+            sheet.append(row)
+    book.save(tmp_path / "a.xlsx")
+    assert samples(tmp_path / "a.xlsx", target="other") != samples(tmp_path / "a.xlsx") == expected
+
+
+@pytest.mark.parametrize("options", [{}, {"kinds": ("text",)}])
+def test_chats_are_said_not_to_be_read(tmp_path, options):
+    (tmp_path / "a.jsonl").write_text('{"messages": [{"role": "user", "content": "Hi"}]}\n' * 20)
+    assert "lists or objects in messages, which are not read" in refused(load, tmp_path / "a.jsonl", **options)

@@ -154,6 +154,10 @@ TABLE = [["", "day", *HEADER], *([row[0], f"{13 + row[0] % 9}/01/2024", *row] fo
 RECORDS = [dict(zip(TABLE[0][1:], row[1:], strict=True)) for row in TABLE[1:]]
 
 
+def _wide_and_packed(path: Path) -> None:
+    path.write_bytes(packed(write_table(path, TABLE).read_text().encode("utf-16")))
+
+
 def _workbook(path: Path) -> None:
     book = openpyxl.Workbook()
     for row in TABLE:
@@ -390,11 +394,7 @@ READERS = {
     "csv, in pieces": Reader(
         lambda folder: write_table(folder / "a.csv", TABLE), "*", lambda folder: _in_pieces(folder / "a.csv")
     ),
-    "csv, utf-16": _file(
-        "a.csv",
-        lambda path: path.write_bytes(packed(write_table(path, TABLE).read_text().encode("utf-16"))),
-        target="height",
-    ),
+    "csv, utf-16": _file("a.csv", _wide_and_packed, target="height"),
     "parquet": _file(
         "a.parquet", lambda path: parquet.write_table(pa.Table.from_pylist(RECORDS), path), target="species"
     ),

@@ -20,6 +20,7 @@ CLASS_NAMES = frozenset(("label", "labels", "class", "classes", "category", "dig
 """A target of such a name has classes, also if they are many numbers."""
 
 FEW_CLASSES = 20
+TRUTH = {"false": 0, "true": 1}
 
 
 class Coded(NamedTuple):
@@ -120,7 +121,7 @@ def is_missing(text: str) -> bool:
 
 def unit_of(text: str) -> str:
     """Return the currency or unit beside the number in a cell; "" if there is none."""
-    found = _UNIT.fullmatch(plain(text))
+    found = _UNIT.fullmatch(plain(text).strip("()"))
     return (found["before"] or found["after"] or "").strip() if found else ""
 
 
@@ -151,13 +152,17 @@ def plain_numbers(values: Sequence[str], mark: str = ".") -> np.ndarray | None:
 
 
 def numbers(values: Sequence[str], mark: str, unit: str) -> np.ndarray:
-    """Return the numbers in cells, with NaN for missing ones. Raise `BadCell` for the first that is neither."""
+    """Return the numbers in cells, with NaN for missing ones. Raise `BadCell` for the first that is neither.
+
+    Without a `mark` it is the point, and no cell may have a comma.
+    """
     found = plain_numbers(values, mark)
     if found is None:
         found = np.empty(len(values))
         for place, text in enumerate(values):
-            value = math.nan if is_missing(text) else number(text, mark, unit)
-            if value is None:
+            value = math.nan if is_missing(text) else number(text, mark or ".", unit)
+            value = TRUTH.get(text.strip().lower()) if value is None else value
+            if value is None or (not mark and "," in text):
                 raise BadCell(place)
             found[place] = value
     return found

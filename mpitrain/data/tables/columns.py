@@ -11,6 +11,7 @@ from mpitrain.data.request import Request
 from mpitrain.data.schema import Column, ColumnKind
 from mpitrain.data.tables import cells
 from mpitrain.data.tables.source import TableFile
+from mpitrain.data.wording import find_name
 from mpitrain.errors import UsageError
 
 MOSTLY = 0.8
@@ -50,29 +51,33 @@ class Profile(NamedTuple):
         return self.kind == "category" and many and 2 * self.distinct > self.filled
 
 
-def profiles_of(source: TableFile) -> list[Profile]:
-    """Return the profile of each column of a file."""
-    counts: list[Counter[str]] = [Counter() for _ in source.names]
-    parsed: list[list[np.ndarray]] = [[] for _ in source.names]
+def profiles_of(sources: Sequence[TableFile]) -> list[Profile]:
+    """Return the profile of each column of the first file, from the samples of all these files."""
+    names = sources[0].names
+    counts: list[Counter[str]] = [Counter() for _ in names]
+    parsed: list[list[np.ndarray]] = [[] for _ in names]
     rows = 0
-    for batch in source.sample():
-        rows += batch.rows
-        for place, some in batch.cells.items():
-            if isinstance(some, np.ndarray) and some.dtype.kind == "f":
-                parsed[place].append(some)
-            else:
-                coded = cells.as_coded(some)
-                for value, count in zip(
-                    coded.values, np.bincount(coded.codes, minlength=len(coded.values)).tolist(), strict=True
-                ):
-                    counts[place][value] += count
+    for source in sources:
+        places = {
+            source.names.index(found): at
+            for at, name in enumerate(names)
+            if (found := find_name(name, source.names)) is not None
+        }
+        for batch in source.sample():
+            rows += batch.rows
+            for at, some in ((places[place], some) for place, some in batch.cells.items() if place in places):
+                if isinstance(some, np.ndarray) and some.dtype.kind == "f":
+                    parsed[at].append(some)
+                else:
+                    codes, values = cells.as_coded(some)
+                    for value, count in zip(values, np.bincount(codes, minlength=len(values)).tolist(), strict=True):
+                        counts[at][value] += count
     if rows == 0:
-        raise UsageError(
-            f"{source.path}: no rows{' below the header' * source.has_header}, expected one for each sample"
-        )
+        below = " below the header" * sources[0].has_header
+        raise UsageError(f"{sources[0].path}: no rows{below}, expected one for each sample")
     return [
         _of_numbers(name, *np.unique(np.concatenate(numbers), return_counts=True)) if numbers else _of_text(name, texts)
-        for name, numbers, texts in zip(source.names, parsed, counts, strict=True)
+        for name, numbers, texts in zip(names, parsed, counts, strict=True)
     ]
 
 
@@ -171,7 +176,9 @@ def column_for(
         certain = {one.spellings[0] for one in profiles if one.kind == "number" and len(one.spellings) == 1}
         spelling = request.options.decimal or (fitting[0] if len(fitting) == 1 else None)
         spelling = spelling or (certain.pop() if len(certain) == 1 else None)
-        if spelling is None and (not fitting or ("," not in profile.example and source.separator != ";")):
+        if spelling is None and not fitting:
+            return Column(name, kind, was, profile.unit)  # only whole numbers: a later cell with a comma is refused
+        if spelling is None and was != "," and "," not in profile.example and source.separator != ";":
             spelling = "."
         remedy = "name the decimal mark with --decimal . or --decimal ,"
     elif kind == "date":

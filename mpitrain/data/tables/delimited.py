@@ -45,7 +45,7 @@ class Lines:
         self.path, self.file = path, file or path
         if file is None and request.once(lambda: self._must_convert(request)):
             self.file = utf8_copy(request, path)
-        what = ["pieces", str(path.relative_to(request.path)), request.options.encoding, request.options.sheet, quoted]
+        what = ["pieces", str(path.relative_to(request.path)), self.file != path and self.file.parent.name, quoted]
         scan = partial(self._scan, request, quoted)
         small = size(self.file, "a table") <= 8 * PIECE
         self.bounds: list[int] = scan() if small else request.prepared(what, lambda draft: scan()).about
@@ -194,7 +194,7 @@ class Delimited(TableFile):
 
     def most_rows(self, task: int) -> int:
         pieces = [self.bounds[piece : piece + 2] for piece in pieces_of(task, len(self.bounds) - 1)]
-        shortest = max(1, sum(map(bool, self.names)) - 1)  # bytes of a row
+        shortest = max(1, sum(map(bool, self.layout.names)) - 1)  # bytes of a row
         return sum(min(self.lines.count(start, stop), 1 + (stop - start) // shortest) for start, stop in pieces)
 
     def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
@@ -228,7 +228,7 @@ class Delimited(TableFile):
     def _of_width(self, row: list[str], start: int, before: int) -> list[str]:
         """Return a row with as many cells as there are columns, if it differs only by a separator at its end."""
         width = len(self.names)
-        if not any(cell.strip() for cell in row[width:]) and not any(self.names[len(row) :]):
+        if not any(cell.strip() for cell in row[width:]) and not any(self.layout.names[len(row) :]):
             return [*row, *[""] * width][:width]
         remedy = "complete the row" if len(row) < width else f"put a cell that holds {self.separator!r} in quotes"
         raise UsageError(
@@ -260,7 +260,11 @@ class Delimited(TableFile):
             return None
         marks = [column.spelling for column in wanted.values() if column.kind == "number"]
         mark = "," if marks.count(",") > marks.count(".") else "."
-        numeric = {place for place, one in wanted.items() if (one.kind, one.spelling, one.unit) == ("number", mark, "")}
+        numeric = {
+            place
+            for place, one in wanted.items()
+            if (one.kind, one.spelling, one.unit) in (("number", mark, ""), ("number", mark.strip("."), ""))
+        }
         text = pa.dictionary(pa.int32(), pa.string())
         for typed in (numeric, set()) if numeric else (numeric,):  # then as text, for spellings that only we know
             types = {str(place): pa.float64() if place in typed else text for place in wanted}

@@ -42,17 +42,28 @@ def read_features(table: Table) -> Labelled:
         columns = [table.column(one.name, one.kind, one.spelling) for one in schema.columns]
         identifiers = list(schema.identifiers)
         _note_new_columns(table, schema, targets)
+        for ours, theirs in zip(schema.columns, columns, strict=True):
+            if theirs.unit and theirs.unit != ours.unit:
+                was = f"in {ours.unit}" if ours.unit else "without a unit"
+                request.note(
+                    f"column {theirs.name} is in {theirs.unit}, and was {was} in training; it is not converted"
+                )
     prepared = prepare(request, table.readings([*columns, *targets]), Conversion(len(targets)))
     for column, counts in zip([*columns, *targets], prepared.categories, strict=True):
         note_lookalikes(request, column.name, counts)
-    gaps = [f"{count:,} of {one.name}" for one, count in zip(columns, prepared.missing, strict=False) if count]
+    places = [at for at in range(len(columns)) if schema or prepared.missing[at] < len(prepared.cells)]
+    for column in (column for at, column in enumerate(columns) if at not in places):
+        request.note(f"column {column.name} is left out: it is empty")
+    if not places:
+        why = "".join(f"; {note}" for note in request.notes if "is left out" in note)
+        raise UsageError(f"{table.source.path}: no column to learn from, expected one besides the target{why}")
+    found = [(columns[at], prepared.categories[at], prepared.missing[at]) for at in places]
+    gaps = [f"{count:,} of {column.name}" for column, _, count in found if count]
     if gaps and (schema is None or request.purpose != "train"):
         request.note(f"missing cells: {listed(gaps, 6)}")
-    found = list(zip(columns, prepared.categories, prepared.missing, strict=False))
     known = schema.columns if schema else tuple(_learnt(table, *about) for about in found)
-    encoder = FeatureEncoder(
-        known, [_lookup(request, one, counts) for one, (_, counts, _) in zip(known, found, strict=True)]
-    )
+    lookups = [_lookup(request, one, counts) for one, (_, counts, _) in zip(known, found, strict=True)]
+    encoder = FeatureEncoder(known, places, lookups)
     parts, classes = parts_of(prepared, targets, partial(kept_if_small, encoder))
     described = Schema(
         kind="features",
@@ -60,6 +71,7 @@ def read_features(table: Table) -> Labelled:
         header=tuple(table.names),
         identifiers=tuple(identifiers),
         targets=tuple(target.name for target in targets),
+        target_spelling=targets[0].spelling if targets else "",
         classes=classes,
     )
     identity = [prepared.identity, encoder.width]
@@ -88,9 +100,8 @@ def _inputs(table: Table, targets: Sequence[str]) -> tuple[list[Column], list[st
             identifiers += [name] * bool(names_rows and profile.words < 4)
         elif asked or place in table.source.nested or (profile.filled and not names_rows):
             columns.append(table.column(name, kinds.get(name, profile.kind)))
-        elif not profile.filled:
-            if name and name != f"column {place + 1}":
-                request.note(f"column {name} is left out: it is empty")
+        elif not profile.filled:  # in the sample: all rows will show whether it is empty
+            columns += [table.column(name, "number")] * (name not in ("", f"column {place + 1}"))
         elif table.is_index(name) or profile.counts_rows:
             identifiers.append(name)
             remedy = "" if table.is_index(name) else f"; --numbers {name} keeps it"
@@ -101,14 +112,8 @@ def _inputs(table: Table, targets: Sequence[str]) -> tuple[list[Column], list[st
             identifiers += [name] * (profile.words < 4)
             request.note(
                 f"column {name} is left out: most of its cells differ, such as {profile.example!r}; --categories "
-                f"{name} "
-                f"keeps it, and --inputs {name} trains on it as text"
+                f"{name} keeps it, and --inputs {name} trains on it as text"
             )
-    if not columns:
-        why = f" ({'; '.join(note for note in request.notes if 'is left out' in note)})" if request.notes else ""
-        raise UsageError(
-            f"{table.source.path}: no column to learn from besides {listed(targets)}{why}, expected one or more"
-        )
     return sorted(columns, key=lambda column: folded(column.name)) if table.source.has_header else columns, identifiers
 
 
@@ -130,8 +135,7 @@ def _learnt(table: Table, column: Column, counts: dict[str, int], missing: int) 
         frequent = set(sorted(values, key=lambda value: -counts[value])[:MOST_CATEGORIES])
         request.note(
             f"column {column.name}: of {len(values):,} categories the {MOST_CATEGORIES:,} most frequent are told "
-            f"apart; "
-            f"--categories {column.name} keeps all"
+            f"apart; --categories {column.name} keeps all"
         )
         values = [value for value in values if value in frequent]
     return column._replace(values=tuple(values), gaps=missing > 0 and column.kind != "category")
@@ -150,15 +154,15 @@ def _lookup(request: Request, column: Column, counts: dict[str, int]) -> np.ndar
 
 
 class FeatureEncoder:
-    """Turns prepared cells (n, columns or more) into features (n, width), float64."""
+    """Turns prepared cells into features (n, width), float64. `places` say where the columns are among the cells."""
 
-    def __init__(self, columns: Sequence[Column], lookups: Sequence[np.ndarray]):
+    def __init__(self, columns: Sequence[Column], places: Sequence[int], lookups: Sequence[np.ndarray]):
         self.names: list[str] = []  # of each feature that is normalised; "" for the others
         self.numbers: list[tuple[int, int]] = []  # each is a column and its first feature
         self.gaps: list[tuple[int, int]] = []
         self.dates: list[tuple[int, int]] = []
         self.categories: list[tuple[int, int, np.ndarray]] = []
-        for at, (column, lookup) in enumerate(zip(columns, lookups, strict=True)):
+        for column, at, lookup in zip(columns, places, lookups, strict=True):
             if column.kind == "category":
                 self.categories.append((at, self._add(len(column.values)), lookup))
                 continue

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 from mpitrain.data.request import Options
 from mpitrain.data.tables.cells import canonical, is_missing, number
-from mpitrain.data.wording import counted, folded, shortened
+from mpitrain.data.wording import counted, folded, listed, shortened
 from mpitrain.errors import UsageError
 
 SEPARATORS = ("\t", "::", ";", "|", ",")
@@ -89,6 +89,7 @@ def separator_of(text: str, options: Options, spaces: bool) -> str:
         return said[1]
     fits = {separator: max(fit_of(text, separator), fit_of(text, separator, False))[0] for separator in SEPARATORS}
     best, lines = max(SEPARATORS, key=fits.__getitem__), sum(1 for _ in islice(_rows(text, ",", True), LOOKED_AT))
+    lines = lines or len(text.splitlines()[:LOOKED_AT])
     if spaces and 2 * fits[best] < lines and fit_of(text, SPACES)[0] > fits[best]:
         return SPACES
     return best if 2 * fits[best] >= lines or fits[best] > 2 else ","
@@ -122,7 +123,34 @@ def layout_of(path: Path, text: str, options: Options, known: Collection[str], n
         del names[0]
     if len(names) == width - 1 and all(row.cells[-1].strip() for row in body):  # R writes no name for its row names
         names.insert(0, "")
+    if _are_units(rows[first + 1 :], width):
+        first += 1
+        notes.append(
+            f"{path.name}: line {rows[first].end} is passed over as a row of units: {listed(rows[first].cells, 5)}"
+        )
     return Layout(separator, quoted, names, True, rows[first].end)
+
+
+def _are_units(rows: Sequence[Row], width: int) -> bool:
+    """Return whether the first of these rows has a short word, or nothing, in each column that has numbers below."""
+    body = [row.cells for row in rows[1:21] if len(row.cells) == width]
+    if len(body) < 5 or len(rows[0].cells) != width:
+        return False
+    numeric = [
+        at
+        for at in range(width)
+        if any(map(_is_number, column := [row[at] for row in body]))
+        and all(_is_number(cell) or is_missing(cell) for cell in column)
+    ]
+    cells = [rows[0].cells[at] for at in numeric if not is_missing(rows[0].cells[at])]
+    repeated = any(
+        cell and any(cell == row[at] for row in body) for at, cell in enumerate(rows[0].cells) if not is_missing(cell)
+    )
+    return (
+        bool(cells)
+        and not repeated
+        and all(len(cell) <= 12 and not re.match(r"[-+.#\s]*\d|[-+]?inf|#", cell) for cell in cells)
+    )
 
 
 def _breaks_quotes(text: str) -> bool:
@@ -150,6 +178,17 @@ def _first_row(path: Path, rows: list[Row], width: int, header: int | None, know
     numeric = [place for place, cells in enumerate(columns) if cells and all(map(_is_number, cells[:20]))]
     used = [place for place, cells in enumerate(columns) if cells]
     names = {name for name in known if not name.isdigit()}
+    few = {
+        at: set(cells)
+        for at, cells in enumerate(columns)
+        if at not in numeric and 0 < 4 * len(set(cells)) <= len(cells)
+    }
+
+    def repeats(place: int) -> list[bool]:
+        """Return for each column of a few words whether a later row has the cell that this row has."""
+        later = [row.cells for row in rows[place + 1 :] if len(row.cells) == width]
+        return [any(row[at] == rows[place].cells[at] for row in later) for at in few]
+
     candidate = None
     for place, (cells, _, _) in enumerate(rows):
         if abs(len(cells) - width) > 1 or (len(cells) == 1 < width):
@@ -161,7 +200,9 @@ def _first_row(path: Path, rows: list[Row], width: int, header: int | None, know
             counts = [cell.strip() for cell in cells if cell.strip()]
             if candidate is None and len(counts) > 2 and counts == [str(n) for n in range(len(counts))]:
                 return place, True  # as pandas names the columns of an array
-            if there and all(map(_is_number, there)):
+            if there and all(map(_is_number, there)) and candidate is None and few and not any(repeats(place)):
+                return place, True  # names that are numbers, such as years, beside one that is none
+            if all(map(_is_number, there)) and (there or (few and all(repeats(place)))):
                 return (place, False) if candidate is None else (candidate, True)
         comment = cells[0].startswith("#") and len(cells) != width and cells[0] != "#"
         if candidate is None and not comment and all(cells[at].strip() for at in used[1:] if at < len(cells)):

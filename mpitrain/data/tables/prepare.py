@@ -21,11 +21,14 @@ from mpitrain.data.schema import Column
 from mpitrain.data.tables import cells
 from mpitrain.data.tables.source import Batch, TableFile
 from mpitrain.data.tokenizer import Bytes
-from mpitrain.data.wording import counted, shortened
+from mpitrain.data.wording import counted, listed, shortened
 from mpitrain.errors import UsageError
 
 LARGEST = float(np.finfo(np.float32).max)
 AT_ONCE = 1 << 18  # cells
+
+AS_WRITTEN = "as written"
+"""The spelling of a target in which NA is a class, and only an empty cell is missing."""
 
 
 class Reading(NamedTuple):
@@ -100,7 +103,9 @@ def _make(request: Request, readings: Sequence[Reading], conversion: Conversion,
         if starts[-1] == 0:
             raise UsageError(f"{request.path}: no row has a {names}, expected one in each; choose another --target")
         first = next(one["first_dropped"] for one in found if one["dropped"])
-        request.note(f"{counted(dropped, 'row')} without {names} left out; the first is {first}")
+        words = sorted({word for one in found for word in one["no_class"]})
+        kept = f" ({listed(words)} counts as none; --categories {names} makes it a class)" * bool(words)
+        request.note(f"{counted(dropped, 'row')} without {names} left out{kept}; the first is {first}")
     categories = request.once(lambda: _merged(draft, len(tasks), len(columns)))
     as_sampled = all(list(counts) == list(column.values) for counts, column in zip(categories, columns, strict=True))
     if as_sampled and starts[:-1] == guessed[:-1] and conversion.tokenizer is None:
@@ -170,6 +175,7 @@ class Parser:
         self.missing = np.zeros(len(self.columns), np.int64)
         self.rows = self.ids = self.longest = self.dropped = 0
         self.first_dropped = ""
+        self.no_class: list[str] = []  # the words for which rows were dropped
 
     def add(self, batch: Batch) -> None:
         """Convert and write a batch."""
@@ -183,6 +189,10 @@ class Parser:
             if not self.dropped:
                 self.first_dropped = f"{batch.place(int(lacking.argmax()))} of {self.source.path.name}"
             self.dropped += int(lacking.sum())
+            *_, (place, last) = self.columns.items()
+            if last.kind == "category" and last.spelling != AS_WRITTEN and not all(map(str.isdigit, self.known[-1])):
+                words = map(cells.canonical, cells.as_coded(batch.cells[place]).values)
+                self.no_class = sorted({*self.no_class, *cells.NO_CLASS.intersection(words)} - {""})
             converted, gaps = ([values[~lacking] for values in both] for both in (converted, gaps))
         self.missing += [np.count_nonzero(gap) for gap in gaps]
         for at, column in enumerate(self.columns.values()):
@@ -218,7 +228,9 @@ class Parser:
         ]
         with self.draft.writing():
             (self.draft.scratch / f"{self.number}.json").write_text(json.dumps(met))
-        found = {name: getattr(self, name) for name in ("rows", "ids", "longest", "dropped", "first_dropped")}
+        found = {
+            name: getattr(self, name) for name in ("rows", "ids", "longest", "dropped", "first_dropped", "no_class")
+        }
         return found | {"missing": self.missing.tolist()}
 
 
@@ -231,7 +243,7 @@ def _converted(
         coded = cells.as_coded(some)
         if column.kind == "text":
             return np.array([code if text else -1 for code, text in enumerate(coded.values)], np.intp)[coded.codes]
-        absent = cells.NO_CLASS if is_target else ("",)
+        absent = cells.NO_CLASS if is_target and column.spelling != AS_WRITTEN else ("",)
         names = map(cells.canonical, coded.values)
         return np.array([-1 if name in absent else own.setdefault(name, len(own)) for name in names], np.intp)[
             coded.codes
@@ -248,6 +260,7 @@ def _converted(
         except cells.BadCell as bad:
             where, text = batch.place(int(np.argmax(coded.codes == bad.place))), shortened(coded.values[bad.place], 40)
             like = {
+                "": " such as 1.5",
                 ".": " such as 1.5",
                 ",": " such as 1,5",
                 "dmy": " with the day first",
@@ -256,6 +269,8 @@ def _converted(
             remedy = (
                 "remove the row" if is_target else f"train with --ignore {column.name} or --categories {column.name}"
             )
+            if column.kind == "number" and not column.spelling and cells.number(text, ",") is not None:
+                remedy = "name the decimal mark with --decimal . or --decimal ,"
             raise UsageError(
                 f"{source.path}: {where}, column {column.name}: {text!r}, expected a {column.kind}"
                 f"{like.get(column.spelling, '')} or an empty cell; mend it, or {remedy}"

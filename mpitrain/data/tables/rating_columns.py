@@ -85,10 +85,12 @@ def columns_of(table: Table, roles: Sequence[str]) -> list[Column]:
     for name in [*roles[:2], *(name for name in table.names if name not in (*roles, *ignored))]:
         profile, further = table.profile(name), name not in roles and name not in categories
         useless = table.is_index(name) or profile.counts_rows or profile.all_different or not profile.filled
+        if request.named:  # only the index, which was taken for the user
+            useless = table.is_index(name) or (profile.counts_rows and name == table.names[0])
         if further and useless and not request.old_rules:
-            why = "it only names the rows" if profile.filled else "it is empty"
+            why = "it only names the rows" if profile.filled else f"its sample is empty; --categories {name} keeps it"
             request.note(f"{f'column {name}' if name else 'the first column'} is left out: {why}")
-        elif further and profile.kind == "date" and not request.old_rules:
+        elif further and profile.kind == "date" and not request.named:
             columns.append(table.column(name, "date"))
         else:
             many = further and profile.kind == "number" and profile.distinct > MOST_IDS

@@ -79,11 +79,12 @@ def _text_column(table: Table) -> str | None:
         and not set(found) & set(named) & set(prose)
     ):
         return None
+    if demanded and not found:
+        table.check_plain()
     if len(found) > 1 or (demanded and not found):
         raise UsageError(
             f"{table.source.path}: {'the columns of text' if found else 'no text among'} {listed(found or names)}, "
-            f"expected "
-            f"one column with the text; name it with --inputs"
+            f"expected one column with the text; name it with --inputs"
         )
     if found and (unused := [name for name in profiles if name != found[0] and profiles[name].filled]):
         request.note(f"the text is the column {found[0]}; not used: {listed(unused)}; --inputs chooses other columns")
@@ -117,6 +118,7 @@ def _read_texts(table: Table, name: str) -> Samples:
         header=tuple(table.names),
         identifiers=tuple(numbering),
         targets=tuple(target.name for target in targets),
+        target_spelling=targets[0].spelling if targets else "",
         classes=classes,
         vocabulary=tokenizer.vocabulary,
         tokenizer=tokenizer.definition,

@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from mpitrain.data.folders import ending, in_parts, note_others, walk
@@ -11,21 +12,27 @@ from mpitrain.data.tables.cells import as_coded
 from mpitrain.data.tables.columns import NO_NAME, Profile, column_for, profiles_of
 from mpitrain.data.tables.delimited import Delimited
 from mpitrain.data.tables.formats import JsonLines, Parquet, open_workbook
+from mpitrain.data.tables.partitions import with_partitions
 from mpitrain.data.tables.prepare import Reading
 from mpitrain.data.tables.source import TableFile
 from mpitrain.data.text_files import head_of
-from mpitrain.data.wording import find_name, listed, resolved
+from mpitrain.data.wording import counted, find_name, listed, resolved
 from mpitrain.errors import UsageError
 from mpitrain.files import size
 
 JSON_ENDINGS = frozenset((".jsonl", ".ndjson", ".json"))
 ENDINGS = frozenset((".csv", ".tsv", ".tab", ".psv", ".parquet", ".pq", ".xlsx", ".xlsm", *JSON_ENDINGS))
+SAMPLED = 8  # files of a folder
+
+USUAL = ("label", "labels", "target", "class", "y")
+"""A column of such a name is the target if --target names none."""
+
 MOVIELENS = ("ratings.csv", "ratings.dat", "u.data")
 """The file of ratings in a folder of MovieLens, among its others."""
 
 
 class Table:
-    """The files of a request. `names` and `profiles` are those of the first. Make it on the whole team."""
+    """The files of a request. `names` are those of the first. Make it on the whole team."""
 
     def __init__(self, request: Request):
         self.request, schema, options = request, request.schema, request.options
@@ -38,12 +45,55 @@ class Table:
         self.files = [
             (_open(request, request.path / name, known), held) for held, part in enumerate(parts) for name in part
         ]
+        if request.path.is_dir():
+            self.files = with_partitions(request.path, self.files)
         self.source = self.files[0][0]
         request.format = self.source.format + (f", {len(self.files):,} files" if len(self.files) > 1 else "")
         for source, _ in self.files:
             self._name_columns(source)
         self.names = self.source.names
-        self.profiles = [Profile(*profile) for profile in request.once(lambda: profiles_of(self.source))]
+        self.profiles = [Profile(*profile) for profile in request.once(self._profiles)]
+        others = dict.fromkeys(name for source, _ in self.files for name in source.names)
+        if others := dict.fromkeys(name for name in others if not (self.has(name) or self.is_index(name))):
+            request.note(
+                f"{counted(len(others), 'column')} not used, since not in {self.source.path.name}: {listed(others)}"
+            )
+
+    def _profiles(self) -> list[Profile]:
+        """Return the profiles of the columns, from the samples of some files, the first and the last among them."""
+        last = len(self.files) - 1
+        sources = [self.files[at][0] for at in sorted({step * last // (SAMPLED - 1) for step in range(SAMPLED)})]
+        profiles = profiles_of(sources)
+        if last == 0:
+            return profiles
+        with suppress(UsageError):  # of a first file without rows
+            alone = profiles_of(sources[:1])  # each file may number its rows from 0
+            profiles = [
+                one._replace(counts_rows=one.counts_rows or first.counts_rows)
+                for one, first in zip(profiles, alone, strict=True)
+            ]
+        return profiles
+
+    def drop_unlabelled(self, targets: Sequence[str]) -> None:
+        """Leave out the files to hold out if they lack the targets, like the test.csv of a competition."""
+        held = [source for source, held in self.files if held]
+        if held and not any(find_name(name, source.names) for source in held for name in targets):
+            self.request.note(
+                f"{held[0].path.name} has no {targets[0]}, and is not used: give it to `mpitrain predict`"
+            )
+            self.files = [(source, held) for source, held in self.files if not held]
+
+    def check_plain(self, left_out: Sequence[str] = ()) -> None:
+        """Raise `UsageError` if all that could be learnt from is in lists or objects."""
+        nested = [self.names[place] for place in self.source.nested]
+        plain = [
+            name for name, one in zip(self.names, self.profiles, strict=True) if one.filled and not one.counts_rows
+        ]
+        if nested and len(set(plain) - set(left_out)) == 0:
+            raise UsageError(
+                f"{self.source.path}: lists or objects in {listed(nested)}, which are not read, expected rows of "
+                f"numbers, dates or text; save chats as one text each, and images as files in a folder for each class"
+            )
 
     def _files(self) -> list[list[str]]:
         request = self.request
@@ -73,8 +123,7 @@ class Table:
         if twice := [name for name, count in Counter(source.names).items() if count > 1 and name]:
             raise UsageError(
                 f"{source.path}: two columns are named {twice[0]!r}, expected a name of its own for each; rename one, "
-                f"or "
-                f"say with --header which line has the names (0: none)"
+                f"or say with --header which line has the names (0: none)"
             )
         source.names = [
             name or ("" if place == 0 else f"column {place + 1}") for place, name in enumerate(source.names)
@@ -83,6 +132,8 @@ class Table:
     def resolved(self, option: str, given: Sequence[str]) -> list[str]:
         """Return the columns that an option names. Raise `UsageError` for one that is not there."""
         where = f"the columns of {self.source.path}{'' if self.source.has_header else ', which has no header'}"
+        if self.source.separator and self.source.has_header and any(name.isdigit() for name in given):
+            where += " (with --header 0 they are 1, 2, ...)"
         return resolved(option, given, [name for name in self.names if name], where)
 
     def profile(self, name: str) -> Profile:
@@ -114,10 +165,10 @@ class Table:
         """Return how a column is to be read as this kind. `was` is its spelling in the run."""
         place = self.place(self.source, name)
         if place in self.source.nested:
+            self.check_plain([*self.resolved("--target", self.request.options.target), *USUAL])
             raise UsageError(
                 f"{self.source.path}: column {name} holds {self.source.nested[place]}, expected numbers, dates or "
-                f"text; "
-                f"leave it out with --ignore {name}"
+                f"text; leave it out with --ignore {name}"
             )
         return column_for(self.request, self.source, self.profiles, place, kind, was)
 

@@ -9,13 +9,10 @@ from mpitrain.data.request import Request
 from mpitrain.data.samples import Converted, Rows
 from mpitrain.data.schema import Column
 from mpitrain.data.tables.cells import CLASS_NAMES
-from mpitrain.data.tables.prepare import Prepared
-from mpitrain.data.tables.table import Table
+from mpitrain.data.tables.prepare import AS_WRITTEN, Prepared
+from mpitrain.data.tables.table import USUAL, Table
 from mpitrain.data.wording import counted, folded, listed
 from mpitrain.errors import UsageError
-
-USUAL = ("label", "labels", "target", "class", "y")
-"""A column of such a name is the target if --target names none."""
 
 
 def target_names(table: Table) -> list[str]:
@@ -35,18 +32,28 @@ def target_columns(table: Table) -> list[Column]:
     if request.purpose == "predict":
         return []
     if not names:
+        table.check_plain()
         raise UsageError(
             f"{table.source.path}: a table, expected --target with the column to predict: "
             f"{listed(filter(None, table.names), 30)}"
             f"{'' if table.source.has_header else ' (it has no header)'}; to train on it as text, add --model gpt"
         )
+    table.drop_unlabelled(names)
     if request.schema is not None:
-        return [table.column(name, "category" if request.schema.classes else "number", ".") for name in names]
+        spelling = request.schema.target_spelling
+        if not request.schema.classes:
+            return [table.column(name, "number", spelling) for name in names]
+        return [table.column(name, "category")._replace(spelling=spelling * (spelling == AS_WRITTEN)) for name in names]
     if not request.options.target:
         request.note(f"the column {names[0]} is predicted; --target chooses another")
     columns = [
         table.column(name, "category" if _has_classes(table, name, len(names) > 1) else "number") for name in names
     ]
+    if (
+        names[0] in table.resolved("--categories", request.options.categories)
+        and table.profile(names[0]).kind == "category"
+    ):
+        columns[0] = columns[0]._replace(spelling=AS_WRITTEN)
     if len(columns) > 1 and (classes := [column.name for column in columns if column.kind == "category"]):
         raise UsageError(
             f"--target {','.join(names)}: {classes[0]} has classes, expected one such column, or several of numbers"
@@ -92,7 +99,6 @@ def note_lookalikes(request: Request, name: str, counts: dict[str, int]) -> None
         if other != value:
             request.note(
                 f"column {name}: {other!r} ({counted(counts[other], 'row')}) and {value!r} ({counts[value]:,}) count "
-                f"as "
-                f"different; if they are the same, mend the file"
+                f"as different; if they are the same, mend the file"
             )
             return
