@@ -8,7 +8,8 @@ import pytest
 from refusals import refused
 
 from mpitrain.data import NAMES, load
-from mpitrain.data.catalogue import EMBEDDED, EMBEDDED_FOLDER, READERS
+from mpitrain.data.catalogue import EMBEDDED, EMBEDDED_FOLDER, READERS, read
+from mpitrain.data.request import Options
 from mpitrain.training.config import Config
 
 
@@ -98,3 +99,14 @@ def test_files_are_read_again_when_they_change(tmp_path):
     second = load("text", tmp_path, sequence=4)
     os.utime(file, ns=(1, 1))
     assert load("text", tmp_path, sequence=4) is not second
+
+
+def test_a_run_of_a_release_keeps_its_split_and_its_files(tmp_path):
+    """Even where they are wrong, and also once it has stored a schema."""
+    np.savez(tmp_path / "a.npz", features=np.arange(100.0)[:, None], labels=np.arange(100) % 10)
+    old = read("arrays", tmp_path / "a.npz", Options(), old_rules=True)
+    again = read("arrays", tmp_path / "a.npz", Options(), schema=old.schema)
+    assert old.test_targets[:].tolist() == again.test_targets[:].tolist() == [9] * 10
+    (tmp_path / ".hidden").write_text("a" * 99)
+    text = read("text", tmp_path, Options(sequence=4), old_rules=True)
+    assert text.source.size == 99 + (tmp_path / "a.npz").stat().st_size

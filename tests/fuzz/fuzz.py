@@ -446,7 +446,7 @@ def _wrong(read: Callable[[Path], object], folder: Path, damaged: Path) -> str:
         read(folder)
     except UsageError as error:
         text = str(error)
-        whole = (f"{folder}: ", ".zarr: ")  # data that are a folder
+        whole = (f"{folder}: ", ".zarr: ", "the run was saved")  # data and runs that are a folder
         named = any(name in text for name in (damaged.name, str(damaged.parent), *whole, "--data-dir", "--ranks"))
         return "" if named else f"it does not name {damaged}: {text}"
     except Exception:
