@@ -39,6 +39,7 @@ def test_rank_0_alone_speaks_and_writes_a_whole_run(mpitrain, tmp_path):
     assert files - {state} == {
         "config.toml", "metrics.jsonl", "timeline.json", "weights.safetensors", "summary.json",
         "checkpoints/17/manifest.json",
+        "checkpoints/17/schema.json",
     }  # fmt: skip
     summary = json.loads((run / "summary.json").read_text())
     assert {"test_accuracy", "train_loss", "samples_per_second", "step_seconds", "communication_share"} < summary.keys()

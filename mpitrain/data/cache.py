@@ -126,7 +126,8 @@ class Draft:
             file.seek(offset)
             file.write(rows.reshape(-1).view(np.uint8).data)
         if rows.nbytes >= AT_ONCE // 8 and self._syncing.acquire(blocking=False):
-            threading.Thread(target=self._sync, args=(name,), name="sync", daemon=True).start()
+            with suppress(RuntimeError):  # without a thread, the sync at the end does it all
+                threading.Thread(target=self._sync, args=(name,), name="sync", daemon=True).start()
 
     def _sync(self, name: str) -> None:
         """Send an array to the disk beside the next tasks, so that little is left to wait for at the end."""

@@ -90,7 +90,11 @@ class RankTasks:
         count = min(len(places), threads)
         self._threads = [threading.Thread(target=self._work, name="prepare", daemon=True) for _ in range(count)]
         for thread in self._threads:
-            thread.start()
+            try:
+                thread.start()
+            except RuntimeError:
+                self.last = -1
+                raise UsageError(f"{source}: cannot start a thread to read it; raise ulimit -v, or ulimit -u") from None
 
     def wait(self, seconds: float) -> bool:
         """Wait for the threads, at most so long. Return True if they have ended."""

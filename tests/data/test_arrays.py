@@ -206,6 +206,7 @@ def all_of(data):
     return [*data.batch(slice(None)), *data.test_batch(slice(None))]
 
 
+@pytest.mark.filterwarnings("ignore:The codec `vlen-utf8`")  # of Zarr 3.1.0
 @pytest.mark.parametrize("spelling", SPELLINGS)
 @pytest.mark.parametrize("writer", WRITERS)
 def test_every_format_and_spelling_gives_the_same_samples(tmp_path, writer, spelling):

@@ -478,7 +478,7 @@ def limit_memory() -> None:
     """From here on this process may take MEMORY more than it has."""
     pages = int(Path("/proc/self/statm").read_text().split()[0])
     most = pages * resource.getpagesize() + MEMORY
-    resource.setrlimit(resource.RLIMIT_AS, (most, most))
+    resource.setrlimit(resource.RLIMIT_AS, (most, resource.getrlimit(resource.RLIMIT_AS)[1]))
 
 
 if __name__ == "__main__":
@@ -491,9 +491,9 @@ if __name__ == "__main__":
     logging.disable()
     Figure.savefig = lambda *arguments, **options: None  # which would take most of the time
     limit_blas_threads(1)
-    limit_memory()
     failed = 0
     for name in asked.reader or READERS:
+        limit_memory()  # anew: libraries reserve addresses that they never use
         began = time.perf_counter()
         faults = fuzz(name, range(asked.seed, asked.seed + asked.mutations))
         failed += faults
