@@ -67,7 +67,7 @@ def part_named(name: str) -> str:
 
 def shared_folders(names: Sequence[str]) -> int:
     """Return how many folders all of these relative paths begin with."""
-    return os.path.commonprefix(list(names)).count("/")
+    return len(PurePosixPath(os.path.commonpath([os.path.dirname(name) for name in names])).parts)
 
 
 def _part_and_place(name: str, shared: int) -> tuple[str, str]:
