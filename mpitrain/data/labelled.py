@@ -7,7 +7,6 @@ from typing import ClassVar
 
 import numpy as np
 
-from mpitrain.data.augment import crop_and_flip
 from mpitrain.data.normalise import Statistics
 from mpitrain.data.request import Report
 from mpitrain.data.samples import Indices, Rows, SampleKind, in_files
@@ -107,7 +106,7 @@ class Labelled:
             return Statistics(np.array(self.schema.mean), np.array(self.schema.deviation))
         return Statistics.of(self.train_inputs)
 
-    def order(self, global_batch: int, seed: int, epoch: int) -> Order:
+    def order_of_epoch(self, global_batch: int, seed: int, epoch: int) -> Order:
         """Return the order of the samples to train on in an epoch."""
         if self.own_order is not None:
             return self.own_order(global_batch, seed, epoch)
@@ -143,11 +142,6 @@ class Images(Labelled):
         """Height, width and colours of an image."""
         _, height, width, colours = self.train_inputs.shape
         return height, width, colours
-
-    def training_batch(self, indices: np.ndarray, seed: int, epoch: int) -> tuple[np.ndarray, np.ndarray]:
-        """Return these samples as `batch` does, augmented if that is asked for."""
-        images, targets = self.batch(indices)
-        return crop_and_flip(images, indices, seed, epoch) if self.augment else images, targets
 
 
 # Series, and rows of features, with their classes or with numbers to predict, to train on and held out.

@@ -90,7 +90,7 @@ class Ratings:
         """Return these rows of the part held out."""
         return self._batch(self.test, indices)
 
-    def order(self, global_batch: int, seed: int, epoch: int) -> Order:
+    def order_of_epoch(self, global_batch: int, seed: int, epoch: int) -> Order:
         """Return the order of the ratings to train on in an epoch."""
         return (order_of_many if self.from_path else epoch_order)(self.count, seed, epoch)
 

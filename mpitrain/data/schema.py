@@ -80,5 +80,11 @@ class Schema:
         return cls(**content)
 
 
+def schema_in(samples: object) -> Schema | None:
+    """Return the schema of samples that `load` has read; None for a program's own."""
+    schema = getattr(samples, "schema", None)
+    return schema if isinstance(schema, Schema) else None
+
+
 def _with_tuples(content: dict[str, Any]) -> dict[str, Any]:
     return {name: tuple(value) if isinstance(value, list) else value for name, value in content.items()}

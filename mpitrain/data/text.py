@@ -148,7 +148,7 @@ class Text:
         """Whether windows are read from files when a batch asks."""
         return isinstance(self.source, Files) or any(map(in_files, getattr(self.source, "arrays", ())))
 
-    def order(self, global_batch: int, seed: int, epoch: int) -> Order:
+    def order_of_epoch(self, global_batch: int, seed: int, epoch: int) -> Order:
         """Return the order of the windows to train on in an epoch."""
         return (order_of_many if self.from_path else epoch_order)(self.count, seed, epoch)
 

@@ -7,11 +7,12 @@ anywhere after a resume, changes no bit. Data in memory are cheaper to take when
 import math
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from mpitrain.data import epoch_order, share
+from mpitrain.data import Images, epoch_order, share
+from mpitrain.data.augment import crop_and_flip
 from mpitrain.data.samples import Inputs, Samples
 from mpitrain.data.shuffle import Order
 from mpitrain.parallel.mesh import Mesh
@@ -143,15 +144,18 @@ class Batches:
         """The microbatch at that place in the run."""
         step, number = divmod(place, self.microbatches)
         own, samples = self.dealt(step, number).samples, self.samples
-        if hasattr(samples, "training_batch"):  # which may augment them
-            return Microbatch(*samples.training_batch(own, self.seed, step // self.steps_an_epoch))
-        return Microbatch(*samples.batch(own))
+        inputs, targets = samples.batch(own)
+        if isinstance(samples, Images) and samples.augment:
+            inputs = crop_and_flip(np.asarray(inputs), own, self.seed, step // self.steps_an_epoch)
+        return Microbatch(inputs, targets)
 
     def _order(self, epoch: int) -> Order:
         shuffled, samples = self._shuffled, self.samples
         if shuffled[0] != epoch:
-            own = getattr(samples, "order", None)
-            order = own(self.global_batch, self.seed, epoch) if own else epoch_order(samples.count, self.seed, epoch)
+            if hasattr(type(samples), "order_of_epoch"):  # not through a wrapper, which may have other samples
+                order = cast(Any, samples).order_of_epoch(self.global_batch, self.seed, epoch)
+            else:
+                order = epoch_order(samples.count, self.seed, epoch)
             shuffled = self._shuffled = epoch, order
         return shuffled[1]
 

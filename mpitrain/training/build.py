@@ -13,6 +13,7 @@ from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import find
 from mpitrain.data.array_files import open_safetensors
 from mpitrain.data.samples import Form, Samples
+from mpitrain.data.schema import schema_in
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
@@ -82,7 +83,7 @@ def _optimiser(config: Config) -> Callable[..., Optimiser]:
 def _task(config: Config, samples: Samples) -> Task:
     """The model's; one that tells classes apart learns numbers where the data have those."""
     task = MODELS[config.model].task
-    schema = getattr(samples, "schema", None)
+    schema = schema_in(samples)
     if task is NEXT_BYTE and schema is not None and schema.vocabulary:
         return NEXT_TOKEN
     return NUMBERS if task is CLASSES and samples.classes is None else task

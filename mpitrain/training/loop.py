@@ -15,6 +15,7 @@ import numpy as np
 
 from mpitrain.data.catalogue import notes_of
 from mpitrain.data.samples import Form
+from mpitrain.data.schema import schema_in
 from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed, rows, texts
 from mpitrain.engines.cores import blas_threads, limit_blas_threads
@@ -353,7 +354,7 @@ class Run:
         self.path = RunFolder(Path(texts(trainer.world, str(folder.path) if folder else "")[0]))
         if network is None and trainer.world.size > 1 and "MPITRAIN_RECORD" not in os.environ:
             agreed(trainer.world, lambda: RECORDER.keep(self.path.calls, trainer.world.rank, trainer.world.size))
-        self.schema = getattr(trainer.samples, "schema", None)
+        self.schema = schema_in(trainer.samples)
         self.writer = Writer(trainer.world, self.path.checkpoints, keep, since=trainer.done, schema=self.schema)
         self.form = Form.of(trainer.samples)
         self.data = _fingerprint(trainer) if trainer.world.rank == 0 else ""  # which writes the manifests

@@ -11,6 +11,7 @@ import numpy as np
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data import share
 from mpitrain.data.samples import Samples
+from mpitrain.data.schema import schema_in
 from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed, rows
 from mpitrain.engines.solo import SoloWorld
@@ -135,7 +136,8 @@ class Trainer:
         """
         if not isinstance(task, Task):
             raise TypeError(f"task {task!r}: expected a Task, such as mpitrain.models.CLASSES, before the samples")
-        task = task.in_unit(getattr(getattr(samples, "schema", None), "target_deviation", ()))
+        if (schema := schema_in(samples)) is not None:
+            task = task.in_unit(schema.target_deviation)
         self.world, self.samples, self.seed, self.precision = world, samples, seed, precision
         self.model = model  # all of it, of which the replica may have a part
         for wrong, told in (

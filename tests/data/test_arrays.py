@@ -262,7 +262,7 @@ def test_an_epoch_reads_each_chunk_about_once_and_mixes_sorted_classes(tmp_path,
         file.create_dataset("features", data=np.arange(count, dtype="f4")[:, None], chunks=(chunk, 1))
         file["labels"] = np.arange(count) * 10 // count
     data = load(tmp_path / "sorted.h5")
-    order, reads = data.order(batch, seed=1, epoch=2), 0
+    order, reads = data.order_of_epoch(batch, seed=1, epoch=2), 0
     batches = [order[start : start + batch] for start in range(0, data.count, batch)]
     np.testing.assert_array_equal(np.sort(np.concatenate(batches)), np.arange(data.count))
     assert np.mean([len(set(data.train_targets[some])) for some in batches]) > 9
