@@ -145,7 +145,7 @@ class Writer:
                 )
         if self._schema:
             write_whole(path / SCHEMA, [self._schema])
-            origin = origin._replace(schema=f"{zlib.crc32(self._schema):08x}")
+        origin = origin._replace(schema=f"{zlib.crc32(self._schema):08x}" if self._schema else "")
         content = {"format": FORMAT} | origin._asdict() | {"samples": origin.samples and origin.samples._asdict()}
         content |= {"files": {name: (path / name).stat().st_size for name in names}}
         write_whole(path / MANIFEST, [json.dumps(content | {"checksum": _checksum(content)}, indent=1).encode(), b"\n"])
