@@ -1,6 +1,7 @@
-"""From the arrays that a reader has found to samples: the split, the statistics and the schema.
+"""Turn the arrays that a reader has found into samples.
 
-In training these are made. With the schema of a run, the arrays are fitted to it instead.
+For training, this holds a part out, measures the inputs and makes the schema. If a run's schema is given, the arrays
+are fitted to it instead.
 """
 
 import math

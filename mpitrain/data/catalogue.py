@@ -110,6 +110,7 @@ def load(
     sequence: int | None = None,
     stride: int | None = None,
     schema: Schema | None = None,
+    old_rules: bool = False,
     **options: Any,
 ) -> Samples:
     """Return the samples in a file or folder, such as `load("plants.csv", target="species")`, or those of a name.
@@ -120,6 +121,7 @@ def load(
         sequence: Bytes or tokens in a sample of text (default: 128), or the length of sounds.
         stride: Bytes or tokens between the beginnings of two samples of text to train on. Default: `sequence`.
         schema: The `schema` of other samples. These are read alike, and all of them count as held out.
+        old_rules: Read the data of a name as 0.2.0 did, also where that was wrong: to continue a `fit` that it began.
         **options: The command line's options for data, such as `target`, `ignore`, `image_size` or `tokenizer`.
 
     What was left out or converted is logged as a warning of the logger `mpitrain.data`. The same samples are given
@@ -135,7 +137,9 @@ def load(
             several = isinstance(value, Sequence) and not isinstance(value, str)
             options[one.name] = () if value is None else tuple(value) if several else (value,)
     given = Options(sequence=sequence, stride=stride, **options)
-    samples = read(name, path, given, schema=schema, purpose="train" if schema is None else "score")
+    samples = read(
+        name, path, given, schema=schema, purpose="train" if schema is None else "score", old_rules=old_rules
+    )
     for note in notes_of(samples):
         logging.getLogger("mpitrain.data").warning("%s: %s", samples.name, note)
     return samples

@@ -38,4 +38,4 @@ Engine = Literal["auto", "mpi", "shared", "solo"]
 """The engine of a world."""
 
 Several = Parameter(converter=_whole, consume_multiple=(1, None), negative="", allow_repeating=False)
-"""Of an option that takes several integers."""
+"""Makes an option take several integers, as in --hidden 64 32."""
