@@ -21,7 +21,7 @@ from mpitrain.models.recipe import SIZES
 from mpitrain.parallel import SharedWeights
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.strategies.data_parallel import DataParallel
-from mpitrain.parallel.strategies.sharded import Sharded, ShardedParameters
+from mpitrain.parallel.strategies.sharded import ShardedOptimiser, ShardedParameters
 from mpitrain.training.build import build
 from mpitrain.training.config import Config
 from mpitrain.training.trainer import Trainer
@@ -43,7 +43,7 @@ def perceptron(world: World) -> Mapping[str, Trainer]:
     return {
         "each rank trains for itself": trainer(SoloWorld()),
         "data parallel": trainer(world),
-        "--shard optimiser": trainer(world, Sharded),
+        "--shard optimiser": trainer(world, ShardedOptimiser),
         "--shard parameters": trainer(world, ShardedParameters),
         "--weights shared": trainer(world, SharedWeights),
     }

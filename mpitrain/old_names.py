@@ -39,6 +39,7 @@ NAMES = {
     | {"ScheduleError": "errors.ScheduleError"},
     "data": {"Dataset": "data.Images", "Kind": "data.SampleKind"},
     "nn": {"Parallel": "nn.Branches"},
+    "parallel": {"Sharded": "parallel.ShardedOptimiser"},
     "tuning": {"LIBRARY_WAY": "tuning.THE_LIBRARY", "Place": "tuning.JobShape", "Way": "tuning.Candidate"},
 }
 """By module: names that it had."""

@@ -18,7 +18,7 @@ from mpitrain.errors import UsageError
 from mpitrain.files import write_json
 from mpitrain.memory import Loan, give_back, pool
 from mpitrain.nn.cost import counting, owned
-from mpitrain.parallel.strategies.sharded import Rooms
+from mpitrain.parallel.strategies.sharded import BucketBuffers
 from mpitrain.training.build import build
 from mpitrain.training.config import Config
 from mpitrain.training.option_types import Whole
@@ -72,7 +72,7 @@ def _empty() -> None:
 def _kept(trainer: Trainer) -> tuple[dict[str, int], Mapping[str, int]]:
     replica, strategy = trainer.replica, trainer.strategy
     values, gradients = _arrays(strategy.values), _arrays(strategy.gradients)
-    (part, *_) = trainer.portion.stage.parts
+    (part, *_) = trainer.partition.stage.parts
     with counting(part, (strategy.masters, values, replica.buffers)) as forwards:
         trainer.step()
     found = max(forwards, key=lambda forward: forward.total)  # of the microbatches
@@ -94,7 +94,7 @@ def _kept(trainer: Trainer) -> tuple[dict[str, int], Mapping[str, int]]:
 
 def _arrays(vector: Any) -> list[Array]:
     """Of which a vector is made."""
-    return list(vector.rooms.values()) if isinstance(vector, Rooms) else [vector]
+    return list(vector.rooms.values()) if isinstance(vector, BucketBuffers) else [vector]
 
 
 def _windows(trainer: Trainer) -> Iterator[int]:

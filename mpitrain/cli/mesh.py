@@ -23,7 +23,7 @@ from mpitrain.nn.layout import Layout
 from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.mesh import meshes, shown, sides_of
-from mpitrain.parallel.portion import costs, cut
+from mpitrain.parallel.partition import costs, cut
 from mpitrain.parallel.strategies.buckets import cut_buckets
 from mpitrain.parallel.strategies.sharded import rooms, staying
 from mpitrain.training.config import Config

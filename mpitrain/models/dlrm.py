@@ -68,7 +68,10 @@ class DLRM(Container):
         """There is no gradient of ids, and nobody asks for that of the dense numbers alone: None."""
         vectors, contexts = context
         xp = namespace(dy)
-        both = self._back("top", contexts, dy.reshape(-1, 1), accumulate, finished, True)
+        below = any(layer.is_trainable() for name, layer in self.layers.items() if name != "top")
+        both = self._back("top", contexts, dy.reshape(-1, 1), accumulate, finished, below)
+        if not below:
+            return
         width = vectors.shape[2]
         slopes = xp.zeros((len(dy), *2 * vectors.shape[1:2]), dy.dtype)
         rows, columns = self._pairs(xp)

@@ -1,5 +1,6 @@
 """Neural network layers in explicit form: numbers bound from outside, forward and backward with nothing in between."""
 
+from mpitrain.nn import initialise
 from mpitrain.nn.activation import GELU, ReLU, Sigmoid, SiLU, Tanh
 from mpitrain.nn.attention import Attention
 from mpitrain.nn.batch_norm import BatchNorm, SyncBatchNorm
@@ -59,6 +60,7 @@ __all__ = [
     "binary_cross_entropy",
     "huber",
     "in_torch",
+    "initialise",
     "load_weights",
     "mean_squared_error",
     "softmax_cross_entropy",

@@ -2,18 +2,26 @@
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import lecun_normal, zeros
-from mpitrain.nn.layer import Call, Halved, Parameter, take_product, take_row_sum
+from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
 from mpitrain.ops.attention import attention, attention_backward
 from mpitrain.ops.matmul import as_rows, linear, matmul
 from mpitrain.ops.rotary import rotate
 
 
-class Attention(Halved):
+class Prepared(NamedTuple):
+    """What both halves of the backward need: the gradients of queries, keys and values, and the products' inputs."""
+
+    dqkv: Array
+    rows: Array
+    mixed: Array
+
+
+class Attention(Layer):
     """(batch, length, width) to the same, by `heads` heads of width / heads.
 
     `qkv.weight` (width, 3 width) makes queries, keys and values, each head after head; `out.weight` (width, width)
@@ -72,8 +80,10 @@ class Attention(Halved):
         y = self._product(mixed.reshape(len(rows), self.heads * self.each), "out")
         return y.reshape(x.shape), (rows, qkv, mixed, logsumexp, call.mask)
 
-    def shared(self, context: Any, dy: Array) -> Any:
-        """The gradients of queries, keys and values."""
+    def prepare_backward(self, context: Any, dy: Array) -> tuple[Any, Array]:
+        """Compute the gradients of queries, keys and values."""
+        if isinstance(context, Prepared):
+            return context, dy
         rows, qkv, mixed, logsumexp, mask = context
         dmixed = self._back(dy.reshape(len(qkv), self.width), "out").reshape(mixed.shape)
         dqkv = empty(qkv.shape, dy.dtype, namespace(dy))
@@ -83,17 +93,19 @@ class Attention(Halved):
         )  # fmt: skip
         if self.rotary is not None:
             rotate(self._turned(dqkv, dy.shape), self.rotary, back=True)
-        return dqkv, rows, mixed, dy
+        return Prepared(dqkv, rows, mixed), dy
 
-    def slope_of_input(self, context: Any, dy: Array, shared: Any) -> Array:
-        return self._back(shared[0], "qkv").reshape(dy.shape)
+    def backward_input(self, context: Any, dy: Array) -> Array:
+        prepared, dy = Attention.prepare_backward(self, context, dy)
+        return self._back(prepared.dqkv, "qkv").reshape(dy.shape)
 
-    def take(self, shared: Any, accumulate: bool) -> None:
-        dqkv, rows, mixed, dy = shared
+    def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
+        (dqkv, rows, mixed), dy = Attention.prepare_backward(self, context, dy)
         mixed, dy = mixed.reshape(len(rows), self.heads * self.each), dy.reshape(len(rows), self.width)
         for name, inputs, slope in (("qkv", rows, dqkv), ("out", mixed, dy)):
             weight, bias = f"{name}.weight", f"{name}.bias"
-            take_product(self.gradients[weight], inputs.T, slope, self.adds(weight, accumulate))
+            if weight not in self.frozen_parameters:
+                take_product(self.gradients[weight], inputs.T, slope, self.adds(weight, accumulate))
             if name in self.biased:
                 take_row_sum(self.gradients[bias], slope, self.adds(bias, accumulate))
 

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from mpitrain.array import Array
 from mpitrain.nn.initialise import ones, zeros
-from mpitrain.nn.layer import Buffer, Call, Halved, Parameter, Reduce
+from mpitrain.nn.layer import Buffer, Call, Layer, Parameter, Reduce
 from mpitrain.ops import batch_norm as ops
 from mpitrain.ops.matmul import as_rows
 
@@ -22,9 +22,10 @@ class Kept(NamedTuple):
     by: ops.Moments
     rows: Array | None  # how many the moments are of; None: they are the running ones, and constants
     reduce: Reduce | None  # sums over the ranks whose rows they are
+    sums: Array | None = None  # of the gradient over the rows, once the backward has begun
 
 
-class BatchNorm(Halved):
+class BatchNorm(Layer):
     """(..., channels) to the same shape: images, series or rows, normalised by channel over all axes before the last.
 
     y = gain (x - mean) / sqrt(variance + epsilon) + bias. `momentum` is the part of the way that the buffers `mean`
@@ -62,17 +63,19 @@ class BatchNorm(Halved):
         """How to sum over the ranks whose rows are normalised together, if they are several."""
         return None
 
-    def shared(self, context: Kept, dy: Array) -> Array:
-        """Sums over the rows."""
-        return ops.slope_sums(as_rows(context.x), as_rows(dy), context.by)
+    def prepare_backward(self, context: Kept, dy: Array) -> tuple[Any, Array]:
+        """Sum the gradient over the rows."""
+        if context.sums is None:
+            context = context._replace(sums=ops.slope_sums(as_rows(context.x), as_rows(dy), context.by))
+        return context, dy
 
-    def take(self, shared: Array, accumulate: bool) -> None:
-        for name, total in zip(("bias", "gain"), shared, strict=True):
+    def backward_weights(self, context: Kept, dy: Array, accumulate: bool = False) -> None:
+        for name, total in zip(("bias", "gain"), self.prepare_backward(context, dy)[0].sums, strict=True):
             gradient = self.gradients[name]
             gradient[...] = gradient + total if self.adds(name, accumulate) else total
 
-    def slope_of_input(self, context: Kept, dy: Array, shared: Array) -> Array:
-        sums = shared
+    def backward_input(self, context: Kept, dy: Array) -> Array:
+        sums = self.prepare_backward(context, dy)[0].sums
         if context.rows is not None and context.reduce is not None:
             # Into memory of its own: a half that was put off may still want this rank's.
             sums = context.reduce(sums.reshape(-1).copy()).reshape(sums.shape)

@@ -14,7 +14,7 @@ copy of it, whose parameters are tied to those of the first.
 
 import inspect
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from copy import copy
 from functools import cache, cached_property, partial
 from itertools import accumulate as running_sums
@@ -91,6 +91,10 @@ class Container(Layer):
             for buffer in layer.buffers()
         )
 
+    def is_trainable(self) -> bool:
+        own = type(self).parameters is not Container.parameters and super().is_trainable()
+        return own or any(layer.is_trainable() for layer in self.layers.values())
+
     def place(self, path: str) -> None:
         self.path = path
         for name, layer in self.layers.items():
@@ -110,7 +114,7 @@ class Container(Layer):
             {**arrays, **{user: arrays[owner] for user, owner in self.ties.items()}} for arrays in (values, gradients)
         )
         for name, layer in self.layers.items():
-            vars(layer).pop("begun_elsewhere", None)  # from another network that the layer was bound in
+            forget_marks(layer)
             layer.bind(_below(name, values), _below(name, gradients), _below(name, running))
         if self.ties:
             mark_ties(self)
@@ -184,6 +188,20 @@ def mark_ties(model: Layer) -> None:
             if owner in later:
                 layer.begun_elsewhere = layer.begun_elsewhere | {parameter.name}
             later.add(owner)
+
+
+def mark_frozen(model: Layer, frozen: Collection[str]) -> None:
+    """Tell every layer which of its parameters are among the model's `frozen` ones, also under a tied name."""
+    owners = owners_of(model)
+    for path, layer in descendants(model):
+        paths = {parameter.name: joined(path, parameter.name) for parameter in layer.parameters()}
+        layer.frozen_parameters = frozenset(name for name, whole in paths.items() if owners.get(whole, whole) in frozen)
+
+
+def forget_marks(layer: Layer) -> None:
+    """Remove the marks of ties and of frozen parameters that another network has left on the layer."""
+    for name in ("begun_elsewhere", "frozen_parameters"):
+        vars(layer).pop(name, None)
 
 
 def check_repeats(model: Layer) -> None:
@@ -288,9 +306,6 @@ class Sequential(Container):
         unnamed: Any = first[1:] if ties is not None or first[:1] == (None,) else first
         layers = {str(number): layer for number, layer in enumerate(unnamed)} | named
         super().__init__(layers, ties)
-        with_parameters = (position for position, layer in enumerate(layers.values()) if layer.parameters())
-        # No gradient is needed below the first layer that learns, unless the caller wants that of the input.
-        self._first_learning = next(with_parameters, len(layers))
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         contexts = []
@@ -312,8 +327,11 @@ class Sequential(Container):
         """As in `Layer`, last layer first; `finished` hears `fc2`, then `fc1`. It empties the context on its way."""
         if len(context) != len(self.layers):
             raise ValueError(f"expected the contexts of {len(self.layers)} layers, found {len(context)}: {SPENT}")
+        # No gradient is needed below the first layer that learns, unless the caller wants that of the input.
+        learning = (position for position, layer in enumerate(self.layers.values()) if layer.is_trainable())
+        lowest = -1 if input_gradient else next(learning, len(self.layers))
         for position, (name, layer) in reversed(list(enumerate(self.layers.items()))):
-            goes_on = input_gradient or position > self._first_learning
+            goes_on = position > lowest
             report = self._reports(finished, name)
             dy = layer.backward(context.pop(), dy, accumulate, report, goes_on, **put_off(layer, later))
             if not goes_on:
@@ -323,7 +341,7 @@ class Sequential(Container):
 
     def backward_input(self, context: Any, dy: Array) -> Array:
         for layer, layer_context in zip(reversed(self.layers.values()), reversed(context), strict=True):
-            dy = layer.backward_input(layer_context, dy)
+            dy = layer.backward_input(*layer.prepare_backward(layer_context, dy))
         return dy
 
 
@@ -374,7 +392,7 @@ class Branches(Container):
         for number, (name, branch) in reversed(list(enumerate(self.layers.items()))):
             report = self._reports(finished, name)
             part, branch_context = _part(dy, ends, number), contexts.pop()
-            if input_gradient or branch.parameters():
+            if input_gradient or branch.is_trainable():
                 how = put_off(branch, later)
                 slopes.append(branch.backward(branch_context, part, accumulate, report, input_gradient, **how))
         return _sum_of_slopes(slopes) if input_gradient else None
@@ -382,7 +400,7 @@ class Branches(Container):
     def backward_input(self, context: Any, dy: Array) -> Array | None:
         ends, contexts = context
         parts = [
-            branch.backward_input(contexts[number], _part(dy, ends, number))
+            branch.backward_input(*branch.prepare_backward(contexts[number], _part(dy, ends, number)))
             for number, branch in enumerate(self.layers.values())
         ]
         return _sum_of_slopes(parts[::-1])
@@ -434,7 +452,7 @@ def _sum(arrays: list[Array]) -> Array:
 # Layers with something around their passes: parameters that come just in time, contexts that are computed again.
 
 
-class Around(Layer):
+class Wrapper(Layer):
     """Works as its `layer`, by whose parameters it is known; these are bound to the layer itself."""
 
     def __init__(self, layer: Layer):
@@ -442,6 +460,9 @@ class Around(Layer):
 
     def parameters(self) -> tuple[Parameter, ...]:
         return self.layer.parameters()
+
+    def is_trainable(self) -> bool:
+        return self.layer.is_trainable()
 
     def units(self) -> Iterator[tuple[str, tuple[Parameter, ...]]]:
         return self.layer.units()

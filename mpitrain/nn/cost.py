@@ -86,7 +86,7 @@ def cost(model: Layer, x: Any, ranks: int = 1) -> Cost:
     with watching(layers, count):
         try_forward(model, x, Call(False, forgetting=True, counts=(samples,) * ranks))
     backward: dict[str, float] = {}
-    units, since = [unit for unit, _ in model.units()], 0.0
+    units, since = [unit for unit, _ in model.units() if unit in layers and layers[unit].is_trainable()], 0.0
     for path in reversed(flops):
         if path in units:
             backward[path], since = (since + flops[path]) / samples, 0.0

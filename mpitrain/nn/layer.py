@@ -7,10 +7,11 @@ whatever its backward needs; the layer itself remembers nothing, so that several
 What a layer keeps from step to step without learning it, such as the running statistics of a normalisation, are named
 buffers: views of one more flat vector, which a training forward moves on, unless it is a recomputation.
 
-The backward comes whole or split. `backward_weights` writes the gradients of the parameters and `backward_input` the
-gradient of the input; neither depends on the other, so a pipeline may put off the first to fill a bubble. The whole
-one does the weights first: their gradients can then travel while the input's is computed. It may use up the context,
-so that the memory of a layer is free as soon as its backward is done; the halves leave it as it is, for each other.
+The backward has two halves. `backward_weights` writes the gradients of the parameters, and `backward_input` returns the
+gradient of the input. Neither depends on the other, so a pipeline may put off the first to fill a bubble, and a frozen
+layer skips it. Work that both need goes into `prepare_backward`. `backward` calls the three, the weights before the
+input: their gradients can then travel while the input's is computed. It may use up the context, so that the memory of a
+layer is free as soon as its backward is done; the halves leave it as it is, for each other.
 """
 
 import math
@@ -153,13 +154,20 @@ def _is_plain(value: object) -> bool:
 
 
 class Layer:
-    """A layer without parameters; subclasses give at least `forward` and `backward_input`."""
+    """The base class of all layers. docs/library.md shows how to write one.
+
+    A subclass defines `forward` and `backward_input`. If it learns, it also defines `parameters` and
+    `backward_weights`, and reads its parameters from `self.values`. It keeps nothing between calls.
+    `mpitrain.testing.check_gradients` checks all of this.
+    """
 
     values: Mapping[str, Array] = _Unbound()
     gradients: Mapping[str, Array] = _Unbound()
     running: Mapping[str, Array] = _Unbound()
     path = ""  # of names, from the model down to this layer; see `place`
     begun_elsewhere: frozenset[str] = frozenset()  # parameters whose gradient another layer has begun (tied weights)
+    frozen_parameters: frozenset[str] = frozenset()  # those that do not learn: nobody reads their gradients
+    _scaling: Any = None  # for `predict`: how the data were scaled in training
 
     def __repr__(self) -> str:
         return described(self)
@@ -202,12 +210,46 @@ class Layer:
                     raise ValueError(f"the {role} of {name} must have shape {shape}, found {arrays[name].shape}")
         self.values, self.gradients, self.running = values, gradients, running
 
+    def is_trainable(self) -> bool:
+        """Return whether the layer has a parameter that is not frozen."""
+        return any(parameter.name not in self.frozen_parameters for parameter in self.parameters())
+
     def adds(self, name: str, accumulate: bool) -> bool:
-        """Whether this backward adds to the gradient of a parameter, rather than overwrite it."""
+        """Return whether this backward must add to the gradient of the parameter `name`, rather than overwrite it.
+
+        It must if it is told to `accumulate`, or if a later layer shares the parameter.
+        """
         return accumulate or name in self.begun_elsewhere
 
+    def store_gradient(self, name: str, gradient: Array, accumulate: bool) -> None:
+        """Overwrite the gradient of a parameter, or add to it, as microbatches and tied weights require.
+
+        Args:
+            name: The parameter.
+            gradient: The sum over the samples of this backward, in the parameter's shape.
+            accumulate: The argument of `backward_weights`.
+        """
+        stored = self.gradients[name]
+        if gradient.shape != stored.shape:
+            raise ValueError(
+                f"{self.path or type(self).__name__}: the gradient of {name} has shape {gradient.shape}, expected "
+                f"{stored.shape}: the parameter's, summed over all samples"
+            )
+        if self.adds(name, accumulate):
+            stored += gradient
+        else:
+            stored[...] = gradient
+
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
-        """The result for input `x`, and the context that the backward of this very input takes."""
+        """Compute the layer's result.
+
+        Args:
+            x: A batch of inputs. It may have no samples. Do not change it.
+            call: Whether this is training, the padding mask, and what seeds random numbers.
+
+        Returns:
+            The result, and the context: whatever the backward of this batch needs.
+        """
         raise NotImplementedError(f"{type(self).__name__} has no forward")
 
     def backward(
@@ -219,74 +261,68 @@ class Layer:
         input_gradient: bool = True,
         later: Later | None = None,
     ) -> Array | None:
-        """Write the gradients of the parameters and return that of the input, given `dy`, that of the result.
+        """Write the gradients of the parameters, and return that of the input. Only containers override this.
 
-        The first microbatch overwrites the bound gradients, later ones are told to `accumulate`. `finished(unit)` is
-        called as soon as a unit's gradients are complete. Without `input_gradient` only the parameters' gradients are
-        computed, and None is returned. With `later` the layer may put those off: only that of the input is urgent.
+        Args:
+            context: What `forward` returned beside its result.
+            dy: The gradient of that result.
+            accumulate: Add to the gradients of the parameters, as every microbatch but the first does.
+            finished: Called with the name of each unit as soon as its gradients are complete.
+            input_gradient: If False, skip the gradient of the input, and return None.
+            later: If given, a function that computes the gradients of the parameters is appended to it instead.
         """
-        weights = partial(self._weights_done, context, dy, accumulate, finished)
-        if later is None:
-            weights()
-        else:
-            later.append(weights)
+        learns = self.is_trainable()
+        if not (learns or input_gradient):
+            return None
+        context, dy = self.prepare_backward(context, dy)
+        if learns:
+            weights = partial(self._weights_done, context, dy, accumulate, finished)
+            if later is None:
+                weights()
+            else:
+                later.append(weights)
         return self.backward_input(context, dy) if input_gradient else None
 
     def _weights_done(self, context: Any, dy: Array, accumulate: bool, finished: Finished | None) -> None:
         self.backward_weights(context, dy, accumulate)
-        if finished is not None and self.parameters():
-            finished("")
-
-    def backward_input(self, context: Any, dy: Array) -> Array:
-        """The gradient of the input; touches no gradient of a parameter."""
-        raise NotImplementedError(f"{type(self).__name__} has no backward_input")
-
-    def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
-        """Overwrite the bound gradients of the parameters, or add to them."""
-
-
-class Halved(Layer):
-    """A layer whose halves of the backward want the same first: it is computed once for both.
-
-    Subclasses give `shared`, and the halves by what it gives.
-    """
-
-    def shared(self, context: Any, dy: Array) -> Any:
-        """What both want, and all that `take` does."""
-        raise NotImplementedError
-
-    def slope_of_input(self, context: Any, dy: Array, shared: Any) -> Array:
-        """That of `backward_input`."""
-        raise NotImplementedError
-
-    def take(self, shared: Any, accumulate: bool) -> None:
-        """The work of `backward_weights`."""
-        raise NotImplementedError
-
-    def backward(
-        self,
-        context: Any,
-        dy: Array,
-        accumulate: bool = False,
-        finished: Finished | None = None,
-        input_gradient: bool = True,
-        later: Later | None = None,
-    ) -> Array | None:
-        shared = self.shared(context, dy)
-        weights = partial(self._taken, shared, accumulate, finished)
-        if later is None:
-            weights()
-        else:
-            later.append(weights)
-        return self.slope_of_input(context, dy, shared) if input_gradient else None
-
-    def _taken(self, shared: Any, accumulate: bool, finished: Finished | None) -> None:
-        self.take(shared, accumulate)
         if finished is not None:
             finished("")
 
+    def prepare_backward(self, context: Any, dy: Array) -> tuple[Any, Array]:
+        """Do the work that `backward_input` and `backward_weights` share. By default there is none.
+
+        The layers of mpitrain also accept what this method has returned, so their halves can be called directly.
+
+        Args:
+            context: What `forward` returned beside its result.
+            dy: The gradient of that result.
+
+        Returns:
+            The context and the gradient that both halves get instead.
+        """
+        return context, dy
+
     def backward_input(self, context: Any, dy: Array) -> Array:
-        return self.slope_of_input(context, dy, self.shared(context, dy))
+        """Return the gradient of the input, given the `context` of a forward and the gradient `dy` of its result."""
+        raise NotImplementedError(f"{type(self).__name__} has no backward_input")
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
-        self.take(self.shared(context, dy), accumulate)
+        """Compute the gradient of each parameter from `context` and `dy`. Give it to `store_gradient`, with
+        `accumulate`."""
+
+    def predict(self, inputs: Any, mask: Array | None = None, batch: int = 256) -> Array:
+        """Compute the network's outputs in this process, with the weights that it has now.
+
+        A network that a `Trainer` or `mpitrain.load` has set up scales inputs and outputs as its training data were.
+
+        Args:
+            inputs: An array with one sample in each row, or a tuple of such arrays.
+            mask: For padded sequences, (samples, length): True at the real positions.
+            batch: How many samples to compute at a time.
+
+        Returns:
+            One row for each sample: for classes their logits, for numbers the predictions in their own unit.
+        """
+        from mpitrain.nn.predict import predict  # which needs containers
+
+        return predict(self, inputs, mask, batch)

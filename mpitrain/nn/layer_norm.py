@@ -1,12 +1,19 @@
 """Layer normalisation: each position's numbers brought to mean 0 and variance 1 (Ba, Kiros and Hinton 2016)."""
 
-from typing import Any
+from typing import Any, NamedTuple
 
 from mpitrain.array import Array
 from mpitrain.nn.initialise import ones, zeros
-from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter
+from mpitrain.nn.layer import Call, Layer, Parameter
 from mpitrain.ops.matmul import as_rows
 from mpitrain.ops.normalise import normalise, normalise_backward
+
+
+class ParameterGradients(NamedTuple):
+    """The gradients of gain and bias, which come with that of the input in one pass."""
+
+    gain: Array
+    bias: Array
 
 
 class LayerNorm(Layer):
@@ -33,41 +40,23 @@ class LayerNorm(Layer):
         y, mean, rstd = normalise(rows, self.values["gain"], bias, self.eps, self.centred)
         return y.reshape(x.shape), (rows, mean, rstd)
 
-    def backward(
-        self,
-        context: Any,
-        dy: Array,
-        accumulate: bool = False,
-        finished: Finished | None = None,
-        input_gradient: bool = True,
-        later: Later | None = None,
-    ) -> Array | None:
-        """As in `Layer`; both halves in one pass over the input."""
-        dx = self._slopes(context, dy, input_gradient, accumulate)
-        if finished is not None:
-            finished("")
-        return dx
+    def prepare_backward(self, context: Any, dy: Array) -> tuple[Any, Array]:
+        """Compute all gradients in one pass over the input. The halves only hand them on."""
+        if isinstance(context, ParameterGradients):
+            return context, dy
+        rows, mean, rstd = context
+        gain, learns = self.values["gain"], self.is_trainable()
+        dx, *others = normalise_backward(rows, mean, rstd, gain, as_rows(dy), of_input=True, of_weights=learns)
+        return ParameterGradients(*others), dx.reshape(dy.shape)
 
     def backward_input(self, context: Any, dy: Array) -> Array:
-        return self._slopes(context, dy, True, None)
+        return self.prepare_backward(context, dy)[1]
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
-        self._slopes(context, dy, False, accumulate)
-
-    def _slopes(self, context: Any, dy: Array, of_input: bool, accumulate: bool | None) -> Array | None:
-        """That of the input, if asked for; writes those of the parameters unless `accumulate` is None."""
-        rows, mean, rstd = context
-        of_weights = accumulate is not None
-        slopes = normalise_backward(
-            rows, mean, rstd, self.values["gain"], as_rows(dy), of_input=of_input, of_weights=of_weights
-        )
-        if accumulate is not None:
-            for name, slope in zip(("gain", "bias")[: 1 + self.with_bias], slopes[1:], strict=False):
-                if self.adds(name, accumulate):
-                    self.gradients[name][...] += slope
-                else:
-                    self.gradients[name][...] = slope
-        return None if slopes.x is None else slopes.x.reshape(dy.shape)
+        gradients, _ = self.prepare_backward(context, dy)
+        for parameter, gradient in zip(self.parameters(), gradients, strict=False):
+            if parameter.name not in self.frozen_parameters:
+                self.store_gradient(parameter.name, gradient, accumulate)
 
 
 # Root-mean-square normalisation: layer normalisation that leaves the mean alone (Zhang and Sennrich 2019).

@@ -11,7 +11,7 @@ shards and checkpoints. On a device, zeros may lie between them (`aligned`). Wha
 
 import hashlib
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import cached_property
@@ -21,7 +21,7 @@ import numpy as np
 
 from mpitrain.array import Array, assign, namespace
 from mpitrain.errors import UsageError
-from mpitrain.nn.container import Sequential, check_repeats, owners_of
+from mpitrain.nn.container import Sequential, check_repeats, forget_marks, owners_of
 from mpitrain.nn.layer import Buffer, Cut, Layer, Parameter
 
 ON_DEVICES = 8
@@ -89,6 +89,12 @@ class Layout:
             slots.append(slot._replace(offset=offset))
             offset += -(-math.prod(slot.shape) // alignment) * alignment
         return replace(self, slots=tuple(slots), alignment=alignment)
+
+    def only(self, names: Collection[str]) -> "Layout":
+        """Return the layout of the parameters with these `names`, back to back in their present order."""
+        slots = tuple(slot for slot in self.slots if slot.name in names)
+        parameters = {slot.name: self.parameters[slot.name] for slot in slots}
+        return replace(self, slots=slots, parameters=parameters).aligned(self.alignment)
 
     @cached_property
     def size(self) -> int:
@@ -204,7 +210,7 @@ class Layout:
         if running is None:
             running = namespace(values).empty(self.buffer_count, np.float32)
             self.initialise_buffers(running)
-        vars(model).pop("begun_elsewhere", None)  # from a network that this one layer was bound in
+        forget_marks(model)
         model.bind(self.named(values), self.named(gradients), self.named_buffers(running))
 
     def initialise_buffers(self, running: Array) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import he_normal, zeros
-from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter, take_product, take_row_sum
+from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
 from mpitrain.ops.bias_activation import activation_backward, check_activation, keeps_slope
 from mpitrain.ops.matmul import as_rows, linear, matmul
 
@@ -58,40 +58,35 @@ class Linear(Layer):
         linear(as_rows(x), weight, bias, self.activation, as_rows(y), None if slope is None else as_rows(slope))
         return y, (x, slope if self.activation == "identity" or keeps_slope(self.activation) else y)
 
-    def backward(
-        self,
-        context: Any,
-        dy: Array,
-        accumulate: bool = False,
-        finished: Finished | None = None,
-        input_gradient: bool = True,
-        later: Later | None = None,
-    ) -> Array | None:
-        """As in `Layer`; both halves want the gradient before the activation, which is computed once for them."""
-        x, _ = context
-        how = (accumulate, finished, input_gradient, later)
-        return super().backward((x, None), self._before_activation(context, dy), *how)
+    def prepare_backward(self, context: Any, dy: Array) -> tuple[Any, Array]:
+        """Turn `dy` into the gradient before the activation."""
+        return (context[0], None), self._before_activation(context[1], dy)
 
     def backward_input(self, context: Any, dy: Array) -> Array:
-        x, _ = context
-        dx = empty(x.shape, dy.dtype, namespace(dy))
-        matmul(as_rows(self._before_activation(context, dy)), self._weight().T, out=as_rows(dx))
+        dx = empty(context[0].shape, dy.dtype, namespace(dy))
+        matmul(as_rows(self._before_activation(context[1], dy)), self._weight().T, out=as_rows(dx))
         return dx
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
-        x, dy = as_rows(context[0]), as_rows(self._before_activation(context, dy))
-        a, b = (dy, x) if self.transposed else (x, dy)
-        take_product(self.gradients["weight"], a.T, b, self.adds("weight", accumulate))
+        dz = self._before_activation(context[1], dy)
+        self._store_weight_gradient(context[0], dz, accumulate)
+        self._store_bias_gradient(dz, accumulate)
+
+    def _store_weight_gradient(self, x: Array, dz: Array, accumulate: bool) -> None:
+        if "weight" not in self.frozen_parameters:
+            a, b = (dz, x) if self.transposed else (x, dz)
+            take_product(self.gradients["weight"], as_rows(a).T, as_rows(b), self.adds("weight", accumulate))
+
+    def _store_bias_gradient(self, dz: Array, accumulate: bool) -> None:
         if self.bias:
-            take_row_sum(self.gradients["bias"], dy, self.adds("bias", accumulate))
+            take_row_sum(self.gradients["bias"], as_rows(dz), self.adds("bias", accumulate))
 
     def _weight(self) -> Array:
         """As (inputs, outputs)."""
         return self.values["weight"].T if self.transposed else self.values["weight"]
 
-    def _before_activation(self, context: Any, dy: Array) -> Array:
-        """The gradient of x W + b, given that of the result."""
-        _, kept = context
+    def _before_activation(self, kept: Array | None, dy: Array) -> Array:
+        """Return the gradient of x W + b, given that of the result and what the activation has kept."""
         if kept is None:
             return dy
         dz = empty(dy.shape, dy.dtype, namespace(dy))

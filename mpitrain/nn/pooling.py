@@ -69,23 +69,31 @@ class AveragePool1d(AsImage, AveragePool2d):
 
 
 class GlobalAveragePool(Layer):
-    """(batch, ..., channels) to (batch, channels): the mean over all places of an image, or of a series."""
+    """(batch, ..., channels) to (batch, channels): the mean over all places of an image, or of a series.
+
+    Of a series with a padding mask of its length, it is the mean over the real positions.
+    """
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
         return math.prod(x_shape)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         xp, count, channels = namespace(x), math.prod(x.shape[1:-1]), x.shape[-1]
-        shares = xp.full((1, count), 1 / count, x.dtype)
+        masked = x.ndim == 3 and call.mask is not None and call.mask.shape == x.shape[:2]
+        if masked:
+            real = xp.asarray(call.mask).astype("float32" if x.dtype.itemsize < 4 else x.dtype)
+            shares = (real / xp.maximum(real.sum(axis=1)[:, None], 1)).astype(x.dtype)[:, None]
+        else:
+            shares = xp.full((1, count), 1 / count, x.dtype)
         y = empty((len(x), 1, channels), x.dtype, xp)
         matmul(shares, x.reshape(len(x), count, channels), out=y)
-        return y[:, 0], x.shape
+        return y[:, 0], (x.shape, shares if masked else None)
 
     def backward_input(self, context: Any, dy: Array) -> Array:
-        xp, shape = namespace(dy), context
+        xp, (shape, shares) = namespace(dy), context
         count = math.prod(shape[1:-1])
         dx = empty((len(dy), count, shape[-1]), dy.dtype, xp)
-        dx[...] = (dy / count)[:, None]
+        dx[...] = (dy / count)[:, None] if shares is None else shares.swapaxes(1, 2) * dy[:, None]
         return dx.reshape(shape)
 
 

@@ -3,11 +3,11 @@
 from typing import Any
 
 from mpitrain.array import Array
-from mpitrain.nn.container import Around, Sequential, with_layers
+from mpitrain.nn.container import Sequential, Wrapper, with_layers
 from mpitrain.nn.layer import Call, Layer
 
 
-class Recomputed(Around):
+class Recomputed(Wrapper):
     """Keeps its input alone, and computes the rest once more for the backward (Chen et al. 2016, section 4)."""
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:

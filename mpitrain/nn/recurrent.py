@@ -10,19 +10,31 @@ Half types: products in their own way, states and gates in float32.
 """
 
 import math
-from typing import Any
+from typing import Any, NamedTuple
 
-from mpitrain.array import Array, namespace
+import numpy as np
+
+from mpitrain.array import Array, namespace, to_host
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import uniform
-from mpitrain.nn.layer import Call, Halved, Parameter, take_product, take_row_sum
+from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
 from mpitrain.ops.cast import widened
 from mpitrain.ops.matmul import as_rows, matmul
 
 
-class Recurrent(Halved):
+class GateGradients(NamedTuple):
+    """What both halves of the backward need: the gradients of the gates' two parts, and the inputs of those."""
+
+    of_inputs: Array
+    of_states: Array
+    x: Array
+    states: Array
+
+
+class Recurrent(Layer):
     """(batch, length, inputs) to (batch, length, hidden), or with `last` to (batch, hidden), the state at the end.
 
+    With a padding mask, the end is each sample's last real position.
     The state starts from zeros. `gates` matrices lie side by side in `input_weight` (inputs, gates hidden) and
     `state_weight` (hidden, gates hidden); `bias` is (gates hidden,). All start uniform up to 1 / sqrt(hidden) either
     way, as PyTorch's do. The context is x and, for each step, the state, the gates and what `_run` keeps.
@@ -54,8 +66,11 @@ class Recurrent(Halved):
         states = empty((length + 1, batch, self.hidden), gates.dtype, xp)
         states[0] = 0
         kept = self._run(gates, states, widened(self.values["state_weight"]))
-        y = states[-1] if self.last else states[1:].swapaxes(0, 1)
-        return xp.ascontiguousarray(y.astype(x.dtype, copy=False)), (x, states, gates, kept)
+        y, ends = states[-1] if self.last else states[1:].swapaxes(0, 1), None
+        if self.last and call.mask is not None and call.mask.shape == (batch, length):
+            ends = xp.asarray(_last_positions(to_host(call.mask)).astype(states.dtype))
+            y = (states[1:] * ends).sum(axis=0)
+        return xp.ascontiguousarray(y.astype(x.dtype, copy=False)), (x, states, gates, kept, ends)
 
     def _run(self, gates: Array, states: Array, weight: Array) -> Array:
         """Fill states[1:], and turn `gates` from the inputs' part into the gates. Return what else to keep."""
@@ -68,24 +83,30 @@ class Recurrent(Halved):
         """
         raise NotImplementedError
 
-    def shared(self, context: Any, dy: Array) -> Any:
-        x, states, *_ = context
-        if self.last:
+    def prepare_backward(self, context: Any, dy: Array) -> tuple[Any, Array]:
+        """Go back through time, for the gradients of the gates."""
+        if isinstance(context, GateGradients):
+            return context, dy
+        x, states, *_, ends = context
+        if ends is not None:
+            slopes = ends * widened(dy)
+        elif self.last:
             slopes = namespace(dy).zeros(states[1:].shape, states.dtype)
             slopes[-1:] = dy
         else:
             slopes = widened(time_first(dy))
-        of_inputs, of_states = self._run_back(context, slopes, widened(self.values["state_weight"]).T)
-        return of_inputs.astype(x.dtype, copy=False), of_states.astype(x.dtype, copy=False), x, states
+        of_inputs, of_states = self._run_back(context[:-1], slopes, widened(self.values["state_weight"]).T)
+        of_inputs, of_states = of_inputs.astype(x.dtype, copy=False), of_states.astype(x.dtype, copy=False)
+        return GateGradients(of_inputs, of_states, x, states), dy
 
-    def slope_of_input(self, context: Any, dy: Array, shared: Any) -> Array:
-        gradients, *_ = shared
+    def backward_input(self, context: Any, dy: Array) -> Array:
+        gradients = self.prepare_backward(context, dy)[0].of_inputs
         dx = empty((*gradients.shape[:2], self.inputs), gradients.dtype, namespace(gradients))
         matmul(as_rows(gradients), self.values["input_weight"].T, out=as_rows(dx))
         return time_first(dx)
 
-    def take(self, shared: Any, accumulate: bool) -> None:
-        of_inputs, of_states, x, states = shared
+    def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
+        (of_inputs, of_states, x, states), _ = self.prepare_backward(context, dy)
         before = as_rows(states[:-1]).astype(x.dtype, copy=False)
         for name, a, b in (("input_weight", as_rows(time_first(x)), of_inputs), ("state_weight", before, of_states)):
             take_product(self.gradients[name], a.T, as_rows(b), self.adds(name, accumulate))
@@ -194,10 +215,17 @@ class GRU(Recurrent):
             of_state += matmul(of_states[t], weight, out=product)
         return of_inputs, of_states
 
-    def take(self, shared: Any, accumulate: bool) -> None:
-        super().take(shared, accumulate)
-        of_offers = as_rows(shared[1])[:, 2 * self.hidden :]
+    def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
+        context, dy = self.prepare_backward(context, dy)
+        super().backward_weights(context, dy, accumulate)
+        of_offers = as_rows(context.of_states)[:, 2 * self.hidden :]
         take_row_sum(self.gradients["state_bias"], of_offers, self.adds("state_bias", accumulate))
+
+
+def _last_positions(mask: np.ndarray) -> np.ndarray:
+    """Return (length, batch, 1): True at the last real position of each sample, from its mask (batch, length)."""
+    last = mask & (np.cumsum(mask, axis=1) == mask.sum(axis=1, keepdims=True))
+    return np.ascontiguousarray(last.T[:, :, np.newaxis])
 
 
 def _squash(gates: Array, sigmoids: int) -> None:

@@ -1,19 +1,26 @@
 """Where networks meet ranks: who has which parameters, and who exchanges what, when."""
 
+from mpitrain.old_names import add_old_names
 from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.strategies.data_parallel import DataParallel
-from mpitrain.parallel.strategies.sharded import Sharded, ShardedGradients, ShardedParameters
+from mpitrain.parallel.strategies.own_models import OwnModels
+from mpitrain.parallel.strategies.sharded import ShardedGradients, ShardedOptimiser, ShardedParameters
 from mpitrain.parallel.strategies.shared_weights import SharedWeights
 from mpitrain.parallel.strategies.strategy import Strategy
 
 SHARDED: dict[str | None, type[Strategy]] = {
     None: DataParallel,
-    "optimiser": Sharded,
+    "optimiser": ShardedOptimiser,
     "gradients": ShardedGradients,
     "parameters": ShardedParameters,
 }
-"""By what is sharded: --shard."""
+"""The strategy for each value of --shard."""
 
 __all__ = [
-    "SHARDED", "DataParallel", "Mesh", "Sharded", "ShardedGradients", "ShardedParameters", "SharedWeights", "Strategy",
+    "SHARDED", "DataParallel", "Mesh", "OwnModels", "ShardedGradients", "ShardedOptimiser", "ShardedParameters",
+    "SharedWeights", "Strategy", "strategy_named",
 ]  # fmt: skip
+
+
+add_old_names(__name__)

@@ -14,7 +14,7 @@ from mpitrain.parallel.compressors import Compressor, PowerSGD
 from mpitrain.world import World
 
 
-class Feedback:
+class ErrorFeedback:
     """A compressor, and the error: what this rank has not sent yet."""
 
     def __init__(self, world: World, compressor: Compressor, like: Array):

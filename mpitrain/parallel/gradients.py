@@ -8,22 +8,22 @@ import numpy as np
 
 from mpitrain.array import namespace
 from mpitrain.ops.cast import add_up, cast, is_half
-from mpitrain.parallel.portion import Portion
+from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.strategies.strategy import Strategy
 
 
-class Gradients:
+class GradientAccumulator:
     """Those of one step at a time, of so many `microbatches`."""
 
-    def __init__(self, portion: Portion, strategy: Strategy, microbatches: int):
-        self.portion, self.strategy, self.microbatches = portion, strategy, microbatches
+    def __init__(self, partition: ModelPartition, strategy: Strategy, microbatches: int):
+        self.partition, self.strategy, self.microbatches = partition, strategy, microbatches
         self._complete: set[str] = set()  # units that wait for one before them, whose weights are computed later
-        self._order = cycle(portion.layout.units)  # in which the strategy hears of them
+        self._order = cycle(partition.layout.units)  # in which the strategy hears of them
         self._next = next(self._order, "")
         self._waiting: list[str] = []  # in this order, complete but for the sum over the replica's ranks
         self.sums: Any = None  # of the microbatches' gradients, where their own type would lose the small ones
         if microbatches > 1 and strategy.keeps_gradients and is_half(strategy.gradients.dtype):
-            self.sums = namespace(strategy.gradients).empty(portion.layout.count, np.float32)
+            self.sums = namespace(strategy.gradients).empty(partition.layout.count, np.float32)
 
     def accumulate(self, number: int) -> bool:
         """Whether layers add this microbatch's to those that are there."""
@@ -33,7 +33,7 @@ class Gradients:
         """A microbatch's backward is past a unit, whose gradients are complete after the last one."""
         last = number == self.microbatches - 1 or not self.strategy.keeps_gradients
         if self.sums is not None:
-            span = self.portion.layout.units[unit]
+            span = self.partition.layout.units[unit]
             gradients, sums = self.strategy.gradients[span], self.sums[span]
             add_up(gradients, sums, number == 0)
             if last:
@@ -44,7 +44,7 @@ class Gradients:
             self._complete.remove(self._next)
             self._waiting.append(self._next)
             self._next = next(self._order, "")
-            if self.portion.may_sum(self._waiting):
+            if self.partition.may_sum(self._waiting):
                 self._pass_on()
 
     def end(self) -> None:
@@ -54,6 +54,6 @@ class Gradients:
     def _pass_on(self) -> None:
         """The units that wait have all gradients of this replica."""
         units, self._waiting = self._waiting, []
-        self.portion.sum_gradients(units, self.strategy.gradients)
+        self.partition.sum_gradients(units, self.strategy.gradients)
         for unit in units:
             self.strategy.finished(unit)

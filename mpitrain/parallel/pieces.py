@@ -18,7 +18,7 @@ from mpitrain.nn.layout import Layout
 from mpitrain.world import World
 
 
-class Part(NamedTuple):
+class Shard(NamedTuple):
     """What of a flat vector is a rank's own: ascending, disjoint `pieces`. They lie back to back in its own vectors."""
 
     pieces: tuple[slice, ...]
@@ -64,9 +64,9 @@ class Piece(NamedTuple):
         return part.reshape(-1)[self.start : self.start + self.array.size]
 
 
-def pieces(own: Array, layout: Layout, part: Part | None) -> Iterator[tuple[str, Piece]]:
+def pieces(own: Array, layout: Layout, part: Shard | None) -> Iterator[tuple[str, Piece]]:
     """By parameter: views of a rank's own vector, which has that part of the layout's, by default all."""
-    part = part or Part((slice(0, layout.count),))
+    part = part or Shard((slice(0, layout.count),))
     for slot in layout.slots:
         place = part.of(slot.span)
         if place.start < place.stop:
@@ -102,7 +102,7 @@ NOT_HERE, UNCUT = (-2, 0, 0, 0), (-1, 0, 0, 0)
 """In the table of who has what, in the place of a `Cut`."""
 
 
-class Owners:
+class ParameterOwners:
     """`layout` is that of one rank's part of a network that `whole` describes, and `world` all ranks that have parts.
     Collective to make.
 

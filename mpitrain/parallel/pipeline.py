@@ -19,16 +19,24 @@ from mpitrain.nn.container import Identity, Sequential
 from mpitrain.nn.cost import try_forward
 from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter
 from mpitrain.nn.loss import Scored
-from mpitrain.parallel.pipeline_schedules import Action, Backward, BackwardInput, Entry, Forward, Schedule, Weights
+from mpitrain.parallel.pipeline_schedules import (
+    Action,
+    Backward,
+    BackwardInput,
+    BackwardWeights,
+    Forward,
+    Schedule,
+    ScheduleEntry,
+)
 from mpitrain.parallel.pipeline_timeline import arrivals
-from mpitrain.parallel.tensor import Columns, Rows
+from mpitrain.parallel.tensor import ColumnParallelLinear, RowParallelLinear
 from mpitrain.world import Event, Work, World
 
 TYPES = ("float32", "float64", "float16", "bfloat16", "int64", "int32", "uint8")
 """Of what goes from stage to stage."""
 
 
-class Held(Identity):
+class TiedParameters(Identity):
     """A parameter of another stage that this one uses, too: data pass it as they are."""
 
     def __init__(self, parameters: tuple[Parameter, ...]):
@@ -55,7 +63,7 @@ def cuts(costs: Sequence[float], stages: int) -> list[int]:
     return found[::-1]
 
 
-class Cutting:
+class PipelineSplit:
     """A network in so many parts in a row, dealt to the stages in turn; `costs` by the name of a layer. `UsageError` if
     it is no row of enough layers."""
 
@@ -65,7 +73,7 @@ class Cutting:
             if not inside:
                 rows.append([])
             rows[-1].append(name)
-            inside = isinstance(layer, Columns) or (inside and not isinstance(layer, Rows))
+            inside = isinstance(layer, ColumnParallelLinear) or (inside and not isinstance(layer, RowParallelLinear))
         if not isinstance(model, Sequential) or len(rows) < stages * parts:
             raise UsageError(
                 f"pipeline: {stages * parts} parts need a Sequential of as many layers or more, found "
@@ -85,7 +93,7 @@ class Cutting:
         for name, layer in self.model.layers.items():
             used = tuple(one for one in layer.parameters() if f"{name}.{one.name}" in ties.values())
             if used and name not in own:
-                held[name] = Held(used)
+                held[name] = TiedParameters(used)
         parts[-1] = held | parts[-1]
         whole = Sequential(ties, **held, **own)
         return whole, [whole] if len(parts) == 1 else [Sequential(**part) for part in parts]
@@ -101,7 +109,7 @@ class Cutting:
         return {owner: tuple(sorted(homes)) for owner, homes in found.items()}
 
 
-class Load(NamedTuple):
+class Microbatch(NamedTuple):
     """What a stage must know of a microbatch. `inputs` are asked for by the first stage, `loss` by the last."""
 
     samples: int
@@ -113,14 +121,14 @@ class Load(NamedTuple):
     accumulate: bool = False
 
 
-class Shape(NamedTuple):
+class ActivationShape(NamedTuple):
     """Of what one sample is between two stages."""
 
     sizes: tuple[int, ...]
     dtype: np.dtype
 
 
-class Stage:
+class PipelineStage:
     """One rank's part in a pass; `world` are the stages in order. One stage alone is a whole network.
 
     `parts` are its layers, in as many parts as the schedule wants. Of all parts of the network, in a row, each rank has
@@ -130,8 +138,8 @@ class Stage:
     def __init__(self, world: World, schedule: Schedule, parts: Sequence[Layer], empty: Callable[..., Array]):
         self.world, self.schedule, self.parts, self.empty = world, schedule, parts, empty
         self.last = world.size * len(parts) - 1
-        self.comes: list[Shape | None] = [None] * len(parts)  # into each part
-        self.goes: list[Shape | None] = [None] * len(parts)
+        self.comes: list[ActivationShape | None] = [None] * len(parts)  # into each part
+        self.goes: list[ActivationShape | None] = [None] * len(parts)
         self.splits = world.size > 1 and any(isinstance(a, BackwardInput) for a in schedule(0, world.size, world.size))
         self.waits: list[tuple[float, float]] = []  # for others: from when to when
         self.awaited: list[Event] = []  # messages for which a device has waited
@@ -149,12 +157,12 @@ class Stage:
                 said = np.zeros(16, np.int64)
                 self.world.recv(said, before, number)
                 count, kind, *sizes = said.tolist()
-                self.comes[number] = shape = Shape(tuple(sizes[:count]), np.dtype(TYPES[kind]))
+                self.comes[number] = shape = ActivationShape(tuple(sizes[:count]), np.dtype(TYPES[kind]))
                 x = self.empty((call.counts[0] if call.counts else 1, *shape.sizes), shape.dtype)
                 x[...] = 0
             found.append(x)
             y = try_forward(part, x, call)
-            self.goes[number] = Shape(y.shape[1:], y.dtype)
+            self.goes[number] = ActivationShape(y.shape[1:], y.dtype)
             if self.place(number) < self.last:
                 said = np.zeros(16, np.int64)
                 said[: 1 + y.ndim] = y.ndim - 1, TYPES.index(y.dtype.name), *y.shape[1:]
@@ -163,7 +171,9 @@ class Stage:
             work.wait()
         return found
 
-    def run(self, loads: Sequence[Load], forward_done: Callable[[Any, Any], None] | None = None) -> tuple[Any, Any]:
+    def run(
+        self, loads: Sequence[Microbatch], forward_done: Callable[[Any, Any], None] | None = None
+    ) -> tuple[Any, Any]:
         """All microbatches through this stage; the sums of loss and score, 0 but in the last stage.
 
         `forward_done` is called with these sums after the last forward; None: there is no backward.
@@ -171,17 +181,17 @@ class Stage:
         schedule = self.schedule if forward_done is not None else _forwards(len(self.parts))
         program = list(schedule(self.world.rank, self.world.size, len(loads)))
         if self.world.orders_messages:
-            expected = arrivals(Entry(schedule, len(self.parts)), self.world.size, len(loads), self.world.rank)
+            expected = arrivals(ScheduleEntry(schedule, len(self.parts)), self.world.size, len(loads), self.world.rank)
         else:  # what the next action needs can come while this one is computed
             expected = tuple(tuple(program[number : number + 2]) for number in range(len(program)))
         last = max((number for number, action in enumerate(program) if isinstance(action, Forward)), default=-1)
-        under_way = Pass(self, loads)
+        under_way = PipelinePass(self, loads)
         for number, action in enumerate(program):
             for near in expected[number]:
                 under_way.expect(near)
             if isinstance(action, Forward):
                 under_way.forward(action)
-            elif isinstance(action, Weights):
+            elif isinstance(action, BackwardWeights):
                 under_way.weights(action)
             else:
                 under_way.backward(action)
@@ -196,10 +206,10 @@ def _forwards(parts: int) -> Schedule:
     return lambda stage, stages, count: (Forward(number, part) for part in range(parts) for number in range(count))
 
 
-class Pass:
+class PipelinePass:
     """The microbatches that are on their way through a stage, and what is kept of them."""
 
-    def __init__(self, stage: Stage, loads: Sequence[Load]):
+    def __init__(self, stage: PipelineStage, loads: Sequence[Microbatch]):
         self.stage, self.world, self.loads = stage, stage.world, loads
         self.loss_sum: Any = 0.0
         self.score_sum: Any = 0.0
@@ -239,14 +249,18 @@ class Pass:
         if dx is not None:
             self._send(dx, place - 1, action.microbatch, 1)
 
-    def weights(self, action: Weights) -> None:
+    def weights(self, action: BackwardWeights) -> None:
         for compute in self._put_off.pop(tuple(action)):
             compute()
 
     def expect(self, action: Action) -> None:
         """Make room for what an action needs from another stage."""
         stage, forward, place = self.stage, isinstance(action, Forward), self.stage.place(action.part)
-        if isinstance(action, Weights) or _key(action) in self._arriving or place == (0 if forward else stage.last):
+        if (
+            isinstance(action, BackwardWeights)
+            or _key(action) in self._arriving
+            or place == (0 if forward else stage.last)
+        ):
             return
         shape = (stage.comes if forward else stage.goes)[action.part]
         assert shape is not None

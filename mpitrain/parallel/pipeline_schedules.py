@@ -35,14 +35,14 @@ class BackwardInput(NamedTuple):
     part: int = 0
 
 
-class Weights(NamedTuple):
+class BackwardWeights(NamedTuple):
     """What a `BackwardInput` has put off: nobody waits for it."""
 
     microbatch: int
     part: int = 0
 
 
-Action = Forward | Backward | BackwardInput | Weights
+Action = Forward | Backward | BackwardInput | BackwardWeights
 Schedule = Callable[[int, int, int], Iterator[Action]]
 
 
@@ -91,9 +91,9 @@ def zero_bubble(stage: int, stages: int, microbatches: int) -> Iterator[Action]:
             yield Forward(ahead + microbatch)
         yield BackwardInput(microbatch)
         if microbatch >= stage:
-            yield Weights(microbatch - stage)
+            yield BackwardWeights(microbatch - stage)
     for microbatch in range(max(0, microbatches - stage), microbatches):
-        yield Weights(microbatch)
+        yield BackwardWeights(microbatch)
 
 
 def interleaved(stage: int, stages: int, microbatches: int, parts: int = 2) -> Iterator[Action]:
@@ -123,20 +123,20 @@ def interleaved(stage: int, stages: int, microbatches: int, parts: int = 2) -> I
         yield Backward(microbatch, parts - 1 - part)
 
 
-class Entry(NamedTuple):
+class ScheduleEntry(NamedTuple):
     """`parts`: into so many the layers of a stage are cut."""
 
     schedule: Schedule
     parts: int = 1
 
 
-SCHEDULES: Mapping[str, Entry] = {
-    "1f1b": Entry(one_f_one_b), "gpipe": Entry(gpipe), "zero_bubble": Entry(zero_bubble),
-    "interleaved": Entry(interleaved, 2),
+SCHEDULES: Mapping[str, ScheduleEntry] = {
+    "1f1b": ScheduleEntry(one_f_one_b), "gpipe": ScheduleEntry(gpipe), "zero_bubble": ScheduleEntry(zero_bubble),
+    "interleaved": ScheduleEntry(interleaved, 2),
 }  # fmt: skip
 
 
-def named(name: str) -> Entry:
+def named(name: str) -> ScheduleEntry:
     """`UsageError` for one that is none."""
     if name not in SCHEDULES:
         raise UsageError(f"pipeline {name}: expected one of {', '.join(SCHEDULES)}")

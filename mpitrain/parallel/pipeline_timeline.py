@@ -5,7 +5,15 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from mpitrain.errors import Deadlock
-from mpitrain.parallel.pipeline_schedules import Action, Backward, BackwardInput, Entry, Forward, Weights, named
+from mpitrain.parallel.pipeline_schedules import (
+    Action,
+    Backward,
+    BackwardInput,
+    BackwardWeights,
+    Forward,
+    ScheduleEntry,
+    named,
+)
 
 
 class Timed(NamedTuple):
@@ -27,10 +35,12 @@ class Costs(NamedTuple):
     def of(self, action: Action) -> float:
         if isinstance(action, Forward):
             return self.forward
-        return self.input * (not isinstance(action, Weights)) + self.weights * (not isinstance(action, BackwardInput))
+        return self.input * (not isinstance(action, BackwardWeights)) + self.weights * (
+            not isinstance(action, BackwardInput)
+        )
 
 
-def timeline(entry: Entry, stages: int, microbatches: int, costs: Sequence[Costs] = ()) -> list[Timed]:
+def timeline(entry: ScheduleEntry, stages: int, microbatches: int, costs: Sequence[Costs] = ()) -> list[Timed]:
     """`Deadlock` if some action never can begin. `costs` of each stage, all its parts together."""
     programs = [list(entry.schedule(stage, stages, microbatches)) for stage in range(stages)]
     ended: dict[Needed, float] = {}
@@ -41,7 +51,7 @@ def timeline(entry: Entry, stages: int, microbatches: int, costs: Sequence[Costs
             needed = _needed(action, stage, stages, entry.parts)
             begun = max(free[stage], 0.0 if needed is None else ended[needed])
             free[stage] = begun + (costs[stage] if costs else Costs()).of(action) / entry.parts
-            if not isinstance(action, Weights):
+            if not isinstance(action, BackwardWeights):
                 ended[isinstance(action, Forward), action.microbatch, action.part * stages + stage] = free[stage]
             found.append(Timed(stage, action, begun, free[stage]))
             at[stage] += 1
@@ -70,14 +80,14 @@ def _needed(action: Action, stage: int, stages: int, parts: int) -> Needed | Non
     place = action.part * stages + stage
     if isinstance(action, Forward):
         return (True, action.microbatch, place - 1) if place else None
-    if isinstance(action, Weights):
+    if isinstance(action, BackwardWeights):
         return False, action.microbatch, place
     last = place == stages * parts - 1
     return (True, action.microbatch, place) if last else (False, action.microbatch, place + 1)
 
 
 @lru_cache(maxsize=16)
-def arrivals(entry: Entry, stages: int, microbatches: int, own: int) -> tuple[tuple[Action, ...], ...]:
+def arrivals(entry: ScheduleEntry, stages: int, microbatches: int, own: int) -> tuple[tuple[Action, ...], ...]:
     """Return, for each action of stage `own`, the actions whose inputs it starts to receive just before.
 
     All messages of a pass are put into one order, by when their senders end in the timeline. If every stage starts its
@@ -85,14 +95,14 @@ def arrivals(entry: Entry, stages: int, microbatches: int, own: int) -> tuple[tu
     """
     found = sorted(timeline(entry, stages, microbatches), key=lambda timed: (timed.ended, timed.stage))
     program = [timed.action for timed in found if timed.stage == own]
-    waiting = {_needed(one, own, stages, entry.parts): one for one in program if not isinstance(one, Weights)}
+    waiting = {_needed(one, own, stages, entry.parts): one for one in program if not isinstance(one, BackwardWeights)}
     before, sent = list[tuple[Action, ...]](), list[Action]()
     for stage, action, _, _ in found:
         made = isinstance(action, Forward), action.microbatch, action.part * stages + stage
         if stage == own:
             before.append(tuple(sent))
             sent.clear()
-        elif not isinstance(action, Weights) and made in waiting:
+        elif not isinstance(action, BackwardWeights) and made in waiting:
             sent.append(waiting[made])
     return tuple(before)
 
@@ -105,11 +115,11 @@ def bubble(found: Sequence[Timed]) -> float:
     return max(timed.ended for timed in found) - max(busy.values())
 
 
-def in_flight(entry: Entry, stage: int, stages: int, microbatches: int) -> float:
+def in_flight(entry: ScheduleEntry, stage: int, stages: int, microbatches: int) -> float:
     """Microbatches whose activations a stage keeps at one time, at most."""
     kept = most = 0
     for action in entry.schedule(stage, stages, microbatches):
-        kept += isinstance(action, Forward) - isinstance(action, Backward | Weights)
+        kept += isinstance(action, Forward) - isinstance(action, Backward | BackwardWeights)
         most = max(most, kept)
     return most / entry.parts
 
@@ -118,7 +128,7 @@ def drawn(name: str, stages: int, microbatches: int) -> str:
     """A line for each stage, a column for each unit of time: forward, input and weights take one each."""
     entry = named(name)
     found = timeline(entry, stages, microbatches)
-    letters = {Forward: "F", Backward: "B", BackwardInput: "I", Weights: "W"}
+    letters = {Forward: "F", Backward: "B", BackwardInput: "I", BackwardWeights: "W"}
     unit, width = 1 / entry.parts, 1 + len(str(microbatches - 1)) + (entry.parts > 1)
     end = round(max(timed.ended for timed in found) / unit)
     rows = [["." * width] * end for _ in range(stages)]

@@ -17,7 +17,6 @@ way, an embedding by its rows. The backward pass goes the same way back, with th
 
 import math
 from collections.abc import Mapping
-from copy import copy
 from typing import Any
 
 import numpy as np
@@ -36,7 +35,7 @@ from mpitrain.ops.matmul import as_rows, matmul
 from mpitrain.world import World
 
 
-class Group:
+class TensorParallelGroup:
     """The ranks that share layers. `counts` are the samples of each."""
 
     def __init__(self, world: World):
@@ -71,10 +70,10 @@ class Group:
         return [count * each for count in counts] if len(set(counts)) > 1 else None
 
 
-class Columns(Linear):
+class ColumnParallelLinear(Linear):
     """A linear layer of which this rank has some outputs, for all samples."""
 
-    def __init__(self, layer: Linear, group: Group):
+    def __init__(self, layer: Linear, group: TensorParallelGroup):
         vars(self).update(vars(layer))
         start, stop = own = group.own(layer.outputs)
         self.outputs = stop - start
@@ -89,16 +88,18 @@ class Columns(Linear):
         y, context = super().forward(self._group.gather(x, call.counts), call)
         return y, (*context, call.counts)
 
-    def backward(self, context: Any, dy: Array, *how: Any, **options: Any) -> Array | None:
-        *context, counts = context
-        parts = super().backward(tuple(context), dy, *how, **options)
-        return None if parts is None else self._group.scatter(parts, counts)
+    def prepare_backward(self, context: Any, dy: Array) -> tuple[Any, Array]:
+        x, kept, counts = context
+        return (x, None, counts), self._before_activation(kept, dy)
+
+    def backward_input(self, context: Any, dy: Array) -> Array:
+        return self._group.scatter(super().backward_input(context, dy), context[2])
 
 
-class Rows(Linear):
+class RowParallelLinear(Linear):
     """A linear layer of which this rank has some inputs, for all samples; it gives all outputs, for its own samples."""
 
-    def __init__(self, layer: Linear, group: Group):
+    def __init__(self, layer: Linear, group: TensorParallelGroup):
         vars(self).update(vars(layer))
         start, stop = own = group.own(layer.inputs)
         self.inputs = stop - start
@@ -117,21 +118,22 @@ class Rows(Linear):
             y, kept = activated(y, self.values["bias"] if self.bias else None, self.activation, call, out=y)
         return y, (x, None if self.activation == "identity" else kept, call.counts)
 
-    def backward(self, context: Any, dy: Array, accumulate: bool = False, *how: Any, **options: Any) -> Array | None:
+    def prepare_backward(self, context: Any, dy: Array) -> tuple[Any, Array]:
+        """Gather the gradient of all samples. That of the own ones stays in the context, for the bias."""
         x, kept, counts = context
-        dz = self._before_activation((x, kept), dy)
-        if self.bias:
-            take_row_sum(self.gradients["bias"], as_rows(dz), self.adds("bias", accumulate))
-        every = self._group.gather(dz, counts)
-        without_bias = copy(self)
-        without_bias.bias = False
-        return Layer.backward(without_bias, (x, None), every, accumulate, *how, **options)
+        own = self._before_activation(kept, dy)
+        return (x, None, own), self._group.gather(own, counts)
+
+    def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
+        x, _, own = context
+        self._store_weight_gradient(x, dy, accumulate)
+        self._store_bias_gradient(own, accumulate)
 
 
-class Heads(Attention):
+class HeadParallelAttention(Attention):
     """Attention of which this rank has some heads, for all samples."""
 
-    def __init__(self, layer: Attention, group: Group):
+    def __init__(self, layer: Attention, group: TensorParallelGroup):
         vars(self).update(vars(layer))
         start, stop = group.own(layer.heads)
         if layer.heads < group.world.size:
@@ -155,18 +157,27 @@ class Heads(Attention):
             y += self.values["out.bias"]
         return y, (context, call.counts)
 
-    def backward(self, context: Any, dy: Array, accumulate: bool = False, *how: Any, **options: Any) -> Array | None:
+    def prepare_backward(self, context: Any, dy: Array) -> tuple[Any, Array]:
+        """Gather the gradient of all samples. That of the own ones stays in the context, for the last bias."""
         context, counts = context
+        prepared, every = super().prepare_backward(context, self._group.gather(dy, counts))
+        return (prepared, dy, counts), every
+
+    def backward_input(self, context: Any, dy: Array) -> Array:
+        prepared, _, counts = context
+        return self._group.scatter(super().backward_input(prepared, dy), counts)
+
+    def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
+        prepared, own, _ = context
+        super().backward_weights(prepared, dy, accumulate)
         if self.with_bias:
-            take_row_sum(self.gradients["out.bias"], as_rows(dy), self.adds("out.bias", accumulate))
-        parts = super().backward(context, self._group.gather(dy, counts), accumulate, *how, **options)
-        return None if parts is None else self._group.scatter(parts, counts)
+            take_row_sum(self.gradients["out.bias"], as_rows(own), self.adds("out.bias", accumulate))
 
 
-class Table(Embedding):
+class VocabParallelEmbedding(Embedding):
     """An embedding of which this rank has some rows, for all samples."""
 
-    def __init__(self, layer: Embedding, group: Group):
+    def __init__(self, layer: Embedding, group: TensorParallelGroup):
         start, stop = own = group.own(layer.count)
         super().__init__(stop - start, layer.width, layer.initialise)
         self.begun_elsewhere = layer.begun_elsewhere
@@ -197,7 +208,7 @@ class Table(Embedding):
 def tensor(model: Layer, world: World) -> Layer:
     """The same network, whose large layers the ranks of `world` share: attention, embeddings, and pairs of linear
     layers with nothing between them but functions of single elements. Layers with parameters of others stay whole."""
-    return _shared(model, Group(world))
+    return _shared(model, TensorParallelGroup(world))
 
 
 def check_shared(model: Layer) -> None:
@@ -210,11 +221,11 @@ def check_shared(model: Layer) -> None:
         )
 
 
-def _shared(layer: Layer, group: Group) -> Layer:
+def _shared(layer: Layer, group: TensorParallelGroup) -> Layer:
     if isinstance(layer, Attention):
-        return Heads(layer, group)
+        return HeadParallelAttention(layer, group)
     if type(layer) is Embedding and layer.count >= group.world.size:
-        return Table(layer, group)
+        return VocabParallelEmbedding(layer, group)
     if not isinstance(layer, Container):
         return layer
     tied = {name.partition(".")[0] for tie in layer.ties.items() for name in tie}
@@ -222,7 +233,7 @@ def _shared(layer: Layer, group: Group) -> Layer:
     return with_layers(layer, _paired(layers, tied, group) if isinstance(layer, Sequential) else layers)
 
 
-def _paired(layers: Mapping[str, Layer], tied: set[str], group: Group) -> dict[str, Layer]:
+def _paired(layers: Mapping[str, Layer], tied: set[str], group: TensorParallelGroup) -> dict[str, Layer]:
     """With the first of each pair of linear layers cut by columns, the second by rows."""
     found, first = dict(layers), None
     for name, layer in layers.items():
@@ -230,7 +241,11 @@ def _paired(layers: Mapping[str, Layer], tied: set[str], group: Group) -> dict[s
             before = None if first is None else layers[first]
             if isinstance(before, Linear) and before.outputs == layer.inputs >= group.world.size:
                 assert first is not None
-                found[first], found[name], first = Columns(before, group), Rows(layer, group), None
+                found[first], found[name], first = (
+                    ColumnParallelLinear(before, group),
+                    RowParallelLinear(layer, group),
+                    None,
+                )
             else:
                 first = name
         elif not isinstance(layer, Activation | Identity):

@@ -53,7 +53,7 @@ class Locks(Counters):
         self.give(peer)
 
 
-class Queue(Counters):
+class WorkQueue(Counters):
     """The batches of a run, for whoever is free: ticket t is what rank t % p would have in step t // p. The upper half
     says whether it is closed."""
 

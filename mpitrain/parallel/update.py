@@ -18,8 +18,8 @@ from mpitrain.errors import UsageError
 from mpitrain.ops.norm import sum_of_squares
 from mpitrain.optim import Average, Clipped, LossScale, Optimiser, clip_norm
 from mpitrain.optim.muon import Matrix
-from mpitrain.parallel.pieces import Part
-from mpitrain.parallel.portion import Portion
+from mpitrain.parallel.partition import ModelPartition
+from mpitrain.parallel.pieces import Shard
 from mpitrain.world import World
 
 
@@ -27,7 +27,7 @@ class Update:
     """Moves `values`, float32: all parameters of the layout, or this rank's `part` of them. `copy` are the network's
     own, of a half type (None: it works on the values).
 
-    `world` are the ranks that have the same `portion` of the network.
+    `world` are the ranks that have the same `partition` of the network.
     `optimiser` is called with the values and, if it takes them, with `weights`: the parameters of two dimensions or
     more, which alone decay if `decays` says so, and have a rate of their own where an optimiser has one for each layer.
     Gradients whose norm is longer than `clip` are shortened to it. `average` is the decay of a moving average of the
@@ -37,11 +37,11 @@ class Update:
     def __init__(
         self,
         world: World,
-        portion: Portion,
+        partition: ModelPartition,
         values: Array,
         optimiser: Callable[..., Optimiser],
         copy: Array | None = None,
-        part: Part | None = None,
+        part: Shard | None = None,
         decays: str = "all",
         clip: float = math.inf,
         average: float = 0.0,
@@ -50,7 +50,7 @@ class Update:
     ):
         """`gathered`, for a `part`: a range of the layout's vector, of which each rank has its part. Collective."""
         self.world, self.copy, self.part, self.clip = world, copy, part, clip
-        group, owners, layout = portion.group, portion.owners, portion.layout
+        group, owners, layout = partition.group, partition.owners, partition.layout
         self.group, self.within = group if group.size > 1 else None, None if owners is None else owners.world
         own = (lambda span: span) if part is None else part.of
         shares = [] if owners is None else zip(owners.shares, layout.slots, strict=True)
@@ -63,7 +63,7 @@ class Update:
         if "weights" in takes and (decays == "weights" or "reduce" in takes):
             options["weights"] = [own(slot.span) for slot in weights]
         if "matrices" in takes:
-            options |= self._matrices(portion, own, gathered)
+            options |= self._matrices(partition, own, gathered)
             check_same_products(world, "--optimiser muon", namespace(values))
         self.optimiser = optimiser(values, **options)
         self.average = Average(values, average) if average else None
@@ -71,17 +71,17 @@ class Update:
         self.skipped = 0
 
     def _matrices(
-        self, portion: Portion, own: Callable[[slice], slice], gathered: Callable[[Array, slice], Array] | None
+        self, partition: ModelPartition, own: Callable[[slice], slice], gathered: Callable[[Array, slice], Array] | None
     ) -> dict[str, Any]:
         """The hidden ones, as Muon takes them: not embeddings, nor the last layer."""
         if self.group is not None:
             raise UsageError(
                 "--optimiser muon: expected a mesh without tensor, since it needs whole matrices", agreed=True
             )
-        last = portion.whole.slots[0].unit if portion.whole.slots else ""
+        last = partition.whole.slots[0].unit if partition.whole.slots else ""
         slots = [
-            slot for slot in portion.layout.slots
-            if len(slot.shape) > 1 and slot.unit != last and slot.name.rpartition(".")[0] not in portion.embeddings
+            slot for slot in partition.layout.slots
+            if len(slot.shape) > 1 and slot.unit != last and slot.name.rpartition(".")[0] not in partition.embeddings
         ]  # fmt: skip
         matrices = []
         for slot in slots:

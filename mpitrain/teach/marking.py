@@ -23,7 +23,7 @@ from mpitrain.collectives.algorithm import KINDS, Algorithm
 from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.steps import Step
 from mpitrain.errors import Deadlock, ScheduleError
-from mpitrain.parallel.pipeline_schedules import Backward, Entry, Forward
+from mpitrain.parallel.pipeline_schedules import Backward, Forward, ScheduleEntry
 from mpitrain.parallel.pipeline_timeline import in_flight, timeline
 from mpitrain.teach.brackets import bracket_hint
 from mpitrain.teach.submission import LIMITS, Answer, Limits, arrays, ask, decoded, plain
@@ -337,7 +337,7 @@ class Stages:
             if other := next((text for text in wanted if done.count(text) != 1), None):
                 return f"stage {stage} yields {other} {counted(done.count(other), 'time')}, expected once"
         made = [[(Forward if text[0] == "F" else Backward)(int(text[1:])) for text in program] for program in programs]
-        entry = Entry(lambda stage, stages, microbatches: iter(made[stage]))
+        entry = ScheduleEntry(lambda stage, stages, microbatches: iter(made[stage]))
         try:
             end = max(timed.ended for timed in timeline(entry, stages, count))
         except Deadlock as error:

@@ -250,7 +250,7 @@ def _about(trainer: Trainer) -> str:
     network = hashlib.sha256(repr(trainer.model).encode()).hexdigest()[:8]
     return (
         f"data {trainer.samples.name} (checksum {_fingerprint(trainer)})\n"
-        f"a network of {trainer.portion.whole.count} parameters ({network})\n"
+        f"a network of {trainer.partition.whole.count} parameters ({network})\n"
         f"{described(trainer.update.optimiser)}, lr {trainer.lr(0):g}, clip {trainer.update.clip:g}\n"
         f"global batch {trainer.global_batch}, seed {trainer.seed}, {trainer.precision}\n"
     )

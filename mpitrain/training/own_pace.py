@@ -5,7 +5,7 @@ from typing import NamedTuple
 import numpy as np
 
 from mpitrain.parallel.strategies.strategy import NOTHING, Strategy
-from mpitrain.parallel.tickets import Queue
+from mpitrain.parallel.tickets import WorkQueue
 from mpitrain.training.batches import Batches
 from mpitrain.world import World
 
@@ -23,7 +23,7 @@ class OwnPace:
     def __init__(self, world: World, strategy: Strategy, batches: Batches):
         self.world, self.strategy, self.batches = world, strategy, batches
         self.until = batches.last
-        self._queue, self._asked = Queue(world), np.zeros(len(NOTHING))
+        self._queue, self._asked = WorkQueue(world), np.zeros(len(NOTHING))
 
     def next_step(self, asked: tuple[float, ...]) -> int | None:
         """Which one the next batch is of, whose samples this rank then has; None if there is none left, or any rank has

@@ -15,7 +15,7 @@ from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.loss import Scored, softmax_cross_entropy
 from mpitrain.nn.recompute import recomputed
-from mpitrain.parallel.portion import Portion
+from mpitrain.parallel.partition import ModelPartition
 
 BOUND = ("values", "gradients", "running", "begun_elsewhere", "path")
 """The attributes that a layer gets from the network and the vectors that it works in."""
@@ -42,11 +42,11 @@ def _forgets_result(layer: Layer) -> bool:
 
 
 class Replica:
-    """A rank's portion of the network on `values`, a flat vector that a strategy keeps; `buffers` are what its layers
+    """A rank's partition of the network on `values`, a flat vector that a strategy keeps; `buffers` are what its layers
     keep."""
 
-    def __init__(self, portion: Portion, task: Task, values: Array, device: Device):
-        self.portion, self.model, self.layout = portion, portion.model, portion.layout
+    def __init__(self, partition: ModelPartition, task: Task, values: Array, device: Device):
+        self.partition, self.model, self.layout = partition, partition.model, partition.layout
         self.device, self.task, self.values = device, task, values
         self._may_overwrite = _forgets_result(self.model)
         self.buffers = device.xp.empty(self.layout.buffer_count, np.float32)
@@ -57,7 +57,7 @@ class Replica:
         Collective."""
         self.layout.bind(self.model, self.values, gradients, self.buffers)
         self.layout.clear_padding(gradients)
-        stage, ranks, comes = self.portion.stage, self.portion.group.size, [self.place(inputs)]
+        stage, ranks, comes = self.partition.stage, self.partition.group.size, [self.place(inputs)]
         if stage.world.size > 1:
             comes = stage.learn_shapes(comes[0], Call(False, forgetting=True, counts=(1,) * ranks))
         self.costs = [cost(part, x, ranks) for part, x in zip(stage.parts, comes, strict=True)]
@@ -73,7 +73,7 @@ class Replica:
 
     def own(self, whole: Layer) -> None:
         """Note the arrays that the layers are bound to, for `resume`. Layers of the `whole` network that are not in
-        this rank's portion refuse to compute from now on."""
+        this rank's partition refuse to compute from now on."""
         own = [layer for _, layer in descendants(self.model)]
         others = [layer for _, layer in leaves(whole) if layer.parameters() and not any(layer is one for one in own)]
         for layer in others:
@@ -138,7 +138,7 @@ class Replica:
 
     def recompute(self) -> None:
         """Each block keeps its input alone: before its backward comes its forward, once more."""
-        stage = self.portion.stage
+        stage = self.partition.stage
         for number, (part, found) in enumerate(zip(stage.parts, self.costs, strict=True)):
             again = {name for name, layer in part.children().items() if layer.children()}
             if stage.splits:

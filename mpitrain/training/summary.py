@@ -92,7 +92,7 @@ def summarise(
         "crowded": world.crowded,
         "mesh": str(trainer.mesh),
         "global_batch": trainer.global_batch,
-        "parameters": trainer.portion.whole.count,
+        "parameters": trainer.partition.whole.count,
         "device": str(trainer.device),
         "precision": trainer.precision,
         "skipped_steps": trainer.update.skipped,

@@ -24,11 +24,11 @@ from mpitrain.nn.cost import InputMismatch
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import ON_DEVICES
 from mpitrain.optim import SGD, Optimiser
-from mpitrain.parallel.gradients import Gradients
+from mpitrain.parallel.gradients import GradientAccumulator
 from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import gathered, pieces
-from mpitrain.parallel.pipeline import Load
-from mpitrain.parallel.portion import Portion
+from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy
 from mpitrain.parallel.update import Update
@@ -161,23 +161,23 @@ class Trainer:
         kind, others, sample = PRECISIONS[precision], self.mesh["data"], samples.test_batch(slice(0, 1))[0]
         try:
             inputs = placed(find("cpu"), sample, np.dtype(np.float32))
-            self.portion = Portion(model, self.mesh, pipeline, inputs, self.device.xp.empty)
+            self.partition = ModelPartition(model, self.mesh, pipeline, inputs, self.device.xp.empty)
             if initial is not None:
-                agreed(world, lambda: self.portion.whole.check(initial, "initial"))
-                self.portion.layout = self.portion.layout.starting(initial)
-            self.task, self.layout = task, self.portion.layout
+                agreed(world, lambda: self.partition.whole.check(initial, "initial"))
+                self.partition.layout = self.partition.layout.starting(initial)
+            self.task, self.layout = task, self.partition.layout
             if not self.device.on_host and _is_built_in(strategy):
-                self.portion.layout = self.layout.aligned(ON_DEVICES)
+                self.partition.layout = self.layout.aligned(ON_DEVICES)
             updating = partial(
-                Update, world=others, portion=self.portion, optimiser=optimiser, decays=decays, clip=clip,
+                Update, world=others, partition=self.partition, optimiser=optimiser, decays=decays, clip=clip,
                 average=average, scaled=kind.scaled,
             )  # fmt: skip
-            self.strategy = strategy(others, self.portion.layout, updating, seed=seed, dtype=kind.dtype)
-            self.replica = Replica(self.portion, task, self.strategy.values, self.device)
+            self.strategy = strategy(others, self.partition.layout, updating, seed=seed, dtype=kind.dtype)
+            self.replica = Replica(self.partition, task, self.strategy.values, self.device)
             self.replica.bind(self.strategy.gradients, sample)
             if recompute:
                 self.replica.recompute()
-            self.portion.stage.parts = [self.strategy.asking(part) for part in self.portion.stage.parts]
+            self.partition.stage.parts = [self.strategy.asking(part) for part in self.partition.stage.parts]
             self.replica.own(model)
         except InputMismatch as error:
             raise UsageError(f"the network does not take {samples.name}: {error}", agreed=True) from error
@@ -201,7 +201,7 @@ class Trainer:
         self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
         self._lr = lr
         self.graphed = GraphedPass(self.device, self._whole_pass, self.replica.buffers) if graphs else None
-        self.collected = Gradients(self.portion, self.strategy, microbatches)
+        self.collected = GradientAccumulator(self.partition, self.strategy, microbatches)
         self.slowdown = slowdown
         self.done = 0  # steps so far
         self.last_loss = math.nan
@@ -214,7 +214,7 @@ class Trainer:
         `samples` are those of this one. Ranks of their own pace that find nothing left to do before step `pace.until`
         wait for each other: they have `met`.
         """
-        begun, _ = self.world.now(), self.portion.waits()
+        begun, _ = self.world.now(), self.partition.waits()
         if self.pace is not None:
             step = self.pace.next_step(asked)
             if step is None:
@@ -234,7 +234,7 @@ class Trainer:
         lr, skipping = self.lr(self.done), self.update.loss_scale is not None
         exchanged, moved = self.strategy.step(lr)
         self._check_vectors()
-        exchanged, waits = self._of_all(exchanged, asked), self.portion.waits()
+        exchanged, waits = self._of_all(exchanged, asked), self.partition.waits()
         exchanged = exchanged._replace(overlapped=exchanged.overlapped + sum(ended - begun for begun, ended in waits))
         samples = samples if self.strategy.alike else own
         predictions = max(1, samples * self.samples.predictions)
@@ -282,7 +282,7 @@ class Trainer:
 
     def _whole(self, own: Array) -> Iterator[tuple[str, Array]]:
         """Of a vector like `masters`: each parameter of the whole network, one after the other. Collective."""
-        return self.portion.parameters(own, partial(self.strategy.whole, own))
+        return self.partition.parameters(own, partial(self.strategy.whole, own))
 
     def lr(self, step: int) -> float:
         """The learning rate of a step, from 0."""
@@ -291,18 +291,18 @@ class Trainer:
     def _pass(self, scale: float) -> Any:
         """Microbatch by microbatch; buckets go out while the last one's backward runs. Gives the sum of the losses."""
         loads = [self._load(number, scale) for number in range(self.batches.microbatches)]
-        self._own_sums = self.portion.stage.run(loads, self._forward_done)
+        self._own_sums = self.partition.stage.run(loads, self._forward_done)
         self.collected.end()
         return self._own_sums[0]
 
-    def _load(self, number: int, scale: float) -> Load:
+    def _load(self, number: int, scale: float) -> Microbatch:
         """A microbatch of this step, read when a stage asks for it."""
         samples, counts = self.batches.dealt(self.done, number)
         taken = cache(partial(self.batches.take, self.done, number))
         # The ranks that have the same layers.
         alike = self.mesh["tensor" if self.strategy.of_own_samples else ("data", "tensor")]
         replica, reduce = self.replica, alike.allreduce if alike.size > 1 else None
-        return Load(
+        return Microbatch(
             len(samples),
             lambda: replica.place(taken().inputs),
             Call(True, self.seed, self.done, samples, reduce, counts=counts),
@@ -314,12 +314,12 @@ class Trainer:
 
     def _forward_done(self, loss_sum: Any, score_sum: Any) -> None:
         """Of a network in parts no rank knows the loss alone: it is summed at the end."""
-        self.strategy.scored(*((loss_sum, score_sum) if self.portion.complete else (0.0, 0.0)))
+        self.strategy.scored(*((loss_sum, score_sum) if self.partition.complete else (0.0, 0.0)))
 
     def _of_all(self, exchanged: Exchanged, asked: tuple[float, ...]) -> Exchanged:
         """With the sums over all ranks, or over the replica's if replicas are not alike: the strategy only knows those
         of ranks with the same part."""
-        if self.portion.complete:
+        if self.partition.complete:
             return exchanged
         summing = self.world if self.strategy.alike else self.together
         loss, score, *answered = map(float, summing.allreduce(np.array([*map(float, self._own_sums), *asked])))
@@ -349,21 +349,21 @@ class Trainer:
         count, predictions = self.samples.test_count, self.samples.predictions
         at_once = max(1, min(EVALUATED_AT_ONCE, PREDICTED_AT_ONCE // predictions))
         shares = [share(count, rank, self.batches.ranks) for rank in self.batches.group]
-        mine, totals = shares[self.portion.group.rank], np.zeros(2)
+        mine, totals = shares[self.partition.group.rank], np.zeros(2)
         with self._consensus(self._statistics_differ):
             self.replica.check_loaded()
             self.replica.resume()
             for done in range(0, math.ceil(count / self.batches.ranks), at_once):  # alike on all ranks
                 part = slice(*(min(mine.start + at, mine.stop) for at in (done, done + at_once)))
                 counts = tuple(max(0, min(at_once, len(own) - done)) for own in shares)
-                totals += list(map(float, self.portion.stage.run([self._held_out(part, counts)])))
+                totals += list(map(float, self.partition.stage.run([self._held_out(part, counts)])))
             self.replica.check_bound()
         loss, score = (float(total) / (count * predictions) for total in self.world.allreduce(totals))
         return Evaluation(loss, self.task.score.of(loss, score))
 
-    def _held_out(self, part: slice, counts: tuple[int, ...]) -> Load:
+    def _held_out(self, part: slice, counts: tuple[int, ...]) -> Microbatch:
         taken, count, replica = cache(partial(self.samples.test_batch, part)), part.stop - part.start, self.replica
-        return Load(
+        return Microbatch(
             count,
             lambda: replica.place(taken()[0]),
             Call(False, self.seed, self.done, forgetting=True, counts=counts),
@@ -383,8 +383,8 @@ class Trainer:
         with self._consensus(self._statistics_differ and not self.strategy.alike):
             for name, array in self._whole(self.strategy.masters):
                 yield name, np.array(to_host(array))
-            buffers = self.portion.gathered_buffers(self.replica.buffers)
-            for name, array in self.portion.whole.named_buffers(buffers).items():
+            buffers = self.partition.gathered_buffers(self.replica.buffers)
+            for name, array in self.partition.whole.named_buffers(buffers).items():
                 yield name, np.array(to_host(array))
 
     @contextmanager
@@ -407,22 +407,22 @@ class Trainer:
         """Free what was made. Collective."""
         self.batches.close()
         self.strategy.close()
-        self.portion.close()
+        self.partition.close()
 
     def state(self) -> dict[str, Any]:
         """What this rank has of all that the next step depends on, besides the configuration: arrays, and `Piece`s of
         arrays. What is alike on several ranks, the first of them has. Collective."""
-        buffers = to_host(self.portion.gathered_buffers(self.replica.buffers))
+        buffers = to_host(self.partition.gathered_buffers(self.replica.buffers))
         every = rows(self.world, buffers) if self._statistics_differ else buffers[np.newaxis]
         state: dict[str, Any] = {}
         if self.world.rank == 0:
             state = {"done": np.array(self.done), "last_loss": np.array(self.last_loss)}
-            for name, place in self.portion.whole.named_buffers(np.arange(every.shape[1])).items():
+            for name, place in self.partition.whole.named_buffers(np.arange(every.shape[1])).items():
                 state[f"{STATISTICS}/{name}"] = every[:, place.ravel()].reshape(-1, *place.shape)
         replica, own = self.mesh.at["data"], self.strategy.own_state()
         if replica == 0 or self.strategy.part is not None:
             state |= self._named(self.strategy.state(), numbers=self.world.rank == 0)
-        named = self._named(own, numbers=self.portion.first)
+        named = self._named(own, numbers=self.partition.first)
         return state | {f"{replica}:{name}": array for name, array in named.items()}
 
     def state_of_one(self) -> dict[str, Any]:
@@ -434,12 +434,12 @@ class Trainer:
     def _named(self, kept: Mapping[str, Array], numbers: bool) -> dict[str, Any]:
         """What this rank has of vectors, by parameter; all others as they are, from one rank of a replica."""
         found: dict[str, Any] = {}
-        first = None if self.portion.owners is None else self.portion.owners.first
+        first = None if self.partition.owners is None else self.partition.owners.first
         for name, array in kept.items():
             if array.shape != self.strategy.masters.shape:
                 found |= {name: np.array(to_host(array))} if numbers else {}
                 continue
-            for parameter, piece in pieces(to_host(array), self.portion.layout, self.strategy.part):
+            for parameter, piece in pieces(to_host(array), self.partition.layout, self.strategy.part):
                 if first is None or first[parameter]:
                     whole = piece.array.size == math.prod(piece.shape)
                     found[f"{name}/{parameter}"] = piece.array.reshape(piece.shape) if whole else piece
@@ -458,7 +458,7 @@ class Trainer:
         self.done, self.last_loss = state["done"].item(), state["last_loss"].item()
         if self.pace is not None:
             self.pace.begin(self.done)
-        self.replica.buffers[...] = self.device.xp.asarray(self.portion.taken_buffers(buffers))
+        self.replica.buffers[...] = self.device.xp.asarray(self.partition.taken_buffers(buffers))
         kept = self.strategy.state() | self.strategy.own_state()
         as_it_is = {name: np.array(to_host(array)) for name, array in kept.items() if name not in found}
         self.strategy.load_state(as_it_is | found)
@@ -470,7 +470,7 @@ class Trainer:
             if state.get(name, np.empty(0)).shape != ():
                 raise UsageError(f"the saved state has no {name}; start a new run")
         every = [np.empty(0, np.float32)]
-        for name, shape, _ in self.portion.whole.buffers:
+        for name, shape, _ in self.partition.whole.buffers:
             found = state.get(f"{STATISTICS}/{name}", np.empty(0))
             if found.shape[1:] != shape or not len(found):
                 raise UsageError(
@@ -506,7 +506,7 @@ class Trainer:
     def _taken(self, key: str, like: Array, saved: Sequence[Mapping[str, Any]]) -> np.ndarray:
         """This rank's part of a vector, from what all ranks had of it."""
         own = np.zeros(like.shape, like.dtype)
-        for parameter, piece in pieces(own, self.portion.layout, self.strategy.part):
+        for parameter, piece in pieces(own, self.partition.layout, self.strategy.part):
             whole = gathered(f"{key}/{parameter}", saved)
             if whole is None or (whole.shape, whole.dtype) != (piece.shape, own.dtype):
                 what = "in parts" if whole is None else f"{whole.shape} {whole.dtype}"

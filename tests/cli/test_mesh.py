@@ -10,7 +10,7 @@ from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, mlp
 from mpitrain.optim import Adam
 from mpitrain.parallel import SHARDED
-from mpitrain.parallel.strategies.sharded import Rooms
+from mpitrain.parallel.strategies.sharded import BucketBuffers
 from mpitrain.training.trainer import Trainer
 
 POINTS = np.random.default_rng(0).standard_normal((40, 64)).astype(np.float32)
@@ -22,7 +22,7 @@ def test_a_rank_holds_what_the_list_says(shard):
     """Four ranks that share a network by each strategy."""
 
     def numbers(array):
-        return sum(room.size for room in array.rooms.values()) if isinstance(array, Rooms) else array.size
+        return sum(room.size for room in array.rooms.values()) if isinstance(array, BucketBuffers) else array.size
 
     def main(world):
         def strategy(*how, **options):

@@ -7,7 +7,7 @@ from mpitrain import virtual
 from mpitrain.models import mlp
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.compressors import QSGD, PowerSGD, Sign, TopK
-from mpitrain.parallel.error_feedback import Feedback
+from mpitrain.parallel.error_feedback import ErrorFeedback
 from mpitrain.parallel.strategies.catalogue import compressor_named
 
 LAYOUT = Layout.of(mlp(50, 10, (40,)))
@@ -42,7 +42,7 @@ def test_nothing_is_lost_over_the_steps(name, size):
     """The sum of all means, and the mean of the errors that are left, are the mean of all vectors."""
 
     def program(world):
-        feedback = Feedback(world, compressor_named(name)(LAYOUT, world.rank), vector(0))
+        feedback = ErrorFeedback(world, compressor_named(name)(LAYOUT, world.rank), vector(0))
         total = sum(feedback.mean(vector(10 * world.rank + step)).astype(np.float64) for step in range(6))
         return total, feedback.error
 

@@ -11,7 +11,7 @@ from suite_parallel import *  # noqa: F403
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import mlp
 from mpitrain.nn.layout import Layout
-from mpitrain.parallel.pieces import Part
+from mpitrain.parallel.pieces import Shard
 from mpitrain.parallel.strategies.buckets import cut_buckets
 
 
@@ -38,7 +38,7 @@ def test_buckets_are_whole_units_back_to_back(hidden, bucket_bytes):
 def test_a_part_knows_where_its_elements_lie(lengths, data):
     """Every other piece of a vector is own: what is own of any span lies there in one piece."""
     cuts = np.cumsum([0, *lengths])
-    part = Part(tuple(slice(a, b) for a, b in list(pairwise(cuts.tolist()))[::2]))
+    part = Shard(tuple(slice(a, b) for a, b in list(pairwise(cuts.tolist()))[::2]))
     whole, own = np.arange(cuts[-1]), np.empty(part.size, int)
     part.take(whole, own)
     start, stop = sorted(data.draw(st.tuples(*[st.integers(0, int(cuts[-1]))] * 2)))

@@ -19,10 +19,10 @@ from mpitrain.nn.layer import Call
 from mpitrain.optim import LAMB, LARS, AdamW, Muon
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.mesh import Mesh, sides_of
+from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pipeline import cuts
-from mpitrain.parallel.portion import Portion
 from mpitrain.parallel.strategies.data_parallel import DataParallel
-from mpitrain.parallel.strategies.sharded import Sharded
+from mpitrain.parallel.strategies.sharded import ShardedOptimiser
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.build import build
 from mpitrain.training.config import Config
@@ -60,7 +60,7 @@ def test_every_mesh_computes_what_one_rank_does(name, mesh):
         pytest.skip("is no row of layers")
     model, data, task = network(name)
     assert_equals_serial(model, data, task, mesh=mesh, microbatches=3, steps=3)
-    options = {"optimiser": AdamW, "decays": "weights", "clip": 0.1, "strategy": Sharded}
+    options = {"optimiser": AdamW, "decays": "weights", "clip": 0.1, "strategy": ShardedOptimiser}
     assert_equals_serial(model, data, task, mesh=mesh, microbatches=2, pipeline="zero_bubble", steps=3, **options)
 
 
@@ -90,7 +90,7 @@ def test_weights_that_are_computed_later_are_exchanged_later():
 @pytest.mark.parametrize("optimiser", [LARS, LAMB])
 def test_the_norm_of_a_layer_is_that_of_all_its_parts(optimiser):
     (model, data, task), mesh = network("gpt"), "data=2,pipeline=2,tensor=2"
-    for strategy in (DataParallel, Sharded):
+    for strategy in (DataParallel, ShardedOptimiser):
         assert_equals_serial(model, data, task, mesh=mesh, optimiser=optimiser, clip=0.1, strategy=strategy, steps=3)
 
 
@@ -180,7 +180,7 @@ def test_a_state_is_continued_on_any_mesh():
 
         return list(zip(*virtual.run(main, int(np.prod(list(sides.values())))).results, strict=True))
 
-    *_, half = trained(3, (), {"data": 2, "pipeline": 2, "tensor": 2}, Sharded)
+    *_, half = trained(3, (), {"data": 2, "pipeline": 2, "tensor": 2}, ShardedOptimiser)
     (expected, *_), (through, *_), _ = trained(5, (), {})
     for sides in ({}, {"data": 3}, {"pipeline": 2}, {"data": 2, "tensor": 2}):
         (losses, *_), (weights, *_), _ = trained(2, half, sides)
@@ -192,13 +192,13 @@ def test_a_state_is_continued_on_any_mesh():
 
 def forgotten(monkeypatch):
     """Gradients of norms and biases are not summed over the ranks that share layers."""
-    monkeypatch.setattr(Portion, "sum_gradients", lambda self, units, gradients: None)
+    monkeypatch.setattr(ModelPartition, "sum_gradients", lambda self, units, gradients: None)
 
 
 def wrong_scale(monkeypatch):
     """Each gradient is divided by the samples of one rank."""
     loss = Replica.loss
-    monkeypatch.setattr(Replica, "loss", lambda self, y, t, scale: loss(self, y, t, scale * self.portion.group.size))
+    monkeypatch.setattr(Replica, "loss", lambda self, y, t, scale: loss(self, y, t, scale * self.partition.group.size))
 
 
 @pytest.mark.parametrize("mistake", [forgotten, wrong_scale])
@@ -252,8 +252,8 @@ def test_dropout_between_two_layers_keeps_them_apart():
 
 def test_an_id_outside_of_a_shared_table_is_named():
     def main(world):
-        portion = Portion(Sequential(table=Embedding(256, 8)), Mesh(world, tensor=2), "1f1b", None, np.empty)
-        portion.model.forward(np.full((1, 16), 300), Call(False, counts=(1, 1)))
+        partition = ModelPartition(Sequential(table=Embedding(256, 8)), Mesh(world, tensor=2), "1f1b", None, np.empty)
+        partition.model.forward(np.full((1, 16), 300), Call(False, counts=(1, 1)))
 
     with pytest.raises(ValueError, match=r"^id 300 at place \(0, 0\): expected 0 to 255, for a table of 256 rows"):
         virtual.run(main, 2)
@@ -277,7 +277,7 @@ def test_a_rank_holds_its_part_alone(model, expected):
     """Megatron-LM: each rank has 1 / t of the weights of two linear layers, and of the rows of a table."""
 
     def count(world):
-        return Portion(model, Mesh(world, tensor=4), "1f1b", None, np.empty).layout.count
+        return ModelPartition(model, Mesh(world, tensor=4), "1f1b", None, np.empty).layout.count
 
     assert virtual.run(count, 4).results == [expected] * 4
 

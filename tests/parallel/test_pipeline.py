@@ -10,7 +10,7 @@ from mpitrain.interconnect import Network
 from mpitrain.models import CLASSES
 from mpitrain.nn import Linear, Sequential
 from mpitrain.parallel.mesh import Mesh
-from mpitrain.parallel.pipeline_schedules import SCHEDULES, Backward, Entry, Forward
+from mpitrain.parallel.pipeline_schedules import SCHEDULES, Backward, Forward, ScheduleEntry
 from mpitrain.parallel.pipeline_timeline import Costs, bubble, drawn, in_flight, timeline  # fmt: skip
 from mpitrain.training.trainer import Trainer
 
@@ -49,7 +49,7 @@ def test_a_schedule_that_waits_for_ever_is_named():
         yield from (Backward(0), Forward(0)) if stage == 1 else (Forward(0), Backward(0))
 
     with pytest.raises(Deadlock, match=r"^stage 0 waits for ever in its action 1, Backward\(microbatch=0, part=0\)$"):
-        timeline(Entry(backward_first), 2, 1)
+        timeline(ScheduleEntry(backward_first), 2, 1)
 
 
 def test_interleaved_wants_whole_rounds():

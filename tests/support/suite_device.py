@@ -87,7 +87,7 @@ def test_padding_changes_no_weight_and_is_not_saved(world, options):
     config = Config(**options).completed()
     on_cpu = build(world, config, loaded(config))
     with device_trainer(world, **options) as trainer:
-        assert trainer.portion.layout.count > trainer.layout.count == on_cpu.layout.count
+        assert trainer.partition.layout.count > trainer.layout.count == on_cpu.layout.count
         for _ in range(2):
             for _ in range(2):
                 np.testing.assert_allclose(trainer.step().loss, on_cpu.step().loss, rtol=2e-4)

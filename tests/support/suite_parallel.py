@@ -16,9 +16,9 @@ from mpitrain.nn.layout import Layout
 from mpitrain.nn.linear import Linear
 from mpitrain.optim import LAMB, LARS, SGD, Adagrad, Adam, AdamW, Lion, Muon
 from mpitrain.parallel.mesh import Mesh, meshes
-from mpitrain.parallel.portion import Portion, fits
+from mpitrain.parallel.partition import ModelPartition, fits
 from mpitrain.parallel.strategies.data_parallel import DataParallel
-from mpitrain.parallel.strategies.sharded import Sharded, ShardedGradients, ShardedParameters
+from mpitrain.parallel.strategies.sharded import ShardedGradients, ShardedOptimiser, ShardedParameters
 from mpitrain.parallel.strategies.shared_weights import SharedWeights
 from mpitrain.parallel.update import Update
 from mpitrain.training.build import fitting
@@ -50,7 +50,7 @@ class LoggingWorld:
 
 def whole(world, model):
     """All of it on each rank."""
-    return Portion(model, Mesh(world), "1f1b", None, np.empty)
+    return ModelPartition(model, Mesh(world), "1f1b", None, np.empty)
 
 
 def after_forward(world, model):
@@ -119,7 +119,7 @@ def trained(world, strategy, optimiser=SGD, steps=5, **options):
 
 def parted(world):
     """The strategies by which each rank updates a part, where these ranks can; with a bucket for each layer."""
-    buckets = [partial(kind, bucket_bytes=1) for kind in (Sharded, ShardedGradients, ShardedParameters)]
+    buckets = [partial(kind, bucket_bytes=1) for kind in (ShardedOptimiser, ShardedGradients, ShardedParameters)]
     return [*buckets, *([SharedWeights] if world.node_size == world.size else [])]
 
 
@@ -154,7 +154,7 @@ def test_they_give_the_bits_of_plain_data_parallelism(world):
     how = {"algorithm": "direct", "bucket_bytes": 1}
     precision = "bf16" if world.size > 2 else "fp32"
     plain = trained(world, partial(DataParallel, **how), precision=precision)
-    for strategy in [Sharded, *([] if world.size > 2 else parted(world))]:
+    for strategy in [ShardedOptimiser, *([] if world.size > 2 else parted(world))]:
         trainer = trained(world, fitting(strategy, **how), precision=precision)
         assert np.array_equal(plain.values, trainer.values), strategy
         trainer.close()
@@ -170,7 +170,7 @@ def test_ranks_that_share_a_network_do_what_one_does(world, side):
 
     def trained(mesh):
         options = {"lr": 0.01, "global_batch": 11, "microbatches": 2, "clip": 0.1, "precision": "fp64", "mesh": mesh}
-        trainer = Trainer(mesh.world, model(), MODELS["gpt"].task, samples, AdamW, Sharded, **options)
+        trainer = Trainer(mesh.world, model(), MODELS["gpt"].task, samples, AdamW, ShardedOptimiser, **options)
         losses = [trainer.step().loss for _ in range(3)]
         return losses, dict(trainer.weights())
 

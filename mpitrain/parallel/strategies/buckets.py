@@ -38,7 +38,7 @@ def cut_buckets(units: Mapping[str, slice], bucket_bytes: int, itemsize: int) ->
     return buckets
 
 
-class Bucketed(Strategy):
+class BucketedStrategy(Strategy):
     """Sums gradients over all ranks, bucket by bucket, while backward still runs."""
 
     def exchange_by(self, buckets: Sequence[Bucket], algorithm: str, dtype: np.dtype, gradients: Any = None) -> None:

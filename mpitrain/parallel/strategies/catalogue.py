@@ -16,19 +16,19 @@ from mpitrain.parallel.strategies.adpsgd import ADPSGD
 from mpitrain.parallel.strategies.compressed import CompressedGradients
 from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.diloco import DiLoCo
-from mpitrain.parallel.strategies.gossip import DPSGD, SGP, Choco
-from mpitrain.parallel.strategies.local import Local
+from mpitrain.parallel.strategies.gossip import DPSGD, SGP, ChocoSGD
+from mpitrain.parallel.strategies.local import LocalSGD
 from mpitrain.parallel.strategies.robust import Median, TrimmedMean
-from mpitrain.parallel.strategies.server import Server
+from mpitrain.parallel.strategies.server import ParameterServer
 from mpitrain.parallel.strategies.strategy import Strategy
 
 STRATEGIES: Mapping[str, type[Strategy]] = {
-    "sync": DataParallel, "local": Local, "diloco": DiLoCo, "dpsgd": DPSGD, "sgp": SGP, "adpsgd": ADPSGD,
-    "server": Server, "median": Median, "trimmed_mean": TrimmedMean,
+    "sync": DataParallel, "local": LocalSGD, "diloco": DiLoCo, "dpsgd": DPSGD, "sgp": SGP, "adpsgd": ADPSGD,
+    "server": ParameterServer, "median": Median, "trimmed_mean": TrimmedMean,
 }  # fmt: skip
 
 COMPRESSED: Mapping[str, type[Strategy]] = {
-    "sync": CompressedGradients, "local": Local, "diloco": DiLoCo, "dpsgd": Choco,
+    "sync": CompressedGradients, "local": LocalSGD, "diloco": DiLoCo, "dpsgd": ChocoSGD,
 }  # fmt: skip
 """What they are with --compress; others cannot."""
 
@@ -49,7 +49,7 @@ def strategy_named(text: str, compress: str | None = None) -> partial[Strategy]:
             raise UsageError(f"--compress {compress}: expected none with --strategy {name}; {_several(COMPRESSED)} can")
         kinds = dict(COMPRESSED)
         if name == "sync" and compressor.func.of_updates:  # type: ignore[attr-defined]
-            kinds["sync"], given = Local, given | {"every": "1"}
+            kinds["sync"], given = LocalSGD, given | {"every": "1"}
     kind = _kind("--strategy", name, kinds)
     options = _options("--strategy", text, kind, given)
     return partial(kind, **options, **({} if compressor is None else {"compress": compressor}))

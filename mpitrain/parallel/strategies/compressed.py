@@ -9,7 +9,7 @@ import numpy as np
 
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.compressors import Compressor, compressor_for
-from mpitrain.parallel.error_feedback import Feedback
+from mpitrain.parallel.error_feedback import ErrorFeedback
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
@@ -19,7 +19,7 @@ class CompressedGradients(Strategy):
     """All gradients are exchanged at once, after the backward pass."""
 
     algorithms, why = "compressed gradients", "--compress"
-    feedback: Feedback
+    feedback: ErrorFeedback
 
     def __init__(
         self,
@@ -34,7 +34,7 @@ class CompressedGradients(Strategy):
         super().__init__(world, layout)
         self.gradients = world.empty(layout.count, dtype)
         self.hold(updating, seed, dtype)
-        self.feedback = Feedback(world, compressor_for(compress, layout, world.rank), self.masters)
+        self.feedback = ErrorFeedback(world, compressor_for(compress, layout, world.rank), self.masters)
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
         arrived = self.world.now()

@@ -11,13 +11,13 @@ from typing import Any
 import numpy as np
 
 from mpitrain.nn.layout import Layout
-from mpitrain.parallel.strategies.buckets import Bucketed, cut_buckets
+from mpitrain.parallel.strategies.buckets import BucketedStrategy, cut_buckets
 from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
 
 
-class DataParallel(Bucketed):
+class DataParallel(BucketedStrategy):
     """Gradients first, then the same update on all ranks. Collective to make.
 
     `updating(values=masters, copy=copy)` makes the update.

@@ -19,7 +19,7 @@ from mpitrain.array import Array
 from mpitrain.data import share
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.compressors import Compressor, compressor_for
-from mpitrain.parallel.error_feedback import Feedback
+from mpitrain.parallel.error_feedback import ErrorFeedback
 from mpitrain.parallel.strategies.own_models import OwnModels
 from mpitrain.parallel.update import Update
 from mpitrain.world import Work, World
@@ -53,7 +53,7 @@ class DiLoCo(OwnModels):
         self.message = world.empty(layout.count, self.masters.dtype)
         self.message[...] = 0
         if compress is not None:
-            self.feedback = Feedback(world, compressor_for(compress, layout, world.rank), self.masters)
+            self.feedback = ErrorFeedback(world, compressor_for(compress, layout, world.rank), self.masters)
         count = 1 if compress is not None else min(fragments, every, max(1, layout.size))
         spans = [share(layout.size, number, count) for number in range(count)]
         self.fragments = [slice(layout.position(span.start), layout.position(span.stop)) for span in spans]

@@ -115,7 +115,9 @@ class DPSGD(Gossip):
 
 
 class SGP(Gossip):
-    """`masters` are the paper's x, `weight` its w, which travels before them; the network reads x / w. On graphs where
+    """Stochastic gradient push: gossip by push-sum, which also works on directed graphs.
+
+    `masters` are the paper's x, `weight` its w, which travels before them; the network reads x / w. On graphs where
     all ranks take means w stays 1."""
 
     kept = ("weight",)
@@ -165,7 +167,7 @@ class SGP(Gossip):
             self.weight[...] = kept
 
 
-class Choco(Gossip):
+class ChocoSGD(Gossip):
     """D-PSGD that sends compressed differences. All neighbours of a rank have the same `shown` copy of its model, and
     each message is what that copy lacks: this is the error feedback. `heard` is the weighted sum of the neighbours'
     copies and its own."""

@@ -11,13 +11,13 @@ from typing import Any
 
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.compressors import Compressor, compressor_for
-from mpitrain.parallel.error_feedback import Feedback
+from mpitrain.parallel.error_feedback import ErrorFeedback
 from mpitrain.parallel.strategies.own_models import OwnModels
 from mpitrain.parallel.update import Update
 from mpitrain.world import World
 
 
-class Local(OwnModels):
+class LocalSGD(OwnModels):
     """The mean is taken `every` so many steps. With `compress` it is that of what each rank has learnt since."""
 
     collectives = ("allreduce",)
@@ -37,7 +37,7 @@ class Local(OwnModels):
         self.every = every
         self.plans = [world.plan("allreduce", self.masters, op="mean", algorithm=algorithm)]
         if compress is not None:
-            self.feedback = Feedback(world, compressor_for(compress, layout, world.rank), self.masters)
+            self.feedback = ErrorFeedback(world, compressor_for(compress, layout, world.rank), self.masters)
             self.start, self.kept = self.masters.copy(), ("start",)
 
     def learn(self, lr: float) -> bool:

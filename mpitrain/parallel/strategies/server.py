@@ -27,7 +27,7 @@ RESTS = 1 << 40
 """The clock of a rank that takes no further step: nobody waits for it."""
 
 
-class Server(OwnModels):
+class ParameterServer(OwnModels):
     """The first `servers` ranks have the parameters in their memory; they train like all others. Each rank has an
     optimiser of its own."""
 

@@ -8,9 +8,9 @@
 Both together send what an allreduce sends. Each bucket has a part of every rank, so that all are busy at any time.
 
     stage                        a rank has alone its part of the        and sends, for n parameters
-    1  Sharded                   optimiser's state                       2 n
-    2  ShardedGradients          state, gradients                        2 n; n more for each further microbatch
-    3  ShardedParameters         state, gradients, parameters            3 n; 3 n more for each further microbatch
+    ZeRO-1  ShardedOptimiser     optimiser's state                       2 n
+    ZeRO-2  ShardedGradients     state, gradients                        2 n; n more for each further microbatch
+    ZeRO-3  ShardedParameters    state, gradients, parameters            3 n; 3 n more for each further microbatch
 
     Rajbhandari, Rasley, Ruwase and He, ZeRO: memory optimizations toward training trillion parameter models, SC 2020
     (sections 5 and 7)
@@ -26,12 +26,12 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.data import share
 from mpitrain.memory import give_back
-from mpitrain.nn.container import Around, Sequential, leaves, with_layers
+from mpitrain.nn.container import Sequential, Wrapper, leaves, with_layers
 from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import add_up
-from mpitrain.parallel.pieces import Part, pieces
-from mpitrain.parallel.strategies.buckets import Bucket, Bucketed, cut_buckets
+from mpitrain.parallel.pieces import Shard, pieces
+from mpitrain.parallel.strategies.buckets import Bucket, BucketedStrategy, cut_buckets
 from mpitrain.parallel.strategies.strategy import Exchanged, sent, wide
 from mpitrain.parallel.update import Update
 from mpitrain.world import Work, World
@@ -40,11 +40,13 @@ LARGE = 1 << 24
 """Bytes; to look for memory that can be given back takes a while, for each virtual rank."""
 
 
-class Sharded(Bucketed):
-    """`masters`, and all that the update keeps, are this rank's `part`: a piece of each bucket."""
+class ShardedOptimiser(BucketedStrategy):
+    """ZeRO-1: each rank keeps the optimiser's state for its shard of the parameters.
+
+    `masters`, and all that the update keeps, are this rank's `part`: a piece of each bucket."""
 
     collectives = ("reduce_scatter", "allgather")
-    part: Part
+    part: Shard
     keeps_values = True
     """All parameters are there all the time."""
 
@@ -66,12 +68,12 @@ class Sharded(Bucketed):
         def room(whole: bool) -> Any:
             return (
                 world.empty(layout.count, dtype) if whole
-                else Rooms(world.empty, buckets, staying(layout, buckets), dtype)
+                else BucketBuffers(world.empty, buckets, staying(layout, buckets), dtype)
             )  # fmt: skip
 
         self.exchange_by(buckets, algorithm, dtype, room(self.keeps_gradients))
         self.values = room(self.keeps_values)
-        self.part = Part(tuple(own_piece(bucket.span, world.rank, world.size) for bucket in buckets))
+        self.part = Shard(tuple(own_piece(bucket.span, world.rank, world.size) for bucket in buckets))
         empty = namespace(self.header).empty
         self.masters = drawn(layout, self.part, seed, empty(self.part.size, wide(dtype)))
         self.copy = empty(self.part.size, dtype) if dtype.itemsize < 4 else None
@@ -128,7 +130,7 @@ class Sharded(Bucketed):
             plan.free()
 
 
-def drawn(layout: Layout, part: Part, seed: int, own: Array) -> Array:
+def drawn(layout: Layout, part: Shard, seed: int, own: Array) -> Array:
     """Fill `own` with the initial values of that part. A parameter is drawn as a whole, and only one is in memory at a
     time."""
     slots = {slot.name: slot for slot in layout.slots}
@@ -143,7 +145,7 @@ def drawn(layout: Layout, part: Part, seed: int, own: Array) -> Array:
     return own
 
 
-def gathered(world: World, own: Array, part: Part, spans: Sequence[slice], span: slice) -> Array:
+def gathered(world: World, own: Array, part: Shard, spans: Sequence[slice], span: slice) -> Array:
     """This range of a vector; of each of its `spans` every rank has a piece, all together its part. Collective."""
     vector = world.empty(span.stop - span.start, own.dtype)
     for whole in spans:
@@ -170,7 +172,7 @@ def _overlap(span: slice, other: slice) -> slice:
 
 
 def rooms(buckets: Sequence[Bucket], stay: set[int]) -> tuple[list[int], dict[int, int]]:
-    """In which room each bucket is, and the length of each room; see `Rooms`."""
+    """In which room each bucket is, and the length of each room; see `BucketBuffers`."""
     room_of, lengths, turn = list[int](), dict[int, int](), 0
     for number, (span, _) in enumerate(buckets):
         room_of.append(2 + number if number in stay else turn % 2)
@@ -185,7 +187,7 @@ def staying(layout: Layout, buckets: Sequence[Bucket]) -> set[int]:
     return {n for n, (span, _) in enumerate(buckets) if any(span.start <= at < span.stop for at in tied)}
 
 
-class Rooms:
+class BucketBuffers:
     """A flat vector of which only some buckets have memory at a time: two neighbours, and those that stay.
 
     bucket   0  1  2  3  4        `stay`: 4
@@ -211,8 +213,8 @@ class Rooms:
         return self.rooms[self.room_of[number]][span.start - start : span.stop - start]
 
 
-class ShardedGradients(Sharded):
-    """Gradients, too, are kept of the own part alone: each microbatch's are exchanged, and added to those."""
+class ShardedGradients(ShardedOptimiser):
+    """ZeRO-2: each rank also keeps only its shard of the gradients. They are exchanged after each microbatch."""
 
     keeps_gradients = False
     _taken = 0  # buckets of this pass whose sums are in the own gradients
@@ -242,7 +244,10 @@ class ShardedGradients(Sharded):
 
 
 class ShardedParameters(ShardedGradients):
-    """Parameters, too: those of a bucket are gathered before its layers work, while those before them still do."""
+    """ZeRO-3, or FSDP: each rank also keeps only its shard of the parameters.
+
+    Those of a bucket are gathered before its layers work, while the layers before them still do.
+    """
 
     keeps_values = False
 
@@ -253,12 +258,12 @@ class ShardedParameters(ShardedGradients):
 
     def asking(self, network: Layer) -> Layer:
         if not self.layout.in_turn:
-            return Asking(network, self, 0)
+            return GatherOnUse(network, self, 0)
         assert isinstance(network, Sequential)
         layers, number = dict(network.layers), 0
         for name, layer in reversed(list(network.children().items())):
-            if layer.parameters():
-                layers[name] = Asking(layer, self, number)
+            if layer.is_trainable():
+                layers[name] = GatherOnUse(layer, self, number)
                 number += name == self.buckets[number].last_unit.partition(".")[0]
         return with_layers(network, layers)
 
@@ -292,7 +297,7 @@ class ShardedParameters(ShardedGradients):
         self._coming.clear()
 
 
-class Asking(Around):
+class GatherOnUse(Wrapper):
     """A layer that first asks for its parameters. Called in any other way, it refuses to read them."""
 
     def __init__(self, layer: Layer, of: ShardedParameters, bucket: int):
@@ -318,9 +323,9 @@ class Asking(Around):
 
 
 def _working_layers(layer: Layer) -> Iterator[Layer]:
-    """Yield the layers that have parameters, also those inside an `Around`."""
+    """Yield the layers that have parameters, also those inside an `Wrapper`."""
     for _, leaf in leaves(layer):
-        if isinstance(leaf, Around):
+        if isinstance(leaf, Wrapper):
             yield from _working_layers(leaf.layer)
         elif leaf.parameters():
             yield leaf

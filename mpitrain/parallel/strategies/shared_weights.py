@@ -23,7 +23,7 @@ from mpitrain.array import Array
 from mpitrain.memory import empty
 from mpitrain.nn.layout import Layout
 from mpitrain.ops import flat
-from mpitrain.parallel.pieces import Part
+from mpitrain.parallel.pieces import Shard
 from mpitrain.parallel.strategies.buckets import HEADER
 from mpitrain.parallel.strategies.sharded import drawn, gathered, own_piece
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy, wide
@@ -34,7 +34,7 @@ from mpitrain.world import World
 class SharedWeights(Strategy):
     """`UsageError` unless all ranks are on one node. Collective to make."""
 
-    part: Part
+    part: Shard
     algorithms, why = "memory of all ranks", "--weights shared"
 
     def __init__(
@@ -53,7 +53,7 @@ class SharedWeights(Strategy):
         self.values = world.reach(self._memory)[0]
         self._everyones = world.reach(self.gradients)
         self._own = own_piece(slice(0, layout.count), world.rank, world.size)
-        self.part = Part((self._own,))
+        self.part = Shard((self._own,))
         self.masters = own = self.values[self._own]
         if dtype.itemsize < 4:
             self.masters, self.copy = np.empty(own.size, np.float32), own

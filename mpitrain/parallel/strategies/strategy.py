@@ -27,8 +27,8 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast
 from mpitrain.optim.optimiser import load_arrays
-from mpitrain.parallel.error_feedback import Feedback
-from mpitrain.parallel.pieces import Part
+from mpitrain.parallel.error_feedback import ErrorFeedback
+from mpitrain.parallel.pieces import Shard
 from mpitrain.parallel.update import Update
 from mpitrain.world import Plan, World
 
@@ -81,10 +81,10 @@ class Strategy:
     masters: Array
     update: Update
     copy: Array | None = None
-    part: Part | None = None
+    part: Shard | None = None
     every = 1
     """Steps between two exchanges."""
-    feedback: Feedback | None = None
+    feedback: ErrorFeedback | None = None
     """Where it compresses what it sends."""
 
     def __init__(self, world: World, layout: Layout):

@@ -18,7 +18,7 @@ from mpitrain.nn import Linear, Sequential
 from mpitrain.nn.layout import Layout
 from mpitrain.optim import SGD
 from mpitrain.parallel import Mesh
-from mpitrain.parallel.portion import Portion
+from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.strategies import gossip
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.update import Update
@@ -40,8 +40,8 @@ def trained(strategy, size, steps=300, momentum=0.0, wrong=None):
     def program(world):
         model = Sequential(fc=Linear(3, 3))
         layout = Layout.of(model)
-        portion = Portion(model, Mesh(world), "1f1b", None, np.empty)
-        updating = partial(Update, world=world, portion=portion, optimiser=partial(SGD, momentum=momentum))
+        partition = ModelPartition(model, Mesh(world), "1f1b", None, np.empty)
+        updating = partial(Update, world=world, partition=partition, optimiser=partial(SGD, momentum=momentum))
         own = strategy(world, layout, updating, dtype=np.float64)
         own.load_state(own.state() | own.own_state() | {"values": np.zeros(own.masters.shape)})
         for step in range(steps):

@@ -16,14 +16,14 @@ from mpitrain.nn.cost import cost
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.mesh import Mesh, meshes, nearest
-from mpitrain.parallel.pieces import Owners
-from mpitrain.parallel.pipeline import Cutting, Stage
+from mpitrain.parallel.pieces import ParameterOwners
+from mpitrain.parallel.pipeline import PipelineSplit, PipelineStage
 from mpitrain.parallel.pipeline_schedules import named
 from mpitrain.parallel.tensor import check_shared, tensor
 from mpitrain.world import Event, World
 
 
-class Portion:
+class ModelPartition:
     """`model` is this rank's part of the `whole` network, and `layout` that of the part. Collective to make.
 
     `inputs` are a sample, on which to count what each layer costs: stages are to take equally long. `empty` gives
@@ -58,10 +58,10 @@ class Portion:
                     self.tied[name] = sharing
             model, parts = cutting.stage(stages.rank)
         self.model, self.layout = model, Layout.of(model)
-        self.stage = Stage(stages, entry.schedule, parts, empty)
+        self.stage = PipelineStage(stages, entry.schedule, parts, empty)
         self._unobserved = self.group.observe(self._heard) if self.group.size > 1 else lambda: None
         within = mesh["pipeline", "tensor"]  # the ranks that have one network together
-        self.owners = Owners(self.whole, self.layout, within) if within.size > 1 else None
+        self.owners = ParameterOwners(self.whole, self.layout, within) if within.size > 1 else None
 
     @property
     def first(self) -> bool:
@@ -149,14 +149,14 @@ class Portion:
 
 def cut(
     model: Layer, costs: Mapping[str, float], group: Any, stages: int, parts: int = 1
-) -> tuple[Layer, Cutting | None]:
+) -> tuple[Layer, PipelineSplit | None]:
     """The network whose large layers a `group` shares, in so many stages. `UsageError` if it cannot be cut so."""
     if stages > 1:
         model = copied(model)  # whose layers will know other ties
     if group.size > 1:
         model = tensor(model, group)
         check_shared(model)
-    return model, Cutting(model, costs, stages, parts) if stages > 1 else None
+    return model, PipelineSplit(model, costs, stages, parts) if stages > 1 else None
 
 
 def fits(model: Layer, sides: Mapping[str, int], parts: int = 1) -> bool:

@@ -1,0 +1,72 @@
+"""Inference in one process: from a user's arrays, through the network, to outputs on the host."""
+
+from typing import Any
+
+import numpy as np
+
+from mpitrain.array import Array, namespace, to_host
+from mpitrain.errors import UsageError
+from mpitrain.nn.container import descendants
+from mpitrain.nn.cost import InputMismatch, try_forward
+from mpitrain.nn.layer import Call, Layer
+
+
+def predict(model: Layer, inputs: Any, mask: Array | None, batch: int) -> np.ndarray:
+    """Do the work of `Layer.predict`."""
+    inputs, mask, count = checked_inputs(inputs, mask)
+    if batch < 1:
+        raise UsageError(f"predict: batch {batch}: expected 1 or more")
+    like, scaling, outputs = _some_parameter(model), model._scaling, []
+    for start in range(0, max(1, count), batch):
+        part = slice(start, start + batch)
+        x = rows_of(inputs, part)
+        x = _placed(x if scaling is None else scaling.inputs(x), like)
+        call = Call(False, forgetting=True, mask=None if mask is None else namespace(like).asarray(mask[part]))
+        try:
+            outputs.append(widened_copy(try_forward(model, x, call)))
+        except InputMismatch as error:
+            raise UsageError(f"predict: the network does not take these inputs: {error}") from error
+    joined = np.concatenate(outputs)
+    return joined if scaling is None else scaling.outputs(joined)
+
+
+def checked_inputs(inputs: Any, mask: Any) -> tuple[Any, np.ndarray | None, int]:
+    """Return inputs and mask as arrays, and the number of samples. Raise `UsageError` if their lengths differ."""
+    inputs = tuple(map(_on_host, inputs)) if isinstance(inputs, tuple) else _on_host(inputs)
+    mask = None if mask is None else _on_host(mask).astype(bool)
+    arrays = [*(inputs if isinstance(inputs, tuple) else (inputs,)), *(() if mask is None else (mask,))]
+    if len({array.shape[:1] for array in arrays}) != 1 or not arrays[0].ndim:
+        shapes = " and ".join(str(array.shape) for array in arrays)
+        raise UsageError(f"predict: found arrays of shape {shapes}, expected one row for each sample in all of them")
+    return inputs, mask, len(arrays[0])
+
+
+def rows_of(inputs: Any, part: slice) -> Any:
+    """Return a copy of some rows of an array, or of each array of a tuple: layers may work in place."""
+    return tuple(array[part].copy() for array in inputs) if isinstance(inputs, tuple) else inputs[part].copy()
+
+
+def widened_copy(output: Array) -> np.ndarray:
+    """Return a copy of a network's output on the host, with half types as float32."""
+    array = to_host(output)
+    return array.astype(np.float32 if array.dtype.name in ("float16", "bfloat16") else array.dtype)
+
+
+def _on_host(array: Any) -> np.ndarray:
+    return np.asarray(array) if namespace(array) is np else to_host(array)
+
+
+def _some_parameter(model: Layer) -> Array:
+    """Return a parameter of the model, which shows its device and its type."""
+    for _, layer in descendants(model):
+        for name in layer.values:
+            return layer.values[name]
+    if model.parameters():
+        raise UsageError("predict: the network has no weights yet: train it, or call mpitrain.load(folder, model)")
+    return np.empty(0, np.float32)
+
+
+def _placed(inputs: Any, like: Array) -> Any:
+    if isinstance(inputs, tuple):
+        return tuple(_placed(array, like) for array in inputs)
+    return namespace(like).asarray(inputs.astype(like.dtype, copy=False) if inputs.dtype.kind == "f" else inputs)

@@ -1,0 +1,41 @@
+"""Parameters chosen by patterns of their names, to freeze them or to give them settings of their own.
+
+    encoder          the layer of that path, with all parameters in it
+    *.bias           shell wildcards: * is any text, ? one character, [12] one of these
+    !head            takes parameters out again; as the first pattern: all but these. Later patterns win
+
+A tied parameter is chosen by any of its names.
+"""
+
+from collections.abc import Sequence
+from difflib import get_close_matches
+from fnmatch import fnmatchcase
+
+from mpitrain.errors import UsageError
+from mpitrain.nn.container import owners_of
+from mpitrain.nn.layer import Layer
+
+
+def select(model: Layer, patterns: str | Sequence[str], option: str) -> frozenset[str]:
+    """Return the names of the parameters that the patterns choose.
+
+    Raise `UsageError`, which names the `option`, for a pattern that matches nothing.
+    """
+    names = {parameter.name: parameter.name for parameter in model.parameters()} | owners_of(model)
+    chosen: set[str] = set()
+    for number, given in enumerate([patterns] if isinstance(patterns, str) else patterns):
+        pattern = given.removeprefix("!")
+        found = {
+            owner for name, owner in names.items() if fnmatchcase(name, pattern) or fnmatchcase(name, f"{pattern}.*")
+        }
+        if not found:
+            tops = list(dict.fromkeys(name.partition(".")[0] for name in names))
+            near = get_close_matches(pattern.rstrip(".*"), [*tops, *names], 1)
+            remedy = f"did you mean {near[0]}?" if near else f"the network has {', '.join(tops) or 'none'}"
+            raise UsageError(
+                f"{option} {given}: matches no parameter, expected a name or a pattern; {remedy}", agreed=True
+            )
+        if number == 0 and pattern != given:
+            chosen = set(names.values())  # "!head" alone means all but the head
+        chosen = chosen | found if pattern == given else chosen - found
+    return frozenset(chosen)
