@@ -17,11 +17,14 @@ import numpy as np
 from mpitrain import virtual
 from mpitrain.data.samples import Samples
 from mpitrain.models.task import CLASSES, Task
+from mpitrain.nn.gradient_check import check_gradients
 from mpitrain.nn.layer import Layer
 from mpitrain.optim import SGD, Optimiser
 from mpitrain.parallel.mesh import Mesh, sides_of
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
+
+__all__ = ["assert_equals_serial", "check_gradients"]
 
 
 def assert_equals_serial(
