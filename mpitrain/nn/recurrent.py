@@ -12,9 +12,7 @@ Half types: products in their own way, states and gates in float32.
 import math
 from typing import Any, NamedTuple
 
-import numpy as np
-
-from mpitrain.array import Array, namespace, to_host
+from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import uniform
 from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
@@ -68,7 +66,7 @@ class Recurrent(Layer):
         kept = self._run(gates, states, widened(self.values["state_weight"]))
         y, ends = states[-1] if self.last else states[1:].swapaxes(0, 1), None
         if self.last and call.mask is not None and call.mask.shape == (batch, length):
-            ends = xp.asarray(_last_positions(to_host(call.mask)).astype(states.dtype))
+            ends = _last_positions(xp.asarray(call.mask)).astype(states.dtype)
             y = (states[1:] * ends).sum(axis=0)
         return xp.ascontiguousarray(y.astype(x.dtype, copy=False)), (x, states, gates, kept, ends)
 
@@ -222,10 +220,10 @@ class GRU(Recurrent):
         take_row_sum(self.gradients["state_bias"], of_offers, self.adds("state_bias", accumulate))
 
 
-def _last_positions(mask: np.ndarray) -> np.ndarray:
+def _last_positions(mask: Array) -> Array:
     """Return (length, batch, 1): True at the last real position of each sample, from its mask (batch, length)."""
-    last = mask & (np.cumsum(mask, axis=1) == mask.sum(axis=1, keepdims=True))
-    return np.ascontiguousarray(last.T[:, :, np.newaxis])
+    last = mask & (namespace(mask).cumsum(mask, axis=1) == mask.sum(axis=1, keepdims=True))
+    return time_first(last[:, :, None])
 
 
 def _squash(gates: Array, sigmoids: int) -> None:
