@@ -6,9 +6,11 @@ import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.errors import UsageError
-from mpitrain.nn.container import descendants
+from mpitrain.nn.container import Identity, Sequential, descendants
 from mpitrain.nn.cost import InputMismatch, try_forward
+from mpitrain.nn.embedding import Embedding
 from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.shape import Flatten
 
 
 def predict(model: Layer, inputs: Any, mask: Array | None, batch: int) -> np.ndarray:
@@ -20,7 +22,10 @@ def predict(model: Layer, inputs: Any, mask: Array | None, batch: int) -> np.nda
     for start in range(0, max(1, count), batch):
         part = slice(start, start + batch)
         x = rows_of(inputs, part)
-        x = _placed(x if scaling is None else scaling.inputs(x), like)
+        x = x if scaling is None else scaling.inputs(x)
+        if not isinstance(x, tuple) and x.dtype.kind in "biu" and _needs_floats(model):
+            x = x.astype(like.dtype)
+        x = _placed(x, like)
         call = Call(False, forgetting=True, mask=None if mask is None else namespace(like).asarray(mask[part]))
         try:
             outputs.append(widened_copy(try_forward(model, x, call)))
@@ -64,6 +69,15 @@ def _some_parameter(model: Layer) -> Array:
     if model.parameters():
         raise UsageError("predict: the network has no weights yet: train it, or call mpitrain.load(folder, model)")
     return np.empty(0, np.float32)
+
+
+def _needs_floats(layer: Layer) -> bool:
+    """Return whether the first layer is known to compute with its input. Others may take integers as ids."""
+    if type(layer) is Sequential:
+        working = [child for child in layer.layers.values() if not isinstance(child, Flatten | Identity)]
+        return bool(working) and _needs_floats(working[0])
+    ours = type(layer).__module__.startswith("mpitrain.nn.")
+    return ours and not layer.children() and not isinstance(layer, Embedding)
 
 
 def _placed(inputs: Any, like: Array) -> Any:
