@@ -10,10 +10,9 @@ if TYPE_CHECKING:
 
 
 class UsageError(Exception):
-    """A bad argument, file or configuration: what, where, what was expected and how to mend it, in one line.
+    """A bad argument, file or configuration, which the user can correct.
 
-    The command line prints the line without a traceback and exits with code 2. `agreed`: every rank raises it, so that
-    rank 0 alone need speak; else the rank that raises it must end the job.
+    The command line prints its text without a traceback and exits with code 2.
 
     The text may quote names and files of strangers: what would break the line, or steer a terminal, is escaped, and
     what is too long to read is cut in the middle.
@@ -22,6 +21,10 @@ class UsageError(Exception):
         Traceback (most recent call last):
         ...
         mpitrain.errors.UsageError: --tuning no.json: cannot be read: No such file or directory; ...
+
+    Args:
+        text: one line that says what is wrong, where, what was expected, and how to correct it.
+        agreed: every rank raises it, so only rank 0 needs to print it. Else the rank that raises it must end the job.
     """
 
     LONGEST = 1000  # characters
@@ -35,12 +38,18 @@ class UsageError(Exception):
 
 
 class ScheduleError(Exception):
-    """A schedule is wrong, or an algorithm does not apply. `rank`, `step` (from 0) and `chunks` say where, if known.
+    """An error that says that a schedule is wrong, or that an algorithm does not apply.
 
-    >>> mpitrain.init("solo").allreduce(np.ones(3), algorithm="rings")
-    Traceback (most recent call last):
-    ...
-    mpitrain.errors.ScheduleError: no algorithm 'rings' for allreduce: expected ring, swing or ...
+        >>> mpitrain.init("solo").allreduce(np.ones(3), algorithm="rings")
+        Traceback (most recent call last):
+        ...
+        mpitrain.errors.ScheduleError: no algorithm 'rings' for allreduce: expected ring, swing or ...
+
+    Args:
+        text: the message.
+        rank: the rank that has the fault, if known.
+        step: the step that has it, from 0, if known.
+        chunks: the chunks that it concerns, if known.
     """
 
     def __init__(self, text: str, *, rank: int | None = None, step: int | None = None, chunks: "Chunks | None" = None):
@@ -57,11 +66,15 @@ class Diverged(Exception):
 
 
 class CollectiveMismatch(Exception):
-    """The ranks are about to make different collective calls. Raised on every rank, before any data is touched.
+    """An error that says that the ranks are about to make different collective calls.
 
-    The text is alike on all ranks. `first`: no lower rank raises it, so that this one may speak for all.
+    It is raised on every rank, before any data are touched.
 
         world.allreduce(np.ones(3 if world.rank else 4))  # rank 0 differs from the others in count
+
+    Args:
+        text: the message, which is the same on all ranks.
+        first: no lower rank raises it, so this one may print it for all.
     """
 
     def __init__(self, text: str, first: bool = True):
@@ -74,7 +87,13 @@ class CollectiveFailed(Exception):
 
 
 class RankFailed(Exception):
-    """Another rank is gone for good, and what this one waited for will never come."""
+    """An error that says that a call will never end, because another rank has crashed.
+
+    Args:
+        rank: the rank that has crashed.
+        when: the time of the crash, in virtual seconds.
+        waited_for: a description of the call that waited.
+    """
 
     def __init__(self, rank: int, when: object, waited_for: str):
         super().__init__(f"rank {rank} crashed at {float(when):g} s: {waited_for} will never end")  # type: ignore[arg-type]
@@ -82,7 +101,10 @@ class RankFailed(Exception):
 
 
 class Deadlock(Exception):
-    """All ranks that are left wait for each other, or for what never comes. The text says which for what, and where."""
+    """An error that says that all remaining ranks wait for each other, or for something that never comes.
+
+    Its text says which rank waits for what, and where.
+    """
 
 
 add_old_names(__name__)

@@ -25,14 +25,35 @@ from mpitrain.engines.watch.sites import LIBRARIES
 from mpitrain.errors import UsageError
 from mpitrain.world import World
 
+__all__ = ["all_gather", "pmean", "psum"]
+
 
 def psum(tree: Any, world: World) -> Any:
-    """The sum over ranks."""
+    """Sum arrays over all ranks.
+
+    Args:
+        tree: an array, or a tree of arrays, with the same shapes on all ranks.
+        world: the ranks, as `mpitrain.init` returns them.
+
+    Returns:
+        A tree like `tree`, with the sums.
+    """
     return _exchanged("psum", world, partial(_combined, world, "sum"), lambda shape: shape, tree)
 
 
 def pmean(tree: Any, world: World) -> Any:
-    """The mean over ranks, of floating-point numbers."""
+    """Average arrays of floating-point numbers over all ranks.
+
+    Args:
+        tree: an array, or a tree of arrays, with the same shapes on all ranks.
+        world: the ranks, as `mpitrain.init` returns them.
+
+    Returns:
+        A tree like `tree`, with the means.
+
+    Raises:
+        UsageError: an array holds integers or booleans.
+    """
     if other := next(
         (one.dtype for one in map(jax.numpy.asarray, jax.tree.leaves(tree)) if one.dtype.kind in "biu"), None
     ):
@@ -41,7 +62,15 @@ def pmean(tree: Any, world: World) -> Any:
 
 
 def all_gather(tree: Any, world: World) -> Any:
-    """The arrays of all ranks, one after the other along a new first axis."""
+    """Give every rank the arrays of all ranks.
+
+    Args:
+        tree: an array, or a tree of arrays, with the same shapes on all ranks.
+        world: the ranks, as `mpitrain.init` returns them.
+
+    Returns:
+        A tree like `tree`. Each array has a new first axis, which counts the ranks.
+    """
     return _exchanged("all_gather", world, partial(_gathered, world), lambda shape: (world.size, *shape), tree)
 
 

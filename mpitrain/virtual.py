@@ -1,11 +1,15 @@
 """Virtual ranks: the same program on hundreds of them, in one process.
 
-from mpitrain import virtual
+Each rank calls your function with its world:
 
-def main(world):
-    return world.allreduce(np.ones(3))[0]
+    from mpitrain import virtual
 
-virtual.run(main, ranks=64, network="cluster").results
+    def main(world):
+        return world.allreduce(np.ones(3))[0]
+
+    virtual.run(main, ranks=64, network="cluster").results
+
+The results come in rank order:
 
     >>> mpitrain.virtual.run(lambda world: world.allreduce(np.ones(1))[0], ranks=8).results[0]
     np.float64(8.0)

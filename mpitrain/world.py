@@ -14,12 +14,25 @@ from typing import Any, NamedTuple, NoReturn
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import gossip_named
 
+__all__ = ["Activity", "Envelope", "Event", "Operation", "Plan", "Window", "Work", "World"]
+
 # What a rank does: the records that checks, traces, recorders and metrics share.
 
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """What is called: alike for every run of a plan, and on all ranks."""
+    """The description of a collective call. It is the same on all ranks, and for every run of a plan.
+
+    Args:
+        collective: the name of the collective, such as "allreduce".
+        algorithm: the name of the algorithm that runs.
+        engine: the name of the engine that moves the data.
+        op: the name of the reduction; None if nothing is reduced.
+        dtype: the NumPy type of the elements.
+        count: the number of elements.
+        nbytes: the size of the data in bytes.
+        root: the root rank; None if the collective has none.
+    """
 
     collective: str
     algorithm: str
@@ -33,16 +46,19 @@ class Operation:
 
 @dataclass(slots=True)
 class Event:
-    """When it was called, in seconds on the world's clock (`World.now`).
-
-    A call has `begun` when its first messages were posted, is `awaited` from when the caller had to wait for it (None
-    if it never had to), and has `ended` when its result is there (None before).
+    """The record of one collective call on one rank. Times are seconds on the clock of `World.now`.
 
         >>> world = mpitrain.init("solo")
         >>> end = world.observe(lambda event: print(event.operation.collective, event.operation.nbytes))
         >>> _ = world.allreduce(np.ones(3))
         allreduce 24
         >>> end()
+
+    Args:
+        operation: what was called.
+        begun: when its first messages were posted.
+        awaited: when the caller began to wait for it; None if it never had to.
+        ended: when its result was there; None until then.
     """
 
     operation: Operation
@@ -52,10 +68,17 @@ class Event:
 
 
 class Activity(NamedTuple):
-    """What a rank, or one of its ports, was busy with, in seconds on the world's clock.
+    """A span of time in which a rank, or one of its ports, was busy.
 
-    `kind` is step, compute, reduce, wait, send, receive, or collective; the last three say `what`, and with which
-    `peer`. `ranks`: those of a collective, if not all.
+    Args:
+        kind: "step", "compute", "reduce", "wait", "send", "receive" or "collective".
+        rank: the rank that was busy.
+        begun: the start, in seconds on the world's clock.
+        ended: the end, on the same clock.
+        peer: the other rank of a message.
+        nbytes: the size of the data in bytes.
+        what: a description of the message or collective.
+        ranks: the ranks of a collective; empty if all take part.
     """
 
     kind: str
@@ -87,7 +110,13 @@ AlgorithmLike = str | Algorithm
 
 
 class Envelope(NamedTuple):
-    """Of a message: the rank that sent it, its tag and its length."""
+    """The sender, tag and length of a message.
+
+    Args:
+        peer: the rank that sent it.
+        tag: its tag.
+        nbytes: its length in bytes.
+    """
 
     peer: int
     tag: int
@@ -95,36 +124,41 @@ class Envelope(NamedTuple):
 
 
 class Work:
-    """Something under way. `event` is its record, if it is a collective; `envelope`, once it is done, that of a message
-    that it received.
+    """A call that has started and may not have ended. The `start_` methods of a `World` return one.
 
-    >>> work = mpitrain.init("solo").start_allreduce(np.ones(3))
-    >>> work.wait()  # after other things have been done
-    array([1., 1., 1.])
+    Its buffers belong to it until it is done. `event` is its record, if it is a collective.
+
+        >>> work = mpitrain.init("solo").start_allreduce(np.ones(3))
+        >>> work.wait()  # after other things have been done
+        array([1., 1., 1.])
     """
 
     event: Event | None = None
 
     @property
     def envelope(self) -> Envelope | None:
+        """Return the envelope of the message that was received; None before it is done, and for other calls."""
         return None
 
     def test(self) -> bool:
-        """Move it on as far as it goes without waiting; whether it is done."""
+        """Advance the call as far as possible without waiting. Return True if it is done."""
         raise NotImplementedError
 
     def wait(self) -> Array:
-        """Wait until it is done; its result."""
+        """Wait until the call is done, and return its result."""
         raise NotImplementedError
 
 
 class Plan:
-    """A collective bound to its memory, to be run many times. Collective to make, run and free.
+    """A collective that is bound to its memory, to run many times. `World.plan` makes one.
 
-    >>> gradients = np.ones(3)
-    >>> plan = mpitrain.init("solo").plan("allreduce", gradients, op="mean")
-    >>> plan.run()  # in every step
-    array([1., 1., 1.])
+    All ranks must make, run and free it together. `algorithm` and `engine` name what runs, and `why` gives the reason
+    for that choice.
+
+        >>> gradients = np.ones(3)
+        >>> plan = mpitrain.init("solo").plan("allreduce", gradients, op="mean")
+        >>> plan.run()  # in every step
+        array([1., 1., 1.])
     """
 
     algorithm: str
@@ -132,15 +166,15 @@ class Plan:
     why: str  # the reason why this algorithm was taken
 
     def start(self) -> Work:
-        """Begin; the memory belongs to the plan until the work is done."""
+        """Start the collective and return its `Work`. The memory belongs to the plan until the work is done."""
         raise NotImplementedError
 
     def run(self) -> Array:
-        """Begin and wait; the result."""
+        """Run the collective to its end, and return its result."""
         return self.start().wait()
 
     def free(self) -> None:
-        """Give back what MPI holds for it. Using it afterwards is an error."""
+        """Release what MPI holds for the plan. To use the plan afterwards is an error."""
         raise NotImplementedError
 
 
@@ -151,47 +185,76 @@ def _rounds(gossip: Algorithm, size: int) -> int:
 
 
 class Window:
-    """Memory of every rank that all others reach, without its program taking part. `local` is this rank's own.
+    """Memory on every rank that other ranks read and write without its help. `World.window` makes one.
 
-    An access has come to its end, here and there, once `flush` returns; until then its buffer must stay as it is.
-    `offset` counts elements. What others have written this rank sees after a `flush` of its own, once it knows that
-    theirs have ended: by a barrier, say.
+    `local` is this rank's own part. An access is complete on both ranks once `flush` returns; until then its buffer
+    must not change. To see what others have written, first make sure that their accesses are complete, for example by a
+    barrier, and then call `flush`.
     """
 
     local: Array
 
     def reach(self, peer: int) -> Array | None:
-        """The peer's memory as an array, where it is on this node and not a modelled one; else None. To be used with
-        care: between two calls of `flush` nobody else may write what one reads."""
+        """Return the memory of rank `peer` as an array; None if it is on another node, real or modelled.
+
+        Take care: between two calls of `flush`, no other rank may write what this one reads.
+        """
         return None
 
     def put(self, data: Array, peer: int, offset: int = 0) -> None:
-        """`data` go to the peer's memory."""
+        """Write an array into the memory of another rank.
+
+        Args:
+            data: the array to write.
+            peer: the other rank.
+            offset: where the access starts in the peer's memory, in elements.
+        """
         raise NotImplementedError
 
     def get(self, buffer: Array, peer: int, offset: int = 0) -> None:
-        """`buffer` becomes what is in the peer's memory."""
+        """Read from the memory of another rank.
+
+        Args:
+            buffer: the array to fill.
+            peer: the other rank.
+            offset: where the access starts in the peer's memory, in elements.
+        """
         raise NotImplementedError
 
     def accumulate(self, data: Array, peer: int, offset: int = 0, op: Any = "sum") -> None:
-        """`data` are combined into the peer's memory, element by element in one piece whoever else does so."""
+        """Combine an array into the memory of another rank. Each element is updated atomically.
+
+        Args:
+            data: the array to combine.
+            peer: the other rank.
+            offset: where the access starts in the peer's memory, in elements.
+            op: the name of the reduction.
+        """
         raise NotImplementedError
 
     def fetch_add(self, number: float, peer: int, offset: int = 0) -> Any:
-        """Add to one number in the peer's memory, in one piece whoever else does so; gives what it was before.
+        """Add atomically to one element in the memory of another rank.
 
-        >>> counter = mpitrain.init("solo").window(1, "int64")  # to share out work: each rank draws the next number
-        >>> counter.fetch_add(1, 0), counter.fetch_add(1, 0)
-        (0, 1)
+            >>> counter = mpitrain.init("solo").window(1, "int64")  # to share out work: each rank draws the next number
+            >>> counter.fetch_add(1, 0), counter.fetch_add(1, 0)
+            (0, 1)
+
+        Args:
+            number: what to add.
+            peer: the other rank.
+            offset: where the access starts in the peer's memory, in elements.
+
+        Returns:
+            The element's value before the addition.
         """
         raise NotImplementedError
 
     def flush(self, peer: int | None = None) -> None:
-        """Return once all accesses to this peer, by default to all, have ended."""
+        """Wait until all accesses to rank `peer` are complete; if it is None, those to all ranks."""
         raise NotImplementedError
 
     def free(self) -> None:
-        """Collective. `local` is of no use afterwards."""
+        """Release the window. Collective. Do not use `local` afterwards."""
         raise NotImplementedError
 
 
@@ -200,10 +263,14 @@ AT_ONCE = 8
 
 
 class World:
-    """A set of ranks that talk to each other. All calls come from one thread; other threads have `background` for work.
+    """A set of ranks that exchange data. `mpitrain.init` returns the world of this process.
 
-    `node` numbers the hosts, `node_rank` and `node_size` place this rank on its own. With MPITRAIN_RANKS_PER_NODE=k,
-    k consecutive ranks make believe that they are a host, to try hierarchical code on one.
+    Every rank makes the same collective calls in the same order. All calls come from one thread; `background` runs
+    other work beside it.
+
+    `rank` is this rank's number, from 0, and `size` the number of ranks. `node` numbers the hosts; `node_rank` and
+    `node_size` place this rank on its own host. With MPITRAIN_RANKS_PER_NODE=k, each k consecutive ranks count as a
+    host, so that you can try hierarchical code on one.
 
         >>> with mpitrain.init("solo") as world:
         ...     print(world.rank, world.size, world.allreduce(np.ones(3), algorithm="ring"))
@@ -223,45 +290,149 @@ class World:
     # Collectives, in place where MPI allows it.
 
     def allreduce(self, buffer: Array, op: Any = "sum", *, algorithm: AlgorithmLike = "auto") -> Array:
-        """Every rank's `buffer` becomes the combination of all; returns it."""
+        """Combine the arrays of all ranks, element by element, and give every rank the result.
+
+        Args:
+            buffer: this rank's array, contiguous. The result overwrites it.
+            op: "sum", "prod", "min", "max", "mean" (of floats), an `Op`, or a function of (left, right) that need not
+                commute.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            `buffer`.
+        """
         return self._run("allreduce", buffer, algorithm, op)
 
     def start_allreduce(self, buffer: Array, op: Any = "sum", *, algorithm: AlgorithmLike = "auto") -> Work:
+        """Start `allreduce` without waiting. The buffers belong to the call until it is done.
+
+        Args:
+            buffer: this rank's array, contiguous. The result overwrites it.
+            op: "sum", "prod", "min", "max", "mean" (of floats), an `Op`, or a function of (left, right) that need not
+                commute.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            A `Work`, whose `wait` returns the result of `allreduce`.
+        """
         return self._start("allreduce", buffer, algorithm, op)
 
     def reduce(
         self, buffer: Array, op: Any = "sum", root: int = 0, *, algorithm: AlgorithmLike = "auto"
     ) -> Array | None:
-        """The root's `buffer` becomes the combination of all; returns it there, None elsewhere."""
+        """Combine the arrays of all ranks, element by element, and give the root the result.
+
+        Args:
+            buffer: this rank's array, contiguous. On the root the result overwrites it.
+            op: "sum", "prod", "min", "max", "mean" (of floats), an `Op`, or a function of (left, right) that need not
+                commute.
+            root: the rank that gets the result.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            `buffer` on the root, None on other ranks.
+        """
         return self._run("reduce", buffer, algorithm, op, root)
 
     def start_reduce(self, buffer: Array, op: Any = "sum", root: int = 0, *, algorithm: AlgorithmLike = "auto") -> Work:
+        """Start `reduce` without waiting. The buffers belong to the call until it is done.
+
+        Args:
+            buffer: this rank's array, contiguous. On the root the result overwrites it.
+            op: "sum", "prod", "min", "max", "mean" (of floats), an `Op`, or a function of (left, right) that need not
+                commute.
+            root: the rank that gets the result.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            A `Work`, whose `wait` returns the result of `reduce`.
+        """
         return self._start("reduce", buffer, algorithm, op, root)
 
     def bcast(self, buffer: Array, root: int = 0, *, algorithm: AlgorithmLike = "auto") -> Array:
-        """Every rank's `buffer` becomes the root's; returns it."""
+        """Copy the root's array to every rank.
+
+        Args:
+            buffer: the data on the root, and the array to fill on other ranks.
+            root: the rank that has the data.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            `buffer`.
+        """
         return self._run("bcast", buffer, algorithm, "sum", root)
 
     def start_bcast(self, buffer: Array, root: int = 0, *, algorithm: AlgorithmLike = "auto") -> Work:
+        """Start `bcast` without waiting. The buffers belong to the call until it is done.
+
+        Args:
+            buffer: the data on the root, and the array to fill on other ranks.
+            root: the rank that has the data.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            A `Work`, whose `wait` returns the result of `bcast`.
+        """
         return self._start("bcast", buffer, algorithm, "sum", root)
 
     def reduce_scatter(
         self, buffer: Array, op: Any = "sum", counts: Counts = None, *, algorithm: AlgorithmLike = "auto"
     ) -> Array:
-        """Returns this rank's block of `buffer`, combined over all ranks. The other blocks hold nothing of use then."""
+        """Combine the arrays of all ranks, and give each rank one block of the result.
+
+        Args:
+            buffer: this rank's array, with a block for each rank. Afterwards the other ranks' blocks are undefined.
+            op: "sum", "prod", "min", "max", "mean" (of floats), an `Op`, or a function of (left, right) that need not
+                commute.
+            counts: the number of elements in each rank's block, the same on all ranks. None: as equal as possible.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            This rank's block of `buffer`.
+        """
         return self._run("reduce_scatter", buffer, algorithm, op, 0, counts)
 
     def start_reduce_scatter(
         self, buffer: Array, op: Any = "sum", counts: Counts = None, *, algorithm: AlgorithmLike = "auto"
     ) -> Work:
+        """Start `reduce_scatter` without waiting. The buffers belong to the call until it is done.
+
+        Args:
+            buffer: this rank's array, with a block for each rank. Afterwards the other ranks' blocks are undefined.
+            op: "sum", "prod", "min", "max", "mean" (of floats), an `Op`, or a function of (left, right) that need not
+                commute.
+            counts: the number of elements in each rank's block, the same on all ranks. None: as equal as possible.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            A `Work`, whose `wait` returns the result of `reduce_scatter`.
+        """
         return self._start("reduce_scatter", buffer, algorithm, op, 0, counts)
 
     def allgather(self, buffer: Array, counts: Counts = None, *, algorithm: AlgorithmLike = "auto") -> Array:
-        """`buffer` has room for the blocks of all ranks. Put this rank's block in its place; afterwards all blocks are
-        there. Returns `buffer`."""
+        """Give every rank the blocks of all ranks.
+
+        Args:
+            buffer: an array for all blocks, in rank order. Put this rank's block in its place before the call.
+            counts: the number of elements in each rank's block, the same on all ranks. None: as equal as possible.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            `buffer`, with all blocks.
+        """
         return self._run("allgather", buffer, algorithm, "sum", 0, counts)
 
     def start_allgather(self, buffer: Array, counts: Counts = None, *, algorithm: AlgorithmLike = "auto") -> Work:
+        """Start `allgather` without waiting. The buffers belong to the call until it is done.
+
+        Args:
+            buffer: an array for all blocks, in rank order. Put this rank's block in its place before the call.
+            counts: the number of elements in each rank's block, the same on all ranks. None: as equal as possible.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            A `Work`, whose `wait` returns the result of `allgather`.
+        """
         return self._start("allgather", buffer, algorithm, "sum", 0, counts)
 
     def gather(
@@ -273,9 +444,17 @@ class World:
         *,
         algorithm: AlgorithmLike = "auto",
     ) -> Array | None:
-        """`buffer` is this rank's block; the root gets all of them in rank order, in `received` if it brings that.
+        """Collect the blocks of all ranks on the root, in rank order.
 
-        Returns them there, None elsewhere. The root's own block may be the part of `received` in which it ends.
+        Args:
+            buffer: this rank's block. On the root it may be the part of `received` in which it ends.
+            received: the root's array for all blocks. None: a new one.
+            root: the rank that gets the result.
+            counts: the number of elements in each rank's block, the same on all ranks. None: as equal as possible.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            All blocks on the root, None on other ranks.
         """
         return self._run("gather", buffer, algorithm, "sum", root, counts, received)
 
@@ -288,6 +467,18 @@ class World:
         *,
         algorithm: AlgorithmLike = "auto",
     ) -> Work:
+        """Start `gather` without waiting. The buffers belong to the call until it is done.
+
+        Args:
+            buffer: this rank's block. On the root it may be the part of `received` in which it ends.
+            received: the root's array for all blocks. None: a new one.
+            root: the rank that gets the result.
+            counts: the number of elements in each rank's block, the same on all ranks. None: as equal as possible.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            A `Work`, whose `wait` returns the result of `gather`.
+        """
         return self._start("gather", buffer, algorithm, "sum", root, counts, received)
 
     def scatter(
@@ -299,7 +490,18 @@ class World:
         *,
         algorithm: AlgorithmLike = "auto",
     ) -> Array:
-        """The root's `buffer` holds all ranks' blocks; each arrives in its rank's `received`, which is returned."""
+        """Send each rank its block of the root's array.
+
+        Args:
+            buffer: on the root, the blocks of all ranks in rank order. Other ranks may pass None.
+            received: the array for this rank's block.
+            root: the rank that has the data.
+            counts: the number of elements in each rank's block, the same on all ranks. None: as equal as possible.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            `received`.
+        """
         return self._run("scatter", buffer, algorithm, "sum", root, counts, received)
 
     def start_scatter(
@@ -311,6 +513,18 @@ class World:
         *,
         algorithm: AlgorithmLike = "auto",
     ) -> Work:
+        """Start `scatter` without waiting. The buffers belong to the call until it is done.
+
+        Args:
+            buffer: on the root, the blocks of all ranks in rank order. Other ranks may pass None.
+            received: the array for this rank's block.
+            root: the rank that has the data.
+            counts: the number of elements in each rank's block, the same on all ranks. None: as equal as possible.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            A `Work`, whose `wait` returns the result of `scatter`.
+        """
         return self._start("scatter", buffer, algorithm, "sum", root, counts, received)
 
     def alltoall(
@@ -322,9 +536,17 @@ class World:
         *,
         algorithm: AlgorithmLike = "auto",
     ) -> Array:
-        """Block d of `buffer` goes to rank d; block s of the result, `received` if given, comes from rank s.
+        """Send a block to every rank, and receive a block from every rank.
 
-        Blocks are equal, or as long as this rank's `counts` (given) and `received_counts` say.
+        Args:
+            buffer: the blocks to send. Block d goes to rank d.
+            received: the array for the result. None: a new one.
+            counts: the number of elements that this rank sends to each rank. None: equal blocks.
+            received_counts: the number of elements that it receives from each rank. None: equal blocks.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            The blocks received. Block s comes from rank s.
         """
         return self._run("alltoall", buffer, algorithm, "sum", 0, counts, received, received_counts)
 
@@ -337,32 +559,104 @@ class World:
         *,
         algorithm: AlgorithmLike = "auto",
     ) -> Work:
+        """Start `alltoall` without waiting. The buffers belong to the call until it is done.
+
+        Args:
+            buffer: the blocks to send. Block d goes to rank d.
+            received: the array for the result. None: a new one.
+            counts: the number of elements that this rank sends to each rank. None: equal blocks.
+            received_counts: the number of elements that it receives from each rank. None: equal blocks.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            A `Work`, whose `wait` returns the result of `alltoall`.
+        """
         return self._start("alltoall", buffer, algorithm, "sum", 0, counts, received, received_counts)
 
     def scan(self, buffer: Array, op: Any = "sum", *, algorithm: AlgorithmLike = "auto") -> Array:
-        """`buffer` becomes the combination of all ranks' up to this one, in rank order."""
+        """Combine the arrays of the ranks up to and including this one, in rank order.
+
+        Args:
+            buffer: this rank's array, contiguous. The result overwrites it.
+            op: "sum", "prod", "min", "max", "mean" (of floats), an `Op`, or a function of (left, right) that need not
+                commute.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            `buffer`.
+        """
         return self._run("scan", buffer, algorithm, op)
 
     def start_scan(self, buffer: Array, op: Any = "sum", *, algorithm: AlgorithmLike = "auto") -> Work:
+        """Start `scan` without waiting. The buffers belong to the call until it is done.
+
+        Args:
+            buffer: this rank's array, contiguous. The result overwrites it.
+            op: "sum", "prod", "min", "max", "mean" (of floats), an `Op`, or a function of (left, right) that need not
+                commute.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            A `Work`, whose `wait` returns the result of `scan`.
+        """
         return self._start("scan", buffer, algorithm, op)
 
     def exscan(self, buffer: Array, op: Any = "sum", *, algorithm: AlgorithmLike = "auto") -> Array:
-        """`buffer` becomes the combination of all lower ranks', in rank order; rank 0's is not defined."""
+        """Combine the arrays of all lower ranks, in rank order.
+
+        Args:
+            buffer: this rank's array, contiguous. The result overwrites it.
+            op: "sum", "prod", "min", "max", "mean" (of floats), an `Op`, or a function of (left, right) that need not
+                commute.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            `buffer`. On rank 0 its content is undefined.
+        """
         return self._run("exscan", buffer, algorithm, op)
 
     def start_exscan(self, buffer: Array, op: Any = "sum", *, algorithm: AlgorithmLike = "auto") -> Work:
+        """Start `exscan` without waiting. The buffers belong to the call until it is done.
+
+        Args:
+            buffer: this rank's array, contiguous. The result overwrites it.
+            op: "sum", "prod", "min", "max", "mean" (of floats), an `Op`, or a function of (left, right) that need not
+                commute.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            A `Work`, whose `wait` returns the result of `exscan`.
+        """
         return self._start("exscan", buffer, algorithm, op)
 
     def gossip(
         self, buffer: Array, round: int | None = None, *, algorithm: str | Algorithm = "one_peer_exponential"
     ) -> Array:
-        """`buffer` becomes a mean of this rank's and of those that the algorithm lets it hear in that round, from 0;
-        None: in all its rounds, one after the other. No rank waits for any but those that it hears."""
+        """Average this rank's array with those of a few neighbours. A rank waits only for these.
+
+        Args:
+            buffer: this rank's array, contiguous. The result overwrites it.
+            round: the round of the algorithm, from 0, which decides the neighbours. None: all its rounds in turn.
+            algorithm: the name of a gossip algorithm, or an `Algorithm`.
+
+        Returns:
+            `buffer`.
+        """
         return self._run("gossip", buffer, self._round_of(algorithm, round))
 
     def start_gossip(
         self, buffer: Array, round: int | None = None, *, algorithm: str | Algorithm = "one_peer_exponential"
     ) -> Work:
+        """Start `gossip` without waiting. The buffers belong to the call until it is done.
+
+        Args:
+            buffer: this rank's array, contiguous. The result overwrites it.
+            round: the round of the algorithm, from 0, which decides the neighbours. None: all its rounds in turn.
+            algorithm: the name of a gossip algorithm, or an `Algorithm`.
+
+        Returns:
+            A `Work`, whose `wait` returns the result of `gossip`.
+        """
         return self._start("gossip", buffer, self._round_of(algorithm, round))
 
     def _round_of(self, algorithm: str | Algorithm, number: int | None) -> Algorithm:
@@ -371,10 +665,22 @@ class World:
         return found if number is None else found.with_given(round=index(number) % _rounds(found, self.size))
 
     def barrier(self, *, algorithm: AlgorithmLike = "auto") -> None:
-        """Returns once every rank has called it."""
+        """Wait until every rank has called this.
+
+        Args:
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+        """
         self._run("barrier", None, algorithm)
 
     def start_barrier(self, *, algorithm: AlgorithmLike = "auto") -> Work:
+        """Start a barrier without waiting.
+
+        Args:
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+
+        Returns:
+            A `Work` that is done once every rank has started the barrier.
+        """
         return self._start("barrier", None, algorithm)
 
     def plan(
@@ -390,9 +696,22 @@ class World:
         received_counts: Counts = None,
         engine: str = "auto",
     ) -> Plan:
-        """Bind a collective to `buffer`, to run it many times. Collective. `engine` insists on "mpi" or "shared".
+        """Bind a collective to its arrays, to run it many times. Collective.
 
-        `received` is where the result of a gather, scatter or alltoall arrives.
+        Args:
+            collective: the name of the collective, such as "allreduce".
+            buffer: the array, as the method of that name takes it.
+            algorithm: a name such as "ring" or "chain(segments=16)", "auto", "library" (MPI's own), or an `Algorithm`.
+            op: "sum", "prod", "min", "max", "mean" (of floats), an `Op`, or a function of (left, right) that need not
+                commute.
+            root: the root, if the collective has one.
+            counts: the number of elements in each rank's block, the same on all ranks. None: as equal as possible.
+            received: the array for the result of a gather, scatter or alltoall.
+            received_counts: in an alltoall, the number of elements from each rank.
+            engine: "mpi" for messages, "shared" for shared memory, or "auto".
+
+        Returns:
+            The `Plan`.
         """
         return self._bound(
             collective, buffer, algorithm, op, root, counts, received, received_counts, kept=True, engine=engine
@@ -429,79 +748,187 @@ class World:
     # What became of them, and what comes of the next.
 
     def observe(self, observer: Callable[[Event], None]) -> Callable[[], None]:
-        """From now on `observer` hears of every collective of this rank, as it ends, in the thread in which it ends:
-        the calling one, or one that moves works on meanwhile. Call what it returns to end that."""
+        """Call a function whenever a collective of this rank ends.
+
+        Args:
+            observer: gets the `Event`. It runs in the thread in which the collective ends: the calling thread, or one
+                that advances calls in the background.
+
+        Returns:
+            A function that stops the observing.
+        """
         self._has_no("observe")
 
     def explain(self, collective: str, nbytes: int, once: bool = False) -> Any:
-        """Which algorithm and engine `auto` takes for a plan, why, and the runner-up: a `tuning.Choice`. `once`: for a
-        call without a plan, such as `world.allreduce(x)`."""
+        """Say which algorithm and engine `auto` takes, and why.
+
+        Args:
+            collective: the name of the collective, such as "allreduce".
+            nbytes: the size of the whole buffer in bytes.
+            once: True for a call without a plan, such as `world.allreduce(x)`; False for a plan.
+
+        Returns:
+            A `tuning.Choice`, which also names the runner-up.
+        """
         self._has_no("explain")
 
     # Point to point. `tag` separates conversations; messages with one tag arrive in the order in which they were sent.
 
     def send(self, buffer: Array, peer: int, tag: int = 0) -> None:
-        """Returns once `buffer` may be used again."""
+        """Send an array to one rank. Return once the array may be changed again.
+
+        Args:
+            buffer: the array to send.
+            peer: the other rank.
+            tag: a number that separates conversations. Messages with one tag arrive in the order in which they were
+                sent.
+        """
         self.start_send(buffer, peer, tag).wait()
 
     def recv(self, buffer: Array, peer: int | None = None, tag: int | None = 0) -> Array:
-        """Returns `buffer` once a message of at most its size is in it: from `peer`, or from whoever sends first; None
-        takes any tag."""
+        """Wait for a message, and receive it into an array.
+
+        Args:
+            buffer: the array to fill. The message may be shorter, but not longer.
+            peer: the rank that sends. None: any rank.
+            tag: the tag of the message. None: any tag.
+
+        Returns:
+            `buffer`.
+        """
         return self.start_recv(buffer, peer, tag).wait()
 
     def start_send(self, buffer: Array, peer: int, tag: int = 0) -> Work:
+        """Start to send an array to one rank, without waiting.
+
+        Args:
+            buffer: the array to send.
+            peer: the other rank.
+            tag: a number that separates conversations. Messages with one tag arrive in the order in which they were
+                sent.
+
+        Returns:
+            A `Work` that is done once `buffer` may be changed again.
+        """
         self._has_no("start_send")
 
     def start_recv(self, buffer: Array, peer: int | None = None, tag: int | None = 0) -> Work:
+        """Start to receive a message, without waiting.
+
+        Args:
+            buffer: the array to fill. The message may be shorter, but not longer.
+            peer: the rank that sends. None: any rank.
+            tag: the tag of the message. None: any tag.
+
+        Returns:
+            A `Work`, whose `wait` returns `buffer`. Then its `envelope` has the sender, tag and length.
+        """
         self._has_no("start_recv")
 
     orders_messages = False
     """Whether `start_send_in_order` and `start_recv_in_order` need their order. If not, tags tell messages apart."""
 
     def start_send_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
-        """Start a message of a program that would not hang if each of these calls, and each collective, blocked.
+        """Start to send a message that the peer receives with `start_recv_in_order`.
 
-        Both sides name the same size. Between GPUs such a message can go by NCCL, which has no tags.
+        Use it only in a program that would not hang if each of these calls, and each collective, blocked. Both sides
+        name the same size. Between GPUs such a message can go by NCCL, which has no tags.
+
+        Args:
+            buffer: the array to send.
+            peer: the other rank.
+            tag: a number that separates conversations. Messages with one tag arrive in the order in which they were
+                sent.
+
+        Returns:
+            A `Work` that is done once `buffer` may be changed again.
         """
         return self.start_send(buffer, peer, tag)
 
     def start_recv_in_order(self, buffer: Array, peer: int, tag: int = 0) -> Work:
-        """Start to receive what `start_send_in_order` sends."""
+        """Start to receive what `start_send_in_order` sends.
+
+        Args:
+            buffer: the array to fill, of the size that is sent.
+            peer: the other rank.
+            tag: a number that separates conversations. Messages with one tag arrive in the order in which they were
+                sent.
+
+        Returns:
+            A `Work`, whose `wait` returns `buffer`.
+        """
         return self.start_recv(buffer, peer, tag)
 
     def probe(self, peer: int | None = None, tag: int | None = None) -> Envelope | None:
-        """That of a message that could be received now, None if there is none."""
+        """Look for a message that could be received now, without receiving it.
+
+        Args:
+            peer: the rank that sends. None: any rank.
+            tag: the tag of the message. None: any tag.
+
+        Returns:
+            Its `Envelope`, or None if there is no such message.
+        """
         self._has_no("probe")
 
     def window(self, count: int, dtype: Any = "float32") -> Window:
-        """Memory that all ranks can put to, get from and accumulate into, zeros at first. Collective."""
+        """Allocate memory that all ranks can put to, get from and accumulate into. Collective.
+
+        Args:
+            count: the number of elements on this rank.
+            dtype: the NumPy type of the elements.
+
+        Returns:
+            The `Window`, filled with zeros.
+        """
         self._has_no("window")
 
     # Memory, time, threads, life.
 
     def empty(self, count: int, dtype: Any = "float32") -> Array:
-        """Memory that suits this world's engine, not initialised. On one node others may reach it, in every world."""
+        """Allocate an array that suits this world's engine. Other ranks of the node can `reach` it, in every world.
+
+        Args:
+            count: the number of elements.
+            dtype: the NumPy type of the elements.
+
+        Returns:
+            The flat array, not initialised.
+        """
         self._has_no("empty")
 
     def reach(self, buffer: Array) -> list[Array]:
-        """The `buffer` of every rank, flat, in rank order, to read and to write: memory that `empty` gave, as long as
-        its own rank keeps it. Collective; `UsageError` unless all ranks are on one node.
+        """Give this rank direct access to an array of every rank. Collective.
 
-        >>> with mpitrain.init("solo") as world:
-        ...     everyones = world.reach(world.empty(3))
+            >>> with mpitrain.init("solo") as world:
+            ...     everyones = world.reach(world.empty(3))
+
+        Args:
+            buffer: this rank's array, from `empty`.
+
+        Returns:
+            The `buffer` of every rank, flat and in rank order, to read and write. Each is valid as long as its own rank
+            keeps it.
+
+        Raises:
+            UsageError: the ranks are not all on one node.
         """
         self._has_no("reach")
 
     def now(self) -> float:
-        """Seconds on a clock that all ranks share."""
+        """Return the time in seconds, on a clock that all ranks share."""
         self._has_no("now")
 
     def sleep(self, seconds: float) -> None:
-        """Do nothing for so long."""
+        """Do nothing for `seconds` seconds, which are virtual ones on a virtual rank."""
         self._has_no("sleep")
 
     def until(self, holds: Callable[[], bool]) -> None:
-        """Return once `holds()`, which looks at what others write to a window. It is asked again and again."""
+        """Wait until a condition holds. Calls that have started advance meanwhile.
+
+        Args:
+            holds: returns True to end the wait. It is called again and again, to look at what others write to a window.
+        """
         looks = 0
         while not holds():
             looks += 1
@@ -510,11 +937,19 @@ class World:
             self.move_on()  # what others may wait for
 
     def compute(self, seconds: float | None = None, *, flops: float | None = None) -> None:
-        """Say that this much work was done: charged on a virtual clock; a real world's time passes by itself."""
+        """Charge work to the clock of a virtual rank. On real ranks this does nothing.
+
+        Args:
+            seconds: the time that the work takes.
+            flops: or its number of floating-point operations.
+        """
 
     def move_on(self) -> None:
-        """Between two parts of a computation: what was started moves on as far as it goes without waiting. Costs next
-        to nothing where nothing is under way, or where a thread moves it on by itself."""
+        """Advance the calls that have started, as far as possible without waiting.
+
+        Call it between two parts of a long computation. It costs almost nothing if no call is under way, or if a thread
+        advances them.
+        """
 
     def wait_for_compute(self) -> None:
         """Return once the device has done all that its current stream was given; works move on meanwhile.
@@ -523,25 +958,48 @@ class World:
         """
 
     def background(self, function: Callable[[], Any]) -> Work:
-        """Run `function` beside the program; the work's result is what it returns."""
+        """Run a function beside the program.
+
+        Args:
+            function: called without arguments.
+
+        Returns:
+            A `Work`, whose `wait` returns the function's result.
+        """
         self._has_no("background")
 
     def split(self, color: int | None, key: int = 0) -> "World | None":
-        """A world for each color, ranks ordered by (key, rank); None where color is None. Collective."""
+        """Divide the ranks into smaller worlds. Collective.
+
+        Args:
+            color: ranks with the same color form a world. None: this rank joins none.
+            key: orders the ranks of a new world. Equal keys keep the present order.
+
+        Returns:
+            This rank's new world; None if `color` is None.
+        """
         self._has_no("split")
 
     def close(self) -> None:
-        """Wait for all that was started, then free plans, memory and communicators. Collective; on a closed world it
-        does nothing. It raises the error of a work that nobody has waited for: then call it again."""
+        """Wait for all calls that have started, then free plans, memory and communicators. Collective.
+
+        On a closed world it does nothing. It raises the error of a work that nobody has waited for: then call it again.
+        """
         self._has_no("close")
 
     def survivors(self, error: Exception) -> "World | None":
-        """The world of the ranks that are left, if the error comes from the death of others, and this job is to go on
-        without them (`mpitrain run --survive`). Collective for those that are left."""
+        """Form a world of the ranks that are left after others have died. Collective for those left.
+
+        Args:
+            error: the exception that a call of this world has raised.
+
+        Returns:
+            The new world. None if the error has another cause, or the job does not run with `mpitrain run --survive`.
+        """
         return None
 
     def abort(self, code: int = 1) -> NoReturn:
-        """End the whole job now, on all ranks."""
+        """End the whole job now, on all ranks, with the exit code `code`."""
         raise SystemExit(code)
 
     def __enter__(self) -> "World":

@@ -35,8 +35,7 @@ ROWS = {0: "start", END: "end"}
 
 
 def draw(schedule: Schedule) -> str:
-    """The grid: a row a round, a column a rank; of a wrong program as far as it gets, and what is wrong. Ends without
-    a newline.
+    """Draw a schedule as a grid of text, with a row for each round and a column for each rank.
 
         >>> print(mpitrain.draw(ring.allreduce.schedule(2)))
         ring.allreduce(size=2), 2 chunks
@@ -44,6 +43,12 @@ def draw(schedule: Schedule) -> str:
         round  rank 0    rank 1
         1      1→1 0+←1  0→0 1+←0
         2      0→1 1←1   1→0 0←0
+
+    Args:
+        schedule: an algorithm at one size, such as `ring.allreduce.schedule(4)`.
+
+    Returns:
+        The grid, without a final newline. A wrong schedule is drawn as far as it gets, followed by its fault.
     """
     picture, fault = drawn(schedule)
     return picture if fault is None else f"{picture}\n\n{fault}"

@@ -114,14 +114,18 @@ def _exchanged(schedule: Schedule, kinds: tuple[type, ...]) -> Schedule:
 
 @dataclass(frozen=True)
 class Proof:
-    """A schedule keeps its collective's promise, and this is how.
-
-    `roundings` is the longest chain of additions behind a result, `alike` whether ranks that end with the same sum hold
-    the same bits, `ordered` whether contributions stand in rank order everywhere. Of a gossip `mean` says whether each
-    rank ends with a mean, if not with that of all, and `exact` whether with that (both are True of all others).
+    """The result of `prove`: the properties of a schedule that computes its collective correctly.
 
         >>> mpitrain.prove(ring.allreduce.schedule(4)).roundings
         3
+
+    Args:
+        schedule: the schedule that was proved.
+        roundings: the length of the longest chain of additions behind a result.
+        alike: ranks that end with the same sum have the same bits.
+        ordered: contributions are combined in rank order everywhere.
+        exact: each rank of a gossip ends with the mean of all ranks. True for other collectives.
+        mean: each rank of a gossip ends with a mean, perhaps of some ranks only. True for other collectives.
     """
 
     schedule: Schedule
@@ -147,10 +151,19 @@ class Proof:
 
 
 def prove(schedule: Schedule | Opaque) -> Proof:
-    """The proof of `schedule`, or `ScheduleError` saying what is wrong: file and line, size, round, ranks and chunk.
+    """Prove that a schedule computes its collective.
 
-    >>> print(mpitrain.prove(ring.allreduce.schedule(4)))
-    ring.allreduce(size=4): proved, 3 roundings, same bits on all ranks
+        >>> print(mpitrain.prove(ring.allreduce.schedule(4)))
+        ring.allreduce(size=4): proved, 3 roundings, same bits on all ranks
+
+    Args:
+        schedule: an algorithm at one size, such as `ring.allreduce.schedule(4)`.
+
+    Returns:
+        The `Proof`, with the schedule's properties.
+
+    Raises:
+        ScheduleError: it is wrong. The text names the file and line, size, round, ranks and chunk.
     """
     if isinstance(schedule, Opaque):
         raise ScheduleError(f"{schedule}: the MPI library does not show its steps, so there is nothing to prove")

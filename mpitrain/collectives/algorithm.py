@@ -16,6 +16,8 @@ from mpitrain.collectives.steps import Step
 from mpitrain.errors import ScheduleError
 from mpitrain.old_names import add_old_names
 
+__all__ = ["Algorithm", "collective", "per_rank", "per_segment", "whole"]
+
 # The collectives, and what kind of call each is.
 #
 # Most work in place: what the caller gave becomes what the caller gets. The others read an INPUT and write an OUTPUT:
@@ -65,13 +67,21 @@ Steps = Callable[..., Iterator[Step]]
 class Algorithm:
     """A collective algorithm: called with (rank, size) and its parameters, it yields that rank's steps.
 
-    `chunks(size, **parameters)` is the number of chunks the data are cut into. `keeps_order`: contributions are
-    combined in rank order; a function of the algorithm where its parameters decide. `equal_blocks`: all chunks must be
-    equally long. `parameters` are its own parameters and their values, besides the `root` that rooted collectives have;
-    `given` are those of them that somebody asked for, and which no engine changes.
+    The decorator `collective` makes one from a function.
 
         >>> print(ring.allreduce, len(ring.allreduce.schedule(4).program(0)))  # rank 0 takes 6 steps
         ring.allreduce 6
+
+    Args:
+        collective: the name of the collective, such as "allreduce".
+        name: the name of the algorithm, such as "ring".
+        steps: the function that yields the steps.
+        chunks: `chunks(size, **parameters)` returns the number of chunks that the data are cut into.
+        keeps_order: whether contributions are combined in rank order; a function of the algorithm if its parameters
+            decide.
+        equal_blocks: all chunks must be equally long.
+        parameters: the names and values of its own parameters, without the `root` of a rooted collective.
+        given: the names of the parameters that the user has set. No engine changes these.
     """
 
     collective: str
@@ -104,31 +114,44 @@ class Algorithm:
 
     @property
     def kind(self) -> Kind:
+        """Return the traits of its collective, such as whether that reduces or works in place."""
         return KINDS[self.collective]
 
     @property
     def rooted(self) -> bool:
+        """Return True if its collective has a root."""
         return self.kind.rooted
 
     @property
     def ordered(self) -> bool:
-        """Whether contributions are combined in rank order, so that operations need not commute."""
+        """Return True if contributions are combined in rank order, so that operations need not commute."""
         return self.keeps_order(self) if callable(self.keeps_order) else self.keeps_order
 
     @property
     def built_in(self) -> bool:
-        """Whether its steps came with mpitrain."""
+        """Return True if the algorithm comes with mpitrain."""
         return home(self.steps).startswith("mpitrain.")
 
     def with_given(self, **given: Value) -> "Algorithm":
-        """The same algorithm with these parameters, which its name then shows; `ScheduleError` for one it has not."""
+        """Return a copy with fixed parameters, which its name then shows.
+
+        Args:
+            **given: values of its parameters, such as `segments=16`.
+
+        Raises:
+            ScheduleError: it has no such parameter, or a value has the wrong type.
+        """
         changed = self._with(given)
         names = self.given.union(given)
         shown = ", ".join(f"{name}={spell(value)}" for name, value in changed.parameters if name in names)
         return replace(changed, given=names, name=f"{self.name.partition('(')[0]}({shown})" if names else self.name)
 
     def fitted(self, **values: Value) -> "Algorithm":
-        """With those of these parameters that it has and nobody has asked for otherwise."""
+        """Return the algorithm with other defaults for its parameters.
+
+        Args:
+            **values: values of parameters. Those that it does not have, or that the user has set, are ignored.
+        """
         mine = {name for name, _ in self.parameters} - self.given
         fitting = {name: value for name, value in values.items() if name in mine}
         return self._with(fitting) if fitting else self
@@ -151,7 +174,18 @@ class Algorithm:
         return replace(self, parameters=tuple(parameters.items()))
 
     def schedule(self, size: int, **parameters: Value) -> "Schedule":
-        """This algorithm at one size: what is proved, priced, drawn, simulated and run. `root` is 0 if not given."""
+        """Apply the algorithm to a number of ranks.
+
+        Args:
+            size: the number of ranks.
+            **parameters: values of its parameters, and `root` (0 if omitted) for a rooted collective.
+
+        Returns:
+            The `Schedule`, which can be proved, priced, drawn, simulated and run.
+
+        Raises:
+            ScheduleError: the size, the root or a parameter is wrong.
+        """
         if size < 1:
             raise ScheduleError(f"{self} at size {size}: a world has at least one rank")
         root = parameters.pop("root", None)
@@ -166,7 +200,7 @@ class Algorithm:
         return Schedule(algorithm, size, own if root is None else own | {"root": root})
 
     def schedules(self, size: int) -> "list[Schedule]":
-        """One size, with every root if there is one."""
+        """Return the schedules for `size` ranks: one for each root, or a single one if there is no root."""
         return [self.schedule(size, root=root) for root in range(size)] if self.rooted else [self.schedule(size)]
 
 
@@ -222,10 +256,19 @@ def collective(
     equal_blocks: bool = False,
     **parameters: Value,
 ) -> Callable[[Steps], Algorithm]:
-    """Make a function of (rank, size) an `Algorithm` for the collective `name`.
+    """Return a decorator that makes an `Algorithm` from a function of (rank, size) that yields steps.
 
-    It is called after its module if the function is called after the collective, else after the function.
-    `parameters` are those of its own, with their defaults; the function and `chunks` take them by name.
+    The algorithm has the name of the function. If that is the name of the collective, it has the name of the module.
+
+    Args:
+        name: the name of the collective, such as "allreduce".
+        chunks: returns the number of chunks for a size, such as `whole`, `per_rank` or `per_segment`.
+        ordered: whether contributions are combined in rank order; or a function of the algorithm that says so.
+        equal_blocks: all chunks must be equally long.
+        **parameters: the algorithm's own parameters, with their defaults. The function and `chunks` take them by name.
+
+    Raises:
+        ScheduleError: there is no such collective, or `chunks` is not a function.
     """
     if name not in KINDS:
         raise ScheduleError(f"no collective {name!r}: expected one of {', '.join(KINDS)}")
@@ -241,17 +284,33 @@ def collective(
 
 
 def whole(size: int, **parameters: Value) -> int:
-    """The data are one chunk."""
+    """Return 1: the data are one chunk. For the argument `chunks` of `collective`.
+
+    Args:
+        size: the number of ranks.
+        **parameters: the algorithm's other parameters, which are ignored.
+    """
     return 1
 
 
 def per_rank(size: int, **parameters: Value) -> int:
-    """The data are cut into one chunk per rank."""
+    """Return `size`: the data are cut into one chunk per rank. For the argument `chunks` of `collective`.
+
+    Args:
+        size: the number of ranks.
+        **parameters: the algorithm's other parameters, which are ignored.
+    """
     return size
 
 
 def per_segment(size: int, *, segments: int, **parameters: Value) -> int:
-    """The data are cut into `segments` chunks, which follow each other through the ranks."""
+    """Return `segments`: so many chunks follow each other through the ranks. For `chunks` of `collective`.
+
+    Args:
+        size: the number of ranks.
+        segments: the number of chunks, 1 or more.
+        **parameters: the algorithm's other parameters, which are ignored.
+    """
     if segments < 1:
         raise ScheduleError(f"segments={segments}: expected 1 or more")
     return segments

@@ -27,10 +27,15 @@ def spell(value: Value) -> str:
 
 @dataclass(frozen=True)
 class Schedule:
-    """An algorithm at one size, with its parameters (such as root=3).
+    """An algorithm for a given number of ranks: all steps of all ranks. `Algorithm.schedule` makes one.
 
-    >>> print(ring.allreduce.schedule(4))
-    ring.allreduce(size=4)
+        >>> print(ring.allreduce.schedule(4))
+        ring.allreduce(size=4)
+
+    Args:
+        algorithm: the algorithm.
+        size: the number of ranks.
+        parameters: the values of its parameters, such as `{"root": 3}`.
     """
 
     algorithm: "Algorithm"
@@ -43,23 +48,32 @@ class Schedule:
 
     @property
     def shown_parameters(self) -> str:
-        """`, root=3, segments=4`."""
+        """Return the parameters as text, such as `, root=3, segments=4`."""
         return "".join(f", {name}={spell(value)}" for name, value in self.parameters.items())
 
     @property
     def root(self) -> int:
+        """Return the root rank; 0 if none was given."""
         root = self.parameters.get("root", 0)
         assert isinstance(root, int)
         return root
 
     @cached_property
     def chunks(self) -> int:
+        """Return the number of chunks that the data are cut into."""
         return self.algorithm.chunks(
             self.size, **{name: self.parameters[name] for name, _ in self.algorithm.parameters if name != ROUND}
         )
 
     def program(self, rank: int) -> Program:
-        """One rank's steps. `ScheduleError` where the algorithm yields something else, or never ends."""
+        """Return the steps of one rank.
+
+        Args:
+            rank: the rank, from 0.
+
+        Raises:
+            ScheduleError: the algorithm yields something that is not a step, or never ends.
+        """
         program = all_steps(self, rank)
         for number, step in enumerate(program):
             _check_step(self, rank, number, step)
@@ -67,7 +81,7 @@ class Schedule:
 
     @cached_property
     def programs(self) -> tuple[Program, ...]:
-        """Every rank's steps."""
+        """Return the steps of every rank, in rank order."""
         return tuple(self.program(rank) for rank in range(self.size))
 
 

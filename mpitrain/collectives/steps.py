@@ -20,9 +20,14 @@ from fractions import Fraction
 from functools import lru_cache
 from typing import NamedTuple
 
+__all__ = [
+    "INPUT", "LEFT", "OUTPUT", "RIGHT", "SCRATCH", "Chunks", "Combine", "Copy", "Move", "Reduce", "Send", "Side",
+    "Space", "Step",
+]  # fmt: skip
+
 
 class Space(Enum):
-    """Where chunks live. `OUTPUT[2]` is one chunk, `SCRATCH[0:4]` four in a row."""
+    """A memory that holds chunks: INPUT, OUTPUT or SCRATCH. `OUTPUT[2]` is one chunk, `SCRATCH[0:4]` four in a row."""
 
     INPUT = "in"
     OUTPUT = "out"
@@ -37,16 +42,24 @@ class Space(Enum):
 
 
 INPUT, OUTPUT, SCRATCH = Space
+"""The three spaces: the caller's data (INPUT), the result (OUTPUT), and intermediate values (SCRATCH)."""
 
 
 class Chunks(NamedTuple):
-    """The chunks start, start + 1, ..., stop - 1 of one space: one contiguous piece of memory."""
+    """A range of chunks in one space: one contiguous piece of memory.
+
+    Args:
+        space: INPUT, OUTPUT or SCRATCH.
+        start: the first chunk.
+        stop: the chunk after the last one.
+    """
 
     space: Space
     start: int
     stop: int
 
     def overlaps(self, other: "Chunks") -> bool:
+        """Return True if these chunks and `other` have a chunk in common."""
         return self.space is other.space and self.start < other.stop and other.start < self.stop
 
     def __str__(self) -> str:
@@ -79,13 +92,14 @@ def _output_chunk(number: int) -> Chunks:
 
 
 class Side(Enum):
-    """Where an incoming value stands beside the one that is there (for operations that do not commute)."""
+    """The side on which an incoming value is combined with a rank's own, for operations that do not commute."""
 
     LEFT = "left"
     RIGHT = "right"
 
 
 LEFT, RIGHT = Side
+"""The two sides: with LEFT a reduction computes incoming + own, with RIGHT own + incoming."""
 
 
 class _Send(NamedTuple):
@@ -100,7 +114,13 @@ def _exact(weight: float | Fraction | None) -> Fraction | None:
 
 
 class Send(_Send):
-    """One message to `peer`. With a weight w, what travels is w times the value."""
+    """One message that a step sends.
+
+    Args:
+        peer: the rank that receives it.
+        chunks: a `Chunks` such as `SCRATCH[0:4]`, or a number or range of chunks of the output.
+        weight: a factor for the values that travel. None: they travel as they are.
+    """
 
     __slots__ = ()
 
@@ -114,7 +134,12 @@ class _Copy(NamedTuple):
 
 
 class Copy(_Copy):
-    """One message from `peer` that overwrites `chunks`."""
+    """One message that a step receives, and that overwrites chunks.
+
+    Args:
+        peer: the rank that sends it.
+        chunks: a `Chunks` such as `SCRATCH[0:4]`, or a number or range of chunks of the output.
+    """
 
     __slots__ = ()
 
@@ -130,9 +155,13 @@ class _Reduce(NamedTuple):
 
 
 class Reduce(_Reduce):
-    """One message from `peer`, combined into `chunks`: own + incoming, or incoming + own with side=LEFT.
+    """One message that a step receives, and combines into chunks.
 
-    With a weight w it is a mean of the two: (1 - w) own + w incoming.
+    Args:
+        peer: the rank that sends it.
+        chunks: a `Chunks` such as `SCRATCH[0:4]`, or a number or range of chunks of the output.
+        side: RIGHT computes own + incoming, LEFT incoming + own.
+        weight: with a weight w the result is a mean: (1 - w) own + w incoming.
     """
 
     __slots__ = ()
@@ -146,7 +175,13 @@ class Reduce(_Reduce):
 
 
 class Move(NamedTuple):
-    """Local: `target` becomes a copy of `source`, or `weight` times that."""
+    """A local action that copies chunks.
+
+    Args:
+        source: the chunks to read.
+        target: the chunks to overwrite.
+        weight: a factor for the copy. None: an exact copy.
+    """
 
     source: Chunks
     target: Chunks
@@ -154,7 +189,13 @@ class Move(NamedTuple):
 
 
 class Combine(NamedTuple):
-    """Local: `source` is combined into `target`, standing at its `side`."""
+    """A local action that combines chunks into others.
+
+    Args:
+        source: the chunks to read.
+        target: the chunks that get the result.
+        side: RIGHT computes target + source, LEFT source + target.
+    """
 
     source: Chunks
     target: Chunks
@@ -168,7 +209,13 @@ class _Step(NamedTuple):
 
 
 class Step(_Step):
-    """Messages that travel at one time, then local actions."""
+    """One step of a rank: messages that travel at the same time, then local actions.
+
+    Args:
+        send: the messages to send. They take the values from before the step.
+        recv: the messages to receive, which are applied in this order.
+        local: the actions that follow, in this order.
+    """
 
     __slots__ = ()
 
@@ -179,19 +226,22 @@ class Step(_Step):
 
     @property
     def named(self) -> list[Chunks]:
-        """All chunks that it names."""
+        """Return all chunks that the step reads or writes."""
         messages = [message.chunks for message in (*self.send, *self.recv)]
         return messages + [chunks for action in self.local for chunks in (action.source, action.target)]
 
     def must_stage(self, number: int) -> bool:
-        """Whether this message that it receives may not arrive in place: it is combined, or its place is used too."""
+        """Return True if the message `recv[number]` needs a buffer of its own.
+
+        That is so if it is combined, or if another message of the step uses the same chunks.
+        """
         receive = self.recv[number]
         others = [send.chunks for send in self.send] + [r.chunks for i, r in enumerate(self.recv) if i != number]
         return isinstance(receive, Reduce) or any(receive.chunks.overlaps(chunks) for chunks in others)
 
     @property
     def written(self) -> list[Chunks]:
-        """The chunks that it gives new values."""
+        """Return the chunks that the step gives new values."""
         return [receive.chunks for receive in self.recv] + [action.target for action in self.local]
 
 

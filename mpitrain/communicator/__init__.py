@@ -34,19 +34,22 @@ CACHED = (*COLLECTIVES, *map(begun, COLLECTIVES))
 
 
 class Communicator(MPI.Intracomm):
-    """The communicator `comm` with our collectives. Collective to make, duplicate, split and free.
+    """An mpi4py communicator whose collectives run mpitrain's algorithms.
 
-    To MPI it is the same communicator, with the same messages. Made of all ranks of a job, it ends the job if one of
+    It has all methods of `MPI.Intracomm`, with the same arguments. To MPI it is the same communicator, with the same
+    messages. It is collective to make, duplicate, split and free. Made of all ranks of a job, it ends the job if one of
     them raises an exception that nobody catches.
 
-    `algorithm`: a name of the catalogue, for every collective that has it; or a name for each collective, such as
-    `{"allreduce": "ring", "bcast": "library"}`. What is not named is chosen by size, as `explain` tells. `engine`:
-    "mpi" for messages, "shared" for memory that the ranks of one node share, or "auto".
-
-    `ScheduleError` where an algorithm that was named cannot do a call: another one is never taken instead.
+    A call raises `ScheduleError` if an algorithm that you named cannot do it: another one is never taken instead.
 
         comm = mpitrain.Communicator(MPI.COMM_WORLD, algorithm="ring")
         comm.Allreduce(MPI.IN_PLACE, gradients)
+
+    Args:
+        comm: the communicator of mpi4py, such as `MPI.COMM_WORLD`.
+        algorithm: a name of the catalogue, for every collective that has it; or a name for each collective, such as
+            `{"allreduce": "ring", "bcast": "library"}`. What is not named is chosen by size, as `explain` shows.
+        engine: "mpi" for messages, "shared" for memory that the ranks of one node share, or "auto".
     """
 
     calls: Dispatch | None = None
@@ -81,9 +84,14 @@ class Communicator(MPI.Intracomm):
         return self
 
     def explain(self, collective: str | None = None, nbytes: int = 0) -> Any:
-        """What runs, for which sizes, and why, as text; of one collective and size, as a `Choice`.
+        """Say which algorithm runs for which sizes, and why.
 
-        `nbytes` is the size of the whole, such as that of all blocks of an Allgather.
+        Args:
+            collective: the name of one collective, or None for all.
+            nbytes: the size of the whole data in bytes, such as that of all blocks of an Allgather.
+
+        Returns:
+            A `Choice` for one collective and size; text for all.
         """
         if self.calls is None:
             raise MPI.Exception(MPI.ERR_COMM)
@@ -95,6 +103,10 @@ class Communicator(MPI.Intracomm):
         """Return an array on which large calls in place are fastest: on one node, in memory that all ranks share.
 
         Collective; the memory is given back when the communicator is freed.
+
+        Args:
+            count: the number of elements.
+            dtype: the NumPy type of the elements.
         """
         if self.calls is None:
             raise MPI.Exception(MPI.ERR_COMM)
@@ -110,14 +122,29 @@ class Communicator(MPI.Intracomm):
         return super().Clone()._begin(*self._settings)
 
     def Idup(self, info: MPI.Info | None = None) -> tuple["Communicator", MPI.Request]:
-        """Waits for the other ranks, as `Dup` does."""
+        """Duplicate the communicator. Unlike MPI's own call, this waits for the other ranks, as `Dup` does.
+
+        Args:
+            info: hints for the MPI library.
+
+        Returns:
+            The duplicate, and a null request.
+        """
         return self.Dup(info), MPI.Request(MPI.REQUEST_NULL)
 
     def Idup_with_info(self, info: MPI.Info) -> tuple["Communicator", MPI.Request]:
         return self.Idup(info)
 
     def Split(self, color: int = 0, key: int = 0) -> MPI.Intracomm:
-        """`COMM_NULL` for ranks of no color, as below for ranks that are not in the group."""
+        """Divide the ranks into smaller communicators, which keep the algorithms and the engine.
+
+        Args:
+            color: ranks with the same color form a communicator. `MPI.UNDEFINED`: this rank joins none.
+            key: orders the ranks of a new communicator.
+
+        Returns:
+            This rank's new communicator, or `MPI.COMM_NULL`.
+        """
         return self._alike(super().Split(color, key))
 
     def Split_type(self, split_type: int, key: int = 0, info: MPI.Info = MPI.INFO_NULL) -> MPI.Intracomm:
@@ -148,7 +175,10 @@ class Communicator(MPI.Intracomm):
         self._end()
 
     def free(self) -> None:
-        """Free it, unless it is freed already; of one that MPI has made, only what mpitrain has added. Collective."""
+        """Free the communicator, unless it is freed already. Collective.
+
+        Of one that MPI itself has made, such as `MPI.COMM_WORLD`, only what mpitrain has added is freed.
+        """
         if self.handle in (MPI.COMM_NULL.handle, MPI.COMM_WORLD.handle, MPI.COMM_SELF.handle):
             self._end()
         else:

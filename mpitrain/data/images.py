@@ -35,9 +35,16 @@ MOST_DIMENSIONS = 16
 
 
 def read_idx(path: str | PathLike[str]) -> np.ndarray:
-    """The array in an IDX file, in native byte order and its own type and shape.
+    """Read the array in an IDX file, the format of MNIST.
 
-    Raises UsageError, one line naming file and fault, for whatever is not exactly one whole array.
+    Args:
+        path: the file.
+
+    Returns:
+        The array, with its own type and shape, in native byte order.
+
+    Raises:
+        UsageError: the file is not exactly one whole array. One line names the file and the fault.
     """
     path = Path(path)
     content = read(path, "an IDX file")

@@ -73,41 +73,47 @@ class Labelled:
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """The sides of one input."""
+        """Return the shape of one input."""
         return tuple(self.train_inputs.shape[1:])
 
     @property
     def count(self) -> int:
-        """Samples to train on."""
+        """Return the number of samples to train on."""
         return len(self.train_targets)
 
     @property
     def test_count(self) -> int:
-        """Samples held out."""
+        """Return the number of samples that are held out."""
         return len(self.test_targets)
 
     @property
     def streamed(self) -> bool:
-        """Whether inputs to train on are read from files when a batch asks."""
+        """Return True if the inputs to train on are read from files for each batch."""
         return in_files(self.train_inputs)
 
     def batch(self, indices: Indices) -> tuple[np.ndarray, np.ndarray]:
-        """These inputs to train on, normalised float32, and their targets."""
+        """Return the training samples at `indices`: their inputs as normalised float32, and their targets."""
         return self._normalised(self.train_inputs[indices]), self._targets(self.train_targets[indices])
 
     def test_batch(self, indices: Indices) -> tuple[np.ndarray, np.ndarray]:
-        """The same of those held out, normalised by the mean and deviation of the inputs to train on."""
+        """Return the inputs and targets of the held-out samples at `indices`, normalised as in training."""
         return self._normalised(self.test_inputs[indices]), self._targets(self.test_targets[indices])
 
     @cached_property
     def statistics(self) -> Statistics:
-        """Of the inputs to train on, channel by channel."""
+        """Return the mean and deviation of the inputs to train on, channel by channel."""
         if self.schema is not None and self.schema.mean:
             return Statistics(np.array(self.schema.mean), np.array(self.schema.deviation))
         return Statistics.of(self.train_inputs)
 
     def order_of_epoch(self, global_batch: int, seed: int, epoch: int) -> Order:
-        """Return the order of the samples to train on in an epoch."""
+        """Return the order of the samples to train on in an epoch.
+
+        Args:
+            global_batch: the number of samples on all ranks in one step.
+            seed: the seed of the run.
+            epoch: the number of the epoch.
+        """
         if self.own_order is not None:
             return self.own_order(global_batch, seed, epoch)
         return (order_of_many if self.from_path else epoch_order)(self.count, seed, epoch)
@@ -128,7 +134,24 @@ class Labelled:
 
 @dataclass(frozen=True, eq=False)
 class Images(Labelled):
-    """Images (n, height, width, colours), uint8 or floats. With `augment`, training crops and flips them."""
+    """A data set of images with targets. Batches are normalised, colour by colour.
+
+    Args:
+        name: the name of the data, for messages.
+        classes: the number of classes; None to predict numbers.
+        train_inputs: the images to train on (n, height, width, colours), uint8 or floats. They may be stored in files.
+        train_targets: their labels (n,), whole numbers below `classes`; or the numbers to predict (n, values).
+        test_inputs: the inputs that are held out, in the same form.
+        test_targets: their targets.
+        schema: gives the statistics, and scales the numbers to predict. `load` sets it.
+        report: how the data were read. `load` sets it.
+        own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
+        from_path: the data were read from a path. Then a long order is computed, and NaN is missing in images, too.
+        augment: crop and flip the images in training.
+
+    Raises:
+        UsageError: the arrays cannot be trained on.
+    """
 
     _: KW_ONLY
     augment: bool = False
@@ -139,7 +162,7 @@ class Images(Labelled):
 
     @property
     def shape(self) -> tuple[int, int, int]:
-        """Height, width and colours of an image."""
+        """Return the height, width and colours of an image."""
         _, height, width, colours = self.train_inputs.shape
         return height, width, colours
 
@@ -149,9 +172,24 @@ class Images(Labelled):
 
 @dataclass(frozen=True, eq=False)
 class Series(Labelled):
-    """Series (n, length, channels).
+    """A data set of series with targets. Batches are normalised, channel by channel.
 
-    NaN is what is missing, or the end of a series that is shorter than others: 0 in a batch, the mean.
+    NaN is a missing value, or the end of a series that is shorter than others. In a batch it becomes 0, the mean.
+
+    Args:
+        name: the name of the data, for messages.
+        classes: the number of classes; None to predict numbers.
+        train_inputs: the series to train on (n, length, channels). They may be stored in files.
+        train_targets: their labels (n,), whole numbers below `classes`; or the numbers to predict (n, values).
+        test_inputs: the inputs that are held out, in the same form.
+        test_targets: their targets.
+        schema: gives the statistics, and scales the numbers to predict. `load` sets it.
+        report: how the data were read. `load` sets it.
+        own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
+        from_path: the data were read from a path. Then a long order is computed, and NaN is missing in images, too.
+
+    Raises:
+        UsageError: the arrays cannot be trained on.
     """
 
     kind: ClassVar[SampleKind] = "series"
@@ -159,21 +197,37 @@ class Series(Labelled):
 
     @property
     def shape(self) -> tuple[int, int]:
-        """Length and channels of a series."""
+        """Return the length and the channels of a series."""
         _, length, channels = self.train_inputs.shape
         return length, channels
 
 
 @dataclass(frozen=True, eq=False)
 class Features(Series):
-    """Tables of numbers (n, features), each column normalised by itself; NaN is missing."""
+    """A data set of rows of numbers with targets. Batches are normalised, column by column.
+
+    Args:
+        name: the name of the data, for messages.
+        classes: the number of classes; None to predict numbers.
+        train_inputs: the rows to train on (n, features); NaN is a missing value. They may be stored in files.
+        train_targets: their labels (n,), whole numbers below `classes`; or the numbers to predict (n, values).
+        test_inputs: the inputs that are held out, in the same form.
+        test_targets: their targets.
+        schema: gives the statistics, and scales the numbers to predict. `load` sets it.
+        report: how the data were read. `load` sets it.
+        own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
+        from_path: the data were read from a path. Then a long order is computed, and NaN is missing in images, too.
+
+    Raises:
+        UsageError: the arrays cannot be trained on.
+    """
 
     kind: ClassVar[SampleKind] = "features"
     axes: ClassVar[tuple[str, ...]] = ("features",)
 
     @property
     def shape(self) -> tuple[int]:  # type: ignore[override]
-        """How many there are."""
+        """Return the number of features, as a tuple of one."""
         return (self.train_inputs.shape[1],)
 
 

@@ -27,7 +27,31 @@ class Column(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Schema:
-    """Describes data as a network has learnt them. `load(path, schema=samples.schema)` reads other data alike."""
+    """A description of data as a network has learnt them.
+
+    `load(path, schema=samples.schema)` reads other data in the same way.
+
+    Args:
+        kind: the kind of the samples, such as "images".
+        shape: the shape of one input.
+        mean: the mean of each channel of the inputs.
+        deviation: the standard deviation of each channel.
+        value_range: the lowest and the highest value of some inputs.
+        inputs: the names of the arrays that are inputs.
+        axes: the names of the axes of an input, as NetCDF has them.
+        columns: the columns of a table that are inputs.
+        header: all names of a table in order, for files that have no header.
+        identifiers: the columns that only name the rows; `predict` copies them.
+        targets: the names of the columns or of the array to predict.
+        target_spelling: how a table spells the first of them, such as its decimal mark.
+        classes: the names of the classes, by number; none if numbers are predicted.
+        target_mean: the mean of each number to predict. The network learns (number - mean) / deviation.
+        target_deviation: the standard deviation of each.
+        rate: the sample rate of sounds, in Hz.
+        vocabulary: the number of token ids of a text; 0 for bytes.
+        tokenizer: the content of its tokenizer.json.
+        old_rules: the run was begun before format 4, and keeps the split and the files that it had.
+    """
 
     kind: SampleKind
     shape: tuple[int, ...] = ()  # of one input
@@ -51,7 +75,7 @@ class Schema:
 
     @classmethod
     def of_form(cls, form: Form) -> "Schema":
-        """Return as much of a schema as a checkpoint before format 4 knows."""
+        """Return as much of a schema as `form` holds, which is all that a checkpoint before format 4 knows."""
         classes = 0 if form.kind == "text" else form.classes or 0
         numbers = form.values if form.classes is None else 0
         return cls(
@@ -74,7 +98,7 @@ class Schema:
 
     @classmethod
     def from_json(cls, text: str | bytes) -> "Schema":
-        """Return the schema that `to_json` has written."""
+        """Return the schema in `text`, which `to_json` has written."""
         content = _with_tuples(json.loads(text))
         content["columns"] = tuple(Column(**_with_tuples(column)) for column in content.get("columns", ()))
         return cls(**content)

@@ -14,12 +14,24 @@ import numpy as np
 
 
 def epoch_order(count: int, seed: int, epoch: int) -> np.ndarray:
-    """A permutation of range(count), int64, drawn by (seed, epoch); both at least 0."""
+    """Return the order of the samples in an epoch: a random permutation of range(count), as int64.
+
+    Args:
+        count: the number of samples.
+        seed: the seed of the run, 0 or more.
+        epoch: the number of the epoch, 0 or more. The same seed and epoch give the same order.
+    """
     return np.random.default_rng([seed, epoch]).permutation(count)
 
 
 def share(count: int, rank: int, size: int) -> range:
-    """Rank's part of `count` things in a row; the parts are in order of rank and differ by at most one thing."""
+    """Return the range of items that belongs to one rank. Shares are in rank order and differ by one at most.
+
+    Args:
+        count: the number of all items.
+        rank: the rank, from 0.
+        size: the number of ranks.
+    """
     return range(rank * count // size, (rank + 1) * count // size)
 
 

@@ -22,24 +22,31 @@ def init(
     stall_abort: float | None = None,
     tuning: str | Path | None = None,
 ) -> World:
-    """This process's world: all ranks if a launcher started it (mpirun, srun), else a world of one without MPI.
+    """Join the job, and return this process's world.
 
-    `engine` "solo" insists on the second, "mpi" and "shared" on the first, by messages or in memory that the ranks of
-    one node share. BLAS is held to the cores that a rank has. `UsageError` if another MPI's launcher started us.
+    Under a launcher (mpirun, srun) the world has all ranks. Else it has one, and MPI does not start. BLAS is limited to
+    the cores that a rank has.
 
     An exception that nobody catches, in any thread, ends the job on all ranks. So does Ctrl-C, the end of the launcher,
     and the end of a rank for which others wait.
 
-    Once a rank has waited in one call for `stall_warn` seconds, a report says who is missing and where every rank is;
-    after `stall_abort` seconds (None: never) the job ends with it. The environment variables MPITRAIN_STALL_WARN and
-    MPITRAIN_STALL_ABORT, in seconds, have precedence. MPITRAIN_RECORD names a folder for the last 1,000 calls of each
-    rank, which `mpitrain autopsy` compares if the job dies.
-
-    `tuning` is the file of `mpitrain tune` by which `auto` chooses; by default the one that MPITRAIN_TUNING names, if
-    any. Rank 0 reads it; `UsageError` on all ranks if it cannot be used.
+    The environment variables MPITRAIN_STALL_WARN and MPITRAIN_STALL_ABORT override the two limits below.
+    MPITRAIN_RECORD names a folder for the last 1,000 calls of each rank, which `mpitrain autopsy` compares if the job
+    dies.
 
         >>> mpitrain.init("solo").size  # mpitrain.init() under mpirun: all ranks
         1
+
+    Args:
+        engine: "mpi" for messages, "shared" for memory that the ranks of one node share, "solo" for one process without
+            MPI, or "auto".
+        stall_warn: seconds that a rank waits in one call before a report says who is missing and where every rank is.
+        stall_abort: seconds after which the job ends with that report. None: never.
+        tuning: the file of `mpitrain tune` by which `auto` chooses; rank 0 reads it. None: the file that
+            MPITRAIN_TUNING names, if any.
+
+    Raises:
+        UsageError: the launcher belongs to another MPI library, or (on all ranks) the tuning file cannot be used.
     """
     if own_world is not None:
         return own_world()

@@ -48,7 +48,12 @@ class Counter(NamedTuple):
 
 
 def write_trace(path: str | Path, activities: Iterable[Activity]) -> None:
-    """Write a file of trace events."""
+    """Write what ranks did as a file of trace events, which Perfetto shows as a timeline.
+
+    Args:
+        path: the file to write.
+        activities: the `activities` of the `Outcome` of a traced run.
+    """
     activities = list(activities)
     names = as_text(rows_of(sorted({activity.rank for activity in activities})))
     Path(path).write_bytes(HEAD + (names + as_text(events_of(activities))).removeprefix(b",") + END)

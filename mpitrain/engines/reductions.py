@@ -16,11 +16,16 @@ from mpitrain.collectives.steps import LEFT
 
 @dataclass(frozen=True)
 class Op:
-    """`combine(left, right, out=out)` writes left (op) right to `out`, which may be either of them.
+    """A reduction of your own, for the argument `op` of a collective.
 
-    >>> largest = mpitrain.Op("largest, without NaN", np.fmax)
-    >>> mpitrain.init("solo").allreduce(np.ones(3), largest)
-    array([1., 1., 1.])
+        >>> largest = mpitrain.Op("largest, without NaN", np.fmax)
+        >>> mpitrain.init("solo").allreduce(np.ones(3), largest)
+        array([1., 1., 1.])
+
+    Args:
+        name: its name in reports.
+        combine: `combine(left, right, out=out)` writes the result to `out`, which may be `left` or `right`.
+        commutative: False if the contributions must be combined in rank order.
     """
 
     name: str

@@ -13,11 +13,18 @@ ANY = "any"
 
 @dataclass(frozen=True)
 class Straggler:
-    """These ranks (None: all) compute `slowdown` times slower:
+    """A rule that makes some virtual ranks compute slower. There are three kinds:
 
     fixed    always
     random   each computation by a factor of its own, evenly between 1 and `slowdown`
     bursts   for `lasting` seconds, on average every `every` seconds
+
+    Args:
+        slowdown: how many times slower they are, 1 or more.
+        kind: "fixed", "random" or "bursts".
+        ranks: the slow ranks. None: all.
+        every: the mean number of seconds between bursts.
+        lasting: the seconds that a burst takes.
     """
 
     slowdown: Number
@@ -37,15 +44,19 @@ class Straggler:
 
 @dataclass(frozen=True)
 class Fault:
-    """From time `at` on, for `lasting` seconds (None: for ever).
+    """A failure of a virtual rank or of a link, at a given time. There are four kinds:
 
     crash    a rank is gone: it does nothing any more, and who waits for it gets `RankFailed`
     freeze   a rank does nothing; what it sent before goes on
     slow     a rank computes, or a pair of ranks or a link carries bytes, `factor` times slower
     cut      nothing goes between a pair of ranks, either way, or over a link; what was on its way waits
 
-    `where` is a rank ("any": one that the seed picks), a pair of ranks, or the name of a link. `at` may be a range
-    (from, to), of which the seed picks a time.
+    Args:
+        kind: "crash", "freeze", "slow" or "cut".
+        where: a rank ("any": one that the seed picks), a pair of ranks, or the name of a link.
+        at: when it begins, in virtual seconds; or a range (from, to), of which the seed picks a time.
+        lasting: the seconds that it lasts. None: for ever.
+        factor: how many times slower "slow" is.
     """
 
     kind: Literal["crash", "freeze", "slow", "cut"]
@@ -71,11 +82,11 @@ class Fault:
 
     @property
     def names_link(self) -> bool:
-        """Whether it is a link of the network that it strikes."""
+        """Return True if the fault strikes a link of the network."""
         return isinstance(self.where, tuple) and isinstance(self.where[0], str)
 
     def holds_at(self, now: Number) -> bool:
-        """Whether it has begun and not passed, once it is `settled`."""
+        """Return True if the fault is in effect at the time `now`. It must be `settled`."""
         assert not isinstance(self.at, tuple)
         return self.at <= now and (self.lasting is None or now < self.at + self.lasting)
 
@@ -88,7 +99,15 @@ class Fault:
         return f"{self.kind} {where}{slower} from {float(self.at):g} s {until}"
 
     def settled(self, random: Random, ranks: int) -> "Fault":
-        """With what the seed picks. `ValueError` for a rank that is not there."""
+        """Return the fault with a definite rank and time.
+
+        Args:
+            random: picks the rank for "any", and the time from a range.
+            ranks: the number of ranks.
+
+        Raises:
+            ValueError: the fault names a rank that does not exist.
+        """
         where = random.randrange(ranks) if self.where == ANY else self.where
         named = [where] if isinstance(where, int) else where if _is_pair(where) else []
         for rank in named:

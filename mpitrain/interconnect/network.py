@@ -24,14 +24,23 @@ MOST_RANKS = 1 << 18
 
 @dataclass(frozen=True)
 class Network:
-    """alpha: seconds a message, beta: seconds a byte sent, gamma: seconds a byte reduced.
+    """A model of the machines and links between ranks, for prices and for virtual ranks.
 
-    `speed`: floating-point operations a second of a rank, times its factor in `speeds` if it has one. `eager`: bytes up
-    to which a message goes at once, None for all; a longer one waits for its receiver, and asking takes `rendezvous`
-    seconds.
+    Make one with `flat`, `nodes`, `torus` or `fat_tree`, or read one with `interconnect.read`.
 
         >>> print(mpitrain.Network.flat(alpha=1.5e-6, beta=8e-11, gamma=5e-11))
         flat, 1.5 us and 12.5 GB/s, 20 GB/s summed
+
+    Args:
+        topology: how the ranks are connected, and what a message costs.
+        gamma: seconds for each byte that is reduced.
+        speed: floating-point operations a second of a rank.
+        speeds: a factor on `speed` for single ranks, by rank.
+        eager: bytes up to which a message goes at once; None for all. A longer one waits for its receiver.
+        rendezvous: seconds that a longer message takes to ask for its receiver.
+        stragglers: the ranks that are slow.
+        faults: what fails, and when.
+        name: its name in reports.
     """
 
     topology: Topology
@@ -54,7 +63,14 @@ class Network:
 
     @classmethod
     def flat(cls, alpha: Number, beta: Number, gamma: Number, **others: Any) -> "Network":
-        """Every pair of ranks is joined alike. `others` as above, for this and all other networks."""
+        """Return a network in which every pair of ranks has the same connection.
+
+        Args:
+            alpha: seconds for each message.
+            beta: seconds for each byte that is sent.
+            gamma: seconds for each byte that is reduced.
+            **others: other arguments of `Network`, such as `speed` or `faults`.
+        """
         return cls(Flat(_wire(alpha, beta)), gamma, **others)
 
     @classmethod
@@ -67,8 +83,16 @@ class Network:
         port: Number | None = None,
         **others: Any,
     ) -> "Network":
-        """`near` and `far` are (alpha, beta) within a node and between nodes. All ranks of a node share its port, of
-        `port` seconds a byte (default: one rank's, far's beta)."""
+        """Return a network of nodes, each with several ranks that share its port.
+
+        Args:
+            ranks_per_node: the number of ranks on a node.
+            near: (seconds a message, seconds a byte) within a node.
+            far: the same between nodes.
+            gamma: seconds for each byte that is reduced.
+            port: seconds a byte of a node's port. None: as in `far`, the speed of one rank.
+            **others: other arguments of `Network`, such as `speed` or `faults`.
+        """
         if not ranks_per_node >= 1:
             raise ValueError(f"ranks_per_node {ranks_per_node}: expected 1 or more")
         between = _wire(*far, "far ")
@@ -79,7 +103,16 @@ class Network:
     def torus(
         cls, shape: tuple[int, ...], alpha: Number, beta: Number, gamma: Number, hop: Number = 0, **others: Any
     ) -> "Network":
-        """`hop`: seconds for each link after the first."""
+        """Return a network whose ranks form a grid that wraps around.
+
+        Args:
+            shape: the number of ranks along each axis.
+            alpha: seconds for each message.
+            beta: seconds for each byte that is sent.
+            gamma: seconds for each byte that is reduced.
+            hop: seconds for each link after the first.
+            **others: other arguments of `Network`, such as `speed` or `faults`.
+        """
         if not (shape and all(width >= 1 for width in shape) and prod(shape) <= MOST_RANKS):
             raise ValueError(f"shape {list(shape)}: expected widths of 1 or more, for at most {MOST_RANKS} ranks")
         return cls(Torus(tuple(shape), _wire(alpha, beta), hop), gamma, **others)
@@ -95,7 +128,17 @@ class Network:
         hop: Number = 0,
         **others: Any,
     ) -> "Network":
-        """`radix`: ranks of a switch, switches of a higher one. `oversubscription` of each level: 1 if omitted."""
+        """Return a network of switches that form a tree.
+
+        Args:
+            radix: the number of ranks of a switch, then the number of switches of each higher one.
+            alpha: seconds for each message.
+            beta: seconds for each byte that is sent.
+            gamma: seconds for each byte that is reduced.
+            oversubscription: a factor of 1 or more for each level; 1 if omitted.
+            hop: seconds for each link after the first.
+            **others: other arguments of `Network`, such as `speed` or `faults`.
+        """
         over = (*oversubscription, *(1 for _ in radix[len(oversubscription) :]))
         if not (radix and all(width >= 1 for width in radix)):
             raise ValueError(f"radix {list(radix)}: expected numbers of 1 or more")
@@ -105,12 +148,12 @@ class Network:
 
     @property
     def alpha(self) -> Number:
-        """Seconds a message. Only a flat network has one."""
+        """Return the seconds for a message. Only a flat network has one such number."""
         return self._flat_wire().alpha
 
     @property
     def beta(self) -> Number:
-        """Seconds a byte. Only a flat network has one."""
+        """Return the seconds for a byte. Only a flat network has one such number."""
         return self._flat_wire().beta
 
     def _flat_wire(self) -> Wire:
@@ -119,19 +162,26 @@ class Network:
         return self.topology.wire
 
     def route(self, source: int, target: int) -> Route:
-        """How a message goes from rank to rank."""
+        """Return the `Route` of a message from rank `source` to rank `target`."""
         return self.topology.route(source, target)
 
     def beta_of(self, link: Link) -> Number:
-        """Seconds a byte of a shared link."""
+        """Return the seconds for a byte on `link`, one of the shared links of a `Route`."""
         return self.topology.beta_of(link)
 
     def node(self, rank: int) -> int:
-        """On which node a rank is, numbered from 0."""
+        """Return the number of the node that `rank` is on, from 0."""
         return self.topology.node(rank)
 
     def check_ranks(self, ranks: int) -> None:
-        """`ValueError` if there is no room for so many ranks, or for those that it names."""
+        """Check that the network suits a number of ranks.
+
+        Args:
+            ranks: the number of ranks.
+
+        Raises:
+            ValueError: it is too small, or it names ranks or links that do not exist.
+        """
         if self.topology.ranks is not None and ranks > self.topology.ranks:
             raise ValueError(f"{ranks} ranks on a network for {self.topology.ranks}: {self.topology}")
         of_links = [fault.where for fault in self.faults if isinstance(fault.where, tuple) and fault.names_link]
@@ -148,7 +198,7 @@ class Network:
             fault.settled(Random(0), ranks)
 
     def node_sizes(self, ranks: int) -> tuple[int, ...]:
-        """How many of so many ranks each node has."""
+        """Return the number of ranks on each node, for a job of `ranks` ranks."""
         return tuple(len(list(node)) for _, node in groupby(map(self.node, range(ranks))))
 
     def __str__(self) -> str:

@@ -36,7 +36,15 @@ Parser = Callable[[str, Any], Any]
 
 
 def read(given: str | Path, option: str = "--network") -> Network:
-    """A file, or the name of a preset. `UsageError`, naming the option, for what is wrong with it."""
+    """Read a `Network` from a file or a preset, and return it.
+
+    Args:
+        given: a TOML file, a file of `mpitrain calibrate`, or the name of a preset such as "cluster".
+        option: the option that error messages name.
+
+    Raises:
+        UsageError: the file cannot be read, or describes no network.
+    """
     path = Path(os.path.expanduser(given))
     preset = files("mpitrain.interconnect") / "presets" / f"{given}.toml"
     if not path.suffix and not os.path.exists(path):

@@ -17,20 +17,32 @@ from math import prod
 from typing import NamedTuple
 
 Number = int | float | Fraction
+"""A time or a factor. With integers and fractions, prices are exact."""
 
 Link = tuple[str | int, ...]
 """A shared link by its name and place, such as ("out of node", 3)."""
 
 
 class Wire(NamedTuple):
-    """`alpha` seconds a message, `beta` seconds a byte."""
+    """The cost of a connection between two ranks.
+
+    Args:
+        alpha: seconds for each message.
+        beta: seconds for each byte that is sent.
+    """
 
     alpha: Number
     beta: Number
 
 
 class Route(NamedTuple):
-    """`alpha` seconds a message and `beta` seconds a byte at both ports, and the shared `links` on the way."""
+    """The cost and the path of a message from one rank to another.
+
+    Args:
+        alpha: seconds for each message.
+        beta: seconds for each byte, at both ports.
+        links: the shared links on the way.
+    """
 
     alpha: Number
     beta: Number

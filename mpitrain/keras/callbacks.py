@@ -22,10 +22,15 @@ class _Callback(keras.callbacks.Callback):
 
 
 class BroadcastGlobalVariablesCallback(_Callback):
-    """Gives all ranks the root's weights, except `local_variables`, and its optimiser's state.
+    """A Keras callback that gives all ranks the root's weights and its optimiser's state.
 
     That happens before the first step. A model without an `Input` is only built in that step, and an optimiser may be
     built on some ranks only: then it happens after the step, as it always does in Horovod.
+
+    Args:
+        root_rank: the rank that has the data.
+        device: has no effect; Horovod takes it.
+        local_variables: the variables that keep each rank's own values.
     """
 
     def __init__(self, root_rank: int = 0, device: str = "", local_variables: Any = None):
@@ -35,6 +40,7 @@ class BroadcastGlobalVariablesCallback(_Callback):
         self._first_step, self._sent = False, -1  # how many of the model's variables went before that step
 
     def register_local_var(self, var: Any) -> None:
+        """Let the variable `var` keep each rank's own value."""
         self._local.add(id(var))
 
     def _variables(self) -> tuple[list[Any], list[Any]]:
@@ -58,7 +64,11 @@ class BroadcastGlobalVariablesCallback(_Callback):
 
 
 class MetricAverageCallback(_Callback):
-    """Makes an epoch report the mean of all ranks' metrics. Put it before callbacks that use them."""
+    """A Keras callback that averages an epoch's metrics over all ranks. Put it before those that use them.
+
+    Args:
+        device: has no effect; Horovod takes it.
+    """
 
     def __init__(self, device: str = ""):
         super().__init__()
@@ -70,11 +80,17 @@ class MetricAverageCallback(_Callback):
 
 
 class LearningRateScheduleCallback(_Callback):
-    """From `start_epoch` until before `end_epoch` the learning rate is `initial_lr` times `multiplier(epoch)`.
+    """A Keras callback that sets the learning rate to `initial_lr` times `multiplier(epoch)`.
 
-    With `staircase` it is set when an epoch begins; else at each step, and the epoch has a fraction. A number as the
-    `multiplier` is an exponential decay: `multiplier ** (epoch - start_epoch)`. With `momentum_correction` the velocity
-    of SGD and RMSprop is scaled with the learning rate (Goyal et al. 2017, section 3).
+    Args:
+        initial_lr: the learning rate that is multiplied.
+        multiplier: a function of the epoch; or a number, for the decay `multiplier ** (epoch - start_epoch)`.
+        start_epoch: the first epoch in which it acts.
+        end_epoch: the first epoch in which it no longer acts. None: it acts to the end.
+        staircase: set the rate when an epoch begins. Else it is set at each step, and the epoch has a fraction.
+        momentum_correction: scale the velocity of SGD and RMSprop with the learning rate (Goyal et al. 2017, section
+            3).
+        steps_per_epoch: the number of steps in an epoch. None: what Keras knows of the data.
     """
 
     def __init__(
@@ -134,7 +150,16 @@ def _velocities(optimizer: Any) -> list[Any]:
 
 
 class LearningRateWarmupCallback(LearningRateScheduleCallback):
-    """The learning rate grows from `initial_lr` / size to `initial_lr` in the first epochs (Goyal et al. 2017)."""
+    """A Keras callback that raises the learning rate in the first epochs (Goyal et al. 2017).
+
+    Args:
+        initial_lr: the learning rate at the end. It starts at `initial_lr` / size.
+        warmup_epochs: the number of epochs in which it grows.
+        momentum_correction: scale the velocity of SGD and RMSprop with the learning rate (Goyal et al. 2017, section
+            3).
+        steps_per_epoch: the number of steps in an epoch. None: what Keras knows of the data.
+        verbose: if not 0, rank 0 prints a line at the end of the warm-up.
+    """
 
     def __init__(
         self,

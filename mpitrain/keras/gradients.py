@@ -75,11 +75,23 @@ def DistributedOptimizer(
     process_set: Any = global_process_set,
     scale_local_gradients: bool = True,
 ) -> Any:
-    """Make the optimiser apply the mean of all ranks' gradients, and return it.
+    """Make a Keras optimiser apply the mean of all ranks' gradients, and return it.
 
-    Gradients are divided by `gradient_predivide_factor` before they travel, and multiplied by it afterwards. With
-    `backward_passes_per_step` the weights move once for that many batches, by the sum of their gradients, or by their
-    mean if `average_aggregated_gradients`.
+    Args:
+        optimizer: the optimiser, which is changed in place.
+        name: has no effect; Horovod takes it.
+        device_dense: has no effect; Horovod takes it.
+        device_sparse: has no effect; Horovod takes it.
+        compression: `Compression.fp16` sends floats as float16. None sends them as they are.
+        sparse_as_dense: send sparse gradients as dense ones.
+        gradient_predivide_factor: gradients are divided by it before they travel, and multiplied by it afterwards.
+        op: `Average`, `Sum`, `Min` or `Max`.
+        backward_passes_per_step: the weights move once for so many batches, by the sum of their gradients.
+        average_aggregated_gradients: move by the mean of those batches' gradients instead.
+        num_groups: has no effect: dense gradients always travel together.
+        groups: has no effect, for the same reason.
+        process_set: must be `global_process_set`.
+        scale_local_gradients: divide the gradients of local variables by the number of ranks.
     """
     check_process_set(process_set)
     exchange = Exchange(op, compression, sparse_as_dense, gradient_predivide_factor, scale_local_gradients)
@@ -128,7 +140,18 @@ def load_model(
     compression: Any = None,
     legacy_opts: bool = False,
 ) -> Any:
-    """Load a saved model. Its optimiser keeps its state, and applies the mean of all ranks' gradients."""
+    """Load a saved Keras model.
+
+    Args:
+        filepath: the model's file.
+        custom_optimizers: your own classes of optimisers that the model uses.
+        custom_objects: your other classes and functions that it uses, by name.
+        compression: `Compression.fp16` sends floats as float16. None sends them as they are.
+        legacy_opts: has no effect; Horovod takes it.
+
+    Returns:
+        The model. Its optimiser keeps its state, and applies the mean of all ranks' gradients.
+    """
     known = {kind.__name__: kind for kind in custom_optimizers or ()} | (custom_objects or {})
     model = keras.models.load_model(filepath, custom_objects=known)
     if getattr(model, "optimizer", None) is not None:
@@ -138,7 +161,21 @@ def load_model(
 
 
 class DistributedGradientTape:
-    """A `tf.GradientTape` whose gradients are the mean of all ranks'. Options: see `DistributedOptimizer`."""
+    """A `tf.GradientTape` whose gradients are the mean of all ranks'.
+
+    Args:
+        gradtape: the tape to wrap.
+        device_dense: has no effect; Horovod takes it.
+        device_sparse: has no effect; Horovod takes it.
+        compression: `Compression.fp16` sends floats as float16. None sends them as they are.
+        sparse_as_dense: send sparse gradients as dense ones.
+        op: `Average`, `Sum`, `Min` or `Max`.
+        gradient_predivide_factor: gradients are divided by it before they travel, and multiplied by it afterwards.
+        num_groups: has no effect: dense gradients always travel together.
+        groups: has no effect, for the same reason.
+        process_set: must be `global_process_set`.
+        scale_local_gradients: divide the gradients of local variables by the number of ranks.
+    """
 
     def __init__(
         self,
@@ -159,10 +196,18 @@ class DistributedGradientTape:
         self._exchange = Exchange(op, compression, sparse_as_dense, gradient_predivide_factor, scale_local_gradients)
 
     def register_local_source(self, source: Any) -> None:
-        """Keep the gradient of this variable on its rank."""
+        """Keep the gradient of the variable `source` on its rank."""
         self._exchange.local.add(id(source))
 
     def gradient(self, target: Any, sources: Any, output_gradients: Any = None, **others: Any) -> Any:
+        """Compute gradients, and return their mean over all ranks, or what `op` says.
+
+        Args:
+            target: the tensor to differentiate, such as the loss.
+            sources: the variables. The result has the same structure.
+            output_gradients: the gradients of `target`, as `tf.GradientTape.gradient` takes them.
+            **others: passed on to that method.
+        """
         others.pop("use_generic_names", None)
         own = self._tape.gradient(target, sources, output_gradients, **others)
         return tf.nest.pack_sequence_as(own, self._exchange.of(tf.nest.flatten(own), tf.nest.flatten(sources)))

@@ -19,7 +19,15 @@ _worlds: list[World] = []  # the one of this process, once there is one
 
 
 def init(comm: Any = None, process_sets: Any = None) -> None:
-    """Join the job: call this first, on all ranks. Subsets of the ranks are not supported."""
+    """Join the job. Call this first, on all ranks.
+
+    Args:
+        comm: must be None: subsets of the ranks are not supported.
+        process_sets: must be None or empty, for the same reason.
+
+    Raises:
+        UsageError: a subset is asked for, or Keras does not run on TensorFlow.
+    """
     if keras.backend.backend() != "tensorflow":
         raise UsageError(f"mpitrain.keras: Keras runs on {keras.backend.backend()}: expected KERAS_BACKEND=tensorflow")
     if comm is not None or process_sets:
@@ -29,6 +37,7 @@ def init(comm: Any = None, process_sets: Any = None) -> None:
 
 
 def is_initialized() -> bool:
+    """Return True after `init` and before `shutdown`."""
     return bool(_worlds)
 
 
@@ -46,10 +55,12 @@ def world() -> World:
 
 
 def rank() -> int:
+    """Return the number of this rank, from 0."""
     return world().rank
 
 
 def size() -> int:
+    """Return the number of ranks."""
     return world().size
 
 
@@ -59,6 +70,7 @@ def local_rank() -> int:
 
 
 def local_size() -> int:
+    """Return the number of ranks on this host."""
     return world().node_size
 
 
@@ -82,18 +94,21 @@ def check_process_set(process_set: Any) -> None:
 
 
 def mpi_threads_supported() -> bool:
+    """Return True if several threads may call the MPI library at the same time."""
     return MANY_THREADS
 
 
 def mpi_built(verbose: bool = False) -> bool:
-    """Return True: data travel by MPI."""
+    """Return True: data travel by MPI. `verbose` has no effect."""
     return True
 
 
 def nccl_built(verbose: bool = False) -> bool:
-    """Return False: data travel by no other library, and not from GPUs."""
+    """Return False: data travel by no other library, and not from GPUs. `verbose` has no effect."""
     return False
 
 
 mpi_enabled = mpi_built
+"""Return True, as `mpi_built` does."""
 ccl_built = cuda_built = ddl_built = gloo_built = gloo_enabled = rocm_built = nccl_built
+"""Return False, as `nccl_built` does: data travel only by MPI, and not from GPUs."""

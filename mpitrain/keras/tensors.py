@@ -14,10 +14,10 @@ from mpitrain.errors import UsageError
 from mpitrain.keras.ranks import check_process_set, global_process_set, world
 
 Average, Sum, Min, Max = "mean", "sum", "min", "max"
-"""For `op`."""
+"""A reduction, for the argument `op`: `Average`, `Sum`, `Min` or `Max`."""
 
 Compression = SimpleNamespace(none=None, fp16=tf.float16)
-"""As what type floats travel."""
+"""The types in which floats can travel: `Compression.none` or `Compression.fp16`."""
 
 
 def allreduce(
@@ -29,7 +29,17 @@ def allreduce(
     op: str | None = None,
     compression: Any = None,
 ) -> Any:
-    """Return the mean over all ranks, or what `op` says. The mean of integers is rounded towards zero."""
+    """Return the mean of a tensor over all ranks, or what `op` says. The mean of integers is rounded towards 0.
+
+    Args:
+        value: this rank's tensor.
+        name: has no effect; Horovod takes it.
+        average: False gives the sum. Pass this or `op`, not both.
+        prescale_factor: a factor on the tensor before it travels.
+        postscale_factor: a factor on the result.
+        op: `Average`, `Sum`, `Min` or `Max`.
+        compression: `Compression.fp16` sends floats as float16. None sends them as they are.
+    """
     if op is not None and average is not None:
         raise UsageError("mpitrain.keras.allreduce: expected op or average, found both")
     op = op or (Average if average is None or average else Sum)
@@ -66,7 +76,13 @@ def _reduced(collective: Callable[..., np.ndarray], own: np.ndarray, op: str, *c
 
 
 def reducescatter(value: Any, name: str | None = None, op: str = Average) -> Any:
-    """Return this rank's rows of the mean over all ranks, or of what `op` says. The first ranks may get one more."""
+    """Return this rank's rows of the mean over all ranks, or of what `op` says. The first ranks may get one more.
+
+    Args:
+        value: this rank's tensor.
+        name: has no effect; Horovod takes it.
+        op: `Average`, `Sum`, `Min` or `Max`.
+    """
 
     def scatter(own: np.ndarray) -> np.ndarray:
         shares = [len(own) // world().size + (rank < len(own) % world().size) for rank in range(world().size)]
@@ -78,7 +94,12 @@ def reducescatter(value: Any, name: str | None = None, op: str = Average) -> Any
 
 
 def allgather(value: Any, name: str | None = None) -> Any:
-    """Return all ranks' tensors one after the other along the first axis, whose length may differ."""
+    """Return the tensors of all ranks, joined along the first axis, whose length may differ.
+
+    Args:
+        value: this rank's tensor.
+        name: has no effect; Horovod takes it.
+    """
     tensor = tf.convert_to_tensor(value)
     return _called(lambda own: np.concatenate(_gathered(own)), tensor, tf.TensorShape([None, *tensor.shape[1:]]))
 
@@ -95,7 +116,13 @@ def _gathered(own: np.ndarray) -> list[np.ndarray]:
 
 
 def broadcast(value: Any, root_rank: int = 0, name: str | None = None) -> Any:
-    """Return the root's tensor."""
+    """Return the root's tensor on every rank.
+
+    Args:
+        value: this rank's tensor.
+        root_rank: the rank that has the data.
+        name: has no effect; Horovod takes it.
+    """
     tensor = tf.convert_to_tensor(value)
     return _called(lambda own: world().bcast(np.array(own), root_rank), tensor, tensor.shape)
 
@@ -103,7 +130,14 @@ def broadcast(value: Any, root_rank: int = 0, name: str | None = None) -> Any:
 def broadcast_variables(
     variables: Sequence[Any], root_rank: int = 0, process_set: Any = global_process_set, inplace: bool = False
 ) -> None:
-    """Give the variables the root's values."""
+    """Give variables the root's values on every rank.
+
+    Args:
+        variables: the variables to assign to.
+        root_rank: the rank that has the data.
+        process_set: must be `global_process_set`.
+        inplace: has no effect; Horovod takes it.
+    """
     check_process_set(process_set)
     for variable in variables:
         variable.assign(broadcast(variable, root_rank))
@@ -112,7 +146,15 @@ def broadcast_variables(
 def broadcast_object(
     obj: Any, root_rank: int = 0, session: Any = None, name: str | None = None, process_set: Any = global_process_set
 ) -> Any:
-    """Return the root's object, which `pickle` must take."""
+    """Return the root's Python object on every rank.
+
+    Args:
+        obj: an object that `pickle` can store.
+        root_rank: the rank that has the data.
+        session: has no effect; Horovod takes it.
+        name: has no effect; Horovod takes it.
+        process_set: must be `global_process_set`.
+    """
     check_process_set(process_set)
     own = np.frombuffer(bytearray(pickle.dumps(obj) if world().rank == root_rank else b""), np.uint8)
     (length,) = world().bcast(np.array([own.size]), root_rank)
@@ -122,7 +164,14 @@ def broadcast_object(
 def allgather_object(
     obj: Any, session: Any = None, name: str | None = None, process_set: Any = global_process_set
 ) -> list[Any]:
-    """Return every rank's object, which `pickle` must take."""
+    """Return a list of every rank's Python object, in rank order.
+
+    Args:
+        obj: an object that `pickle` can store.
+        session: has no effect; Horovod takes it.
+        name: has no effect; Horovod takes it.
+        process_set: must be `global_process_set`.
+    """
     check_process_set(process_set)
     return [pickle.loads(part.tobytes()) for part in _gathered(np.frombuffer(pickle.dumps(obj), np.uint8))]
 

@@ -19,7 +19,14 @@ from mpitrain.nn.layer import Layer
 
 
 class Model(NamedTuple):
-    """`build(form, recipe)` makes the network for data of one of the `kinds` that it takes."""
+    """An entry of `MODELS`: how to build a network, and how to train it.
+
+    Args:
+        build: `build(form, recipe)` returns the network for data of that `Form`.
+        kinds: the kinds of samples that it takes.
+        task: its loss, and how its results are measured.
+        recipe: the options that train it well.
+    """
 
     build: Callable[[Form, Recipe], Layer]
     kinds: tuple[SampleKind, ...]
@@ -121,6 +128,7 @@ MODELS = {
         ),
     ),
 }
+"""The models by name, as `--model` takes them."""
 
 SUITED = {"images": "cnn", "features": "mlp", "series": "wav", "text": "gpt", "texts": "textcnn", "table": "dlrm"}
 """The model for each kind of samples, if the user names none."""

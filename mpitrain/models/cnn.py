@@ -13,12 +13,22 @@ from mpitrain.nn.shape import Flatten
 def cnn(
     shape: tuple[int, ...], classes: int, channels: tuple[int, ...] = (32, 64), hidden: tuple[int, ...] = (128,)
 ) -> Sequential:
-    """Takes (batch, height, width, colours) images of this `shape` to (batch, classes) logits.
+    """Build a small convolutional network that classifies images.
 
     Each block is a 3 x 3 convolution that keeps the sides, a 2 x 2 max pool and a ReLU. The ReLU comes after the pool
     because it then has a quarter of the work; the two orders give the same numbers, since ReLU never falls.
 
-    Raises UsageError for images too small to be halved by every block.
+    Args:
+        shape: (height, width, colours) of an image.
+        classes: the number of classes.
+        channels: the number of output channels of each convolution.
+        hidden: the width of each hidden, fully connected layer.
+
+    Returns:
+        A network from (batch, height, width, colours) images to (batch, classes) logits.
+
+    Raises:
+        UsageError: the images are too small to be halved by every block.
     """
     height, width, inputs = shape
     least = 2 ** len(channels)

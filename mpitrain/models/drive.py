@@ -17,9 +17,21 @@ from mpitrain.nn.shape import Flatten
 def drive(
     shape: tuple[int, ...], numbers: int = 1, channels: tuple[int, ...] = (24, 36, 48), hidden: tuple[int, ...] = (64,)
 ) -> Sequential:
-    """Takes (batch, height, width, colours) images to (batch, numbers), one of which is an angle.
+    """Build a convolutional network that predicts numbers from images, such as a steering angle.
 
-    Each convolution is 3 x 3 and halves the sides. Raises UsageError for images too small for that.
+    Each convolution is 3 x 3 and halves the sides.
+
+    Args:
+        shape: (height, width, colours) of an image.
+        numbers: how many numbers it predicts.
+        channels: the number of output channels of each convolution.
+        hidden: the width of each hidden, fully connected layer.
+
+    Returns:
+        A network from (batch, height, width, colours) images to (batch, numbers).
+
+    Raises:
+        UsageError: the images are too small to be halved by every convolution.
     """
     height, width, inputs = shape
     layers: dict[str, Layer] = {}

@@ -23,7 +23,17 @@ DEVIATION = 0.02  # of starting weights, as in GPT-2's code
 
 
 def gpt(size: Size, classes: int = 256, dropout: float = 0.0) -> Sequential:
-    """Takes (batch, length) ids, length at most `size.sequence`, to (batch, length, classes) logits of the next id."""
+    """Build a transformer that predicts the next byte or token.
+
+    Args:
+        size: its layers, width, heads and longest sequence, as `Recipe.gpt_size` returns them.
+        classes: the number of different ids.
+        dropout: the probability that dropout sets a value to 0.
+
+    Returns:
+        A network from (batch, length) ids, length at most `size.sequence`, to (batch, length, classes) logits of the
+        next id.
+    """
     width = size.width
     return Sequential(
         {"head.weight": "embed.weight"},

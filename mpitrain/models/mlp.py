@@ -11,7 +11,16 @@ from mpitrain.nn.shape import Flatten
 
 
 def mlp(inputs: int | tuple[int, ...], classes: int, hidden: tuple[int, ...] = (128,)) -> Sequential:
-    """Takes (batch, ...) with `inputs` numbers a sample (or of that shape) to (batch, classes) logits."""
+    """Build a fully connected network with ReLUs between its layers.
+
+    Args:
+        inputs: the number of values in a sample, or its shape.
+        classes: the number of classes.
+        hidden: the width of each hidden, fully connected layer.
+
+    Returns:
+        A network from (batch, ...) inputs to (batch, classes) logits.
+    """
     features = math.prod(inputs) if isinstance(inputs, tuple) else inputs
     return Sequential(flatten=Flatten(), **fully_connected(features, classes, hidden))
 

@@ -23,10 +23,28 @@ SIZES = {
 
 @dataclass(frozen=True, kw_only=True)
 class Recipe:
-    """Defaults of options of the same names; what stands here is what most models want.
+    """The options that train a model well: defaults for the command line's options of the same names.
 
-    The learning rate is that of a global batch of `base_batch` samples. `batch` counts samples a rank; a recipe that
-    has a `global_batch` is one mathematics on any number of ranks.
+    Args:
+        data: the name of the model's own data set; "" if it has none.
+        optimiser: a name in `optim.OPTIMISERS`.
+        lr: the learning rate for a global batch of `base_batch` samples.
+        base_batch: the global batch for which `lr` is right.
+        scaling: how the learning rate grows with the batch: "linear" or "root".
+        weight_decay: the optimiser's weight decay.
+        decays: which parameters decay: "all", or "weights", those of two dimensions or more.
+        schedule: a name in `optim.SCHEDULES`.
+        warmup_steps: the number of first steps, in which the learning rate climbs.
+        clip: the largest norm of the gradients. None: no limit.
+        epochs: the number of passes over the data.
+        batch: the number of samples on a rank in one step.
+        global_batch: the number of samples on all ranks in one step. With it, any number of ranks computes the same.
+        hidden: the width of each hidden, fully connected layer.
+        channels: the number of output channels of each convolution.
+        size: the name of a transformer's size.
+        sequence: the number of positions in a sequence. None: that of the size.
+        dropout: the probability that dropout sets a value to 0.
+        batch_norm: "sync" takes the statistics of the global batch, "local" those of each rank's own samples.
     """
 
     data: str  # "": the model has none of its own
@@ -51,6 +69,6 @@ class Recipe:
 
     @property
     def gpt_size(self) -> Size:
-        """Of a transformer, with the sequence that is asked for."""
+        """Return the dimensions of the transformer that `size` and `sequence` ask for."""
         size = SIZES[self.size]
         return size if self.sequence is None else size._replace(sequence=self.sequence)

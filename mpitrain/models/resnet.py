@@ -46,7 +46,20 @@ class Subsample(Layer):
 
 
 def resnet(depth: int, shape: tuple[int, ...], classes: int, batch_norm: str = "sync") -> Sequential:
-    """Takes (batch, height, width, colours) images to (batch, classes) logits; ValueError unless depth is 6 n + 2."""
+    """Build a residual network that classifies images.
+
+    Args:
+        depth: the number of layers, 6 n + 2, such as 20, 32, 44 or 56.
+        shape: (height, width, colours) of an image.
+        classes: the number of classes.
+        batch_norm: "sync" takes the statistics of the global batch, "local" those of each rank's own samples.
+
+    Returns:
+        A network from (batch, height, width, colours) images to (batch, classes) logits.
+
+    Raises:
+        ValueError: the depth is not 6 n + 2.
+    """
     norm = NORMALISATIONS[batch_norm]
     blocks, rest = divmod(depth - 2, 6)
     if blocks < 1 or rest:

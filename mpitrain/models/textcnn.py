@@ -13,5 +13,16 @@ from mpitrain.nn.initialise import normal
 def textcnn(
     ids: int, classes: int, channels: tuple[int, ...] = (64, 128, 64), batch_norm: str = "sync", width: int = 32
 ) -> Sequential:
-    """Return a network that takes (batch, length) ids, each less than `ids`, to (batch, classes) logits."""
+    """Build a convolutional network that classifies texts.
+
+    Args:
+        ids: the number of different ids.
+        classes: the number of classes.
+        channels: the number of output channels of each convolution; at most three are used.
+        batch_norm: "sync" takes the statistics of the global batch, "local" those of each rank's own samples.
+        width: the number of values in the embedding of an id.
+
+    Returns:
+        A network from (batch, length) ids, each less than `ids`, to (batch, classes) logits.
+    """
     return Sequential(embed=Embedding(ids, width, normal(0.1)), **wav(width, classes, channels, batch_norm).layers)

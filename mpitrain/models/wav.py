@@ -17,7 +17,17 @@ KERNELS = (7, 5, 3)  # odd ones, so that the length stays
 
 
 def wav(inputs: int, classes: int, channels: tuple[int, ...] = (64, 128, 64), batch_norm: str = "sync") -> Sequential:
-    """Takes (batch, length, inputs) to (batch, classes) logits; as many convolutions as `channels`, at most three."""
+    """Build a convolutional network that classifies sounds and other series.
+
+    Args:
+        inputs: the number of channels of a series.
+        classes: the number of classes.
+        channels: the number of output channels of each convolution; at most three are used.
+        batch_norm: "sync" takes the statistics of the global batch, "local" those of each rank's own samples.
+
+    Returns:
+        A network from (batch, length, inputs) to (batch, classes) logits.
+    """
     layers: dict[str, Layer] = {}
     for number, (outputs, kernel) in enumerate(zip(channels, KERNELS, strict=False), start=1):
         layers[f"conv{number}"] = Conv1d(inputs, outputs, kernel, padding=kernel // 2, bias=False)

@@ -22,7 +22,13 @@ from mpitrain.optim.optimiser import Optimiser, check_not_negative
 
 
 class Table(NamedTuple):
-    """Where an embedding table is in the vector: (rows, width) from element `start` on."""
+    """The place of an embedding table in the flat vector of parameters.
+
+    Args:
+        start: the index of its first element.
+        rows: its number of rows.
+        width: the number of elements in a row.
+    """
 
     start: int
     rows: int
@@ -30,13 +36,20 @@ class Table(NamedTuple):
 
     @property
     def at(self) -> slice:
+        """Return the table's slice of the vector."""
         return slice(self.start, self.start + self.rows * self.width)
 
 
 class Adagrad(Optimiser):
-    """It keeps one vector, the total of the squared gradients. Weight decay is part of the gradient (L2).
+    """The Adagrad optimiser. Its state is one vector, the total of the squared gradients.
 
-    In `tables`, which must not decay, a step may be limited to some rows.
+    Args:
+        values: the parameters, a flat vector of float32 or float64. Steps change it in place.
+        eps: a small number that is added to the divisor.
+        weight_decay: the factor of the L2 penalty, which is added to the gradient.
+        initial: the value at which the total starts.
+        weights: the slices of `values` that decay, one for each parameter, ascending and disjoint. None: all of it.
+        tables: the embedding tables, in which a step may be limited to some rows. They must not decay.
     """
 
     def __init__(
@@ -70,10 +83,16 @@ class Adagrad(Optimiser):
         copy: Array | None = None,
         rows: Sequence[Array] | None = None,
     ) -> None:
-        """Take a step as every optimiser does.
+        """Update the values by one step down `scale` * `gradients`, in tables perhaps only some rows.
 
-        `rows` are, for each table, the int64 numbers of the rows whose gradients may not be 0, in any shape and with
-        repeats. The other rows are not read. Without `rows` all of them take a step.
+        Args:
+            gradients: a vector like the values, or float16 or bfloat16 beside values of float32. It is not changed.
+            lr: the learning rate of this step.
+            scale: a factor on the gradients, to clip them or to undo the scale of the loss: a number, or an array of
+                one on the values' device.
+            copy: a vector of float16 or bfloat16 that receives the new values, rounded.
+            rows: for each table, the int64 numbers of the rows whose gradients may not be 0, in any shape and with
+                repeats. The other rows are not read. None: all rows take a step.
         """
         flat.check_vectors(self.values, gradients, copy)
         vectors = self.values, gradients, self.total, copy

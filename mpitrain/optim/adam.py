@@ -56,9 +56,14 @@ def direction(mean: Array, square: Array, floor: Array, out: Array) -> None:
 
 
 class Adam(Optimiser):
-    """It keeps two vectors, the moments, and the number of steps.
+    """The Adam optimiser. Its state is two vectors, the moments, and the number of steps.
 
-    Weight decay is part of the gradient (L2), which the second moment then divides.
+    Args:
+        values: the parameters, a flat vector of float32 or float64. Steps change it in place.
+        betas: how much of the mean of the gradients, and of the mean of their squares, each step keeps.
+        eps: a small number that is added to the divisor.
+        weight_decay: the factor of the L2 penalty. It is added to the gradient, so the second moment divides it.
+        weights: the slices of `values` that decay, one for each parameter, ascending and disjoint. None: all of it.
     """
 
     decoupled = False
@@ -86,7 +91,17 @@ class Adam(Optimiser):
     def move(
         self, part: slice, decayed: Spans, gradients: Array, lr: float, scale: float | Array, copy: Array | None
     ) -> None:
-        """The step of a part of the vector, of which `decayed` are parts."""
+        """Update one part of the values, without counting a step. Subclasses use this in their `step`.
+
+        Args:
+            part: the slice of the values to update.
+            decayed: the spans that decay, counted from the start of `part`.
+            gradients: a vector like the values, or float16 or bfloat16 beside values of float32. It is not changed.
+            lr: the learning rate of this step.
+            scale: a factor on the gradients, to clip them or to undo the scale of the loss: a number, or an array of
+                one on the values' device.
+            copy: a vector of float16 or bfloat16 that receives the new values, rounded.
+        """
         values, mean, square, gradients = (x[part] for x in (self.values, self.mean, self.square, gradients))
         copy = None if copy is None else copy[part]
         flat.check_vectors(values, gradients, copy)
@@ -117,7 +132,15 @@ class Adam(Optimiser):
 
 
 class AdamW(Adam):
-    """Adam whose weight decay is a step of its own, lr * weight_decay of each weight."""
+    """Adam with decoupled weight decay: the decay is a step of its own, and not part of the gradient.
+
+    Args:
+        values: the parameters, a flat vector of float32 or float64. Steps change it in place.
+        betas: how much of the mean of the gradients, and of the mean of their squares, each step keeps.
+        eps: a small number that is added to the divisor.
+        weight_decay: each step shrinks a weight by lr * weight_decay of itself.
+        weights: the slices of `values` that decay, one for each parameter, ascending and disjoint. None: all of it.
+    """
 
     decoupled = True
 

@@ -15,11 +15,15 @@ from mpitrain.optim.optimiser import check_below_one, load_arrays
 
 
 class Average:
-    """Follows `values`, a flat vector of float32 or float64. It starts as they are.
+    """An exponential moving average of the parameters. It starts at their present values.
 
-    With `warm_up` the decay of update n, from 1, is at most (1 + n) / (10 + n), so that the first, bad weights are soon
-    forgotten (TensorFlow's ExponentialMovingAverage). With `corrected` it starts from 0, and `read` divides it by the
-    sum of all shares, as in Adam (Kingma and Ba 2015, section 7.2).
+    Args:
+        values: the flat vector of float32 or float64 to follow.
+        decay: how much of the average each update keeps.
+        warm_up: limit the decay of update n, from 1, to (1 + n) / (10 + n), so that the first, bad weights are soon
+            forgotten (as in TensorFlow's ExponentialMovingAverage).
+        corrected: start from 0, and let `read` divide by the sum of all shares, as in Adam (Kingma and Ba 2015, section
+            7.2).
     """
 
     def __init__(self, values: Array, decay: float = 0.999, warm_up: bool = True, corrected: bool = False):
@@ -30,7 +34,7 @@ class Average:
         self.kept = np.ones(())  # the product of all decays
 
     def update(self) -> None:
-        """Take in the values, after each step."""
+        """Move the average towards the present values. Call this after each step."""
         self.updates += 1
         values, number = self.values, int(self.updates)
         decay = min(self.decay, (1 + number) / (10 + number)) if self.warm_up else self.decay
@@ -61,10 +65,17 @@ class Average:
             namespace(out).divide(self.average, out.dtype.type(1 - self.kept), out=out)
 
     def state(self) -> dict[str, Array]:
-        """What a checkpoint keeps. These are the average's own arrays, not copies."""
+        """Return the arrays that a checkpoint keeps, by name. They are not copies."""
         return {"average": self.average, "updates": self.updates} | ({"kept": self.kept} if self.corrected else {})
 
     def load_state(self, state: Mapping[str, Array]) -> None:
-        """Go on from a `state()` saved earlier. `UsageError`, and no change, if it is not one of this kind."""
+        """Restore a saved state.
+
+        Args:
+            state: what `state()` has returned earlier.
+
+        Raises:
+            UsageError: its names, shapes or dtypes differ from this average's. Then nothing is changed.
+        """
         needed = {name: state[name] for name in state if self.corrected or name != "kept"}
         load_arrays(self.state(), needed, "average", "Average")

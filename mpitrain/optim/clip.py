@@ -16,12 +16,16 @@ UNLIMITED = float("inf")
 
 
 class Clipped(NamedTuple):
-    """On the host two numbers; on a device two arrays of one number there, for which nothing waits."""
+    """The result of `clip_norm`: two numbers, or on a device two arrays of one number, for which nothing waits.
+
+    Args:
+        norm: the norm of all gradients, times the scale that was given. It is not finite exactly if one of them is
+            not (see ops/norm.py).
+        scale: the factor for the optimiser's `step`.
+    """
 
     norm: Any
-    """Of all gradients, times the scale that was given. Not finite exactly if one of them is not (see ops/norm.py)."""
     scale: Any
-    """What the step shall multiply the gradients by."""
 
 
 def clip_norm(
@@ -30,10 +34,17 @@ def clip_norm(
     scale: float = 1.0,
     reduce: Callable[[Array], Array] | None = None,
 ) -> Clipped:
-    """What clips `scale` * `gradients`, a flat vector, to a norm of at most `limit`.
+    """Compute the factor that clips gradients to a norm. The gradients are not changed.
 
-    Where the vector is a rank's shard, `reduce` sums an array of one float64 over the ranks. It is also what keeps
-    replicas alike on unlike GPUs, whose sums may differ in the last bit: let each rank take the norm of a share.
+    Args:
+        gradients: a flat vector.
+        limit: the largest norm that `scale` * `gradients` may have.
+        scale: a factor that applies before clipping, such as the inverse of the scale of the loss.
+        reduce: sums an array of one float64 over the ranks, if the vector is a rank's shard. It also keeps replicas
+            identical on different GPUs, whose sums may differ in the last bit: let each rank take the norm of a share.
+
+    Returns:
+        The norm, and the `scale` to pass to the optimiser's `step`.
     """
     squares = sum_of_squares(gradients)
     if reduce is not None:

@@ -30,11 +30,16 @@ from mpitrain.optim.adam import Adam, corrections, direction, shares, take
 
 
 class LAMB(Adam):
-    """It keeps what Adam keeps.
+    """Adam with a learning rate for each layer, for very large batches. Its state is that of Adam.
 
-    Each of `weights` is a layer; what lies outside neither decays nor has a rate of its own. Where the values are a
-    rank's shard, `weights` are the layers' parts in it, as many on every rank, perhaps empty, and `reduce` sums a
-    float64 array over the ranks.
+    Args:
+        values: the parameters, a flat vector of float32 or float64. Steps change it in place.
+        betas: how much of the mean of the gradients, and of the mean of their squares, each step keeps.
+        eps: a small number that is added to the divisor.
+        weight_decay: the share of each weight that is added to Adam's direction, before the layer's rate applies.
+        weights: a slice of `values` for each layer. What is outside neither decays nor has a rate of its own. In a
+            rank's shard these are the layers' parts: as many on every rank, perhaps empty.
+        reduce: sums a float64 array over the ranks. Needed if `values` are a rank's shard.
     """
 
     def __init__(

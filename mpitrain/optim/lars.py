@@ -26,11 +26,18 @@ from mpitrain.optim.optimiser import Optimiser, check_below_one, check_not_negat
 
 
 class LARS(Optimiser):
-    """It keeps one vector, the velocity, into which the learning rate is folded.
+    """SGD with momentum and a learning rate for each layer, for very large batches.
 
-    Each of `weights` is a layer; what lies outside neither decays nor has a rate of its own. Where the values are a
-    rank's shard, `weights` are the layers' parts in it, as many on every rank, perhaps empty, and `reduce` sums a
-    float64 array over the ranks.
+    Its state is one vector, the velocity, into which the learning rate is folded.
+
+    Args:
+        values: the parameters, a flat vector of float32 or float64. Steps change it in place.
+        momentum: how much of the velocity each step keeps, from 0 to below 1.
+        weight_decay: the factor of the L2 penalty, which is added to the gradient.
+        trust: the factor on each layer's ratio of the norm of its values to that of its gradient.
+        weights: a slice of `values` for each layer. What is outside neither decays nor has a rate of its own. In a
+            rank's shard these are the layers' parts: as many on every rank, perhaps empty.
+        reduce: sums a float64 array over the ranks. Needed if `values` are a rank's shard.
     """
 
     def __init__(

@@ -19,7 +19,14 @@ from mpitrain.optim.optimiser import Optimiser, check_betas, check_not_negative
 
 
 class Lion(Optimiser):
-    """It keeps one vector, the mean. Weight decay is a step of its own."""
+    """The Lion optimiser, which steps by the sign of a mean of gradients. Its state is one vector, that mean.
+
+    Args:
+        values: the parameters, a flat vector of float32 or float64. Steps change it in place.
+        betas: the share of the mean in the direction of a step, and how much of the mean each step keeps.
+        weight_decay: each step shrinks a weight by lr * weight_decay of itself.
+        weights: the slices of `values` that decay, one for each parameter, ascending and disjoint. None: all of it.
+    """
 
     def __init__(
         self,

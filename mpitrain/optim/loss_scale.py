@@ -15,7 +15,15 @@ from mpitrain.array import Array
 
 
 class LossScale(NamedTuple):
-    """The loss is multiplied by `scale`, and gradients, as they are read, by its inverse."""
+    """A dynamic scale of the loss, which keeps small float16 gradients from becoming 0.
+
+    Args:
+        scale: the factor on the loss. Gradients are multiplied by its inverse as they are read.
+        good: the number of steps in a row with finite gradients.
+        growth: the factor on the scale after `interval` such steps.
+        backoff: the factor on the scale after a step whose gradients are not finite.
+        interval: the number of good steps after which the scale grows.
+    """
 
     scale: float = 2.0**16
     good: int = 0  # steps in a row
@@ -24,7 +32,11 @@ class LossScale(NamedTuple):
     interval: int = 2000
 
     def after(self, finite: bool) -> "LossScale":
-        """What holds after a step; `finite` has to be what all ranks agree on, or they no longer have one scale."""
+        """Return the loss scale for the next step.
+
+        Args:
+            finite: whether this step's gradients were finite. All ranks must agree on it, or their scales will differ.
+        """
         if not finite:
             return self._replace(scale=self.scale * self.backoff, good=0)
         if self.good + 1 == self.interval:
@@ -32,9 +44,13 @@ class LossScale(NamedTuple):
         return self._replace(good=self.good + 1)
 
     def state(self) -> dict[str, Array]:
-        """What a checkpoint keeps."""
+        """Return the arrays that a checkpoint keeps, by name."""
         return {"scale": np.array(self.scale), "good": np.array(self.good)}
 
     def from_state(self, state: Mapping[str, Array]) -> "LossScale":
-        """As these options, and where a saved state left off."""
+        """Return a loss scale with these options, which continues from a saved state.
+
+        Args:
+            state: what `state()` has returned earlier.
+        """
         return self._replace(scale=float(state["scale"]), good=int(state["good"]))

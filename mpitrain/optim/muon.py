@@ -46,8 +46,19 @@ class Matrix(NamedTuple):
 
 
 class Muon(AdamW):
-    """`matrices` are its own, ascending and disjoint. Where ranks have parts of them, `gathered(vector, number)` gives
-    the whole matrix of that number from each rank's own part of a vector."""
+    """The Muon optimiser: matrices step by their orthogonalised momentum, and all else by AdamW.
+
+    Args:
+        values: the parameters, a flat vector of float32 or float64. Steps change it in place.
+        momentum: how much of a matrix's mean gradient each step keeps.
+        betas: how much of the mean of the gradients, and of the mean of their squares, each step keeps.
+        eps: a small number that is added to the divisor.
+        weight_decay: each step shrinks a weight by lr * weight_decay of itself.
+        weights: the slices of `values` that decay, one for each parameter, ascending and disjoint. None: all of it.
+        matrices: the matrices that Muon moves, ascending and disjoint.
+        gathered: needed if ranks have parts of matrices. `gathered(vector, number)` returns the whole matrix of that
+            number from each rank's own part of a vector.
+    """
 
     def __init__(
         self,

@@ -24,33 +24,43 @@ def check_betas(betas: tuple[float, float]) -> None:
 
 
 class Optimiser:
-    """Steps `values`, a flat vector of float32 or float64, in place.
+    """The base class of optimisers, which update a flat vector of parameters in place.
 
-    The learning rate comes with each step, so schedules are the caller's. `weights`, where an optimiser takes them, are
-    slices of the vector, ascending and disjoint, one for each parameter that decays: biases and the scales of norms are
-    commonly left out. By default all of the vector decays.
+    The learning rate comes with each step, so schedules are the caller's. Most optimisers take `weights`, the slices of
+    the vector that decay: biases and the scales of norms are commonly left out.
+
+    Args:
+        values: the parameters, a flat vector of float32 or float64. Steps change it in place.
+        **own: the optimiser's state, as arrays by name. Checkpoints keep them.
     """
 
     def __init__(self, values: Array, **own: Array):
         self.values, self.own = values, own
 
     def step(self, gradients: Array, lr: float, scale: float | Array = 1.0, copy: Array | None = None) -> None:
-        """One step down `scale` * `gradients`, a vector that is left as it is.
+        """Update the values by one step down `scale` * `gradients`.
 
-        Gradients are like the values, or float16 or bfloat16 beside values of float32. `scale`, a number or an array of
-        one on the values' device, undoes the scale of the loss or clips. `copy`, a vector of float16 or bfloat16,
-        receives the new values, rounded.
+        Args:
+            gradients: a vector like the values, or float16 or bfloat16 beside values of float32. It is not changed.
+            lr: the learning rate of this step.
+            scale: a factor on the gradients, to clip them or to undo the scale of the loss: a number, or an array of
+                one on the values' device.
+            copy: a vector of float16 or bfloat16 that receives the new values, rounded.
         """
         raise NotImplementedError
 
     def state(self) -> dict[str, Array]:
-        """What a checkpoint keeps besides the values. These are the optimiser's own arrays, not copies."""
+        """Return the arrays that a checkpoint keeps besides the values, by name. They are not copies."""
         return dict(self.own)
 
     def load_state(self, state: Mapping[str, Array]) -> None:
-        """Go on from a `state()` saved earlier. Raises UsageError, and changes nothing, if it is not one of this kind.
+        """Restore a saved state.
 
-        Unlike a hyperparameter, a dtype or a shape that differs could only be guessed right.
+        Args:
+            state: what `state()` has returned earlier.
+
+        Raises:
+            UsageError: its names, shapes or dtypes differ from this optimiser's. Then nothing is changed.
         """
         load_arrays(self.own, state, "optimiser", type(self).__name__)
 

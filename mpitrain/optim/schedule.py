@@ -9,10 +9,15 @@ from collections.abc import Callable
 
 
 def scaled(rate: float, batch: int, base: int = 256) -> float:
-    """The linear scaling rule: a rate that is right for batches of `base` samples, for global batches of `batch`.
+    """Return the learning rate for another global batch, by the linear scaling rule.
 
     k times the samples make one step in the place of k, which then has to be k times as long (Goyal et al. 2017,
     section 2.1). It holds as long as the rate stays small enough for training to be stable.
+
+    Args:
+        rate: the learning rate that is right for batches of `base` samples.
+        batch: the number of samples in the global batch.
+        base: the number of samples for which `rate` is right.
     """
     return rate * batch / base
 
@@ -39,7 +44,14 @@ def step_decay(
 
 
 def linear_decay(rate: float, step: int, steps: int, warmup: int = 0) -> float:
-    """A line from `rate` down to 0, which it would reach at the end."""
+    """Return the learning rate of a step, on a line from `rate` down to 0 at the end.
+
+    Args:
+        rate: the peak learning rate.
+        step: the step, from 0.
+        steps: the number of all steps.
+        warmup: the number of first steps, which climb to `rate` in equal parts.
+    """
     if step < warmup:
         return _climb(rate, step, warmup)
     return rate * (steps - step) / (steps - warmup)
@@ -73,5 +85,7 @@ SCHEDULES: dict[str, Callable[..., float]] = {
     "polynomial": polynomial_decay,
     "cosine": cosine_decay,
 }
+"""The learning rate schedules by name. Each is a function of (rate, step, steps, warmup), like `linear_decay`."""
 
 SCALINGS: dict[str, Callable[..., float]] = {"linear": scaled, "root": scaled_by_root}
+"""The rules that scale a learning rate with the batch, by name. Each takes the arguments of `scaled`."""

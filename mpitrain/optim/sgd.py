@@ -24,7 +24,15 @@ from mpitrain.optim.optimiser import Optimiser, check_below_one, check_not_negat
 
 
 class SGD(Optimiser):
-    """It keeps one vector, the velocity. Weight decay is in the gradient (L2)."""
+    """Stochastic gradient descent with momentum. Its state is one vector, the velocity.
+
+    Args:
+        values: the parameters, a flat vector of float32 or float64. Steps change it in place.
+        momentum: how much of the velocity each step keeps, from 0 to below 1.
+        nesterov: use Nesterov's momentum, which needs a `momentum` above 0.
+        weight_decay: the factor of the L2 penalty, which is added to the gradient.
+        weights: the slices of `values` that decay, one for each parameter, ascending and disjoint. None: all of it.
+    """
 
     def __init__(
         self,

@@ -98,10 +98,20 @@ def run(
 
 
 def on_ranks(function: Callable[[Any], Any], ranks: int = 4, **options: Any) -> list[Any]:
-    """What `function(comm)` returns on each of so many virtual ranks; `comm` is MPI.COMM_WORLD. `options`: see `run`.
+    """Run a function that is written for mpi4py on virtual ranks, in this process.
 
-    >>> mpitrain.on_ranks(lambda comm: comm.allreduce(comm.rank), 4)
-    [6, 6, 6, 6]
+        >>> mpitrain.on_ranks(lambda comm: comm.allreduce(comm.rank), 4)
+        [6, 6, 6, 6]
+
+    Args:
+        function: called on every rank with its MPI.COMM_WORLD.
+        ranks: the number of ranks.
+        **options: those of `mpitrain.programs.run.run`, such as `network` and `seed` (as in `virtual.run`), `eager`
+            (bytes up to which a send does not wait for its receiver) and `label` (begin each printed line with its
+            rank).
+
+    Returns:
+        The function's result on each rank, in rank order.
     """
     if not callable(function):
         raise TypeError(f"on_ranks: expected a function first, then the number of ranks, not {function!r}")

@@ -1,4 +1,4 @@
-"""Which engine and algorithm `auto` takes, and why. Pure: measuring is a command, reading the file an engine's affair.
+"""Which engine and algorithm `auto` takes, and why. Nothing here measures or communicates. It chooses by:
 
 measured   a table of `mpitrain tune`, where it was made on a place like this one and has sizes around this one
 defaults   else, on one node, the tables that stand in `defaults.py`

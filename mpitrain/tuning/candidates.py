@@ -10,7 +10,12 @@ NODES = "ranks_per_node"
 
 
 class Candidate(NamedTuple):
-    """An algorithm on an engine; "shared ring" or "library" as text."""
+    """An algorithm on an engine. As text it is "shared ring", for example, or "library".
+
+    Args:
+        engine: "shared" or "mpi".
+        algorithm: the name of the algorithm.
+    """
 
     engine: str
     algorithm: str
@@ -20,7 +25,7 @@ class Candidate(NamedTuple):
 
     @classmethod
     def of(cls, text: str) -> "Candidate":
-        """From its text; `ValueError` for another."""
+        """Return the candidate that `text` names, such as "shared ring". Raise ValueError for other text."""
         if text == LIBRARY:
             return THE_LIBRARY
         engine, _, algorithm = text.partition(" ")
@@ -30,13 +35,21 @@ class Candidate(NamedTuple):
 
 
 THE_LIBRARY = Candidate("mpi", LIBRARY)
+"""The candidate that stands for the MPI library's own algorithm."""
 
 
 class Choice(NamedTuple):
-    """What runs, why, and what would have come second.
+    """The algorithm that `auto` takes for a call, the reason, and the runner-up.
 
-    `seconds` and `runner_up_seconds` are what the two are expected to take, None where nobody has measured or priced
-    them. `elsewhere` is always None: the choice does not depend on where the data lie.
+    Args:
+        collective: the name of the collective, such as "allreduce".
+        algorithm: the name of the algorithm that runs.
+        engine: the name of the engine that it runs on.
+        reason: why it was chosen.
+        runner_up: the candidate that came second.
+        elsewhere: always None: the choice does not depend on where the data are stored.
+        seconds: the time that the call is expected to take; None if it is neither measured nor priced.
+        runner_up_seconds: the same for the runner-up.
     """
 
     collective: str
@@ -50,6 +63,7 @@ class Choice(NamedTuple):
 
     @property
     def way(self) -> Candidate:
+        """Return the chosen engine and algorithm as a `Candidate`."""
         return Candidate(self.engine, self.algorithm)
 
     def __str__(self) -> str:

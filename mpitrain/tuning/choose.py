@@ -23,7 +23,14 @@ CHOSEN = tuple(collective for collective in CATALOGUE if collective != "gossip")
 
 
 class Tuning(NamedTuple):
-    """What a world knows when it chooses; alike on all its ranks."""
+    """The facts by which a world chooses algorithms. They are the same on all its ranks.
+
+    Args:
+        place: the shape of this job.
+        measured: the times that were measured in such a job, by collective.
+        tables: the measurements of all shapes, for worlds that are split off.
+        node_sizes: the number of ranks on each node; None if a node's ranks are not consecutive.
+    """
 
     place: JobShape
     measured: Mapping[str, Measured] = {}  # by collective, at this place
@@ -42,11 +49,25 @@ def choose(
     equal_blocks: bool = True,
     once: bool = False,
 ) -> Choice:
-    """The choice for data of `nbytes` bytes, the whole buffer, on one of `engines`, the best first.
+    """Choose the algorithm and the engine for a collective call.
 
-    `library`: whether the MPI library can do it too; `commutative`: whether contributions may change their order;
-    `equal_blocks`: whether an alltoall got no counts; `once`: for a call without a plan. Tables are of plans in memory
-    from `World.empty`.
+    Tables hold the times of plans in memory from `World.empty`.
+
+    Args:
+        collective: the name of the collective, such as "allreduce".
+        nbytes: the size of the whole buffer in bytes.
+        tuning: what is known of the job, as `World.tuning` has it.
+        engines: the engines that may be used, the best first.
+        library: the MPI library can do the call, too.
+        commutative: contributions may change their order.
+        equal_blocks: an alltoall got no counts.
+        once: the call has no plan.
+
+    Returns:
+        The `Choice`.
+
+    Raises:
+        ScheduleError: `auto` does not choose for this collective.
     """
     if collective not in CHOSEN:
         raise ScheduleError(f"no choice for {collective!r}: name an algorithm, or one of {', '.join(CHOSEN)}")

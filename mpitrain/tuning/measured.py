@@ -19,9 +19,14 @@ from mpitrain.tuning.candidates import Candidate
 
 
 class JobShape(NamedTuple):
-    """Where something is measured, as far as times of collectives depend on it. Alike on all ranks of a world.
+    """The traits of a job on which the times of collectives depend. They are the same on all its ranks.
 
-    `ranks_per_node` is that of the fullest node; `crowded`: more ranks than cores on some node.
+    Args:
+        mpi_library: the name and version of the MPI library.
+        ranks: the number of ranks.
+        nodes: the number of nodes.
+        ranks_per_node: the number of ranks on the fullest node.
+        crowded: some node has more ranks than cores.
     """
 
     mpi_library: str  # name and version
@@ -40,21 +45,32 @@ class JobShape(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Measured:
-    """One collective at one place: seconds of each way at each size, `nbytes` of the whole buffer, ascending."""
+    """The measured times of one collective in one shape of job.
+
+    Args:
+        nbytes: the sizes of the whole buffer that were measured, ascending.
+        seconds: for each candidate, its time at each size.
+        about: how and when they were measured.
+    """
 
     nbytes: tuple[int, ...]
     seconds: Mapping[Candidate, tuple[float, ...]]
     about: Mapping[str, Any] = field(default_factory=dict)  # how and when it was measured
 
     def around(self, nbytes: int) -> tuple[int, int] | None:
-        """The measured sizes next to `nbytes`, below and above; None beyond the smallest or largest."""
+        """Return the measured sizes next to `nbytes`, below and above; None beyond the smallest or largest."""
         at = bisect_left(self.nbytes, nbytes)
         if at == len(self.nbytes) or nbytes < self.nbytes[0]:
             return None
         return self.nbytes[at if self.nbytes[at] == nbytes else at - 1], self.nbytes[at]
 
     def predict(self, way: Candidate, nbytes: int) -> float:
-        """Seconds; within the measured sizes."""
+        """Return the seconds that a candidate takes, interpolated between the measured sizes.
+
+        Args:
+            way: the candidate.
+            nbytes: the size in bytes, within the measured ones.
+        """
         seconds, at = self.seconds[way], bisect_left(self.nbytes, nbytes)
         if self.nbytes[at] == nbytes:
             return seconds[at]

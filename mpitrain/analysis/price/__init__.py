@@ -1,7 +1,10 @@
-"""Prices at any size, on any number of ranks: whole walks where that is quick, else some ranks that speak for all; and
-a rough price in milliseconds, by which `auto` chooses (`quick`).
+"""Prices of algorithms at any size, on any number of ranks.
 
-for curve in curves("allreduce", 65536, Network.flat(1.5e-6, 8e-11, 5e-11)): print(curve.name, curve.seconds(1 << 20))
+All ranks are followed where that is quick, else a sample of them. `quick` computes a rough price within milliseconds,
+by which `auto` chooses.
+
+    for curve in curves("allreduce", 65536, Network.flat(1.5e-6, 8e-11, 5e-11)):
+        print(curve.name, curve.seconds(1 << 20))
 """
 
 from mpitrain.analysis.price.bound import Bound, bound

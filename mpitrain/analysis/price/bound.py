@@ -59,7 +59,14 @@ LEAST: Mapping[str, Least] = {
 
 
 class Bound(NamedTuple):
-    """Seconds for the messages, and seconds a byte for what is sent and for what is summed."""
+    """A lower bound on the time of a collective, which no algorithm can beat.
+
+    Args:
+        messages: seconds for the messages.
+        sent: seconds for what is sent, per byte of the data.
+        summed: seconds for what is summed, per byte of the data.
+        together: text that says whether an algorithm reaches these terms together.
+    """
 
     messages: float
     sent: float
@@ -67,11 +74,21 @@ class Bound(NamedTuple):
     together: str
 
     def at(self, nbytes: int) -> float:
+        """Return the bound in seconds, for data of `nbytes` bytes."""
         return max(self.messages, (self.sent + self.summed) * nbytes)
 
 
 def bound(collective: str, ranks: int, network: Network) -> Bound | None:
-    """On the network's quickest wires, shared with nobody. None for gossip, which promises nothing."""
+    """Compute a lower bound on the time of a collective, on the network's quickest wires, shared with nobody.
+
+    Args:
+        collective: the name of the collective, such as "allreduce".
+        ranks: the number of ranks.
+        network: the model of the network.
+
+    Returns:
+        The `Bound`; None for gossip, which promises no result.
+    """
     if collective not in LEAST:
         return None
     least, wires = LEAST[collective], _wires(network)

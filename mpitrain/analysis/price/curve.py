@@ -23,28 +23,34 @@ NEVER = Lines((Straight(Fraction(10**30), Fraction(10**30)),))
 
 
 class Curve(NamedTuple):
-    """`estimates[i]` holds from `starts[i]` bytes on."""
+    """The prices of one algorithm at all sizes of the data.
+
+    Args:
+        name: the name of the algorithm.
+        starts: the size in bytes from which each estimate holds, ascending.
+        estimates: an `Estimate` for each of these.
+    """
 
     name: str
     starts: tuple[int, ...]
     estimates: tuple[Estimate, ...]
 
     def at(self, nbytes: int) -> Estimate:
-        """The estimate for data of this size."""
+        """Return the `Estimate` for data of `nbytes` bytes."""
         return self.estimates[bisect_right(self.starts, nbytes) - 1]
 
     def seconds(self, nbytes: int) -> float:
-        """What it takes at most: infinity if no such bound is known."""
+        """Return the upper bound in seconds for data of `nbytes` bytes; infinity if none is known."""
         found = self.at(nbytes)
         return float(found.upper.at(nbytes)) if found.upper is not None else inf
 
     def known(self, nbytes: int) -> float:
-        """What it takes at most, or at least where that is all that is known."""
+        """Return the upper bound in seconds for data of `nbytes` bytes; the lower one if only that is known."""
         found = self.at(nbytes)
         return float((found.upper or found.lower).at(nbytes))
 
     def lines(self) -> Iterator[tuple[int, Straight]]:
-        """Each line of what `seconds` takes, with the size from which on it holds: the first whole byte."""
+        """Yield each straight line of `seconds`, after the first whole number of bytes for which it holds."""
         for start, stop, found in zip(self.starts, (*self.starts[1:], None), self.estimates, strict=True):
             for first, line in _lines(found.upper or NEVER):
                 if stop is None or first < stop:
@@ -60,7 +66,18 @@ def _lines(lines: Lines) -> Iterator[tuple[int, Straight]]:
 
 
 def curve(name: str, algorithm: Algorithm, ranks: int, network: Network, nodes: int | tuple[int, ...] = ()) -> Curve:
-    """An algorithm's prices at all sizes. `ScheduleError` if it does not apply to so many ranks."""
+    """Price an algorithm at all sizes of the data, and return its `Curve`.
+
+    Args:
+        name: the name that the curve gets.
+        algorithm: the algorithm.
+        ranks: the number of ranks.
+        network: the model of the network.
+        nodes: its parameter `ranks_per_node`, if it has one, as `nodes_of` returns it.
+
+    Raises:
+        ScheduleError: the algorithm does not apply to so many ranks.
+    """
     found: dict[int, Estimate] = {}
     begun: Begun = {}
     starts, estimates = [], []
@@ -75,7 +92,13 @@ def curve(name: str, algorithm: Algorithm, ranks: int, network: Network, nodes: 
 
 
 def curves(collective: str, ranks: int, network: Network) -> list[Curve]:
-    """Of all algorithms of the catalogue that apply to so many ranks, with parameters fitted to the network."""
+    """Return the `Curve` of each algorithm of the catalogue that applies, with parameters fitted to the network.
+
+    Args:
+        collective: the name of the collective, such as "allreduce".
+        ranks: the number of ranks.
+        network: the model of the network.
+    """
     found = []
     for name, algorithm in CATALOGUE[collective].items():
         with suppress(ScheduleError):
@@ -84,7 +107,12 @@ def curves(collective: str, ranks: int, network: Network) -> list[Curve]:
 
 
 def nodes_of(network: Network, ranks: int) -> int | tuple[int, ...]:
-    """The parameter `ranks_per_node` that fits: none where every rank is a node of its own."""
+    """Return the parameter `ranks_per_node` that fits a network; () if every rank is a node of its own.
+
+    Args:
+        network: the model of the network.
+        ranks: the number of ranks.
+    """
     each = network.node_sizes(ranks)
     if max(each) == 1:
         return ()
@@ -92,19 +120,36 @@ def nodes_of(network: Network, ranks: int) -> int | tuple[int, ...]:
 
 
 def best(curves: Sequence[Curve], nbytes: int) -> Curve:
-    """The cheapest at this size."""
+    """Return the curve that is cheapest at one size.
+
+    Args:
+        curves: the curves to compare.
+        nbytes: the size of the whole buffer in bytes.
+    """
     return min(curves, key=lambda curve: curve.seconds(nbytes))
 
 
 class Reign(NamedTuple):
-    """From `first` bytes on this algorithm is the cheapest."""
+    """A range of sizes in which one algorithm is the cheapest. It ends where the next one begins.
+
+    Args:
+        first: the size in bytes at which it begins.
+        name: the name of the algorithm.
+    """
 
     first: int
     name: str
 
 
 def reigns(curves: Sequence[Curve]) -> list[Reign]:
-    """Which is the cheapest from which size on, exactly. Of equals the one that stays so, then the first."""
+    """Find out exactly which algorithm is the cheapest from which size on.
+
+    Args:
+        curves: the curves to compare.
+
+    Returns:
+        The `Reign`s by ascending size. Of equal curves the one that stays cheapest wins, then the first.
+    """
     pieces = {curve.name: list(curve.lines()) for curve in curves}
     edges = sorted({first for lines in pieces.values() for first, _ in lines})
     found: list[Reign] = []

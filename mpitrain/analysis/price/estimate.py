@@ -228,7 +228,15 @@ class Limits(NamedTuple):
 
 
 class Estimate(NamedTuple):
-    """Seconds as functions of the data's bytes. `steps` and `messages`: of the busiest rank that was looked at."""
+    """Bounds on the seconds that a schedule takes, as functions of the size of the data.
+
+    Args:
+        lower: the lower bound; `lower.at(nbytes)` gives the seconds.
+        upper: the upper bound; None if none is known.
+        how: how they were found, such as "bounds" or "at least".
+        steps: the number of steps of the busiest rank that was looked at.
+        messages: the number of messages that this rank sends.
+    """
 
     lower: Lines
     upper: Lines | None
@@ -238,15 +246,21 @@ class Estimate(NamedTuple):
 
     @property
     def exact(self) -> bool:
+        """Return True if both bounds are equal."""
         return self.lower == self.upper
 
 
 def estimate(
     schedule: Schedule, network: Network, quick: int | None = None, most: int = MOST, begun: Begun | None = None
 ) -> Estimate:
-    """`quick` and `most`: messages up to which it is walked, first or at all.
+    """Return an `Estimate` of the time that a schedule takes on a network, at all sizes of the data.
 
-    `begun` is kept between estimates of one algorithm on one network.
+    Args:
+        schedule: an algorithm at one size, such as `ring.allreduce.schedule(4)`.
+        network: the model of the network.
+        quick: up to so many messages, following all of them is tried first. None: a limit that suits the network.
+        most: beyond so many messages, they are never all followed.
+        begun: a dictionary that keeps work between estimates of one algorithm on one network.
     """
     flat, begun = isinstance(network.topology, Flat), {} if begun is None else begun
     if quick is None:
@@ -321,19 +335,24 @@ def _bounds(
 
 
 def price(schedule: Schedule, nbytes: Number, network: Network | str = "flat") -> Number:
-    """Seconds until the last rank is done, for data of `nbytes` bytes cut evenly into the schedule's chunks.
+    """Return the seconds until the last rank has finished a schedule.
 
-    Hockney's model with one port each way at every rank, full duplex: a message of b bytes takes alpha + beta b at the
-    sender's port and at the receiver's, and a step's messages follow each other at a port. Once all of a step's
-    messages have arrived, combining takes gamma for each byte reduced. Local copies are free. `network` may be a TOML
-    file, or the name of one that comes with mpitrain, such as "cluster". Where ranks share links, this is an upper
-    bound. Exact if the network's numbers are: in Fractions, the textbooks' closed forms come out.
+    This is Hockney's model with one port each way at every rank, full duplex: a message of b bytes takes alpha + beta b
+    at the sender's port and at the receiver's, and a step's messages follow each other at a port. Once all of a step's
+    messages have arrived, combining takes gamma for each byte reduced. Local copies are free. Where ranks share links,
+    the result is an upper bound. It is exact if the network's numbers are: in Fractions, the textbooks' closed forms
+    come out.
 
         Hockney, The communication challenge for MPP: Intel Paragon and Meiko CS-2, Parallel Computing 20(3), 1994
         Thakur, Rabenseifner and Gropp, IJHPCA 19(1), 2005
 
         >>> mpitrain.price(ring.allreduce.schedule(4), nbytes=1 << 20)
         0.00017415072
+
+    Args:
+        schedule: an algorithm at one size, such as `ring.allreduce.schedule(4)`.
+        nbytes: the size of the data in bytes. They are cut evenly into the schedule's chunks.
+        network: a `Network`, a TOML file, or the name of a preset such as "cluster".
     """
     check_schedule(schedule)
     if isinstance(network, str):

@@ -24,10 +24,17 @@ from mpitrain.world import Activity, World
 
 @dataclass
 class Outcome:
-    """What came of a run: what `main` returned on every rank, and when the last rank was done, in virtual seconds.
+    """The results and the statistics of a run on virtual ranks.
 
-    `crashed` has the ranks that a fault ended, and when; their results are None. `activities` are there if the run was
-    traced. `host_seconds` is what the run really took.
+    Args:
+        results: what `main` returned on each rank; None for a rank that crashed.
+        seconds: the virtual time at which the last rank was done.
+        messages: the number of messages that were sent.
+        nbytes: their total size in bytes.
+        events: the number of events that were simulated.
+        host_seconds: the real time that the run took.
+        crashed: the ranks that a fault ended, each with its virtual time.
+        activities: what the ranks did, if the run was traced.
     """
 
     results: list[Any]
@@ -55,14 +62,24 @@ def run(
     trace: bool = False,
     begin: Callable[[Job], None] | None = None,
 ) -> Outcome:
-    """Call `main(world)` on so many virtual ranks, and wait for their ends.
+    """Run a function on virtual ranks in this process, and wait until all have ended.
 
-    `network`: a `Network`, a TOML file, or the name of a preset. One `seed` gives one run: it decides which of two
-    things at one time comes first, and how slow stragglers are when. With `trace` the outcome has all that the ranks
-    did, to be written by `mpitrain.virtual.write_trace`. `begin` hears of the job before any rank runs.
+    An exception that `main` does not catch ends the run and is raised, with a note on which rank it was.
 
-    An exception that `main` does not catch ends the run and is raised, with a note on which rank it was. `Deadlock`
-    tells what every rank waits for, where. `ValueError` if the network has no room for the ranks.
+    Args:
+        main: called on every rank with its `World`.
+        ranks: the number of ranks.
+        network: a `Network`, a TOML file, or the name of a preset.
+        seed: decides the order of simultaneous events, and how slow stragglers are when. One seed gives one run.
+        trace: keep all that the ranks did in the outcome, for `write_trace`.
+        begin: called with the job before any rank runs.
+
+    Returns:
+        The `Outcome`, with each rank's result and the virtual time.
+
+    Raises:
+        Deadlock: no rank can go on. The text says what every rank waits for, and where.
+        ValueError: the network is too small for the ranks.
     """
     if ranks < 1:
         raise ValueError(f"{ranks} ranks: expected 1 or more")
