@@ -1,9 +1,10 @@
-"""To test networks of your own: whether ranks that share the work compute what one rank computes.
+"""Checks for networks of your own: are the gradients right, and do many ranks compute what one rank computes?
 
 >>> from mpitrain.data import Features
 >>> points = np.random.default_rng(0).standard_normal((40, 3)).astype(np.float32)
 >>> samples = Features("signs", 2, points, (points[:, 0] > 0) * 1, points[:8], (points[:8, 0] > 0) * 1)
 >>> model = Sequential(a=Linear(3, 6), b=ReLU(), c=Linear(6, 2))
+>>> mpitrain.testing.check_gradients(model, points[:4])
 >>> mpitrain.testing.assert_equals_serial(model, samples, mesh="data=2,tensor=2")
 """
 
@@ -38,10 +39,24 @@ def assert_equals_serial(
     tolerance: float = 1e-10,
     **options: Any,
 ) -> None:
-    """Train on virtual ranks with this mesh, and on one rank: `AssertionError` names the first loss, gradient or
-    parameter that differs by more than `tolerance`, relative to the largest of its kind.
+    """Check that training on a mesh of virtual ranks computes what training on one rank computes.
 
-    All compute in float64, on the same batches. `options` are further ones of `Trainer`, such as `strategy`.
+    Both runs use float64 and the same batches. Their losses, last gradients and final parameters are compared.
+
+    Args:
+        model: The network. Copies of it are trained.
+        samples: The data set.
+        task: The loss and the score. By default, classification.
+        mesh: The sizes of the mesh, such as "data=2,tensor=2". Their product is the number of ranks.
+        optimiser: The optimiser's class, or a function that makes one.
+        steps: How many steps to train.
+        tolerance: The largest difference that passes, relative to the array's largest element, or to 1 if that is
+            smaller.
+        **options: Further arguments of `Trainer`, such as `strategy`. By default `lr` is 0.01 and `global_batch` is at
+            most 12.
+
+    Raises:
+        AssertionError: For the first loss, gradient or parameter that differs. It names the rank.
     """
     options = {"lr": 0.01, "global_batch": min(12, samples.count), "precision": "fp64"} | options
     train = partial(_trained, model, samples, task, optimiser, steps, options)

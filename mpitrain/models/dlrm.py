@@ -24,10 +24,18 @@ from mpitrain.ops.matmul import matmul
 
 
 class DLRM(Container):
-    """Takes (dense (batch, features), ids (batch, columns)) to (batch,) logits."""
+    """The deep learning recommendation model (Naumov et al. 2019).
+
+    It takes a tuple of dense features (batch, features) and integer ids (batch, columns) to logits (batch,).
+
+    Args:
+        features: The number of dense features.
+        rows: For each column of ids, the number of rows in its embedding table.
+        width: The length of each embedding, and of the bottom MLP's result.
+        hidden: The widths of the top MLP's hidden layers. The bottom MLP has only the first of them.
+    """
 
     def __init__(self, features: int, rows: Sequence[int], width: int = 16, hidden: tuple[int, ...] = (64, 32)):
-        """`rows` are those of the table of each column; every vector has `width` numbers."""
         vectors = 1 + len(rows)
         self.pairs = np.tril_indices(vectors, -1)
         top = fully_connected(width + len(self.pairs[0]), 1, hidden)
@@ -65,7 +73,10 @@ class DLRM(Container):
         input_gradient: bool = True,
         later: Later | None = None,
     ) -> None:
-        """There is no gradient of ids, and nobody asks for that of the dense numbers alone: None."""
+        """Write the gradients of the parameters, and return None. Arguments: see `Layer.backward`.
+
+        Ids have no gradient, and that of the dense features is not computed.
+        """
         vectors, contexts = context
         xp = namespace(dy)
         below = any(layer.is_trainable() for name, layer in self.layers.items() if name != "top")

@@ -13,17 +13,19 @@ from mpitrain.ops.bias_activation import activation_backward, bias_activation, k
 
 
 class Activation(Layer):
-    """One of the table in ops/bias_activation.py.
+    """The base class of activation layers: one function of the table in ops/bias_activation.py.
 
-    The context is the result, which the next layer keeps anyway, or for GELU and SiLU the slope; a forward that is no
-    training keeps no slope.
+    The context is the result, which the next layer keeps anyway, or the derivative for GELU and SiLU. Outside training
+    no derivative is kept.
+
+    Args:
+        in_place: Overwrite the input. This is right only if nobody else needs it: after a convolution, a pool or a
+            normalisation, which keep only their own inputs. A view with gaps is not overwritten.
     """
 
     function = "identity"
 
     def __init__(self, in_place: bool = False):
-        """`in_place` overwrites the input, which is right only where nobody else holds it: after a convolution, a pool
-        or a normalisation, which keep their inputs alone. (A view with gaps is left as it is.)"""
         self.in_place = in_place
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
@@ -37,34 +39,59 @@ class Activation(Layer):
 
 
 class ReLU(Activation):
-    """max(x, 0); its slope at 0 is 0."""
+    """The rectified linear unit: max(x, 0) of each element. Its derivative at 0 is 0.
+
+    Args:
+        in_place: Overwrite the input. This is right only if nobody else needs it: after a convolution, a pool or a
+            normalisation, which keep only their own inputs. A view with gaps is not overwritten.
+    """
 
     function = "relu"
 
 
 class GELU(Activation):
-    """x times the normal distribution function of x, in the tanh form that GPT-2 uses (Hendrycks & Gimpel 2016).
+    """The Gaussian error linear unit (Hendrycks & Gimpel 2016): x times the normal distribution function of x.
 
-    It differs from the exact one by less than 5e-4. The exact form wants erf, which NumPy does not have.
+    This is the tanh form that GPT-2 uses. It differs by less than 5e-4 from the exact form, which needs erf, a function
+    that NumPy lacks.
+
+    Args:
+        in_place: Overwrite the input. This is right only if nobody else needs it: after a convolution, a pool or a
+            normalisation, which keep only their own inputs. A view with gaps is not overwritten.
     """
 
     function = "gelu"
 
 
 class SiLU(Activation):
-    """x sigmoid(x), also called swish."""
+    """The sigmoid linear unit, also called swish: x sigmoid(x) of each element.
+
+    Args:
+        in_place: Overwrite the input. This is right only if nobody else needs it: after a convolution, a pool or a
+            normalisation, which keep only their own inputs. A view with gaps is not overwritten.
+    """
 
     function = "silu"
 
 
 class Tanh(Activation):
-    """tanh(x)."""
+    """The hyperbolic tangent of each element.
+
+    Args:
+        in_place: Overwrite the input. This is right only if nobody else needs it: after a convolution, a pool or a
+            normalisation, which keep only their own inputs. A view with gaps is not overwritten.
+    """
 
     function = "tanh"
 
 
 class Sigmoid(Activation):
-    """1 / (1 + exp(-x))."""
+    """The logistic function 1 / (1 + exp(-x)) of each element.
+
+    Args:
+        in_place: Overwrite the input. This is right only if nobody else needs it: after a convolution, a pool or a
+            normalisation, which keep only their own inputs. A view with gaps is not overwritten.
+    """
 
     function = "sigmoid"
 

@@ -22,15 +22,25 @@ class Prepared(NamedTuple):
 
 
 class Attention(Layer):
-    """(batch, length, width) to the same, by `heads` heads of width / heads.
+    """Multi-head self-attention (Vaswani et al. 2017), from (batch, length, width) to the same shape.
 
-    `qkv.weight` (width, 3 width) makes queries, keys and values, each head after head; `out.weight` (width, width)
-    mixes what the heads bring, and may start by an `initialise_out` of its own. `causal`: a position sees none behind
-    it. `rotary`: the base of rotary positions (10000 in the paper), or None. What `Call.mask` says is padding is seen
-    by no position.
+    `qkv.weight` (width, 3 width) makes queries, keys and values, each stored head after head. `out.weight` (width,
+    width) mixes the results of the heads. No position attends to one that `Call.mask` marks as padding.
 
-    Keeps its input, queries, keys and values, the heads' results, and a number for each head and position: 5 width +
-    heads numbers a position, however long the sequence.
+    For the backward it keeps its input, queries, keys, values, the heads' results, and one number for each head and
+    position. That is 5 width + heads numbers a position, however long the sequence is.
+
+    Args:
+        width: Features at each position.
+        heads: The number of heads. Each has width / heads features.
+        causal: Let no position attend to later ones.
+        rotary: The base of rotary position embeddings (10000 in their paper), or None for none.
+        bias: Add the parameters `qkv.bias` and `out.bias`.
+        initialise: Draws the initial weights; see `mpitrain.nn.initialise`.
+        initialise_out: Draws `out.weight` instead, if given.
+
+    Raises:
+        ValueError: If `heads` does not divide `width`, or rotary heads have an odd width.
     """
 
     def __init__(

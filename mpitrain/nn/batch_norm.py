@@ -26,11 +26,17 @@ class Kept(NamedTuple):
 
 
 class BatchNorm(Layer):
-    """(..., channels) to the same shape: images, series or rows, normalised by channel over all axes before the last.
+    """Batch normalisation over this rank's samples: y = gain (x - mean) / sqrt(variance + epsilon) + bias.
 
-    y = gain (x - mean) / sqrt(variance + epsilon) + bias. `momentum` is the part of the way that the buffers `mean`
-    and `variance` go with every batch, as in PyTorch, the variance corrected for the sample. It keeps its input and two
-    numbers a channel.
+    It takes images, series or rows of shape (..., channels). In training, each channel's mean and variance are taken
+    over all other axes. Otherwise the running ones are used. For the backward it keeps its input and two numbers a
+    channel.
+
+    Args:
+        channels: The length of the last axis.
+        epsilon: Added to the variance.
+        momentum: How far the buffers `mean` and `variance` move towards each batch's, as in PyTorch. The running
+            variance is the unbiased one.
     """
 
     def __init__(self, channels: int, epsilon: float = 1e-5, momentum: float = 0.1):
@@ -85,10 +91,16 @@ class BatchNorm(Layer):
 
 
 class SyncBatchNorm(BatchNorm):
-    """As `BatchNorm`, over the rows of all ranks, however many each has: one rank with the whole batch gives the same.
+    """Batch normalisation over the samples of all ranks: it gives what `BatchNorm` gives on the whole batch.
 
-    Every training forward, and every backward that wants the input's gradient, is a collective call of
-    `Call.reduce`, on a rank without rows too: one a layer.
+    Ranks may have any number of samples. Every training forward, and every backward that computes the input's gradient,
+    makes one collective call of `Call.reduce`, also on a rank without samples.
+
+    Args:
+        channels: The length of the last axis.
+        epsilon: Added to the variance.
+        momentum: How far the buffers `mean` and `variance` move towards each batch's, as in PyTorch. The running
+            variance is the unbiased one.
     """
 
     def _reduce(self, call: Call) -> Reduce | None:

@@ -28,9 +28,20 @@ from mpitrain.ops.cast import add
 
 
 class Container(Layer):
-    """Named layers in forward order; a subclass says how data go through them.
+    """The base class of layers that are made of named layers. A subclass defines `forward` and `backward`.
 
-    Raises ValueError for ties that cannot be.
+    Parameters are named by their path, such as `fc1.weight`. The subclass must call its layers through `self.layers`,
+    and its backward must finish the last layer first.
+
+    Args:
+        layers: The layers by name, in forward order. A layer object that is given twice shares its parameters.
+        ties: Tied weights. `{"head.weight": "embed.weight"}` lets `head` use the parameter of `embed`, an earlier
+            layer.
+
+    Raises:
+        TypeError: If one of `layers` is not a layer.
+        ValueError: If a tie names an unknown or tied parameter, joins different shapes, or has the wrong order. Also if
+            a layer with running statistics is given twice.
     """
 
     _repeated: tuple[Layer, ...] = ()  # layers that were given, and replaced by copies
@@ -73,7 +84,7 @@ class Container(Layer):
                 self.ties[user] = owner
 
     def __repr__(self) -> str:
-        """A line for each layer."""
+        """Return a line for each layer and each tie."""
         lines = [f"{name}: {layer!r}".replace("\n", "\n    ") for name, layer in self.layers.items()]
         tied = [f"{user} is {owner}" for user, owner in self.ties.items()]
         return "\n    ".join([described(self), *lines, *tied])
@@ -120,7 +131,7 @@ class Container(Layer):
             mark_ties(self)
 
     def backward_weights(self, context: object, dy: Array, accumulate: bool = False) -> None:
-        """Goes through the layers once more, since each one's weights want the `dy` that the next one gives."""
+        """Run the backward of all layers again, since the weights of each need the `dy` that the next one gives."""
         self.backward(_copied(context), dy, accumulate, input_gradient=False)
 
     def _reports(self, finished: Finished | None, name: str) -> Finished | None:
@@ -156,7 +167,7 @@ class Container(Layer):
             raise ValueError(f"ties: {owner} does not come before {user}, expected it in an earlier layer")
 
     def at(self, path: str) -> Layer:
-        """The layer of that path."""
+        """Return the layer at `path`, such as `block1.conv2`. Raise KeyError if there is none."""
         layer: Layer = self
         for name in path.split("."):
             layer = layer.children()[name]
@@ -295,10 +306,19 @@ SPENT = "call backward once after each forward, and never after a `forgetting` o
 
 
 class Sequential(Container):
-    """Named layers in forward order: `Sequential(fc1=Linear(784, 128), relu1=ReLU(), fc2=Linear(128, 10))`.
+    """Layers that run one after the other.
 
-    Those without a name are called 0, 1, and so on. Ties come first, as above:
-    `Sequential({"head.weight": "embed.weight"}, embed=..., head=...)`.
+        Sequential(fc1=Linear(784, 128), relu1=ReLU(), fc2=Linear(128, 10))
+        Sequential({"head.weight": "embed.weight"}, embed=..., head=...)
+
+    Args:
+        *first: Layers without names, which are called 0, 1, and so on. A mapping before them ties weights, from the
+            parameter of a later layer to that of an earlier one.
+        **named: Layers by name, in forward order. They run after those without names.
+
+    Raises:
+        TypeError: If an argument is not a layer.
+        ValueError: If a tie is impossible; see `Container`.
     """
 
     def __init__(self, *first: Layer | Mapping[str, str] | None, **named: Layer):
@@ -324,7 +344,7 @@ class Sequential(Container):
         input_gradient: bool = True,
         later: Later | None = None,
     ) -> Array | None:
-        """As in `Layer`, last layer first; `finished` hears `fc2`, then `fc1`. It empties the context on its way."""
+        """Run the backward of each layer, last layer first, and empty the context. Arguments: see `Layer.backward`."""
         if len(context) != len(self.layers):
             raise ValueError(f"expected the contexts of {len(self.layers)} layers, found {len(context)}: {SPENT}")
         # No gradient is needed below the first layer that learns, unless the caller wants that of the input.
@@ -353,9 +373,16 @@ class Sequential(Container):
 
 
 class Branches(Container):
-    """Named branches whose results are summed, or concatenated along the last axis.
+    """Parallel branches that all get the same input. Their results are summed or concatenated.
 
     `Branches("concatenate", wide=Linear(8, 4), narrow=Linear(8, 2))` takes (batch, 8) to (batch, 6).
+
+    Args:
+        join: "sum", or "concatenate" along the last axis.
+        **branches: The layers by name.
+
+    Raises:
+        ValueError: If `join` is unknown, or there is no branch.
     """
 
     def __init__(self, join: Literal["sum", "concatenate"] = "sum", /, **branches: Layer):
@@ -407,14 +434,19 @@ class Branches(Container):
 
 
 class Residual(Branches):
-    """body(x) + shortcut(x); without a shortcut body(x) + x (He et al. 2016, section 3.2)."""
+    """A residual connection: body(x) + shortcut(x) (He et al. 2016, section 3.2).
+
+    Args:
+        body: The main branch.
+        shortcut: A layer that brings x to the shape of the body's result. If omitted, x itself is added.
+    """
 
     def __init__(self, body: Layer, shortcut: Layer | None = None):
         super().__init__(shortcut=Identity() if shortcut is None else shortcut, body=body)
 
 
 class Identity(Layer):
-    """x itself."""
+    """A layer that returns its input unchanged, without a copy."""
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
         return 0

@@ -39,12 +39,25 @@ class Convolution(Layer):
 
 
 class Conv2d(Convolution):
-    """(batch, height, width, inputs) to (batch, out height, out width, outputs).
+    """A convolution of images, from (batch, height, width, inputs) to (batch, out height, out width, outputs).
 
-    `kernel`, `stride`, `padding` (zeros around the image) and `dilation` (between a kernel's places) are a number or a
-    pair (down, across); a side of the result counts (side + 2 padding - dilation (kernel - 1) - 1) // stride + 1. Of
-    g `groups`, each takes its 1 / g of the inputs to its 1 / g of the outputs; `groups` = inputs is a depthwise
-    convolution. `weight` is (kernel down, kernel across, inputs / groups, outputs), `bias` (outputs,) or left out.
+    A side of the result has (side + 2 padding - dilation (kernel - 1) - 1) // stride + 1 pixels. `weight` is (kernel
+    down, kernel across, inputs / groups, outputs). Each size in pixels is a number or a pair (down, across).
+
+    Args:
+        inputs: Channels of the input.
+        outputs: Channels of the result.
+        kernel: The size of the kernel.
+        stride: The distance between two places where the kernel is applied.
+        padding: Zeros on each side of the image.
+        dilation: The distance between the elements of the kernel.
+        groups: Each group takes its 1 / groups of the inputs to its 1 / groups of the outputs. `groups` = inputs is a
+            depthwise convolution.
+        bias: Add a parameter `bias` (outputs,).
+        initialise: Draws the initial `weight`; see `mpitrain.nn.initialise`.
+
+    Raises:
+        ValueError: If `groups` does not divide `inputs` and `outputs`, or a size is out of its range.
     """
 
     def __init__(
@@ -79,9 +92,25 @@ class Conv2d(Convolution):
 
 
 class Conv1d(AsImage, Conv2d):
-    """(batch, length, inputs) to (batch, out length, outputs): a `Conv2d` on images one pixel high.
+    """A convolution of series, from (batch, length, inputs) to (batch, out length, outputs).
 
-    `weight` is (1, kernel, inputs / groups, outputs).
+    It is a `Conv2d` on images one pixel high, so `weight` is (1, kernel, inputs / groups, outputs). The result has
+    (length + 2 padding - dilation (kernel - 1) - 1) // stride + 1 positions.
+
+    Args:
+        inputs: Channels of the input.
+        outputs: Channels of the result.
+        kernel: The length of the kernel.
+        stride: The distance between two places where the kernel is applied.
+        padding: Zeros at each end of the series.
+        dilation: The distance between the elements of the kernel.
+        groups: Each group takes its 1 / groups of the inputs to its 1 / groups of the outputs. `groups` = inputs is a
+            depthwise convolution.
+        bias: Add a parameter `bias` (outputs,).
+        initialise: Draws the initial `weight`; see `mpitrain.nn.initialise`.
+
+    Raises:
+        ValueError: If `groups` does not divide `inputs` and `outputs`, or a size is out of its range.
     """
 
     def __init__(
@@ -107,11 +136,28 @@ class Conv1d(AsImage, Conv2d):
 
 
 class ConvTranspose2d(Convolution):
-    """(batch, height, width, inputs) to (batch, out height, out width, outputs).
+    """A transposed convolution, which enlarges images (Zeiler et al. 2010).
 
-    A side of the result counts (side - 1) stride - 2 padding + dilation (kernel - 1) + 1 + output_padding: `padding`
-    takes pixels away from the result, `output_padding`, less than the stride, adds some at the far edge, since with a
-    stride several sides fit one. `weight` is (kernel down, kernel across, inputs / groups, outputs) as in `Conv2d`.
+    It takes (batch, height, width, inputs) to (batch, out height, out width, outputs). A side of the result has (side -
+    1) stride - 2 padding + dilation (kernel - 1) + 1 + output_padding pixels. `weight` is (kernel down, kernel across,
+    inputs / groups, outputs), as in `Conv2d`. Each size in pixels is a number or a pair (down, across).
+
+    Args:
+        inputs: Channels of the input.
+        outputs: Channels of the result.
+        kernel: The size of the kernel.
+        stride: The distance in the result between neighbouring pixels of the input.
+        padding: Pixels removed from each side of the result.
+        output_padding: Pixels added at the far edge, fewer than the stride. With a stride, a convolution takes several
+            sizes to the same one; this chooses among them.
+        dilation: The distance between the elements of the kernel.
+        groups: Each group takes its 1 / groups of the inputs to its 1 / groups of the outputs. `groups` = inputs is a
+            depthwise convolution.
+        bias: Add a parameter `bias` (outputs,).
+        initialise: Draws the initial `weight`; see `mpitrain.nn.initialise`.
+
+    Raises:
+        ValueError: If `groups` does not divide `inputs` and `outputs`, or a size is out of its range.
     """
 
     def __init__(

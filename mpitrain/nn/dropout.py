@@ -11,13 +11,18 @@ from mpitrain.ops.dropout import LEVELS, drop_level, dropout, dropout_backward, 
 
 
 class Dropout(Layer):
-    """(batch, ...): numbers are 0 with probability `p`, the others divided by 1 - p (Srivastava et al. 2014).
+    """Dropout (Srivastava et al. 2014): in training, set random elements to 0 and divide the others by 1 - p.
 
-    Which ones follows from the call's seed, step and samples and the layer's path alone (see ops/dropout.py), so that
-    it is the same for any number of ranks, any cut into microbatches and any recomputation. Where the call names no
-    samples they are the rows 0, 1, ... Outside training it does nothing.
+    It takes any shape (batch, ...), and does nothing outside training. The choice depends only on the call's seed, step
+    and samples, and on the layer's path (see ops/dropout.py). So it is the same for any number of ranks, any
+    microbatches and any recomputation. If the call names no samples, the rows count as samples 0, 1, and so on. For the
+    backward it keeps one bit for each element.
 
-    The context is the mask, a bit a number. Raises ValueError unless p is at least 0 and below 1.
+    Args:
+        p: The probability that an element becomes 0.
+
+    Raises:
+        ValueError: Unless `p` is at least 0 and below 1.
     """
 
     def __init__(self, p: float = 0.1):

@@ -14,9 +14,15 @@ from mpitrain.ops.embedding import gather, scatter_add
 
 
 class LearnedPositions(Layer):
-    """(batch, length, width) to the same, for sequences up to `longest`: plus the first rows of `weight`.
+    """Learned position embeddings: add row t of `weight` (longest, width) to position t of each sequence.
 
-    Keeps nothing but the length. (Rotary positions are an option of `Attention`.)
+    Input and result are (batch, length, width). For the backward it keeps only the length. Rotary positions are an
+    option of `Attention`.
+
+    Args:
+        longest: The largest length of a sequence. A longer one raises ValueError.
+        width: Features at each position.
+        initialise: Draws the initial `weight`. If omitted, it is normal with standard deviation 0.02.
     """
 
     def __init__(self, longest: int, width: int, initialise: Callable[..., Array] | None = None):
@@ -47,10 +53,16 @@ class LearnedPositions(Layer):
 
 
 class Embedding(Layer):
-    """Integers of any shape, (batch, length), to (batch, length, width): row `id` of `weight` (count, width).
+    """A lookup table: each integer id gives its row of `weight` (count, width).
 
-    An id outside of 0 to count - 1 is a ValueError on the host; on a device, for which nobody waits, its row is NaN.
-    Keeps the ids. Numbers that only count things have no gradient: the backward returns None, so it stands first.
+    It takes ids of any shape, such as (batch, length), to (batch, length, width), and keeps them for the backward. Ids
+    have no gradient: the backward returns None, so this layer comes first in a network.
+
+    Args:
+        count: The number of rows. On the host, an id outside 0 to count - 1 raises ValueError. On a device, where a
+            check would make the host wait, it gives a row of NaN.
+        width: The length of each row.
+        initialise: Draws the initial `weight`. If omitted, it is normal with standard deviation 0.02.
     """
 
     def __init__(self, count: int, width: int, initialise: Callable[..., Array] | None = None):
@@ -69,7 +81,7 @@ class Embedding(Layer):
         return gather(self.values["weight"], x), x
 
     def backward_input(self, context: Any, dy: Array) -> Array:
-        """None."""
+        """Return None: ids have no gradient."""
         return None
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:

@@ -8,32 +8,78 @@ from collections.abc import Callable
 
 import numpy as np
 
+__all__ = ["he_normal", "lecun_normal", "normal", "ones", "uniform", "zeros"]
+
 
 def zeros(generator: np.random.Generator, shape: tuple[int, ...]) -> np.ndarray:
-    """All zeros: the start of a bias."""
+    """Return float64 zeros, the usual initial value of a bias.
+
+    Args:
+        generator: Not used.
+        shape: The parameter's shape.
+    """
     return np.zeros(shape)
 
 
 def ones(generator: np.random.Generator, shape: tuple[int, ...]) -> np.ndarray:
-    """All ones: the start of a gain."""
+    """Return float64 ones, the usual initial value of a gain.
+
+    Args:
+        generator: Not used.
+        shape: The parameter's shape.
+    """
     return np.ones(shape)
 
 
 def he_normal(generator: np.random.Generator, shape: tuple[int, ...]) -> np.ndarray:
-    """Normal with variance 2 / fan-in, which keeps the scale of signals through ReLUs (He et al. 2015, eq. 10)."""
+    """Draw normal values with variance 2 / fan-in (He et al. 2015, eq. 10).
+
+    This keeps the scale of signals through ReLUs.
+
+    Args:
+        generator: The source of random numbers.
+        shape: The parameter's shape. Its last axis counts the outputs; the product of the others is the fan-in.
+
+    Returns:
+        A float64 array of that shape.
+    """
     return generator.standard_normal(shape) * math.sqrt(2 / math.prod(shape[:-1]))
 
 
 def lecun_normal(generator: np.random.Generator, shape: tuple[int, ...]) -> np.ndarray:
-    """Normal with variance 1 / fan-in, for a weight that no ReLU follows (LeCun et al. 1998, section 4.6)."""
+    """Draw normal values with variance 1 / fan-in (LeCun et al. 1998, section 4.6).
+
+    Use it for a weight that no ReLU follows.
+
+    Args:
+        generator: The source of random numbers.
+        shape: The parameter's shape. Its last axis counts the outputs; the product of the others is the fan-in.
+
+    Returns:
+        A float64 array of that shape.
+    """
     return generator.standard_normal(shape) * math.sqrt(1 / math.prod(shape[:-1]))
 
 
 def normal(deviation: float) -> Callable[[np.random.Generator, tuple[int, ...]], np.ndarray]:
-    """Normal with that standard deviation, whatever the shape."""
+    """Make an initialiser that draws normal values with mean 0, whatever the fan-in.
+
+    Args:
+        deviation: The standard deviation.
+
+    Returns:
+        A function of a generator and a shape, for a layer's `initialise` argument.
+    """
     return lambda generator, shape: generator.standard_normal(shape) * deviation
 
 
 def uniform(bound: float) -> Callable[[np.random.Generator, tuple[int, ...]], np.ndarray]:
-    """Uniform between -bound and bound, whatever the shape."""
+    """Make an initialiser that draws uniform values around 0, whatever the fan-in.
+
+    Args:
+        bound: Values lie between -bound and bound.
+
+    Returns:
+        A function of a generator and a shape, for a layer's `initialise` argument.
+    """
     return lambda generator, shape: generator.uniform(-bound, bound, shape)

@@ -35,7 +35,7 @@ def take_product(gradient: Array, a: Array, b: Array, accumulate: bool) -> None:
 
 
 def take_row_sum(gradient: Array, rows: Array, accumulate: bool) -> None:
-    """The same for the sum over the rows of a matrix."""
+    """Store the sum over the rows of a matrix in `gradient`, or add it if `accumulate` is set."""
     row_sum(rows, gradient, accumulate)
 
 
@@ -46,21 +46,34 @@ Reduce = Callable[[Array], Array]
 
 
 class Call(NamedTuple):
-    """The circumstances of one forward pass; all the randomness of a layer derives from these and its path."""
+    """The circumstances of one forward pass. All random numbers of a layer derive from these and from its path.
+
+    Attributes:
+        training: True in training, False in evaluation and inference.
+        seed: The seed of the run.
+        step: The number of the training step.
+        samples: (batch,) indices of the samples in the data set, on the host, or None.
+        reduce: Sums a small vector over all ranks, in place. None if there is one rank.
+        recomputing: This forward repeats an earlier one to save memory, so buffers must stay as they are.
+        forgetting: No backward will follow, so containers keep no contexts.
+        mask: (batch, length) bool, on the device of the input: True at real positions, False at padding. None if all
+            are real.
+        counts: In tensor parallelism, the number of samples on each rank that shares the layers.
+    """
 
     training: bool
     seed: int = 0
     step: int = 0
-    samples: Array | None = None  # (batch,) indices in the data set, on the host
-    reduce: Reduce | None = None  # sums a small vector over all ranks, in place; None: there is one rank
-    recomputing: bool = False  # for the second time, to save memory: buffers stay as they are
-    forgetting: bool = False  # no backward will follow: containers keep no contexts
-    mask: Array | None = None  # (batch, length) bool, where x is: which positions are real, not padding; None: all
-    counts: tuple[int, ...] = ()  # samples of each rank that has a part of the layers; see parallel/tensor.py
+    samples: Array | None = None
+    reduce: Reduce | None = None
+    recomputing: bool = False
+    forgetting: bool = False
+    mask: Array | None = None
+    counts: tuple[int, ...] = ()
 
 
 class Cut(NamedTuple):
-    """What of a parameter a rank holds: along `axis`, which has so many equal `groups`, this range of each of them."""
+    """The part of a parameter that a rank holds: along `axis`, the range `start:stop` of each of `groups` groups."""
 
     axis: int
     start: int
@@ -68,31 +81,39 @@ class Cut(NamedTuple):
     groups: int = 1
 
     def shape(self, whole: tuple[int, ...]) -> tuple[int, ...]:
-        """Of this part of a parameter of that shape."""
+        """Return the shape of this part of a parameter whose shape is `whole`."""
         return (*whole[: self.axis], self.groups * (self.stop - self.start), *whole[self.axis + 1 :])
 
     def of(self, whole: Array) -> Array:
-        """This part of the whole."""
+        """Return this part of the array `whole`."""
         return self._in(whole).reshape(self.shape(whole.shape))
 
     def put(self, part: Array, whole: Array) -> None:
-        """It into its place there."""
+        """Write `part` into its slice of `whole`."""
         place = self._in(whole)
         place[...] = part.reshape(place.shape)
 
     def _in(self, whole: Array) -> Array:
-        """A view."""
+        """Return a view of this part of `whole`, with an axis for the groups."""
         before, after = whole.shape[: self.axis], whole.shape[self.axis + 1 :]
         groups = whole.reshape(*before, self.groups, whole.shape[self.axis] // self.groups, *after)
         return groups[(*(slice(None),) * (self.axis + 1), slice(self.start, self.stop))]
 
 
 class Parameter(NamedTuple):
-    """A named array of numbers that a layer learns. `shape` is that of the whole, of which a rank may hold a `cut`."""
+    """The description of an array that a layer learns. `Layer.parameters` returns these.
+
+    Attributes:
+        name: The key in the layer's `values` and `gradients`, such as `weight`.
+        shape: The shape of the whole array.
+        initialise: Takes a NumPy Generator and the shape, and returns the initial values in float64; see
+            `mpitrain.nn.initialise`.
+        cut: In tensor parallelism, the part that this rank holds. None if it holds all.
+    """
 
     name: str
     shape: tuple[int, ...]
-    initialise: Callable[..., Array]  # (numpy Generator, shape) -> float64 array; see above
+    initialise: Callable[..., Array]
     cut: Cut | None = None
 
     @property
@@ -102,7 +123,13 @@ class Parameter(NamedTuple):
 
 
 class Buffer(NamedTuple):
-    """A named array of float32 numbers that a layer keeps without learning them, `start` at first."""
+    """The description of a float32 array that a layer keeps without learning it, such as a running mean.
+
+    Attributes:
+        name: The key in the layer's `running`.
+        shape: The shape of the array.
+        start: The initial value: a number for all elements, or an array.
+    """
 
     name: str
     shape: tuple[int, ...]
@@ -173,35 +200,52 @@ class Layer:
         return described(self)
 
     def parameters(self) -> tuple[Parameter, ...]:
-        """The parameters, by names of their own such as `weight`."""
+        """Return a `Parameter` for each array that the layer learns, such as `weight`. By default none."""
         return ()
 
     def buffers(self) -> tuple[Buffer, ...]:
-        """What it keeps besides, by names of their own such as `mean`."""
+        """Return a `Buffer` for each array that the layer keeps without learning it. By default none."""
         return ()
 
     def children(self) -> Mapping[str, "Layer"]:
-        """The layers that it is made of, in forward order; none, unless it is a container."""
+        """Return the layers that this one is made of, by name and in forward order. Only containers have any."""
         return {}
 
     def place(self, path: str) -> None:
-        """Learn where in the model it stands; `Layout.of` tells every layer."""
+        """Set the layer's `path` in the model, such as `block1.conv2`. `Layout.of` calls this for every layer."""
         self.path = path
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
-        """Floating-point operations of a forward from a batch of one shape to one of the other: one for each number
-        of the result, unless a layer says otherwise."""
+        """Return the floating-point operations of one forward. By default, one for each element of the result.
+
+        Args:
+            x_shape: The shape of the batch of inputs.
+            y_shape: The shape of its result.
+        """
         return math.prod(y_shape)
 
     def units(self) -> Iterator[tuple[str, tuple[Parameter, ...]]]:
-        """The units (name, parameters) in the order in which `backward` finishes them; a plain layer is one, ""."""
+        """Yield the name and the parameters of each unit, in the order in which `backward` finishes them.
+
+        A unit is a group of parameters whose gradients are complete at the same time. A plain layer with parameters is
+        one unit, named "".
+        """
         if parameters := self.parameters():
             yield "", parameters
 
     def bind(
         self, values: Mapping[str, Array], gradients: Mapping[str, Array], running: Mapping[str, Array] = _Unbound()
     ) -> None:
-        """Use these arrays, by name of parameter or buffer, from now on. Raises ValueError if one has another shape."""
+        """Make the layer use these arrays from now on. `Layout.bind` calls this with views of the flat vectors.
+
+        Args:
+            values: The parameters, by name.
+            gradients: The arrays into which the backward writes their gradients, by the same names.
+            running: The buffers, by name.
+
+        Raises:
+            ValueError: If an array has the wrong shape.
+        """
         held = [(parameter.name, parameter.held) for parameter in self.parameters()]
         kept = [(buffer.name, buffer.shape) for buffer in self.buffers()]
         for role, arrays, wanted in (("value", values, held), ("gradient", gradients, held), ("buffer", running, kept)):
@@ -215,9 +259,13 @@ class Layer:
         return any(parameter.name not in self.frozen_parameters for parameter in self.parameters())
 
     def adds(self, name: str, accumulate: bool) -> bool:
-        """Return whether this backward must add to the gradient of the parameter `name`, rather than overwrite it.
+        """Return whether this backward must add to the gradient of a parameter, rather than overwrite it.
 
-        It must if it is told to `accumulate`, or if a later layer shares the parameter.
+        It must if it is told to accumulate, or if a later layer shares the parameter.
+
+        Args:
+            name: The parameter.
+            accumulate: The argument of `backward_weights`.
         """
         return accumulate or name in self.begun_elsewhere
 
@@ -303,12 +351,26 @@ class Layer:
         return context, dy
 
     def backward_input(self, context: Any, dy: Array) -> Array:
-        """Return the gradient of the input, given the `context` of a forward and the gradient `dy` of its result."""
+        """Compute the gradient of the input. Leave the arguments unchanged: `backward_weights` may run later.
+
+        Args:
+            context: What `forward` returned beside its result.
+            dy: The gradient of that result.
+
+        Returns:
+            An array of the input's shape and dtype, or None if the input is integers.
+        """
         raise NotImplementedError(f"{type(self).__name__} has no backward_input")
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
-        """Compute the gradient of each parameter from `context` and `dy`. Give it to `store_gradient`, with
-        `accumulate`."""
+        """Compute the gradient of each parameter, and give it to `store_gradient`. Leave the arguments unchanged.
+
+        Args:
+            context: What `forward` returned beside its result.
+            dy: The gradient of that result.
+            accumulate: Add to the stored gradients, as every microbatch but the first does. Pass it on to
+                `store_gradient`.
+        """
 
     def predict(self, inputs: Any, mask: Array | None = None, batch: int = 256) -> Array:
         """Compute the network's outputs in this process, with the weights that it has now.

@@ -17,9 +17,14 @@ class ParameterGradients(NamedTuple):
 
 
 class LayerNorm(Layer):
-    """(..., width) to the same: over the last axis (x - mean) / sqrt(variance + eps), times `gain`, plus `bias`.
+    """Layer normalisation over the last axis: y = gain (x - mean) / sqrt(variance + eps) + bias.
 
-    Keeps its input and two numbers a row.
+    It takes (..., width) to the same shape. For the backward it keeps its input and two numbers a row.
+
+    Args:
+        width: The length of the last axis.
+        eps: Added to the variance.
+        bias: Add the parameter `bias`.
     """
 
     centred = True
@@ -47,6 +52,7 @@ class LayerNorm(Layer):
         rows, mean, rstd = context
         gain, learns = self.values["gain"], self.is_trainable()
         dx, *others = normalise_backward(rows, mean, rstd, gain, as_rows(dy), of_input=True, of_weights=learns)
+        assert dx is not None
         return ParameterGradients(*others), dx.reshape(dy.shape)
 
     def backward_input(self, context: Any, dy: Array) -> Array:
@@ -63,9 +69,14 @@ class LayerNorm(Layer):
 
 
 class RMSNorm(LayerNorm):
-    """(..., width) to the same: over the last axis x / sqrt(mean(x^2) + eps), times `gain`.
+    """Root-mean-square normalisation over the last axis: y = gain x / sqrt(mean(x^2) + eps).
 
-    Keeps its input and one number a row.
+    It takes (..., width) to the same shape. For the backward it keeps its input and one number a row.
+
+    Args:
+        width: The length of the last axis.
+        eps: Added to the mean square.
+        bias: Add a parameter `bias` to the result.
     """
 
     centred = False

@@ -29,7 +29,15 @@ ON_DEVICES = 8
 
 
 class Slot(NamedTuple):
-    """One parameter's place: `prod(shape)` elements from element `offset` on. `cut`: what that is of the whole."""
+    """The place of one parameter in the flat vectors of a `Layout`.
+
+    Attributes:
+        name: The parameter's path, such as `fc1.weight`.
+        offset: The index of its first element.
+        shape: The shape of what this rank holds of it.
+        unit: The path of the layer whose backward completes its gradient.
+        cut: In tensor parallelism, which part of the whole parameter this is. None if it is all.
+    """
 
     name: str
     offset: int
@@ -39,14 +47,21 @@ class Slot(NamedTuple):
 
     @property
     def span(self) -> slice:
+        """The parameter's range of the vector."""
         return slice(self.offset, self.offset + math.prod(self.shape))
 
 
 @dataclass(frozen=True)
 class Layout:
-    """The slot table of a model, in the order of memory, and how each parameter starts, by name; and its buffers.
+    """The places of a model's parameters in flat vectors of values and gradients. Make one with `Layout.of`.
 
-    `in_turn`: its layers work one after the other. `tied` are the parameters that several layers use.
+    Attributes:
+        slots: The place of each parameter, in the order of memory.
+        parameters: The description of each parameter, with its initialiser, by name.
+        buffers: The arrays that are kept but not learnt. They lie in a vector of their own.
+        in_turn: The model's layers run one after the other.
+        tied: The parameters that several layers use.
+        alignment: Every parameter begins at a multiple of this many elements.
     """
 
     slots: tuple[Slot, ...]
@@ -54,13 +69,20 @@ class Layout:
     buffers: tuple[Buffer, ...] = ()
     in_turn: bool = False
     tied: frozenset[str] = frozenset()
-    alignment: int = 1  # every parameter begins at a multiple of so many elements
+    alignment: int = 1
 
     @classmethod
     def of(cls, model: Layer) -> "Layout":
-        """The layout of a model: its units in the order in which its backward finishes them, no padding.
+        """Make the layout of a model, and tell each layer its path.
 
-        Tells each layer its path, too. Raises ValueError for one layer that cannot be at two places.
+        Args:
+            model: Any layer or container.
+
+        Returns:
+            A layout without padding, with the parameters in the order in which the backward finishes them.
+
+        Raises:
+            ValueError: If one layer object works at two places where each needs its own.
         """
         check_repeats(model)
         model.place("")
@@ -75,7 +97,7 @@ class Layout:
 
     @property
     def count(self) -> int:
-        """Elements in a vector of this layout."""
+        """The number of elements in a vector of this layout, padding included."""
         return self._end(self.slots[-1]) if self.slots else 0
 
     def _end(self, slot: Slot) -> int:
@@ -98,7 +120,7 @@ class Layout:
 
     @cached_property
     def size(self) -> int:
-        """Elements of all parameters: `count` without the padding."""
+        """The number of elements of all parameters: `count` without the padding."""
         return sum(math.prod(slot.shape) for slot in self.slots)
 
     @property
@@ -107,7 +129,7 @@ class Layout:
         return [slice(slot.span.stop, self._end(slot)) for slot in self.slots if slot.span.stop % self.alignment]
 
     def position(self, element: int) -> int:
-        """Return where an element lies in a vector, of those that are counted without the padding."""
+        """Return the index in a vector of the `element` with this number, where padding is not counted."""
         for slot in self.slots:
             if element < math.prod(slot.shape):
                 return slot.offset + element
@@ -115,6 +137,7 @@ class Layout:
         return self.count
 
     def clear_padding(self, vector: Array) -> None:
+        """Set the elements of `vector` that belong to no parameter to zero."""
         for span in self.padding:
             vector[span][...] = 0
 
@@ -129,7 +152,7 @@ class Layout:
 
     @cached_property
     def blocks(self) -> dict[str, slice]:
-        """By their last unit: ranges of which one alone is worked with at a time, besides what is `tied`."""
+        """The ranges of which the network needs only one at a time, besides what is `tied`, by their last unit."""
         blocks: dict[str, slice] = {}
         for unit, span in self.units.items():
             last = next(reversed(blocks), None)
@@ -141,18 +164,22 @@ class Layout:
 
     @property
     def buffer_count(self) -> int:
-        """Elements in the vector of the buffers."""
+        """The number of elements in the vector of the buffers."""
         return sum(math.prod(buffer.shape) for buffer in self.buffers)
 
     @property
     def shapes(self) -> dict[str, tuple[int, ...]]:
-        """Of all parameters and buffers."""
+        """The shapes of all parameters and buffers, by name."""
         return {slot.name: slot.shape for slot in self.slots} | {buffer.name: buffer.shape for buffer in self.buffers}
 
     def named(self, vector: Array) -> dict[str, Array]:
-        """Views of a flat vector by parameter name. Raises ValueError if the vector is not one of `count` elements.
+        """Return a view of a flat vector for each parameter, by name and in its shape.
 
-        A vector of a device may be one of the trainer's, which are padded.
+        Args:
+            vector: Values or gradients, `count` elements. On a device it may also be a padded vector of the trainer.
+
+        Raises:
+            ValueError: If the vector has another shape.
         """
         if vector.shape != (self.count,) and self.alignment == 1 and namespace(vector) is not np:
             padded = self.aligned(ON_DEVICES)
@@ -163,7 +190,11 @@ class Layout:
         return {slot.name: vector[slot.span].reshape(slot.shape) for slot in self.slots}
 
     def named_buffers(self, vector: Array) -> dict[str, Array]:
-        """Views of the buffers' vector by name. Raises ValueError if it is not one of `buffer_count` elements."""
+        """Return a view of the buffers' `vector` for each buffer, by name and in its shape.
+
+        Raises:
+            ValueError: Unless the vector has `buffer_count` elements.
+        """
         if vector.shape != (self.buffer_count,):
             raise ValueError(
                 f"a vector of this layout's buffers has shape {(self.buffer_count,)}, found {vector.shape}"
@@ -175,7 +206,15 @@ class Layout:
         return views
 
     def check(self, arrays: Mapping[str, Array], where: str) -> None:
-        """Raise `UsageError` unless `arrays` has exactly the parameters and buffers of this layout, in their shapes."""
+        """Check that `arrays` has exactly the parameters and buffers of this layout, in their shapes.
+
+        Args:
+            arrays: Weights by name.
+            where: Their source, with which the error message begins.
+
+        Raises:
+            UsageError: For the first array that is unknown, missing or of another shape.
+        """
         shapes = {name: parameter.shape for name, parameter in self.parameters.items()}
         shapes |= {buffer.name: buffer.shape for buffer in self.buffers}
         missing = [name for name in shapes if name not in arrays]
@@ -203,8 +242,18 @@ class Layout:
         return replace(self, parameters=parameters, buffers=buffers)
 
     def bind(self, model: Layer, values: Array, gradients: Array, running: Array | None = None) -> None:
-        """Let the model work on these vectors: it reads the first, writes the second, both of one dtype, and keeps its
-        buffers in the third; a model with buffers gets a new one of float32 if none is given."""
+        """Make the model work on these vectors, without a copy.
+
+        Args:
+            model: The model of this layout.
+            values: The parameters that it reads, `count` elements.
+            gradients: The vector that its backward writes, of the same shape and dtype.
+            running: Its buffers, `buffer_count` elements. If omitted, it gets a new float32 vector with their initial
+                values.
+
+        Raises:
+            ValueError: If a vector has the wrong shape, or `values` and `gradients` differ in dtype.
+        """
         if values.dtype != gradients.dtype:
             raise ValueError(f"values are {values.dtype} but gradients {gradients.dtype}; expected the same type")
         if running is None:
@@ -214,17 +263,22 @@ class Layout:
         model.bind(self.named(values), self.named(gradients), self.named_buffers(running))
 
     def initialise_buffers(self, running: Array) -> None:
-        """Fill the buffers' vector with what they start from."""
+        """Fill `running`, the vector of the buffers, with their initial values."""
         views = self.named_buffers(running)
         for name, _, start in self.buffers:
             assign(views[name], start)
 
     def initialise(self, values: Array, seed: int, start: int = 0) -> None:
-        """Fill the vector, or a range of it from `start` on, with starting values, drawn for each parameter by (seed,
-        name).
+        """Fill a vector with the initial values of the parameters.
 
-        The draw knows neither rank nor place, so every rank starts alike, and a layer added elsewhere changes nothing
-        here. Of a parameter that is cut, the whole is drawn: so the parts differ, and have the scale of the whole.
+        Each parameter's values depend only on the seed and its name. So all ranks start the same, and a layer added
+        elsewhere changes nothing here. A parameter that ranks share is drawn whole and then cut, so its parts differ
+        and have the scale of the whole.
+
+        Args:
+            values: The vector, or a range of it. Only parameters that lie wholly in that range are filled.
+            seed: The seed of the run.
+            start: The index in the whole vector at which `values` begins.
         """
         xp = namespace(values)
         for slot in self.slots:
@@ -239,9 +293,14 @@ class Layout:
 
 
 def load_weights(model: Layer, weights: Mapping[str, Array]) -> None:
-    """Let `model` compute with a float32 copy of these parameters and buffers, such as `dict(trainer.weights())`.
+    """Bind a model to a float32 copy of these weights, on the host.
 
-    `UsageError` names the first one that is missing, unknown or of another shape.
+    Args:
+        model: The network.
+        weights: All its parameters and buffers by name, such as `dict(trainer.weights())`.
+
+    Raises:
+        UsageError: For the first weight that is missing, unknown or of another shape.
     """
     layout = Layout.of(model)
     layout.check(weights, "weights")

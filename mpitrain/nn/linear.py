@@ -13,13 +13,21 @@ from mpitrain.ops.matmul import as_rows, linear, matmul
 
 
 class Linear(Layer):
-    """(..., inputs) to (..., outputs), with `weight` (inputs, outputs) and, unless told otherwise, `bias` (outputs,).
+    """A fully connected layer, y = activation(x weight + bias), from (..., inputs) to (..., outputs).
 
-    `transposed` weights are stored as (outputs, inputs), which is the shape of an embedding's table: so that the two
-    can be tied. `activation` is one of identity, relu, gelu, silu, tanh and sigmoid, done in the product's own pass.
+    For the backward it keeps x, and the activation's result or derivative (see ops/bias_activation.py).
 
-    The context is x and, for an activation, its result or its slope (see ops/bias_activation.py). Raises ValueError
-    for an activation that there is not.
+    Args:
+        inputs: The length of the input's last axis.
+        outputs: The length of the result's last axis.
+        initialise: Draws the initial `weight` (inputs, outputs); see `mpitrain.nn.initialise`.
+        bias: Add a parameter `bias` (outputs,).
+        transposed: Store `weight` as (outputs, inputs). That is the shape of an embedding's table, so the two can be
+            tied.
+        activation: One of identity, relu, gelu, silu, tanh and sigmoid. It is applied in the same pass as the product.
+
+    Raises:
+        ValueError: If the activation is unknown.
     """
 
     def __init__(

@@ -16,15 +16,20 @@ from mpitrain.ops.cross_entropy import cross_entropy
 
 
 class Scored(NamedTuple):
-    """What a loss says of a batch: sums over its predictions, not scaled, and d(scale * loss_sum) / d(output).
+    """The result of a loss function for one batch.
 
-    On the host the sums are Python numbers, the loss summed in float64; on a device they are arrays of no dimension,
-    so that nobody has to wait for them.
+    On the host the sums are Python numbers, and the loss is summed in float64. On a device they are arrays of no
+    dimension, so that the host need not wait for them.
+
+    Attributes:
+        loss_sum: The sum of the loss over all predictions, not scaled.
+        score_sum: The number of right predictions, or for a regression the sum of squared errors.
+        gradient: The gradient of scale * loss_sum with respect to the output, in the output's shape and dtype.
     """
 
     loss_sum: Any
-    score_sum: Any  # right predictions; for a regression the sum of squared errors
-    gradient: Array  # of the output's shape and dtype
+    score_sum: Any
+    gradient: Array
 
 
 def softmax_cross_entropy(
@@ -35,13 +40,22 @@ def softmax_cross_entropy(
     ignore: int | None = None,
     in_place: bool = False,
 ) -> Scored:
-    """-log softmax(logits)[label], of (..., classes) logits and (...) integer labels.
+    """Compute the cross-entropy loss of a classification, -log softmax(logits)[label], and its gradient.
 
-    `smoothing` is the part of the target that is spread over all classes alike (Szegedy et al. 2016, section 7), and
-    predictions whose label is `ignore` count for nothing. The score counts the predictions whose largest logit is the
-    label's. Raises ValueError for labels of another shape, and on the host for labels that are no class.
+    Args:
+        logits: The network's output, (..., classes).
+        labels: The right classes as integers, (...).
+        scale: The factor of the gradient. For a mean, use 1 / predictions of the global batch.
+        smoothing: Label smoothing: the share of the target that is spread evenly over all classes (Szegedy et al. 2016,
+            section 7).
+        ignore: Predictions with this label add nothing to loss, score and gradient.
+        in_place: Let the gradient overwrite the logits. With a large vocabulary they are the largest array of a step.
 
-    `in_place` lets the gradient overwrite the logits, which for a large vocabulary are the largest array of a step.
+    Returns:
+        The summed loss, the number of predictions whose largest logit is the label's, and the gradient.
+
+    Raises:
+        ValueError: If the labels have another shape, or, on the host, if a label is not a class.
     """
     if labels.shape != logits.shape[:-1]:
         raise ValueError(f"labels for logits {logits.shape} must have shape {logits.shape[:-1]}, found {labels.shape}")
@@ -53,7 +67,19 @@ def softmax_cross_entropy(
 
 
 def mean_squared_error(output: Array, targets: Array, scale: float) -> Scored:
-    """(output - target)^2; the mean is the caller's `scale`. The score is the same sum."""
+    """Compute the squared error (output - target)^2 of a regression, and its gradient.
+
+    Args:
+        output: The network's output.
+        targets: The right values, in the same shape.
+        scale: The factor of the gradient. For a mean, use 1 / predictions of the global batch.
+
+    Returns:
+        The sum of squared errors, both as loss and as score, and the gradient.
+
+    Raises:
+        ValueError: If the shapes differ.
+    """
     error = _error(output, targets)
     squares = _sum(error * error)
     error *= 2 * scale
@@ -61,7 +87,22 @@ def mean_squared_error(output: Array, targets: Array, scale: float) -> Scored:
 
 
 def huber(output: Array, targets: Array, scale: float, delta: float = 1.0) -> Scored:
-    """e^2 / 2 for errors up to `delta`, beyond them delta (|e| - delta / 2) (Huber 1964). The score is the sum e^2."""
+    """Compute the Huber loss of a regression (Huber 1964), and its gradient.
+
+    An error e costs e^2 / 2 up to `delta`, and delta (|e| - delta / 2) beyond it.
+
+    Args:
+        output: The network's output.
+        targets: The right values, in the same shape.
+        scale: The factor of the gradient. For a mean, use 1 / predictions of the global batch.
+        delta: The size of error at which the loss turns from quadratic to linear.
+
+    Returns:
+        The summed loss, the sum of squared errors as score, and the gradient.
+
+    Raises:
+        ValueError: If the shapes differ.
+    """
     xp, error = namespace(output), _error(output, targets)
     clipped = xp.clip(error, -delta, delta)
     loss_sum = _sum(clipped * (error - clipped / 2))
@@ -71,9 +112,19 @@ def huber(output: Array, targets: Array, scale: float, delta: float = 1.0) -> Sc
 
 
 def binary_cross_entropy(logits: Array, targets: Array, scale: float) -> Scored:
-    """-t log p - (1 - t) log(1 - p) with p = sigmoid(logit), for targets t in 0 to 1.
+    """Compute the loss -t log p - (1 - t) log(1 - p) with p = sigmoid(logit), and its gradient.
 
-    The score counts the right decisions: logit > 0 where t > 1/2, else not.
+    Args:
+        logits: The network's output, before any sigmoid.
+        targets: The probabilities t from 0 to 1, in the same shape.
+        scale: The factor of the gradient. For a mean, use 1 / predictions of the global batch.
+
+    Returns:
+        The summed loss, the number of right decisions, and the gradient. A decision is right if logit > 0 and t > 1/2
+        are both true or both false.
+
+    Raises:
+        ValueError: If the shapes differ.
     """
     xp = namespace(logits)
     _check_shapes(logits, targets)

@@ -14,11 +14,19 @@ from mpitrain.ops.max_pool import max_pool, max_pool_gradient
 
 
 class MaxPool2d(Layer):
-    """(batch, height, width, channels) to (batch, out height, out width, channels), by the largest of each window.
+    """Max pooling of images: the largest element of each window, by channel.
 
-    `window`, `stride` (default: side by side) and `padding` (with what is never the largest) are a number or a pair
-    (down, across). Windows that would reach over the edge are left out. A window has at most 16 x 16 places. What it
-    keeps is a byte for each window.
+    It takes (batch, height, width, channels) to (batch, out height, out width, channels). Each argument is a number or
+    a pair (down, across). Windows that would reach over the edge are left out. For the backward it keeps one byte for
+    each window.
+
+    Args:
+        window: The size of a window, at most 16 x 16.
+        stride: The distance between windows. If omitted, they lie side by side.
+        padding: Pixels on each side of the image that are never the largest. At most half the window.
+
+    Raises:
+        ValueError: If a size is out of its range.
     """
 
     def __init__(self, window: int | Pair, stride: int | Pair | None = None, padding: int | Pair = 0):
@@ -39,14 +47,38 @@ class MaxPool2d(Layer):
 
 
 class MaxPool1d(AsImage, MaxPool2d):
-    """(batch, length, channels) to (batch, out length, channels): a `MaxPool2d` on images one pixel high."""
+    """Max pooling of series: the largest element of each window, by channel.
+
+    It takes (batch, length, channels) to (batch, out length, channels). Windows that would reach over the end are left
+    out.
+
+    Args:
+        window: The length of a window, at most 16.
+        stride: The distance between windows. If omitted, they lie side by side.
+        padding: Positions at each end that are never the largest. At most half the window.
+
+    Raises:
+        ValueError: If a size is out of its range.
+    """
 
     def __init__(self, window: int, stride: int | None = None, padding: int = 0):
         super().__init__((1, window), (1, window if stride is None else stride), (0, padding))
 
 
 class AveragePool2d(Layer):
-    """As `MaxPool2d`, by the mean of each window, in which padding counts as zeros. It keeps nothing but a shape."""
+    """Average pooling of images: the mean of each window, by channel.
+
+    It takes (batch, height, width, channels) to (batch, out height, out width, channels). Each argument is a number or
+    a pair (down, across). Windows that would reach over the edge are left out. For the backward it keeps only a shape.
+
+    Args:
+        window: The size of a window.
+        stride: The distance between windows. If omitted, they lie side by side.
+        padding: Zeros on each side of the image, which count in the mean. At most half the window.
+
+    Raises:
+        ValueError: If a size is out of its range.
+    """
 
     def __init__(self, window: int | Pair, stride: int | Pair | None = None, padding: int | Pair = 0):
         self.window = pooled(window, stride, padding)
@@ -62,16 +94,29 @@ class AveragePool2d(Layer):
 
 
 class AveragePool1d(AsImage, AveragePool2d):
-    """As `MaxPool1d`, by the mean."""
+    """Average pooling of series: the mean of each window, by channel.
+
+    It takes (batch, length, channels) to (batch, out length, channels). Windows that would reach over the end are left
+    out.
+
+    Args:
+        window: The length of a window.
+        stride: The distance between windows. If omitted, they lie side by side.
+        padding: Zeros at each end, which count in the mean. At most half the window.
+
+    Raises:
+        ValueError: If a size is out of its range.
+    """
 
     def __init__(self, window: int, stride: int | None = None, padding: int = 0):
         super().__init__((1, window), (1, window if stride is None else stride), (0, padding))
 
 
 class GlobalAveragePool(Layer):
-    """(batch, ..., channels) to (batch, channels): the mean over all places of an image, or of a series.
+    """The mean over all positions of an image or a series, from (batch, ..., channels) to (batch, channels).
 
-    Of a series with a padding mask of its length, it is the mean over the real positions.
+    For a series with a padding mask of its length, it is the mean over the real positions. A mask of another length, as
+    after a strided convolution, is not used.
     """
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:

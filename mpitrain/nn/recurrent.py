@@ -112,11 +112,21 @@ class Recurrent(Layer):
 
 
 class LSTM(Recurrent):
-    """Long short-term memory (Hochreiter & Schmidhuber 1997; the forget gate of Gers et al. 2000), as in PyTorch:
+    """Long short-term memory (Hochreiter & Schmidhuber 1997, with the forget gate of Gers et al. 2000).
+
+    The formulas are PyTorch's. The gates are stored in the order i, f, o, g, and the cell c starts from zeros:
 
         i, f, o = sigmoid(W x + U h + b)    g = tanh(W x + U h + b)    c' = f c + i g    h' = o tanh(c')
 
-    The gates are in the order i, f, o, g. The cell starts from zeros. Shapes: see `Recurrent`.
+    It takes (batch, length, inputs) to (batch, length, hidden). The parameters `input_weight` (inputs, 4 hidden),
+    `state_weight` (hidden, 4 hidden) and `bias` (4 hidden,) start uniform between -1 / sqrt(hidden) and 1 /
+    sqrt(hidden).
+
+    Args:
+        inputs: Features at each position.
+        hidden: The length of the state, which starts from zeros.
+        last: Return only the last state, (batch, hidden). With a padding mask this is the state at each sample's last
+            real position. Pad at the end: the state also passes through any padding before that position.
     """
 
     gates = 4
@@ -161,12 +171,23 @@ class LSTM(Recurrent):
 
 
 class GRU(Recurrent):
-    """The gated recurrent unit (Cho et al. 2014), by PyTorch's formulas:
+    """The gated recurrent unit (Cho et al. 2014).
+
+    The formulas are PyTorch's. The gates are stored in the order r, z, n:
 
         r, z = sigmoid(W x + U h + b)    n = tanh(W x + b + r (U h + d))    h' = (1 - z) n + z h
 
-    The gates are in the order r, z, n. `state_bias` (hidden,) is d; the biases of PyTorch's other two products would
-    only add to b. Shapes: see `Recurrent`.
+    d is the parameter `state_bias` (hidden,). The biases of PyTorch's other two products would only add to b.
+
+    It takes (batch, length, inputs) to (batch, length, hidden). The parameters `input_weight` (inputs, 3 hidden),
+    `state_weight` (hidden, 3 hidden) and `bias` (3 hidden,) start uniform between -1 / sqrt(hidden) and 1 /
+    sqrt(hidden).
+
+    Args:
+        inputs: Features at each position.
+        hidden: The length of the state, which starts from zeros.
+        last: Return only the last state, (batch, hidden). With a padding mask this is the state at each sample's last
+            real position. Pad at the end: the state also passes through any padding before that position.
     """
 
     gates = 3

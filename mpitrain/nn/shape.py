@@ -25,7 +25,7 @@ class AsImage(Layer):
 
 
 class Flatten(Layer):
-    """(batch, ...) to (batch, features): images to rows for a Linear layer."""
+    """A reshape from (batch, ...) to (batch, features), such as from images to rows for a `Linear` layer."""
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
         return 0

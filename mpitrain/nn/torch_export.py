@@ -50,7 +50,20 @@ NAMES: Mapping[type[Layer], Mapping[str, tuple[str, Laid]]] = {
 
 
 def in_torch(model: Layer, arrays: Mapping[str, np.ndarray], channels: int = 1) -> Iterator[tuple[str, np.ndarray]]:
-    """The `state_dict` of the same network there. `channels`: of the inputs. `UsageError` for other layers."""
+    """Convert a network's weights to the names and layouts of PyTorch, for `load_state_dict`.
+
+    Args:
+        model: The network. Its layers keep their names.
+        arrays: Its parameters and buffers by name, such as `dict(trainer.weights())`.
+        channels: The channels of the network's input. PyTorch flattens images in another order, so a `Linear` layer
+            after `Flatten` is reordered.
+
+    Yields:
+        The name and the array of each entry of the `state_dict`.
+
+    Raises:
+        UsageError: If a layer with weights has no conversion, or follows `Flatten` and is not `Linear`.
+    """
     tied, flattened = owners_of(model), False
     for path, layer in leaves(model):
         kinds = [kind for kind in type(layer).__mro__ if kind in NAMES]
