@@ -26,7 +26,7 @@ SHORT = {"dp": "data", "pp": "pipeline", "tp": "tensor"}
 
 
 def sides_of(text: str) -> dict[str, int]:
-    """From text such as data=2,tensor=4. `UsageError` for another."""
+    """Return the sizes of the sides in a text such as data=2,tensor=4. Raise `UsageError` for any other text."""
     found = {}
     for part in text.split(","):
         written = re.fullmatch(r" *(\w+)=([1-9]\d{0,8}) *", part)
@@ -38,7 +38,7 @@ def sides_of(text: str) -> dict[str, int]:
 
 
 def meshes(ranks: int) -> list[dict[str, int]]:
-    """All sizes of the sides that so many ranks can have."""
+    """Return the sizes of the sides of every mesh with this many ranks."""
     sizes = [size for size in range(1, ranks + 1) if ranks % size == 0]
     return [
         {"data": ranks // (stages * sharing), "pipeline": stages, "tensor": sharing}
@@ -48,7 +48,7 @@ def meshes(ranks: int) -> list[dict[str, int]]:
 
 
 def nearest(asked: Mapping[str, int], possible: Iterable[Mapping[str, int]]) -> str:
-    """Of the possible meshes, that whose sides differ least from those `asked` for."""
+    """Return the possible mesh whose sides differ least from those `asked` for, as --mesh takes it."""
 
     def distance(found: Mapping[str, int]) -> float:
         return sum(abs(log(found[side] / asked.get(side, 1))) * (1 if side == "data" else 2) for side in SIDES)
@@ -57,13 +57,24 @@ def nearest(asked: Mapping[str, int], possible: Iterable[Mapping[str, int]]) -> 
 
 
 def shown(sides: Mapping[str, int]) -> str:
-    """As --mesh takes it."""
+    """Return the sides as --mesh takes them."""
     return ",".join(f"{side}={size}" for side, size in sides.items() if size > 1 or side == "data")
 
 
 class Mesh:
-    """Collective to make, and to ask for a side for the first time. Sides that are not given have size 1; `data` gets
-    the ranks that are left."""
+    """The ranks of a world as a grid, with one side for each kind of parallelism: data, pipeline and tensor.
+
+    `mesh["tensor"]` is the world of the ranks that differ from this one only along that side. All ranks must make the
+    mesh together, and ask for a side for the first time together (collective).
+
+    Args:
+        world: All ranks.
+        **sides: The sizes of `data`, `pipeline` and `tensor`. An omitted side has size 1, except `data`, which gets the
+            ranks that are left.
+
+    Raises:
+        UsageError: If the product of the sizes is not the number of ranks.
+    """
 
     def __init__(self, world: World, **sides: int):
         self.world = world
@@ -83,11 +94,11 @@ class Mesh:
 
     @cached_property
     def at(self) -> Mapping[str, int]:
-        """Where this rank is."""
+        """This rank's coordinate along each side, by the side's name."""
         return dict(zip(SIDES, map(int, np.unravel_index(self.world.rank, tuple(self.sides.values()))), strict=True))
 
     def __getitem__(self, sides: str | tuple[str, ...]) -> World:
-        """The ranks that differ in these places only, in the order of the mesh."""
+        """Return the world of the ranks that differ from this one only along these `sides`, in the mesh's order."""
         key = (sides,) if isinstance(sides, str) else sides
         if all(size == 1 for side, size in self.sides.items() if side not in key):
             return self.world
@@ -102,10 +113,10 @@ class Mesh:
 
     @property
     def worlds(self) -> tuple[World, ...]:
-        """All that this rank has been asked for, and the whole one first."""
+        """The whole world, followed by those that this rank has split off so far."""
         return self.world, *self._worlds.values()
 
     def close(self) -> None:
-        """The worlds that were split off. Collective."""
+        """Close the worlds that were split off. Collective."""
         for world in self._worlds.values():
             world.close()

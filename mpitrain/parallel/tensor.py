@@ -36,18 +36,21 @@ from mpitrain.world import World
 
 
 class TensorParallelGroup:
-    """The ranks that share layers. `counts` are the samples of each."""
+    """Megatron-LM's tensor parallel group: the ranks of `world` that share layers, and their exchanges.
+
+    In its methods, `counts` is the number of samples on each rank.
+    """
 
     def __init__(self, world: World):
         self.world = world
 
     def own(self, count: int) -> tuple[int, int]:
-        """Where this rank's part of so many columns, rows or heads begins and ends."""
+        """Return the start and the stop of this rank's part of `count` columns, rows or heads."""
         part = share(count, self.world.rank, self.world.size)
         return part.start, part.stop
 
     def gather(self, own: Array, counts: tuple[int, ...]) -> Array:
-        """All samples, from everybody's."""
+        """Return the samples of all ranks, given this rank's `own` (allgather)."""
         every = self.empty((sum(counts), *own.shape[1:]), own.dtype)
         start = sum(counts[: self.world.rank])
         every[start : start + len(own)] = own
@@ -55,23 +58,26 @@ class TensorParallelGroup:
         return every
 
     def scatter(self, parts: Array, counts: tuple[int, ...]) -> Array:
-        """Own samples of the sum of everybody's parts, which are used up."""
+        """Sum `parts` over the ranks, and return this rank's samples (reduce-scatter). `parts` is overwritten."""
         own = self.world.reduce_scatter(parts, counts=self._elements(counts, parts))
         return own.reshape(counts[self.world.rank], *parts.shape[1:])
 
     def empty(self, shape: tuple[int, ...], dtype: Any) -> Array:
-        """Memory that the other ranks reach, if they can, so that it need not be copied for them."""
+        """Allocate an array that the other ranks can read without a copy, if the world allows that."""
         return self.world.empty(math.prod(shape), dtype).reshape(shape)
 
     @staticmethod
     def _elements(counts: tuple[int, ...], like: Array) -> list[int] | None:
-        """None for equal counts: such calls are remembered."""
+        """Return the elements of each rank, or None if they are equal: the world caches such calls."""
         each = math.prod(like.shape[1:])
         return [count * each for count in counts] if len(set(counts)) > 1 else None
 
 
 class ColumnParallelLinear(Linear):
-    """A linear layer of which this rank has some outputs, for all samples."""
+    """Megatron-LM's column parallel linear layer: each rank holds some columns of the weight.
+
+    It gathers the samples of all ranks, and computes its own outputs for them. A `RowParallelLinear` follows it.
+    """
 
     def __init__(self, layer: Linear, group: TensorParallelGroup):
         vars(self).update(vars(layer))
@@ -97,7 +103,10 @@ class ColumnParallelLinear(Linear):
 
 
 class RowParallelLinear(Linear):
-    """A linear layer of which this rank has some inputs, for all samples; it gives all outputs, for its own samples."""
+    """Megatron-LM's row parallel linear layer: each rank holds some rows of the weight.
+
+    It takes its own inputs for all samples. A reduce-scatter then gives it all outputs for its own samples.
+    """
 
     def __init__(self, layer: Linear, group: TensorParallelGroup):
         vars(self).update(vars(layer))
@@ -131,7 +140,10 @@ class RowParallelLinear(Linear):
 
 
 class HeadParallelAttention(Attention):
-    """Attention of which this rank has some heads, for all samples."""
+    """Megatron-LM's parallel self-attention: each rank computes some of the heads, for the samples of all ranks.
+
+    The projection to queries, keys and values is column parallel, and the output projection is row parallel.
+    """
 
     def __init__(self, layer: Attention, group: TensorParallelGroup):
         vars(self).update(vars(layer))
@@ -175,7 +187,10 @@ class HeadParallelAttention(Attention):
 
 
 class VocabParallelEmbedding(Embedding):
-    """An embedding of which this rank has some rows, for all samples."""
+    """Megatron-LM's vocabulary parallel embedding: each rank holds some rows of the table.
+
+    It looks up the ids of all ranks, with zeros for rows that others hold. A reduce-scatter sums the results.
+    """
 
     def __init__(self, layer: Embedding, group: TensorParallelGroup):
         start, stop = own = group.own(layer.count)
@@ -206,13 +221,16 @@ class VocabParallelEmbedding(Embedding):
 
 
 def tensor(model: Layer, world: World) -> Layer:
-    """The same network, whose large layers the ranks of `world` share: attention, embeddings, and pairs of linear
-    layers with nothing between them but functions of single elements. Layers with parameters of others stay whole."""
+    """Return the network with its large layers shared among the ranks of `world`.
+
+    These are attention, embeddings, and pairs of linear layers with only elementwise functions between them. Layers
+    with tied parameters stay whole.
+    """
     return _shared(model, TensorParallelGroup(world))
 
 
 def check_shared(model: Layer) -> None:
-    """`UsageError` for a network of which nothing was shared."""
+    """Raise `UsageError` if no layer of the network is shared."""
     if all(parameter.cut is None for parameter in model.parameters()):
         raise UsageError(
             "tensor: this network has no layer to share: expected attention, an embedding, or two linear layers with "
@@ -234,7 +252,7 @@ def _shared(layer: Layer, group: TensorParallelGroup) -> Layer:
 
 
 def _paired(layers: Mapping[str, Layer], tied: set[str], group: TensorParallelGroup) -> dict[str, Layer]:
-    """With the first of each pair of linear layers cut by columns, the second by rows."""
+    """Return the layers with the first of each pair of linear layers cut by columns, and the second by rows."""
     found, first = dict(layers), None
     for name, layer in layers.items():
         if type(layer) is Linear and name not in tied:

@@ -29,7 +29,10 @@ TILE = 1 << 15
 
 
 class ADPSGD(OwnModels):
-    """A rank looks for a partner `every` so many of its own steps."""
+    """Asynchronous decentralised SGD (AD-PSGD): pairs of ranks average their models, and no rank waits for the rest.
+
+    A rank looks for a partner after `every` steps of its own.
+    """
 
     own_pace = True
     algorithms, why = "pairwise means", "each rank at its own pace"

@@ -39,7 +39,7 @@ def cut_buckets(units: Mapping[str, slice], bucket_bytes: int, itemsize: int) ->
 
 
 class BucketedStrategy(Strategy):
-    """Sums gradients over all ranks, bucket by bucket, while backward still runs."""
+    """Gradient bucketing: sum the gradients over all ranks, bucket by bucket, while the backward still runs."""
 
     def exchange_by(self, buckets: Sequence[Bucket], algorithm: str, dtype: np.dtype, gradients: Any = None) -> None:
         """Make the plans, and memory for gradients unless they have some: then the header travels by itself."""

@@ -37,7 +37,19 @@ NOT_THEIRS = ("seed", "algorithm", "bucket_bytes")
 
 
 def strategy_named(text: str, compress: str | None = None) -> partial[Strategy]:
-    """With the parameters that are written behind its name. `UsageError` says what is wrong."""
+    """Look up a strategy by the text that --strategy takes.
+
+    Args:
+        text: A name such as `local`, a name with parameters such as `local(every=4)`, or a file such as `my.py` or
+            `my.py:Mine`.
+        compress: A compressor, as --compress takes it, or None.
+
+    Returns:
+        The strategy's class with these parameters filled in, for the `strategy` argument of `Trainer`.
+
+    Raises:
+        UsageError: If a name, a parameter or the file is wrong, or the strategy cannot compress.
+    """
     name, given = _parts("--strategy", text)
     kinds, compressor = dict(STRATEGIES), None if compress is None else compressor_named(compress)
     if ".py" in name:
@@ -56,7 +68,7 @@ def strategy_named(text: str, compress: str | None = None) -> partial[Strategy]:
 
 
 def compressor_named(text: str) -> partial[Compressor]:
-    """The same for --compress."""
+    """Look up a compressor by the text that --compress takes. Raise `UsageError` if the text is wrong."""
     name, given = _parts("--compress", text)
     kind = _kind("--compress", name, COMPRESSORS)
     return partial(kind, **_options("--compress", text, kind, given))

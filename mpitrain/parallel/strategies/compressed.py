@@ -16,7 +16,10 @@ from mpitrain.world import World
 
 
 class CompressedGradients(Strategy):
-    """All gradients are exchanged at once, after the backward pass."""
+    """Data parallelism with gradient compression and error feedback.
+
+    All gradients are exchanged at once, after the backward pass.
+    """
 
     algorithms, why = "compressed gradients", "--compress"
     feedback: ErrorFeedback

@@ -18,9 +18,18 @@ from mpitrain.world import World
 
 
 class DataParallel(BucketedStrategy):
-    """Gradients first, then the same update on all ranks. Collective to make.
+    """Synchronous data parallelism: an allreduce sums the gradients, then all ranks apply the same update.
 
-    `updating(values=masters, copy=copy)` makes the update.
+    This is the default strategy. `Trainer` makes it on all ranks together (collective).
+
+    Args:
+        world: The ranks that hold the same part of the network, one of each replica.
+        layout: The places of the parameters in the flat vectors.
+        updating: Makes the update, which holds the optimiser. It is called with `values=masters, copy=copy`, and more.
+        seed: Seeds the initial parameters.
+        algorithm: The algorithm of the collectives, or "auto".
+        bucket_bytes: The size of the buckets in which gradients are exchanged while the backward runs.
+        dtype: The type in which the network computes.
     """
 
     collectives = ("allreduce",)

@@ -26,7 +26,11 @@ from mpitrain.world import Work, World
 
 
 class DiLoCo(OwnModels):
-    """Each fragment is exchanged `every` so many steps. With `compress` all are exchanged at once, and waited for."""
+    """Streaming DiLoCo: local steps, and an outer optimiser with Nesterov momentum on the mean change of the models.
+
+    The model is cut into `fragments`, and each is exchanged once in `every` steps. With `compress`, the whole model is
+    exchanged at once, and the ranks wait for it.
+    """
 
     collectives = ("allreduce",)
     kept = ("start", "velocity", "sent", "message")

@@ -34,8 +34,10 @@ from mpitrain.world import Plan, Work, World
 
 
 class Gossip(OwnModels):
-    """What all have in common: a plan for each round of the graph, and the mean of all models `average` every so many
-    steps, if that is not 0."""
+    """The base class of decentralised SGD by gossip averaging, with a plan for each round of the graph.
+
+    Unless `average` is 0, all models are also replaced by their global mean once in that many steps.
+    """
 
     collectives = ("gossip",)
 
@@ -81,7 +83,10 @@ def no_means(graph: str) -> UsageError:
 
 
 class DPSGD(Gossip):
-    """The models travel while gradients are computed."""
+    """Decentralised parallel SGD (D-PSGD): each rank averages its model with its neighbours' in every step.
+
+    The models are exchanged while the gradients are computed.
+    """
 
     def __init__(
         self,
@@ -168,9 +173,11 @@ class SGP(Gossip):
 
 
 class ChocoSGD(Gossip):
-    """D-PSGD that sends compressed differences. All neighbours of a rank have the same `shown` copy of its model, and
-    each message is what that copy lacks: this is the error feedback. `heard` is the weighted sum of the neighbours'
-    copies and its own."""
+    """CHOCO-SGD: decentralised SGD that sends compressed differences.
+
+    All neighbours of a rank have the same copy of its model, `shown`. Each message is what that copy lacks, which gives
+    error feedback. `heard` is the weighted sum of the neighbours' copies and the rank's own.
+    """
 
     kept = ("shown", "heard")
 

@@ -18,7 +18,10 @@ from mpitrain.world import World
 
 
 class LocalSGD(OwnModels):
-    """The mean is taken `every` so many steps. With `compress` it is that of what each rank has learnt since."""
+    """Local SGD: each rank trains alone, and all average their models once in `every` steps.
+
+    With `compress`, they average the compressed change of each model since the last exchange.
+    """
 
     collectives = ("allreduce",)
 

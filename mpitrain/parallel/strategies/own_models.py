@@ -28,7 +28,19 @@ from mpitrain.world import Event, World
 
 
 class OwnModels(Strategy):
-    """A subclass extends `learn`, which moves this rank's model. Collective to make."""
+    """The base class of strategies in which each replica trains a model of its own, such as local SGD and gossip.
+
+    A subclass extends `learn`, and names in `kept` the attributes that a checkpoint must save. What is evaluated and
+    saved for use is the mean of all models. `Trainer` makes it on all ranks together (collective).
+
+    Args:
+        world: The ranks that hold the same part of the network, one of each replica.
+        layout: The places of the parameters in the flat vectors.
+        updating: Makes the update, which holds the optimiser. It is called with `values=masters, copy=copy`, and more.
+        seed: Seeds the initial parameters.
+        dtype: The type in which the network computes.
+        masters: Memory for the master weights. If omitted, it comes from the world.
+    """
 
     alike = False
     of_own_samples = True
@@ -66,12 +78,19 @@ class OwnModels(Strategy):
         return Exchanged(loss_sum, score_sum, seconds, now, now), moved
 
     def learn(self, lr: float) -> bool:
-        """Move this rank's model; False if its gradients are not finite."""
+        """Update this rank's model with its own gradients. A subclass adds its exchange of `self.masters`.
+
+        Args:
+            lr: The learning rate of this step.
+
+        Returns:
+            True, or False if the model was not updated because its gradients are not finite.
+        """
         return self.update.apply(self.gradients, lr)
 
     @contextmanager
     def exchanging(self) -> Iterator[None]:
-        """While it lasts this rank deals with others, and may change its model; then the network reads the new one."""
+        """Time a `with` block as communication. It may change `masters`; afterwards the network reads the new ones."""
         began, before = self.world.now(), self.seconds
         yield
         self.publish()

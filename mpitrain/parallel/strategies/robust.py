@@ -19,7 +19,10 @@ from mpitrain.world import World
 
 
 class TrimmedMean(Strategy):
-    """The mean without the `cut` largest and the `cut` smallest values. A number that is none counts as the largest."""
+    """Byzantine-robust aggregation by the coordinate-wise trimmed mean of the ranks' gradients.
+
+    For each element, the `cut` largest and the `cut` smallest values are left out. NaN counts as the largest.
+    """
 
     of_own_samples = True
     algorithms, why = "alltoall + allgather", "each rank compares a part"
@@ -66,7 +69,7 @@ class TrimmedMean(Strategy):
 
 
 class Median(TrimmedMean):
-    """What is in the middle."""
+    """Byzantine-robust aggregation by the coordinate-wise median of the ranks' gradients."""
 
     def __init__(self, world: World, layout: Layout, updating: Callable[..., Update], **options: Any):
         super().__init__(world, layout, updating, cut=world.size, **options)

@@ -28,8 +28,10 @@ RESTS = 1 << 40
 
 
 class ParameterServer(OwnModels):
-    """The first `servers` ranks have the parameters in their memory; they train like all others. Each rank has an
-    optimiser of its own."""
+    """A sharded parameter server with bounded staleness (stale synchronous parallel).
+
+    The first `servers` ranks hold the parameters, and also train like all others. Each rank has its own optimiser.
+    """
 
     own_pace = True
     algorithms, why = "parameter server", "each rank at its own pace"

@@ -41,14 +41,26 @@ LARGE = 1 << 24
 
 
 class ShardedOptimiser(BucketedStrategy):
-    """ZeRO-1: each rank keeps the optimiser's state for its shard of the parameters.
+    """ZeRO-1: data parallelism in which each rank keeps the optimiser's state only for its shard of the parameters.
 
-    `masters`, and all that the update keeps, are this rank's `part`: a piece of each bucket."""
+    A reduce-scatter sums the gradients, each rank updates its shard, and an allgather shares the new parameters.
+    `masters`, and all that the update keeps, are this rank's `part`: a piece of each bucket. `Trainer` makes it on all
+    ranks together (collective).
+
+    Args:
+        world: The ranks that hold the same part of the network, one of each replica.
+        layout: The places of the parameters in the flat vectors.
+        updating: Makes the update, which holds the optimiser. It is called with `values=masters, copy=copy`, and more.
+        seed: Seeds the initial parameters.
+        algorithm: The algorithm of the collectives, or "auto".
+        bucket_bytes: The size of the buckets in which gradients are exchanged while the backward runs.
+        dtype: The type in which the network computes.
+    """
 
     collectives = ("reduce_scatter", "allgather")
     part: Shard
     keeps_values = True
-    """All parameters are there all the time."""
+    """Each rank holds all parameters all the time."""
 
     def __init__(
         self,
@@ -188,10 +200,10 @@ def staying(layout: Layout, buckets: Sequence[Bucket]) -> set[int]:
 
 
 class BucketBuffers:
-    """A flat vector of which only some buckets have memory at a time: two neighbours, and those that stay.
+    """A flat vector with double buffering: only two neighbouring buckets have memory, and those that must stay.
 
     bucket   0  1  2  3  4        `stay`: 4
-    room     A  B  A  B  C
+    buffer   A  B  A  B  C
     """
 
     def __init__(self, empty: Callable[[int, np.dtype], Array], buckets: Sequence[Bucket], stay: set[int], dtype: Any):
@@ -214,14 +226,26 @@ class BucketBuffers:
 
 
 class ShardedGradients(ShardedOptimiser):
-    """ZeRO-2: each rank also keeps only its shard of the gradients. They are exchanged after each microbatch."""
+    """ZeRO-2: data parallelism in which each rank keeps only its shard of the optimiser's state and of the gradients.
+
+    The gradients are exchanged after each microbatch. `Trainer` makes it on all ranks together (collective).
+
+    Args:
+        world: The ranks that hold the same part of the network, one of each replica.
+        layout: The places of the parameters in the flat vectors.
+        updating: Makes the update, which holds the optimiser. It is called with `values=masters, copy=copy`, and more.
+        seed: Seeds the initial parameters.
+        algorithm: The algorithm of the collectives, or "auto".
+        bucket_bytes: The size of the buckets in which gradients are exchanged while the backward runs.
+        dtype: The type in which the network computes.
+    """
 
     keeps_gradients = False
     _taken = 0  # buckets of this pass whose sums are in the own gradients
     _first = True  # pass of the step
 
     def finished(self, unit: str) -> None:
-        """When a bucket goes out, the one before it has to be done: the next one's gradients come to its place."""
+        """Start a bucket if it is complete, and wait for the one before it, whose buffer the next one needs."""
         super().finished(unit)
         entered, last = self.world.now(), self._header_work is not None
         if len(self._under_way) < len(self.buckets) or last:
@@ -244,9 +268,16 @@ class ShardedGradients(ShardedOptimiser):
 
 
 class ShardedParameters(ShardedGradients):
-    """ZeRO-3, or FSDP: each rank also keeps only its shard of the parameters.
+    """ZeRO-3, or FSDP: each rank keeps only its shard of the optimiser's state, the gradients and the parameters.
 
-    Those of a bucket are gathered before its layers work, while the layers before them still do.
+    The parameters of a bucket are gathered before its layers run, while the layers before them still compute. `Trainer`
+    makes it on all ranks together (collective).
+
+    Args:
+        world: The ranks that hold the same part of the network, one of each replica.
+        layout: The places of the parameters in the flat vectors.
+        updating: Makes the update, which holds the optimiser. It is called with `values=masters, copy=copy`, and more.
+        **options: `seed`, `algorithm`, `bucket_bytes` and `dtype`, as for `ShardedOptimiser`.
     """
 
     keeps_values = False
@@ -268,7 +299,12 @@ class ShardedParameters(ShardedGradients):
         return with_layers(network, layers)
 
     def need(self, number: int, onwards: int) -> None:
-        """Wait for the parameters of a bucket; the next one's begin to come."""
+        """Wait for the parameters of a bucket, and start to gather those of the next one (prefetching).
+
+        Args:
+            number: The bucket.
+            onwards: The step to the next bucket: -1 in the forward, 1 in the backward.
+        """
         entered = self.world.now()
         for near in (*self._staying, number, number + onwards):
             if 0 <= near < len(self.buckets):
@@ -298,7 +334,10 @@ class ShardedParameters(ShardedGradients):
 
 
 class GatherOnUse(Wrapper):
-    """A layer that first asks for its parameters. Called in any other way, it refuses to read them."""
+    """FSDP's wrapper of a layer: it gathers the layer's sharded parameters before each forward and backward.
+
+    If the layer is called in any other way, reading its parameters raises `UsageError`.
+    """
 
     def __init__(self, layer: Layer, of: ShardedParameters, bucket: int):
         super().__init__(layer)

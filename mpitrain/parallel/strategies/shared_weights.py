@@ -32,7 +32,21 @@ from mpitrain.world import World
 
 
 class SharedWeights(Strategy):
-    """`UsageError` unless all ranks are on one node. Collective to make."""
+    """Synchronous data parallelism on one node, with one copy of the parameters in shared memory.
+
+    Each rank sums and updates its shard, and reads the others' gradients directly. `Trainer` makes it on all ranks
+    together (collective).
+
+    Args:
+        world: The ranks that hold the same part of the network, one of each replica.
+        layout: The places of the parameters in the flat vectors.
+        updating: Makes the update, which holds the optimiser. It is called with `values=masters, copy=copy`, and more.
+        seed: Seeds the initial parameters.
+        dtype: The type in which the network computes.
+
+    Raises:
+        UsageError: Unless all ranks are on one node.
+    """
 
     part: Shard
     algorithms, why = "memory of all ranks", "--weights shared"

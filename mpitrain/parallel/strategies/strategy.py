@@ -37,10 +37,16 @@ NOTHING: tuple[float, ...] = (0.0, 0.0, 0.0)
 
 
 class Exchanged(NamedTuple):
-    """What a step brought: the sums of loss and score over the samples of all replicas, or of this one if they are not
-    `alike`; seconds spent in calls that started or moved them on while backward ran; when
-    this rank had nothing left to do but wait, and when the wait ended, on the world's clock; and the sums of what the
-    ranks `asked`, if the step has brought them: else they ask by messages of their own."""
+    """The result of one step's exchange: the totals of the batch, and timings.
+
+    Attributes:
+        loss_sum: The sum of the loss over the samples of all replicas, or of this one if the strategy is not `alike`.
+        score_sum: The sum of the score over the same samples.
+        overlapped: Seconds spent in calls that started or advanced exchanges while the backward ran.
+        arrived: When this rank had nothing left to do but wait, on the world's clock.
+        ended: When that wait ended.
+        asked: The sums of `Strategy.asked` over the ranks. If None, the ranks exchange them in messages of their own.
+    """
 
     loss_sum: float
     score_sum: float
@@ -56,17 +62,28 @@ class Exchanged(NamedTuple):
 
 
 class Strategy:
-    """`world` are the ranks that have the same part of the network, one of each replica.
+    """The base class of strategies, which decide how replicas exchange gradients or parameters, and update them.
 
-    A subclass sets `values`, `gradients`, `masters` and `update`. `masters` are the parameters that this rank updates,
-    in float32: its own `part` of that vector, or all (None). `copy` are the same in the network's type, if that is a
-    half one.
+    In each step the trainer calls `begin`, `scored`, `finished` for each unit, and `step`, on every rank. A subclass
+    defines `step`, and sets `values`, `gradients`, `masters` and `update`; `hold` sets all but `gradients`.
+
+    Args:
+        world: The ranks that hold the same part of the network, one of each replica.
+        layout: The places of the parameters in the flat vectors.
+
+    Attributes:
+        values: The flat vector of parameters that the network reads.
+        gradients: The flat vector that its backward writes.
+        masters: The master weights: the parameters that this rank updates, in float32 or wider.
+        update: Applies gradients to the masters, with the optimiser.
+        copy: The masters in the network's type if that is a half type, else None.
+        part: The shard of the vector that the masters are, or None if they are all of it.
     """
 
     recipe: ClassVar[Mapping[str, Any]] = {}
-    """Options of the run that it wants where nobody has named an optimiser."""
+    """Default options of the run, used if no optimiser is named."""
     collectives: tuple[str, ...] = ()
-    """What it runs by --algorithm; the first sums gradients."""
+    """The collectives to which --algorithm applies. The first one sums the gradients."""
     alike = True
     """After each step all replicas have the same parameters."""
     of_own_samples = False
@@ -74,7 +91,7 @@ class Strategy:
     own_pace = False
     """No rank waits for others to take its next step. They meet to evaluate and to save."""
     keeps_gradients = True
-    """Microbatches add to them, and they are exchanged once a step; otherwise after each microbatch."""
+    """Gradients accumulate over microbatches and are exchanged once a step. If False, after each microbatch."""
 
     values: Array
     gradients: Array
@@ -85,7 +102,7 @@ class Strategy:
     every = 1
     """Steps between two exchanges."""
     feedback: ErrorFeedback | None = None
-    """Where it compresses what it sends."""
+    """The compressor and its error feedback, if the strategy compresses what it sends."""
 
     def __init__(self, world: World, layout: Layout):
         self.world, self.layout = world, layout
@@ -95,7 +112,16 @@ class Strategy:
     def hold(
         self, updating: Callable[..., Update], seed: int, dtype: Any, masters: Array | None = None, **options: Any
     ) -> None:
-        """All parameters, drawn by the seed, and what updates them. `masters`: memory for them, if any will not do."""
+        """Allocate and initialise all parameters, and make their update. Sets `values`, `masters`, `copy`, `update`.
+
+        Args:
+            updating: Makes the update, which holds the optimiser. It is called with `values=masters, copy=copy`, and
+                more.
+            seed: Seeds the initial parameters.
+            dtype: The type in which the network computes.
+            masters: Memory for the masters. If omitted, it comes from the world.
+            **options: Further arguments of `updating`.
+        """
         self.values = self.masters = self.world.empty(self.layout.count, wide(dtype)) if masters is None else masters
         self.layout.initialise(self.masters, seed)
         if np.dtype(dtype).itemsize < 4:
@@ -105,17 +131,17 @@ class Strategy:
 
     @property
     def algorithms(self) -> str:
-        """Of its plans, such as `ring` or `ring, recursive_doubling`."""
+        """The algorithms of its plans, such as `ring` or `ring, recursive_doubling`."""
         return ", ".join(dict.fromkeys(plan.algorithm for plan in self.plans))
 
     @property
     def engines(self) -> str:
-        """Where they run, such as `shared`, or `shared, mpi`."""
+        """The engines on which its plans run, such as `shared` or `shared, mpi`."""
         return ", ".join(dict.fromkeys(plan.engine for plan in self.plans)) or self.world.engine
 
     @property
     def why(self) -> str:
-        """The reasons why these algorithms were taken."""
+        """The reasons why its algorithms were chosen."""
         return "; ".join(dict.fromkeys(plan.why for plan in self.plans))
 
     def explain(self) -> str:
@@ -123,41 +149,60 @@ class Strategy:
         return f"{self.algorithms}: {self.why}" if self.plans else f"{type(self).__name__} plans no collectives"
 
     def asking(self, network: Layer) -> Layer:
-        """The same network; where a rank has not all parameters at a time, its layers ask for theirs."""
+        """Return the `network` to run. If parameters are sharded, its layers are wrapped to gather theirs first."""
         return network
 
     def begin(self, step: int) -> None:
-        """Nothing of this step, from 0, is computed yet."""
+        """Prepare for the step with the number `step`, from 0. Called before any layer computes."""
 
     def scored(self, loss_sum: Any, score_sum: Any) -> None:
-        """Forward is done: these are this rank's sums over its samples."""
+        """Take this rank's totals, after the forward. By default they are stored in `self.sums`.
+
+        Args:
+            loss_sum: The sum of the loss over this rank's samples.
+            score_sum: The sum of their scores.
+        """
         self.sums = loss_sum, score_sum
 
     def finished(self, unit: str) -> None:
-        """The gradients of this unit are complete."""
+        """Take note that the gradients of `unit`, a layer's path, are complete. Their exchange may start now."""
         self.world.move_on()
 
     def step(self, lr: float) -> tuple[Exchanged, bool]:
-        """Exchange and update; and whether the parameters moved. Collective."""
+        """Exchange with the other replicas, and update the parameters. Collective.
+
+        Args:
+            lr: The learning rate of this step.
+
+        Returns:
+            The totals and timings of the step, and whether the parameters were updated.
+        """
         raise NotImplementedError
 
     def summed(self) -> Array:
-        """The gradients of the last step: a vector like `masters`."""
+        """Return the gradients of the last step, as a vector like `masters`."""
         return self.gradients
 
     def whole(self, own: Array, span: slice) -> Array:
-        """This range of the layout's vector, of which each rank has its part, such as `masters`. Collective."""
+        """Return a range of a vector that may be sharded over the ranks. Collective.
+
+        Args:
+            own: This rank's part of the vector, such as `masters`.
+            span: The range, as indices of the layout's whole vector.
+        """
         return own[span]
 
     def publish(self) -> None:
-        """The masters have changed otherwise than by the update: the network reads them. Collective."""
+        """Make the network read the masters, after something other than the update has changed them. Collective."""
         if self.copy is not None:
             cast(self.masters, self.copy)
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
-        """While it lasts all replicas have the parameters that are evaluated and saved: their moving average, if one is
-        kept. Collective."""
+        """Give all replicas the parameters that are evaluated and saved, for a `with` block. Collective.
+
+        These are the moving average of the parameters, if one is kept. Afterwards each replica has its own again.
+        """
         if self.update.average is None and self.alike:
             yield
             return
@@ -173,18 +218,18 @@ class Strategy:
             self.publish()
 
     def join(self) -> None:
-        """All replicas get the same masters, if they have not. Collective."""
+        """Give all replicas the same masters, if theirs differ. Collective."""
 
     def state(self) -> dict[str, Array]:
-        """What outlives a step: numbers, alike on all ranks, and vectors like `masters`."""
+        """Return the state to save, by name: numbers that are equal on all ranks, and vectors like `masters`."""
         return {"values": self.masters} | self.update.state()
 
     def own_state(self) -> dict[str, Array]:
-        """The same of what each replica has of its own."""
+        """Return the state that differs between replicas, by name."""
         return {} if self.feedback is None else self.feedback.state()
 
     def load_state(self, state: Mapping[str, Array]) -> None:
-        """Continue from a `state()` and an `own_state()`, together. Collective."""
+        """Continue from `state`, which has the entries of both `state()` and `own_state()`. Collective."""
         load_arrays({"values": self.masters}, {"values": state["values"]}, "network", "a network")
         self.update.load_state({name: array for name, array in state.items() if name != "values"})
         if self.feedback is not None:
@@ -192,20 +237,20 @@ class Strategy:
         self.publish()
 
     def rest(self) -> None:
-        """At its own pace: this rank takes no further step until all have met."""
+        """Announce that this rank takes no further step until all ranks have met. Only called with `own_pace`."""
 
     def met(self) -> None:
-        """They have. Collective."""
+        """Take note that all ranks have met. Only called with `own_pace`. Collective."""
 
     @property
     def nbytes(self) -> float:
-        """What a rank sends in a step, the mean over steps and ranks."""
+        """The bytes that a rank sends in a step, as the mean over steps and ranks."""
         if self.feedback is not None:
             return self.feedback.compressor.nbytes(self.world.size) / self.every
         return sum(sent(plan, self.world.size) for plan in self.plans) / self.every
 
     def close(self) -> None:
-        """Free what was made. Collective."""
+        """Free the strategy's plans and other resources. Collective."""
         for plan in self.plans:
             plan.free()
 
