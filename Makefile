@@ -29,7 +29,7 @@ ELSEWHERE := test-mpich test-openmpi4 test-intel test-lowest
 C_SOURCES := $(wildcard kernels/native/*.[ch])
 PYTEST    = $(BIN)/python -m pytest $(if $(ONLY),-m '$(ONLY)')
 
-.PHONY: help train test test-all $(SUITES) $(LAUNCHES) $(ELSEWHERE) test-asan soak fuzz lint bench gpu-check clean
+.PHONY: help train test test-all $(SUITES) $(LAUNCHES) $(ELSEWHERE) test-asan soak fuzz lint docs bench gpu-check clean
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
 
@@ -53,6 +53,7 @@ $(SUITES): test-%:
 # Some suites need the extra of their name. Gigabytes of frameworks go into environments of their own.
 EXTRA = test
 test-course test-cuda test-frameworks test-pages test-torch test-trainers: EXTRA = $@
+test-docs: EXTRA = lint
 test-frameworks test-torch: VENV = .venv-$(@:test-%=%)
 test-trainers: VENV = .venv-torch
 
@@ -123,6 +124,11 @@ lint: $(VENV)/installed-lint  ## ruff, clang-format, the layers of imports, type
 	$(BIN)/ruff format --check
 	$(BIN)/lint-imports
 	$(BIN)/mypy
+
+# The extra `lint` includes `docs`: a stamp of its own would compile the kernels once more.
+docs: $(VENV)/installed-lint  ## the manual as a site with search and reference: build/site/index.html; broken links fail it
+	rm -rf build/site
+	$(BIN)/python docs/site/build.py
 
 bench: $(VENV)/installed  ## measure anew what docs/performance.md tells: about an hour on a quiet machine
 	$(BIN)/python benchmarks/performance.py $(ARGS)
