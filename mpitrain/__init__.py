@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 from mpitrain import old_names
 
 if TYPE_CHECKING:
+    from mpitrain import callbacks as callbacks
+    from mpitrain import testing as testing
     from mpitrain import virtual
     from mpitrain.analysis.draw import draw
     from mpitrain.analysis.price import price
@@ -18,10 +20,14 @@ if TYPE_CHECKING:
     from mpitrain.communicator import Communicator
     from mpitrain.engines.init import init
     from mpitrain.engines.reductions import Op
-    from mpitrain.errors import CollectiveMismatch, ScheduleError, UsageError
+    from mpitrain.errors import CollectiveMismatch, Diverged, ScheduleError, UsageError
     from mpitrain.interconnect import Network
     from mpitrain.pages.film import play
     from mpitrain.programs.run import on_ranks
+    from mpitrain.training.loop import fit
+    from mpitrain.training.options import Computation, Optimisation, Parallelism
+    from mpitrain.training.trained import load
+    from mpitrain.training.trainer import Trainer
     from mpitrain.world import Event, Plan, Work, World
 
 __version__ = "0.2.0"
@@ -30,29 +36,36 @@ _HOMES = {
     "Algorithm": "collectives.algorithm",
     "CollectiveMismatch": "errors",
     "Communicator": "communicator",
+    "Computation": "training.options",
+    "Diverged": "errors",
     "Event": "world",
     "Network": "interconnect",
     "Op": "engines.reductions",
+    "Optimisation": "training.options",
+    "Parallelism": "training.options",
     "Plan": "world",
     "Proof": "analysis.prove",
     "Schedule": "collectives.schedule",
     "ScheduleError": "errors",
+    "Trainer": "training.trainer",
     "UsageError": "errors",
     "Work": "world",
     "World": "world",
     "draw": "analysis.draw",
+    "fit": "training.loop",
     "init": "engines.init",
+    "load": "training.trained",
     "on_ranks": "programs.run",
     "play": "pages.film",
     "price": "analysis.price",
     "prove": "analysis.prove",
 }
-_MODULES = ("virtual",)
+_MODULES = ("callbacks", "data", "models", "nn", "optim", "parallel", "testing", "virtual")
 
 __all__ = [
-    "Algorithm", "CollectiveMismatch", "Communicator", "Event", "Network", "Op", "Plan", "Proof", "Schedule",
-    "ScheduleError", "UsageError", "Work", "World", "draw", "init", "on_ranks", "play", "price", "prove",
-    "virtual",
+    "Algorithm", "CollectiveMismatch", "Communicator", "Computation", "Diverged", "Event", "Network", "Op",
+    "Optimisation", "Parallelism", "Plan", "Proof", "Schedule", "ScheduleError", "Trainer", "UsageError", "Work",
+    "World", "draw", "fit", "init", "load", "on_ranks", "play", "price", "prove", "virtual",
 ]  # fmt: skip
 
 

@@ -12,12 +12,20 @@ import pytest
 
 from mpitrain.errors import UsageError
 from mpitrain.launch.launcher import plan, survey
+from mpitrain.log import printing
 
 # Before NumPy is loaded, and for what tests launch: several processes share the cores, and a thread that waits spins.
 for library in ("OPENBLAS", "OMP", "MKL"):
     os.environ.setdefault(f"{library}_NUM_THREADS", "1")
 
 PLAIN = "plain"
+
+
+@pytest.fixture(autouse=True)
+def printed_log(request):
+    """Let the library's log reach the terminal as in a program without logging: pytest has handlers of its own."""
+    with contextlib.nullcontext() if "caplog" in request.fixturenames else printing():
+        yield
 
 
 def pytest_addoption(parser):

@@ -72,13 +72,14 @@ def as_on_cpu(*trainings: dict[str, Any], **common: Any) -> str:
 def resumes(*trainings: dict[str, Any]) -> str:
     """Check that a trainer which has loaded another's state takes the same step."""
     from mpitrain.engines.agreement import rows
+    from mpitrain.training.state import load_state, state_of
 
     for options in trainings:
         with trainer_of(**options) as first, trainer_of(**options) as second:
             for _ in range(3):
                 first.step()
-            state = first.state()
-            second.load_state(*_of_all_ranks(state))
+            state = state_of(first)
+            load_state(second, *_of_all_ranks(state))
             same = first.step().loss == second.step().loss
         assert rows(HOST, np.array([same])).all(), f"{options}: another loss"
     return "the same next step"

@@ -4,7 +4,6 @@ import os
 import signal
 import sys
 import time
-from contextlib import nullcontext
 from difflib import get_close_matches
 from importlib import import_module
 from typing import NoReturn
@@ -90,7 +89,11 @@ def main(arguments: list[str] | None = None) -> NoReturn:
         arguments = import_module(f"mpitrain.cli.{arguments[0]}").with_delimiter(arguments)
     if arguments[:1] != ["exec"] and launched is not None and launched.rank != 0:
         sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - as long as the process
-    with nullcontext() if arguments[:1] in (["exec"], ["run"]) else escaped_output():  # programs print what they like
+    if arguments[:1] in (["exec"], ["run"]):  # programs print and log what they like
+        _run_command(arguments)
+    from mpitrain.log import printing
+
+    with escaped_output(), printing():
         _run_command(arguments)
 
 

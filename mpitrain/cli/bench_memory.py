@@ -13,7 +13,7 @@ from rich.table import Table
 
 from mpitrain.array import Array
 from mpitrain.console import Console
-from mpitrain.data.samples import Samples
+from mpitrain.data.samples import DescribedSamples
 from mpitrain.errors import UsageError
 from mpitrain.files import write_json
 from mpitrain.memory import Loan, give_back, pool
@@ -39,7 +39,7 @@ STEPS = 3
 """Of which the last is measured: what is made once is there by then."""
 
 
-def footprint(world: World, config: Config, dataset: Samples) -> dict[str, Any]:
+def footprint(world: World, config: Config, dataset: DescribedSamples) -> dict[str, Any]:
     """Bytes on this rank: what a step keeps, by what it is; of that, what layers keep for the backward; and the peak,
     beyond what there was before. Trains twice for a few steps. Collective."""
     with closing(build(world, config, dataset)) as trainer:

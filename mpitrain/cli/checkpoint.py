@@ -9,8 +9,9 @@ from cyclopts import Parameter
 
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable, write_asked
-from mpitrain.training.checkpoint import Weights, newest_in, safetensors, verify
+from mpitrain.training.checkpoint import newest_in, safetensors, verify
 from mpitrain.training.run_folder import RunFolder
+from mpitrain.training.trained import trained, weights_of
 
 Layout = Literal["torch", "mpitrain"]
 
@@ -21,6 +22,7 @@ def checkpoint(
     *,
     output: Annotated[Path, Parameter(name=["--output", "-o"])] = Path("weights.safetensors"),
     layout: Layout = "torch",
+    best: Annotated[bool, Parameter(negative="")] = False,
 ) -> int:
     """Check what a run has saved, or take it elsewhere: mpitrain checkpoint export runs/20261223-152117-cnn -o FILE
 
@@ -34,8 +36,10 @@ def checkpoint(
         File to export to.
     layout
         torch: PyTorch's names and shapes, for `load_state_dict`. mpitrain: ours, for --init-weights.
+    best
+        Export the weights of the run's best evaluation, not its last ones.
     """
-    return _verify(run) if action == "verify" else _export(run, output, layout)
+    return _verify(run) if action == "verify" else _export(run, output, layout, best)
 
 
 def _verify(run: Path) -> int:
@@ -60,13 +64,12 @@ def _size(path: Path) -> str:
     return f"{sum(sizes) / 1e6:,.1f} MB in {len(sizes)} file{'s' * (len(sizes) != 1)}"
 
 
-def _export(run: Path, output: Path, layout: Layout) -> int:
+def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
     check_writable("--output", output)
     arrays: Mapping[str, np.ndarray]
     if layout == "mpitrain":
-        arrays = Weights(newest_in(run))
+        arrays = weights_of(run, newest_in(run), best)[0]
     else:
-        from mpitrain.cli.options import trained
         from mpitrain.nn import in_torch
 
         if not RunFolder(run).config.exists():
@@ -74,7 +77,7 @@ def _export(run: Path, output: Path, layout: Layout) -> int:
                 f"{run}: no config.toml, expected a run of one of our models; for a network of your own use --layout "
                 f"mpitrain, then mpitrain.nn.torch_export(model, arrays)"
             )
-        network = trained(run)
+        network = trained(run, best)
         arrays = dict(in_torch(network.model, network.weights, network.form.shape[-1]))
     kinds = {name: (arrays[name].dtype, arrays[name].shape) for name in arrays}
     write_asked("--output", output, safetensors(kinds, (arrays[name] for name in kinds)))

@@ -5,7 +5,7 @@ from typing import Annotated, Any
 
 from cyclopts import Parameter
 
-from mpitrain.data import Samples
+from mpitrain.data import DescribedSamples
 from mpitrain.data.catalogue import notes_of
 from mpitrain.data.schema import Column, Schema
 from mpitrain.data.wording import counted, listed
@@ -57,7 +57,7 @@ def data(
     return 0
 
 
-def describe(samples: Samples) -> list[tuple[str, str]]:
+def describe(samples: DescribedSamples) -> list[tuple[str, str]]:
     """Return a label and a line for each fact about samples that `load` has read."""
     loaded: Any = samples
     schema, report = loaded.schema, loaded.report

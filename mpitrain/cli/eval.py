@@ -7,9 +7,10 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from mpitrain.cli.options import configuration, options_of, with_other_data
+from mpitrain.cli.options import with_other_data
 from mpitrain.data.catalogue import NAMES, notes_of
 from mpitrain.errors import UsageError
+from mpitrain.training.config_file import configuration, options_of
 from mpitrain.training.data_options import DataOptions, FileOptions
 from mpitrain.training.run_folder import RunFolder
 
@@ -21,6 +22,7 @@ def eval(
     *,
     data: str | None = None,
     data_dir: Path | None = None,
+    best: Annotated[bool, Parameter(negative="")] = False,
     options: Annotated[FileOptions, Parameter(name="*")] = DEFAULTS,
 ) -> int:
     """Evaluate the newest checkpoint of a run, on all ranks: mpitrain run -n 8 eval RUN --data next_year.csv
@@ -34,11 +36,15 @@ def eval(
         the schema of the run. Default: the held-out samples of the run.
     data_dir
         Folder or file, if the data are given by a name.
+    best
+        Use the weights of the run's best evaluation, not its last ones.
     """
+    from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
     from mpitrain.training.build import build
-    from mpitrain.training.checkpoint import Weights, newest
+    from mpitrain.training.checkpoint import newest
     from mpitrain.training.reading import samples_for, schema_of
+    from mpitrain.training.trained import weights_of
 
     folder = RunFolder(run)
     own = configuration({key: value for key, value in options_of(run).items() if key in KEPT}, folder.config)
@@ -56,12 +62,13 @@ def eval(
         )
         for note in notes_of(samples) if config != own and world.rank == 0 else ():
             print(note, file=sys.stderr)
-        trainer = build(world, replace(config, global_batch=world.size), samples, initial=Weights(found))
+        weights, step = agreed(world, lambda: weights_of(run, found, best))
+        trainer = build(world, replace(config, global_batch=world.size), samples, initial=weights)
         held_out, score = trainer.evaluate(), trainer.task.score
         if world.rank == 0:
             print(
                 f"{samples.name}, {samples.test_count:,} held-out samples: loss {held_out.loss:.4f}, {score.label} "
-                f"{score.shown(held_out.score)}  (step {found.origin.step:,})"
+                f"{score.shown(held_out.score)}  (step {step:,})"
             )
         trainer.close()
     return 0

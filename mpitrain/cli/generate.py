@@ -10,12 +10,12 @@ from typing import Annotated, Any
 import numpy as np
 from cyclopts import Parameter
 
-from mpitrain.cli.options import trained
 from mpitrain.data.schema import Schema
 from mpitrain.data.tokenizer import Tokenizer, definition_of
 from mpitrain.errors import UsageError
 from mpitrain.training.checkpoint import read_schema
 from mpitrain.training.option_types import Whole
+from mpitrain.training.trained import trained
 
 
 def generate(

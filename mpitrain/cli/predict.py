@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import numpy as np
 from cyclopts import Parameter
 
-from mpitrain.cli.options import trained, with_other_data
+from mpitrain.cli.options import with_other_data
 from mpitrain.data.catalogue import NAMES, notes_of
 from mpitrain.data.request import Keys
 from mpitrain.data.schema import Schema
@@ -29,6 +29,7 @@ def predict(
     inputs: Path,
     *,
     output: Annotated[Path | None, Parameter(name=["--output", "-o"], negative="")] = None,
+    best: Annotated[bool, Parameter(negative="")] = False,
     options: Annotated[FileOptions, Parameter(name="*")] = DEFAULTS,
 ) -> int:
     """Print a line for each sample: the name of its class, or the predicted numbers in their own unit.
@@ -45,14 +46,17 @@ def predict(
     output
         Write to this file instead. A .csv gets a table, with the probability of each predicted class; any other
         name a .npy array of the network's outputs: for classes, one number for each.
+    best
+        Use the weights of the run's best evaluation, not its last ones.
     """
     from mpitrain.training.reading import samples_for, schema_of
+    from mpitrain.training.trained import trained
 
     if output is not None:
         check_writable("--output", output)
         if output.exists() and inputs.exists() and output.samefile(inputs):
             raise UsageError(f"--output {output}: expected another file than the inputs, which would be lost")
-    network, world = trained(run), SoloWorld()
+    network, world = trained(run, best), SoloWorld()
     if network.form.kind == "text":
         raise UsageError(
             f"{run}: a run that continues text, expected one that predicts classes or numbers; use `mpitrain generate`"

@@ -6,10 +6,10 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from mpitrain.cli.draw import write_page
-from mpitrain.cli.options import read_options
 from mpitrain.cli.runs import by_age, look
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable
+from mpitrain.training.config_file import read_options
 from mpitrain.training.run_folder import RunFolder
 
 

@@ -4,10 +4,10 @@ import os
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpitrain.cli.options import read_options
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.files import FAULTS, read_json
+from mpitrain.training.config_file import read_options
 from mpitrain.training.folder_lock import LOCK, is_locked
 from mpitrain.training.formats import migrate_summary
 from mpitrain.training.run_folder import RunFolder
@@ -72,6 +72,7 @@ def look(run: RunFolder) -> Found:
             told = migrate_summary(read_json(run.summary.read_text()))
             seconds = None if told.get("resumed_at") else float(told["total_seconds"])  # nobody knows those before
             state = "finished" if told["epochs"] >= options.get("epochs", 0) else unfinished(run)  # by --steps
+            state = "finished early" if "stopped" in told else state
             return Found(model, int(told["steps"]), str(told["shown_score"]), seconds, state)
         line = last_metrics(run)
         steps, result = (int(line["step"]), f"loss {line['loss']:.4g}") if "loss" in line else (None, "")

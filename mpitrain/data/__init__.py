@@ -1,15 +1,20 @@
 """Readers of data sets, and how their samples are dealt to ranks."""
 
+from mpitrain.data.adapters import Stream, from_dataset
+from mpitrain.data.batch import IGNORED, Batch
 from mpitrain.data.catalogue import NAMES, load
 from mpitrain.data.images import read_idx
 from mpitrain.data.labelled import Features, Images, Series
-from mpitrain.data.samples import Form, Indices, Inputs, SampleKind, Samples
+from mpitrain.data.samples import DescribedSamples, Form, Indices, Inputs, SampleKind, Samples
 from mpitrain.data.schema import Schema
 from mpitrain.data.shuffle import epoch_order, share
 from mpitrain.old_names import add_old_names
 
 __all__ = [
+    "IGNORED",
     "NAMES",
+    "Batch",
+    "DescribedSamples",
     "Features",
     "Form",
     "Images",
@@ -19,7 +24,9 @@ __all__ = [
     "Samples",
     "Schema",
     "Series",
+    "Stream",
     "epoch_order",
+    "from_dataset",
     "load",
     "read_idx",
     "share",

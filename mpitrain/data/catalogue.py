@@ -11,11 +11,12 @@ from importlib import import_module
 from os import PathLike
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, overload
+from weakref import WeakKeyDictionary
 
 from mpitrain.data.cache import SMALL, VARIABLE, Cache, Stamp, cache_folder, stamp_of
 from mpitrain.data.labelled import Images
 from mpitrain.data.request import Options, Purpose, Request
-from mpitrain.data.samples import SampleKind, Samples
+from mpitrain.data.samples import DescribedSamples, SampleKind
 from mpitrain.data.schema import Schema
 from mpitrain.data.team import Team
 from mpitrain.errors import UsageError
@@ -102,7 +103,7 @@ TAKEN_BY = {
 @overload
 def load(name: Literal["fashion", "mnist", "idx"], path: str | PathLike[str] | None = None) -> Images: ...
 @overload
-def load(name: str | PathLike[str], path: str | PathLike[str] | None = None, **options: Any) -> Samples: ...
+def load(name: str | PathLike[str], path: str | PathLike[str] | None = None, **options: Any) -> DescribedSamples: ...
 def load(
     name: str | PathLike[str],
     path: str | PathLike[str] | None = None,
@@ -112,7 +113,7 @@ def load(
     schema: Schema | None = None,
     old_rules: bool = False,
     **options: Any,
-) -> Samples:
+) -> DescribedSamples:
     """Return the samples in a file or folder, such as `load("plants.csv", target="species")`, or those of a name.
 
     Args:
@@ -121,7 +122,7 @@ def load(
         sequence: Bytes or tokens in a sample of text (default: 128), or the length of sounds.
         stride: Bytes or tokens between the beginnings of two samples of text to train on. Default: `sequence`.
         schema: The `schema` of other samples. These are read alike, and all of them count as held out.
-        old_rules: Read the data of a name as 0.2.0 did, also where that was wrong: to continue a `fit` that it began.
+        old_rules: Read the data of a name as 0.2.0 did, also where that was wrong.
         **options: The command line's options for data, such as `target`, `ignore`, `image_size` or `tokenizer`.
 
     What was left out or converted is logged as a warning of the logger `mpitrain.data`. The same samples are given
@@ -140,12 +141,23 @@ def load(
     samples = read(
         name, path, given, schema=schema, purpose="train" if schema is None else "score", old_rules=old_rules
     )
+    if name in NAMES and schema is None and not old_rules:
+        _AS_RELEASED[samples] = partial(read, name, path, given, old_rules=True)
     for note in notes_of(samples):
         logging.getLogger("mpitrain.data").warning("%s: %s", samples.name, note)
     return samples
 
 
-def notes_of(samples: Samples) -> tuple[str, ...]:
+_AS_RELEASED = WeakKeyDictionary[object, Callable[[], DescribedSamples]]()
+
+
+def as_released(samples: object) -> DescribedSamples | None:
+    """Return samples that `load` has read by a name as 0.2.0 read them, for a run that it began. None for others."""
+    again = next((again for loaded, again in list(_AS_RELEASED.items()) if loaded is samples), None)
+    return None if again is None else again()
+
+
+def notes_of(samples: object) -> tuple[str, ...]:
     """Return what the reader of these samples has left out, converted or decided."""
     return tuple(getattr(getattr(samples, "report", None), "notes", ()))
 
@@ -172,7 +184,7 @@ def read(
     old_rules: bool = False,
     team: Team | None = None,
     runs: Path = Path("runs"),
-) -> Samples:
+) -> DescribedSamples:
     """Return samples as `load` does, prepared by a `team` in the cache beside `runs`. See `Request` for the others."""
     team, old_rules = team or Team(), old_rules or (schema is not None and schema.old_rules and purpose == "train")
     if isinstance(name, str) and name in EMBEDDED:
@@ -222,7 +234,7 @@ def _wanted(name: str | PathLike[str], path: str | PathLike[str] | None, options
     return Wanted(source.absolute().name or str(source), source, None, options, None, "train", False)
 
 
-def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> Samples:
+def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> DescribedSamples:
     cache = Cache(folder, team, wanted.path, stamp.digest)
     named = wanted.format is not None
     request = Request(
@@ -238,7 +250,7 @@ def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> Samp
                 )
         module, _, function = FORMATS[format][0].partition(":")
         request.format = FORMATS[format][1]
-        reader: Callable[[Request], Samples] = getattr(import_module(f"mpitrain.data.{module}"), function)
+        reader: Callable[[Request], DescribedSamples] = getattr(import_module(f"mpitrain.data.{module}"), function)
         samples = reader(request)
     except (OSError, MemoryError) as fault:
         raise explained(wanted.path, fault) from None
@@ -268,14 +280,14 @@ def explained(path: Path, fault: OSError | MemoryError) -> UsageError:
 
 
 @lru_cache(maxsize=16)
-def _embedded(wanted: Wanted) -> Samples:
+def _embedded(wanted: Wanted) -> DescribedSamples:
     return _read(wanted, Stamp("", 0), None, Team())
 
 
 @lru_cache(maxsize=1)
-def _remembered(wanted: Wanted, stamp: Stamp, folder: Path | None, where: str) -> Samples:
+def _remembered(wanted: Wanted, stamp: Stamp, folder: Path | None, where: str) -> DescribedSamples:
     return _read(wanted, stamp, folder, Team())
 
 
-def _alone(wanted: Wanted, stamp: Stamp, folder: Path | None) -> Samples:
+def _alone(wanted: Wanted, stamp: Stamp, folder: Path | None) -> DescribedSamples:
     return _remembered(wanted, stamp, folder, os.path.abspath(wanted.path))

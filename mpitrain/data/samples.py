@@ -13,7 +13,37 @@ Inputs = np.ndarray | tuple[np.ndarray, np.ndarray]
 
 
 class Samples(Protocol):
-    """A part to train on and a part held out.
+    """What a `Trainer` needs of data: a part to train on, a part held out, and batches of each by position.
+
+    Any object with these four members will do; `from_dataset` makes one of a list or a data set. All ranks must have
+    the same samples. Three more attributes are optional:
+
+    - `name`: what messages call the data.
+    - `streamed`: if True, the next batch to train on is read in a thread.
+    - `predictions`: the number of targets of every sample, if there are no masks and no ignored labels. Then the ranks
+      need not count the targets of each step.
+    """
+
+    @property
+    def count(self) -> int:
+        """The number of samples to train on."""
+
+    @property
+    def test_count(self) -> int:
+        """The number of held-out samples."""
+
+    def batch(self, indices: Indices, /) -> tuple[Any, ...]:
+        """Return the samples to train on at `indices`, as a `Batch` or as `(inputs, targets)`.
+
+        `indices` is an array of positions or a slice, and may be empty.
+        """
+
+    def test_batch(self, indices: Indices, /) -> tuple[Any, ...]:
+        """Return the held-out samples at `indices`, as `batch` does."""
+
+
+class DescribedSamples(Samples, Protocol):
+    """Samples that say what they are, so that a network can be built for them. `load` returns such.
 
     | kind     | one input                                            | one target                                     |
     | images   | float32 (height, width, colours)                     | int64 class, or float32 (values,) (regression) |
@@ -42,12 +72,6 @@ class Samples(Protocol):
         """Targets are less than this; None: targets are float32 numbers."""
 
     @property
-    def count(self) -> int: ...
-
-    @property
-    def test_count(self) -> int: ...
-
-    @property
     def predictions(self) -> int:
         """In one sample: 1, or as many as its sequence is long."""
 
@@ -62,7 +86,7 @@ class Samples(Protocol):
         """These samples of the part held out."""
 
 
-class Table(Samples, Protocol):
+class Table(DescribedSamples, Protocol):
     """Samples of the kind table."""
 
     @property
@@ -71,18 +95,29 @@ class Table(Samples, Protocol):
 
 
 class Form(NamedTuple):
-    """What a network knows of its samples. With it the network can be built, and used, where the data are not."""
+    """What a network must know of its samples. With it, the network can be built and used without the data.
+
+    Attributes:
+        kind: Images, text, texts, series, features or table.
+        shape: The shape of one input.
+        classes: The number of classes; None if the targets are numbers.
+        values: The numbers in one target, if there are no classes.
+        cardinalities: For a table or texts: how many different ids each column has.
+        mean: The mean of each channel of the inputs, which are normalised with it. Empty if they are not.
+        deviation: The deviation of each channel, likewise.
+    """
 
     kind: SampleKind
     shape: tuple[int, ...]
     classes: int | None = None
-    values: int = 1  # in a target, where there are no classes
-    cardinalities: tuple[int, ...] = ()  # of a table, and of texts
-    mean: tuple[float, ...] = ()  # of each channel of the inputs, which are normalised by them; none: they are not
+    values: int = 1
+    cardinalities: tuple[int, ...] = ()
+    mean: tuple[float, ...] = ()
     deviation: tuple[float, ...] = ()
 
     @classmethod
-    def of(cls, samples: Samples) -> "Form":
+    def of(cls, samples: DescribedSamples) -> "Form":
+        """Return the form of these `samples`."""
         statistics, target = getattr(samples, "statistics", None), samples.test_batch(slice(0, 1))[1]
         return cls(
             samples.kind, samples.shape, samples.classes, target.shape[-1] if target.ndim > 1 else 1,

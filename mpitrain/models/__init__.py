@@ -8,14 +8,14 @@ from mpitrain.models.gpt import gpt
 from mpitrain.models.mlp import mlp
 from mpitrain.models.recipe import Recipe
 from mpitrain.models.resnet import resnet
-from mpitrain.models.task import CLASSES, LIKED, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Task
+from mpitrain.models.task import CLASSES, LIKED, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Metric, Score, Task
 from mpitrain.models.textcnn import textcnn
 from mpitrain.models.wav import wav
 from mpitrain.old_names import add_old_names
 
 __all__ = [
-    "CLASSES", "DLRM", "LIKED", "MODELS", "NEXT_BYTE", "NEXT_TOKEN", "NUMBERS", "Model", "Recipe", "Task",
-    "cnn", "drive", "gpt", "mlp", "resnet", "textcnn", "wav",
+    "CLASSES", "DLRM", "LIKED", "MODELS", "NEXT_BYTE", "NEXT_TOKEN", "NUMBERS", "Metric", "Model", "Recipe",
+    "Score", "Task", "cnn", "drive", "gpt", "mlp", "resnet", "textcnn", "wav",
 ]  # fmt: skip
 
 

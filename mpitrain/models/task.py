@@ -1,36 +1,97 @@
-"""What a network is trained for: its loss, and the one number by which people judge it."""
+"""What a network is trained for: its loss, the one number by which people judge it, and further metrics."""
 
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from mpitrain.array import Array, namespace
+from mpitrain.data.batch import IGNORED
 from mpitrain.nn.loss import binary_cross_entropy, huber, softmax_cross_entropy
 
 
 class Score(NamedTuple):
-    """`of(mean loss, mean score)`, means over predictions, is that number; `key` is its name in files, `label` its name
-    on screen, and `text` the format in which it is shown there."""
+    """The main result of a task, which follows from the sums that its loss returns.
+
+    Attributes:
+        key: Its name in files and for callbacks, such as "accuracy".
+        label: Its name on the screen.
+        of: Computes it from the mean loss and the mean of the loss's `score_sum`, both over the predictions.
+        text: The format in which it is shown, such as ".2%".
+        unit: What is shown after the number.
+        higher_is_better: Which way is better, for callbacks; None if that is not known.
+    """
 
     key: str
     label: str
     of: Callable[[float, float], float]
     text: str
     unit: str = ""
+    higher_is_better: bool | None = None
 
     def shown(self, value: float) -> str:
+        """Return `value` as text, with the unit."""
         return f"{value:{self.text}}{self.unit}"
 
 
-class Task(NamedTuple):
-    """`loss(output, targets, scale)` gives the sums of loss and score, and the gradient; see `nn/loss.py`.
+LOSS = Score("loss", "loss", lambda loss, score: loss, ".4g", higher_is_better=False)
+"""The score of a task that has nothing but its loss."""
 
-    `targets` are classes or numbers.
+
+class Metric(NamedTuple):
+    """A result on the held-out data, such as F1, that is computed from sums over the samples.
+
+    The sums of all batches and ranks are added in float64 before `value` sees them. So counts are exact, and the result
+    does not depend on how the samples are dealt to ranks.
+
+    Attributes:
+        name: What files and callbacks call it.
+        sums: Called with the network's outputs and the targets of one batch, as NumPy arrays. It returns a number or
+            an array, always of one shape. Ignored targets are left out, and each prediction of a sequence is one row.
+        value: Computes the metric from the total of all those sums.
+        higher_is_better: Which way is better, for callbacks.
+    """
+
+    name: str
+    sums: Callable[[np.ndarray, np.ndarray], Any]
+    value: Callable[[np.ndarray], float]
+    higher_is_better: bool = True
+
+
+class Task(NamedTuple):
+    """What a network is trained for. `CLASSES` and `NUMBERS` are the usual ones; `Task(loss)` is one of your own.
+
+    Attributes:
+        loss: Called as `loss(output, targets, scale)` for each batch, which may be empty. It returns a `Scored`: the
+            sum of the losses, the sum for the score, and the gradient of `scale` times that first sum.
+        score: The main result. Default: the loss.
+        targets: "classes" or "numbers".
+        metrics: Further results on the held-out data.
+        ignored: The label of targets that do not count.
     """
 
     loss: Callable[[Array, Array, float], Any]
-    score: Score
+    score: Score = LOSS
     targets: str = "classes"
+    metrics: Sequence[Metric] = ()
+    ignored: int = IGNORED
+
+    def with_metrics(self, *metrics: Metric) -> "Task":
+        """Return the same task with these `metrics`, too."""
+        return self._replace(metrics=(*self.metrics, *metrics))
+
+    def higher_is_better(self, name: str) -> bool | None:
+        """Return whether a higher value of the result `name` is better; None if the task does not know."""
+        known = {metric.name: metric.higher_is_better for metric in self.metrics}
+        return {**known, self.score.key: self.score.higher_is_better, "loss": False, "train_loss": False}.get(name)
+
+    @property
+    def ignored_label(self) -> int:
+        """The label that does not count: `ignored`, or the one that a `partial` of the loss is told to ignore."""
+        own = self.loss.keywords.get("ignore") if isinstance(self.loss, partial) else None
+        return own if isinstance(own, int) else self.ignored
 
     def in_unit(self, deviation: Sequence[float]) -> "Task":
         """Return the task for targets that were divided by `deviation`: its RMSE is in their own unit."""
@@ -52,12 +113,20 @@ class Task(NamedTuple):
         return self._replace(score=score, loss=self.loss if len(deviation) == 1 else loss)
 
 
-CLASSES = Task(softmax_cross_entropy, Score("accuracy", "accuracy", lambda loss, right: right, ".2%"))
-NEXT_BYTE = Task(
-    softmax_cross_entropy, Score("bits_per_byte", "bits per byte", lambda loss, right: loss / math.log(2), ".4f")
+ACCURACY = Score("accuracy", "accuracy", lambda loss, right: right, ".2%", higher_is_better=True)
+BITS = Score("bits_per_byte", "bits per byte", lambda loss, right: loss / math.log(2), ".4f", higher_is_better=False)
+PERPLEXITY = Score(
+    "perplexity", "perplexity", lambda loss, right: math.exp(min(loss, 700)), ".2f", higher_is_better=False
 )
-NEXT_TOKEN = Task(
-    softmax_cross_entropy, Score("perplexity", "perplexity", lambda loss, right: math.exp(min(loss, 700)), ".2f")
-)
-LIKED = Task(binary_cross_entropy, Score("accuracy", "accuracy", lambda loss, right: right, ".2%"), "numbers")
-NUMBERS = Task(huber, Score("rmse", "RMSE", lambda loss, squares: math.sqrt(squares), ".4f"), "numbers")
+RMSE = Score("rmse", "RMSE", lambda loss, squares: math.sqrt(squares), ".4f", higher_is_better=False)
+
+CLASSES = Task(softmax_cross_entropy, ACCURACY)
+"""The task of telling classes apart: cross-entropy, judged by the accuracy."""
+NEXT_BYTE = Task(softmax_cross_entropy, BITS)
+"""The task of predicting the next byte of a text: cross-entropy, judged in bits per byte."""
+NEXT_TOKEN = Task(softmax_cross_entropy, PERPLEXITY)
+"""The task of predicting the next token of a text: cross-entropy, judged by the perplexity."""
+LIKED = Task(binary_cross_entropy, ACCURACY, "numbers")
+"""The task of a decision between yes and no: binary cross-entropy, judged by the accuracy."""
+NUMBERS = Task(huber, RMSE, "numbers")
+"""The task of predicting numbers: Huber's loss, judged by the root of the mean squared error."""

@@ -4,6 +4,7 @@ from mpitrain.optim.adagrad import Adagrad, Table
 from mpitrain.optim.adam import Adam, AdamW
 from mpitrain.optim.average import Average
 from mpitrain.optim.clip import Clipped, clip_norm
+from mpitrain.optim.groups import ParameterGroup
 from mpitrain.optim.lamb import LAMB
 from mpitrain.optim.lars import LARS
 from mpitrain.optim.lion import Lion
@@ -40,6 +41,7 @@ __all__ = [
     "LossScale",
     "Muon",
     "Optimiser",
+    "ParameterGroup",
     "Table",
     "clip_norm",
     "linear_decay",

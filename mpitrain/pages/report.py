@@ -9,8 +9,9 @@ from typing import Any
 from mpitrain.engines.perfetto import ROWS, name_of
 from mpitrain.interconnect import Network, read
 from mpitrain.pages.page import Figure, Page, page
-from mpitrain.pages.run_data import Part, RunData, slowest
+from mpitrain.pages.run_data import Line, Part, RunData, slowest
 from mpitrain.rank_names import numbered
+from mpitrain.training.run_folder import is_built_in
 from mpitrain.training.time_shares import PARTS
 
 MOST_SLICES = 60_000
@@ -44,7 +45,7 @@ def report_page(runs: Sequence[RunData], predict: Network | None = None) -> Page
     """`predict`: the network on which real ranks are to be compared with prices; virtual ones have their own."""
     sheet = Sheet()
     sheet.text("h1", ", ".join(run.name for run in runs))
-    if any(run.options or run.epochs for run in runs):
+    if any(run.options or run.epochs or run.steps for run in runs):
         _summaries(sheet, runs)
         _curves(sheet, runs)
     for run in runs:
@@ -70,12 +71,13 @@ def labelled(runs: Sequence[RunData]) -> list[str]:
 
 def _summaries(sheet: Sheet, runs: Sequence[RunData]) -> None:
     def last(run: RunData, name: str, shown: str = "{:.4g}") -> str:
-        known = [line[name] for line in (*run.epochs, run.summary) if line.get(name) is not None]
+        known = [line[name] for line in (*run.reports, run.summary) if line.get(name) is not None]
         return shown.format(known[-1]) if known else ""
 
     def score(run: RunData) -> str:
-        keys = [key for key in (run.epochs or [{}])[-1] if key.startswith("test_") and key != "test_loss"]
-        return run.summary.get("shown_score") or "".join(last(run, key) for key in keys)
+        return run.summary.get("shown_score") or "".join(
+            last(run, f"test_{name}") for name in _results(run)[: _has_score(run)]
+        )
 
     first = min(runs, key=lambda run: run.ranks)
     kinds = {run.summary.get("score", "score") for run in runs}
@@ -83,6 +85,13 @@ def _summaries(sheet: Sheet, runs: Sequence[RunData]) -> None:
         "state": [run.state for run in runs],
         f"held-out {kinds.pop() if len(kinds) == 1 else 'score'}": [score(run) for run in runs],
         "held-out loss": [last(run, "test_loss") for run in runs],
+        **{
+            f"held-out {name}": [last(run, f"test_{name}") for run in runs]
+            for one in runs
+            for name in _results(one)[_has_score(one) :]
+        },
+        "best epoch": [_best(run) for run in runs],
+        "stopped early": [run.summary.get("stopped", "") for run in runs],
         "training loss": [last(run, "train_loss") for run in runs],
         "samples/s": [last(run, "samples_per_second", "{:,.0f}") for run in runs],
         "speedup": [_speedup(run, first) for run in runs],
@@ -99,6 +108,26 @@ def _summaries(sheet: Sheet, runs: Sequence[RunData]) -> None:
         ["", *(f"{label}{run.name}" for label, run in zip(labelled(runs), runs, strict=True) if label)],
         [[name, *cells] for name, cells in rows.items() if any(cells)],
     )
+
+
+def _results(run: RunData) -> list[str]:
+    """Return the names of the held-out results besides the loss: the task's score, if it has one, and its metrics."""
+    keys = dict.fromkeys(key for line in (*run.reports, run.summary) for key in line if key.startswith("test_"))
+    return [key.removeprefix("test_") for key in keys if key != "test_loss"]
+
+
+def _has_score(run: RunData) -> bool:
+    """Return whether the first of the results is the task's score, which each step has, too."""
+    return any(name in step for name in _results(run)[:1] for step in run.steps[:1])
+
+
+def _best(run: RunData) -> str:
+    """Return when the run had its best weights: by the result that it watched, else by the held-out loss."""
+    best = run.summary.get("best")
+    if best is None and (lines := [line for line in run.reports if "test_loss" in line and "epoch" in line]):
+        line = min(lines, key=lambda line: line["test_loss"])
+        best = line | {"metric": "loss", "value": line["test_loss"]}
+    return "" if best is None else f"{best['epoch']} (step {best['step']:,}): {best['metric']} {best['value']:.4g}"
 
 
 def _ranks(run: RunData) -> str:
@@ -160,7 +189,7 @@ def _curves(sheet: Sheet, runs: Sequence[RunData]) -> None:
 POINTS = 400
 """Of a curve."""
 
-FROM_ZERO = ("loss", "samples a second", "distance from consensus")
+FROM_ZERO = ("loss", "learning rate", "samples a second", "distance from consensus")
 """Charts whose axis begins there."""
 
 HELD_OUT = "held out"
@@ -172,15 +201,27 @@ CURVES = {
 
 
 def _lines(run: RunData) -> Iterator[tuple[str, str, Sequence[tuple[int, float]]]]:
-    """Chart, name and points of each curve."""
-    every = -(-len(run.steps) // POINTS) or 1
-    parts = [run.steps[at : at + every] for at in range(0, len(run.steps), every)]
-    if parts:
-        yield "loss", "training", [(part[-1]["step"], sum(one["loss"] for one in part) / len(part)) for part in parts]
-    for key in dict.fromkeys(key for epoch in run.epochs for key in epoch):
+    """Yield the chart, the name and the points of each curve."""
+    if run.steps:
+        yield "loss", "training", _points(run.steps, "loss")
+    for key in dict.fromkeys(key for line in run.reports for key in line):
         if key in CURVES or key.startswith("test_"):
             title, name = CURVES.get(key, (key.removeprefix("test_").replace("_", " "), HELD_OUT))
-            yield title, name, [(epoch["step"], epoch[key]) for epoch in run.epochs if key in epoch]
+            yield title, name, _points(run.reports, key)
+    if rates := _points(run.steps, "lr"):
+        yield "learning rate", "training", rates
+    scores = {key.partition("_")[2] for line in run.reports for key in line if key.startswith(("train_", "test_"))}
+    for key in dict.fromkeys(key for line in run.lines for key in line):
+        if run.reports and not is_built_in(key) and key not in scores:
+            yield key.replace("_", " "), "logged", _points(run.lines, key)
+
+
+def _points(lines: Sequence[Line], key: str) -> list[tuple[int, float]]:
+    """Return the values of `key` by step; if there are many, the means of neighbours."""
+    having = [line for line in lines if key in line]
+    every = -(-len(having) // POINTS) or 1
+    parts = [having[at : at + every] for at in range(0, len(having), every)]
+    return [(part[-1]["step"], sum(one[key] for one in part) / len(part)) for part in parts]
 
 
 def _waits(sheet: Sheet, run: RunData) -> None:

@@ -167,6 +167,7 @@ class RunData:
     recorded: int = 1
     damaged: Sequence[str] = ()
     parts: Sequence[Part] = ()
+    lines: Sequence[Line] = ()  # all of the metrics
 
     @classmethod
     def of_run(cls, path: Path, options: Mapping[str, Any], state: str) -> "RunData":
@@ -191,7 +192,9 @@ class RunData:
         stalls = summary.get("stalls", [stall for flight in flights.values() for stall in flight.stalls])
         steps, epochs = ([line for line in lines if line.get("kind") == kind] for kind in ("step", "epoch"))
         calls, parts = "\n".join(report(flights)) if flights else "", read(folder.timeline, Part.all_of) or []
-        return cls(path.name, state, options, steps, epochs, summary, sorted(stalls), calls, recorded, damaged, parts)
+        return cls(
+            path.name, state, options, steps, epochs, summary, sorted(stalls), calls, recorded, damaged, parts, lines
+        )
 
     @classmethod
     def of_trace(cls, path: Path) -> "RunData":
@@ -200,6 +203,11 @@ class RunData:
         if not parts:
             raise UsageError(f"{path}: nothing in it, expected a file that --trace has written")
         return cls(path.name, parts=parts)
+
+    @cached_property
+    def reports(self) -> list[Line]:
+        """The lines of the metrics that are of an epoch or an evaluation."""
+        return [line for line in self.lines if line["kind"] in ("epoch", "evaluation")] or list(self.epochs)
 
     @property
     def ranks(self) -> int:
@@ -216,25 +224,31 @@ def _lines(path: Path) -> list[Line]:
     with parsing(f"{path}: damaged", "expected what a run has written", KeyError, TypeError):
         found = [read_json(line) for line in path.read_text().splitlines() if line.endswith("}")]
         for line in found:
+            _ = line["step"] + sum(
+                value for key, value in line.items() if key != "kind"
+            )  # raises unless they are numbers
             if line["kind"] == "step":
-                _ = line["step"] + line["loss"] + line["seconds"]  # raises unless they are numbers
+                _ = line["loss"], line["seconds"]
         return found
 
 
 NUMBER = int | float
 SUMMARY: dict[str, Any] = {
     "ranks": int, "mesh": str, "engine": str, "algorithm": str, "network": str | None, "shown_score": str,
-    "test_loss": NUMBER, "train_loss": NUMBER, "samples_per_second": NUMBER | None, "total_seconds": NUMBER,
+    "test_loss": NUMBER | None, "train_loss": NUMBER, "samples_per_second": NUMBER | None, "total_seconds": NUMBER,
     "computing_seconds": NUMBER, "communicating_seconds": NUMBER, "waiting_seconds": NUMBER | None,
-    "bytes_a_step": NUMBER, "device_bytes_taken": int | None, "stalls": list,
+    "bytes_a_step": NUMBER, "device_bytes_taken": int | None, "stalls": list, "best": dict | None,
+    "stopped": str | None,
 }  # fmt: skip
 """What a page shows of it."""
 
 
 def _summary(path: Path) -> Line:
-    with parsing(f"{path}: damaged", "expected the summary of a run", TypeError):
+    with parsing(f"{path}: damaged", "expected the summary of a run", KeyError, TypeError):
         found = migrate_summary(dict(read_json(path.read_text())))
         found["stalls"] = [(float(at), str(text)) for at, text in found.get("stalls", ())]
+        if (best := found.get("best")) is not None:
+            _ = f"{best['metric']} {best['value']:g} {best['epoch']:d} {best['step']:d}"  # it can be shown
         if wrong := [name for name, kind in SUMMARY.items() if not isinstance(found.get(name), kind)]:
             raise ValueError(f"{wrong[0]} is {found.get(wrong[0])!r}")
         return found

@@ -31,6 +31,8 @@ class GradientAccumulator:
 
     def finished(self, number: int, unit: str) -> None:
         """A microbatch's backward is past a unit, whose gradients are complete after the last one."""
+        if unit not in self.partition.layout.units:  # its own parameters are frozen, and it shares another's
+            return
         last = number == self.microbatches - 1 or not self.strategy.keeps_gradients
         if self.sums is not None:
             span = self.partition.layout.units[unit]

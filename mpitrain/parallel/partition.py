@@ -1,7 +1,6 @@
 """Which part of the network a rank gets: one stage, and perhaps only a part of that stage's large layers."""
 
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -24,7 +23,10 @@ from mpitrain.world import Event, World
 
 
 class ModelPartition:
-    """`model` is this rank's part of the `whole` network, and `layout` that of the part. Collective to make.
+    """This rank's part of a network: a pipeline stage, with its share of the tensor parallel layers.
+
+    `model` is that part, and `whole` the layout of the whole network. The part's parameters lie in two vectors:
+    `layout` has those that learn, and is all that a strategy sees; `frozen` has the others. Collective to make.
 
     `inputs` are a sample, on which to count what each layer costs: stages are to take equally long. `empty` gives
     memory for what travels between them.
@@ -37,6 +39,7 @@ class ModelPartition:
         pipeline: str,
         inputs: Any,
         empty: Callable[..., Array],
+        frozen: Collection[str] = (),
     ):
         self.whole, self.group, stages = Layout.of(model), mesh["tensor"], mesh["pipeline"]
         self.embeddings = {path for path, layer in leaves(model) if isinstance(layer, Embedding)}  # in all stages
@@ -57,11 +60,12 @@ class ModelPartition:
                 if (sharing := stages.split(0 if stages.rank in homes else None)) is not None:
                     self.tied[name] = sharing
             model, parts = cutting.stage(stages.rank)
-        self.model, self.layout = model, Layout.of(model)
+        self.model, held = model, Layout.of(model)
+        self.layout, self.frozen = held.only(held.parameters.keys() - frozen), held.only(frozen)
         self.stage = PipelineStage(stages, entry.schedule, parts, empty)
         self._unobserved = self.group.observe(self._heard) if self.group.size > 1 else lambda: None
         within = mesh["pipeline", "tensor"]  # the ranks that have one network together
-        self.owners = ParameterOwners(self.whole, self.layout, within) if within.size > 1 else None
+        self.owners = ParameterOwners(self.whole, held, within) if within.size > 1 else None
 
     @property
     def first(self) -> bool:
@@ -115,17 +119,25 @@ class ModelPartition:
                 gradients[span][...] = together[: span.stop - span.start]
                 together = together[span.stop - span.start :]
 
-    def parameters(self, own: Array, of: Callable[[slice], Array]) -> Iterator[tuple[str, Array]]:
-        """Of numbers like the `own` ones: each parameter of the whole network, one after the other. Collective.
+    def parameters(
+        self, own: Array, of: Callable[[slice], Array], frozen: np.ndarray | None = None, but: Collection[str] = ()
+    ) -> Iterator[tuple[str, Array]]:
+        """Yield each parameter of the whole network with its name, `but` for some. Collective, to the end.
 
-        `of` gives what belongs to a range of this rank's layout.
+        `own` is this rank's vector of those that learn, of which `of` gives a range of the layout. `frozen` is the
+        vector of the others, on the host.
         """
-        spans = defaultdict(lambda: slice(0), {slot.name: slot.span for slot in self.layout.slots})
+        xp = namespace(own)
+        parts = {slot.name: partial(of, slot.span) for slot in self.layout.slots}
+        if frozen is not None:
+            parts |= {slot.name: partial(xp.asarray, frozen[slot.span]) for slot in self.frozen.slots}
         for slot in self.whole.slots:
+            if slot.name in but:
+                continue
             if self.owners is None:
-                yield slot.name, of(spans[slot.name]).reshape(slot.shape)
+                yield slot.name, parts[slot.name]().reshape(slot.shape)
             else:
-                yield slot.name, self.owners.parameter(slot.name, partial(of, spans[slot.name]), own)
+                yield slot.name, self.owners.parameter(slot.name, parts.get(slot.name, partial(of, slice(0))), own)
 
     def gathered_buffers(self, own: Array) -> Array:
         """The same for buffers, of which each stage has its own. Collective."""

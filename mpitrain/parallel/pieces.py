@@ -5,7 +5,7 @@ of one parameter is a `Piece`. Weights are gathered parameter by parameter, so t
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from math import prod
 from typing import Any, NamedTuple
 
@@ -106,8 +106,8 @@ class ParameterOwners:
     """`layout` is that of one rank's part of a network that `whole` describes, and `world` all ranks that have parts.
     Collective to make.
 
-    `shares` says for each slot of the layout how much of it counts here, so that all ranks together count it once, and
-    `first` whether this rank is the first that has it.
+    `shares` says for each parameter of the layout how much of it counts here, so that all ranks together count it once,
+    and `first` whether this rank is the first that has it.
     """
 
     def __init__(self, whole: Layout, layout: Layout, world: World):
@@ -121,7 +121,7 @@ class ParameterOwners:
         self._holders = {
             name: {cut: cuts.index(cut) for cut in cuts if cut != NOT_HERE} for name, cuts in having.items()
         }
-        self.shares: Sequence[float] = [1 / having[name].count(tuple(cut)) for name, cut in own.items()]
+        self.shares = {name: 1 / having[name].count(tuple(cut)) for name, cut in own.items()}
         self.first = {name: self._holders[name][tuple(cut)] == world.rank for name, cut in own.items()}
 
     def parameter(self, name: str, own: Callable[[], Array], like: Array) -> Array:

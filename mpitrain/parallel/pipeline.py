@@ -141,12 +141,18 @@ class PipelineStage:
         self.comes: list[ActivationShape | None] = [None] * len(parts)  # into each part
         self.goes: list[ActivationShape | None] = [None] * len(parts)
         self.splits = world.size > 1 and any(isinstance(a, BackwardInput) for a in schedule(0, world.size, world.size))
+        self.lowest = 0  # the place of the first part that learns: no gradient goes further back
         self.waits: list[tuple[float, float]] = []  # for others: from when to when
         self.awaited: list[Event] = []  # messages for which a device has waited
 
     def place(self, part: int) -> int:
         """Of one of its parts among all of the network."""
         return part * self.world.size + self.world.rank
+
+    def find_lowest(self) -> None:
+        """Agree on the first part of the network that has a parameter to learn. Collective."""
+        places = [self.place(number) for number, part in enumerate(self.parts) if part.is_trainable()]
+        self.lowest = int(self.world.allreduce(np.array([min(places, default=self.last)]), "min")[0])
 
     def learn_shapes(self, x: Any, call: Call) -> list[Any]:
         """What goes from part to part for a batch like `x`; gives what comes into each part here. Collective."""
@@ -172,25 +178,29 @@ class PipelineStage:
         return found
 
     def run(
-        self, loads: Sequence[Microbatch], forward_done: Callable[[Any, Any], None] | None = None
+        self, microbatches: Sequence[Microbatch], forward_done: Callable[[Any, Any], None] | None = None
     ) -> tuple[Any, Any]:
         """All microbatches through this stage; the sums of loss and score, 0 but in the last stage.
 
         `forward_done` is called with these sums after the last forward; None: there is no backward.
         """
         schedule = self.schedule if forward_done is not None else _forwards(len(self.parts))
-        program = list(schedule(self.world.rank, self.world.size, len(loads)))
+        program = list(schedule(self.world.rank, self.world.size, len(microbatches)))
         if self.world.orders_messages:
-            expected = arrivals(ScheduleEntry(schedule, len(self.parts)), self.world.size, len(loads), self.world.rank)
+            expected = arrivals(
+                ScheduleEntry(schedule, len(self.parts)), self.world.size, len(microbatches), self.world.rank
+            )
         else:  # what the next action needs can come while this one is computed
             expected = tuple(tuple(program[number : number + 2]) for number in range(len(program)))
         last = max((number for number, action in enumerate(program) if isinstance(action, Forward)), default=-1)
-        under_way = PipelinePass(self, loads)
+        under_way = PipelinePass(self, microbatches)
         for number, action in enumerate(program):
             for near in expected[number]:
                 under_way.expect(near)
             if isinstance(action, Forward):
                 under_way.forward(action)
+            elif self.place(action.part) < self.lowest:
+                pass
             elif isinstance(action, BackwardWeights):
                 under_way.weights(action)
             else:
@@ -209,8 +219,8 @@ def _forwards(parts: int) -> Schedule:
 class PipelinePass:
     """The microbatches that are on their way through a stage, and what is kept of them."""
 
-    def __init__(self, stage: PipelineStage, loads: Sequence[Microbatch]):
-        self.stage, self.world, self.loads = stage, stage.world, loads
+    def __init__(self, stage: PipelineStage, microbatches: Sequence[Microbatch]):
+        self.stage, self.world, self.microbatches = stage, stage.world, microbatches
         self.loss_sum: Any = 0.0
         self.score_sum: Any = 0.0
         self._contexts: dict[Any, Any] = {}  # of forwards, by microbatch and part
@@ -220,32 +230,43 @@ class PipelinePass:
         self._sent: list[Work] = []
 
     def forward(self, action: Forward) -> None:
-        load, place = self.loads[action.microbatch], self.stage.place(action.part)
-        x = load.inputs() if place == 0 else self._arrived(action)
-        y, context = self.stage.parts[action.part].forward(x, load.call)
-        load.passed(action.part, False)
-        if not load.call.forgetting:
+        microbatch, place = self.microbatches[action.microbatch], self.stage.place(action.part)
+        x = microbatch.inputs() if place == 0 else self._arrived(action)
+        call = microbatch.call if place >= self.stage.lowest else microbatch.call._replace(forgetting=True)
+        y, context = self.stage.parts[action.part].forward(x, call)
+        microbatch.passed(action.part, False)
+        if not call.forgetting:
             self._contexts[tuple(action)] = context
         del context
         if place < self.stage.last:
+            if (shape := self.stage.goes[action.part]) is not None and y.shape[1:] != shape.sizes:
+                raise UsageError(
+                    f"pipeline: a sample leaves stage {self.world.rank} in shape {y.shape[1:]}, expected {shape.sizes} "
+                    f"as the first one; pad all batches to one length"
+                )
             self._send(y, place + 1, action.microbatch, 0)
             return
-        scored = load.loss(y)
+        scored = microbatch.loss(y)
         self._gradients[action.microbatch] = scored.gradient
         self.loss_sum, self.score_sum = self.loss_sum + scored.loss_sum, self.score_sum + scored.score_sum
 
     def backward(self, action: Backward | BackwardInput) -> None:
-        load, place = self.loads[action.microbatch], self.stage.place(action.part)
+        microbatch, place = self.microbatches[action.microbatch], self.stage.place(action.part)
         # In a list, so that the layers alone hold it, and can free it early.
         dy = [self._gradients.pop(action.microbatch) if place == self.stage.last else self._arrived(action)]
         later: dict[str, Any] = {}
         if isinstance(action, BackwardInput):
             later["later"] = self._put_off[tuple(action)] = []
         dx = self.stage.parts[action.part].backward(
-            self._contexts.pop(tuple(action)), dy.pop(), load.accumulate, load.finished, place > 0, **later
+            self._contexts.pop(tuple(action)),
+            dy.pop(),
+            microbatch.accumulate,
+            microbatch.finished,
+            place > self.stage.lowest,
+            **later,
         )
         if later:
-            load.passed(action.part, True)
+            microbatch.passed(action.part, True)
         if dx is not None:
             self._send(dx, place - 1, action.microbatch, 1)
 
@@ -262,9 +283,11 @@ class PipelinePass:
             or place == (0 if forward else stage.last)
         ):
             return
+        if not forward and place < stage.lowest:
+            return
         shape = (stage.comes if forward else stage.goes)[action.part]
         assert shape is not None
-        room = stage.empty((self.loads[action.microbatch].samples, *shape.sizes), shape.dtype)
+        room = stage.empty((self.microbatches[action.microbatch].samples, *shape.sizes), shape.dtype)
         peer = (self.world.rank + (-1 if forward else 1)) % self.world.size
         tag = self._tag(place, action.microbatch, not forward)
         self._arriving[_key(action)] = self.world.start_recv_in_order(room, peer, tag)

@@ -5,9 +5,10 @@ A rank updates all parameters, or only its own part; then norms are summed over 
 
 import inspect
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any
+from itertools import groupby, pairwise
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -15,12 +16,21 @@ from mpitrain.array import Array, namespace, to_host
 from mpitrain.data import share
 from mpitrain.engines.cores import check_same_products
 from mpitrain.errors import UsageError
+from mpitrain.nn.layout import Slot
 from mpitrain.ops.norm import sum_of_squares
 from mpitrain.optim import Average, Clipped, LossScale, Optimiser, clip_norm
+from mpitrain.optim.groups import GroupedOptimiser, Segment
 from mpitrain.optim.muon import Matrix
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import Shard
 from mpitrain.world import World
+
+
+class GroupSettings(NamedTuple):
+    """What the groups of a parameter set for it. A weight decay of None is the optimiser's."""
+
+    lr_scale: float = 1.0
+    weight_decay: float | None = None
 
 
 class Update:
@@ -47,62 +57,98 @@ class Update:
         average: float = 0.0,
         scaled: bool = False,
         gathered: Callable[[Array, slice], Array] | None = None,
+        settings: Mapping[str, GroupSettings] | None = None,
     ):
-        """`gathered`, for a `part`: a range of the layout's vector, of which each rank has its part. Collective."""
+        """`gathered`, for a `part`: a range of the layout's vector, of which each rank has its part. `settings`: by
+        name, for the parameters that belong to a group. Collective."""
         self.world, self.copy, self.part, self.clip = world, copy, part, clip
-        group, owners, layout = partition.group, partition.owners, partition.layout
+        self._partition, self._values, self._gathered = partition, values, gathered
+        group, owners, slots = partition.group, partition.owners, partition.layout.slots
         self.group, self.within = group if group.size > 1 else None, None if owners is None else owners.world
-        own = (lambda span: span) if part is None else part.of
-        shares = [] if owners is None else zip(owners.shares, layout.slots, strict=True)
-        self._repeated = [(1 - share, own(slot.span)) for share, slot in shares if share < 1]  # others have them, too
-        weights = [slot for slot in layout.slots if len(slot.shape) > 1]
-        self._held = np.array([1.0 if slot.cut else 1 / group.size for slot in weights])
-        takes, options = inspect.signature(optimiser).parameters, dict[str, Any]()
-        if "reduce" in takes and (part is not None or self.group is not None):
-            options["reduce"] = self._summed
-        if "weights" in takes and (decays == "weights" or "reduce" in takes):
-            options["weights"] = [own(slot.span) for slot in weights]
-        if "matrices" in takes:
-            options |= self._matrices(partition, own, gathered)
+        shares = [] if owners is None else [(owners.shares[slot.name], slot) for slot in slots]
+        self._repeated = [(1 - share, self._own(slot.span)) for share, slot in shares if share < 1]  # others have them
+        if "matrices" in inspect.signature(optimiser).parameters:
             check_same_products(world, "--optimiser muon", namespace(values))
-        self.optimiser = optimiser(values, **options)
+        make = partial(self._optimiser_for, optimiser, decays)
+        if not settings:
+            self.optimiser = self.plain = make(slots, slice(0, len(values)))
+        else:
+            self.plain = make((), slice(0, 0))  # it shows the settings outside of groups
+            segments = [
+                Segment(span, own.lr_scale, make(some, span, own.weight_decay))
+                for own, some, span in self._segments(settings)
+            ]
+            self.optimiser = GroupedOptimiser(values, segments) if segments else self.plain
         self.average = Average(values, average) if average else None
         self.loss_scale = LossScale() if scaled else None
         self.skipped = 0
 
-    def _matrices(
-        self, partition: ModelPartition, own: Callable[[slice], slice], gathered: Callable[[Array, slice], Array] | None
-    ) -> dict[str, Any]:
-        """The hidden ones, as Muon takes them: not embeddings, nor the last layer."""
+    def _own(self, span: slice, start: int = 0) -> slice:
+        """Return where this rank's share of a range of the layout lies in its values, counted from `start`."""
+        own = span if self.part is None else self.part.of(span)
+        return slice(own.start - start, own.stop - start)
+
+    def _segments(self, settings: Mapping[str, GroupSettings]) -> Iterator[tuple[GroupSettings, list[Slot], slice]]:
+        """Yield each row of parameters with equal settings, and its range of the values. All ranks have the same
+        rows."""
+        layout = self._partition.layout
+        rows = [(own, list(row)) for own, row in groupby(layout.slots, lambda s: settings.get(s.name, GroupSettings()))]
+        edges = [*(row[0].offset for _, row in rows), layout.count]
+        for (own, row), (start, stop) in zip(rows, pairwise(edges), strict=True):
+            yield own, row, self._own(slice(start, stop))
+
+    def _optimiser_for(
+        self,
+        optimiser: Callable[..., Optimiser],
+        decays: str,
+        slots: Sequence[Slot],
+        span: slice,
+        weight_decay: float | None = None,
+    ) -> Optimiser:
+        """Make the optimiser of the range `span` of the values, in which the parameters of these `slots` lie."""
+        takes, options = inspect.signature(optimiser).parameters, dict[str, Any]()
+        weights = [slot for slot in slots if len(slot.shape) > 1]
+        if weight_decay is not None:
+            options["weight_decay"], decays = weight_decay, "all"
+        if "reduce" in takes and (self.part is not None or self.group is not None):
+            held = np.array([1.0 if slot.cut else 1 / self._partition.group.size for slot in weights])
+            options["reduce"] = partial(self._summed, held)
+        if "weights" in takes and (decays == "weights" or "reduce" in takes):
+            options["weights"] = [self._own(slot.span, span.start) for slot in weights]
+        if "matrices" in takes:
+            options |= self._matrices(weights, span.start)
+        whole = span == slice(0, len(self._values))
+        return optimiser(self._values if whole else self._values[span], **options)
+
+    def _matrices(self, weights: Sequence[Slot], start: int) -> dict[str, Any]:
+        """Return Muon's arguments for the hidden ones among `weights`: not embeddings, nor the last layer."""
+        partition, part, gathered = self._partition, self.part, self._gathered
         if self.group is not None:
             raise UsageError(
                 "--optimiser muon: expected a mesh without tensor, since it needs whole matrices", agreed=True
             )
         last = partition.whole.slots[0].unit if partition.whole.slots else ""
-        slots = [
-            slot for slot in partition.layout.slots
-            if len(slot.shape) > 1 and slot.unit != last and slot.name.rpartition(".")[0] not in partition.embeddings
-        ]  # fmt: skip
+        slots = [s for s in weights if s.unit != last and s.name.rpartition(".")[0] not in partition.embeddings]
         matrices = []
         for slot in slots:
-            start = 0
-            if self.part is not None:
-                start = next((max(0, p.start - slot.offset) for p in self.part.pieces if p.stop > slot.offset), 0)
-            matrices.append(Matrix(own(slot.span), start, (slot.shape[0], math.prod(slot.shape[1:]))))
-        if gathered is None or self.part is None:
+            first = 0
+            if part is not None:
+                first = next((max(0, p.start - slot.offset) for p in part.pieces if p.stop > slot.offset), 0)
+            matrices.append(Matrix(self._own(slot.span, start), first, (slot.shape[0], math.prod(slot.shape[1:]))))
+        if gathered is None or part is None:
             return {"matrices": matrices}
 
         def whole(move: Array, number: int) -> Array:
-            vector = namespace(move).zeros(self.part.size, move.dtype)  # type: ignore[union-attr]
-            vector[matrices[number].own] = move
+            vector = namespace(move).zeros(part.size, move.dtype)
+            vector[self._own(slots[number].span)] = move
             return gathered(vector, slots[number].span)
 
         return {"matrices": matrices, "gathered": whole}
 
-    def _summed(self, sums: Array) -> Array:
-        """Of layer after layer on the last axis, over all ranks that have parts of them."""
+    def _summed(self, held: np.ndarray, sums: Array) -> Array:
+        """Add up `sums`, one for each layer on the last axis, over all ranks that have parts of the layers."""
         if self.group is not None:
-            sums = self.group.allreduce(sums * namespace(sums).asarray(self._held))
+            sums = self.group.allreduce(sums * namespace(sums).asarray(held))
         return sums if self.part is None else self.world.allreduce(sums)
 
     @property

@@ -5,16 +5,20 @@ anywhere after a resume, changes no bit. Data in memory are cheaper to take when
 """
 
 import math
+import zlib
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.data import Images, epoch_order, share
 from mpitrain.data.augment import crop_and_flip
-from mpitrain.data.samples import Inputs, Samples
+from mpitrain.data.batch import IGNORED, Batch, as_batch, count_targets, with_target_mask
+from mpitrain.data.samples import Samples
 from mpitrain.data.shuffle import Order
+from mpitrain.engines.agreement import rows
+from mpitrain.errors import UsageError
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.world import World
 
@@ -54,25 +58,29 @@ class Prefetch:
                 work.wait()
 
 
-class Microbatch(NamedTuple):
-    """Samples on the host."""
-
-    inputs: Inputs
-    targets: np.ndarray
-
-
 class Dealt(NamedTuple):
-    """Of a microbatch: this rank's positions (n,) in the part to train on, and how many each rank has that shares its
-    layers."""
+    """This rank's share of a microbatch.
+
+    `samples` are its positions (n,) in the part to train on. `counts` are the samples of each rank that shares its
+    layers.
+    """
 
     samples: np.ndarray
     counts: tuple[int, ...]
 
 
-class Batches:
-    """`take(step, number)` gives a microbatch of this rank.
+class Totals(NamedTuple):
+    """How many samples a step has, and how many of their targets count."""
 
-    The run's `epochs` have `steps` steps; it stops after `last`, which is `most` if that is less.
+    samples: int
+    targets: int
+
+
+class Batches:
+    """Deals the samples of each step to ranks and microbatches, and reads this rank's share.
+
+    The run's `epochs` have `steps` steps; it stops after `last`, which is `most` if that is less. `predictions` is the
+    number of targets of one sample, if that is known. Unless it is `fixed`, the targets of each batch are counted.
     """
 
     def __init__(
@@ -85,26 +93,68 @@ class Batches:
         microbatches: int = 1,
         seed: int = 0,
         mesh: Mesh | None = None,
+        ignored: int = IGNORED,
     ):
-        """By `mesh` ranks may share layers, and must know how many samples the others have then."""
-        at, sides = ({}, {}) if mesh is None else (mesh.at, mesh.sides)
-        group = sides.get("tensor", 1)
-        self.ranks = world.size // sides.get("pipeline", 1)  # to so many; all stages of a pipeline have the same
-        first = at["data"] * group if mesh else world.rank
-        self.place, self.group = first + at.get("tensor", 0), range(first, first + group)
-        self.samples, self.microbatches, self.seed = samples, microbatches, seed
-        self.epochs, self.global_batch = epochs, min(global_batch, samples.count)
-        self.steps_an_epoch = math.ceil(samples.count / self.global_batch)
+        """Ranks of the `mesh` may share layers, and must then know how many samples the others have. `ignored` is the
+        label of targets that do not count."""
+        self.samples: Any = samples
+        self.mesh, self.name, self.ignored = mesh or Mesh(world), name_of(samples), ignored
+        at, sides = self.mesh.at, self.mesh.sides
+        self.ranks = world.size // sides["pipeline"]  # to so many; all stages of a pipeline have the same
+        first = at["data"] * sides["tensor"]
+        self.place, self.group = first + at["tensor"], range(first, first + sides["tensor"])
+        self.microbatches, self.seed, self.epochs = microbatches, seed, epochs
+        self.global_batch, self.steps_an_epoch = self._sizes(global_batch)
         self.steps = self.steps_an_epoch * epochs
         self.last = min(self.steps, most or self.steps)
+        self.predictions: int | None = getattr(samples, "predictions", None)
+        self.fixed = self.predictions is not None and ignored == IGNORED and not self._begins_with_masks()
         self._shuffled: tuple[int, Order] = (-1, np.empty(0, np.int64))  # an epoch and its order
         self._last: tuple[Any, Dealt] = (None, Dealt(np.empty(0, np.int64), ()))  # what was asked for last
+        self._of_step: list[Batch] = []
         self._ahead: Prefetch | None = None
-        if samples.streamed:
+        if getattr(samples, "streamed", False):
             self._ahead = Prefetch(world.background, self._read, self.last * microbatches)
 
+    def _sizes(self, global_batch: int) -> tuple[int, int]:
+        """Return the samples of a step, and the steps of an epoch."""
+        global_batch = min(global_batch, self.samples.count)
+        return global_batch, math.ceil(self.samples.count / global_batch)
+
+    def _begins_with_masks(self) -> bool:
+        batch = self._masked(self.samples.test_batch(slice(0, min(8, self.samples.test_count))))
+        return batch.mask is not None or batch.target_mask is not None
+
+    def _masked(self, found: Any) -> Batch:
+        return with_target_mask(as_batch(found, self.name), self.ignored)
+
+    def checked(self, found: Any) -> Batch:
+        """Return what the samples gave as a `Batch`, whose `target_mask` says which targets count."""
+        if not self.fixed:
+            return self._masked(found)
+        if len(found) > 2 and any(mask is not None for mask in found[2:]):
+            raise UsageError(
+                f"{self.name}: a batch has a mask, expected none, since the first held-out samples have none; set the "
+                f"attribute `predictions` to None"
+            )
+        return Batch(found[0], found[1])
+
+    def begin(self, step: int) -> None:
+        """Read this rank's microbatches of a step, if their targets have to be counted first."""
+        if not self.fixed:
+            self._of_step = [self._take(step, number) for number in range(self.microbatches)]
+
+    def totals(self, step: int, of_replica: bool) -> Totals:
+        """Count the samples and targets of a step that has begun: of all ranks, or of this replica. Collective."""
+        if self.fixed:
+            assert self.predictions is not None
+            samples = self.own(step) if of_replica else self.count(step)
+            return Totals(samples, samples * self.predictions)
+        own = np.sum([(len(one.targets), count_targets(one, self.predictions)) for one in self._of_step], axis=0)
+        return Totals(*self.mesh["tensor" if of_replica else ("data", "tensor")].allreduce(own).tolist())
+
     def count(self, step: int) -> int:
-        """Samples of all ranks in a step: fewer in the last of an epoch."""
+        """Return the samples of all ranks in a step: fewer in the last of an epoch."""
         return min(self.global_batch, self.samples.count - step % self.steps_an_epoch * self.global_batch)
 
     def stand_in(self, place: int) -> None:
@@ -113,11 +163,11 @@ class Batches:
         self.place, self.group, self._ahead = place, range(place, place + 1), None
 
     def own(self, step: int) -> int:
-        """Of this replica."""
+        """Return the samples of this replica in a step."""
         return sum(sum(self.dealt(step, number).counts) for number in range(self.microbatches))
 
     def dealt(self, step: int, number: int) -> Dealt:
-        """Which samples of a microbatch of a step, both from 0, are this rank's."""
+        """Return this rank's share of a microbatch of a step, both from 0."""
         asked, last = (step, number, self.place), self._last  # read once: the thread that reads ahead sets it, too
         if last[0] != asked:
             last = self._last = asked, self._deal(step, number)
@@ -130,34 +180,77 @@ class Batches:
         own = batch[_indices(share(len(batch), self.place, self.ranks))]
         return Dealt(own, tuple(len(share(len(batch), rank, self.ranks)) for rank in self.group))
 
-    def take(self, step: int, number: int) -> Microbatch:
-        """This rank's share of a microbatch of a step, both from 0."""
+    def take(self, step: int, number: int) -> Batch:
+        """Return the arrays of that share, for a step that has begun."""
+        return self._take(step, number) if self.fixed else self._of_step[number]
+
+    def _take(self, step: int, number: int) -> Batch:
         place = step * self.microbatches + number
         return self._read(place) if self._ahead is None else self._ahead.take(place)
 
     def close(self) -> None:
-        """Nothing is being read afterwards."""
+        """Wait until nothing is being read."""
         if self._ahead is not None:
             self._ahead.close()
 
-    def _read(self, place: int) -> Microbatch:
-        """The microbatch at that place in the run."""
+    def _read(self, place: int) -> Batch:
+        """Read the microbatch at that place in the run."""
         step, number = divmod(place, self.microbatches)
         own, samples = self.dealt(step, number).samples, self.samples
-        inputs, targets = samples.batch(own)
+        batch = self.checked(samples.batch(own))
+        if len(batch.targets) != len(own):
+            raise UsageError(
+                f"{self.name}: a batch has {len(batch.targets)} samples, expected the {len(own)} asked for"
+            )
         if isinstance(samples, Images) and samples.augment:
-            inputs = crop_and_flip(np.asarray(inputs), own, self.seed, step // self.steps_an_epoch)
-        return Microbatch(inputs, targets)
+            epoch = step // self.steps_an_epoch
+            batch = batch._replace(inputs=crop_and_flip(np.asarray(batch.inputs), own, self.seed, epoch))
+        return batch
 
     def _order(self, epoch: int) -> Order:
         shuffled, samples = self._shuffled, self.samples
         if shuffled[0] != epoch:
             if hasattr(type(samples), "order_of_epoch"):  # not through a wrapper, which may have other samples
-                order = cast(Any, samples).order_of_epoch(self.global_batch, self.seed, epoch)
+                order = samples.order_of_epoch(self.global_batch, self.seed, epoch)
             else:
                 order = epoch_order(samples.count, self.seed, epoch)
             shuffled = self._shuffled = epoch, order
         return shuffled[1]
+
+
+class StreamBatches(Batches):
+    """The batches of a `Stream`: nothing is dealt, since each rank brings its own. Its `global_batch` is 0."""
+
+    def _sizes(self, global_batch: int) -> tuple[int, int]:
+        return 0, self.samples.steps
+
+    def begin(self, step: int) -> None:
+        """Ask for this rank's batch, and learn the sizes of those that go through the same network. Collective."""
+        batch = self._masked(self.samples.next_batch(step))
+        count, together = len(batch.targets), self.mesh["pipeline", "tensor"]
+        self._counts = [count]
+        if together.size > 1:
+            own = np.array([count, zlib.crc32(batch.targets.tobytes())])
+            stages = rows(together, own).reshape(-1, len(self.group), 2)
+            if (stages != stages[0]).any():
+                raise UsageError(
+                    f"{self.name}: the stages of a pipeline have different batches in step {step + 1}, expected the "
+                    f'same; seed them by mesh.at["data"], not by the rank'
+                )
+            self._counts = stages[0, :, 0].tolist()
+        parts = [share(count, number, self.microbatches) for number in range(self.microbatches)]
+        self._of_step = [batch.rows(slice(part.start, part.stop)) for part in parts]
+
+    def dealt(self, step: int, number: int) -> Dealt:
+        """Return numbers for the samples that no other rank has, since they seed dropout."""
+        parts = [share(count, number, self.microbatches) for count in self._counts]
+        own = _indices(parts[self.place - self.group.start])
+        return Dealt(own * self.ranks + self.place, tuple(map(len, parts)))
+
+
+def name_of(samples: object) -> str:
+    """Return what messages call these samples."""
+    return str(getattr(samples, "name", type(samples).__name__))
 
 
 def _indices(part: range) -> np.ndarray:

@@ -12,7 +12,7 @@ from mpitrain.array import Array
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import find
 from mpitrain.data.array_files import open_safetensors
-from mpitrain.data.samples import Form, Samples
+from mpitrain.data.samples import DescribedSamples, Form
 from mpitrain.data.schema import schema_in
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed
@@ -31,7 +31,7 @@ from mpitrain.world import World
 def build(
     world: World,
     config: Config,
-    samples: Samples,
+    samples: DescribedSamples,
     device: Device | None = None,
     initial: Mapping[str, Array] | None = None,
 ) -> Trainer:
@@ -58,7 +58,7 @@ def build(
         average=config.average, precision=config.precision, graphs=config.graphs, seed=config.seed, device=device,
         mesh=None if config.mesh is None else Mesh(world, **sides_of(config.mesh)), pipeline=config.pipeline,
         recompute=config.recompute, slowdown=1.0 if config.virtual else config.slowdowns.get(world.rank, 1.0),
-        initial=initial,
+        initial=initial, freeze=config.freeze or (),
     )  # fmt: skip
 
 
@@ -80,7 +80,7 @@ def _optimiser(config: Config) -> Callable[..., Optimiser]:
     return fitting(kind, momentum=config.momentum, nesterov=config.nesterov, weight_decay=recipe.weight_decay)
 
 
-def _task(config: Config, samples: Samples) -> Task:
+def _task(config: Config, samples: DescribedSamples) -> Task:
     """The model's; one that tells classes apart learns numbers where the data have those."""
     task = MODELS[config.model].task
     schema = schema_in(samples)
@@ -89,7 +89,7 @@ def _task(config: Config, samples: Samples) -> Task:
     return NUMBERS if task is CLASSES and samples.classes is None else task
 
 
-def _check(config: Config, samples: Samples, world: World) -> None:
+def _check(config: Config, samples: DescribedSamples, world: World) -> None:
     """`UsageError` where the data are not for the model, or the algorithm, with its parameters, for so many ranks."""
     model = MODELS[config.model]
     if samples.kind not in model.kinds:

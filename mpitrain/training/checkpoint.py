@@ -14,7 +14,6 @@ import json
 import math
 import re
 import shutil
-import sys
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -33,12 +32,13 @@ from mpitrain.engines.agreement import agreed, texts
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.files import parsing
+from mpitrain.log import logger
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import Piece, gathered
 from mpitrain.training.config import lasting
 from mpitrain.training.formats import FORMAT, FORMAT1_FOLDER, Manifest, from_format1, migrate, refuse_newer
-from mpitrain.training.run_folder import MANIFEST, SCHEMA, RunFolder, cannot_write, write_whole
-from mpitrain.training.trainer import STATISTICS, vector_of
+from mpitrain.training.run_folder import BEST, MANIFEST, SCHEMA, RunFolder, cannot_write, write_whole
+from mpitrain.training.state import FROZEN, STATISTICS, vector_of
 from mpitrain.world import World
 
 FILE = re.compile(r"\d+-([0-9a-f]{8})\.safetensors")
@@ -340,7 +340,7 @@ def newest(world: World, run: RunFolder) -> Checkpoint | None:
             faults.append(str(error))
             continue
         if faults and world.rank == 0:
-            print(f"{'; '.join(faults)}; step {step} is taken instead", file=sys.stderr, flush=True)
+            logger.warning("%s; step %s is taken instead", "; ".join(faults), step)
         return found
     if faults:
         raise UsageError(f"{'; '.join(faults)}; no other checkpoint is there: start a new run", agreed=True)
@@ -361,15 +361,17 @@ class Weights(Mapping[str, np.ndarray]):
         averages = [] if latest else [vector for vector in vectors if vector_of(vector) == "average.average"]
         self._vectors = averages or [vector for vector in vectors if vector_of(vector) == "values"]
         self._buffers = vectors.get(STATISTICS, {})
-        self._parameters = vectors[self._vectors[0]] if self._vectors else {}
+        self._frozen = vectors.get(FROZEN, {})
+        self._parameters = (vectors[self._vectors[0]] if self._vectors else {}) | self._frozen
 
     def __getitem__(self, name: str) -> np.ndarray:
         if name in self._buffers:
             return next(state[key] for state in self._states if (key := f"{STATISTICS}/{name}") in state).mean(axis=0)
         if name not in self._parameters:
             raise KeyError(name)
-        found = [array for v in self._vectors if (array := gathered(f"{v}/{name}", self._states)) is not None]
-        if len(found) < len(self._vectors):
+        vectors = [FROZEN] if name in self._frozen else self._vectors
+        found = [array for v in vectors if (array := gathered(f"{v}/{name}", self._states)) is not None]
+        if len(found) < len(vectors):
             raise UsageError(f"a part of {name} is not in the checkpoint")
         return found[0] if len(found) == 1 else np.stack(found).mean(axis=0, dtype=np.float32)
 
@@ -396,3 +398,15 @@ def write_weights(path: Path, arrays: Mapping[str, np.ndarray]) -> None:
     shapes = {name: array.shape for name, array in arrays.items()}
     kinds = {name: (np.dtype(np.float32), shape) for name, shape in shapes.items()}
     write_whole(path, safetensors(kinds, (arrays[name].astype(np.float32) for name in kinds)))
+
+
+def write_best(
+    path: Path,
+    shapes: Mapping[str, tuple[int, ...]],
+    weights: Iterable[tuple[str, np.ndarray]],
+    about: Mapping[str, Any],
+) -> None:
+    """Write `weights`, which come in the order of `shapes`, with a note `about` their step and result."""
+    kinds = {name: (np.dtype(np.float32), shape) for name, shape in shapes.items()}
+    arrays = (array.astype(np.float32, copy=False) for _, array in weights)
+    write_whole(path, safetensors(kinds, arrays, {BEST: json.dumps(about)}))

@@ -17,7 +17,7 @@ from cyclopts import Group, Parameter
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, near, own_file
 from mpitrain.data.catalogue import EMBEDDED, NAMES, READERS, read
 from mpitrain.data.request import Purpose
-from mpitrain.data.samples import Samples
+from mpitrain.data.samples import DescribedSamples
 from mpitrain.data.schema import Schema
 from mpitrain.data.team import Team
 from mpitrain.errors import ScheduleError, UsageError
@@ -31,7 +31,7 @@ from mpitrain.parallel import SHARDED, SharedWeights, Strategy
 from mpitrain.parallel.mesh import sides_of
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
 from mpitrain.parallel.strategies.catalogue import strategy_named
-from mpitrain.training.data_options import DataOptions
+from mpitrain.training.data_options import DataOptions, Names
 from mpitrain.training.option_types import Engine, Seed, Several, Whole
 from mpitrain.training.precision import PRECISIONS
 
@@ -46,7 +46,8 @@ def option(name: str) -> str:
 CHANGEABLE = frozenset((
     "steps", "progress", "data-dir", "engine", "tuning", "explain", "stall-warn", "stall-abort", "virtual", "network",
     "trace", "save-every", "keep", "mesh", "pipeline", "shard", "recompute", "weights", "microbatches", "slow",
-    "tensorboard", "epochs", "strategy", "compress", "device", "algorithm", "bucket-bytes", "lr",
+    "tensorboard", "epochs", "strategy", "compress", "device", "algorithm", "bucket-bytes", "lr", "patience",
+    "eval-every",
 ))  # fmt: skip
 """What may be given anew when a run is resumed: its numbers do not depend on it, or may from here on."""
 
@@ -87,7 +88,7 @@ PERIOD, FACTOR = re.compile(r"0*[1-9]\d{0,8}[smh]?"), r"\d{1,9}:0*[1-9]\d*(\.\d+
 
 NUMBERS: tuple[tuple[str, str, Holds], ...] = (
     ("batch global_batch epochs steps keep bucket_bytes", "1 or more", lambda value: value >= 1),
-    ("virtual microbatches sequence", "1 or more", lambda value: value >= 1),
+    ("virtual microbatches sequence patience eval_every", "1 or more", lambda value: value >= 1),
     ("seed warmup_steps weight_decay", "0 or more", lambda value: value >= 0),
     (
         "image_size",
@@ -104,7 +105,8 @@ NUMBERS: tuple[tuple[str, str, Holds], ...] = (
     ("slow", "a rank and a factor of 1 or more, such as 1:4.0", re.compile(f"{FACTOR}(,{FACTOR})*").fullmatch),
     ("weight_decay", "a finite number", math.isfinite),
     (
-        "name run_dir data data_dir target inputs ignore categories numbers sheet tokenizer tuning trace init_weights",
+        "name run_dir data data_dir target inputs ignore categories numbers sheet tokenizer tuning trace "
+        "init_weights freeze",
         "a name in UTF-8",
         _encodable,
     ),
@@ -251,6 +253,14 @@ class Config(DataOptions):
         Passes over the training data. The schedule of the learning rate ends with the last one.
     steps
         Stop after this many steps. The schedule of the learning rate stays the same, and --resume continues from there.
+    eval_every
+        Evaluate on the held-out data every this many steps, and at the end. Default: after each epoch.
+    patience
+        Stop when the held-out score has not improved in this many evaluations in a row. The weights of the best
+        evaluation are always kept, in best.safetensors.
+    freeze
+        Parameters that do not learn: layers such as conv1, or patterns such as 'block[12]' or '*.bias'. A pattern that
+        begins with ! makes an exception: '!fc2' freezes all but fc2.
     optimiser
         Optimiser.
     lr
@@ -357,6 +367,9 @@ class Config(DataOptions):
     microbatches: Whole | None = None
     epochs: Whole | None = None
     steps: Whole | None = None
+    eval_every: Whole | None = None
+    patience: Whole | None = None
+    freeze: Names = None
     optimiser: Annotated[str | None, Parameter(choices=tuple(OPTIMISERS), alias="--optimizer")] = None
     lr: Annotated[float | None, Parameter(alias="--learning-rate")] = None
     schedule: Annotated[str | None, Parameter(choices=tuple(RATES))] = None
@@ -427,7 +440,7 @@ class Config(DataOptions):
             filled, **{name: getattr(self, name) for name in (*RECIPE_OPTIONS, *OPEN)}, name=self.name or name
         )
 
-    def suited(self, samples: Samples) -> "Config":
+    def suited(self, samples: DescribedSamples) -> "Config":
         """Return the completed options for these samples of a path: with a model that suits them, if none is given.
 
         The recipes are for thousands of samples. Fewer get a smaller batch and more epochs, unless those are given.
@@ -523,7 +536,7 @@ class Config(DataOptions):
         old_rules: bool = False,
         team: Team | None = None,
         runs: Path | None = None,
-    ) -> Samples:
+    ) -> DescribedSamples:
         """Return the data, as `mpitrain.data.catalogue.read` does. Raise `UsageError` if they cannot be read."""
         recipe = self.recipe
         sized = self.model == "gpt" or (self.model == "auto" and self.size is not None)
@@ -559,7 +572,8 @@ class Config(DataOptions):
 HEADINGS = {
     "Network": "model hidden channels size dropout batch_norm",
     "Data": "data data_dir augment batch global_batch microbatches init_weights seed",
-    "Optimisation": "epochs steps optimiser lr schedule momentum nesterov weight_decay warmup_steps clip average",
+    "Optimisation": "epochs steps eval_every patience freeze optimiser lr schedule momentum nesterov weight_decay "
+    "warmup_steps clip average",
     "Computation": "device precision graphs",
     "Parallelism": "mesh pipeline shard weights recompute",
     "Strategy": "strategy compress slow",

@@ -9,8 +9,9 @@ from rich.progress import BarColumn, Progress, TextColumn
 from mpitrain.console import Console
 from mpitrain.launch.environment import stdout_terminal
 from mpitrain.models.task import Score
+from mpitrain.training.evaluation import Evaluation
 from mpitrain.training.time_shares import Shares
-from mpitrain.training.trainer import Evaluation, StepDone
+from mpitrain.training.trainer import StepDone
 
 REFRESH_SECONDS = 0.1
 
@@ -21,8 +22,11 @@ class Silent:
     def step(self, done: StepDone) -> None:
         """After every step."""
 
-    def epoch(self, done: StepDone, loss: float, held_out: Evaluation, rate: float, shares: Shares) -> None:
+    def epoch(self, done: StepDone, loss: float, held_out: Evaluation | None, rate: float, shares: Shares) -> None:
         """After every epoch: mean training loss, held-out results, samples a second, and where the time went."""
+
+    def evaluation(self, step: int, held_out: Evaluation | None) -> None:
+        """After an evaluation within an epoch."""
 
     def close(self) -> None:
         """The terminal is as it was."""
@@ -35,15 +39,30 @@ class Plain(Silent):
         """`predicted`: time is a model's, and each line says when it is on that clock."""
         self.console, self.epochs, self.steps, self.score, self.predicted = console, epochs, steps, score, predicted
 
-    def epoch(self, done: StepDone, loss: float, held_out: Evaluation, rate: float, shares: Shares) -> None:
+    def epoch(self, done: StepDone, loss: float, held_out: Evaluation | None, rate: float, shares: Shares) -> None:
         self.console.print(
             f"epoch {done.epoch:{len(str(self.epochs))}}/{self.epochs}  step {done.step:{len(str(self.steps))}}  "
-            f"loss {loss:<#6.4g}  {self.score.label} {self.score.shown(held_out.score)}  {rate:,.0f} samples/s  "
+            f"loss {loss:<#6.4g}  {self._results(held_out)}{rate:,.0f} samples/s  "
             f"comm {shares.communication_share:.0%}"
             f"{f'  predicted {done.ended:#.3g} s' if self.predicted else ''}",
             soft_wrap=True,
             highlight=False,
         )
+
+    def evaluation(self, step: int, held_out: Evaluation | None) -> None:
+        if held_out is not None:
+            indent = " " * len(f"epoch {self.epochs}/{self.epochs}  ")
+            line = f"{indent}step {step:{len(str(self.steps))}}  {self._results(held_out)}"
+            self.console.print(line.rstrip(), soft_wrap=True, highlight=False)
+
+    def _results(self, held_out: Evaluation | None) -> str:
+        if held_out is None:
+            return ""
+        label = "held-out loss" if self.score.key == "loss" else self.score.label
+        others = [
+            f"{name} {value:.4g}  " for name, value in held_out.metrics.items() if name not in ("loss", self.score.key)
+        ]
+        return f"{label} {self.score.shown(held_out.score)}  {''.join(others)}"
 
 
 class WholeLines(Progress):

@@ -4,6 +4,7 @@
     2    release 0.2.0: checkpoints/STEP, with arrays by name and a manifest that has no number
     3    the same, with "format" in the manifest
     4    the same, with schema.json in a checkpoint and its checksum in the manifest
+    5    the same, with frozen parameters, the state of callbacks, and the number of targets in an epoch's sums
 
 Migrations work in memory: to open a run never changes its files. Each format has stored samples in tests/released/.
 """
@@ -27,7 +28,7 @@ from mpitrain.training.config import RECIPE_OPTIONS, unused_options
 
 Manifest = dict[str, Any]
 
-FORMAT = 4
+FORMAT = 5
 """The format that this version writes, and the newest that it reads."""
 
 UNNUMBERED = 2
@@ -43,7 +44,20 @@ def _add_schema(manifest: Manifest) -> Manifest:
     return manifest | {"format": 4, "schema": ""}
 
 
-MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {2: _add_number, 3: _add_schema}
+def _add_callbacks(manifest: Manifest) -> Manifest:
+    """Change only the number: such a run has no frozen parameters and no callbacks. See also `migrate_epoch`."""
+    return manifest | {"format": 5}
+
+
+def migrate_epoch(sums: np.ndarray, predictions: int) -> np.ndarray:
+    """Return an epoch's sums as format 5 has them. Before, the losses were weighted by samples, not by targets."""
+    if sums.shape != (4,):
+        return sums
+    loss, score, samples, seconds = sums
+    return np.array([loss * predictions, score, samples, seconds, samples * predictions])
+
+
+MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {2: _add_number, 3: _add_schema, 4: _add_callbacks}
 """For each older format, the function that turns its manifest into one of the next format."""
 
 

@@ -18,7 +18,7 @@ from rich.progress import BarColumn, TaskProgressColumn, TextColumn, TimeElapsed
 
 from mpitrain.console import Console
 from mpitrain.data.catalogue import explained
-from mpitrain.data.samples import Samples
+from mpitrain.data.samples import DescribedSamples
 from mpitrain.data.team import Team
 from mpitrain.engines.agreement import agreed, rows, texts
 from mpitrain.engines.cores import blas_threads
@@ -167,8 +167,12 @@ class Ranks(Team):
 
 
 def read_together(
-    world: World, source: Path | None, progress: str, read: Callable[[Team], Samples], signals: Signals | None = None
-) -> Samples:
+    world: World,
+    source: Path | None,
+    progress: str,
+    read: Callable[[Team], DescribedSamples],
+    signals: Signals | None = None,
+) -> DescribedSamples:
     """Return `read(team)` for the team of a world. A `UsageError` of any rank is raised on all. Collective.
 
     `source` is the file or folder; None for embedded data. Those need no team, and virtual ranks share one process.
@@ -182,7 +186,7 @@ def read_together(
             raise
         fault = error
 
-        def fail() -> Samples:
+        def fail() -> DescribedSamples:
             raise fault
 
         return agreed(world, fail)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from mpitrain.data.catalogue import locate
 from mpitrain.data.request import Purpose
-from mpitrain.data.samples import Samples
+from mpitrain.data.samples import DescribedSamples
 from mpitrain.data.schema import Schema
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
@@ -24,7 +24,7 @@ def samples_for(
     purpose: Purpose = "train",
     old_rules: bool = False,
     signals: Signals | None = None,
-) -> Samples:
+) -> DescribedSamples:
     """Return the data of a configuration, as `Config.load` does. The cache is beside `run`, if given. Collective."""
     runs = config.run_dir if run is None else run.absolute().parent
     source = None if config.is_embedded else agreed(world, lambda: locate(config.recipe.data, config.data_dir))

@@ -1,23 +1,27 @@
 """One rank's copy of the network: its layers, the vectors they work on, and a batch's way through them."""
 
+import math
+from functools import partial
 from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, to_host
+from mpitrain.array import Array, namespace, to_host
+from mpitrain.data.batch import Batch
 from mpitrain.data.samples import Inputs
 from mpitrain.device import Device
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Task
-from mpitrain.nn.container import Sequential, descendants, leaves
+from mpitrain.nn.container import Sequential, descendants, forget_marks, leaves, mark_frozen
 from mpitrain.nn.cost import cost
 from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.loss import Scored, softmax_cross_entropy
 from mpitrain.nn.recompute import recomputed
+from mpitrain.ops.cast import cast, wide_type
 from mpitrain.parallel.partition import ModelPartition
 
-BOUND = ("values", "gradients", "running", "begun_elsewhere", "path")
+BOUND = ("values", "gradients", "running", "begun_elsewhere", "frozen_parameters", "path")
 """The attributes that a layer gets from the network and the vectors that it works in."""
 
 
@@ -41,30 +45,78 @@ def _forgets_result(layer: Layer) -> bool:
     return type(layer) is Linear and layer.activation == "identity"
 
 
-class Replica:
-    """A rank's partition of the network on `values`, a flat vector that a strategy keeps; `buffers` are what its layers
-    keep."""
+def check_outputs(shape: tuple[int, ...], counted: np.ndarray) -> None:
+    """Raise `UsageError` unless outputs of this shape have one prediction for each element of a target mask."""
+    if shape[: counted.ndim] != counted.shape:
+        raise UsageError(
+            f"the last layer does not fit the data: its output has shape {shape}, expected {counted.shape} on the "
+            f"first "
+            f"axes, as the mask of the targets"
+        )
 
-    def __init__(self, partition: ModelPartition, task: Task, values: Array, device: Device):
+
+class Replica:
+    """A rank's partition of the network, bound to its numbers.
+
+    `values` are the parameters that learn, a flat vector that a strategy keeps. `frozen` are the others, on the host
+    and in full precision. `buffers` are what the layers keep.
+    """
+
+    def __init__(self, partition: ModelPartition, task: Task, values: Array, device: Device, seed: int = 0):
         self.partition, self.model, self.layout = partition, partition.model, partition.layout
         self.device, self.task, self.values = device, task, values
         self._may_overwrite = _forgets_result(self.model)
         self.buffers = device.xp.empty(self.layout.buffer_count, np.float32)
         self.layout.initialise_buffers(self.buffers)
+        self.frozen = np.empty(partition.frozen.count, wide_type(values.dtype))
+        partition.frozen.initialise(self.frozen, seed)
+        as_it_is = device.on_host and values.dtype == self.frozen.dtype
+        self._frozen_in_use = self.frozen if as_it_is else device.xp.empty(len(self.frozen), values.dtype)
+        self.publish_frozen()
+
+    def publish_frozen(self) -> None:
+        """Give the layers the present `frozen` values, on their device and in their type."""
+        if self._frozen_in_use is self.frozen or not len(self.frozen):
+            return
+        if self._frozen_in_use.dtype == self.frozen.dtype:
+            self._frozen_in_use[...] = self.device.array(self.frozen)
+        else:
+            cast(self.device.array(self.frozen), self._frozen_in_use)
+
+    def _unread_gradients(self) -> dict[str, Array]:
+        """Return a place for the gradient of each frozen parameter, which all layers share.
+
+        A layer that also has parameters that learn may compute all of its gradients.
+        """
+        frozen = self.partition.frozen
+        longest = max(span.stop - span.start for span in frozen.units.values())
+        shared = self.device.xp.zeros(longest, self.values.dtype)
+        starts = {slot.name: slot.offset - frozen.units[slot.unit].start for slot in frozen.slots}
+        return {s.name: shared[starts[s.name] :][: math.prod(s.shape)].reshape(s.shape) for s in frozen.slots}
 
     def bind(self, gradients: Array, inputs: Inputs) -> None:
-        """Backward writes to this vector of the layout. `inputs` are some on which to count what a pass costs.
-        Collective."""
-        self.layout.bind(self.model, self.values, gradients, self.buffers)
+        """Let the backward write to `gradients`, and count what a pass over these `inputs` costs. Collective."""
+        frozen = self.partition.frozen
+        if frozen.slots:
+            forget_marks(self.model)
+            self.model.bind(
+                self.layout.named(self.values) | frozen.named(self._frozen_in_use),
+                self.layout.named(gradients) | self._unread_gradients(),
+                self.layout.named_buffers(self.buffers),
+            )
+            mark_frozen(self.model, frozen.parameters)
+        else:
+            self.layout.bind(self.model, self.values, gradients, self.buffers)
         self.layout.clear_padding(gradients)
         stage, ranks, comes = self.partition.stage, self.partition.group.size, [self.place(inputs)]
         if stage.world.size > 1:
+            stage.find_lowest()
             comes = stage.learn_shapes(comes[0], Call(False, forgetting=True, counts=(1,) * ranks))
         self.costs = [cost(part, x, ranks) for part, x in zip(stage.parts, comes, strict=True)]
         self.unit_flops, self.input_flops = dict[str, float](), [0.0] * len(self.costs)
         for number, found in enumerate(self.costs):
             units = dict(found.backward)
-            if stage.place(number) > 0 and units:  # whose input has a gradient
+            if stage.place(number) > stage.lowest and units:  # whose input has a gradient
                 units[next(reversed(units))] += found.input
             if stage.splits:
                 self.input_flops[number] = sum(units.values()) - sum(found.weights.values())
@@ -120,21 +172,50 @@ class Replica:
         self.model.backward(context, scored.gradient, input_gradient=False)
         return scored
 
-    def loss(self, output: Array, targets: np.ndarray, scale: float) -> Scored:
-        """That of the task, whose gradient is multiplied by `scale`, for targets on the host. `UsageError` if the last
-        layer does not fit them."""
+    def loss(self, output: Array, batch: Batch, scale: float) -> Scored:
+        """Return the task's loss for the targets that count. Its gradient is multiplied by `scale`.
+
+        Raise `UsageError` if the last layer does not fit the targets.
+        """
+        loss, targets, counted = self.task.loss, batch.targets, batch.target_mask
+        own = loss.func if isinstance(loss, partial) else loss
         try:
-            if self._may_overwrite and self.task.loss is softmax_cross_entropy:
-                return softmax_cross_entropy(output, self.device.array(targets), scale, in_place=True)
-            return self.task.loss(output, self.device.array(targets), scale)
+            if own is not softmax_cross_entropy:
+                if counted is not None:
+                    return self._loss_of_rows(output, targets, counted, scale)
+                return loss(output, self.device.array(targets), scale)
+            options: dict[str, Any] = {"in_place": True} if self._may_overwrite else {}
+            if counted is not None:
+                options["ignore"] = self.task.ignored_label
+                targets = np.where(counted, targets.astype(np.int64, copy=False), options["ignore"])
+            return loss(output, self.device.array(targets), scale, **options)
         except ValueError as error:
-            if not getattr(self.task.loss, "__module__", "").startswith("mpitrain."):
+            if not getattr(own, "__module__", "").startswith("mpitrain."):
                 raise  # a loss of the user's own
+            if counted is None and targets.dtype.kind == "i" and (targets == self.task.ignored_label).any():
+                raise UsageError(
+                    f"a batch has the ignored label {self.task.ignored_label}, expected none: its samples have a fixed "
+                    f"number of `predictions`; set that attribute to None"
+                ) from error
             raise UsageError(f"the last layer does not fit the data: {error}") from error
+
+    def _loss_of_rows(self, output: Array, targets: np.ndarray, counted: np.ndarray, scale: float) -> Scored:
+        """Give any loss only the predictions that count, one in each row. The others get a gradient of zero."""
+        check_outputs(output.shape, counted)
+        rows = output.reshape(counted.size, *output.shape[counted.ndim :])
+        chosen = self.device.array(np.flatnonzero(counted))
+        scored = self.task.loss(rows[chosen], self.device.array(targets[counted]), scale)
+        gradient = namespace(rows).zeros_like(rows)
+        gradient[chosen] = scored.gradient
+        return Scored(scored.loss_sum, scored.score_sum, gradient.reshape(output.shape))
 
     def place(self, inputs: Inputs) -> Any:
         """A batch on the host as the network takes it."""
         return placed(self.device, inputs, self.values.dtype)
+
+    def place_mask(self, mask: np.ndarray | None) -> Array | None:
+        """Return a padding mask on the device."""
+        return None if mask is None else self.device.array(np.ascontiguousarray(mask))
 
     def recompute(self) -> None:
         """Each block keeps its input alone: before its backward comes its forward, once more."""

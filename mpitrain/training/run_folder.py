@@ -2,12 +2,13 @@
 
     runs/20261123-152117-mlp/
         config.toml           complete: `--config` of it runs the same again
-        metrics.jsonl         a line a step and a line an epoch, each flushed
+        metrics.jsonl         a line for each step, epoch and evaluation, each flushed
         tensorboard/          the metrics once more, with --tensorboard
         timeline.json         what each rank did when, in some of the steps; Perfetto opens it
         calls/                the last calls of each rank, for `mpitrain autopsy`; removed when the run has ended well
         checkpoints/          what --resume continues from; see checkpoint.py
         weights.safetensors   the parameters by name, of a run that has ended
+        best.safetensors      the same at the best evaluation; its metadata say which that was
         summary.json          the run in numbers
         .lock                 while the run is running, and after it was killed
         state/                only in runs of format 1: their checkpoint; once they are resumed, all their files
@@ -23,11 +24,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TextIO
 
+from safetensors import safe_open
+
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing, read, write_at_once
 from mpitrain.training.config import Config
 from mpitrain.training.folder_lock import LOCK, FolderLock
-from mpitrain.training.formats import FORMAT1_FILE, FORMAT1_FOLDER, format1_step, refuse_newer
+from mpitrain.training.formats import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step, refuse_newer
 
 MANIFEST = "manifest.json"
 """In the folder of a checkpoint once all else is there."""
@@ -42,12 +45,39 @@ UNSEALED = re.compile(
 METRICS_BEGIN = b'{"kind": "'
 
 
+BEST = "mpitrain.best"
+"""The key in the metadata of the best weights."""
+
+BUILT_IN = re.compile(
+    r"kind|step|epoch|loss|lr|samples|samples_per_second|slowest_rank|apart|seconds|"
+    r"(train|test)_.*|(exchange|computing|communicating|waiting)_seconds"
+)
+
+
+def is_built_in(name: str) -> bool:
+    """Return whether a run itself may write a value of this name into its metrics, whatever its task."""
+    return BUILT_IN.fullmatch(name) is not None
+
+
+def about_best(path: Path) -> dict[str, Any]:
+    """Return the metric, value, step and epoch of a file of best weights; nothing if it is missing or not ours."""
+    try:
+        with safe_open(path, framework="numpy") as file:
+            about = json.loads((file.metadata() or {})[BEST])
+        return {
+            name: kind(about[name]) for name, kind in (("metric", str), ("value", float), ("step", int), ("epoch", int))
+        }
+    except (*UNREADABLE, *FAULTS):
+        return {}
+
+
 class RunFolder:
     def __init__(self, path: Path):
         self.path = path
         self.config, self.metrics, self.summary = path / "config.toml", path / "metrics.jsonl", path / "summary.json"
         self.timeline, self.calls = path / "timeline.json", path / "calls"
         self.checkpoints, self.weights = path / "checkpoints", path / "weights.safetensors"
+        self.best = path / "best.safetensors"
         self.format1 = path / FORMAT1_FOLDER
         self._metrics: TextIO | None = None
         self._scalars: Any = None  # a writer for TensorBoard
@@ -108,6 +138,7 @@ class RunFolder:
         Call this for a folder that has no checkpoint. It may hold what a run of ours leaves before its first one.
         """
         found = [path for path in (self.weights, self.summary, self.format1) if path.exists()]
+        found += [self.best] if self.best.exists() and not about_best(self.best) else []
         below = sorted(self.checkpoints.rglob("*"))
         found += [path for path in below if not UNSEALED.fullmatch(str(path.relative_to(self.checkpoints)))]
         with suppress(FileNotFoundError), self.metrics.open("rb") as file:

@@ -1,7 +1,9 @@
 """The run in numbers: what summary.json holds, and the table that rank 0 shows at the end."""
 
 import hashlib
+import math
 import statistics
+from collections.abc import Mapping
 from contextlib import nullcontext
 from typing import Any
 
@@ -11,10 +13,11 @@ from rich.table import Table
 from mpitrain.array import to_host
 from mpitrain.console import Console
 from mpitrain.engines.agreement import distinct_texts, rows
-from mpitrain.models.task import Score
+from mpitrain.models.task import Score, Task
 from mpitrain.native import LOSS, kernel_path, kernel_threads
+from mpitrain.training.evaluation import Evaluation
 from mpitrain.training.time_shares import PARTS, TOGETHER, TimeShares
-from mpitrain.training.trainer import Evaluation, Trainer
+from mpitrain.training.trainer import Trainer
 
 
 def digest(trainer: Trainer) -> str:
@@ -52,7 +55,7 @@ def summarise(
     trainer: Trainer,
     spent: TimeShares,
     training_loss: float,
-    held_out: Evaluation,
+    held_out: Evaluation | None,
     seconds: float,
     network: str | None = None,
 ) -> dict[str, Any]:
@@ -68,14 +71,15 @@ def summarise(
     with nullcontext() if trainer.strategy.alike else trainer.strategy.consensus():
         same, found = replicas_alike(trainer), digest(trainer)
     flops = float(world.allreduce(np.array([trainer.flops]), "mean")[0])
+    metrics = {"loss": math.nan} if held_out is None else held_out.metrics
+    results = {f"test_{name}": value if math.isfinite(value) else None for name, value in metrics.items()}
     on_host = trainer.device.xp is np
     return own | {
         "kernels": "; ".join(distinct_texts(world, describe_kernels())) if on_host else None,
         "flops_per_second": flops / shares.computing if steps and shares.computing else None,
-        f"test_{score.key}": held_out.score,
+        **results,
         "score": score.label,
-        "shown_score": score.shown(held_out.score),
-        "test_loss": held_out.loss,
+        "shown_score": "" if held_out is None else score.shown(held_out.score),
         "train_loss": training_loss,
         "samples_per_second": rate,
         "step_seconds": statistics.median(steps) if steps else None,
@@ -93,6 +97,7 @@ def summarise(
         "mesh": str(trainer.mesh),
         "global_batch": trainer.global_batch,
         "parameters": trainer.partition.whole.count,
+        "frozen_parameters": trainer.partition.whole.only(trainer.frozen).count,
         "device": str(trainer.device),
         "precision": trainer.precision,
         "skipped_steps": trainer.update.skipped,
@@ -110,8 +115,9 @@ def summarise(
     }
 
 
-def show(console: Console, summary: dict[str, Any], folder: str, score: Score) -> None:
-    """The table at the end."""
+def show(console: Console, summary: dict[str, Any], folder: str, task: Task) -> None:
+    """Print the table at the end of a run."""
+    metrics = [(metric.name, summary.get(f"test_{metric.name}")) for metric in task.metrics]
     total = sum(summary[f"{part}_seconds"] or 0.0 for part in PARTS) or 1.0
 
     def spent(part: str) -> str:
@@ -132,9 +138,13 @@ def show(console: Console, summary: dict[str, Any], folder: str, score: Score) -
         exchanging = {"communicating": spent("communicating"), "waiting": spent("waiting") + mostly}
     flops = None if network else summary["flops_per_second"]  # virtual ranks compute as fast as their model says
     speed = f", {flops / 1e9:,.{1 if flops < 1e11 else 0}f} GFlop/s a rank" if flops else ""
+    frozen = f" ({summary['frozen_parameters']:,} frozen)" if summary["frozen_parameters"] else ""
     alone, replicas = summary["ranks"] == 1, summary["mesh"].split(",")[0] != "data=1"
     for name, value in (
-        (f"held-out {score.label}", score.shown(summary[f"test_{score.key}"])),
+        (f"held-out {task.score.label}", summary["shown_score"]),
+        *((f"held-out {name}", "" if value is None else f"{value:.4g}") for name, value in metrics),
+        ("best", describe_best(summary["best"], task.score) if "best" in summary else ""),
+        ("stopped early", summary.get("stopped", "")),
         ("training loss", f"{summary['train_loss']:#.4g}"),
         (
             "samples/s",
@@ -149,13 +159,20 @@ def show(console: Console, summary: dict[str, Any], folder: str, score: Score) -
         ("engine", summary["engine"]),
         ("kernels", summary["kernels"] or ""),
         ("device", _device(summary)),
-        ("parameters", f"{summary['parameters']:,}{f', {alike}' if replicas else ''}"),
+        ("parameters", f"{summary['parameters']:,}{frozen}{f', {alike}' if replicas else ''}"),
         ("parameter SHA-256", summary["parameters_sha256"][:16] + "..."),
         ("run folder", folder),
     ):
         if value:
             table.add_row(name, value)
     console.print(table)
+
+
+def describe_best(best: Mapping[str, Any], score: Score) -> str:
+    """Return the best result of a run, and when it was reached."""
+    own = best["metric"] == score.key
+    value = f"{score.label} {score.shown(best['value'])}" if own else f"{best['metric']} {best['value']:.4g}"
+    return f"{value} in epoch {best['epoch']}, step {best['step']}"
 
 
 def ranks_as(ranks: int, mesh: str) -> str:

@@ -7,7 +7,6 @@ the steps.
 
 import math
 import os
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -18,6 +17,7 @@ import numpy as np
 
 from mpitrain.engines.agreement import rows
 from mpitrain.engines.perfetto import Counter, TraceFile, as_text, event_of, events_of
+from mpitrain.log import logger
 from mpitrain.training.trainer import StepDone
 from mpitrain.world import Activity, Event, World
 
@@ -74,7 +74,7 @@ class Timeline:
             yield
         except OSError as error:
             self.file = None
-            print(f"mpitrain: no timeline any more: {error.strerror}", file=sys.__stderr__, flush=True)
+            logger.warning("mpitrain: no timeline any more: %s", error.strerror)
 
     def _heard(self, members: tuple[int, ...], event: Event) -> None:
         self._events.append((event, members))

@@ -1,40 +1,101 @@
-"""A trained network, ready to be used: built from a checkpoint alone, without the data that it has learnt from.
+"""A trained network, ready to be used: built from a run's folder alone, without the data that it has learnt from.
 
 Only a checkpoint of format 1 needs the data, for their shape and their normalisation.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from pathlib import Path
 
 import numpy as np
 
-from mpitrain.data.samples import Form, Samples
+from mpitrain.data.array_files import open_safetensors
+from mpitrain.data.samples import DescribedSamples, Form
+from mpitrain.data.scaling import Scaling
 from mpitrain.errors import UsageError
 from mpitrain.models import MODELS
-from mpitrain.nn.layer import Call
-from mpitrain.nn.layout import Layout
-from mpitrain.training.checkpoint import Checkpoint, Weights
+from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layout import Layout, load_weights
+from mpitrain.training.checkpoint import Checkpoint, Weights, newest_in, read_schema
 from mpitrain.training.config import Config
+from mpitrain.training.config_file import configuration, options_of
+from mpitrain.training.run_folder import RunFolder, about_best
 
 AT_ONCE = 64
 """Samples."""
 
 
+def load(path: str | Path, model: Layer | None = None, *, best: bool = False) -> Layer:
+    """Load the weights of a run into a network, for `predict`. It needs no MPI, whatever the mesh was.
+
+    Args:
+        path: The folder of a run, finished or not.
+        model: The network, built as it was for the training. Omit it for a run of the command line.
+        best: Take the weights of the best evaluation, which `KeepBest` has kept, instead of the last ones.
+
+    Returns:
+        The network. Its `predict` scales inputs and outputs as the training did.
+
+    Raises:
+        UsageError: The folder has no such weights, or they belong to another network.
+    """
+    path = Path(path)
+    if path.is_file():
+        raise UsageError(f"{path}: a file, expected the folder of a run; for a file of weights, use nn.load_weights")
+    if model is None or RunFolder(path).config.exists():
+        if not RunFolder(path).config.exists():
+            newest_in(path)  # says so if there is no run
+            raise UsageError(f"{path}: a run of a network of your own, expected that network: load(folder, model)")
+        found = trained(path, best, model)
+        model, checkpoint = found.model, found.checkpoint
+        form: Form | None = found.form
+    else:
+        checkpoint = newest_in(path)
+        form = checkpoint.origin.samples
+        _bind(model, weights_of(path, checkpoint, best)[0], path)
+    model._scaling = Scaling.of(form, read_schema(checkpoint))
+    return model
+
+
+def weights_of(run: Path, checkpoint: Checkpoint, best: bool) -> tuple[Mapping[str, np.ndarray], int]:
+    """Return the weights of a run's checkpoint, or its `best` ones, and their step."""
+    if not best:
+        return Weights(checkpoint), checkpoint.origin.step
+    file = RunFolder(run).best
+    if not file.exists():
+        raise UsageError(f"{run}: no {file.name} there, expected a run that keeps its best weights; use the last ones")
+    weights = open_safetensors(file)
+    if not (about := about_best(file)):
+        raise UsageError(f"{file}: it does not say of which step it is, expected the best weights that a run has kept")
+    return weights, about["step"]
+
+
+def _bind(model: Layer, weights: Mapping[str, np.ndarray], where: Path) -> None:
+    """Let the network compute with these weights. Raise `UsageError` if they are another's, or not finite."""
+    arrays = dict(weights)
+    Layout.of(model).check(arrays, str(where))
+    if not all(np.isfinite(array).all() for array in arrays.values()):
+        raise UsageError(f"{where}: some weights are infinite or NaN, expected finite ones: train again")
+    load_weights(model, arrays)
+
+
+def trained(run: Path, best: bool = False, model: Layer | None = None) -> "Trained":
+    """Return the network of a run of the command line, with its last or its `best` weights."""
+    config, checkpoint = configuration(options_of(run), RunFolder(run).config), newest_in(run)
+    return Trained(config, checkpoint, weights_of(run, checkpoint, best)[0], model)
+
+
 class Trained:
-    """`model` with the weights of a checkpoint."""
+    """A network with the `weights` of a run. Unless a `model` is given, it is built from the run's configuration."""
 
-    def __init__(self, config: Config, checkpoint: Checkpoint):
-        self.config, self.checkpoint, self.weights = config, checkpoint, Weights(checkpoint)
+    def __init__(
+        self, config: Config, checkpoint: Checkpoint, weights: Mapping[str, np.ndarray], model: Layer | None = None
+    ):
+        self.config, self.checkpoint, self.weights = config, checkpoint, weights
         self.form = checkpoint.origin.samples or Form.of(config.load(old_rules=True))
-        self.model = MODELS[config.model].build(self.form, config.recipe)
-        Layout.of(self.model).check(self.weights, str(checkpoint.path))
-        layout = Layout.of(self.model).starting(self.weights)
-        values = np.empty(layout.count, np.float32)
-        layout.initialise(values, 0)
-        if not np.isfinite(values).all():
-            raise UsageError(f"{checkpoint.path}: some weights are infinite or NaN, expected finite ones: train again")
-        layout.bind(self.model, values, np.empty_like(values))
+        self.model = model or MODELS[config.model].build(self.form, config.recipe)
+        _bind(self.model, weights, checkpoint.path)
 
-    def outputs(self, samples: Samples) -> Iterator[np.ndarray]:
+    def outputs(self, samples: DescribedSamples) -> Iterator[np.ndarray]:
         """Yield the network's outputs for the held-out samples, some at a time."""
         for start in range(0, samples.test_count, AT_ONCE):
             inputs, _ = samples.test_batch(slice(start, start + AT_ONCE))

@@ -1,20 +1,20 @@
-"""One replica's training: model, data, optimiser and strategy, moved on one step at a time."""
+"""One rank's training: model, data, optimiser and strategy, moved on one step at a time."""
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from functools import cache, partial
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, Self
 
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
-from mpitrain.data import share
-from mpitrain.data.samples import Samples
+from mpitrain.data import Form, Samples, Stream
+from mpitrain.data.batch import as_batch
+from mpitrain.data.scaling import Scaling
 from mpitrain.data.schema import schema_in
-from mpitrain.device import Device, find
+from mpitrain.device import find
 from mpitrain.engines.agreement import agreed, rows
-from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.models.task import Task
 from mpitrain.native import kernel_path
@@ -23,49 +23,56 @@ from mpitrain.nn.container import leaves
 from mpitrain.nn.cost import InputMismatch
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import ON_DEVICES
+from mpitrain.nn.predict import checked_inputs, rows_of
 from mpitrain.optim import SGD, Optimiser
 from mpitrain.parallel.gradients import GradientAccumulator
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.partition import ModelPartition
-from mpitrain.parallel.pieces import gathered, pieces
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy
 from mpitrain.parallel.update import Update
 from mpitrain.rank_names import numbered
-from mpitrain.training.batches import Batches
+from mpitrain.training.batches import Batches, StreamBatches, name_of
 from mpitrain.training.cuda_graph import GraphedPass
+from mpitrain.training.evaluation import Evaluation, evaluate, predict
+from mpitrain.training.options import (
+    Computation,
+    Optimisation,
+    Parallelism,
+    frozen_parameters,
+    group_settings,
+    with_keywords,
+)
 from mpitrain.training.own_pace import OwnPace
 from mpitrain.training.precision import PRECISIONS
 from mpitrain.training.replica import Replica, placed
 from mpitrain.world import World
 
-EVALUATED_AT_ONCE = 64
-"""Samples; fewer if each has many predictions, of which then `PREDICTED_AT_ONCE`."""
-
-PREDICTED_AT_ONCE = 1024
-
 UPDATE_FLOPS = 6
 """Operations for each parameter: in SGD weight decay, momentum and the step, each a product and a sum."""
 
-STATISTICS = "statistics"
-"""In a state, before the names of buffers: those of each rank, or one if all have the same."""
 
-
-BESIDES = ("done", "last_loss", "epoch", STATISTICS)
-"""What else a state has, besides that of the strategy."""
-
-
-def vector_of(key: str) -> str:
-    """The name that the strategy gives it; a key begins with the replica if each has its own, and ends with a
-    parameter: `3:optimiser.velocity/fc1.weight`."""
-    return key.partition("/")[0].rpartition(":")[2]
+SAMPLES_HAVE = ("test_count", "count", "batch", "test_batch")
 
 
 class StepDone(NamedTuple):
-    """What one step did. `loss` and `score` are those of the global batch; times are seconds on the world's clock.
-    `met`: it was no step, but all ranks, each at its own pace, have waited for each other. `waits`: from when to when
-    this rank has waited for others that have the same network together."""
+    """What one step of a `Trainer` did. Where replicas have models of their own, the numbers are this replica's.
+
+    Attributes:
+        step: The number of steps that are done, with this one.
+        epoch: Its epoch, from 1.
+        loss: The mean loss over the targets of the global batch that count.
+        score: The task's score on the global batch.
+        samples: The samples in the global batch.
+        lr: The learning rate.
+        begun: When the step began, in seconds on the world's clock.
+        ended: When it ended.
+        exchanged: The sums that the ranks exchanged, and the time that this took.
+        met: True if it was no step: ranks that go at their own pace have waited for each other.
+        waits: From when to when this rank waited for others that have parts of the same network.
+        targets: The targets in the global batch that count.
+    """
 
     step: int
     epoch: int
@@ -78,21 +85,39 @@ class StepDone(NamedTuple):
     exchanged: Exchanged
     met: bool = False
     waits: tuple[tuple[float, float], ...] = ()
-
-
-class Evaluation(NamedTuple):
-    """`score` is what the model's task makes of it: an accuracy, bits per byte, ..."""
-
-    loss: float
-    score: float
+    targets: int = 0
 
 
 class Trainer:
-    """One rank's training: alike on every rank but for the samples it is dealt. `step` and `evaluate` are collective.
+    """Trains a network on all ranks of a world. Give it to `fit`, or call `step` in a loop of your own.
 
-    trainer = Trainer(world, model, CLASSES, samples, SGD, lr=0.1, global_batch=128, epochs=3)
-    while trainer.done < trainer.batches.last:
-        print(trainer.step().loss)
+    Every rank makes one with the same arguments. Making it and all its methods are collective.
+
+    Args:
+        world: The ranks that train, such as `mpitrain.init()` or a part of it from `world.split`.
+        model: The network. The trainer binds it to its weights.
+        task: The loss, the score and further metrics, such as `mpitrain.models.CLASSES`.
+        samples: The data: `Samples`, or a `Stream`.
+        optimiser: A class of `mpitrain.optim`. For other settings: `functools.partial(AdamW, weight_decay=0.1)`.
+        strategy: How replicas learn from each other: a class of `mpitrain.parallel`, or `strategy_named("local")`.
+        lr: The learning rate; or a function of the step, from 0, and of the number of steps.
+        global_batch: The samples of all ranks together in one step. Omit it for a `Stream`.
+        epochs: Passes over the samples.
+        steps: End after this many steps, if that is earlier. The schedule of the learning rate stays the same.
+        seed: The seed of the initial weights, the order of the samples, and dropout.
+        initial: All parameters and buffers by name, to start from instead of random ones.
+        optimisation: Frozen parameters, groups, clipping, and the moving average.
+        parallelism: The mesh, microbatches, and recomputation.
+        computation: The device and the precision.
+        **options: Any field of those three groups by itself, such as `freeze=["encoder"]` or `clip=1.0`.
+
+    Attributes:
+        done: The number of steps that are done.
+        world: The ranks that train.
+        model: The network.
+
+    Raises:
+        UsageError: The arguments do not fit together, or the ranks have different data.
     """
 
     def __init__(
@@ -100,153 +125,224 @@ class Trainer:
         world: World,
         model: Layer,
         task: Task,
-        samples: Samples,
+        samples: Samples | Stream,
         optimiser: Callable[..., Optimiser] = SGD,
         strategy: Callable[..., Strategy] = DataParallel,
         *,
         lr: float | Callable[[int, int], float],
-        global_batch: int,
+        global_batch: int | None = None,
         epochs: int = 1,
         steps: int | None = None,
-        microbatches: int = 1,
-        clip: float = math.inf,
-        average: float = 0.0,
-        decays: str = "all",
-        precision: str = "fp32",
-        graphs: bool = False,
         seed: int = 0,
-        device: Device | None = None,
-        mesh: Mesh | None = None,
-        pipeline: str = "1f1b",
-        recompute: bool = False,
-        slowdown: float = 1.0,
         initial: Mapping[str, Array] | None = None,
+        optimisation: Optimisation | None = None,
+        parallelism: Parallelism | None = None,
+        computation: Computation | None = None,
+        **options: Any,
     ):
-        """Collective.
+        groups = optimisation or Optimisation(), parallelism or Parallelism(), computation or Computation()
+        self.optimisation: Optimisation
+        self.parallelism: Parallelism
+        self.computation: Computation
+        self.optimisation, self.parallelism, self.computation = with_keywords(groups, options)
+        self.world, self.seed, self.precision = world, seed, self.computation.precision
+        self.model = model  # all of it, of which the replica may have a part
+        self._task, self._lr, self._length = task, lr, (global_batch, epochs, steps)
+        self._check_arguments(samples)
+        agreed(world, kernel_path)
+        self.device = self.computation.device or find("cpu")
+        self.mesh = self.parallelism.mesh or Mesh(world)
+        self.frozen = frozen_parameters(model, self.optimisation)
+        self.pace: OwnPace | None = None
+        self.use(samples)
+        try:
+            self._build(optimiser, strategy, initial)
+        except InputMismatch as error:
+            raise UsageError(f"the network does not take {self.batches.name}: {error}", agreed=True) from error
+        self._check_strategy()
+        if self.strategy.own_pace:
+            self.pace = OwnPace(world, self.strategy, self.batches)
+        # The ranks whose samples make one gradient.
+        self.together = self.mesh["pipeline", "tensor"] if self.strategy.of_own_samples else world
+        self.update = self.strategy.update
+        self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
+        graphs = self.computation.graphs
+        self.graphed = GraphedPass(self.device, self._whole_pass, self.replica.buffers) if graphs else None
+        self.collected = GradientAccumulator(self.partition, self.strategy, self.parallelism.microbatches)
+        self.done = 0
+        self.last_loss = math.nan
+        self.flops = 0.0  # that this rank has done in its steps, as `nn/cost.py` counts them
+        self._closed = False
 
-        `optimiser` is made from a flat vector of parameters; `strategy` from the world, the layout of that vector, and
-        what makes the `Update` that moves it. `lr` is a number, or a function of the step, from 0, and of how many
-        there are. The run ends after so many `epochs`, or `steps` if that is earlier. `clip`, `average`: see `Update`.
-        `decays`: "weights" if parameters of one dimension do not. `graphs`: the pass over a batch is one CUDA graph.
-        `world` gives memory of the `device`, by default the CPU. `mesh`: how its ranks share the work; all are data
-        parallel if it is omitted. `recompute`: each block keeps its input alone for the backward. `slowdown`: this rank
-        takes so many times as long, to try what others do then.
-        `initial`: what parameters and buffers start from, by name, instead of drawn values: all of them, in their
-        own shapes.
-        """
+    def _check_arguments(self, samples: Any) -> None:
+        task, (global_batch, epochs, _) = self._task, self._length
         if not isinstance(task, Task):
             raise TypeError(f"task {task!r}: expected a Task, such as mpitrain.models.CLASSES, before the samples")
-        if (schema := schema_in(samples)) is not None:
-            task = task.in_unit(schema.target_deviation)
-        self.world, self.samples, self.seed, self.precision = world, samples, seed, precision
-        self.model = model  # all of it, of which the replica may have a part
+        stream, name, microbatches = isinstance(samples, Stream), name_of(samples), self.parallelism.microbatches
+        missing = [] if stream else [one for one in SAMPLES_HAVE if not hasattr(samples, one)]
+        if missing:
+            raise TypeError(
+                f"samples: {type(samples).__name__} has no {missing[0]}, expected Samples or a Stream; for a list or a "
+                f"data set, use mpitrain.data.from_dataset"
+            )
+        if global_batch is None and not stream:
+            raise TypeError("Trainer() needs the argument global_batch: the samples of all ranks in one step")
+        names = ["loss", "train_loss", *{task.score.key} - {"loss"}, *(metric.name for metric in task.metrics)]
+        twice = next((name for name in names if names.count(name) > 1), None)
+        size = math.inf if global_batch is None else global_batch
         for wrong, told in (
-            (global_batch < 1, f"global_batch {global_batch}: expected 1 or more"),
+            (stream and global_batch is not None, f"global_batch {size}: expected none: a Stream has its own batches"),
+            (size < 1, f"global_batch {size}: expected 1 or more"),
             (epochs < 1, f"epochs {epochs}: expected 1 or more"),
-            (samples.test_count < 1, f"{samples.name}: no samples are held out, expected some to evaluate with"),
+            (not stream and samples.count < 1, f"{name}: no samples to train on, expected some"),
+            (not stream and samples.test_count < 1, f"{name}: no samples are held out, expected some to evaluate with"),
+            (microbatches < 1, f"microbatches {microbatches}: expected 1 or more"),
+            (microbatches > size, f"microbatches {microbatches}: expected at most the {size} of a step"),
             (
-                microbatches > global_batch,
-                f"microbatches {microbatches}: expected at most the {global_batch} of a step",
+                self.computation.graphs and microbatches > 1,
+                f"graphs: expected 1 microbatch with them, found {microbatches}",
             ),
-            (graphs and microbatches > 1, f"graphs: expected 1 microbatch with them, found {microbatches}"),
+            (self.precision not in PRECISIONS, f"precision {self.precision}: expected one of {', '.join(PRECISIONS)}"),
+            (twice, f"metric {twice}: the task has another result of that name, expected a name of its own"),
         ):
             if wrong:
                 raise UsageError(told, agreed=True)
-        agreed(world, kernel_path)
-        self.shown = _alike(world, samples)
-        self.device = find("cpu") if device is None else device
-        self.mesh = Mesh(world) if mesh is None else mesh
-        self.batches = Batches(world, samples, global_batch, epochs, steps, microbatches, seed, self.mesh)
+
+    def use(self, samples: Any) -> None:
+        """Train and evaluate on these `samples` from now on. They must have the shapes of the earlier ones."""
+        (global_batch, epochs, steps), schema = self._length, schema_in(samples)
+        self.samples = samples
+        self.task = self._task if schema is None else self._task.in_unit(schema.target_deviation)
+        self.shown = _alike(self.world, samples)
+        self.batches = (StreamBatches if isinstance(samples, Stream) else Batches)(
+            self.world,
+            samples,
+            global_batch or 0,
+            epochs,
+            steps,
+            self.parallelism.microbatches,
+            self.seed,
+            self.mesh,
+            self._task.ignored_label,
+        )
         self.global_batch, self.steps_an_epoch = self.batches.global_batch, self.batches.steps_an_epoch
-        kind, others, sample = PRECISIONS[precision], self.mesh["data"], samples.test_batch(slice(0, 1))[0]
-        try:
-            inputs = placed(find("cpu"), sample, np.dtype(np.float32))
-            self.partition = ModelPartition(model, self.mesh, pipeline, inputs, self.device.xp.empty)
-            if initial is not None:
-                agreed(world, lambda: self.partition.whole.check(initial, "initial"))
-                self.partition.layout = self.partition.layout.starting(initial)
-            self.task, self.layout = task, self.partition.layout
-            if not self.device.on_host and _is_built_in(strategy):
-                self.partition.layout = self.layout.aligned(ON_DEVICES)
-            updating = partial(
-                Update, world=others, partition=self.partition, optimiser=optimiser, decays=decays, clip=clip,
-                average=average, scaled=kind.scaled,
-            )  # fmt: skip
-            self.strategy = strategy(others, self.partition.layout, updating, seed=seed, dtype=kind.dtype)
-            self.replica = Replica(self.partition, task, self.strategy.values, self.device)
-            self.replica.bind(self.strategy.gradients, sample)
-            if recompute:
-                self.replica.recompute()
-            self.partition.stage.parts = [self.strategy.asking(part) for part in self.partition.stage.parts]
-            self.replica.own(model)
-        except InputMismatch as error:
-            raise UsageError(f"the network does not take {samples.name}: {error}", agreed=True) from error
+        described = all(hasattr(samples, name) for name in ("kind", "shape", "classes"))
+        self.form = Form.of(samples) if described else None
+        self.model._scaling = self.scaling = Scaling.of(self.form, schema)
+        if self.pace is not None:
+            self.pace.batches = self.batches
+
+    def _build(
+        self,
+        optimiser: Callable[..., Optimiser],
+        strategy: Callable[..., Strategy],
+        initial: Mapping[str, Array] | None,
+    ) -> None:
+        """Cut the network for this rank, let the strategy make its vectors, and bind the layers to them."""
+        model, kind, others = self.model, PRECISIONS[self.precision], self.mesh["data"]
+        if self.samples.test_count:
+            first = self.batches.checked(self.samples.test_batch(slice(0, 1)))
+            sample = first.inputs
+            self.positions = self.batches.predictions or (1 if first.mask is None else first.mask.shape[1])
+        else:
+            sample, self.positions = rows_of(checked_inputs(self.samples.example, None)[0], slice(0, 1)), 1
+        inputs = placed(find("cpu"), sample, np.dtype(np.float32))
+        self.partition = partition = ModelPartition(
+            model, self.mesh, self.parallelism.pipeline, inputs, self.device.xp.empty, self.frozen
+        )
+        if initial is not None:
+            agreed(self.world, lambda: partition.whole.check(initial, "initial"))
+            partition.layout, partition.frozen = partition.layout.starting(initial), partition.frozen.starting(initial)
+        self.layout = partition.layout
+        if not self.device.on_host:
+            partition.frozen = partition.frozen.aligned(ON_DEVICES)
+            if _is_built_in(strategy):
+                partition.layout = self.layout.aligned(ON_DEVICES)
+        updating = partial(
+            Update,
+            world=others,
+            partition=partition,
+            optimiser=optimiser,
+            decays=self.optimisation.decays,
+            clip=self.optimisation.clip,
+            average=self.optimisation.average,
+            scaled=kind.scaled,
+            settings=group_settings(model, self.optimisation),
+        )
+        self.strategy = strategy(others, partition.layout, updating, seed=self.seed, dtype=kind.dtype)
+        self.replica = Replica(partition, self.task, self.strategy.values, self.device, self.seed)
+        self.replica.bind(self.strategy.gradients, sample)
+        if self.parallelism.recompute:
+            self.replica.recompute()
+        partition.stage.parts = [self.strategy.asking(part) for part in partition.stage.parts]
+        self.replica.own(model)
+
+    def _check_strategy(self) -> None:
         if not self.strategy.keeps_gradients and self.mesh.sides["pipeline"] > 1:
             raise UsageError(
                 "--shard gradients or parameters: expected no pipeline, whose microbatches would each send all "
                 "gradients; use --shard optimiser",
                 agreed=True,
             )
-        self.pace = None
-        if self.strategy.own_pace:
-            if others.size < world.size:
-                raise UsageError(
-                    f"mesh {self.mesh}: expected data parallel ranks alone, each of which goes at its own pace",
-                    agreed=True,
-                )
-            self.pace = OwnPace(world, self.strategy, self.batches)
-        # The ranks whose samples make one gradient.
-        self.together = self.mesh["pipeline", "tensor"] if self.strategy.of_own_samples else world
-        self.update = self.strategy.update
-        self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
-        self._lr = lr
-        self.graphed = GraphedPass(self.device, self._whole_pass, self.replica.buffers) if graphs else None
-        self.collected = GradientAccumulator(self.partition, self.strategy, microbatches)
-        self.slowdown = slowdown
-        self.done = 0  # steps so far
-        self.last_loss = math.nan
-        self.flops = 0.0  # that this rank has done in its steps, as `nn/cost.py` counts them
+        if self.strategy.own_pace and self.mesh.sides["data"] < self.world.size:
+            raise UsageError(
+                f"mesh {self.mesh}: expected data parallel ranks alone, each of which goes at its own pace", agreed=True
+            )
+        if self.strategy.own_pace and isinstance(self.samples, Stream):
+            raise UsageError(
+                f"{type(self.strategy).__name__}: expected a synchronous strategy for a Stream, or Samples", agreed=True
+            )
 
     def step(self, asked: tuple[float, ...] = NOTHING) -> StepDone:
-        """One global batch, forward, backward, exchange, update. `Diverged` on every rank if it is no number.
+        """Train on one global batch: forward, backward, exchange and update.
 
-        `exchanged.asked` is the sum of what the ranks `asked`. Where replicas are not alike, `loss`, `score` and
-        `samples` are those of this one. Ranks of their own pace that find nothing left to do before step `pace.until`
-        wait for each other: they have `met`.
+        Args:
+            asked: Three numbers that travel with the gradients; `exchanged.asked` has their sums. `fit` uses them.
+
+        Returns:
+            What the step did. Ranks of their own pace that find nothing left to do before step `pace.until` wait for
+            each other instead: they have `met`.
+
+        Raises:
+            Diverged: The loss or the gradient is not finite.
         """
         begun, _ = self.world.now(), self.partition.waits()
+        strategy, batches = self.strategy, self.batches
         if self.pace is not None:
             step = self.pace.next_step(asked)
             if step is None:
                 return self._meet(self.pace, begun)
             self.done = step
-        epoch, samples = self.done // self.steps_an_epoch, self.batches.count(self.done)
-        own = self.batches.own(self.done) if self.strategy.of_own_samples else samples
-        scale = self.update.scale / max(1, own * self.samples.predictions)
-        self.strategy.asked = asked
-        self.strategy.begin(self.done)
+        strategy.asked = asked
+        strategy.begin(self.done)
         self.replica.resume()
+        batches.begin(self.done)  # a stream may use the network to make its batch
+        counted = reported = batches.totals(self.done, of_replica=strategy.of_own_samples)
+        if strategy.of_own_samples == strategy.alike:
+            reported = batches.totals(self.done, of_replica=not strategy.alike)
+        scale = self.update.scale / max(1, counted.targets)
         own_loss_sum = self._pass(scale) if self.graphed is None else self._pass_by_graph(self.graphed, scale)
         self.replica.check_bound()
         self.world.wait_for_compute()  # what comes after this is the exchange
-        if self.slowdown > 1:
-            self.world.sleep((self.slowdown - 1) * (self.world.now() - begun))
+        if self.parallelism.slowdown > 1:
+            self.world.sleep((self.parallelism.slowdown - 1) * (self.world.now() - begun))
         lr, skipping = self.lr(self.done), self.update.loss_scale is not None
-        exchanged, moved = self.strategy.step(lr)
+        exchanged, moved = strategy.step(lr)
         self._check_vectors()
-        exchanged, waits = self._of_all(exchanged, asked), self.partition.waits()
+        exchanged, waits = self._of_all(exchanged, asked), tuple(self.partition.waits())
         exchanged = exchanged._replace(overlapped=exchanged.overlapped + sum(ended - begun for begun, ended in waits))
-        samples = samples if self.strategy.alike else own
-        predictions = max(1, samples * self.samples.predictions)
-        loss = exchanged.loss_sum / predictions
+        loss = exchanged.loss_sum / max(1, reported.targets)
         if not (math.isfinite(loss) and (moved or skipping)):
             self._report_divergence(loss, own_loss_sum)
         self._computed(UPDATE_FLOPS * self.layout.count)
+        epoch = self.done // self.steps_an_epoch + 1
         self.done += 1
         self.last_loss = loss
-        score = self.task.score.of(loss, exchanged.score_sum / predictions)
+        score = self.task.score.of(loss, exchanged.score_sum / max(1, reported.targets))
         ended = self.world.now()
-        return StepDone(self.done, epoch + 1, loss, score, samples, lr, begun, ended, exchanged, waits=tuple(waits))
+        return StepDone(
+            self.done, epoch, loss, score, reported.samples, lr, begun, ended, exchanged, False, waits, reported.targets
+        )
 
     def _computed(self, flops: float) -> None:
         self.flops += flops
@@ -272,41 +368,42 @@ class Trainer:
 
     @property
     def values(self) -> Array:
-        """All parameters, in float32. Collective."""
+        """All parameters as one vector, in float32."""
         found = [array.ravel() for _, array in self.parameters()]
         return namespace(found[0]).concatenate(found)
 
     def parameters(self) -> Iterator[tuple[str, Array]]:
-        """Each of the network with its name, one after the other, in float32. Collective, to the end."""
+        """Yield the name and the present value of each parameter, in float32. Every rank must take all of them."""
         return self._whole(self.strategy.masters)
 
-    def _whole(self, own: Array) -> Iterator[tuple[str, Array]]:
-        """Of a vector like `masters`: each parameter of the whole network, one after the other. Collective."""
-        return self.partition.parameters(own, partial(self.strategy.whole, own))
+    def _whole(self, own: Array, but: Collection[str] = ()) -> Iterator[tuple[str, Array]]:
+        """Yield each parameter of the whole network, `but` for some, from a vector like `masters`. Collective."""
+        return self.partition.parameters(own, partial(self.strategy.whole, own), self.replica.frozen, but)
 
     def lr(self, step: int) -> float:
-        """The learning rate of a step, from 0."""
+        """Return the learning rate of a `step`, from 0."""
         return self._lr(step, self.batches.steps) if callable(self._lr) else self._lr
 
     def _pass(self, scale: float) -> Any:
-        """Microbatch by microbatch; buckets go out while the last one's backward runs. Gives the sum of the losses."""
-        loads = [self._load(number, scale) for number in range(self.batches.microbatches)]
-        self._own_sums = self.partition.stage.run(loads, self._forward_done)
+        """Pass all microbatches; buckets go out while the last backward runs. Return the sum of the losses."""
+        microbatches = [self._microbatch(number, scale) for number in range(self.batches.microbatches)]
+        self._own_sums = self.partition.stage.run(microbatches, self._forward_done)
         self.collected.end()
         return self._own_sums[0]
 
-    def _load(self, number: int, scale: float) -> Microbatch:
-        """A microbatch of this step, read when a stage asks for it."""
+    def _microbatch(self, number: int, scale: float) -> Microbatch:
+        """Return a microbatch of this step. Unless it may have a mask, it is read when a stage asks for it."""
         samples, counts = self.batches.dealt(self.done, number)
         taken = cache(partial(self.batches.take, self.done, number))
         # The ranks that have the same layers.
         alike = self.mesh["tensor" if self.strategy.of_own_samples else ("data", "tensor")]
         replica, reduce = self.replica, alike.allreduce if alike.size > 1 else None
+        mask = None if self.batches.fixed else replica.place_mask(taken().mask)
         return Microbatch(
             len(samples),
             lambda: replica.place(taken().inputs),
-            Call(True, self.seed, self.done, samples, reduce, counts=counts),
-            lambda output: replica.loss(output, taken().targets, scale),
+            Call(True, self.seed, self.done, samples, reduce, mask=mask, counts=counts),
+            lambda output: replica.loss(output, taken(), scale),
             lambda part, back: self._computed(replica.flops(part, back) * len(samples)),
             partial(self._finished, len(samples), number),
             accumulate=self.collected.accumulate(number),
@@ -329,6 +426,8 @@ class Trainer:
     def _pass_by_graph(self, graphed: GraphedPass, scale: float) -> Any:
         """The same, of one microbatch, as one launch; buckets go out after it."""
         batch = self.batches.take(self.done, 0)
+        if batch.mask is not None or batch.target_mask is not None:
+            raise UsageError("graphs: expected batches without masks or ignored labels; omit graphs")
         sums = graphed(batch.inputs, batch.targets, scale)
         self.strategy.scored(*sums)
         for unit in self.layout.units:
@@ -341,46 +440,45 @@ class Trainer:
         return scored.loss_sum, scored.score_sum
 
     def evaluate(self) -> Evaluation:
-        """Mean loss and score over the held-out data, dealt to all ranks; with averaged weights, if there are any.
+        """Return the loss, the score and the metrics on the held-out samples, which are dealt to all ranks.
 
-        Running statistics that each rank has kept for itself become their mean: from here on all ranks are alike,
-        unless the strategy gives each replica a model of its own.
+        It uses the moving average of the weights, if one is kept, and the mean of the replicas, if they differ. Running
+        statistics that each rank has kept for itself become their mean, unless each replica has a model of its own.
         """
-        count, predictions = self.samples.test_count, self.samples.predictions
-        at_once = max(1, min(EVALUATED_AT_ONCE, PREDICTED_AT_ONCE // predictions))
-        shares = [share(count, rank, self.batches.ranks) for rank in self.batches.group]
-        mine, totals = shares[self.partition.group.rank], np.zeros(2)
-        with self._consensus(self._statistics_differ):
-            self.replica.check_loaded()
-            self.replica.resume()
-            for done in range(0, math.ceil(count / self.batches.ranks), at_once):  # alike on all ranks
-                part = slice(*(min(mine.start + at, mine.stop) for at in (done, done + at_once)))
-                counts = tuple(max(0, min(at_once, len(own) - done)) for own in shares)
-                totals += list(map(float, self.partition.stage.run([self._held_out(part, counts)])))
-            self.replica.check_bound()
-        loss, score = (float(total) / (count * predictions) for total in self.world.allreduce(totals))
-        return Evaluation(loss, self.task.score.of(loss, score))
+        self._check_open("evaluate")
+        return evaluate(self)
 
-    def _held_out(self, part: slice, counts: tuple[int, ...]) -> Microbatch:
-        taken, count, replica = cache(partial(self.samples.test_batch, part)), part.stop - part.start, self.replica
-        return Microbatch(
-            count,
-            lambda: replica.place(taken()[0]),
-            Call(False, self.seed, self.done, forgetting=True, counts=counts),
-            lambda output: replica.loss(output, taken()[1], 1.0),
-            lambda part, back: self.world.compute(flops=replica.flops(part, back) * count),
-        )
+    def predict(self, inputs: Any, mask: Array | None = None) -> np.ndarray:
+        """Compute the network's outputs on any mesh, with the weights that `evaluate` uses. The ranks share the work.
+
+        Args:
+            inputs: An array with one sample in each row, or a tuple of such arrays; the same on all ranks. If the
+                samples normalise their inputs, as `Features` do, these are normalised alike.
+            mask: For padded sequences, (samples, length): True at the real positions.
+
+        Returns:
+            On every rank, one row for each sample: for classes their logits, for numbers the predictions.
+        """
+        self._check_open("predict")
+        with self._statistics_kept():
+            return predict(self, inputs, mask)
+
+    def _check_open(self, method: str) -> None:
+        if self._closed:
+            raise UsageError(f"{method}: the trainer is closed, expected an open one; use mpitrain.load", agreed=True)
 
     @property
-    def _statistics_differ(self) -> bool:
-        """Whether each rank keeps running ones of its own."""
+    def statistics_differ(self) -> bool:
+        """Whether each rank keeps running statistics of its own."""
         own = not self.strategy.alike and self.layout.buffer_count > 0
         return self.world.size > 1 and (own or any(type(layer) is BatchNorm for _, layer in leaves(self.model)))
 
     def weights(self) -> Iterator[tuple[str, np.ndarray]]:
-        """Parameters and buffers with their names, one after the other, on the host: averaged, if an average is kept.
-        Collective, to the end."""
-        with self._consensus(self._statistics_differ and not self.strategy.alike):
+        """Yield the name and a copy on the host of each parameter and buffer, as `evaluate` uses them.
+
+        Every rank must take all of them, as `dict(trainer.weights())` does.
+        """
+        with self._statistics_kept(), self.consensus():
             for name, array in self._whole(self.strategy.masters):
                 yield name, np.array(to_host(array))
             buffers = self.partition.gathered_buffers(self.replica.buffers)
@@ -388,138 +486,46 @@ class Trainer:
                 yield name, np.array(to_host(array))
 
     @contextmanager
-    def _consensus(self, statistics: bool) -> Iterator[None]:
-        """While it lasts all replicas have one network, with the mean of their running `statistics`, if these differ.
-        Collective."""
-        buffers, kept = self.replica.buffers, None if self.strategy.alike else self.replica.buffers.copy()
-        if statistics:
-            self.mesh["data", "tensor"].allreduce(buffers, "mean")
-        with self.strategy.consensus():
-            yield
-        if kept is not None:
-            buffers[...] = kept
+    def consensus(self) -> Iterator[None]:
+        """Give all replicas the network that is evaluated, with the mean of their statistics, while this lasts."""
+        with nullcontext() if self.strategy.alike else self._statistics_kept():
+            if self.statistics_differ:
+                self.mesh["data", "tensor"].allreduce(self.replica.buffers, "mean")
+            with self.strategy.consensus():
+                yield
+
+    @contextmanager
+    def _statistics_kept(self) -> Iterator[None]:
+        """Put this rank's running statistics back at the end."""
+        kept = self.replica.buffers.copy()
+        yield
+        self.replica.buffers[...] = kept
 
     def gradients(self) -> dict[str, np.ndarray]:
-        """Those of the last step by name, on the host. Collective."""
-        return {name: np.array(to_host(array)) for name, array in self._whole(self.strategy.summed())}
+        """Return the gradients of the last step by name, on the host. Frozen parameters have none."""
+        return {name: np.array(to_host(array)) for name, array in self._whole(self.strategy.summed(), self.frozen)}
 
     def close(self) -> None:
-        """Free what was made. Collective."""
-        self.batches.close()
-        self.strategy.close()
-        self.partition.close()
+        """Free the trainer's shared memory and plans. A second call does nothing.
 
-    def state(self) -> dict[str, Any]:
-        """What this rank has of all that the next step depends on, besides the configuration: arrays, and `Piece`s of
-        arrays. What is alike on several ranks, the first of them has. Collective."""
-        buffers = to_host(self.partition.gathered_buffers(self.replica.buffers))
-        every = rows(self.world, buffers) if self._statistics_differ else buffers[np.newaxis]
-        state: dict[str, Any] = {}
-        if self.world.rank == 0:
-            state = {"done": np.array(self.done), "last_loss": np.array(self.last_loss)}
-            for name, place in self.partition.whole.named_buffers(np.arange(every.shape[1])).items():
-                state[f"{STATISTICS}/{name}"] = every[:, place.ravel()].reshape(-1, *place.shape)
-        replica, own = self.mesh.at["data"], self.strategy.own_state()
-        if replica == 0 or self.strategy.part is not None:
-            state |= self._named(self.strategy.state(), numbers=self.world.rank == 0)
-        named = self._named(own, numbers=self.partition.first)
-        return state | {f"{replica}:{name}": array for name, array in named.items()}
-
-    def state_of_one(self) -> dict[str, Any]:
-        """The same from this rank alone, which has the whole network; others may be gone. This trainer ends with it."""
-        self.world = SoloWorld()
-        self.mesh = Mesh(self.world)
-        return self.state()
-
-    def _named(self, kept: Mapping[str, Array], numbers: bool) -> dict[str, Any]:
-        """What this rank has of vectors, by parameter; all others as they are, from one rank of a replica."""
-        found: dict[str, Any] = {}
-        first = None if self.partition.owners is None else self.partition.owners.first
-        for name, array in kept.items():
-            if array.shape != self.strategy.masters.shape:
-                found |= {name: np.array(to_host(array))} if numbers else {}
-                continue
-            for parameter, piece in pieces(to_host(array), self.partition.layout, self.strategy.part):
-                if first is None or first[parameter]:
-                    whole = piece.array.size == math.prod(piece.shape)
-                    found[f"{name}/{parameter}"] = piece.array.reshape(piece.shape) if whole else piece
-        return found
-
-    def load_state(self, state: Mapping[str, Any], *others: Mapping[str, Any]) -> list[str]:
-        """Continue from the `state()`s of all ranks, rank 0's first, that a run had, on this mesh or another, with this
-        strategy or another. Gives the names of what has no place here. `UsageError` if something is missing.
-        Collective.
-
-        What this strategy keeps and none has saved stays as it is: such a trainer is to be made with the saved weights
-        as `initial` ones.
+        A program that makes many trainers should close each, or use `with Trainer(...) as trainer`.
         """
-        saved = (state, *others)
-        buffers, found = agreed(self.world, lambda: (self._saved_buffers(state), self._saved_vectors(saved)))
-        self.done, self.last_loss = state["done"].item(), state["last_loss"].item()
-        if self.pace is not None:
-            self.pace.begin(self.done)
-        self.replica.buffers[...] = self.device.xp.asarray(self.partition.taken_buffers(buffers))
-        kept = self.strategy.state() | self.strategy.own_state()
-        as_it_is = {name: np.array(to_host(array)) for name, array in kept.items() if name not in found}
-        self.strategy.load_state(as_it_is | found)
-        return sorted({vector_of(key) for part in saved for key in part} - {*found, *BESIDES})
+        if not self._closed:
+            self._closed = True
+            self.batches.close()
+            self.strategy.close()
+            self.partition.close()
 
-    def _saved_buffers(self, state: Mapping[str, Any]) -> np.ndarray:
-        """Those of the whole network: this rank's own, or the mean of all if they were not as many as now."""
-        for name in ("done", "last_loss"):
-            if state.get(name, np.empty(0)).shape != ():
-                raise UsageError(f"the saved state has no {name}; start a new run")
-        every = [np.empty(0, np.float32)]
-        for name, shape, _ in self.partition.whole.buffers:
-            found = state.get(f"{STATISTICS}/{name}", np.empty(0))
-            if found.shape[1:] != shape or not len(found):
-                raise UsageError(
-                    f"{name} in the saved {STATISTICS} is {found.shape[1:]}, expected {shape}; resume with the model "
-                    f"that was saved"
-                )
-            own = found[self.world.rank] if len(found) == self.world.size else found.mean(axis=0)
-            every.append(own.ravel())
-        return np.concatenate(every)
+    def __enter__(self) -> Self:
+        return self
 
-    def _saved_vectors(self, saved: Sequence[Mapping[str, Any]]) -> dict[str, Array]:
-        """What the strategy keeps, as it was saved; not what does not fit, since it is of another mesh."""
-        keys = {key.partition("/")[0] for part in saved for key in part}
-        common, own = self.strategy.state(), self.strategy.own_state()
-        found = {}
-        for name, like in (common | own).items():
-            places = sorted(key for key in keys if vector_of(key) == name)  # those of each replica, or one for all
-            mine = f"{self.mesh.at['data']}:{name}"
-            if name in own and mine in places and len(places) == self.mesh.sides["data"]:
-                places = [mine]
-            if like.shape == self.strategy.masters.shape:
-                arrays = [self._taken(place, like, saved) for place in places]
-            else:
-                arrays = [part[place] for place in places for part in saved if place in part]
-                if any((array.shape, array.dtype) != (like.shape, like.dtype) for array in arrays):
-                    arrays = []
-            if not arrays and name == "values":
-                raise UsageError("the saved state has no values; start a new run")
-            if arrays:
-                found[name] = arrays[0] if len(arrays) == 1 else np.mean(arrays, axis=0).astype(like.dtype)
-        return found
-
-    def _taken(self, key: str, like: Array, saved: Sequence[Mapping[str, Any]]) -> np.ndarray:
-        """This rank's part of a vector, from what all ranks had of it."""
-        own = np.zeros(like.shape, like.dtype)
-        for parameter, piece in pieces(own, self.partition.layout, self.strategy.part):
-            whole = gathered(f"{key}/{parameter}", saved)
-            if whole is None or (whole.shape, whole.dtype) != (piece.shape, own.dtype):
-                what = "in parts" if whole is None else f"{whole.shape} {whole.dtype}"
-                raise UsageError(
-                    f"{parameter} in the saved {vector_of(key)} is {what}, expected {piece.shape} {own.dtype}; resume "
-                    f"with the model that was saved"
-                )
-            piece.array[...] = piece.of(whole)
-        return own
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is None:  # after an error, other ranks may never come
+            self.close()
 
     def _finished(self, samples: int, number: int, unit: str) -> None:
         """A microbatch's backward is past a unit."""
-        self._computed(self.replica.unit_flops[unit] * samples)
+        self._computed(self.replica.unit_flops.get(unit, 0.0) * samples)
         self.collected.finished(number, unit)
 
     def _report_divergence(self, loss: float, own_loss_sum: Any) -> NoReturn:
@@ -544,19 +550,24 @@ def _is_built_in(strategy: Callable[..., Strategy]) -> bool:
     return str(getattr(strategy, "__module__", "")).startswith("mpitrain.")
 
 
-def _alike(world: World, samples: Samples) -> tuple[float, ...]:
-    """Some numbers by which data are known. `UsageError` if they differ: ranks would train on what others hold out.
+def _alike(world: World, samples: Any) -> tuple[float, ...]:
+    """Return some numbers by which the data are known. Raise `UsageError` if they differ between ranks, which would
+    train on what others hold out.
 
     Held-out samples are normalised by all of those to train on, so that they tell of both.
     """
-    inputs, targets = samples.test_batch(slice(0, min(8, samples.test_count)))
-    sums = [float(np.abs(array).sum()) for array in (*(inputs if isinstance(inputs, tuple) else (inputs,)), targets)]
-    own = np.array([samples.count, samples.test_count, *sums])
+    sums = []
+    if samples.test_count:
+        inputs, targets, *_ = as_batch(samples.test_batch(slice(0, min(8, samples.test_count))), name_of(samples))
+        arrays = (*(inputs if isinstance(inputs, tuple) else (inputs,)), targets)
+        sums = [float(np.abs(array).sum()) for array in arrays]
+    own = np.array([samples.steps if isinstance(samples, Stream) else samples.count, samples.test_count, *sums], float)
     table = rows(world, own)
     others = [rank for rank in range(world.size) if not np.allclose(table[rank], table[0], rtol=1e-4, equal_nan=True)]
     if others:
         raise UsageError(
-            f"{samples.name}: {numbered(others)} {'has' if len(others) == 1 else 'have'} other samples than rank 0, "
+            f"{name_of(samples)}: {numbered(others)} {'has' if len(others) == 1 else 'have'} other samples than rank "
+            f"0, "
             f"expected the same arrays on all ranks; if they are drawn or shuffled, give the generator a seed",
             agreed=True,
         )

@@ -27,6 +27,7 @@ from mpitrain.testing import assert_equals_serial
 from mpitrain.training.build import build
 from mpitrain.training.config import Config
 from mpitrain.training.replica import Replica
+from mpitrain.training.state import load_state, state_of
 from mpitrain.training.trainer import Trainer
 
 pytestmark = pytest.mark.thorough
@@ -174,9 +175,9 @@ def test_a_state_is_continued_on_any_mesh():
             options = {"lr": 0.01, "global_batch": 12, "precision": "fp64", "mesh": mesh}
             trainer = Trainer(world, model, CLASSES, samples(), AdamW, strategy, **options)
             if states:
-                trainer.load_state(*states)
+                load_state(trainer, *states)
             losses = [trainer.step().loss for _ in range(steps)]
-            return losses, dict(trainer.weights()), deepcopy(trainer.state())
+            return losses, dict(trainer.weights()), deepcopy(state_of(trainer))
 
         return list(zip(*virtual.run(main, int(np.prod(list(sides.values())))).results, strict=True))
 

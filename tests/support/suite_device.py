@@ -15,6 +15,7 @@ from mpitrain.parallel.compressors import COMPRESSORS
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
 from mpitrain.training.build import build
 from mpitrain.training.config import Config
+from mpitrain.training.state import load_state, state_of
 from mpitrain.training.summary import replicas_alike
 
 STEPS = 3
@@ -91,8 +92,8 @@ def test_padding_changes_no_weight_and_is_not_saved(world, options):
         for _ in range(2):
             for _ in range(2):
                 np.testing.assert_allclose(trainer.step().loss, on_cpu.step().loss, rtol=2e-4)
-            states = [MPI.COMM_WORLD.allgather(one.state()) for one in (trainer, on_cpu)]
-            assert on_cpu.load_state(*states[0]) == trainer.load_state(*states[1]) == []
+            states = [MPI.COMM_WORLD.allgather(state_of(one)) for one in (trainer, on_cpu)]
+            assert load_state(on_cpu, *states[0]) == load_state(trainer, *states[1]) == []
         for (_, found), (name, expected) in zip(trainer.weights(), on_cpu.weights(), strict=True):
             np.testing.assert_allclose(found, expected, atol=1e-4, err_msg=name)
     on_cpu.close()

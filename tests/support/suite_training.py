@@ -18,6 +18,7 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.training import loop
+from mpitrain.training import run as run_module
 from mpitrain.training.build import build
 from mpitrain.training.checkpoint import Checkpoint, Writer, newest
 from mpitrain.training.config import Config, Every
@@ -303,8 +304,8 @@ def test_a_run_saves_itself_within_an_epoch(world, folder, every, steps, monkeyp
         Writer, "begin", lambda writer, origin, state: SAVED.append((writer.world.rank, state.get("done")))
     )
     monkeypatch.setattr(loop.RunFolder, "saved", {10: folder})
-    monkeypatch.setattr(loop, "write_weights", lambda path, arrays: None)
-    monkeypatch.setattr(loop, "read", lambda path: Checkpoint(path, None, ()))
+    monkeypatch.setattr(run_module, "write_weights", lambda path, arrays: None)
+    monkeypatch.setattr(run_module, "read", lambda path: Checkpoint(path, None, ()))
     train(world, replace(config(progress="plain", epochs=1), run_dir=folder, global_batch=500))
     assert [done for rank, done in SAVED if rank == world.rank] == (steps if world.rank == 0 else [None] * len(steps))
 

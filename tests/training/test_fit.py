@@ -14,7 +14,8 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, NUMBERS
 from mpitrain.nn import Linear, ReLU, Sequential, Tanh
-from mpitrain.optim import SGD
+from mpitrain.optim import LAMB, SGD, ParameterGroup
+from mpitrain.parallel import ShardedOptimiser, strategy_named
 from mpitrain.training.loop import fit
 from mpitrain.training.trainer import Trainer
 
@@ -43,7 +44,7 @@ def test_it_continues_where_it_stopped(tmp_path, capsys):
     assert summary["parameters_sha256"] == straight["parameters_sha256"]
     assert json.loads((tmp_path / "run" / "summary.json").read_text())["steps"] == 40
     again = fit(trainer(epochs=4), tmp_path / "run")
-    assert "is finished: nothing left to train; remove the folder to start again" in capsys.readouterr().out
+    assert "is at step 40, the run ends at 40: there is nothing left to do" in capsys.readouterr().out
     assert again == json.loads((tmp_path / "run" / "summary.json").read_text()) | {"folder": str(tmp_path / "run")}
     assert again["step_seconds"] == summary["step_seconds"] is not None
 
@@ -51,9 +52,9 @@ def test_it_continues_where_it_stopped(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("change", "told"),
     [
-        ({"samples": disc(0.5)}, "data disc"), ({"samples": disc(0.81)}, "data disc"),
+        ({"freeze": "0"}, "2 frozen parameters"), ({"groups": [ParameterGroup("0", 2)]}, "groups"),
         ({"width": 9}, "a network of 47 parameters"),
-        ({"activation": Tanh()}, "a network of "), ({"lr": 0.1}, r"SGD\(.*\), lr 0.1"),
+        ({"activation": Tanh()}, "a network of "),
         ({"optimiser": partial(SGD, momentum=0)}, r"SGD\(momentum=0, "), ({"global_batch": 60}, "global batch 60"),
     ],
 )  # fmt: skip
@@ -70,10 +71,40 @@ def test_the_metrics_of_a_run_that_never_saved_itself_are_forgotten(tmp_path):
     assert '"step": 999' not in (tmp_path / "metrics.jsonl").read_text()
 
 
-def test_a_longer_run_is_not_taken_for_a_shorter_one(tmp_path):
-    fit(trainer(epochs=2), tmp_path / "run")
-    with pytest.raises(UsageError, match="run is at step 20, and this run ends at 10: choose another folder"):
-        fit(trainer(epochs=1), tmp_path / "run")
+@pytest.mark.parametrize(
+    ("change", "told"),
+    [
+        ({"samples": disc(0.5)}, "the data have changed since"),
+        ({"samples": disc(0.81)}, "the data have changed since"),
+        ({"lr": 0.1}, "the learning rate has changed from 0.3 to 0.1"),
+    ],
+)
+def test_other_data_or_another_rate_need_steps_that_are_left(tmp_path, capsys, change, told):
+    fit(trainer(), tmp_path)
+    with pytest.raises(UsageError, match=f"has ended at step 20, and {told}: expected the same run; choose another"):
+        fit(trainer(**change), tmp_path)
+    assert fit(trainer(**change, epochs=3), tmp_path)["steps"] == 30
+    assert f"{told}; the run continues with that" in capsys.readouterr().err
+
+
+def test_a_longer_run_stays_as_it_is(tmp_path, capsys):
+    fit(trainer(epochs=2), tmp_path)
+    assert fit(trainer(epochs=1), tmp_path)["steps"] == 20
+    assert "is at step 20, the run ends at 10: there is nothing left to do" in capsys.readouterr().out
+
+
+def test_a_new_strategy_starts_from_the_saved_weights(tmp_path):
+    """DiLoCo's outer model is a copy of the weights that the trainer was made with."""
+    fit(first := trainer(), tmp_path)
+    saved = first.values
+    fit(second := trainer(strategy=strategy_named("diloco(every=50)"), epochs=3, steps=21), tmp_path)
+    np.testing.assert_array_equal(second.strategy.start, saved)
+
+
+def test_an_optimiser_whose_arguments_follow_the_mesh_is_the_same(tmp_path):
+    fit(trainer(optimiser=LAMB), tmp_path)
+    sharded = partial(trainer, optimiser=LAMB, strategy=ShardedOptimiser, epochs=3)
+    assert virtual.run(lambda world: fit(sharded(world), tmp_path)["resumed_at"], 2).results == [20, 20]
 
 
 def test_what_does_not_fit_is_said_once():

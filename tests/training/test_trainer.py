@@ -7,7 +7,7 @@ import time
 import numpy as np
 import pytest
 
-from mpitrain.data import Features, load
+from mpitrain.data import Batch, Features, load
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.models import CLASSES
@@ -130,6 +130,6 @@ def test_the_gradient_overwrites_logits_that_no_layer_keeps(last, overwritten):
     model = Sequential(Flatten(), Sequential(Linear(784, 10, activation=last)))
     trainer = Trainer(SoloWorld(), model, CLASSES, load("fashion"), lr=0.1, global_batch=4)
     logits = np.zeros((4, 10), np.float32)
-    gradient = trainer.replica.loss(logits, np.arange(4), 1.0).gradient
+    gradient = trainer.replica.loss(logits, Batch(None, np.arange(4)), 1.0).gradient
     np.testing.assert_allclose(gradient, 0.1 - np.eye(4, 10), atol=1e-7)
     assert np.shares_memory(gradient, logits) == overwritten

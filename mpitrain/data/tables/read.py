@@ -10,7 +10,7 @@ from mpitrain.data.fitting import check_kind
 from mpitrain.data.labelled import Labelled
 from mpitrain.data.ratings import read_ratings
 from mpitrain.data.request import Request
-from mpitrain.data.samples import Samples
+from mpitrain.data.samples import DescribedSamples
 from mpitrain.data.schema import Column, Schema
 from mpitrain.data.tables.features import read_features
 from mpitrain.data.tables.prepare import Conversion, prepare
@@ -27,7 +27,7 @@ PROSE = 4  # words in a cell, on average
 UCR = re.compile(r".*_(TRAIN|TEST)(\.\w+)*")
 
 
-def read_table(request: Request) -> Samples:
+def read_table(request: Request) -> DescribedSamples:
     """Read a table, or a folder of tables with the same columns."""
     table, kinds = Table(request), request.kinds
     if not table.source.has_header and (kinds == ("series",) or (not kinds and UCR.fullmatch(table.source.path.name))):
@@ -91,7 +91,7 @@ def _text_column(table: Table) -> str | None:
     return found[0] if found else None
 
 
-def _read_texts(table: Table, name: str) -> Samples:
+def _read_texts(table: Table, name: str) -> DescribedSamples:
     """Return one long text of a column's cells; with a target, each cell as a sample."""
     request, tokenizer = table.request, tokenizer_for(table.request)
     labelled = request.kinds == ("texts",) or (request.kinds != ("text",) and bool(target_names(table)))

@@ -19,6 +19,7 @@ from mpitrain.training.checkpoint import newest_in
 from mpitrain.training.config import Config
 from mpitrain.training.loop import train
 from mpitrain.training.run_folder import RunFolder
+from mpitrain.training.state import load_state
 
 pytestmark = pytest.mark.thorough
 
@@ -46,7 +47,7 @@ def test_a_run_continues_on_other_ranks(tmp_path, name):
 
     def program(world):
         trainer = build(world, settings, load("fashion"))
-        trainer.load_state(*newest_in(folder).states)
+        load_state(trainer, *newest_in(folder).states)
         return dict(trainer.parameters())["fc1.weight"]
 
     for found in virtual.run(program, 3).results:

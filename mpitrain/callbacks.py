@@ -1,0 +1,11 @@
+"""Callbacks for `mpitrain.fit`: code of your own after steps and evaluations, early stopping, and the best weights.
+
+fit(trainer, "runs/mine", callbacks=[EarlyStopping("accuracy", patience=3), KeepBest("accuracy")])
+"""
+
+from mpitrain.training.callbacks import Callback, EarlyStopping, KeepBest
+from mpitrain.training.evaluation import Evaluation
+from mpitrain.training.run import Run
+from mpitrain.training.trainer import StepDone
+
+__all__ = ["Callback", "EarlyStopping", "Evaluation", "KeepBest", "Run", "StepDone"]

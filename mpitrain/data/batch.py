@@ -1,0 +1,94 @@
+"""A batch with its masks: which positions of the inputs are real, and which targets count for the loss."""
+
+import math
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.errors import UsageError
+
+IGNORED = -100
+"""The label of a target that does not count, as in PyTorch."""
+
+
+class Batch(NamedTuple):
+    """Some samples as arrays on the host, one row for each. A plain tuple of the first two or three fields works, too.
+
+    Attributes:
+        inputs: An array, or a tuple of arrays.
+        targets: Integers, each of which is one prediction's label; or floats, whose last axis belongs to one
+            prediction.
+        mask: For padded sequences, (samples, length): True at the real positions. Layers get it as `Call.mask`. If
+            there is a target for each position, those of the padding do not count.
+        target_mask: True for the targets that count. Its shape is that of `targets`, or the first axes of that.
+    """
+
+    inputs: Any
+    targets: np.ndarray
+    mask: np.ndarray | None = None
+    target_mask: np.ndarray | None = None
+
+    def rows(self, part: slice | np.ndarray) -> "Batch":
+        """Return a batch of the samples that `part` chooses, a slice or an array of positions."""
+        inputs = tuple(array[part] for array in self.inputs) if isinstance(self.inputs, tuple) else self.inputs[part]
+        masks = (None if mask is None else mask[part] for mask in (self.mask, self.target_mask))
+        return Batch(inputs, self.targets[part], *masks)
+
+
+def as_batch(found: Any, name: str) -> Batch:
+    """Return what the samples called `name` gave as a `Batch`. Raise `UsageError` if its arrays do not fit together."""
+    if not isinstance(found, tuple | list) or not 2 <= len(found) <= 4:
+        raise UsageError(f"{name}: a batch is {type(found).__name__}, expected (inputs, targets) or a Batch")
+    inputs, targets, *masks = found
+    inputs = tuple(map(np.asarray, inputs)) if isinstance(inputs, tuple) else np.asarray(inputs)
+    batch = Batch(inputs, np.asarray(targets), *(None if mask is None else _as_bool(mask, name) for mask in masks))
+    arrays = [*(inputs if isinstance(inputs, tuple) else (inputs,)), *(one for one in batch[1:] if one is not None)]
+    if any(array.shape[:1] != batch.targets.shape[:1] for array in arrays) or not batch.targets.ndim:
+        shapes = ", ".join(str(array.shape) for array in arrays)
+        raise UsageError(f"{name}: a batch has arrays of shape {shapes}, expected one row for each sample in each")
+    if batch.mask is not None and batch.mask.ndim != 2:
+        raise UsageError(f"{name}: the mask has shape {batch.mask.shape}, expected (samples, length)")
+    counted = batch.target_mask
+    if counted is not None and counted.shape != batch.targets.shape[: counted.ndim]:
+        raise UsageError(
+            f"{name}: the target_mask has shape {counted.shape}, expected {batch.targets.shape} as the targets, or the "
+            f"first axes of that"
+        )
+    return batch
+
+
+def _as_bool(mask: Any, name: str) -> np.ndarray:
+    mask = np.asarray(mask)
+    if mask.dtype != bool and not ((mask == 0) | (mask == 1)).all():
+        raise UsageError(f"{name}: a mask has numbers other than 0 and 1, expected True or 1 for what is real")
+    return np.ascontiguousarray(mask, bool)
+
+
+def with_target_mask(batch: Batch, ignored: int) -> Batch:
+    """Return the batch with a `target_mask` that leaves out the label `ignored` and the padding, too.
+
+    It has one element for each prediction. It is None if the batch has no masks and no such label.
+    """
+    shape = _shape_of_predictions(batch.targets)
+    masks = [] if batch.target_mask is None else [batch.target_mask]
+    if batch.mask is not None and batch.mask.shape == shape[:2]:
+        masks.append(batch.mask)
+    if batch.targets.dtype.kind in "iu" and not (labelled := batch.targets != ignored).all():
+        masks.append(labelled)
+    if not masks:
+        return batch
+    counted = np.ones(max(shape, *(mask.shape for mask in masks), key=len), bool)
+    for mask in masks:
+        counted &= mask.reshape(*mask.shape, *(1,) * (counted.ndim - mask.ndim))
+    return batch._replace(target_mask=counted)
+
+
+def count_targets(batch: Batch, predictions: int | None) -> int:
+    """Return how many targets of a batch count, after `with_target_mask`. `predictions`: of one sample, if known."""
+    if batch.target_mask is not None:
+        return int(np.count_nonzero(batch.target_mask))
+    return math.prod(_shape_of_predictions(batch.targets)) if predictions is None else predictions * len(batch.targets)
+
+
+def _shape_of_predictions(targets: np.ndarray) -> tuple[int, ...]:
+    return targets.shape if targets.dtype.kind in "iu" or targets.ndim == 1 else targets.shape[:-1]

@@ -1,0 +1,173 @@
+"""Callbacks: a program's own code within `fit`, and the two that most runs want."""
+
+import json
+import math
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, Literal
+
+from mpitrain.engines.agreement import agreed, texts
+from mpitrain.errors import UsageError
+from mpitrain.training.checkpoint import write_best
+from mpitrain.training.run_folder import about_best
+from mpitrain.training.trainer import StepDone
+
+if TYPE_CHECKING:
+    from mpitrain.training.run import Run
+
+
+class Callback:
+    """The base class of callbacks. Override the methods that you need, and give an instance to `fit`.
+
+    Each method is called on every rank, for the callbacks in their order. So it may make collective calls, such as
+    `run.trainer.predict`. Use `run.log` to record values, and `run.stop` to end the run.
+    """
+
+    def on_start(self, run: "Run") -> None:
+        """Act before the first step of `run`, also when it continues; the saved state has been loaded."""
+
+    def after_step(self, run: "Run", step: StepDone) -> None:
+        """Act after each `step` of `run`. Under an asynchronous strategy, make no collective calls here."""
+
+    def after_evaluation(self, run: "Run", results: Mapping[str, float]) -> None:
+        """Act after each evaluation of `run`.
+
+        `results` are the same on all ranks: the held-out "loss", the task's score and metrics, the epoch's "train_loss"
+        so far, and the latest of each value that rank 0 has logged.
+        """
+
+    def on_end(self, run: "Run") -> None:
+        """Act after the last evaluation of `run`. This is not called if a signal or an error ends the program."""
+
+    def state(self) -> dict[str, Any]:
+        """Return what a checkpoint is to keep, by name: NumPy arrays, and whatever JSON holds. Rank 0's is saved."""
+        return {}
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        """Continue from the `state` that was saved. This is not called if the checkpoint has none of this callback."""
+
+
+class Monitor(Callback):
+    """A callback that watches one of the results, and knows its best value so far."""
+
+    def __init__(self, metric: str = "loss", *, mode: Literal["min", "max"] | None = None):
+        if mode not in (None, "min", "max"):
+            raise UsageError(f"{type(self).__name__}: mode {mode!r}: expected 'min' or 'max'", agreed=True)
+        self.metric, self.mode = metric, mode
+        self._sign = 0  # 1 if higher is better, else -1
+
+    def on_start(self, run: "Run") -> None:
+        task = run.trainer.task
+        higher = task.higher_is_better(self.metric) if self.mode is None else self.mode == "max"
+        if higher is None:
+            known = ", ".join(name for name in run.result_names if task.higher_is_better(name) is not None)
+            raise UsageError(
+                f"{type(self).__name__}({self.metric!r}): expected one of {known}; for another result, say which way "
+                f"is better: mode='min' or mode='max'",
+                agreed=True,
+            )
+        self._sign = 1 if higher else -1
+
+    def _value(self, results: Mapping[str, float]) -> float:
+        if self.metric not in results:
+            raise UsageError(
+                f"{type(self).__name__}({self.metric!r}): expected one of {', '.join(results)}; a callback that logs "
+                f"it "
+                f"must come earlier in the list",
+                agreed=True,
+            )
+        return results[self.metric]
+
+    def _is_better(self, value: float, best: float | None, margin: float = 0.0) -> bool:
+        return math.isfinite(value) and (best is None or self._sign * (value - best) > margin)
+
+
+class EarlyStopping(Monitor):
+    """A callback that stops the run when a result has not improved for some evaluations.
+
+    Args:
+        metric: The name of the result: "loss", the task's score or one of its metrics, or a logged value.
+        patience: Stop after this many evaluations in a row that are no better than the best one.
+        min_delta: An improvement must be larger than this.
+        mode: "min" or "max": which way is better. Needed only for results that the task does not know.
+    """
+
+    def __init__(
+        self,
+        metric: str = "loss",
+        patience: int = 3,
+        *,
+        min_delta: float = 0.0,
+        mode: Literal["min", "max"] | None = None,
+    ):
+        super().__init__(metric, mode=mode)
+        if patience < 1 or not min_delta >= 0:
+            raise UsageError(
+                f"EarlyStopping: patience {patience}, min_delta {min_delta}: expected at least 1 and 0", agreed=True
+            )
+        self.patience, self.min_delta = patience, min_delta
+        self._best: float | None = None
+        self._waited = 0
+        self._loaded: Mapping[str, Any] = {}
+
+    def on_start(self, run: "Run") -> None:
+        super().on_start(run)
+        saved, self._loaded = self._loaded, {}  # so that the same object can serve another run
+        self._best, self._waited = (saved["best"], saved["waited"]) if saved.get("metric") == self.metric else (None, 0)
+
+    def after_evaluation(self, run: "Run", results: Mapping[str, float]) -> None:
+        value = self._value(results)
+        if self._is_better(value, self._best, self.min_delta):
+            self._best, self._waited = value, 0
+            return
+        self._waited += 1
+        if self._waited >= self.patience:
+            run.stop(f"{self.metric} has not improved in {self._waited} evaluation{'s' * (self._waited > 1)}")
+
+    def state(self) -> dict[str, Any]:
+        return {"metric": self.metric, "best": self._best, "waited": self._waited}
+
+    def load_state(self, state: Mapping[str, Any]) -> None:
+        self._loaded = state
+
+
+class KeepBest(Monitor):
+    """A callback that writes the weights of the best evaluation to `best.safetensors` in the run's folder.
+
+    `mpitrain.load(folder, model, best=True)` loads them. The file itself says of which step and result they are, so a
+    run that continues never replaces them with worse ones.
+
+    Args:
+        metric: The name of the result: "loss", the task's score or one of its metrics, or a logged value.
+        mode: "min" or "max": which way is better. Needed only for results that the task does not know.
+    """
+
+    _best: Mapping[str, Any] = {}
+
+    def on_start(self, run: "Run") -> None:
+        super().on_start(run)
+        if sum(isinstance(callback, KeepBest) for callback in run.callbacks) > 1:
+            raise UsageError("KeepBest: found several, expected one: a run has one file of best weights", agreed=True)
+        continues = run.step > 0 and run.world.rank == 0
+        best = json.loads(texts(run.world, json.dumps(about_best(run.files.best) if continues else {}))[0])
+        self._best = best if best.get("metric") == self.metric else {}
+
+    def after_evaluation(self, run: "Run", results: Mapping[str, float]) -> None:
+        value, trainer = self._value(results), run.trainer
+        if not self._is_better(value, self._best.get("value")):
+            return
+        self._best = {"metric": self.metric, "value": value, "step": run.step, "epoch": run.epoch}
+
+        def write() -> None:
+            weights = trainer.weights()
+            try:
+                if run.world.rank == 0:
+                    write_best(run.files.best, trainer.partition.whole.shapes, weights, self._best)
+            finally:
+                for _ in weights:  # all ranks gather them, also if the disk is full
+                    pass
+
+        agreed(run.world, write)
+
+    def on_end(self, run: "Run") -> None:
+        if self._best:
+            run.summary["best"] = dict(self._best)

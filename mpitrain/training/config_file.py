@@ -1,0 +1,95 @@
+"""Options in a TOML file: those of `--config`, and the configuration that a run has stored."""
+
+from collections.abc import Callable
+from pathlib import Path
+from types import NoneType, UnionType
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+
+from mpitrain.errors import UsageError
+from mpitrain.files import toml
+from mpitrain.training.config import Config, option
+from mpitrain.training.run_folder import RunFolder
+
+
+def read_options(path: Path, what: str) -> dict[str, Any]:
+    """The options that a file gives, each of its kind. `UsageError` names the file; `what` says who asked for it."""
+    try:
+        text = path.read_bytes()
+    except OSError as error:
+        if RunFolder(path.parent).saved_steps:
+            raise UsageError(
+                f"{path.parent}: a run of a network of your own, which `fit` has trained: start its program again to "
+                f"continue it; mpitrain.load(folder, model) gives you the network"
+            ) from None
+        if RunFolder(run := path.parent.parent.parent).saved_steps and path.parent.name.isdigit():
+            raise UsageError(f"{what}, found one of its checkpoints: give {run}, which takes the newest") from None
+        raise UsageError(f"{what}: cannot read {path}: {error.strerror}") from None
+    content = toml(text, f"{what}: {path} is not TOML", "expected a configuration")
+    noted = get_type_hints(Config, include_extras=True)
+    hints = {option(name)[2:]: (hint, noted[name]) for name, hint in get_type_hints(Config).items()}
+    for key, value in content.items():
+        if key not in hints:
+            raise UsageError(f"{path}: unknown key {key!r}: expected some of {', '.join(sorted(hints))}")
+        expected, holds = _kind(*hints[key])
+        if key == "image-size" and _is_whole(value):
+            value = content[key] = [value]
+        if not holds(value) and not (key == "target" and _are_names(value)):
+            raise UsageError(f"{path}: {key} = {value!r}: expected {expected}")
+    return content
+
+
+def options_of(run: Path) -> dict[str, Any]:
+    """Return the options in a run's configuration. Raise `UsageError` if this version cannot read the run."""
+    RunFolder(run).check_format()
+    return read_options(RunFolder(run).config, f"{run}: expected the folder of a run")
+
+
+def configuration(options: dict[str, Any], path: Path) -> Config:
+    """That of a run, from what `read_options` found in its file."""
+    kinds = get_type_hints(Config)
+    given: dict[str, Any] = {name: options[key] for name in kinds if (key := option(name)[2:]) in options}
+    given = {name: tuple(value) if isinstance(value, list) else value for name, value in given.items()}
+    given |= {name: Path(value) for name, value in given.items() if Path in (kinds[name], *get_args(kinds[name]))}
+    return completed(Config(**given), path)
+
+
+def completed(config: Config, path: Path) -> Config:
+    """A run's own configuration, checked. `UsageError` names its file: nobody has typed these options."""
+    try:
+        return config.completed()
+    except UsageError as error:
+        raise UsageError(f"{path}: {error}") from None
+
+
+Holds = Callable[[Any], bool]
+
+
+def _is_whole(value: Any) -> bool:
+    return type(value) is int and abs(value) < 1 << 63
+
+
+def _are_names(value: Any) -> bool:
+    return isinstance(value, str) or (isinstance(value, list) and all(isinstance(name, str) for name in value))
+
+
+TOML_TYPES: dict[Any, tuple[str, Holds]] = {
+    bool: ("true or false", lambda value: isinstance(value, bool)),
+    int: ("a whole number", _is_whole),
+    float: ("a number", lambda value: isinstance(value, float) or _is_whole(value)),
+    tuple[str, ...]: ("a list of names", _are_names),
+    tuple[int, ...]: ("a list of whole numbers", lambda value: isinstance(value, list) and all(map(_is_whole, value))),
+}
+"""What a field of this type looks like in TOML; all others are text."""
+
+
+def _kind(hint: Any, noted: Any) -> tuple[str, Holds]:
+    """What a field holds, in words and as a test. `noted`: the hint with what is said of the option."""
+    notes: Any = getattr(noted, "__metadata__", ())
+    choices = next((note.choices for note in notes if getattr(note, "choices", None)), None)
+    if choices:
+        return f"one of {', '.join(choices)}", lambda value: value in choices
+    options = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
+    kind = next(option for option in options if option is not NoneType)
+    if get_origin(kind) is Literal:
+        return f"one of {', '.join(get_args(kind))}", lambda value: value in get_args(kind)
+    return TOML_TYPES.get(kind, ("text", lambda value: isinstance(value, str) and "\0" not in value))

@@ -1,0 +1,146 @@
+"""The callbacks of a run as a whole: what they log and ask for on each rank, what all agree on, and their state."""
+
+import json
+import math
+import re
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import numpy as np
+
+from mpitrain.engines.agreement import texts
+from mpitrain.errors import UsageError
+from mpitrain.log import logger
+from mpitrain.nn.layer import described
+from mpitrain.training.callbacks import Callback
+from mpitrain.training.run_folder import is_built_in
+from mpitrain.training.state import CALLBACKS
+from mpitrain.world import World
+
+
+class Hooks:
+    """Calls the `callbacks`. `taken` are the names of the task's results, which nobody may log.
+
+    `stopped` is what all ranks have agreed on: the callback that has stopped the run, and its reason.
+    """
+
+    def __init__(self, world: World, callbacks: Sequence[Callback], taken: Sequence[str] = ()):
+        for callback in callbacks:
+            if not isinstance(callback, Callback):
+                remedy = f": write {callback.__name__}()" if isinstance(callback, type) else ""
+                raise TypeError(f"callbacks: found {callback!r}, expected a mpitrain.callbacks.Callback{remedy}")
+        self.world, self.callbacks, self._taken = world, callbacks, taken
+        self.settings = [described(callback) for callback in callbacks]  # before a state changes them
+        self.latest: dict[str, float] = {}
+        self.wish: tuple[str, str] | None = None  # this rank's, to stop
+        self.stopped: tuple[str, str] | None = None
+        self._pending: dict[str, float] = {}
+        self._calling, self._warned = "", set[str]()
+        self._having = {
+            hook: [number for number, callback in enumerate(callbacks) if _overrides(callback, hook)]
+            for hook in ("on_start", "after_step", "after_evaluation", "on_end")
+        }
+
+    def has(self, hook: str) -> bool:
+        """Return whether any callback acts at this hook."""
+        return bool(self._having[hook])
+
+    def call(self, hook: str, arguments: Callable[[], tuple[Any, ...]], agreeing: bool = False) -> None:
+        """Call a hook of each callback. If `agreeing`, each sees what rank 0 has logged before it: collective."""
+        for number in self._having[hook]:
+            if agreeing:
+                self.agree()
+            self._calling = self.settings[number]
+            getattr(self.callbacks[number], hook)(*arguments())
+        if agreeing and self.has(hook):
+            self.agree()
+
+    def stop(self, reason: str) -> None:
+        """Note that the callback that is being called wants the run to stop."""
+        self.wish = self.wish or (self._calling, reason)
+
+    def agree(self) -> None:
+        """Stop if any rank wishes to, and take rank 0's logged values. Collective."""
+        own = json.dumps([self.wish, self.latest if self.world.rank == 0 else {}])
+        said = [json.loads(text) for text in texts(self.world, own)]
+        self.stopped = self.stopped or next((tuple(wish) for wish, _ in said if wish), None)
+        self.latest = said[0][1]
+
+    def log(self, values: Mapping[str, Any]) -> None:
+        """Note values for the next line of the metrics. Raise `UsageError` for a name or a value that cannot be."""
+        for name, value in values.items():
+            if is_built_in(name) or name in self._taken:
+                raise UsageError(f"run.log: the name {name} is one of the run's own, expected another one")
+            if np.ndim(value) or isinstance(value, str | bytes) or not hasattr(value, "__float__"):
+                raise UsageError(f"run.log: {name} is {value!r:.40}, expected one number")
+            self.latest[name] = self._pending[name] = float(value)
+
+    def line(self, own: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a line of the metrics, with what was logged since the last one, and without NaN or infinity."""
+        line, self._pending = {**own, **self._pending}, {}
+        for name in [name for name, value in line.items() if isinstance(value, float) and not abs(value) < 1e300]:
+            if name not in self._warned and self.world.rank == 0:
+                logger.warning(
+                    "step %d: %s is %s; such values are left out of the metrics", own["step"], name, line[name]
+                )
+            self._warned.add(name)
+            del line[name]
+        return line
+
+    @property
+    def has_pending(self) -> bool:
+        """Whether something was logged since the last line."""
+        return bool(self._pending)
+
+    def state(self) -> tuple[dict[str, Any], dict[str, np.ndarray]]:
+        """Return the state of all callbacks: what JSON holds, and the arrays by their keys in a checkpoint."""
+        plain, arrays = dict[str, Any](), dict[str, np.ndarray]()
+        for name, callback in zip(self._names(), self.callbacks, strict=True):
+            state = callback.state()
+            own = {key: value for key, value in state.items() if _is_stored_array(value)}
+            arrays |= {f"{CALLBACKS}/{name}/{key}": array for key, array in own.items()}
+            rest = {key: value for key, value in state.items() if key not in own}
+            if state:
+                plain[name] = json.loads(json.dumps(rest, default=partial(_as_json, name)))
+        latest = {name: value for name, value in self.latest.items() if math.isfinite(value)}
+        return {"callbacks": plain, "stopped": self.stopped, "logged": latest}, arrays
+
+    def load_state(self, plain: Mapping[str, Any], state: Mapping[str, Any]) -> None:
+        """Give each callback its saved state. A run stays stopped while it has the callback that stopped it."""
+        for name, callback in zip(self._names(), self.callbacks, strict=True):
+            if name in plain.get("callbacks", {}):
+                prefix = f"{CALLBACKS}/{name}/"
+                arrays = {key.removeprefix(prefix): np.array(state[key]) for key in state if key.startswith(prefix)}
+                callback.load_state(plain["callbacks"][name] | arrays)
+        self.latest = dict(plain.get("logged", {}))
+        if (stopped := plain.get("stopped")) and stopped[0] in self.settings:
+            self.stopped = tuple(stopped)
+
+    def _names(self) -> list[str]:
+        """Return the name of each callback in a checkpoint: its class, and its number among those of that class."""
+        seen, names = Counter[str](), []
+        for callback in self.callbacks:
+            kind = re.sub(r"\W", "_", type(callback).__name__)
+            names.append(f"{kind}.{seen[kind]}")
+            seen[kind] += 1
+        return names
+
+
+def _overrides(callback: Callback, hook: str) -> bool:
+    return getattr(getattr(callback, hook), "__func__", None) is not getattr(Callback, hook)
+
+
+def _is_stored_array(value: object) -> bool:
+    return isinstance(value, np.ndarray) and value.dtype.kind in "biuf" and value.dtype.itemsize <= 8
+
+
+def _as_json(name: str, value: object) -> Any:
+    if isinstance(value, np.number | np.bool_):
+        return value.item()
+    raise UsageError(
+        f"callback {name.partition('.')[0]}: its state has {type(value).__name__} inside, expected numbers, text, "
+        f"lists "
+        f"and dicts of them, or arrays of numbers directly in the state"
+    )

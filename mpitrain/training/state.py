@@ -1,0 +1,161 @@
+"""A trainer's state as a checkpoint has it: arrays by name, which ranks of any mesh can take.
+
+done, last_loss                    numbers
+values/fc1.weight                  a vector of the strategy, cut into parameters
+3:optimiser.velocity/fc1.weight    the same of replica 3, where each has its own
+frozen/fc1.weight                  a parameter that does not learn
+statistics/norm.mean               a buffer: one row for each rank, or one if all have the same
+epoch, run, callbacks/...          what `Run` adds
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from mpitrain.array import Array, to_host
+from mpitrain.engines.agreement import agreed, rows
+from mpitrain.errors import UsageError
+from mpitrain.nn.layout import Layout
+from mpitrain.parallel.pieces import Shard, gathered, pieces
+from mpitrain.training.trainer import Trainer
+
+STATISTICS, FROZEN, CALLBACKS = "statistics", "frozen", "callbacks"
+
+BESIDES = ("done", "last_loss", "epoch", "run", STATISTICS, FROZEN, CALLBACKS)
+"""What a state has besides that of the strategy."""
+
+State = Mapping[str, Any]
+
+
+def vector_of(key: str) -> str:
+    """Return the name of the vector that a key belongs to, without its replica and its parameter."""
+    return key.partition("/")[0].rpartition(":")[2]
+
+
+def state_of(trainer: Trainer, alone: bool = False) -> dict[str, Any]:
+    """Return this rank's share of all that the next step depends on: arrays, and `Piece`s of arrays. Collective.
+
+    What several ranks have, the first of them returns. `alone`: this rank has the whole network and returns all of it,
+    without a word to the others, which may be gone.
+    """
+    partition, strategy = trainer.partition, trainer.strategy
+    first, replica = alone or trainer.world.rank == 0, 0 if alone else trainer.mesh.at["data"]
+    buffers = to_host(partition.gathered_buffers(trainer.replica.buffers))
+    every = rows(trainer.world, buffers) if trainer.statistics_differ and not alone else buffers[np.newaxis]
+    state: dict[str, Any] = {}
+    if first:
+        state = {"done": np.array(trainer.done), "last_loss": np.array(trainer.last_loss)}
+        for name, place in partition.whole.named_buffers(np.arange(every.shape[1])).items():
+            state[f"{STATISTICS}/{name}"] = every[:, place.ravel()].reshape(-1, *place.shape)
+    own = strategy.own_state()
+    if replica == 0:
+        state |= _pieces(trainer, FROZEN, trainer.replica.frozen, partition.frozen, None)
+    if replica == 0 or strategy.part is not None:
+        state |= _named(trainer, strategy.state(), numbers=first)
+    return state | {f"{replica}:{name}": array for name, array in _named(trainer, own, partition.first).items()}
+
+
+def _named(trainer: Trainer, kept: Mapping[str, Array], numbers: bool) -> dict[str, Any]:
+    """Cut the vectors among `kept` into parameters. Other arrays are included as they are, if `numbers` says so."""
+    found: dict[str, Any] = {}
+    for name, array in kept.items():
+        if array.shape == trainer.strategy.masters.shape:
+            found |= _pieces(trainer, name, to_host(array), trainer.partition.layout, trainer.strategy.part)
+        elif numbers:
+            found[name] = np.array(to_host(array))
+    return found
+
+
+def _pieces(trainer: Trainer, name: str, vector: np.ndarray, layout: Layout, part: Shard | None) -> dict[str, Any]:
+    """Return the pieces of a vector that no earlier rank of this replica has."""
+    owners, found = trainer.partition.owners, {}
+    for parameter, piece in pieces(vector, layout, part):
+        if owners is None or owners.first[parameter]:
+            whole = piece.array.size == math.prod(piece.shape)
+            found[f"{name}/{parameter}"] = piece.array.reshape(piece.shape) if whole else piece
+    return found
+
+
+def load_state(trainer: Trainer, state: State, *others: State) -> list[str]:
+    """Let the trainer continue from the states of all ranks, rank 0's first, of any mesh and strategy. Collective.
+
+    Return the names of what has no place here. Raise `UsageError` if something is missing. What this strategy keeps
+    and none has saved stays as it is, except that a copy of the initial weights becomes one of the saved weights.
+    """
+    saved, replica, strategy = (state, *others), trainer.replica, trainer.strategy
+    kept = strategy.state() | strategy.own_state()
+
+    def read() -> tuple[np.ndarray, np.ndarray, dict[str, Array]]:
+        frozen = _taken(FROZEN, replica.frozen, trainer.partition.frozen, None, saved)
+        return _saved_buffers(trainer, state), frozen, _saved_vectors(trainer, saved)
+
+    buffers, replica.frozen[...], found = agreed(trainer.world, read)
+    replica.publish_frozen()
+    trainer.done, trainer.last_loss = state["done"].item(), state["last_loss"].item()
+    if trainer.pace is not None:
+        trainer.pace.begin(trainer.done)
+    replica.buffers[...] = trainer.device.xp.asarray(trainer.partition.taken_buffers(buffers))
+    others_kept = {name: np.array(to_host(array)) for name, array in kept.items() if name not in found}
+    initial = to_host(strategy.masters)
+    copies = [name for name, array in others_kept.items() if array.any() and np.array_equal(array, initial)]
+    strategy.load_state(others_kept | dict.fromkeys(copies, found["values"]) | found)
+    return sorted({vector_of(key) for part in saved for key in part} - {*found, *BESIDES})
+
+
+def _saved_buffers(trainer: Trainer, state: State) -> np.ndarray:
+    """Return the buffers of the whole network: this rank's own, or the mean of all if the ranks were not as many."""
+    for name in ("done", "last_loss"):
+        if state.get(name, np.empty(0)).shape != ():
+            raise UsageError(f"the saved state has no {name}; start a new run")
+    every = [np.empty(0, np.float32)]
+    for name, shape, _ in trainer.partition.whole.buffers:
+        found = state.get(f"{STATISTICS}/{name}", np.empty(0))
+        if found.shape[1:] != shape or not len(found):
+            raise UsageError(
+                f"{name} in the saved {STATISTICS} is {found.shape[1:]}, expected {shape}; resume with the model "
+                f"that was saved"
+            )
+        own = found[trainer.world.rank] if len(found) == trainer.world.size else found.mean(axis=0)
+        every.append(own.ravel())
+    return np.concatenate(every)
+
+
+def _saved_vectors(trainer: Trainer, saved: Sequence[State]) -> dict[str, Array]:
+    """Return what the strategy keeps, as it was saved; without what does not fit, since it is of another mesh."""
+    strategy, mesh = trainer.strategy, trainer.mesh
+    keys = {key.partition("/")[0] for part in saved for key in part}
+    common, own = strategy.state(), strategy.own_state()
+    found = {}
+    for name, like in (common | own).items():
+        places = sorted(key for key in keys if vector_of(key) == name)  # those of each replica, or one for all
+        mine = f"{mesh.at['data']}:{name}"
+        if name in own and mine in places and len(places) == mesh.sides["data"]:
+            places = [mine]
+        if like.shape == strategy.masters.shape:
+            arrays = [_taken(place, like, trainer.partition.layout, strategy.part, saved) for place in places]
+        else:
+            arrays = [part[place] for place in places for part in saved if place in part]
+            if any((array.shape, array.dtype) != (like.shape, like.dtype) for array in arrays):
+                arrays = []
+        if not arrays and name == "values":
+            raise UsageError("the saved state has no values; start a new run")
+        if arrays:
+            found[name] = arrays[0] if len(arrays) == 1 else np.mean(arrays, axis=0).astype(like.dtype)
+    return found
+
+
+def _taken(key: str, like: Array, layout: Layout, part: Shard | None, saved: Sequence[State]) -> np.ndarray:
+    """Return this rank's `part` of a vector, from what all ranks had of it."""
+    own = np.zeros(like.shape, like.dtype)
+    for parameter, piece in pieces(own, layout, part):
+        whole = gathered(f"{key}/{parameter}", saved)
+        if whole is None or (whole.shape, whole.dtype) != (piece.shape, own.dtype):
+            what = "in parts" if whole is None else f"{whole.shape} {whole.dtype}"
+            raise UsageError(
+                f"{parameter} in the saved {vector_of(key)} is {what}, expected {piece.shape} {own.dtype}; resume "
+                f"with the model that was saved"
+            )
+        piece.array[...] = piece.of(whole)
+    return own
