@@ -1,7 +1,4 @@
-"""Callbacks for `mpitrain.fit`: code of your own after steps and evaluations, early stopping, and the best weights.
-
-fit(trainer, "runs/mine", callbacks=[EarlyStopping("accuracy", patience=3), KeepBest("accuracy")])
-"""
+"""Callbacks for `mpitrain.fit`: code of your own after steps and evaluations, early stopping, and the best weights."""
 
 from mpitrain.training.callbacks import Callback, EarlyStopping, KeepBest
 from mpitrain.training.evaluation import Evaluation

@@ -58,7 +58,12 @@ class ScheduleError(Exception):
 
 
 class Diverged(Exception):
-    """The loss or a gradient is no number any more. One line, exit code 1. `agreed`: every rank raises it."""
+    """The error that a training's loss or gradient is no longer finite. The command line exits with code 1.
+
+    Args:
+        text: The step, the last finite loss, and what to try.
+        agreed: Whether every rank raises it.
+    """
 
     def __init__(self, text: str, agreed: bool = True):
         super().__init__(text)

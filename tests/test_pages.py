@@ -1,5 +1,6 @@
 """Pages tell the truth of today: what they show is what commands print, and whatever they tell people to type runs."""
 
+import importlib
 import os
 import re
 import shlex
@@ -135,8 +136,53 @@ def test_commands_of_the_pages(tmp_path, command):
     assert shell(" ".join([*(WORDS.get(word, word.partition("|")[0]) for word in command.split()), more]), tmp_path)
 
 
+PROMISED = {
+    "gated_layer.py": (r"f1 has not improved in 5 evaluations.*F1 of the best weights: ([\d.]+)", 0.9, 1),
+    "cart_pole.py": (r"the pole stays up for (\d+) of 200 ticks", 196, 200),
+    "knowledge_graph.py": (r"hits@10: ([\d.]+)%; by chance: 1.7%", 85, 100),
+    "heat_surrogate.py": (r"error of the surrogate: ([\d.]+)%", 0, 3),
+}
+"""What the examples of the library print, and between which numbers that lies."""
+
+
+@pytest.mark.gate
 @pytest.mark.parametrize("launcher", ["", "mpirun -n 3 "])
-@pytest.mark.parametrize("example", sorted({path.name for path in (ROOT / "examples").glob("*.py")} - ELSEWHERE))
+@pytest.mark.parametrize("example", PROMISED)
+def test_the_examples_of_the_library_learn(tmp_path, launcher, example):
+    pattern, least, most = PROMISED[example]
+    printed = shell(f"{launcher}python {ROOT / 'examples' / example}", tmp_path)
+    assert least <= float(re.search(pattern, printed, re.DOTALL)[1]) <= most
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("example", PROMISED)
+def test_they_are_short_and_use_public_names(example):
+    text = (ROOT / "examples" / example).read_text()
+    assert len(text.splitlines()) < 80 and not re.search(r"\._[a-z]", text)
+    used = [(module, names.split(", ")) for module, names in re.findall(r"from (mpitrain\S*) import (.*)", text)]
+    for module, names in [*used, ("mpitrain", re.findall(r"\bmpitrain\.(\w+)\(", text))]:
+        assert set(names) <= set(importlib.import_module(module).__all__)
+
+
+@pytest.mark.gate
+def test_the_code_of_the_library_page_runs(tmp_path):
+    uses = (
+        "with mpitrain.init() as world:\n"
+        "    trainer = mpitrain.Trainer(world, model, task, samples, lr=0.1, global_batch=64, optimisation=options)\n"
+        "    print(mpitrain.fit(trainer, 'b', callbacks=[StopWhenOverfitting()])['frozen_parameters'], 'frozen')\n"
+        "    mpitrain.Trainer(world, Linear(2, 1), mpitrain.models.NUMBERS, Sums(), lr=0.1, global_batch=9).step()\n"
+        "print('right:', (classes == inside).mean() > 0.95)\n"
+    )
+    blocks = [block for kind, block in BLOCK.findall(PAGES["library.md"]) if kind == "python"]
+    (tmp_path / "page.py").write_text("\n".join([*blocks, uses]))
+    assert shell("python page.py", tmp_path).endswith("96 frozen\nright: True\n")
+
+
+EXAMPLES = sorted({path.name for path in (ROOT / "examples").glob("*.py")} - ELSEWHERE - PROMISED.keys())
+
+
+@pytest.mark.parametrize("launcher", ["", "mpirun -n 3 "])
+@pytest.mark.parametrize("example", EXAMPLES)
 def test_the_examples(tmp_path, launcher, example):
     if launcher and example == "virtual_ranks.py":
         pytest.skip("its ranks are virtual")

@@ -62,7 +62,7 @@ def configured(options: Config, name: str) -> Config:
 
 def trained(config: Config, world: World) -> dict[str, Any]:
     """The summary of a run. Collective."""
-    from mpitrain.training.loop import train
+    from mpitrain.training.command import train
 
     summary = train(world, config)
     assert summary is not None

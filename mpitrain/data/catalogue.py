@@ -88,6 +88,7 @@ READERS = {
     "ratings": Reader("table", "table", "a CSV file of user, item, rating"),
 }
 NAMES = (*EMBEDDED, *READERS)
+"""The names that `load` takes in place of a path: of included data, and of readers."""
 
 TAKEN_BY = {
     "target": ("table", "npy", "npz", "safetensors", "hdf5", "zarr", "text classes"),

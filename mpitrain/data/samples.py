@@ -8,8 +8,11 @@ import numpy as np
 from mpitrain.errors import UsageError
 
 SampleKind = Literal["images", "text", "texts", "series", "features", "table"]
+"""What one sample is; `DescribedSamples` has the arrays of each kind."""
 Indices = np.ndarray | slice
+"""Which samples a batch is to have: an array of positions, or a slice."""
 Inputs = np.ndarray | tuple[np.ndarray, np.ndarray]
+"""The inputs of a batch: one array, or two for a table."""
 
 
 class Samples(Protocol):
@@ -58,26 +61,28 @@ class DescribedSamples(Samples, Protocol):
     """
 
     @property
-    def name(self) -> str: ...
+    def name(self) -> str:
+        """What messages call the data."""
 
     @property
-    def kind(self) -> SampleKind: ...
+    def kind(self) -> SampleKind:
+        """The kind of the samples, such as "images"."""
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """Of one input; of a table, the number of features and the number of columns of ids."""
+        """The shape of one input; for a table, the number of features and the number of columns of ids."""
 
     @property
     def classes(self) -> int | None:
-        """Targets are less than this; None: targets are float32 numbers."""
+        """The number of classes; None if the targets are float32 numbers."""
 
     @property
     def predictions(self) -> int:
-        """In one sample: 1, or as many as its sequence is long."""
+        """The number of targets in one sample: 1, or as many as its sequence is long."""
 
     @property
     def streamed(self) -> bool:
-        """A batch to train on is read from files when it is asked for, and so may be slow: worth asking for early."""
+        """Whether a batch to train on is read from files, so that it is worth reading ahead."""
 
     def batch(self, indices: Indices, /) -> tuple[Inputs, np.ndarray]:
         """These samples of the part to train on."""

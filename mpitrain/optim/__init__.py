@@ -24,6 +24,7 @@ OPTIMISERS: dict[str, type[Optimiser]] = {
     "lion": Lion,
     "muon": Muon,
 }
+"""The optimisers by their names on the command line."""
 
 __all__ = [
     "LAMB",

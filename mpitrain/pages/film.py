@@ -345,10 +345,18 @@ def play(
     network: Network | str = "flat",
     code: bool = True,
 ) -> Page:
-    """A page that shows algorithms round by round; a notebook displays it. A wrong one stops at its fault.
+    """Make a page that shows algorithms round by round. A wrong algorithm stops at its fault.
 
-    Names are those of pipelines, such as "1f1b", whose stages are the ranks. `Path("ring.html").write_text(page)` keeps
-    the page. `code=False` leaves out how the algorithms are written, for people who are to write them.
+    Args:
+        *algorithms: Algorithms, or names of pipeline schedules such as "1f1b", whose stages are the ranks.
+        ranks: The number of ranks.
+        root: The root, for collectives that have one.
+        microbatches: The microbatches of a pipeline.
+        network: The network on which they are priced, or its name.
+        code: Whether to show how the algorithms are written. False is for people who are to write them.
+
+    Returns:
+        The page. A notebook displays it, and `Path("ring.html").write_text(page)` keeps it.
 
     >>> page = mpitrain.play(ring.allreduce, ranks=4)
     """

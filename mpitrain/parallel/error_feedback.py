@@ -10,7 +10,8 @@ import numpy as np
 
 from mpitrain.array import Array, assign, namespace
 from mpitrain.engines.cores import check_same_products
-from mpitrain.parallel.compressors import Compressor, PowerSGD
+from mpitrain.errors import UsageError
+from mpitrain.parallel.compressors import Compressor, PowerSGD, TopK
 from mpitrain.world import World
 
 
@@ -19,6 +20,8 @@ class ErrorFeedback:
 
     def __init__(self, world: World, compressor: Compressor, like: Array):
         """Collective."""
+        if like.dtype.itemsize > 4 and isinstance(compressor, TopK):
+            raise UsageError(f"compress topk: expected precision fp32, found {like.dtype}", agreed=True)
         if isinstance(compressor, PowerSGD):
             check_same_products(world, "--compress powersgd", namespace(like))
         self.world, self.compressor = world, compressor

@@ -27,7 +27,7 @@ from mpitrain.errors import UsageError
 from mpitrain.files import read_json
 from mpitrain.log import logger
 from mpitrain.nn.layer import described
-from mpitrain.training.checkpoint import Checkpoint, Origin, newest
+from mpitrain.training.checkpoint import Checkpoint, Origin, newest, read_schema
 from mpitrain.training.run_folder import RunFolder
 from mpitrain.training.signals import Signals
 from mpitrain.training.state import load_state
@@ -82,8 +82,8 @@ def open_folder(world: World, lock: Callable[[], RunFolder], saved: Checkpoint |
 def resume(trainer: Trainer, folder: OpenFolder) -> list[str]:
     """Load the folder's checkpoint into the trainer, if there is one; return what has changed since. Collective."""
     saved, world = folder.saved, trainer.world
-    if saved is not None and folder.identity is None and not saved.origin.schema:
-        _keep_released_split(trainer, saved.origin)
+    if saved is not None and folder.identity is None:
+        _keep_released_split(trainer, saved)
     folder.identity = folder.identity or identity_of(trainer, folder.files.path)
     if saved is None:
         return []
@@ -122,13 +122,16 @@ def _data_differ(trainer: Trainer, origin: Origin) -> bool:
     return bool(trainer.world.allreduce(np.array([int(differ)]), "max")[0])
 
 
-def _keep_released_split(trainer: Trainer, origin: Origin) -> None:
+def _keep_released_split(trainer: Trainer, saved: Checkpoint) -> None:
     """Let a run that 0.2.0 began keep its samples, where `load` now splits or reads them otherwise. Collective."""
-    if _data_differ(trainer, origin) and (samples := agreed(trainer.world, lambda: as_released(trainer.samples))):
-        today = trainer.samples
-        trainer.use(samples)
-        if _data_differ(trainer, origin):
-            trainer.use(today)
+    world, today = trainer.world, trainer.samples
+    schema = agreed(world, lambda: read_schema(saved))
+    if (schema is None or schema.old_rules) and _data_differ(trainer, saved.origin):
+        samples = agreed(world, lambda: as_released(today))
+        if samples is not None:
+            trainer.use(samples)
+            if _data_differ(trainer, saved.origin):
+                trainer.use(today)
 
 
 def identity_of(trainer: Trainer, path: Path) -> Identity:

@@ -3,9 +3,10 @@
 done, last_loss                    numbers
 values/fc1.weight                  a vector of the strategy, cut into parameters
 3:optimiser.velocity/fc1.weight    the same of replica 3, where each has its own
+3:rights/pipeline 1 of 2,...       another array of that replica, from a rank that is not its first
 frozen/fc1.weight                  a parameter that does not learn
 statistics/norm.mean               a buffer: one row for each rank, or one if all have the same
-epoch, run, callbacks/...          what `Run` adds
+epoch, run, callbacks/...          what `TrainingLoop` adds
 """
 
 import math
@@ -54,7 +55,17 @@ def state_of(trainer: Trainer, alone: bool = False) -> dict[str, Any]:
         state |= _pieces(trainer, FROZEN, trainer.replica.frozen, partition.frozen, None)
     if replica == 0 or strategy.part is not None:
         state |= _named(trainer, strategy.state(), numbers=first)
-    return state | {f"{replica}:{name}": array for name, array in _named(trainer, own, partition.first).items()}
+    named = _named(trainer, own, partition.first)
+    if not partition.first:
+        others = {name: array for name, array in own.items() if array.shape != strategy.masters.shape}
+        named |= {f"{name}/{_place(trainer)}": np.array(to_host(array)) for name, array in others.items()}
+    return state | {f"{replica}:{name}": array for name, array in named.items()}
+
+
+def _place(trainer: Trainer) -> str:
+    """Return a name for this rank's part of the network, which is the same only on a mesh that cuts it alike."""
+    at, sides = trainer.mesh.at, trainer.mesh.sides
+    return ",".join(f"{side} {at[side]} of {sides[side]}" for side in ("pipeline", "tensor"))
 
 
 def _named(trainer: Trainer, kept: Mapping[str, Array], numbers: bool) -> dict[str, Any]:
@@ -136,6 +147,8 @@ def _saved_vectors(trainer: Trainer, saved: Sequence[State]) -> dict[str, Array]
         if like.shape == strategy.masters.shape:
             arrays = [_taken(place, like, trainer.partition.layout, strategy.part, saved) for place in places]
         else:
+            here = [f"{place}/{_place(trainer)}" for place in places]
+            places = here if any(place in part for place in here for part in saved) else places
             arrays = [part[place] for place in places for part in saved if place in part]
             if any((array.shape, array.dtype) != (like.shape, like.dtype) for array in arrays):
                 arrays = []

@@ -34,6 +34,7 @@ from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy
 from mpitrain.parallel.update import Update
 from mpitrain.rank_names import numbered
 from mpitrain.training.batches import Batches, StreamBatches, name_of
+from mpitrain.training.cleanup import Resources, close_unused
 from mpitrain.training.cuda_graph import GraphedPass
 from mpitrain.training.evaluation import Evaluation, evaluate, predict
 from mpitrain.training.options import (
@@ -150,6 +151,7 @@ class Trainer:
         self._task, self._lr, self._length = task, lr, (global_batch, epochs, steps)
         self._check_arguments(samples)
         agreed(world, kernel_path)
+        close_unused(world)
         self.device = self.computation.device or find("cpu")
         self.mesh = self.parallelism.mesh or Mesh(world)
         self.frozen = frozen_parameters(model, self.optimisation)
@@ -172,7 +174,7 @@ class Trainer:
         self.done = 0
         self.last_loss = math.nan
         self.flops = 0.0  # that this rank has done in its steps, as `nn/cost.py` counts them
-        self._closed = False
+        self.resources = Resources(self.strategy.close, self.partition.close)
 
     def _check_arguments(self, samples: Any) -> None:
         task, (global_batch, epochs, _) = self._task, self._length
@@ -464,7 +466,7 @@ class Trainer:
             return predict(self, inputs, mask)
 
     def _check_open(self, method: str) -> None:
-        if self._closed:
+        if self.resources.closed:
             raise UsageError(f"{method}: the trainer is closed, expected an open one; use mpitrain.load", agreed=True)
 
     @property
@@ -508,13 +510,10 @@ class Trainer:
     def close(self) -> None:
         """Free the trainer's shared memory and plans. A second call does nothing.
 
-        A program that makes many trainers should close each, or use `with Trainer(...) as trainer`.
+        `with Trainer(...) as trainer` calls this. A trainer that `fit` has trained need not be closed.
         """
-        if not self._closed:
-            self._closed = True
-            self.batches.close()
-            self.strategy.close()
-            self.partition.close()
+        self.batches.close()
+        self.resources.close()
 
     def __enter__(self) -> Self:
         return self

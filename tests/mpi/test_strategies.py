@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from mpitrain.parallel.strategies.catalogue import STRATEGIES
+from mpitrain.training.command import train
 from mpitrain.training.config import Config
-from mpitrain.training.loop import train
 
 pytestmark = pytest.mark.mpi
 

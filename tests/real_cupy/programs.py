@@ -19,7 +19,7 @@ from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.models.recipe import SIZES, Size
 from mpitrain.training.build import build
-from mpitrain.training.loop import train
+from mpitrain.training.command import train
 from mpitrain.training.trainer import Trainer
 
 _, LIBRARIES, FUNCTION, *ARGUMENTS = sys.argv

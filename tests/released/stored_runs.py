@@ -50,6 +50,7 @@ RECIPES = {
     "numbers": Recipe(2, 13, f"--hidden 8 --data arrays --data-dir inputs/numbers.npz --batch 10 --lr 0.01 {SHORT}"),
     "table": Recipe(2, 13, f"--hidden 8 --data inputs/plants.csv --target species --global-batch 10 {SHORT}"),
     "prices": Recipe(3, 13, f"--hidden 8 --data inputs/plants.csv --target height --global-batch 10 {SHORT}"),
+    "frozen": Recipe(2, 10, f"{MLP} --freeze fc1 fc2.bias --eval-every 5 --patience 9"),
     "fit": Recipe(2, 13, "inputs/disc.py"),
     "fit_transformer": Recipe(2, 13, "inputs/transformer.py"),
 }

@@ -18,8 +18,8 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import Piece
 from mpitrain.training.checkpoint import Origin, Weights, Writer, newest, newest_in
+from mpitrain.training.command import train
 from mpitrain.training.config import Config
-from mpitrain.training.loop import train
 from mpitrain.training.run_folder import RunFolder
 
 ORIGIN = Origin(7, 3, 2, "lr = 0.1\nseed = 3\n", Form("images", (2, 2, 1), 10, mean=(0.5,), deviation=(2.0,)))

@@ -1,6 +1,7 @@
 """A network and data of one's own: what `fit` continues, what it refuses, and what is wrong with data."""
 
 import json
+from dataclasses import replace
 from functools import partial
 
 import numpy as np
@@ -9,13 +10,13 @@ import pytest
 from mpitrain import virtual
 from mpitrain.collectives import catalogue
 from mpitrain.collectives.algorithm import KINDS, Algorithm, home
-from mpitrain.data import Features, Images
+from mpitrain.data import Features, Images, load
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, NUMBERS
 from mpitrain.nn import Linear, ReLU, Sequential, Tanh
 from mpitrain.optim import LAMB, SGD, ParameterGroup
-from mpitrain.parallel import ShardedOptimiser, strategy_named
+from mpitrain.parallel import Mesh, ShardedOptimiser, strategy_named
 from mpitrain.training.loop import fit
 from mpitrain.training.trainer import Trainer
 
@@ -180,3 +181,36 @@ def test_every_algorithm_of_the_folder_is_catalogued():
         for key, found in vars(module).items():
             if isinstance(found, Algorithm) and home(found.steps) == module.__name__:
                 assert key == found.collective and key in KINDS
+
+
+def test_a_run_of_a_release_keeps_its_split(tmp_path, capsys):
+    """0.2.0 held out every tenth sample, which here is all of one class, and stored no schema."""
+    np.savez(tmp_path / "a.npz", features=POINTS[:100], labels=np.arange(100) % 10)
+
+    def run(folder, epochs, **options):
+        samples = load("arrays", tmp_path / "a.npz", **options)
+        if options:
+            samples = replace(samples, schema=None)
+        training = Trainer(SoloWorld(), Linear(2, 10), CLASSES, samples, lr=0.1, global_batch=30, epochs=epochs)
+        return fit(training, tmp_path / folder, progress="none")["parameters_sha256"]
+
+    run("run", 1, old_rules=True)
+    run("run", 2)
+    assert run("run", 3) == run("straight", 3, old_rules=True) != run("today", 3)
+    assert "changed" not in capsys.readouterr().err
+
+
+def test_a_sweep_frees_what_earlier_trainers_held(tmp_path):
+    def program(world):
+        kept, held, used, mesh = trainer(world, epochs=1), [], [], Mesh(world, tensor=2)
+        fit(kept, tmp_path / "kept", progress="none")
+        for number in range(4):
+            training = trainer(world, epochs=1, mesh=mesh if number % 2 else Mesh(world, pipeline=2))
+            fit(training, tmp_path / str(number), progress="none")
+            held.append(training.resources)
+            if (world.rank, number) == (1, 1):
+                used.append(training)
+        assert kept.predict(POINTS).shape == training.predict(POINTS).shape == (600, 2)
+        return [resources.closed for resources in held]
+
+    assert virtual.run(program, 4).results == 4 * [[True, False, False, False]]

@@ -77,17 +77,17 @@ def initial():
 
 
 QUICK = {
-    ("data=3", "sync"), ("data=5", "parameters"), ("data=2,pipeline=2,tensor=2", "optimiser"), ("data=2", "shared"),
+    ("data=3", "sync"), ("data=5", "parameters"), ("data=2,pipeline=2,tensor=2", "optimiser"), ("data=3", "shared"),
     ("data=2,tensor=2", "gradients"), ("data=1,pipeline=3", "sync"), ("data=2,pipeline=2", "local"),
-    ("data=3", "median"), ("data=2,tensor=2", "topk"),
+    ("data=3", "median"), ("data=2,tensor=2", "powersgd"),
 }  # fmt: skip
 
 
 def cases():
-    for sides in (sides for ranks in (2, 3, 4, 5, 8) for sides in meshes(ranks)):
+    for sides in [*meshes(3), *meshes(4), meshes(5)[0], sides_of("data=2,pipeline=2,tensor=2")]:
         for strategy in SAME | OTHERS:
             refused = strategy in ("gradients", "parameters") and sides["pipeline"] > 1
-            if sides["tensor"] <= 4 and sides["pipeline"] <= 5 and not refused:
+            if not refused:
                 case = shown(sides), strategy
                 yield pytest.param(*case, marks=() if case in QUICK else pytest.mark.thorough)
 

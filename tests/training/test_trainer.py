@@ -13,8 +13,8 @@ from mpitrain.errors import Diverged, UsageError
 from mpitrain.models import CLASSES
 from mpitrain.nn import Flatten, Linear, Sequential
 from mpitrain.training.build import build
+from mpitrain.training.command import train
 from mpitrain.training.config import Config
-from mpitrain.training.loop import train
 from mpitrain.training.trainer import Trainer
 
 

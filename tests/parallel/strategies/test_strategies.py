@@ -16,8 +16,8 @@ from mpitrain.interconnect import Network, Straggler
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.training.build import build
 from mpitrain.training.checkpoint import newest_in
+from mpitrain.training.command import train
 from mpitrain.training.config import Config
-from mpitrain.training.loop import train
 from mpitrain.training.run_folder import RunFolder
 from mpitrain.training.state import load_state
 

@@ -1,0 +1,205 @@
+"""A run of the command line: from its options to a trainer and callbacks, which it gives to `fit`."""
+
+import os
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from mpitrain.data.catalogue import notes_of
+from mpitrain.data.schema import schema_in
+from mpitrain.device import Device, find
+from mpitrain.engines.agreement import agreed, rows
+from mpitrain.errors import UsageError
+from mpitrain.launch.environment import SURVIVE
+from mpitrain.log import logger
+from mpitrain.optim import SCALINGS
+from mpitrain.training.build import build
+from mpitrain.training.callbacks import Callback, EarlyStopping, KeepBest
+from mpitrain.training.checkpoint import Checkpoint, Origin, Weights, read_schema
+from mpitrain.training.config import Config
+from mpitrain.training.loop import Interrupted, fit
+from mpitrain.training.reading import samples_for
+from mpitrain.training.run import Run
+from mpitrain.training.run_folder import RunFolder, tensorboard_writer
+from mpitrain.training.signals import Signals
+from mpitrain.training.start import Identity, open_folder
+from mpitrain.training.steps import TrainingLoop
+from mpitrain.training.summary import ranks_as
+from mpitrain.training.trainer import Trainer
+from mpitrain.world import World
+
+
+def train(
+    world: World,
+    config: Config,
+    resumed: Path | None = None,
+    signals: Signals | None = None,
+    into: Path | None = None,
+) -> dict[str, Any] | None:
+    """Train as configured, or continue the run in the folder `resumed`; return the summary. Collective.
+
+    `signals` may ask the run to save itself and end before its last step: then there is no summary, None. `into`: the
+    folder of the run, which starts there, or continues.
+
+    `UsageError` on every rank for what the user can mend, `Diverged` on every rank for a loss that is NaN.
+    """
+    signals = signals or Signals()
+    with np.errstate(over="ignore", invalid="ignore"):  # as in `fit`
+        if config.device == "cpu":
+            return _train_on(world, find("cpu"), config, resumed, signals, into)
+        from mpitrain.engines.devices.transport import reach_devices
+
+        device = agreed(world, lambda: _device(config, world.node_rank))
+        with reach_devices(world, device) as reaching:
+            return _train_on(reaching, device, config, resumed, signals, into)
+
+
+def _device(config: Config, local_rank: int) -> Device:
+    device = find(config.device, local_rank)
+    if config.precision == "tf32":
+        device.allow_tf32()
+    return device
+
+
+def _train_on(
+    world: World,
+    device: Device,
+    config: Config,
+    resumed: Path | None,
+    signals: Signals,
+    into: Path | None,
+    remembered: Checkpoint | None = None,
+) -> dict[str, Any] | None:
+    """Build the trainer for the run's folder, and `fit` it. `remembered`: what surviving ranks go on from."""
+    began, folder = world.now(), None
+    with ExitStack() as at_the_end:
+        if into is not None or resumed is not None:
+            folder = open_folder(world, partial(_locked, resumed, into), remembered)
+            at_the_end.callback(folder.files.close)
+            if folder.saved is None and into is None:
+                raise UsageError(f"--resume {resumed}: the run has not saved itself yet: start it again", agreed=True)
+        config, trainer = _built(world, device, config, resumed or into, folder.saved if folder else None, signals)
+        if folder is None:
+            if config.tensorboard:
+                agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)  # before there is a folder
+            folder = open_folder(world, partial(RunFolder.create, config))
+        folder.identity = Identity(config.mathematics, partial(_same_options, config))
+        folder.signals, folder.began, folder.again = signals, began, f"continue with --resume {folder.files.path}"
+        folder.network = None if config.virtual is None else config.network or "flat"
+        announcer, score = Announcer(config, new=folder.saved is None), trainer.task.score.key
+        stopping = [] if config.patience is None else [EarlyStopping(score, config.patience)]
+        try:
+            summary = fit(
+                trainer,
+                folder,
+                callbacks=[announcer, *stopping, KeepBest(score)],
+                eval_every=config.eval_every,
+                save_every=config.save_every,
+                keep=config.keep,
+                progress=config.progress,
+                tensorboard=config.tensorboard,
+            )
+            trainer.close()
+            trainer.mesh.close()
+            if SURVIVE in os.environ:
+                world.barrier()  # else those that leave first would seem to have died
+            return summary
+        except Interrupted:
+            if SURVIVE in os.environ:
+                world.barrier()
+            return None
+        except Exception as error:
+            left = None if announcer.run is None else world.survivors(error)
+            if left is None:
+                raise
+        assert announcer.run is not None
+        remembered = _remembered(left, announcer.run)
+    return _train_on(left, device, config, folder.files.path, signals, None, remembered)
+
+
+def _locked(resumed: Path | None, into: Path | None) -> RunFolder:
+    """Lock the folder of the run: `into`, which is made if it is not there, or else the one that is `resumed`."""
+    if into is not None:
+        return RunFolder.at(into)
+    assert resumed is not None
+    folder = RunFolder(resumed)
+    folder.lock()
+    return folder
+
+
+def _same_options(config: Config, origin: Origin) -> list[str]:
+    origin.check(config.mathematics)
+    return []
+
+
+def _built(
+    world: World, device: Device, config: Config, run: Path | None, saved: Checkpoint | None, signals: Signals
+) -> tuple[Config, Trainer]:
+    """Read the data and make the trainer, as the checkpoint `saved` needs them. Return the completed options, too."""
+    if saved is not None:
+        config = replace(config, global_batch=config.global_batch or saved.origin.global_batch)
+        saved.origin.check(config.mathematics)  # before a changed one could ask for anything
+    schema = None if saved is None else agreed(world, lambda: read_schema(saved))
+    samples = samples_for(world, config, run, schema, old_rules=saved is not None and schema is None, signals=signals)
+    for note in notes_of(samples) if world.rank == 0 else ():
+        logger.info("%s", note)
+    config = agreed(world, lambda: config.suited(samples))
+    trainer = build(world, config, samples, device, None if saved is None else Weights(saved, latest=True))
+    return replace(config, global_batch=trainer.global_batch), trainer  # from now on the same on any number of ranks
+
+
+class Announcer(Callback):
+    """Writes the options of a run from the command line into its folder, and says what starts."""
+
+    run: TrainingLoop | None = None
+
+    def __init__(self, config: Config, new: bool):
+        self._config, self._new = config, new
+
+    def on_start(self, run: Run) -> None:
+        config, trainer = self._config, run.trainer
+        agreed(run.world, lambda: run.files.write_config(config) if run.world.rank == 0 else None)
+        assert isinstance(run, TrainingLoop)
+        self.run = run
+        if run.world.rank != 0:
+            return
+        if config.progress != "none":
+            if self._new:
+                ranks = ranks_as(run.world.size, str(trainer.mesh))
+                logger.info("%s on %s, ranks: %s, in %s", config.model, trainer.batches.name, ranks, run.folder)
+            _say_rate(config, trainer.global_batch)
+        if config.explain:
+            logger.info("%s", trainer.strategy.explain())
+
+
+def _say_rate(config: Config, batch: int) -> None:
+    """Say so if the learning rate is not what the options suggest."""
+    recipe, usual = config.recipe, replace(config, lr=None, optimiser=None).recipe
+    scaled = SCALINGS[recipe.scaling](recipe.lr, batch, recipe.base_batch)
+    if recipe.lr not in (scaled, usual.lr):
+        logger.info(
+            "--lr %g is for a batch of %d: %.3g for this one of %d", recipe.lr, recipe.base_batch, scaled, batch
+        )
+    elif recipe.lr == usual.lr and recipe.optimiser != usual.optimiser:
+        logger.info(
+            "--lr %g is the recipe's for %s: %s may need another one", recipe.lr, usual.optimiser, recipe.optimiser
+        )
+
+
+def _remembered(left: World, run: TrainingLoop) -> Checkpoint:
+    """Return the state of the rank that has come furthest, among those that are `left`. Collective."""
+    lost, steps = run.world.size - left.size, rows(left, np.array([run.step]))[:, 0]
+    leader, state = int(steps.argmax()), run.checkpoint_state(alone=True)
+    state["run"] = np.resize(state["run"], left.bcast(np.array([len(state["run"])]), root=leader))
+    for name, value in sorted(state.items()):
+        array = np.array(value, ndmin=1)
+        left.bcast(array, root=leader)
+        state[name] = array.reshape(np.shape(value))
+    if left.rank == 0:
+        who = "a rank has" if lost == 1 else f"{lost} ranks have"
+        logger.info("%s died: the other %d continue from step %d", who, left.size, steps.max())
+    return Checkpoint(run.folder, run.origin(int(steps.max()), left.size), [state], schema_in(run.trainer.samples))

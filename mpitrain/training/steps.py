@@ -1,0 +1,361 @@
+"""The steps of a run, and what happens between them: evaluations, callbacks, metrics, checkpoints."""
+
+import json
+import math
+import os
+import shutil
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.data.schema import schema_in
+from mpitrain.engines.agreement import agreed
+from mpitrain.engines.cores import blas_threads
+from mpitrain.engines.watch.autopsy import read as read_flights
+from mpitrain.engines.watch.recorder import RECORDER
+from mpitrain.errors import Diverged, UsageError
+from mpitrain.files import parsing
+from mpitrain.training.callbacks import Callback
+from mpitrain.training.checkpoint import Checkpoint, Origin, Weights, Writer, read, write_weights
+from mpitrain.training.config import Every
+from mpitrain.training.display import display, terminal
+from mpitrain.training.evaluation import Evaluation
+from mpitrain.training.formats import migrate_epoch
+from mpitrain.training.run import Run
+from mpitrain.training.signals import Asked, Questions, Signals
+from mpitrain.training.start import OpenFolder, fingerprint
+from mpitrain.training.state import state_of
+from mpitrain.training.summary import apart, show, summarise
+from mpitrain.training.time_shares import PARTS, TOGETHER, TimeShares
+from mpitrain.training.timeline import Timeline
+from mpitrain.training.trainer import StepDone, Trainer
+from mpitrain.world import World
+
+JUST_NOW = 1.0
+"""Seconds."""
+
+
+@dataclass
+class EpochTotals:
+    """Sums over the steps of an epoch so far; part of a checkpoint, since a run may stop within an epoch."""
+
+    loss_sum: float = 0.0
+    score_sum: float = 0.0
+    samples: int = 0
+    seconds: float = 0.0
+    targets: int = 0
+
+    def add(self, done: StepDone) -> None:
+        self.loss_sum += done.loss * done.targets
+        self.score_sum += done.exchanged.score_sum
+        self.samples += done.samples
+        self.seconds += done.ended - done.begun
+        self.targets += done.targets
+
+    @property
+    def loss(self) -> float:
+        return self.loss_sum / max(1, self.targets)
+
+    def over(self, world: World, ranks: int) -> "EpochTotals":
+        """Sum the totals over all replicas; each has `ranks` ranks. Collective."""
+        loss_sum, score_sum, samples, seconds, targets = (world.allreduce(self.state()) / ranks).tolist()
+        return EpochTotals(loss_sum, score_sum, round(samples), seconds * ranks / world.size, round(targets))
+
+    def state(self) -> np.ndarray:
+        return np.array([self.loss_sum, self.score_sum, self.samples, self.seconds, self.targets])
+
+    @classmethod
+    def of(cls, state: np.ndarray, predictions: int) -> "EpochTotals":
+        """Return the totals in a checkpoint, whose samples have so many `predictions` each."""
+        state = migrate_epoch(state, predictions)
+        if state.shape != (5,) or not np.isfinite(state).all():
+            raise UsageError("the saved state has no sums of the epoch; start a new run")
+        return cls(float(state[0]), float(state[1]), int(state[2]), float(state[3]), int(state[4]))
+
+
+class Periods(NamedTuple):
+    """How often a run evaluates, in steps (None: after each epoch), and how often it saves."""
+
+    evaluation: int | None
+    save: Every
+
+
+class TrainingLoop(Run):
+    """The run of a trainer that has loaded the checkpoint of its `folder`. Collective to make."""
+
+    def __init__(self, trainer: Trainer, folder: OpenFolder, callbacks: Sequence[Callback]):
+        super().__init__(trainer, folder.files, callbacks)
+        self._opened, self._totals = folder, EpochTotals()
+        self._evaluated = -1  # the step of the last evaluation that callbacks have seen
+        if (saved := folder.saved) is not None:
+            agreed(self.world, lambda: self._load(saved))
+
+    def _load(self, saved: Checkpoint) -> None:
+        trainer, state = self.trainer, saved.states[0]
+        try:
+            totals = EpochTotals.of(state.get("epoch", np.empty(0)), trainer.batches.predictions or 1)
+            with parsing("the saved state of the callbacks is damaged", "start a new run", TypeError):
+                own = dict(json.loads(state["run"].tobytes())) if "run" in state else {}
+        except UsageError as error:
+            raise UsageError(f"{saved.path}: {error}") from None
+        theirs = not trainer.strategy.alike and trainer.mesh.at["data"] > 0  # the first replica has all
+        self._totals = EpochTotals(seconds=totals.seconds) if theirs else totals
+        self._evaluated = own.get("evaluated", -1)
+        self._hooks.load_state(own, state)
+
+    def checkpoint_state(self, alone: bool = False) -> dict[str, Any]:
+        """Return this rank's share of a checkpoint; all of it if the rank is `alone`. Else it is collective."""
+        state, totals = state_of(self.trainer, alone), self._totals if alone else self._all_totals()
+
+        def own() -> dict[str, Any]:
+            plain, arrays = self._hooks.state()
+            text = json.dumps(plain | {"evaluated": self._evaluated}).encode()
+            return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}
+
+        return state | (own() if alone else agreed(self.world, lambda: own() if self.world.rank == 0 else {}))
+
+    def origin(self, step: int, ranks: int) -> Origin:
+        """Return the description of a checkpoint of this run after `step` on so many `ranks`."""
+        assert self._opened.identity is not None
+        return Origin(step, ranks, blas_threads(), self._opened.identity.text, self.trainer.form, self._data)
+
+    def train(self, signals: Signals, every: Periods, keep: int, progress: str) -> dict[str, Any] | None:
+        """Take the steps that are left, and write the summary, which it returns. None if a signal ends it before."""
+        trainer, world, files, network = self.trainer, self.world, self.files, self._opened.network
+        self._begin(signals, every, keep)
+        epochs, last, score = trainer.batches.epochs, trainer.batches.last, trainer.task.score
+        self._screen = display(world.rank, "none", epochs, last, score)
+        try:
+            self._hooks.call("on_start", lambda: (self,), agreeing=True)
+            agreed(world, self._hooks.state)  # a state that cannot be saved is refused now
+            self._screen = display(world.rank, progress, epochs, last, score, network is not None)
+            with signals.seen_to():
+                if not self._steps():
+                    return None
+        except KeyboardInterrupt:
+            steps = files.saved_steps if world.rank == 0 else []
+            saved = f", saved at step {steps[0]}; {self._opened.again}" if steps else ""
+            raise KeyboardInterrupt(f"interrupted after step {trainer.done}{saved}") from None
+        except Diverged as error:
+            if error.agreed:
+                self._writer.finish()
+            raise
+        finally:
+            self._screen.close()
+            self._writer.close()
+            self._timeline.close()
+        return self._finish(progress)
+
+    def _begin(self, signals: Signals, every: Periods, keep: int) -> None:
+        trainer, world, files = self.trainer, self.world, self.files
+        self._signals, self._every = signals, every
+        if world.rank == 0:
+            shutil.rmtree(files.calls, ignore_errors=True)  # of the part before, perhaps on more ranks
+        world.barrier()
+        if self._opened.network is None and world.size > 1 and "MPITRAIN_RECORD" not in os.environ:
+            agreed(world, lambda: RECORDER.keep(files.calls, world.rank, world.size))
+        self._writer = Writer(world, files.checkpoints, keep, since=trainer.done, schema=schema_in(trainer.samples))
+        self._data = fingerprint(trainer) if world.rank == 0 else ""  # which writes the manifests
+        self._written = 0.0  # by so many ranks
+        epochs = trainer.batches.epochs - trainer.done // trainer.steps_an_epoch
+        self._timeline = Timeline(trainer.mesh.worlds, files.timeline if world.rank == 0 else None, max(1, epochs))
+        by_data = trainer.strategy.alike and trainer.mesh.sides["data"] == world.size
+        self._shares = TimeShares(world, PARTS if by_data else TOGETHER, self._timeline)
+        self._first = trainer.done
+        self._saved = -1 if self._opened.saved is None else trainer.done
+        self._saved_at = world.now()
+        self._seconds = 0.0  # of all steps of the epochs that have ended
+        self._waiting = False  # for the save that this rank has asked for
+        self._questions = Questions(world)
+        self._held_out: tuple[int, Evaluation | None] = -1, None  # the last evaluation, and its step
+
+    def _steps(self) -> bool:
+        """Train to the last step or until a callback stops it, and evaluate. False if a signal ends it: it is saved."""
+        trainer, last, every = self.trainer, self.trainer.batches.last, self._every
+        while trainer.done < last and self.stopped is None:
+            before = trainer.done
+            if before % trainer.steps_an_epoch == 0:
+                self._totals = EpochTotals()
+            end = (before // trainer.steps_an_epoch + 1) * trainer.steps_an_epoch
+            asked = self._advance(min(end, last))
+            self._written += asked.done
+            if self._written >= self.world.size:
+                self._writer.finish()
+                self._written = 0.0
+            if asked.to_end:
+                self._hooks.agree()  # whether a callback has asked for it, or a signal
+            ended = trainer.done == end
+            due = ended
+            if every.evaluation is not None:
+                due = trainer.done > before and (
+                    trainer.done % every.evaluation == 0 or trainer.done == trainer.batches.steps
+                )
+            if ended or due:
+                self._report(ended, due)
+                self._save()
+            if trainer.done == last or self.stopped is not None:
+                break
+            if asked.to_end:
+                self._leave()
+                return False
+            if not (ended or due) and (asked.to_save or trainer.done % every.save.steps == 0):
+                self._save()
+        self._evaluate_at_the_end()
+        self._writer.finish()
+        return True
+
+    def _evaluate_at_the_end(self) -> None:
+        """Evaluate the last weights, if no evaluation was due. What callbacks make of it is in no checkpoint: a run
+        that continues from here must not differ from one that never stopped."""
+        if self._held_out[0] == self.step:
+            return
+        if self._saved < self.step:
+            self._save()  # first: to evaluate may average what ranks keep apart
+        self._shares.resolve()
+        stopped = self._hooks.stopped
+        self._evaluate(self._all_totals(), with_callbacks=self._evaluated != self.step)
+        self._hooks.stopped = stopped
+
+    def _advance(self, end: int) -> Asked:
+        """Take one step; where each rank goes at its own pace, all steps until they meet."""
+        trainer = self.trainer
+        if trainer.pace is not None:
+            periods = [one for one in (self._every.save.steps, self._every.evaluation) if one and math.isfinite(one)]
+            trainer.pace.until = min([end, *(int((trainer.done // one + 1) * one) for one in periods)])
+        asked = self._step()
+        while trainer.pace is not None and not self._last_done.met:
+            asked = self._step()
+        return asked
+
+    def _all_totals(self) -> EpochTotals:
+        """Return the totals of all replicas, where each has its own. Collective."""
+        trainer = self.trainer
+        return self._totals if trainer.strategy.alike else self._totals.over(self.world, trainer.together.size)
+
+    def _step(self) -> Asked:
+        """Take a step, and return what the ranks have asked for meanwhile."""
+        trainer, hooks = self.trainer, self._hooks
+        asked = self._signals.take()._replace(done=float(self._writer.just_written()))
+        late = self.world.now() - self._saved_at > self._every.save.seconds
+        if self.world.rank == 0 and late and not self._waiting:
+            asked, self._waiting = asked._replace(to_save=1), True
+        if hooks.wish is not None:
+            asked = asked._replace(to_end=1)
+        try:
+            done = self._last_done = trainer.step(asked)
+        except Diverged as error:
+            raise self._with_last_checkpoint(error) from None
+        self._shares.add(done)
+        if done.met:
+            return Asked(*done.exchanged.asked or ())
+        self._totals.add(done)
+        if hooks.has("after_step"):
+            hooks.call("after_step", lambda: (self, done))
+            if trainer.strategy.alike and self.world.allreduce(np.array([int(hooks.wish is not None)]), "max")[0]:
+                hooks.agree()
+        if self.world.rank == 0:
+            self._write("step", done.step, done.epoch, {
+                "loss": done.loss, trainer.task.score.key: done.score, "lr": done.lr, "samples": done.samples,
+                "seconds": done.ended - done.begun, "exchange_seconds": done.exchanged.seconds,
+            })  # fmt: skip
+        self._screen.step(done)
+        if done.exchanged.asked is None and trainer.pace is None:
+            return self._questions.ask(asked, done.ended - done.begun)
+        return Asked(*done.exchanged.asked or ())
+
+    def _write(self, kind: str, step: int, epoch: int, values: Mapping[str, Any]) -> None:
+        """Add a line to the metrics, with what callbacks have logged since the last one."""
+        line = self._hooks.line({"kind": kind, "step": step, "epoch": epoch, **values})
+        if self.world.rank == 0:
+            self.files.log(line)
+
+    def _report(self, epoch_ended: bool, evaluate: bool) -> None:
+        """Evaluate, sum up an epoch, or both; write the line and show it. Collective."""
+        trainer, totals, done = self.trainer, self._all_totals(), self._last_done
+        distance = {"apart": apart(trainer)} if epoch_ended and not trainer.strategy.alike else {}
+        held_out = self._evaluate(totals, with_callbacks=True) if evaluate else None
+        results = {f"test_{name}": value for name, value in held_out.metrics.items()} if held_out else {}
+        if not epoch_ended:
+            self._write("evaluation", self.step, self.epoch, results)
+            self._screen.evaluation(self.step, held_out)
+            return
+        shares, score = self._shares.resolve(), trainer.task.score
+        self._seconds += totals.seconds
+        rate = totals.samples / totals.seconds if totals.seconds else 0.0
+        line = {
+            "train_loss": totals.loss,
+            f"train_{score.key}": score.of(totals.loss, totals.score_sum / max(1, totals.targets)),
+            **results,
+            "samples_per_second": rate,
+            "computing_seconds": shares.computing,
+            "communicating_seconds": shares.communicating,
+            "waiting_seconds": shares.waiting,
+            "slowest_rank": shares.slowest,
+            "seconds": self._seconds,
+        }
+        self._write("epoch", done.step, done.epoch, line | distance)
+        self._screen.epoch(done, totals.loss, held_out, rate, shares)
+
+    def _evaluate(self, totals: EpochTotals, with_callbacks: bool) -> Evaluation | None:
+        """Evaluate, if anything is held out, and give the results to the callbacks. Collective."""
+        held_out = self.trainer.evaluate() if self.trainer.samples.test_count else None
+        if held_out is not None and not math.isfinite(held_out.loss):
+            error = Diverged(f"step {self.step}: held-out loss {held_out.loss}; try a smaller --lr")
+            raise self._with_last_checkpoint(error)
+        self._held_out = self.step, held_out
+        if with_callbacks:
+            # Rank 0's numbers, since sums may differ in their last bit from rank to rank, and callbacks compare them.
+            own = {**(held_out.metrics if held_out else {}), "train_loss": totals.loss}
+            if self._hooks.has("after_evaluation"):
+                own = dict(zip(own, self.world.bcast(np.array(list(own.values())), root=0).tolist(), strict=True))
+            self._hooks.call("after_evaluation", lambda: (self, own | self._hooks.latest), agreeing=True)
+            self._evaluated = self.step
+        return held_out
+
+    def _with_last_checkpoint(self, error: Diverged) -> Diverged:
+        """Return the same error, which also says where the last good values are."""
+        kept = self.world.rank == 0 and self.files.saved_steps
+        return Diverged(f"{error}; the last checkpoint is in {self.folder}" if kept else str(error), error.agreed)
+
+    def _save(self) -> None:
+        """Copy the state; it is written while the run goes on, unless ranks have met for this. Collective."""
+        self._writer.begin(self.origin(self.step, self.world.size), self.checkpoint_state())
+        if self._opened.network is not None or self.trainer.pace is not None:
+            self._writer.finish()
+        self._written = 0.0
+        self._saved, self._saved_at, self._waiting = self.step, self.world.now(), False
+
+    def _leave(self) -> None:
+        """Save, unless time is short and that was just done. Collective."""
+        world = self.world
+        will_do = self._signals.in_a_hurry and self._saved > self._first and world.now() - self._saved_at < JUST_NOW
+        if self._saved < self.step and world.allreduce(np.array([int(not will_do)]), "min")[0]:
+            self._save()
+        self._writer.finish()
+        if world.rank == 0:
+            self._screen.close()
+            self._signals.answer(f"mpitrain: saved at step {self._saved}; {self._opened.again}")
+
+    def _finish(self, progress: str) -> dict[str, Any]:
+        """Write the weights and the summary, show it, and return it. Collective."""
+        trainer, files, world = self.trainer, self.files, self.world
+        self._questions.close()
+        seconds, loss = world.now() - self._opened.began, self._all_totals().loss
+        summary = summarise(trainer, self._shares, loss, self._held_out[1], seconds, self._opened.network)
+        summary |= {"resumed_at": self._first} | ({} if self.stopped is None else {"stopped": self.stopped})
+        if world.rank == 0:
+            write_weights(files.weights, Weights(read(files.saved[trainer.done])))
+        self._hooks.call("on_end", lambda: (self,))
+        if self._hooks.has_pending:
+            self._write("end", self.step, self.epoch, {})
+        summary |= self.summary
+        if world.rank == 0:
+            flights = read_flights(files.calls) if files.calls.exists() else {}
+            summary["stalls"] = [stall for flight in flights.values() for stall in flight.stalls]
+            shutil.rmtree(files.calls, ignore_errors=True)
+            files.write_summary(summary)
+            if progress != "none":
+                show(terminal(progress), summary, str(files.path), trainer.task)
+        return summary | {"folder": str(files.path)}
