@@ -8,6 +8,7 @@ import sys
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Mapping
+from copy import copy
 from functools import partial, wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec
@@ -43,6 +44,8 @@ NAMES = {
     "tuning": {"LIBRARY_WAY": "tuning.THE_LIBRARY", "Place": "tuning.JobShape", "Way": "tuning.Candidate"},
 }
 """By module: names that it had."""
+
+STATE = "mpitrain.training.state"
 
 REPLICATED = "replicated"
 """The only `Slot.group` that there was."""
@@ -85,6 +88,10 @@ MEMBERS: Mapping[str, Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
             lambda layout: {name: parameter.initialise for name, parameter in layout.parameters.items()},
         ),
         "Slot.group": ("Slot.cut", lambda slot: REPLICATED),
+    },
+    "training.trainer": {
+        "Trainer.state": ("fit", lambda trainer: partial(import_module(STATE).state_of, trainer)),
+        "Trainer.load_state": ("fit", lambda trainer: partial(import_module(STATE).load_state, trainer)),
     },
 }
 """By module: attributes that its classes had, what to use instead, and how to get their value."""
@@ -265,6 +272,26 @@ def _values_of_nn(nn: Any) -> None:
         layout(self, slots, parameters, *others, **keywords)
 
     nn.Slot.__new__, nn.Layout.__init__ = make_slot, make_layout
+    for kind in (nn.Attention, nn.BatchNorm, nn.GRU, nn.LayerNorm, nn.LSTM):
+        kind.backward = _without_own_halves(nn.Layer.backward)
+
+
+def _without_own_halves(backward: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the `backward` of a layer whose whole backward once did not call its halves.
+
+    A subclass of that time overrides all three to change the gradients. Its halves must not act a second time.
+    """
+
+    @wraps(backward)
+    def whole(layer: Any, *arguments: Any, **keywords: Any) -> Any:
+        if type(layer).backward is not whole:
+            ours = next(kind for kind in type(layer).__mro__ if kind.__module__.startswith("mpitrain."))
+            layer = copy(layer)
+            for half in ("backward_input", "backward_weights"):
+                setattr(layer, half, partial(getattr(ours, half), layer))
+        return backward(layer, *arguments, **keywords)
+
+    return whole
 
 
 VALUES = {"errors": _values_of_errors, "models": _values_of_models, "nn": _values_of_nn}

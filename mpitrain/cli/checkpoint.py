@@ -75,7 +75,7 @@ def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
         if not RunFolder(run).config.exists():
             raise UsageError(
                 f"{run}: no config.toml, expected a run of one of our models; for a network of your own use --layout "
-                f"mpitrain, then mpitrain.nn.torch_export(model, arrays)"
+                f"mpitrain, then mpitrain.nn.in_torch(model, arrays)"
             )
         network = trained(run, best)
         arrays = dict(in_torch(network.model, network.weights, network.form.shape[-1]))

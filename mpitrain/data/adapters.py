@@ -102,11 +102,17 @@ class DatasetSamples:
         rows = [self._arrays(items.dataset[number], number) for number in numbers]
         for number, row in zip(numbers, rows, strict=True):
             if _shapes(row) != self._first_shapes:
+                remedy = "to pad sequences, give from_dataset a length"
+                if self.length is not None:
+                    remedy = "a float for each position needs an axis of its own: target[:, None]"
                 raise UsageError(
                     f"{self.name}: item {number} has the shapes {_shapes(row)}, expected {self._first_shapes} as the "
-                    f"first; to pad sequences, give from_dataset a length"
+                    f"first; {remedy}"
                 )
-        return as_batch(_stacked(rows), self.name)
+        batch = as_batch(_stacked(rows), self.name)
+        if self.length is not None and batch.targets.ndim == 2 and batch.targets.dtype.kind == "f":
+            return batch._replace(target_mask=np.ones(len(rows), bool))  # they are not padded, whatever their length
+        return batch
 
     @cached_property
     def _first_shapes(self) -> Any:

@@ -19,8 +19,10 @@ class Batch(NamedTuple):
         targets: Integers, each of which is one prediction's label; or floats, whose last axis belongs to one
             prediction.
         mask: For padded sequences, (samples, length): True at the real positions. Layers get it as `Call.mask`. If
-            there is a target for each position, those of the padding do not count.
-        target_mask: True for the targets that count. Its shape is that of `targets`, or the first axes of that.
+            the targets begin with the same two axes, there is one for each position, and those of the padding do not
+            count; for floats of just that shape, unless there is a `target_mask`.
+        target_mask: True for the targets that count. Its shape is that of `targets`, or the first axes of that. A
+            prediction of which only some numbers count, counts as that fraction of one.
     """
 
     inputs: Any
@@ -64,16 +66,18 @@ def _as_bool(mask: Any, name: str) -> np.ndarray:
     return np.ascontiguousarray(mask, bool)
 
 
-def with_target_mask(batch: Batch, ignored: int) -> Batch:
+def with_target_mask(batch: Batch, ignored: int | None) -> Batch:
     """Return the batch with a `target_mask` that leaves out the label `ignored` and the padding, too.
 
-    It has one element for each prediction. It is None if the batch has no masks and no such label.
+    It has one element for each prediction, or for each number. It is None if the batch has no masks and no such label.
     """
     shape = _shape_of_predictions(batch.targets)
+    if batch.mask is not None and batch.target_mask is None and batch.mask.shape == batch.targets.shape:
+        shape = batch.mask.shape
     masks = [] if batch.target_mask is None else [batch.target_mask]
     if batch.mask is not None and batch.mask.shape == shape[:2]:
         masks.append(batch.mask)
-    if batch.targets.dtype.kind in "iu" and not (labelled := batch.targets != ignored).all():
+    if ignored is not None and batch.targets.dtype.kind in "iu" and not (labelled := batch.targets != ignored).all():
         masks.append(labelled)
     if not masks:
         return batch
@@ -83,10 +87,13 @@ def with_target_mask(batch: Batch, ignored: int) -> Batch:
     return batch._replace(target_mask=counted)
 
 
-def count_targets(batch: Batch, predictions: int | None) -> int:
+def count_targets(batch: Batch, predictions: int | None) -> float:
     """Return how many targets of a batch count, after `with_target_mask`. `predictions`: of one sample, if known."""
     if batch.target_mask is not None:
-        return int(np.count_nonzero(batch.target_mask))
+        counted = batch.target_mask
+        by_position = batch.mask is not None and batch.mask.shape == counted.shape
+        by_number = counted.ndim > len(_shape_of_predictions(batch.targets)) and not by_position
+        return np.count_nonzero(counted) / (counted.shape[-1] if by_number else 1)
     return math.prod(_shape_of_predictions(batch.targets)) if predictions is None else predictions * len(batch.targets)
 
 

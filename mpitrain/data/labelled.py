@@ -34,6 +34,7 @@ class Labelled:
     schema: Schema | None = None
     report: Report = Report()  # noqa: RUF009 - a tuple
     own_order: Callable[[int, int, int], Order] | None = None  # from global batch, seed and epoch
+    normalisation: Statistics | None = None
     from_path: bool = False  # not by a name: a long order is computed, and NaN is missing in images, too
 
     kind: ClassVar[SampleKind]
@@ -102,6 +103,8 @@ class Labelled:
     @cached_property
     def statistics(self) -> Statistics:
         """Return the mean and deviation of the inputs to train on, channel by channel."""
+        if self.normalisation is not None:
+            return self.normalisation
         if self.schema is not None and self.schema.mean:
             return Statistics(np.array(self.schema.mean), np.array(self.schema.deviation))
         return Statistics.of(self.train_inputs)
@@ -146,6 +149,7 @@ class Images(Labelled):
         schema: gives the statistics, and scales the numbers to predict. `load` sets it.
         report: how the data were read. `load` sets it.
         own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
+        normalisation: The `statistics` of other samples, to normalise the inputs with instead of their own.
         from_path: the data were read from a path. Then a long order is computed, and NaN is missing in images, too.
         augment: crop and flip the images in training.
 
@@ -186,6 +190,7 @@ class Series(Labelled):
         schema: gives the statistics, and scales the numbers to predict. `load` sets it.
         report: how the data were read. `load` sets it.
         own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
+        normalisation: The `statistics` of other samples, to normalise the inputs with instead of their own.
         from_path: the data were read from a path. Then a long order is computed, and NaN is missing in images, too.
 
     Raises:
@@ -216,6 +221,7 @@ class Features(Series):
         schema: gives the statistics, and scales the numbers to predict. `load` sets it.
         report: how the data were read. `load` sets it.
         own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
+        normalisation: The `statistics` of other samples, to normalise the inputs with instead of their own.
         from_path: the data were read from a path. Then a long order is computed, and NaN is missing in images, too.
 
     Raises:

@@ -69,7 +69,7 @@ class Task(NamedTuple):
         score: The main result. Default: the loss.
         targets: "classes" or "numbers".
         metrics: Further results on the held-out data.
-        ignored: The label of targets that do not count.
+        ignored: For classes: the label of targets that do not count.
     """
 
     loss: Callable[[Array, Array, float], Any]
@@ -88,8 +88,10 @@ class Task(NamedTuple):
         return {**known, self.score.key: self.score.higher_is_better, "loss": False, "train_loss": False}.get(name)
 
     @property
-    def ignored_label(self) -> int:
+    def ignored_label(self) -> int | None:
         """The label that does not count: `ignored`, or the one that a `partial` of the loss is told to ignore."""
+        if self.targets != "classes":
+            return None
         own = self.loss.keywords.get("ignore") if isinstance(self.loss, partial) else None
         return own if isinstance(own, int) else self.ignored
 

@@ -237,9 +237,10 @@ class Layout:
         parameters = {
             name: parameter._replace(initialise=lambda generator, shape, name=name: arrays[name])
             for name, parameter in self.parameters.items()
+            if name in arrays
         }
-        buffers = tuple(buffer._replace(start=arrays[buffer.name]) for buffer in self.buffers)
-        return replace(self, parameters=parameters, buffers=buffers)
+        buffers = tuple(buffer._replace(start=arrays.get(buffer.name, buffer.start)) for buffer in self.buffers)
+        return replace(self, parameters=self.parameters | parameters, buffers=buffers)
 
     def bind(self, model: Layer, values: Array, gradients: Array, running: Array | None = None) -> None:
         """Make the model work on these vectors, without a copy.

@@ -58,7 +58,10 @@ def widened_copy(output: Array) -> np.ndarray:
 
 
 def _on_host(array: Any) -> np.ndarray:
-    return np.asarray(array) if namespace(array) is np else to_host(array)
+    try:
+        return np.asarray(array) if namespace(array) is np else to_host(array)
+    except ValueError:
+        raise UsageError("predict: the samples differ in shape, expected one; pad them, and give the mask") from None
 
 
 def _some_parameter(model: Layer) -> Array:

@@ -181,7 +181,8 @@ def _curves(sheet: Sheet, runs: Sequence[RunData]) -> None:
             series[title].append(line | look)
     sheet.body.append('<div class="pairs">')
     for title, lines in series.items():
-        y = {"title": "", "zero": title in FROM_ZERO}
+        positive = all(value >= 0 for line in lines for _, value in line["points"])  # a loss of one's own may not be
+        y = {"title": "", "zero": title in FROM_ZERO and positive}
         sheet.figure("chart", title=title, x={"title": "step"}, y=y, series=lines)
     sheet.body.append("</div>")
 

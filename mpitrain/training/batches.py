@@ -73,7 +73,7 @@ class Totals(NamedTuple):
     """How many samples a step has, and how many of their targets count."""
 
     samples: int
-    targets: int
+    targets: float
 
 
 class Batches:
@@ -93,7 +93,7 @@ class Batches:
         microbatches: int = 1,
         seed: int = 0,
         mesh: Mesh | None = None,
-        ignored: int = IGNORED,
+        ignored: int | None = IGNORED,
     ):
         """Ranks of the `mesh` may share layers, and must then know how many samples the others have. `ignored` is the
         label of targets that do not count."""
@@ -108,7 +108,7 @@ class Batches:
         self.steps = self.steps_an_epoch * epochs
         self.last = min(self.steps, most or self.steps)
         self.predictions: int | None = getattr(samples, "predictions", None)
-        self.fixed = self.predictions is not None and ignored == IGNORED and not self._begins_with_masks()
+        self.fixed = self.predictions is not None and ignored in (None, IGNORED) and not self._begins_with_masks()
         self._shuffled: tuple[int, Order] = (-1, np.empty(0, np.int64))  # an epoch and its order
         self._last: tuple[Any, Dealt] = (None, Dealt(np.empty(0, np.int64), ()))  # what was asked for last
         self._of_step: list[Batch] = []
@@ -151,7 +151,8 @@ class Batches:
             samples = self.own(step) if of_replica else self.count(step)
             return Totals(samples, samples * self.predictions)
         own = np.sum([(len(one.targets), count_targets(one, self.predictions)) for one in self._of_step], axis=0)
-        return Totals(*self.mesh["tensor" if of_replica else ("data", "tensor")].allreduce(own).tolist())
+        count, targets = self.mesh["tensor" if of_replica else ("data", "tensor")].allreduce(own.astype(float)).tolist()
+        return Totals(round(count), targets)
 
     def count(self, step: int) -> int:
         """Return the samples of all ranks in a step: fewer in the last of an epoch."""

@@ -4,26 +4,22 @@ import inspect
 import math
 from collections.abc import Callable, Mapping
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from mpitrain.analysis.prove import proved
 from mpitrain.array import Array
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import find
-from mpitrain.data.array_files import open_safetensors
 from mpitrain.data.samples import DescribedSamples, Form
 from mpitrain.data.schema import schema_in
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Task
-from mpitrain.nn.layer import Layer
-from mpitrain.nn.layout import Layout
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
 from mpitrain.parallel.mesh import Mesh, sides_of
-from mpitrain.training.checkpoint import Weights, newest_in
 from mpitrain.training.config import Config, algorithm_faults
+from mpitrain.training.initial import start_of
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
 
@@ -41,8 +37,9 @@ def build(
     agreed(world, lambda: _check(config, samples, world))
     recipe = config.recipe
     model, task = MODELS[config.model].build(Form.of(samples), recipe), _task(config, samples)
+    fresh = (config.reinitialise or ()) if initial is None else ()
     if initial is None and (file := config.init_weights) is not None:
-        initial = agreed(world, lambda: weights_in(file, model))
+        initial = agreed(world, lambda: start_of(model, file, fresh).weights)
     global_batch = min(recipe.global_batch or recipe.batch * world.size, samples.count)
     highest = SCALINGS[recipe.scaling](recipe.lr, global_batch, recipe.base_batch)
     schedule = SCHEDULES[recipe.schedule]
@@ -58,15 +55,8 @@ def build(
         average=config.average, precision=config.precision, graphs=config.graphs, seed=config.seed, device=device,
         mesh=None if config.mesh is None else Mesh(world, **sides_of(config.mesh)), pipeline=config.pipeline,
         recompute=config.recompute, slowdown=1.0 if config.virtual else config.slowdowns.get(world.rank, 1.0),
-        initial=initial, freeze=config.freeze or (),
+        initial=initial, reinitialise=fresh, freeze=config.freeze or (),
     )  # fmt: skip
-
-
-def weights_in(path: Path, model: Layer) -> Mapping[str, Array]:
-    """Those of a run, or in a file. `UsageError` if they are not this network's."""
-    arrays = Weights(newest_in(path)) if path.is_dir() else open_safetensors(path)
-    Layout.of(model).check(arrays, str(path))
-    return arrays
 
 
 def fitting(kind: Callable[..., Any], **options: Any) -> Callable[..., Any]:

@@ -3,12 +3,14 @@
 import json
 import math
 from collections.abc import Mapping
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from mpitrain.engines.agreement import agreed, texts
 from mpitrain.errors import UsageError
+from mpitrain.log import logger
 from mpitrain.training.checkpoint import write_best
-from mpitrain.training.run_folder import about_best
+from mpitrain.training.run_folder import about_best, cannot_write
 from mpitrain.training.trainer import StepDone
 
 if TYPE_CHECKING:
@@ -112,7 +114,8 @@ class EarlyStopping(Monitor):
     def on_start(self, run: "Run") -> None:
         super().on_start(run)
         saved, self._loaded = self._loaded, {}  # so that the same object can serve another run
-        self._best, self._waited = (saved["best"], saved["waited"]) if saved.get("metric") == self.metric else (None, 0)
+        holds = saved.get("metric") == self.metric and not run.new_data
+        self._best, self._waited = (saved["best"], saved["waited"]) if holds else (None, 0)
 
     def after_evaluation(self, run: "Run", results: Mapping[str, float]) -> None:
         value = self._value(results)
@@ -149,7 +152,9 @@ class KeepBest(Monitor):
             raise UsageError("KeepBest: found several, expected one: a run has one file of best weights", agreed=True)
         continues = run.step > 0 and run.world.rank == 0
         best = json.loads(texts(run.world, json.dumps(about_best(run.files.best) if continues else {}))[0])
-        self._best = best if best.get("metric") == self.metric else {}
+        self._best = best if best.get("metric") == self.metric and not run.new_data else {}
+        if best and not self._best:
+            agreed(run.world, lambda: _set_aside(run.files.best, best) if run.world.rank == 0 else None)
 
     def after_evaluation(self, run: "Run", results: Mapping[str, float]) -> None:
         value, trainer = self._value(results), run.trainer
@@ -171,3 +176,13 @@ class KeepBest(Monitor):
     def on_end(self, run: "Run") -> None:
         if self._best:
             run.summary["best"] = dict(self._best)
+
+
+def _set_aside(file: Path, about: Mapping[str, Any]) -> None:
+    """Move the best weights by another metric or on other data out of the way."""
+    kept = file.with_stem(f"{file.stem}-{about['step']}")
+    try:
+        file.replace(kept)
+    except OSError as error:
+        raise cannot_write(kept, error) from None
+    logger.warning("%s was the best by another metric or on other data: it is now %s", file, kept.name)

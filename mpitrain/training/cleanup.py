@@ -4,7 +4,6 @@
 is collective, which a garbage collector cannot be. So the next trainer of that world frees what no rank uses any more.
 """
 
-import gc
 import weakref
 from collections.abc import Callable
 
@@ -45,7 +44,6 @@ def close_when_unused(world: World, trainer: object, close: Callable[[], None], 
 def close_unused(world: World) -> None:
     """Free what belongs to trainers and meshes that are gone on all ranks. Collective."""
     if held := _held(world):
-        gc.collect()  # a trainer refers to itself
         gone = world.allreduce(np.array([int(owner() is None) for owner, _ in held]), "min").tolist()
         closers = [close for (_, close), is_gone in zip(held, gone, strict=True) if is_gone]
         held[:] = [entry for entry, is_gone in zip(held, gone, strict=True) if not is_gone]

@@ -106,7 +106,7 @@ NUMBERS: tuple[tuple[str, str, Holds], ...] = (
     ("weight_decay", "a finite number", math.isfinite),
     (
         "name run_dir data data_dir target inputs ignore categories numbers sheet tokenizer tuning trace "
-        "init_weights freeze",
+        "init_weights freeze reinitialise",
         "a name in UTF-8",
         _encodable,
     ),
@@ -137,6 +137,8 @@ def check(config: "Config") -> None:
         raise UsageError(f"--model {config.model}: expected --data with it, since this model has no data of its own")
     if config.model == "cnn" and not 1 <= len(config.channels or ()) <= 2:
         _refuse(config, "channels", "one or two convolutions")
+    if config.init_weights is None:
+        _demand(config, "reinitialise", "--init-weights with it", None)
     if config.nesterov and config.momentum == 0:
         raise UsageError("--nesterov: expected a --momentum above 0 with it, found 0")
     if config.precision == "tf32":
@@ -281,6 +283,9 @@ class Config(DataOptions):
         Decay of a moving average of the weights, such as 0.999. The average is what is evaluated and saved.
     init_weights
         Start from the weights in this .safetensors file, or in the folder of another run, instead of random ones.
+    reinitialise
+        Layers that start from random weights despite --init-weights, such as a last layer for other classes. Patterns
+        as for --freeze.
     seed
         Seed of the initial values and of the order of samples. `--seed array`: the job's number in its SLURM array.
     device
@@ -380,6 +385,7 @@ class Config(DataOptions):
     clip: float | None = None
     average: float = 0.0
     init_weights: Annotated[Path | None, Parameter(negative="")] = None
+    reinitialise: Names = None
     seed: Seed = 0
     device: Literal["cpu", "cuda", "gpu", "emulated"] = "cpu"
     precision: Annotated[str, Parameter(choices=tuple(PRECISIONS))] = "fp32"
@@ -571,7 +577,7 @@ class Config(DataOptions):
 
 HEADINGS = {
     "Network": "model hidden channels size dropout batch_norm",
-    "Data": "data data_dir augment batch global_batch microbatches init_weights seed",
+    "Data": "data data_dir augment batch global_batch microbatches init_weights reinitialise seed",
     "Optimisation": "epochs steps eval_every patience freeze optimiser lr schedule momentum nesterov weight_decay "
     "warmup_steps clip average",
     "Computation": "device precision graphs",

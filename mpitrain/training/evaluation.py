@@ -84,7 +84,10 @@ def predict(trainer: "Trainer", inputs: Any, mask: Any) -> np.ndarray:
     """Do the work of `Trainer.predict`."""
     inputs, mask, count = checked_inputs(inputs, mask)
     world, own = trainer.world, list[np.ndarray]()
-    if len(set(texts(world, _checksum(inputs, mask)))) > 1:
+    said = texts(world, f"predict {_checksum(inputs, mask)}")
+    if not all(text.startswith("predict ") for text in said):
+        raise UsageError("predict: not all ranks call it, expected all; for one rank alone, use model.predict")
+    if len(set(said)) > 1:
         raise UsageError(
             "predict: the ranks have different inputs, expected the same on all; for a rank's own inputs, use "
             "model.predict",
@@ -139,7 +142,7 @@ def _microbatches(
         part = slice(*(min(mine.start + at, mine.stop) for at in (done, done + at_once)))
         counts = tuple(max(0, min(at_once, len(own) - done)) for own in shares)
         taken, size = cache(partial(read, part)), part.stop - part.start
-        mask = replica.place_mask(taken().mask) if masked else None
+        mask = replica.place_mask(taken().mask, size) if masked else None
         return Microbatch(
             size,
             lambda: replica.place(taken().inputs),

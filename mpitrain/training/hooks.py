@@ -21,7 +21,8 @@ from mpitrain.world import World
 
 
 class Hooks:
-    """Calls the `callbacks`. `taken` are the names of the task's results, which nobody may log.
+    """Calls the `callbacks`. `taken` are the names of the task's results, which nobody may log. Collective to
+    make.
 
     `stopped` is what all ranks have agreed on: the callback that has stopped the run, and its reason.
     """
@@ -42,6 +43,19 @@ class Hooks:
             hook: [number for number, callback in enumerate(callbacks) if _overrides(callback, hook)]
             for hook in ("on_start", "after_step", "after_evaluation", "on_end")
         }
+        for callback in callbacks if world.rank == 0 else ():
+            for name in (name for name in dir(type(callback)) if re.match("on_|after_|before_", name)):
+                if name not in self._having:
+                    known = ", ".join(self._having)
+                    logger.warning("%s.%s is never called: the hooks are %s", type(callback).__name__, name, known)
+        lists = texts(world, f"[{', '.join(type(callback).__name__ for callback in callbacks)}]")
+        if other := next((rank for rank, text in enumerate(lists) if text != lists[0]), 0):
+            raise UsageError(
+                f"callbacks: rank 0 has {lists[0]} and rank {other} has {lists[other]}, expected the same on all "
+                f"ranks; "
+                f"test run.world.rank inside the callback",
+                agreed=True,
+            )
 
     def has(self, hook: str) -> bool:
         """Return whether any callback acts at this hook."""
@@ -102,13 +116,15 @@ class Hooks:
             own = {key: value for key, value in state.items() if _is_stored_array(value)}
             arrays |= {f"{CALLBACKS}/{name}/{key}": array for key, array in own.items()}
             rest = {key: value for key, value in state.items() if key not in own}
+            _check_keys(name, state)
             if state:
                 plain[name] = json.loads(json.dumps(rest, default=partial(_as_json, name)))
         latest = {name: value for name, value in self.latest.items() if math.isfinite(value)}
         return {"callbacks": plain, "stopped": self.stopped, "logged": latest}, arrays
 
     def load_state(self, plain: Mapping[str, Any], state: Mapping[str, Any]) -> None:
-        """Give each callback its saved state. A run stays stopped while it has the callback that stopped it."""
+        """Give each callback its saved state. A run stays stopped while it has the callback that stopped it:
+        that is this rank's wish again."""
         for name, callback in zip(self._names(), self.callbacks, strict=True):
             if name in plain.get("callbacks", {}):
                 prefix = f"{CALLBACKS}/{name}/"
@@ -116,7 +132,7 @@ class Hooks:
                 callback.load_state(plain["callbacks"][name] | arrays)
         self.latest = dict(plain.get("logged", {}))
         if (stopped := plain.get("stopped")) and stopped[0] in self.settings:
-            self.stopped = tuple(stopped)
+            self.wish = tuple(stopped)
 
     def _names(self) -> list[str]:
         """Return the name of each callback in a checkpoint: its class, and its number among those of that class."""
@@ -134,6 +150,17 @@ def _overrides(callback: Callback, hook: str) -> bool:
 
 def _is_stored_array(value: object) -> bool:
     return isinstance(value, np.ndarray) and value.dtype.kind in "biuf" and value.dtype.itemsize <= 8
+
+
+def _check_keys(name: str, value: object) -> None:
+    """Raise `UsageError` for a key that is no text, which JSON would turn into one."""
+    for key in value if isinstance(value, dict) else ():
+        if not isinstance(key, str):
+            raise UsageError(
+                f"callback {name.partition('.')[0]}: its state has the key {key!r}, expected text: str(key)"
+            )
+    for part in value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else ():
+        _check_keys(name, part)
 
 
 def _as_json(name: str, value: object) -> Any:

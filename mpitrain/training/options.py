@@ -41,14 +41,14 @@ class Parallelism:
     """The options of a `Trainer` that say how the ranks share the work.
 
     Attributes:
-        mesh: The ranks as data, pipeline and tensor sides. Default: all are data parallel.
+        mesh: A `Mesh`, or its sides such as "pipeline=2,tensor=2". Default: all ranks are data parallel.
         pipeline: The schedule of the pipeline's stages, such as "1f1b" or "gpipe".
         microbatches: Into how many parts each rank's samples are cut; their gradients are added.
         recompute: Keep only the input of each block for the backward, and compute the rest again.
         slowdown: Make this rank take so many times as long, to try what the others do then.
     """
 
-    mesh: Mesh | None = None
+    mesh: Mesh | str | None = None
     pipeline: str = "1f1b"
     microbatches: int = 1
     recompute: bool = False

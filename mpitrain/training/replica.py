@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
-from mpitrain.data.batch import Batch
+from mpitrain.data.batch import IGNORED, Batch
 from mpitrain.data.samples import Inputs
 from mpitrain.device import Device
 from mpitrain.errors import UsageError
@@ -184,9 +184,11 @@ class Replica:
                 if counted is not None:
                     return self._loss_of_rows(output, targets, counted, scale)
                 return loss(output, self.device.array(targets), scale)
+            if targets.dtype.kind == "f":
+                raise UsageError(f"the labels are {targets.dtype}, expected integers; to predict numbers, use NUMBERS")
             options: dict[str, Any] = {"in_place": True} if self._may_overwrite else {}
             if counted is not None:
-                options["ignore"] = self.task.ignored_label
+                options["ignore"] = IGNORED
                 targets = np.where(counted, targets.astype(np.int64, copy=False), options["ignore"])
             return loss(output, self.device.array(targets), scale, **options)
         except ValueError as error:
@@ -213,8 +215,12 @@ class Replica:
         """A batch on the host as the network takes it."""
         return placed(self.device, inputs, self.values.dtype)
 
-    def place_mask(self, mask: np.ndarray | None) -> Array | None:
-        """Return a padding mask on the device."""
+    def place_mask(self, mask: np.ndarray | None, samples: int) -> Array | None:
+        """Return the padding mask of some `samples` on the device. Collective for the ranks that share layers: they
+        exchange their masks, so all have one if any has."""
+        if (group := self.partition.group).size > 1:
+            length = int(group.allreduce(np.array([0 if mask is None else mask.shape[1]]), "max")[0])
+            mask = np.ones((samples, length), bool) if mask is None and length else mask
         return None if mask is None else self.device.array(np.ascontiguousarray(mask))
 
     def recompute(self) -> None:

@@ -18,11 +18,13 @@ class Run:
         world: The ranks that train.
         files: The paths of the files in the run's folder. Only rank 0 writes them.
         callbacks: All callbacks of the run.
+        new_data: Whether the run continues on changed data, so that earlier results cannot be compared with later ones.
         summary: What a callback puts here in `on_end` is added to the summary, as rank 0 has it. JSON must hold it.
     """
 
     def __init__(self, trainer: Trainer, files: RunFolder, callbacks: Sequence[Callback]):
         self.trainer, self.world, self.files, self.callbacks = trainer, trainer.world, files, callbacks
+        self.new_data = False
         self.summary: dict[str, Any] = {}
         self._hooks = Hooks(self.world, callbacks, self.result_names)
 

@@ -26,7 +26,7 @@ from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.files import read_json
 from mpitrain.log import logger
-from mpitrain.nn.layer import described
+from mpitrain.nn.layer import Layer, described
 from mpitrain.training.checkpoint import Checkpoint, Origin, newest, read_schema
 from mpitrain.training.run_folder import RunFolder
 from mpitrain.training.signals import Signals
@@ -58,6 +58,7 @@ class OpenFolder:
     signals: Signals | None = None
     again: str = "start it again to continue"
     network: str | None = None
+    new_data: bool = False  # they have changed since the checkpoint
 
 
 def open_folder(world: World, lock: Callable[[], RunFolder], saved: Checkpoint | None = None) -> OpenFolder:
@@ -102,6 +103,7 @@ def resume(trainer: Trainer, folder: OpenFolder) -> list[str]:
         logger.warning("%s: not carried over, since this strategy has none: %s", saved.path, ", ".join(left))
     if _data_differ(trainer, saved.origin):
         changes.append("the data have changed since")
+        folder.new_data = True
     return changes
 
 
@@ -139,7 +141,7 @@ def identity_of(trainer: Trainer, path: Path) -> Identity:
     optimisation = trainer.optimisation
     text = (
         f"data {trainer.batches.name} (checksum {fingerprint(trainer)})\n"
-        f"a network of {trainer.partition.whole.count} parameters ({_digest(repr(trainer.model))})\n"
+        f"a network of {trainer.partition.whole.count} parameters ({describe_network(trainer.model)})\n"
         f"{described(trainer.update.plain)}, lr {trainer.lr(0):g}, clip {trainer.update.clip:g}\n"
         f"global batch {trainer.global_batch}, seed {trainer.seed}, {trainer.precision}\n"
     )
@@ -174,6 +176,11 @@ def fingerprint(trainer: Trainer) -> str:
         for start in range(0, len(spread), 16):  # inputs may be large
             digest.update(np.asarray(samples.batch(spread[start : start + 16])[1]).tobytes())
     return digest.hexdigest()[:8]
+
+
+def describe_network(model: Layer) -> str:
+    """Return a checksum of the layers and their settings."""
+    return _digest(repr(model))
 
 
 def _digest(text: str) -> str:

@@ -11,7 +11,7 @@ epoch, run, callbacks/...          what `TrainingLoop` adds
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -20,7 +20,9 @@ from mpitrain.engines.agreement import agreed, rows
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.pieces import Shard, gathered, pieces
-from mpitrain.training.trainer import Trainer
+
+if TYPE_CHECKING:
+    from mpitrain.training.trainer import Trainer
 
 STATISTICS, FROZEN, CALLBACKS = "statistics", "frozen", "callbacks"
 
@@ -35,7 +37,7 @@ def vector_of(key: str) -> str:
     return key.partition("/")[0].rpartition(":")[2]
 
 
-def state_of(trainer: Trainer, alone: bool = False) -> dict[str, Any]:
+def state_of(trainer: "Trainer", alone: bool = False) -> dict[str, Any]:
     """Return this rank's share of all that the next step depends on: arrays, and `Piece`s of arrays. Collective.
 
     What several ranks have, the first of them returns. `alone`: this rank has the whole network and returns all of it,
@@ -62,13 +64,13 @@ def state_of(trainer: Trainer, alone: bool = False) -> dict[str, Any]:
     return state | {f"{replica}:{name}": array for name, array in named.items()}
 
 
-def _place(trainer: Trainer) -> str:
+def _place(trainer: "Trainer") -> str:
     """Return a name for this rank's part of the network, which is the same only on a mesh that cuts it alike."""
     at, sides = trainer.mesh.at, trainer.mesh.sides
     return ",".join(f"{side} {at[side]} of {sides[side]}" for side in ("pipeline", "tensor"))
 
 
-def _named(trainer: Trainer, kept: Mapping[str, Array], numbers: bool) -> dict[str, Any]:
+def _named(trainer: "Trainer", kept: Mapping[str, Array], numbers: bool) -> dict[str, Any]:
     """Cut the vectors among `kept` into parameters. Other arrays are included as they are, if `numbers` says so."""
     found: dict[str, Any] = {}
     for name, array in kept.items():
@@ -79,7 +81,7 @@ def _named(trainer: Trainer, kept: Mapping[str, Array], numbers: bool) -> dict[s
     return found
 
 
-def _pieces(trainer: Trainer, name: str, vector: np.ndarray, layout: Layout, part: Shard | None) -> dict[str, Any]:
+def _pieces(trainer: "Trainer", name: str, vector: np.ndarray, layout: Layout, part: Shard | None) -> dict[str, Any]:
     """Return the pieces of a vector that no earlier rank of this replica has."""
     owners, found = trainer.partition.owners, {}
     for parameter, piece in pieces(vector, layout, part):
@@ -89,7 +91,7 @@ def _pieces(trainer: Trainer, name: str, vector: np.ndarray, layout: Layout, par
     return found
 
 
-def load_state(trainer: Trainer, state: State, *others: State) -> list[str]:
+def load_state(trainer: "Trainer", state: State, *others: State) -> list[str]:
     """Let the trainer continue from the states of all ranks, rank 0's first, of any mesh and strategy. Collective.
 
     Return the names of what has no place here. Raise `UsageError` if something is missing. What this strategy keeps
@@ -115,7 +117,7 @@ def load_state(trainer: Trainer, state: State, *others: State) -> list[str]:
     return sorted({vector_of(key) for part in saved for key in part} - {*found, *BESIDES})
 
 
-def _saved_buffers(trainer: Trainer, state: State) -> np.ndarray:
+def _saved_buffers(trainer: "Trainer", state: State) -> np.ndarray:
     """Return the buffers of the whole network: this rank's own, or the mean of all if the ranks were not as many."""
     for name in ("done", "last_loss"):
         if state.get(name, np.empty(0)).shape != ():
@@ -133,7 +135,7 @@ def _saved_buffers(trainer: Trainer, state: State) -> np.ndarray:
     return np.concatenate(every)
 
 
-def _saved_vectors(trainer: Trainer, saved: Sequence[State]) -> dict[str, Array]:
+def _saved_vectors(trainer: "Trainer", saved: Sequence[State]) -> dict[str, Array]:
     """Return what the strategy keeps, as it was saved; without what does not fit, since it is of another mesh."""
     strategy, mesh = trainer.strategy, trainer.mesh
     keys = {key.partition("/")[0] for part in saved for key in part}

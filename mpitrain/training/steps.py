@@ -45,7 +45,7 @@ class EpochTotals:
     score_sum: float = 0.0
     samples: int = 0
     seconds: float = 0.0
-    targets: int = 0
+    targets: float = 0
 
     def add(self, done: StepDone) -> None:
         self.loss_sum += done.loss * done.targets
@@ -56,12 +56,12 @@ class EpochTotals:
 
     @property
     def loss(self) -> float:
-        return self.loss_sum / max(1, self.targets)
+        return self.loss_sum / (self.targets or 1)
 
     def over(self, world: World, ranks: int) -> "EpochTotals":
         """Sum the totals over all replicas; each has `ranks` ranks. Collective."""
         loss_sum, score_sum, samples, seconds, targets = (world.allreduce(self.state()) / ranks).tolist()
-        return EpochTotals(loss_sum, score_sum, round(samples), seconds * ranks / world.size, round(targets))
+        return EpochTotals(loss_sum, score_sum, round(samples), seconds * ranks / world.size, targets)
 
     def state(self) -> np.ndarray:
         return np.array([self.loss_sum, self.score_sum, self.samples, self.seconds, self.targets])
@@ -72,7 +72,7 @@ class EpochTotals:
         state = migrate_epoch(state, predictions)
         if state.shape != (5,) or not np.isfinite(state).all():
             raise UsageError("the saved state has no sums of the epoch; start a new run")
-        return cls(float(state[0]), float(state[1]), int(state[2]), float(state[3]), int(state[4]))
+        return cls(float(state[0]), float(state[1]), int(state[2]), float(state[3]), float(state[4]))
 
 
 class Periods(NamedTuple):
@@ -87,10 +87,11 @@ class TrainingLoop(Run):
 
     def __init__(self, trainer: Trainer, folder: OpenFolder, callbacks: Sequence[Callback]):
         super().__init__(trainer, folder.files, callbacks)
-        self._opened, self._totals = folder, EpochTotals()
+        self._opened, self._totals, self.new_data = folder, EpochTotals(), folder.new_data
         self._evaluated = -1  # the step of the last evaluation that callbacks have seen
         if (saved := folder.saved) is not None:
             agreed(self.world, lambda: self._load(saved))
+            self._hooks.agree()
 
     def _load(self, saved: Checkpoint) -> None:
         trainer, state = self.trainer, saved.states[0]
@@ -207,8 +208,8 @@ class TrainingLoop(Run):
         return True
 
     def _evaluate_at_the_end(self) -> None:
-        """Evaluate the last weights, if no evaluation was due. What callbacks make of it is in no checkpoint: a run
-        that continues from here must not differ from one that never stopped."""
+        """Evaluate the last weights, if no evaluation was due. The callbacks' state after it is in no checkpoint, so a
+        run that continues from here takes the steps of one that never stopped. `KeepBest` may keep these weights."""
         if self._held_out[0] == self.step:
             return
         if self._saved < self.step:
@@ -286,7 +287,7 @@ class TrainingLoop(Run):
         rate = totals.samples / totals.seconds if totals.seconds else 0.0
         line = {
             "train_loss": totals.loss,
-            f"train_{score.key}": score.of(totals.loss, totals.score_sum / max(1, totals.targets)),
+            f"train_{score.key}": score.of(totals.loss, totals.score_sum / (totals.targets or 1)),
             **results,
             "samples_per_second": rate,
             "computing_seconds": shares.computing,

@@ -12,13 +12,16 @@ from mpitrain.data.array_files import open_safetensors
 from mpitrain.data.samples import DescribedSamples, Form
 from mpitrain.data.scaling import Scaling
 from mpitrain.errors import UsageError
+from mpitrain.log import logger
 from mpitrain.models import MODELS
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import Layout, load_weights
 from mpitrain.training.checkpoint import Checkpoint, Weights, newest_in, read_schema
 from mpitrain.training.config import Config
 from mpitrain.training.config_file import configuration, options_of
+from mpitrain.training.initial import mark_loaded
 from mpitrain.training.run_folder import RunFolder, about_best
+from mpitrain.training.start import describe_network
 
 AT_ONCE = 64
 """Samples."""
@@ -33,7 +36,8 @@ def load(path: str | Path, model: Layer | None = None, *, best: bool = False) ->
         best: Take the weights of the best evaluation, which `KeepBest` has kept, instead of the last ones.
 
     Returns:
-        The network. Its `predict` scales inputs and outputs as the training did.
+        The network. Its `predict` scales inputs and outputs as the training did. A `Trainer` of it, or of a
+        network with some of its layers, starts from these weights.
 
     Raises:
         UsageError: The folder has no such weights, or they belong to another network.
@@ -52,7 +56,12 @@ def load(path: str | Path, model: Layer | None = None, *, best: bool = False) ->
         checkpoint = newest_in(path)
         form = checkpoint.origin.samples
         _bind(model, weights_of(path, checkpoint, best)[0], path)
+        if f"({describe_network(model)})" not in checkpoint.origin.configuration:
+            logger.warning(
+                "%s: the weights fit, but the network's layers or their settings differ from the run's", path
+            )
     model._scaling = Scaling.of(form, read_schema(checkpoint))
+    mark_loaded(model, model._scaling.of_inputs)
     return model
 
 

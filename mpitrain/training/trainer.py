@@ -1,7 +1,7 @@
 """One rank's training: model, data, optimiser and strategy, moved on one step at a time."""
 
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any, NamedTuple, NoReturn, Self
@@ -11,6 +11,7 @@ import numpy as np
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data import Form, Samples, Stream
 from mpitrain.data.batch import as_batch
+from mpitrain.data.labelled import Labelled
 from mpitrain.data.scaling import Scaling
 from mpitrain.data.schema import schema_in
 from mpitrain.device import find
@@ -24,11 +25,13 @@ from mpitrain.nn.cost import InputMismatch
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import ON_DEVICES
 from mpitrain.nn.predict import checked_inputs, rows_of
+from mpitrain.old_names import add_old_names
 from mpitrain.optim import SGD, Optimiser
 from mpitrain.parallel.gradients import GradientAccumulator
-from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.mesh import Mesh, sides_of
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pipeline import Microbatch
+from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy
 from mpitrain.parallel.update import Update
@@ -37,6 +40,7 @@ from mpitrain.training.batches import Batches, StreamBatches, name_of
 from mpitrain.training.cleanup import Resources, close_unused
 from mpitrain.training.cuda_graph import GraphedPass
 from mpitrain.training.evaluation import Evaluation, evaluate, predict
+from mpitrain.training.initial import Initial, describe_start, normalised_as_before, start_of
 from mpitrain.training.options import (
     Computation,
     Optimisation,
@@ -86,7 +90,7 @@ class StepDone(NamedTuple):
     exchanged: Exchanged
     met: bool = False
     waits: tuple[tuple[float, float], ...] = ()
-    targets: int = 0
+    targets: float = 0
 
 
 class Trainer:
@@ -100,13 +104,15 @@ class Trainer:
         task: The loss, the score and further metrics, such as `mpitrain.models.CLASSES`.
         samples: The data: `Samples`, or a `Stream`.
         optimiser: A class of `mpitrain.optim`. For other settings: `functools.partial(AdamW, weight_decay=0.1)`.
-        strategy: How replicas learn from each other: a class of `mpitrain.parallel`, or `strategy_named("local")`.
+        strategy: How replicas learn from each other: a class of `mpitrain.parallel`, or a name such as "local".
         lr: The learning rate; or a function of the step, from 0, and of the number of steps.
         global_batch: The samples of all ranks together in one step. Omit it for a `Stream`.
         epochs: Passes over the samples.
         steps: End after this many steps, if that is earlier. The schedule of the learning rate stays the same.
         seed: The seed of the initial weights, the order of the samples, and dropout.
-        initial: All parameters and buffers by name, to start from instead of random ones.
+        initial: The weights to start from instead of random ones: all parameters and buffers by name, a .safetensors
+            file, or the folder of a run. Default: those that `mpitrain.load` has given to layers of the model, if any.
+        reinitialise: Patterns, as for `freeze`, of parameters that start from random values all the same: a new head.
         optimisation: Frozen parameters, groups, clipping, and the moving average.
         parallelism: The mesh, microbatches, and recomputation.
         computation: The device and the precision.
@@ -128,14 +134,15 @@ class Trainer:
         task: Task,
         samples: Samples | Stream,
         optimiser: Callable[..., Optimiser] = SGD,
-        strategy: Callable[..., Strategy] = DataParallel,
+        strategy: Callable[..., Strategy] | str = DataParallel,
         *,
         lr: float | Callable[[int, int], float],
         global_batch: int | None = None,
         epochs: int = 1,
         steps: int | None = None,
         seed: int = 0,
-        initial: Mapping[str, Array] | None = None,
+        initial: Initial = None,
+        reinitialise: str | Sequence[str] = (),
         optimisation: Optimisation | None = None,
         parallelism: Parallelism | None = None,
         computation: Computation | None = None,
@@ -153,12 +160,16 @@ class Trainer:
         agreed(world, kernel_path)
         close_unused(world)
         self.device = self.computation.device or find("cpu")
-        self.mesh = self.parallelism.mesh or Mesh(world)
+        mesh = self.parallelism.mesh or Mesh(world)
+        self.mesh = Mesh(world, **sides_of(mesh)) if isinstance(mesh, str) else mesh
         self.frozen = frozen_parameters(model, self.optimisation)
         self.pace: OwnPace | None = None
-        self.use(samples)
+        start = agreed(world, lambda: start_of(model, initial, reinitialise))
+        if initial is None and world.rank == 0:
+            describe_start(model, start)
+        self.use(normalised_as_before(samples, start, world.rank == 0))
         try:
-            self._build(optimiser, strategy, initial)
+            self._build(optimiser, strategy_named(strategy) if isinstance(strategy, str) else strategy, start.weights)
         except InputMismatch as error:
             raise UsageError(f"the network does not take {self.batches.name}: {error}", agreed=True) from error
         self._check_strategy()
@@ -252,8 +263,7 @@ class Trainer:
         self.partition = partition = ModelPartition(
             model, self.mesh, self.parallelism.pipeline, inputs, self.device.xp.empty, self.frozen
         )
-        if initial is not None:
-            agreed(self.world, lambda: partition.whole.check(initial, "initial"))
+        if initial:
             partition.layout, partition.frozen = partition.layout.starting(initial), partition.frozen.starting(initial)
         self.layout = partition.layout
         if not self.device.on_host:
@@ -322,7 +332,7 @@ class Trainer:
         counted = reported = batches.totals(self.done, of_replica=strategy.of_own_samples)
         if strategy.of_own_samples == strategy.alike:
             reported = batches.totals(self.done, of_replica=not strategy.alike)
-        scale = self.update.scale / max(1, counted.targets)
+        scale = self.update.scale / (counted.targets or 1)
         own_loss_sum = self._pass(scale) if self.graphed is None else self._pass_by_graph(self.graphed, scale)
         self.replica.check_bound()
         self.world.wait_for_compute()  # what comes after this is the exchange
@@ -333,14 +343,14 @@ class Trainer:
         self._check_vectors()
         exchanged, waits = self._of_all(exchanged, asked), tuple(self.partition.waits())
         exchanged = exchanged._replace(overlapped=exchanged.overlapped + sum(ended - begun for begun, ended in waits))
-        loss = exchanged.loss_sum / max(1, reported.targets)
+        loss = exchanged.loss_sum / (reported.targets or 1)
         if not (math.isfinite(loss) and (moved or skipping)):
             self._report_divergence(loss, own_loss_sum)
         self._computed(UPDATE_FLOPS * self.layout.count)
         epoch = self.done // self.steps_an_epoch + 1
         self.done += 1
         self.last_loss = loss
-        score = self.task.score.of(loss, exchanged.score_sum / max(1, reported.targets))
+        score = self.task.score.of(loss, exchanged.score_sum / (reported.targets or 1))
         ended = self.world.now()
         return StepDone(
             self.done, epoch, loss, score, reported.samples, lr, begun, ended, exchanged, False, waits, reported.targets
@@ -400,7 +410,7 @@ class Trainer:
         # The ranks that have the same layers.
         alike = self.mesh["tensor" if self.strategy.of_own_samples else ("data", "tensor")]
         replica, reduce = self.replica, alike.allreduce if alike.size > 1 else None
-        mask = None if self.batches.fixed else replica.place_mask(taken().mask)
+        mask = None if self.batches.fixed else replica.place_mask(taken().mask, len(samples))
         return Microbatch(
             len(samples),
             lambda: replica.place(taken().inputs),
@@ -549,6 +559,13 @@ def _is_built_in(strategy: Callable[..., Strategy]) -> bool:
     return str(getattr(strategy, "__module__", "")).startswith("mpitrain.")
 
 
+def _sums(batch: Any, name: str, by_place: bool = False) -> list[float]:
+    """Return the sum of the absolute values of each array of a batch; `by_place`, later samples weigh more."""
+    inputs, targets, *_ = as_batch(batch, name)
+    arrays = [np.abs(array) for array in (*(inputs if isinstance(inputs, tuple) else (inputs,)), targets)]
+    return [float((array.T * np.arange(1.0, len(array) + 1) if by_place else array).sum()) for array in arrays]
+
+
 def _alike(world: World, samples: Any) -> tuple[float, ...]:
     """Return some numbers by which the data are known. Raise `UsageError` if they differ between ranks, which would
     train on what others hold out.
@@ -557,11 +574,12 @@ def _alike(world: World, samples: Any) -> tuple[float, ...]:
     """
     sums = []
     if samples.test_count:
-        inputs, targets, *_ = as_batch(samples.test_batch(slice(0, min(8, samples.test_count))), name_of(samples))
-        arrays = (*(inputs if isinstance(inputs, tuple) else (inputs,)), targets)
-        sums = [float(np.abs(array).sum()) for array in arrays]
+        sums = _sums(samples.test_batch(slice(0, min(8, samples.test_count))), name_of(samples))
     own = np.array([samples.steps if isinstance(samples, Stream) else samples.count, samples.test_count, *sums], float)
-    table = rows(world, own)
+    first = []
+    if isinstance(samples, Labelled) and not samples.streamed:  # rows in another order have the same statistics
+        first = _sums(samples.batch(np.arange(min(16, samples.count))), name_of(samples), by_place=True)
+    table = rows(world, np.array([*own, *first]))
     others = [rank for rank in range(world.size) if not np.allclose(table[rank], table[0], rtol=1e-4, equal_nan=True)]
     if others:
         raise UsageError(
@@ -571,3 +589,6 @@ def _alike(world: World, samples: Any) -> tuple[float, ...]:
             agreed=True,
         )
     return tuple(own.tolist())
+
+
+add_old_names(__name__)

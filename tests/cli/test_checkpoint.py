@@ -64,7 +64,10 @@ def test_the_weights_come_out_and_go_in_again(run, told, tmp_path):
         shutil.rmtree(tmp_path / "more")
     wrong = told("--hidden", 17, "--init-weights", file, "--run-dir", tmp_path / "more", code=2)
     assert f"{file}: found (16, 10) for fc2.weight, expected shape (17, 10): the weights of this network" in wrong
-    assert wrong.endswith("(`mpitrain checkpoint export --layout mpitrain`)\n")
+    assert wrong.endswith(
+        "(`mpitrain checkpoint export --layout mpitrain`); to draw a layer anew, such as a head, name it in "
+        "reinitialise\n"
+    )
 
 
 def test_eval_and_predict_say_what_the_run_said(run, told, tmp_path):
@@ -103,10 +106,11 @@ def test_a_finished_run_grows_by_more_epochs(run, told):
     assert out.startswith(f"{run} continues at step 100 of 150\nepoch 3/3")
 
 
-def test_a_run_goes_on_with_another_strategy(run, told):
+def test_a_run_goes_on_with_another_strategy(run, told, capfd):
     out = told("--resume", run, "--epochs", 3, "--strategy", "diloco", "--progress", "plain")
     assert out.startswith(f"{run} continues at step 100 of 150\n")
-    out = told("--resume", run, "--epochs", 4, "--strategy", "sync", "--progress", "plain")
-    assert out.startswith(
+    with pytest.raises(SystemExit, match="0"):
+        main(["--resume", str(run), "--epochs", "4", "--strategy", "sync", "--progress", "plain"])
+    assert capfd.readouterr().err == (
         f"{run}/checkpoints/150: not carried over, since this strategy has none: message, sent, start, velocity\n"
     )

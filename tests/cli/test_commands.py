@@ -92,6 +92,7 @@ def test_the_command_line_wins_over_the_file_and_the_file_over_defaults(mpitrain
     written = tomllib.loads((run / "config.toml").read_text())
     assert (written["epochs"], written["batch"], written["hidden"], written["seed"]) == (1, 500, [6], 8)
     assert written.keys() == {option(f.name)[2:] for f in fields(Config)} - {
+        "eval-every", "freeze", "patience", "reinitialise",
         "channels", "clip", "compress", "data-dir", "init-weights", "mesh", "momentum", "network", "sequence",
         "shard", "slow", "stall-abort", "trace", "tuning", "virtual", "augment", "categories", "dates", "decimal",
         "encoding", "header", "ignore", "image-size", "inputs", "numbers", "separator", "sheet", "target", "tokenizer",
@@ -242,5 +243,5 @@ def test_a_run_says_that_its_data_have_changed(here):
     inputs, labels = np.random.default_rng(0).random((100, 3), np.float32), np.arange(100) % 2
     for steps, targets, changed in ((1, labels, False), (2, labels, False), (3, 1 - labels, True)):
         np.savez("a.npz", features=inputs, labels=targets, test_features=inputs, test_labels=labels)
-        code, out, err = here("--data", "arrays", "--data-dir", "a.npz", "--folder", "it", "--steps", steps)
-        assert (code, "the data have changed since" in out) == (0, changed), err
+        code, _, err = here("--data", "arrays", "--data-dir", "a.npz", "--folder", "it", "--steps", steps)
+        assert (code, "the data have changed since" in err) == (0, changed), err

@@ -124,3 +124,22 @@ def test_an_average_without_warm_up(corrected, expected):
         average.update()
     average.read(out)
     assert out.tolist() == [expected] * 3
+
+
+@pytest.mark.parametrize(("kind", "sizes"), [("LayerNorm", (4,)), ("BatchNorm", (4,)), ("GRU", (4, 4))])
+def test_a_subclass_that_overrides_the_whole_backward_and_a_half(kind, sizes):
+    from mpitrain import nn
+    from mpitrain.testing import check_gradients
+
+    class Doubled(getattr(nn, kind)):
+        def forward(self, x, call):
+            return super().forward(2 * x, call)
+
+        def backward(self, *arguments, **options):
+            dx = super().backward(*arguments, **options)
+            return None if dx is None else 2 * dx
+
+        def backward_input(self, context, dy):
+            return 2 * super().backward_input(context, dy)
+
+    check_gradients(Doubled(*sizes), np.random.default_rng(0).standard_normal((3, 2, 4)))

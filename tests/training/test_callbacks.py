@@ -201,6 +201,7 @@ class Calling(Callback):
         ([Calling(lambda run: run.log(loss=1))], "run.log: the name loss is one of the run's own"),
         ([Calling(lambda run: run.log(x=[1, 2]))], r"run.log: x is \[1, 2\], expected one number"),
         ([Calling(state=lambda: {"x": {1}})], "callback Calling: its state has set inside, expected numbers"),
+        ([Calling(state=lambda: {"x": [{1: 2}]})], "callback Calling: its state has the key 1, expected text"),
     ],
 )  # fmt: skip
 def test_mistakes_are_one_line(tmp_path, callbacks, line):
@@ -270,3 +271,33 @@ def test_a_program_without_logging_sees_them_too():
     program = "from mpitrain.log import logger; logger.info('a note'); logger.warning('a \\x1b warning')"
     done = subprocess.run([sys.executable, "-c", program], text=True, capture_output=True, check=True)
     assert (done.stdout, done.stderr) == ("a note\n", "a \\x1b warning\n")
+
+
+def test_callbacks_on_rank_0_alone_are_refused(tmp_path):
+    with pytest.raises(UsageError, match=r"^callbacks: rank 0 has \[KeepBest\] and rank 1 has \[\], expected the same"):
+        virtual.run(lambda world: fit(trainer(world), tmp_path, callbacks=[KeepBest()][world.rank :]), 2)
+
+
+def test_a_run_stays_stopped_if_settings_differ_between_ranks(tmp_path):
+    for _ in range(2):
+        outcome = virtual.run(lambda world: fit(trainer(world), tmp_path, callbacks=[StopAt(5 + world.rank)]), 2)
+        assert [summary["steps"] for summary in outcome.results] == [6, 6]
+
+
+def test_the_best_weights_by_an_earlier_metric_are_kept(tmp_path):
+    fit(trainer(epochs=1), tmp_path, callbacks=[KeepBest("accuracy")])
+    before = (tmp_path / "best.safetensors").read_bytes()
+    assert fit(trainer(epochs=2), tmp_path, callbacks=[KeepBest()])["best"]["step"] == 8
+    assert (tmp_path / "best-4.safetensors").read_bytes() == before
+
+
+def test_the_best_result_on_other_data_does_not_count(tmp_path):
+    fit(trainer(epochs=5), tmp_path, callbacks=[KeepBest(), EarlyStopping(patience=1)])
+    flipped = Features("halves", 2, POINTS[20:], 1 - LABELS[20:], POINTS[:20], 1 - LABELS[:20])
+    summary = fit(trainer(samples=flipped, epochs=6), tmp_path, callbacks=[KeepBest(), EarlyStopping(patience=1)])
+    assert summary["best"]["step"] == 24 and "stopped" not in summary and (tmp_path / "best-20.safetensors").exists()
+
+
+def test_a_hook_of_another_framework_is_reported(tmp_path, capsys):
+    fit(trainer(epochs=1), tmp_path, callbacks=[type("Keras", (Callback,), {"on_epoch_end": print})()])
+    assert capsys.readouterr().err.startswith("Keras.on_epoch_end is never called: the hooks are on_start, after_step")

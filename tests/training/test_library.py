@@ -77,9 +77,8 @@ def initial():
 
 
 QUICK = {
-    ("data=3", "sync"), ("data=5", "parameters"), ("data=2,pipeline=2,tensor=2", "optimiser"), ("data=3", "shared"),
-    ("data=2,tensor=2", "gradients"), ("data=1,pipeline=3", "sync"), ("data=2,pipeline=2", "local"),
-    ("data=3", "median"), ("data=2,tensor=2", "powersgd"),
+    ("data=3", "sync"), ("data=3", "parameters"), ("data=2,pipeline=2", "optimiser"), ("data=3", "shared"),
+    ("data=3", "local"), ("data=3", "median"), ("data=2,tensor=2", "powersgd"),
 }  # fmt: skip
 
 

@@ -12,6 +12,7 @@ from mpitrain.data import IGNORED, Batch, Stream, from_dataset
 from mpitrain.models import CLASSES, NUMBERS, Metric, Task
 from mpitrain.nn import Embedding, Linear, Sequential, initialise, mean_squared_error, softmax_cross_entropy
 from mpitrain.parallel import Mesh, strategy_named
+from mpitrain.testing import assert_equals_serial
 
 
 def trainer(data, world=None, model=None, task=TASK, **options):
@@ -101,8 +102,8 @@ def test_a_target_mask_for_numbers_leaves_out_what_is_missing():
     task = NUMBERS._replace(loss=mean_squared_error)
     training = trainer(Stream(lambda step: batch, 1, held_out=batch), model=Linear(3, 2), task=task)
     errors = training.model.predict(inputs) - targets
-    assert training.step().loss == pytest.approx(np.nanmean(errors**2))
-    expected = 2 * inputs.T @ np.nan_to_num(errors) / batch.target_mask.sum()
+    assert training.step().loss == pytest.approx(2 * np.nanmean(errors**2))  # two numbers in a prediction
+    expected = 4 * inputs.T @ np.nan_to_num(errors) / batch.target_mask.sum()
     np.testing.assert_allclose(training.gradients()["weight"], expected)
 
 
@@ -155,3 +156,37 @@ def test_a_stream_that_cannot_work_is_refused():
         virtual.run(partial(program, stages=2), 2)
     with pytest.raises(UsageError, match=r"^ParameterServer: expected a synchronous strategy for a Stream"):
         virtual.run(partial(program, stages=1, strategy=strategy_named("server")), 2)
+
+
+def regression(batch):
+    """Return the first step of a network that predicts zeros."""
+    model = Linear(batch.inputs.shape[1], batch.targets.shape[1], initialise.zeros)
+    task = NUMBERS._replace(loss=mean_squared_error)
+    return trainer(Stream(lambda step: batch, 1, held_out=batch), model=model, task=task).step()
+
+
+def test_floats_in_the_shape_of_the_mask_are_one_for_each_position():
+    mask = np.array([[1, 1, 0], [1, 0, 0]], bool)
+    assert regression(Batch(np.ones((2, 3)), np.where(mask, 2.0, 99.0), mask)).loss == 4
+    items = [(np.ones(length), [1.0, 2.0, 3.0]) for length in (1, 2)]  # three numbers, and by chance a length of three
+    assert regression(from_dataset(items, items, length=3).batch(slice(None))).loss == 14
+
+
+def test_a_mask_of_all_targets_changes_nothing():
+    batch = Batch(np.ones((2, 3)), np.arange(6.0).reshape(2, 3))
+    assert regression(batch).loss == regression(batch._replace(target_mask=np.ones((2, 3), bool))).loss == 55 / 2
+
+
+def test_a_number_to_predict_may_be_minus_100():
+    assert regression(Batch(np.ones((2, 3)), np.array([[IGNORED], [0]]))).loss == 100**2 / 2
+
+
+def test_tensor_ranks_of_which_only_some_have_a_mask():
+    def collate(items):
+        batch = from_dataset(items, items, length=LENGTH).batch(slice(None))
+        return batch._replace(mask=None) if batch.mask.all() else batch
+
+    items = [item for item in TRAIN if len(item[0]) == LENGTH][:3] + TRAIN[:3]
+    assert_equals_serial(
+        tagger(), from_dataset(items, items, collate=collate), mesh="tensor=4", global_batch=4, epochs=3
+    )
