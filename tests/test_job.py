@@ -37,7 +37,7 @@ def test_rank_0_alone_speaks_and_writes_a_whole_run(mpitrain, tmp_path):
     files = {str(path.relative_to(run)) for path in run.rglob("*") if path.is_file()}
     (state,) = {name for name in files if re.fullmatch(r"checkpoints/17/0-[0-9a-f]{8}\.safetensors", name)}
     assert files - {state} == {
-        "config.toml", "metrics.jsonl", "timeline.json", "weights.safetensors", "summary.json",
+        "config.toml", "metrics.jsonl", "timeline.json", "weights.safetensors", "best.safetensors", "summary.json",
         "checkpoints/17/manifest.json",
         "checkpoints/17/schema.json",
     }  # fmt: skip

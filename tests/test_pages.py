@@ -145,8 +145,7 @@ PROMISED = {
 """What the examples of the library print, and between which numbers that lies."""
 
 
-@pytest.mark.gate
-@pytest.mark.parametrize("launcher", ["", "mpirun -n 3 "])
+@pytest.mark.parametrize("launcher", ["", pytest.param("mpirun -n 3 ", marks=pytest.mark.gate)])
 @pytest.mark.parametrize("example", PROMISED)
 def test_the_examples_of_the_library_learn(tmp_path, launcher, example):
     pattern, least, most = PROMISED[example]

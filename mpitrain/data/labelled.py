@@ -149,7 +149,7 @@ class Images(Labelled):
         schema: gives the statistics, and scales the numbers to predict. `load` sets it.
         report: how the data were read. `load` sets it.
         own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
-        normalisation: The `statistics` of other samples, to normalise the inputs with instead of their own.
+        normalisation: the `statistics` of other samples, to normalise the inputs with instead of their own.
         from_path: the data were read from a path. Then a long order is computed, and NaN is missing in images, too.
         augment: crop and flip the images in training.
 
@@ -190,7 +190,7 @@ class Series(Labelled):
         schema: gives the statistics, and scales the numbers to predict. `load` sets it.
         report: how the data were read. `load` sets it.
         own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
-        normalisation: The `statistics` of other samples, to normalise the inputs with instead of their own.
+        normalisation: the `statistics` of other samples, to normalise the inputs with instead of their own.
         from_path: the data were read from a path. Then a long order is computed, and NaN is missing in images, too.
 
     Raises:
@@ -221,7 +221,7 @@ class Features(Series):
         schema: gives the statistics, and scales the numbers to predict. `load` sets it.
         report: how the data were read. `load` sets it.
         own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
-        normalisation: The `statistics` of other samples, to normalise the inputs with instead of their own.
+        normalisation: the `statistics` of other samples, to normalise the inputs with instead of their own.
         from_path: the data were read from a path. Then a long order is computed, and NaN is missing in images, too.
 
     Raises:

@@ -169,7 +169,8 @@ def test_a_resumed_run_is_one_that_never_stopped(world, folder):
         records = [[json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()] for run in runs]
         timeless = [[strip_times(record) for record in records_of_run] for records_of_run in records]
         assert timeless[0] == timeless[1]
-    assert train(world, replace(options, name="stopped"), path) == {"folder": str(path)}  # there is nothing left to do
+    again = train(world, replace(options, name="stopped"), path)  # there is nothing left to do
+    assert again == json.loads((path / "summary.json").read_text()) | {"folder": str(path)}
 
 
 def strip_times(record):
@@ -261,7 +262,7 @@ def test_a_state_of_another_network_is_refused(world, folder):
 class Asking:
     """Signals that are heard before a step."""
 
-    in_a_hurry = False
+    in_a_hurry, code = False, 75
 
     def __init__(self, asked, at):
         self.asked, self.left, self.told = asked, at, []
@@ -303,7 +304,8 @@ def test_a_run_saves_itself_within_an_epoch(world, folder, every, steps, monkeyp
     monkeypatch.setattr(
         Writer, "begin", lambda writer, origin, state: SAVED.append((writer.world.rank, state.get("done")))
     )
-    monkeypatch.setattr(loop.RunFolder, "saved", {10: folder})
+    saved = property(lambda files: {10: folder} if SAVED else {})
+    monkeypatch.setattr(loop.RunFolder, "saved", saved)
     monkeypatch.setattr(run_module, "write_weights", lambda path, arrays: None)
     monkeypatch.setattr(run_module, "read", lambda path: Checkpoint(path, None, ()))
     train(world, replace(config(progress="plain", epochs=1), run_dir=folder, global_batch=500))
