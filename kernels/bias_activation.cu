@@ -10,11 +10,6 @@
 #include "group.cuh"
 #include "functions.cuh"
 
-template <typename W>
-__device__ __forceinline__ W sigmoid(W z) {
-    return W(0.5) * tangent(W(0.5) * z) + W(0.5);
-}
-
 // Each has `forward`, which gives y and, if it has one to keep, the slope; and `slope`, from what the backward is
 // given.
 struct Identity {
@@ -38,6 +33,17 @@ struct Gelu {
         const W gate = sigmoid(2 * steepness * z * (1 + cubic * z * z)), y = z * gate;
         slope = gate + y * (1 - gate) * 2 * steepness * (1 + 3 * cubic * z * z);
         return y;
+    }
+    template <typename W>
+    static __device__ __forceinline__ W slope(W kept) { return kept; }
+};
+
+struct ExactGelu {
+    template <typename W>
+    static __device__ __forceinline__ W forward(W z, W &slope) {
+        const W gate = W(0.5) * complementary_error(W(-0.7071067811865476) * z);  // 1 / sqrt(2)
+        slope = gate + z * exponential(W(-0.5) * z * z) * W(0.3989422804014327);  // 1 / sqrt(2 pi)
+        return z * gate;
     }
     template <typename W>
     static __device__ __forceinline__ W slope(W kept) { return kept; }
@@ -112,6 +118,7 @@ __device__ void backward(const T *kept, const T *dy, T *out, long long count) {
     case 3: CALL(Silu); break;        \
     case 4: CALL(Tanh); break;        \
     case 5: CALL(Sigmoid); break;     \
+    case 6: CALL(ExactGelu); break;   \
     }
 
 #define FORWARD(F)                                                            \

@@ -35,6 +35,7 @@ PRAGMA(GCC target(TARGET))
 #include "matvec.c"
 #include "max_pool.c"
 #include "optimisers.c"
+#include "swiglu.c"
 #include "winograd.c"
 
 const Kernel *const KERNELS[] = {
@@ -69,6 +70,7 @@ const Kernel *const KERNELS[] = {
     &SCATTER_ADD,
     &SGD,
     &SUM_OF_SQUARES,
+    &SWIGLU,
     &WINOGRAD,
     &WINOGRAD_WEIGHT_GRADIENT,
     NULL,

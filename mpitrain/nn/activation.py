@@ -1,4 +1,4 @@
-"""The nonlinearities: ReLU, GELU, SiLU, Tanh, Sigmoid, element by element, any shape.
+"""The nonlinearities: ReLU, GELU, SiLU, Tanh and Sigmoid, element by element, any shape; and the gate SwiGLU.
 
 Their formulas and costs are in ops/bias_activation.py. `Linear(activation=...)` does the same in its own pass over its
 result, together with the bias; as layers of their own they are for where no Linear stands before.
@@ -10,6 +10,8 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, keeps_slope
+from mpitrain.ops.matmul import as_rows
+from mpitrain.ops.swiglu import swiglu, swiglu_backward
 
 
 class Activation(Layer):
@@ -52,8 +54,7 @@ class ReLU(Activation):
 class GELU(Activation):
     """The Gaussian error linear unit (Hendrycks & Gimpel 2016): x times the normal distribution function of x.
 
-    This is the tanh form that GPT-2 uses. It differs by less than 5e-4 from the exact form, which needs erf, a function
-    that NumPy lacks.
+    This is the tanh form that GPT-2 uses. It differs by less than 5e-4 from `ExactGELU`.
 
     Args:
         in_place: Overwrite the input. This is right only if nobody else needs it: after a convolution, a pool or a
@@ -61,6 +62,17 @@ class GELU(Activation):
     """
 
     function = "gelu"
+
+
+class ExactGELU(Activation):
+    """The Gaussian error linear unit in the exact form that BERT uses: x (1 + erf(x / sqrt(2))) / 2 of each element.
+
+    Args:
+        in_place: Overwrite the input. This is right only if nobody else needs it: after a convolution, a pool or a
+            normalisation, which keep only their own inputs. A view with gaps is not overwritten.
+    """
+
+    function = "gelu_exact"
 
 
 class SiLU(Activation):
@@ -94,6 +106,22 @@ class Sigmoid(Activation):
     """
 
     function = "sigmoid"
+
+
+class SwiGLU(Layer):
+    """The gated unit of Llama (Shazeer 2020): silu(first half) * second half, from (..., 2 width) to (..., width).
+
+    One `Linear` layer before it computes both halves. For the backward it keeps only its input.
+    """
+
+    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        if x.shape[-1] % 2:
+            raise ValueError(f"{self.path or 'SwiGLU'}: expected an even length of the last axis, found {x.shape}")
+        rows = as_rows(x)
+        return swiglu(rows).reshape(*x.shape[:-1], x.shape[-1] // 2), rows
+
+    def backward_input(self, context: Any, dy: Array) -> Array:
+        return swiglu_backward(context, as_rows(dy)).reshape(*dy.shape[:-1], context.shape[1])
 
 
 def activated(x: Array, bias: Array | None, function: str, call: Call, out: Array) -> tuple[Array, Array | None]:

@@ -10,9 +10,10 @@ from typing import Any
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.nn.initialise import he_normal, zeros
+from mpitrain.nn.initialise import he_normal, normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
 from mpitrain.nn.shape import AsImage
+from mpitrain.ops.cast import widened
 from mpitrain.ops.convolution import Pair, Window, pair
 from mpitrain.ops.correlation import add_weight_gradient, correlate, input_gradient, swapped
 
@@ -127,6 +128,100 @@ class Conv1d(AsImage, Conv2d):
     ):
         across = (1, kernel), (1, stride), (0, padding), (1, dilation)
         super().__init__(inputs, outputs, *across, groups, bias, initialise)
+
+
+class WeightNormConv1d(Layer):
+    """The convolution of positions in wav2vec 2.0 (Baevski et al. 2020). It keeps the shape (batch, length, channels).
+
+    Its weight is `gain` * `direction` / |`direction`|, with one gain and one norm for each place of the kernel
+    (Salimans and Kingma 2016; PyTorch's `weight_norm` with dim=2). `gain` is (1, kernel, 1, 1), `direction` is (1,
+    kernel, channels / groups, channels), and `bias` is (channels,). For the backward it keeps only its input.
+
+    Args:
+        channels: Channels of the input and of the result.
+        kernel: The length of the kernel. Each end of the series gets kernel // 2 zeros. An even kernel then gives one
+            position too many, and the last is dropped.
+        groups: Each group takes its 1 / groups of the channels to as many.
+
+    Raises:
+        ValueError: If `groups` does not divide `channels`, or `kernel` is less than 1.
+    """
+
+    def __init__(self, channels: int, kernel: int, groups: int):
+        if groups < 1 or channels % groups:
+            raise ValueError(f"groups must divide channels, found {groups} for {channels}")
+        self.channels, self.kernel, self.groups = channels, kernel, groups
+        self._window = Window.of((1, kernel), padding=(0, kernel // 2))
+
+    def parameters(self) -> tuple[Parameter, ...]:
+        shape = (1, self.kernel, self.channels // self.groups, self.channels)
+        return (
+            Parameter("gain", (1, self.kernel, 1, 1), self._initial_gain),
+            Parameter("direction", shape, normal(2 / math.sqrt(self.kernel * self.channels))),
+            Parameter("bias", (self.channels,), zeros),
+        )
+
+    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
+        return 2 * self.kernel * self.channels // self.groups * math.prod(y_shape)
+
+    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        if x.ndim != 3 or x.shape[-1] != self.channels:
+            name = self.path or "WeightNormConv1d"
+            raise ValueError(f"{name}: expected (batch, length, {self.channels}), found {x.shape}")
+        y = correlate(x[:, None], self._weight(), self._window, self.groups, self.values["bias"])
+        return namespace(y).ascontiguousarray(y[:, 0, : x.shape[1]]), x[:, None]
+
+    def backward_input(self, context: Any, dy: Array) -> Array:
+        return input_gradient(self._undropped(dy), self._weight(), self._window, self.groups, context.shape)[:, 0]
+
+    def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
+        if "bias" not in self.frozen_parameters:
+            take_row_sum(self.gradients["bias"], dy.reshape(-1, self.channels), self.adds("bias", accumulate))
+        if {"gain", "direction"} <= self.frozen_parameters:
+            return
+        direction = widened(self.values["direction"])
+        of_weight = empty(direction.shape, dy.dtype, namespace(dy))
+        add_weight_gradient(context, self._undropped(dy), of_weight, self._window, self.groups, accumulate=False)
+        of_weight, norm = widened(of_weight), _norm_by_place(direction)
+        of_gain = _dot_by_place(of_weight, direction) / norm
+        # A step along the direction itself does not change the weight.
+        of_weight -= _scaled(direction, of_gain / norm)
+        of_weight *= widened(self.values["gain"]) / norm
+        for name, gradient in (("gain", of_gain), ("direction", of_weight)):
+            if name not in self.frozen_parameters:
+                self.store_gradient(name, gradient.astype(dy.dtype, copy=False), accumulate)
+
+    def _weight(self) -> Array:
+        direction = widened(self.values["direction"])
+        weight = _scaled(direction, widened(self.values["gain"]) / _norm_by_place(direction))
+        return weight.astype(self.values["direction"].dtype, copy=False)
+
+    def _undropped(self, dy: Array) -> Array:
+        """Return `dy` as an image, with zeros for the position that the forward has dropped."""
+        if self.kernel % 2:
+            return dy[:, None]
+        whole = empty((len(dy), 1, dy.shape[1] + 1, self.channels), dy.dtype, namespace(dy))
+        whole[:, 0, :-1] = dy
+        whole[:, 0, -1] = 0
+        return whole
+
+    def _initial_gain(self, generator: Any, shape: tuple[int, ...]) -> Array:
+        """Return the norm that the initial direction has on average."""
+        return zeros(generator, shape) + 2 * math.sqrt(self.channels / self.groups / self.kernel)
+
+
+def _scaled(a: Array, factor: Array) -> Array:
+    """Return a * factor, in memory of the pool."""
+    return namespace(a).multiply(a, factor, out=empty(a.shape, a.dtype, namespace(a)))
+
+
+def _dot_by_place(a: Array, b: Array) -> Array:
+    """Return the sums of a * b, (1, kernel, 1, 1), for two arrays of a weight's shape."""
+    return _scaled(a, b).sum(axis=(2, 3), keepdims=True)
+
+
+def _norm_by_place(direction: Array) -> Array:
+    return namespace(direction).sqrt(_dot_by_place(direction, direction))
 
 
 # Transposed convolution: images grow, each pixel spreading a kernel of its own weight (Zeiler et al. 2010).

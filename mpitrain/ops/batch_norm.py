@@ -89,9 +89,9 @@ def running_moments(running: Running, epsilon: float) -> Moments:
     return Moments(mean, 1 / namespace(variance).sqrt(variance + epsilon))
 
 
-def normalise(x: Array, by: Moments, gain: Array, bias: Array) -> Array:
-    """gain * xhat + bias."""
-    y = empty(x.shape, x.dtype, namespace(x))
+def normalise(x: Array, by: Moments, gain: Array, bias: Array, out: Array | None = None) -> Array:
+    """Return gain * xhat + bias, in the contiguous array `out` if there is one."""
+    y = empty(x.shape, x.dtype, namespace(x)) if out is None else out
     if namespace(x) is not np:
         _start("normalise", (x, y), *by, gain, bias)
         return y
@@ -132,21 +132,22 @@ def slope_sums(x: Array, dy: Array, by: Moments) -> Array:
     return sums
 
 
-def gradient(x: Array, dy: Array, by: Moments, gain: Array, sums: Array, count: Array | None) -> Array:
+def gradient(
+    x: Array, dy: Array, by: Moments, gain: Array, sums: Array, count: Array | None, out: Array | None = None
+) -> Array:
     """That of x, where the moments are those of `count` rows and `sums` are `slope_sums` over all of them.
 
     The gain * scale * (dy - sum dy / count - xhat * sum (dy * xhat) / count) of the paper, sorted by dy and x. Without
-    a count the moments are constants, and only the first term is left.
+    a count the moments are constants, and only the first term is left. `out` is as in `normalise`.
     """
+    dx = empty(x.shape, x.dtype, namespace(x)) if out is None else out
     if namespace(x) is not np:
-        dx = empty(x.shape, x.dtype, namespace(x))
         _start("gradient", (x, dy, dx), *by, gain, sums, NULL if count is None else count)
         return dx
     factor = gain * by.scale
     shift, stretch = np.zeros(sums.shape) if count is None else sums / np.maximum(count, 1)
     by_x = -factor * by.scale * stretch
     constant = -factor * shift - by.mean * by_x
-    dx = empty(x.shape, x.dtype)
     if kernels := compiled(x, dy):
         kernels.scale_columns(x, dy, np.array([constant, by_x, factor], np.float32), dx)
         return dx

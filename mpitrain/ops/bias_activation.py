@@ -6,10 +6,11 @@
     sigmoid    1 / (1 + exp(-z))
     silu       z sigmoid(z)                                                (Elfwing et al. 2017; swish)
     gelu       z (1 + tanh(sqrt(2 / pi) (z + 0.044715 z^3))) / 2           (Hendrycks & Gimpel 2016, the form of GPT-2)
+    gelu_exact z (1 + erf(z / sqrt(2))) / 2                                (the same paper, the form of BERT)
 
 What the backward needs is one array of the size of z, or none that is not there anyway. The slopes of relu, tanh and
-sigmoid follow from y, which the next layer keeps. Those of silu and gelu do not, and cost a tanh that the forward has
-just computed: so a training forward writes the slope in place of z, and the backward is a single multiplication.
+sigmoid follow from y, which the next layer keeps. Those of silu and the gelus do not, and cost a function that the
+forward has just computed: so a training forward writes the slope in place of z, and the backward is one multiplication.
 
 Every sigmoid here is a tanh in disguise, (1 + tanh(z / 2)) / 2, which overflows nowhere; NumPy's tanh is twice as fast
 as its exp. The twins are kernels/bias_activation.cu and kernels/native/bias_activation.c.
@@ -33,9 +34,17 @@ TILE = 1 << 15
 STEEPNESS = math.sqrt(2 / math.pi)
 CUBIC = 0.044715
 
+# NumPy has no erf. In float32 the normal distribution's tail beyond a >= 0 is exp(-a^2 / 2) t P(t), with
+# t = 1 / (1 + TAIL_SCALE a). P is fitted to math.erfc, with a relative error of 5e-8; its highest power comes first.
+TAIL_SCALE = 0.28125
+TAIL = (
+    0.0212927926, -0.0748038441, 0.0516462103, 0.0379809029, 0.0424610116, 0.0962521732, 0.100376941, 0.112614594,
+    0.11217925,
+)  # fmt: skip
+
 
 def bias_activation(x: Array, bias: Array | None, activation: str, out: Array, slope: Array | None = None) -> None:
-    """out = f(x + bias), and slope = f'(x + bias) if `slope` is given, which silu and gelu alone can write.
+    """out = f(x + bias), and slope = f'(x + bias) if `slope` is given, which only silu and the gelus write.
 
     Arrays of one shape (..., width), contiguous, and `bias` (width,); `out` may be `x`. Half types are computed in
     float32 and rounded once. Raises ValueError for an activation that there is not.
@@ -59,7 +68,7 @@ def bias_activation(x: Array, bias: Array | None, activation: str, out: Array, s
 
 
 def activation_backward(kept: Array, dy: Array, activation: str, out: Array) -> None:
-    """out = dy f'(z), where `kept` is the slope for silu and gelu, and y for the others. `out` may be `dy`."""
+    """out = dy f'(z), where `kept` is the slope if `keeps_slope` says so, else y. `out` may be `dy`."""
     if namespace(dy) is not np:
         _backward_on_gpu(kept, dy, activation, out)
         return
@@ -106,7 +115,7 @@ def activation_number(activation: str) -> int:
 
 def keeps_slope(activation: str) -> bool:
     """Whether the backward wants the slope, rather than the result."""
-    return activation in ("silu", "gelu")
+    return activation in ("silu", "gelu", "gelu_exact")
 
 
 def check_activation(activation: str) -> None:
@@ -169,6 +178,25 @@ def _gelu(z: Array, y: Array, slope: Array | None) -> None:
         np.add(slope, gate, out=slope)
 
 
+def _gelu_exact(z: Array, y: Array, slope: Array | None) -> None:
+    """Compute z gate, where gate is the normal distribution function. Its tail keeps the digits of a negative z."""
+    distance = np.abs(z)
+    bell = np.exp(np.square(distance) * -0.5)
+    if z.dtype == np.float32:
+        t = 1 / (1 + TAIL_SCALE * distance)
+        tail = t * TAIL[0]
+        for coefficient in TAIL[1:]:
+            tail += coefficient
+            tail *= t
+        tail *= bell
+    else:
+        tail = np.fromiter(map(math.erfc, (distance * math.sqrt(0.5)).flat), z.dtype, z.size).reshape(z.shape) / 2
+    gate = np.where(z < 0, tail, 1 - tail)
+    if slope is not None:
+        np.add(gate, z * bell * (1 / math.sqrt(2 * math.pi)), out=slope)
+    np.multiply(z, gate, out=y)
+
+
 def _identity_backward(y: Array, dy: Array, out: Array) -> None:
     if dy is not out:
         out[...] = dy
@@ -197,6 +225,7 @@ _FORMS: dict[str, Callable[[Array, Array, Array | None], None]] = {
     "silu": _silu,
     "tanh": _tanh,
     "sigmoid": _sigmoid,
+    "gelu_exact": _gelu_exact,
 }
 _BACKWARDS: dict[str, Callable[..., Any]] = {
     "identity": _identity_backward,

@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from random_weights import bound
 
 from mpitrain.nn import GELU, Call, Linear, ReLU, Sigmoid, SiLU, Tanh
+from mpitrain.nn.activation import ExactGELU, SwiGLU
 
 pytestmark = [pytest.mark.torch, pytest.mark.gate]
 
@@ -16,11 +17,12 @@ FUNCTIONS = {
     "identity": lambda x: x,
     "relu": torch.relu,
     "gelu": lambda x: torch.nn.functional.gelu(x, approximate="tanh"),
+    "gelu_exact": torch.nn.functional.gelu,
     "silu": torch.nn.functional.silu,
     "tanh": torch.tanh,
     "sigmoid": torch.sigmoid,
 }
-LAYERS = {"relu": ReLU, "gelu": GELU, "silu": SiLU, "tanh": Tanh, "sigmoid": Sigmoid}
+LAYERS = {"relu": ReLU, "gelu": GELU, "gelu_exact": ExactGELU, "silu": SiLU, "tanh": Tanh, "sigmoid": Sigmoid}
 sides = st.lists(st.integers(1, 6), min_size=1, max_size=3)
 
 
@@ -40,6 +42,17 @@ def test_activations(shape, seed):
         result.backward(torch.tensor(dy))
         close(y, result)
         close(layer().backward(context, dy), theirs.grad)
+
+
+def test_swiglu():
+    generator = np.random.default_rng(0)
+    x, dy = 3 * generator.standard_normal((2, 3, 10)), generator.standard_normal((2, 3, 5))
+    y, context = SwiGLU().forward(x, Call(True))
+    theirs = torch.tensor(x, requires_grad=True)
+    result = torch.nn.functional.silu(theirs[..., :5]) * theirs[..., 5:]
+    result.backward(torch.tensor(dy))
+    close(y, result)
+    close(SwiGLU().backward(context, dy), theirs.grad)
 
 
 @given(

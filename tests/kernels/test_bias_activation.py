@@ -7,10 +7,11 @@ import pytest
 import mpitrain.emulated as xp
 from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, keeps_slope
+from mpitrain.ops.swiglu import swiglu, swiglu_backward
 
 pytestmark = pytest.mark.kernels
 
-ACTIVATIONS = ("identity", "relu", "gelu", "silu", "tanh", "sigmoid")
+ACTIVATIONS = ("identity", "relu", "gelu", "silu", "tanh", "sigmoid", "gelu_exact")
 # (rows, width): whole 16-byte packs, odd ones, more columns than a block has threads, more rows than blocks.
 SHAPES = [(5, 16), (3, 7), (2, 1100), (700, 1), (0, 4)]
 
@@ -55,6 +56,17 @@ def test_forward_and_backward(activation, dtype):
             if slope is not None:
                 close(found_slope, slope)
             close(found_dx.numbers(), dx)
+
+
+@pytest.mark.parametrize("dtype", DTYPES)
+def test_swiglu(dtype):
+    generator = np.random.default_rng(0)
+    for number, (rows, width) in enumerate(SHAPES):
+        x, dy = (generator.standard_normal((rows, size)).astype(dtype_of(dtype)) for size in (2 * width, width))
+        there = guarded(x, number % 2).array
+        with thread_order(SEEDS[number % len(SEEDS)]):
+            close(swiglu(there).get(), swiglu(x))
+            close(swiglu_backward(there, guarded(dy, 0).array).get(), swiglu_backward(x, dy))
 
 
 def test_what_needs_no_function_is_equal_bit_by_bit():

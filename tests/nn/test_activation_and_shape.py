@@ -10,7 +10,9 @@ from hypothesis import strategies as st
 import mpitrain.emulated as xp
 from mpitrain.array import to_host
 from mpitrain.nn import GELU, Call, Flatten, ReLU, Sigmoid, SiLU, Tanh
+from mpitrain.nn.activation import ExactGELU, SwiGLU
 from mpitrain.ops import bias_activation
+from mpitrain.testing import check_gradients
 
 shapes = st.lists(st.integers(1, 3), min_size=1, max_size=4)
 
@@ -20,6 +22,7 @@ FORMULAS = {
     Sigmoid: lambda x: 1 / (1 + math.exp(-x)),
     SiLU: lambda x: x / (1 + math.exp(-x)),
     GELU: lambda x: 0.5 * x * (1 + math.tanh(math.sqrt(2 / math.pi) * (x + 0.044715 * x**3))),
+    ExactGELU: lambda x: 0.5 * x * (1 + math.erf(x / math.sqrt(2))),
 }
 activations = pytest.mark.parametrize("layer", FORMULAS)
 
@@ -67,7 +70,25 @@ def test_tiles_change_nothing(bench, layer, monkeypatch):
 def test_without_training_no_slope_is_kept():
     for layer in FORMULAS:
         y, context = layer().forward(np.ones(3), Call(training=False))
-        assert context is (None if layer in (GELU, SiLU) else y)
+        assert context is (None if layer in (GELU, ExactGELU, SiLU) else y)
+
+
+def test_the_exact_gelu_in_float32_is_right_to_the_last_digits(monkeypatch):
+    monkeypatch.setattr(bias_activation, "compiled", lambda *arrays: None)
+    x = np.linspace(-6, 6, 10_001, dtype=np.float32)
+    y, slope = ExactGELU().forward(x, Call(True))
+    np.testing.assert_allclose(y, [FORMULAS[ExactGELU](number) for number in x.tolist()], rtol=5e-7, atol=2e-8)
+    np.testing.assert_allclose(slope, ExactGELU().forward(x.astype(float), Call(True))[1], rtol=0, atol=3e-7)
+
+
+def test_swiglu_gates_the_second_half_by_the_first():
+    x = np.random.default_rng(0).standard_normal((2, 3, 10))
+    y, context = SwiGLU().forward(x, Call(True))
+    np.testing.assert_allclose(y, x[..., :5] / (1 + np.exp(-x[..., :5])) * x[..., 5:], rtol=1e-13)
+    assert np.shares_memory(context, x)
+    check_gradients(SwiGLU(), x)
+    with pytest.raises(ValueError, match=r"^SwiGLU: expected an even length of the last axis, found \(2, 3\)$"):
+        SwiGLU().forward(np.ones((2, 3)), Call(True))
 
 
 def test_relu(bench):

@@ -6,8 +6,10 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from mpitrain.nn import Conv1d, Conv2d
+from mpitrain.nn.convolution import WeightNormConv1d
 from mpitrain.ops import convolution as columns
 from mpitrain.ops import convolution as direct
+from mpitrain.testing import check_gradients
 
 pairs = st.tuples(st.integers(1, 3), st.integers(1, 3))
 options = st.fixed_dictionaries(
@@ -157,3 +159,14 @@ def test_kernel_larger_than_the_image_is_named(bench):
 @pytest.mark.parametrize(("groups", "flops"), [(1, 2 * 9 * 4 * 2 * 25 * 8), (4, 2 * 9 * 2 * 25 * 8)])
 def test_flops_are_a_multiplication_and_an_addition_for_each_weight_and_result(groups, flops):
     assert Conv2d(4, 8, kernel=3, groups=groups).flops((2, 7, 7, 4), (2, 5, 5, 8)) == flops
+
+
+@pytest.mark.parametrize("kernel", [3, 4])
+def test_weight_norm_is_a_convolution_that_keeps_the_length(bench, kernel):
+    normed, plain = bench(WeightNormConv1d(4, kernel, 2)), bench(Conv1d(4, 4, kernel, padding=kernel // 2, groups=2))
+    gain, direction, bias = (normed.layer.values[name] for name in ("gain", "direction", "bias"))
+    plain.layer.values["weight"][...] = gain * direction / np.linalg.norm(direction, axis=(2, 3), keepdims=True)
+    plain.layer.values["bias"][...] = bias
+    x = normed.draw(2, 5, 4)
+    normed.close(normed.forward(x)[0], plain.forward(x)[0][:, :5], 1e-12)
+    check_gradients(WeightNormConv1d(4, kernel, 2), x)

@@ -61,7 +61,10 @@ def test_transposed_weight_starts_from_the_same_numbers_turned():
 def test_an_activation_that_there_is_not():
     with pytest.raises(ValueError) as error:
         Linear(2, 3, activation="softplus")
-    assert str(error.value) == ("activation 'softplus': expected one of identity, relu, gelu, silu, tanh, sigmoid")
+    assert (
+        str(error.value)
+        == "activation 'softplus': expected one of identity, relu, gelu, silu, tanh, sigmoid, gelu_exact"
+    )
 
 
 def test_forward_is_x_times_weight_plus_bias(bench):

@@ -2,6 +2,9 @@
 
 from mpitrain import nn
 from mpitrain.models.resnet import Subsample
+from mpitrain.nn.activation import ExactGELU, SwiGLU
+from mpitrain.nn.convolution import WeightNormConv1d
+from mpitrain.nn.group_norm import GroupNorm
 
 IMAGES, SERIES, ROWS, IDS = (3, 6, 5, 4), (3, 6, 4), (3, 4), (3, 6)
 LAYERS = {
@@ -21,8 +24,11 @@ LAYERS = {
     "ConvTranspose2d": (lambda: nn.ConvTranspose2d(4, 3, 3, stride=2), IMAGES),
     "Dropout": (lambda: nn.Dropout(0.3), SERIES),
     "Embedding": (lambda: nn.Embedding(7, 4), IDS),
+    "ExactGELU": (ExactGELU, ROWS),
     "Flatten": (nn.Flatten, IMAGES),
     "GlobalAveragePool": (nn.GlobalAveragePool, IMAGES),
+    "GroupNorm": (lambda: GroupNorm(2, 4), IMAGES),
+    "GroupNorm, by channel": (lambda: GroupNorm(4, 4), SERIES),
     "Identity": (nn.Identity, ROWS),
     "LayerNorm": (lambda: nn.LayerNorm(4), SERIES),
     "LearnedPositions": (lambda: nn.LearnedPositions(8, 4), SERIES),
@@ -43,5 +49,7 @@ LAYERS = {
     "Sigmoid": (nn.Sigmoid, ROWS),
     "SyncBatchNorm": (lambda: nn.SyncBatchNorm(4), IMAGES),
     "Subsample": (lambda: Subsample(6), IMAGES),
+    "SwiGLU": (SwiGLU, SERIES),
     "Tanh": (nn.Tanh, ROWS),
+    "WeightNormConv1d": (lambda: WeightNormConv1d(4, 4, 2), SERIES),
 }

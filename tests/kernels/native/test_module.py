@@ -44,6 +44,8 @@ def product(a, b, out, bias=None):
         ),
         (("scatter_add", floats(2, 3), np.array([2]), floats(1, 3)), "scatter_add: an id is outside the table"),
         (("pad", floats(1, 2, 2, 1), floats(1, 3, 3, 1), 2, 0), "pad: the images do not fit"),
+        (("swiglu", floats(2, 5), None, floats(2, 2)), "swiglu: expected x twice as wide as the result"),
+        (("swiglu", floats(2, 4), floats(2, 2), floats(2, 2)), "swiglu: expected a gradient as wide as x"),
         (("sum_of_squares", floats(70_000), np.ones(1)), "sum_of_squares: expected a sum for each tile"),
     ],
 )

@@ -1,5 +1,7 @@
 """The compiled kernels that make one pass over their arrays, against NumPy."""
 
+import math
+
 import ml_dtypes
 import numpy as np
 import pytest
@@ -18,10 +20,11 @@ from mpitrain.ops.embedding import scatter_add
 from mpitrain.ops.matmul import row_sum
 from mpitrain.ops.max_pool import max_pool, max_pool_gradient
 from mpitrain.ops.normalise import normalise, normalise_backward
+from mpitrain.ops.swiglu import swiglu, swiglu_backward
 
 pytestmark = [pytest.mark.kernels, every_path]
 
-ACTIVATIONS = ["identity", "relu", "gelu", "silu", "tanh", "sigmoid"]
+ACTIVATIONS = ["identity", "relu", "gelu", "silu", "tanh", "sigmoid", "gelu_exact"]
 MANY = 1009  # rows that make several tasks
 few = settings(max_examples=40)
 
@@ -51,6 +54,27 @@ def test_functions_are_right_to_the_last_digits(path, activation, exact):
     with forced(path):
         bias_activation(x, None, activation, y)
     np.testing.assert_allclose(y, exact(x.astype(np.float64)), rtol=4e-7, atol=0)
+
+
+def test_the_exact_gelu_is_right_to_the_last_digits(path):
+    x = np.linspace(-12, 12, 20_001, dtype=np.float32)
+    exact = np.array([z * math.erfc(-z / math.sqrt(2)) / 2 for z in x.tolist()])
+    y = np.empty_like(x)
+    with forced(path):
+        bias_activation(x, None, "gelu_exact", y)
+    # In the tail, exp(-x^2 / 2) magnifies the rounding of x^2.
+    assert (abs(y - exact) <= (5e-7 + 4e-8 * np.minimum(x, 0) ** 2) * abs(exact)).all()
+
+
+@few
+@given(SIZES, POSITIVE)
+@example(MANY, 131)
+def test_swiglu(path, rows, width):
+    def compute(draw):
+        x = 3 * draw(rows, 2 * width)
+        return swiglu(x), swiglu_backward(x, draw(rows, width))
+
+    assert compare(path, compute) == {"swiglu"} or not rows
 
 
 @pytest.mark.parametrize("activation", ACTIVATIONS)

@@ -16,7 +16,7 @@ from mpitrain.ops.matmul import linear, matmul
 
 pytestmark = [pytest.mark.kernels, every_path]
 
-ACTIVATIONS = ["identity", "relu", "gelu", "silu", "tanh", "sigmoid"]
+ACTIVATIONS = ["identity", "relu", "gelu", "silu", "tanh", "sigmoid", "gelu_exact"]
 
 
 def product(rows, depth, columns, layouts=("plain",) * 3, accumulate=False, stack=()):

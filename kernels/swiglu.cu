@@ -1,0 +1,43 @@
+// y = silu(gate) value for rows x = (gate, value), and the gradient of x. See its NumPy twin mpitrain/ops/swiglu.py.
+//
+// A thread keeps to its columns of both halves and goes down the rows. It takes 16 bytes at a time where rows and
+// arrays lie on such boundaries (`packed`). Without dy, `out` gets the result; with it, the gradient of x.
+
+#include "numbers.cuh"
+#include "group.cuh"
+#include "functions.cuh"
+
+template <typename T, int length>
+__device__ void swiglu(const T *x, const T *dy, T *out, long long rows, long long width) {
+    using Numbers = Group<T, length>;
+    const long long column = (blockIdx.x * (long long)blockDim.x + threadIdx.x) * length;
+    if (column >= width)
+        return;
+    for (long long row = blockIdx.y * blockDim.y + threadIdx.y; row < rows; row += gridDim.y * blockDim.y) {
+        const long long in_y = row * width + column, in_x = in_y + row * width;
+        Numbers gates = *(const Numbers *)(x + in_x), values = *(const Numbers *)(x + in_x + width);
+        const Numbers given = dy ? *(const Numbers *)(dy + in_y) : values;
+        for (int k = 0; k < length; ++k) {
+            const wide<T> z = widen(gates[k]), factor = widen(given.numbers[k]), open = sigmoid(z), silu = z * open;
+            gates[k] = narrow<T>(factor * widen(values[k]) * (open + silu * (1 - open)));
+            values[k] = narrow<T>(factor * silu);
+        }
+        if (dy)
+            *(Numbers *)(out + in_x) = gates;
+        *(Numbers *)(out + (dy ? in_x + width : in_y)) = values;
+    }
+}
+
+#define KERNEL(NAME, T)                                                                                    \
+    extern "C" __global__ void swiglu_##NAME(const T *x, const T *dy, T *out, int packed, long long rows,  \
+                                             long long width) {                                            \
+        if (packed)                                                                                        \
+            swiglu<T, Pack<T>::length>(x, dy, out, rows, width);                                           \
+        else                                                                                               \
+            swiglu<T, 1>(x, dy, out, rows, width);                                                         \
+    }
+
+KERNEL(float32, float)
+KERNEL(float64, double)
+KERNEL(float16, __half)
+KERNEL(bfloat16, __nv_bfloat16)

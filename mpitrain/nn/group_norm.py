@@ -1,0 +1,102 @@
+"""Group normalisation: groups of channels brought to mean 0 and variance 1 in each sample (Wu and He 2018).
+
+To one sample it is a batch normalisation of the positions, in which the channels of a group share their sums. So the
+arithmetic is that of ops/batch_norm.py, one sample at a time.
+"""
+
+import math
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.array import Array, namespace
+from mpitrain.memory import empty
+from mpitrain.nn.initialise import ones, zeros
+from mpitrain.nn.layer import Call, Layer, Parameter
+from mpitrain.ops import batch_norm as ops
+from mpitrain.ops.matmul import as_rows
+
+
+class GroupNormContext(NamedTuple):
+    """What the backward needs."""
+
+    x: Array  # (batch, positions, channels)
+    moments: list[ops.Moments]  # of each sample
+    sums: Array | None = None  # (batch, 2, channels) from `ops.slope_sums`, once the backward has begun
+
+
+class GroupNorm(Layer):
+    """Group normalisation: y = gain (x - mean) / sqrt(variance + eps) + bias, as `torch.nn.GroupNorm`.
+
+    It takes (batch, ..., channels) to the same shape. Mean and variance are taken in each sample over all positions,
+    padding included, and over the channels of a group. For the backward it keeps its input.
+
+    Args:
+        groups: How many groups of neighbouring channels there are. `groups` = channels is instance normalisation.
+        channels: The length of the last axis.
+        eps: Added to the variance.
+
+    Raises:
+        ValueError: If `groups` does not divide `channels`.
+    """
+
+    def __init__(self, groups: int, channels: int, eps: float = 1e-5):
+        if groups < 1 or channels % groups:
+            raise ValueError(f"groups must divide channels, found {groups} for {channels}")
+        self.groups, self.channels, self.eps = groups, channels, eps
+
+    def parameters(self) -> tuple[Parameter, ...]:
+        return Parameter("gain", (self.channels,), ones), Parameter("bias", (self.channels,), zeros)
+
+    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
+        return 5 * math.prod(y_shape)  # as `BatchNorm`
+
+    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        if x.ndim < 2 or x.shape[-1] != self.channels:
+            raise ValueError(f"{self.path or 'GroupNorm'}: expected (batch, ..., {self.channels}), found {x.shape}")
+        samples = _by_sample(x)
+        y = empty(samples.shape, x.dtype, namespace(x))
+        moments = []
+        for sample, out in zip(samples, y, strict=True):
+            sums = ops.column_sums(sample)
+            sums[1:] = self._group_means(sums[1:])
+            moments.append(ops.moments(sums, self.eps, None, 0))
+            ops.normalise(sample, moments[-1], self.values["gain"], self.values["bias"], out)
+        return y.reshape(x.shape), GroupNormContext(samples, moments)
+
+    def prepare_backward(self, context: GroupNormContext, dy: Array) -> tuple[Any, Array]:
+        """Sum the gradient over the positions of each sample."""
+        if context.sums is None:
+            sums = empty((len(dy), 2, self.channels), np.float64, namespace(dy))
+            for number, given in enumerate(_by_sample(dy)):
+                sums[number] = ops.slope_sums(context.x[number], given, context.moments[number])
+            context = context._replace(sums=sums)
+        return context, dy
+
+    def backward_weights(self, context: GroupNormContext, dy: Array, accumulate: bool = False) -> None:
+        totals = self.prepare_backward(context, dy)[0].sums.sum(axis=0)
+        for name, total in zip(("bias", "gain"), totals, strict=True):
+            if name not in self.frozen_parameters:
+                gradient = self.gradients[name]
+                gradient[...] = gradient + total if self.adds(name, accumulate) else total
+
+    def backward_input(self, context: GroupNormContext, dy: Array) -> Array:
+        xp, gain = namespace(dy), self.values["gain"]
+        sums, given = self.prepare_backward(context, dy)[0].sums, _by_sample(dy)
+        if self.groups < self.channels:  # the gains of a group differ, so they must come before its sums
+            sums, given, gain = self._group_means(sums * gain.astype(np.float64)), given * gain, xp.ones_like(gain)
+        count = xp.full(1, given.shape[1], np.float64)
+        dx = empty(given.shape, dy.dtype, xp)
+        for number, moments in enumerate(context.moments):
+            ops.gradient(context.x[number], given[number], moments, gain, sums[number], count, dx[number])
+        return dx.reshape(dy.shape)
+
+    def _group_means(self, sums: Array) -> Array:
+        """Return `sums` with the number of each channel replaced by the mean of its group."""
+        size = self.channels // self.groups
+        return namespace(sums).repeat(sums.reshape(sums.size // size, size).mean(axis=1), size).reshape(sums.shape)
+
+
+def _by_sample(x: Array) -> Array:
+    """Return (batch, ..., channels) as a contiguous (batch, positions, channels)."""
+    return as_rows(x).reshape(len(x), math.prod(x.shape[1:-1]), x.shape[-1])

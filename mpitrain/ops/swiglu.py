@@ -1,0 +1,55 @@
+"""SwiGLU (Shazeer 2020): the first half of each row, through SiLU, is a gate for its second half.
+
+    x = (gate, value)      y = silu(gate) value      dx = (dy value silu'(gate), dy silu(gate))
+
+The backward computes the SiLU again, so only x is kept. Half types are computed in float32 and rounded once. The twins
+are kernels/swiglu.cu and kernels/native/swiglu.c.
+"""
+
+import numpy as np
+
+from mpitrain.array import Array, namespace
+from mpitrain.memory import empty
+from mpitrain.native import compiled
+from mpitrain.ops.bias_activation import TILE, bias_activation
+from mpitrain.ops.cast import wide_type, widened
+from mpitrain.ops.launch import NULL, THREADS, in_packs, launch, over_rows, units_of
+
+
+def swiglu(x: Array) -> Array:
+    """Return y (rows, width) for a contiguous x (rows, 2 width)."""
+    return _one_pass(x, None, empty((len(x), x.shape[1] // 2), x.dtype, namespace(x)))
+
+
+def swiglu_backward(x: Array, dy: Array) -> Array:
+    """Return the gradient of x (rows, 2 width), given that of y (rows, width). Both are contiguous."""
+    return _one_pass(x, dy, empty(x.shape, x.dtype, namespace(x)))
+
+
+def _one_pass(x: Array, dy: Array | None, out: Array) -> Array:
+    """Write y into `out`, or the gradient of x if there is a `dy`. Return `out`."""
+    xp, rows, width = namespace(x), len(x), x.shape[1] // 2
+    if not x.size:
+        return out
+    if xp is not np:
+        packed = in_packs(width, x, out, x if dy is None else dy)
+        grid, block = over_rows(x, units_of(width, x, packed), rows, THREADS)
+        arguments = (x, NULL if dy is None else dy, out, np.int32(packed), np.int64(rows), np.int64(width))
+        launch(xp, "swiglu.cu", f"swiglu_{x.dtype.name}", grid, block, arguments)
+        return out
+    if kernels := compiled(x, dy, out):
+        kernels.swiglu(x, dy, out)
+        return out
+    height = max(1, TILE // width)
+    for start in range(0, rows, height):
+        tile = slice(start, start + height)
+        gate, value = np.split(widened(x[tile]), 2, axis=1)
+        silu, slope = empty((2, *gate.shape), wide_type(x.dtype))
+        bias_activation(np.ascontiguousarray(gate), None, "silu", silu, None if dy is None else slope)
+        if dy is None:
+            out[tile] = silu * value
+        else:
+            given = widened(dy[tile])
+            out[tile, :width] = given * value * slope
+            out[tile, width:] = given * silu
+    return out
