@@ -11,10 +11,10 @@ shards and checkpoints. On a device, zeros may lie between them (`aligned`). Wha
 
 import hashlib
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
-from functools import cached_property
+from functools import cached_property, partial
 from typing import NamedTuple
 
 import numpy as np
@@ -22,10 +22,17 @@ import numpy as np
 from mpitrain.array import Array, assign, namespace
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Sequential, check_repeats, forget_marks, owners_of
+from mpitrain.nn.initialise import normal, ones, uniform, zeros
 from mpitrain.nn.layer import Buffer, Cut, Layer, Parameter
 
 ON_DEVICES = 8
 """The alignment there: kernels read 16 bytes at a time, which are 8 numbers of a half type."""
+
+BLOCK = 1 << 20
+"""The most elements of a parameter that are read, drawn or converted at once."""
+
+Box = tuple[slice, ...]
+"""A part of an array: a plain slice for each axis."""
 
 
 class Slot(NamedTuple):
@@ -233,7 +240,10 @@ class Layout:
                 )
 
     def starting(self, arrays: Mapping[str, Array]) -> "Layout":
-        """Return this layout with parameters and buffers that start from `arrays`, which must have passed `check`."""
+        """Return this layout with parameters and buffers that start from `arrays`, which must have passed `check`.
+
+        An array may be lazy: it needs only `shape`, `dtype`, `__array__`, and `__getitem__` of a slice for each axis.
+        """
         parameters = {
             name: parameter._replace(initialise=lambda generator, shape, name=name: arrays[name])
             for name, parameter in self.parameters.items()
@@ -281,16 +291,129 @@ class Layout:
             seed: The seed of the run.
             start: The index in the whole vector at which `values` begins.
         """
-        xp = namespace(values)
         for slot in self.slots:
             if start <= slot.offset and slot.span.stop <= start + len(values):
-                generator = np.random.default_rng([seed, _stable_hash(slot.name)])
-                parameter = self.parameters[slot.name]
-                whole = parameter.initialise(generator, parameter.shape)
-                part = whole if parameter.cut is None else parameter.cut.of(whole)
-                values[slot.offset - start : slot.span.stop - start] = xp.asarray(part).ravel()
+                self.initialise_part(slot.name, values[slot.offset - start : slot.span.stop - start], seed)
                 if slot.span.stop % self.alignment:
                     values[slot.span.stop - start : self._end(slot) - start] = 0
+
+    def initialise_part(self, name: str, part: Array, seed: int, start: int = 0) -> None:
+        """Fill a flat array with initial values of one parameter. Of given weights, only this part is read.
+
+        Args:
+            name: The parameter.
+            part: The memory to fill.
+            seed: The seed of the run.
+            start: The index at which `part` begins, in what this rank holds of the parameter.
+        """
+        parameter = self.parameters[name]
+        generator = partial(np.random.default_rng, [seed, _stable_hash(name)])
+        if getattr(parameter.initialise, "__code__", None) in _ELEMENTWISE and math.prod(parameter.shape) > BLOCK:
+            whole = _DrawnRows(parameter, generator)
+        else:
+            whole = parameter.initialise(generator(), parameter.shape)
+            if tuple(np.shape(whole)) != parameter.shape:  # a program's initialiser may give a number, or a flat array
+                whole = np.broadcast_to(np.ravel(whole), math.prod(parameter.shape)).reshape(parameter.shape)
+        read_part(whole, part, parameter.cut, start)
+
+
+def boxes(shape: tuple[int, ...], start: int, stop: int, most: int) -> Iterator[Box]:
+    """Cover the elements `start:stop` of a flattened array of `shape` with boxes, in order, each of `most` at most."""
+    while start < stop:
+        axis = next((n for n in range(len(shape)) if _begins_row(shape[n + 1 :], start, min(most, stop - start))), None)
+        if axis is None:  # a single number has no axes
+            yield ()
+            return
+        index, row = [int(at) for at in np.unravel_index(start, shape)], math.prod(shape[axis + 1 :])
+        rows = min(shape[axis] - index[axis], min(most, stop - start) // row)
+        before, after = (slice(at, at + 1) for at in index[:axis]), (slice(0, side) for side in shape[axis + 1 :])
+        yield (*before, slice(index[axis], index[axis] + rows), *after)
+        start += rows * row
+
+
+def _begins_row(row: tuple[int, ...], start: int, left: int) -> bool:
+    return start % math.prod(row) == 0 and math.prod(row) <= left
+
+
+def sides(box: Box) -> tuple[int, ...]:
+    """Return the shape of a box."""
+    return tuple(side.stop - side.start for side in box)
+
+
+def regions(part: Array, shape: tuple[int, ...], cut: Cut | None, start: int, most: int) -> Iterator[tuple[Box, Array]]:
+    """Yield views that cover the flat array `part`, each with its place in the whole parameter.
+
+    Args:
+        part: The elements from `start` on of what a rank holds of the parameter.
+        shape: The shape of the whole parameter.
+        cut: What the rank holds, or None for all.
+        start: See `part`.
+        most: The most elements of one view.
+    """
+    axis = 0 if cut is None else cut.axis
+    held = shape if cut is None else (*shape[:axis], cut.groups, cut.stop - cut.start, *shape[axis + 1 :])
+    done = 0
+    for box in boxes(held, start, start + part.size, most):
+        view = part[done : done + math.prod(sides(box))].reshape(sides(box))
+        done += view.size
+        if cut is None:
+            yield box, view
+            continue
+        groups, within = box[axis : axis + 2]
+        for group in range(groups.start, groups.stop):
+            first = group * (shape[axis] // cut.groups) + cut.start
+            place = (*box[:axis], slice(first + within.start, first + within.stop), *box[axis + 2 :])
+            yield place, view[(*(slice(None),) * axis, group - groups.start)]
+
+
+def read_part(whole: Array, part: Array, cut: Cut | None = None, start: int = 0) -> None:
+    """Fill `part`, as in `regions`, from the parameter `whole`, which may be lazy and of another type."""
+    for box, view in regions(part, tuple(whole.shape), cut, start, BLOCK):
+        block = whole[box]
+        if namespace(view) is np:
+            copy_block(np.asarray(block), view)
+        elif namespace(block) is np:
+            assign(view, copy_block(np.asarray(block), np.empty(view.shape, view.dtype)))
+        else:
+            assign(view, block)
+
+
+TILE = 64
+"""The columns of a transposed block that are copied at once: their cache lines serve the next rows, too."""
+
+
+def copy_block(block: np.ndarray, into: np.ndarray) -> np.ndarray:
+    """Copy `block`, which may be a transposed view, `into` an array of its shape, and return that."""
+    if block.ndim < 2 or abs(block.strides[-1]) <= block.itemsize:
+        into[...] = block
+        return into
+    step = max(TILE, TILE * TILE * block.shape[-1] // max(1, block.size))
+    for first in range(0, block.shape[-1], step):
+        into[..., first : first + step] = block[..., first : first + step]
+    return into
+
+
+_ELEMENTWISE = {function.__code__ for function in (zeros, ones, normal(1), uniform(1))}
+"""The initialisers that give the same numbers when they are called for some rows at a time."""
+
+
+class _DrawnRows:
+    """A parameter of which only the rows that were asked for last are in memory. It is quick if they ascend."""
+
+    def __init__(self, parameter: Parameter, generator: Callable[[], np.random.Generator]):
+        self.shape, self._initialise, self._new_generator = parameter.shape, parameter.initialise, generator
+        self._generator, self._held, self._rows = generator(), slice(0, 0), np.empty(0)
+
+    def __getitem__(self, box: Box) -> np.ndarray:
+        wanted, row = box[0], self.shape[1:]
+        if wanted != self._held:
+            drawn, step = self._held.stop, max(1, BLOCK // math.prod(row))
+            if wanted.start < drawn:
+                self._generator, drawn = self._new_generator(), 0
+            for first in range(drawn, wanted.start, step):
+                self._initialise(self._generator, (min(step, wanted.start - first), *row))
+            self._held, self._rows = wanted, self._initialise(self._generator, (wanted.stop - wanted.start, *row))
+        return self._rows[(slice(None), *box[1:])]
 
 
 def load_weights(model: Layer, weights: Mapping[str, Array]) -> None:

@@ -5,7 +5,7 @@ of one parameter is a `Piece`. Weights are gathered parameter by parameter, so t
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from math import prod
 from typing import Any, NamedTuple
 
@@ -14,7 +14,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.engines.agreement import rows
 from mpitrain.nn.layer import Cut
-from mpitrain.nn.layout import Layout
+from mpitrain.nn.layout import Box, Layout, regions, sides
 from mpitrain.world import World
 
 
@@ -58,11 +58,6 @@ class Piece(NamedTuple):
     cut: Cut | None = None
     start: int = 0
 
-    def of(self, whole: Array) -> Array:
-        """The same numbers of another array of that shape."""
-        part = whole if self.cut is None else self.cut.of(whole)
-        return part.reshape(-1)[self.start : self.start + self.array.size]
-
 
 def pieces(own: Array, layout: Layout, part: Shard | None) -> Iterator[tuple[str, Piece]]:
     """By parameter: views of a rank's own vector, which has that part of the layout's, by default all."""
@@ -92,10 +87,68 @@ def joined(found: Iterable[Piece]) -> Array | None:
     return None if left else whole
 
 
-def gathered(key: str, states: Iterable[Mapping[str, Any]]) -> Array | None:
-    """The same of what ranks had saved of it under that key."""
-    found = [state[key] for state in states if key in state]
-    return joined(part if isinstance(part, Piece) else Piece(part.ravel(), part.shape) for part in found)
+class LazyArray:
+    """An array of which a box is made when it is asked for: `array[box]`, with a plain slice for each axis."""
+
+    shape: tuple[int, ...]
+    dtype: np.dtype
+
+    def read(self, box: Box) -> np.ndarray:
+        """Return the numbers in a box whose slices have a start and a stop. They may be a read-only view."""
+        raise NotImplementedError
+
+    def __getitem__(self, box: Box) -> np.ndarray:
+        ranges = [range(side)[part] for part, side in zip(box, self.shape, strict=True)]
+        return self.read(tuple(slice(one.start, one.start + len(one)) for one in ranges))
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
+        return np.array(self[(slice(None),) * len(self.shape)], dtype, copy=copy or None)
+
+
+class Joined(LazyArray):
+    """A parameter that lies in some `Piece`s on the host, such as views of a checkpoint's mapped files."""
+
+    def __init__(self, found: Sequence[Piece]):
+        self.shape, self.dtype = found[0].shape, found[0].array.dtype
+        self._regions = [
+            region for one in found for region in regions(one.array, one.shape, one.cut, one.start, one.array.size)
+        ]
+
+    def read(self, box: Box) -> np.ndarray:
+        block = np.empty(sides(box), self.dtype)
+        for place, view in self._regions:
+            common = tuple(slice(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(box, place, strict=True))
+            if common == box:
+                return view[(*_within(common, place), ...)]
+            if min(sides(common)) > 0:
+                block[_within(common, box)] = view[_within(common, place)]
+        return block
+
+
+def _within(box: Box, outer: Box) -> Box:
+    """Return the place of a box, counted from the corner of an `outer` one."""
+    return tuple(slice(a.start - b.start, a.stop - b.start) for a, b in zip(box, outer, strict=True))
+
+
+def saved_parameter(key: str, states: Iterable[Mapping[str, Any]]) -> Joined | None:
+    """Return the parameter that ranks have saved under `key`, without reading it. None if a part is missing."""
+    parts = [state[key] for state in states if key in state]
+    found = [part if isinstance(part, Piece) else Piece(part.ravel(), part.shape) for part in parts]
+    return Joined(found) if found and sum(piece.array.size for piece in found) == prod(found[0].shape) else None
+
+
+class Mean(LazyArray):
+    """The mean of some `arrays`, in float32."""
+
+    def __init__(self, arrays: Sequence[LazyArray]):
+        self.shape, self.dtype, self._arrays = arrays[0].shape, np.dtype(np.float32), arrays
+
+    def read(self, box: Box) -> np.ndarray:
+        total = self._arrays[0].read(box).astype(np.float32)
+        for array in self._arrays[1:]:
+            total += array.read(box)
+        total /= len(self._arrays)
+        return total
 
 
 NOT_HERE, UNCUT = (-2, 0, 0, 0), (-1, 0, 0, 0)

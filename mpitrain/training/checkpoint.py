@@ -34,11 +34,12 @@ from mpitrain.errors import UsageError
 from mpitrain.files import parsing
 from mpitrain.log import logger
 from mpitrain.nn.layer import Cut
-from mpitrain.parallel.pieces import Piece, gathered
+from mpitrain.nn.layout import BLOCK, boxes, copy_block
+from mpitrain.parallel.pieces import LazyArray, Mean, Piece, saved_parameter
 from mpitrain.training.config import lasting
 from mpitrain.training.formats import FORMAT, FORMAT1_FOLDER, Manifest, from_format1, migrate, refuse_newer
 from mpitrain.training.run_folder import BEST, MANIFEST, SCHEMA, RunFolder, cannot_write, write_whole
-from mpitrain.training.state import FROZEN, STATISTICS, vector_of
+from mpitrain.training.state import CALLBACKS, FROZEN, STATISTICS, vector_of
 from mpitrain.world import World
 
 FILE = re.compile(r"\d+-([0-9a-f]{8})\.safetensors")
@@ -199,8 +200,8 @@ def safetensors(
     arrays: Iterable[np.ndarray],
     about: Mapping[str, str] | None = None,
 ) -> Iterator[bytes | memoryview]:
-    """A file of arrays of these types and shapes, which come one after the other: together they may be more than there
-    is memory for. The format is a length, a table in JSON, and the numbers."""
+    """A file of arrays of these types and shapes, which come one after the other, each whole or in blocks: together
+    they may be more than there is memory for. The format is a length, a table in JSON, and the numbers."""
     table, end = dict[str, Any]({"__metadata__": about} if about else {}), 0
     for name, (dtype, shape) in kinds.items():
         start, end = end, end + dtype.itemsize * prod(shape)
@@ -214,17 +215,23 @@ def safetensors(
 
 
 class Stored(Mapping[str, Any]):
-    """The state in a file: numbers, arrays and `Piece`s, each read when it is asked for."""
+    """The state in a file: numbers, arrays and `Piece`s. Those of parameters are read-only views of the mapped file."""
 
     def __init__(self, path: Path):
-        self._file = safe_open(path, framework="numpy")
-        self._names = dict.fromkeys(self._file.offset_keys())
-        self._pieces = json.loads((self._file.metadata() or {})["pieces"])
+        with safe_open(path, framework="numpy") as checked:
+            self._names = dict.fromkeys(checked.offset_keys())
+            self._pieces = json.loads((checked.metadata() or {})["pieces"])
+        content = np.asarray(np.memmap(path, np.uint8, "r"))
+        begin = 8 + int.from_bytes(content[:8].tobytes(), "little")
+        self._table, self._content = json.loads(content[8:begin].tobytes()), content[begin:]
 
     def __getitem__(self, name: str) -> Any:
         if name not in self._names:
             raise KeyError(name)
-        array = self._file.get_tensor(name)
+        entry = self._table[name]
+        array = self._content[slice(*entry["data_offsets"])].view(DTYPES[entry["dtype"]]).reshape(entry["shape"])
+        if "/" not in name or name.startswith(CALLBACKS):  # whoever gets these may change them
+            array = array.copy()
         if name not in self._pieces:
             return array
         shape, cut, start = self._pieces[name]
@@ -365,15 +372,27 @@ class Weights(Mapping[str, np.ndarray]):
         self._parameters = (vectors[self._vectors[0]] if self._vectors else {}) | self._frozen
 
     def __getitem__(self, name: str) -> np.ndarray:
+        return np.array(self._lazy(name))
+
+    def _lazy(self, name: str) -> LazyArray | np.ndarray:
         if name in self._buffers:
             return next(state[key] for state in self._states if (key := f"{STATISTICS}/{name}") in state).mean(axis=0)
         if name not in self._parameters:
             raise KeyError(name)
         vectors = [FROZEN] if name in self._frozen else self._vectors
-        found = [array for v in vectors if (array := gathered(f"{v}/{name}", self._states)) is not None]
+        found = [array for v in vectors if (array := saved_parameter(f"{v}/{name}", self._states)) is not None]
         if len(found) < len(vectors):
             raise UsageError(f"a part of {name} is not in the checkpoint")
-        return found[0] if len(found) == 1 else np.stack(found).mean(axis=0, dtype=np.float32)
+        return found[0] if len(found) == 1 else Mean(found)
+
+    def lazy(self) -> dict[str, Any]:
+        """Return all as arrays that read only the slices that they are asked for; see `LazyArray`."""
+        return {name: self._lazy(name) for name in self}
+
+    @property
+    def shapes(self) -> dict[str, tuple[int, ...]]:
+        """The shape of each, by name. No parameter is read for this."""
+        return {name: array.shape for name, array in self.lazy().items()}
 
     def __contains__(self, name: object) -> bool:
         return name in self._parameters or name in self._buffers
@@ -393,11 +412,23 @@ def newest_in(path: Path) -> Checkpoint:
     return found
 
 
-def write_weights(path: Path, arrays: Mapping[str, np.ndarray]) -> None:
-    """A file of them, in float32, for this and other programs."""
-    shapes = {name: array.shape for name, array in arrays.items()}
-    kinds = {name: (np.dtype(np.float32), shape) for name, shape in shapes.items()}
-    write_whole(path, safetensors(kinds, (arrays[name].astype(np.float32) for name in kinds)))
+def blocks_of(array: Any, dtype: Any = None) -> Iterator[np.ndarray]:
+    """Yield an array, which may be lazy, in contiguous blocks of some megabytes, converted to `dtype` if given."""
+    for box in boxes(tuple(array.shape), 0, prod(array.shape), BLOCK):
+        block = np.asarray(array[box])
+        kind = block.dtype if dtype is None else np.dtype(dtype)
+        yield (
+            block
+            if block.flags.c_contiguous and block.dtype == kind
+            else copy_block(block, np.empty(block.shape, kind))
+        )
+
+
+def write_weights(path: Path, arrays: Mapping[str, Any]) -> None:
+    """Write a file of `arrays`, which may be lazy, in float32, for this and other programs."""
+    arrays = arrays.lazy() if isinstance(arrays, Weights) else arrays
+    kinds = {name: (np.dtype(np.float32), tuple(array.shape)) for name, array in arrays.items()}
+    write_whole(path, safetensors(kinds, (block for name in kinds for block in blocks_of(arrays[name], np.float32))))
 
 
 def write_best(

@@ -40,9 +40,10 @@ def _cast(inputs: Any, dtype: np.dtype) -> Any:
 
 def _forgets_result(layer: Layer) -> bool:
     """Return whether the result is known to be an array of its own that no backward needs."""
-    while type(layer) is Sequential and layer.layers:
+    while isinstance(layer, Sequential) and type(layer).forward is Sequential.forward and layer.layers:
         *_, layer = layer.layers.values()
-    return type(layer) is Linear and layer.activation == "identity"
+    ours = isinstance(layer, Linear) and type(layer).__module__.startswith("mpitrain.")
+    return ours and getattr(layer, "activation", "") == "identity"
 
 
 def check_outputs(shape: tuple[int, ...], counted: np.ndarray) -> None:

@@ -18,8 +18,8 @@ import numpy as np
 from mpitrain.array import Array, to_host
 from mpitrain.engines.agreement import agreed, rows
 from mpitrain.errors import UsageError
-from mpitrain.nn.layout import Layout
-from mpitrain.parallel.pieces import Shard, gathered, pieces
+from mpitrain.nn.layout import Layout, read_part
+from mpitrain.parallel.pieces import Shard, pieces, saved_parameter
 
 if TYPE_CHECKING:
     from mpitrain.training.trainer import Trainer
@@ -165,12 +165,12 @@ def _taken(key: str, like: Array, layout: Layout, part: Shard | None, saved: Seq
     """Return this rank's `part` of a vector, from what all ranks had of it."""
     own = np.zeros(like.shape, like.dtype)
     for parameter, piece in pieces(own, layout, part):
-        whole = gathered(f"{key}/{parameter}", saved)
+        whole = saved_parameter(f"{key}/{parameter}", saved)
         if whole is None or (whole.shape, whole.dtype) != (piece.shape, own.dtype):
             what = "in parts" if whole is None else f"{whole.shape} {whole.dtype}"
             raise UsageError(
                 f"{parameter} in the saved {vector_of(key)} is {what}, expected {piece.shape} {own.dtype}; resume "
                 f"with the model that was saved"
             )
-        piece.array[...] = piece.of(whole)
+        read_part(whole, piece.array, piece.cut, piece.start)
     return own

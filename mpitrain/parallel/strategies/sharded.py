@@ -143,15 +143,11 @@ class ShardedOptimiser(BucketedStrategy):
 
 
 def drawn(layout: Layout, part: Shard, seed: int, own: Array) -> Array:
-    """Fill `own` with the initial values of that part. A parameter is drawn as a whole, and only one is in memory at a
-    time."""
-    slots = {slot.name: slot for slot in layout.slots}
+    """Fill `own` with the initial values of that part."""
     if layout.padding:
         own[...] = 0
     for name, piece in pieces(own, layout, part):
-        whole = namespace(own).empty(math.prod(slots[name].shape), own.dtype)
-        layout.initialise(whole, seed, slots[name].offset)
-        piece.array[...] = whole[piece.start : piece.start + piece.array.size]
+        layout.initialise_part(name, piece.array, seed, piece.start)
     if own.nbytes > LARGE:
         give_back()  # what the draws took
     return own
