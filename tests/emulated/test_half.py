@@ -3,9 +3,9 @@
 import ml_dtypes
 import numpy as np
 import pytest
+from guarded_arrays import kernel
 
 import mpitrain.emulated as xp
-from kernels import kernel
 
 SOURCE = """
 #include "numbers.cuh"

@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
+from guarded_arrays import SEEDS, kernel, thread_order
 
 import mpitrain.emulated as xp
-from kernels import SEEDS, kernel, thread_order
 from mpitrain.emulated import LaunchError
 
 INDICES = """

@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
+from guarded_arrays import SEEDS, dtype_of, guarded, thread_order, unwritten
 
-from kernels import SEEDS, dtype_of, guarded, thread_order, unwritten
 from mpitrain.emulated.cuda import Device
 from mpitrain.ops.attention import attention, attention_backward
 

@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
+from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from results import guarded_results
 
-from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import batch_norm
 from mpitrain.ops.batch_norm import Running
 

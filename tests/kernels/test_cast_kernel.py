@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
+from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 
-from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 from mpitrain.ops.cast import cast
 
 pytestmark = pytest.mark.kernels

@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
+from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 from results import guarded_results
 
-from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 from mpitrain.ops import convolution as columns
 from mpitrain.ops.convolution import Window
 

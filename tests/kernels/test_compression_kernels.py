@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
+from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 
 import mpitrain.emulated as xp
-from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 from mpitrain.ops import compress as topk
 from mpitrain.ops.compress import Quantised, Signs, dequantise, pack_signs, quantise, top_k, unpack_signs
 

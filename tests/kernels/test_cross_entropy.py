@@ -5,9 +5,9 @@ from unittest import mock
 import ml_dtypes
 import numpy as np
 import pytest
+from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 
 import mpitrain.emulated as xp
-from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 from mpitrain.memory import empty
 from mpitrain.ops import cross_entropy as op
 from mpitrain.ops.cross_entropy import cross_entropy

@@ -2,9 +2,9 @@
 
 import numpy as np
 import pytest
+from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, kernel, thread_order, unwritten
 
 import mpitrain.emulated as xp
-from kernels import DTYPES, SEEDS, dtype_of, guarded, kernel, thread_order, unwritten
 from mpitrain.ops.dropout import dropout, dropout_backward, philox
 from mpitrain.ops.launch import source
 

@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
+from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order
 
-from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops.embedding import PLACES, gather, scatter_add
 from mpitrain.ops.rotary import rotate
 

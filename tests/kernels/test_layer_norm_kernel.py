@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
+from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order
 
-from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import normalise as module
 from mpitrain.ops.normalise import normalise, normalise_backward
 

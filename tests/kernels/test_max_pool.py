@@ -3,9 +3,9 @@
 import ml_dtypes
 import numpy as np
 import pytest
+from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from results import guarded_results
 
-from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import max_pool
 from mpitrain.ops.convolution import Window
 

@@ -4,9 +4,9 @@ import math
 
 import numpy as np
 import pytest
+from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order
 
 import mpitrain.emulated as xp
-from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import norm
 from mpitrain.ops.norm import sum_of_squares
 from mpitrain.optim import clip_norm

@@ -2,8 +2,8 @@
 
 import numpy as np
 import pytest
+from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order
 
-from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import reduce
 
 pytestmark = pytest.mark.kernels

@@ -3,9 +3,9 @@
 import ml_dtypes
 import numpy as np
 import pytest
+from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order
 
 import mpitrain.emulated as xp
-from kernels import DTYPES, SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import matmul as op
 from mpitrain.ops.matmul import row_sum
 

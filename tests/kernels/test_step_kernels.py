@@ -4,9 +4,9 @@ from functools import partial
 
 import numpy as np
 import pytest
+from guarded_arrays import SEEDS, dtype_of, guarded, thread_order
 
 import mpitrain.emulated as xp
-from kernels import SEEDS, dtype_of, guarded, thread_order
 from mpitrain.ops import flat
 from mpitrain.optim import LAMB, LARS, SGD, Adagrad, Adam, AdamW, Lion, Table
 

@@ -4,9 +4,9 @@ from itertools import product
 
 import numpy as np
 import pytest
+from guarded_arrays import DTYPES, dtype_of
 
 import mpitrain.emulated as xp
-from kernels import DTYPES, dtype_of
 from mpitrain.ops.matmul import matmul
 
 LAYOUTS = {

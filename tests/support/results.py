@@ -8,8 +8,8 @@ import contextlib
 
 import numpy as np
 import pytest
+from guarded_arrays import unwritten
 
-from kernels import unwritten
 from mpitrain import memory
 
 
