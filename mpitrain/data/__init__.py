@@ -5,6 +5,7 @@ from mpitrain.data.batch import IGNORED, Batch
 from mpitrain.data.catalogue import NAMES, load
 from mpitrain.data.images import read_idx
 from mpitrain.data.labelled import Features, Images, Series
+from mpitrain.data.preprocessing import Preprocessing, preprocessing_of
 from mpitrain.data.samples import DescribedSamples, Form, Indices, Inputs, SampleKind, Samples
 from mpitrain.data.schema import Schema
 from mpitrain.data.shuffle import epoch_order, share
@@ -20,6 +21,7 @@ __all__ = [
     "Images",
     "Indices",
     "Inputs",
+    "Preprocessing",
     "SampleKind",
     "Samples",
     "Schema",
@@ -28,6 +30,7 @@ __all__ = [
     "epoch_order",
     "from_dataset",
     "load",
+    "preprocessing_of",
     "read_idx",
     "share",
 ]

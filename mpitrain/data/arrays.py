@@ -247,7 +247,7 @@ def _with_axes(
         )
     if len(sides) == fewest:
         return kind, _viewed(rows, lambda some: some[..., np.newaxis])
-    if schema is not None:
+    if schema is not None and schema.preprocessing is None:  # else its shape is not that of the arrays
         first = sides[-1] != schema.shape[-1] and sides[0] == schema.shape[-1]
     elif kind == "images":
         first = sides[-1] > MOST_COLOURS and sides[0] < min(sides[1:])

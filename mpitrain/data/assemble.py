@@ -14,11 +14,13 @@ import numpy as np
 
 from mpitrain.data.cache import SMALL
 from mpitrain.data.chunked import Chunked, chunked_in
-from mpitrain.data.fitting import fitted_classes, fitted_inputs
+from mpitrain.data.fitting import check_kind, fitted_classes, fitted_inputs
 from mpitrain.data.holdout import Chosen, Split, Subset, by_class, class_counts, tenth_is_fair
-from mpitrain.data.labelled import Features, Images, Labelled, Series, Texts
+from mpitrain.data.labelled import Features, Images, Labelled, Series, Sounds, Texts, WholeTexts
 from mpitrain.data.normalise import LOOKED_AT, Statistics, spread
+from mpitrain.data.preprocessing import PROCESSOR, for_schema
 from mpitrain.data.request import Keys, Request
+from mpitrain.data.resize import resized_arrays
 from mpitrain.data.samples import Converted, Joined, Rows
 from mpitrain.data.schema import Schema
 from mpitrain.data.shuffle import order_by_chunks
@@ -31,6 +33,7 @@ CLASSES_OF: dict[str, type[Images | Series | Texts]] = {
     "features": Features,
     "texts": Texts,
 }
+FOR_PUBLISHED = CLASSES_OF | {"series": Sounds, "texts": WholeTexts}
 FEWEST = 10  # samples, where some are to be held out
 MEASURED = 1 << 16  # samples, at most, from which the statistics of a path come
 
@@ -55,10 +58,12 @@ class Found(NamedTuple):
     recorded: bool = False  # neighbours look alike, so numbers to predict are held out in blocks
     keys: Keys | None = None
     channels: Sequence[str] = ()  # a name for each channel; one that has none is not normalised
+    resized: bool = False  # the images are already as a published model expects them
 
 
 def assemble(request: Request, found: Found) -> Labelled:
     """Return the samples of what a reader has found. Raise `UsageError` if they do not fit the request's schema."""
+    found = _for_model(request, found)
     parts, schema = list(found.parts), request.schema
     if schema is not None:
         parts = [
@@ -85,7 +90,7 @@ def assemble(request: Request, found: Found) -> Labelled:
     if schema is None:
         schema = _measured(request, found, train, bounds)
     order = None if chunked is None or bounds is None else partial(order_by_chunks, bounds, chunked.lanes)
-    return CLASSES_OF[schema.kind](
+    return _class_of(schema)(
         request.name,
         len(schema.classes) or None,
         *_both(train),
@@ -95,6 +100,33 @@ def assemble(request: Request, found: Found) -> Labelled:
         own_order=order,
         from_path=not request.named,
     )
+
+
+def _class_of(schema: Schema) -> type[Images | Series | Texts]:
+    return (CLASSES_OF if schema.preprocessing is None else FOR_PUBLISHED)[schema.kind]
+
+
+def _for_model(request: Request, found: Found) -> Found:
+    """Return the arrays as a published model expects them, with what it says of them in the schema."""
+    preprocessing, schema = request.preprocessing, found.schema
+    if preprocessing is None:
+        return found
+    check_kind(request, schema.kind)
+    if preprocessing.assumed and request.schema is None:
+        usual = "ImageNet's usual scaling" if schema.kind == "images" else "wav2vec's usual rate and normalisation"
+        request.note(f"the model has no {PROCESSOR}, so its inputs get {usual}")
+    if schema.kind == "images":
+        schema = replace(schema, mean=preprocessing.mean, deviation=preprocessing.deviation, value_range=(0, 255))
+        if not found.resized:
+            images = resized_arrays(request, preprocessing, [part.inputs for part in found.parts])
+            parts = [part._replace(inputs=rows) for part, rows in zip(found.parts, images, strict=True)]
+            found = found._replace(parts=parts, identity=[found.identity, preprocessing.to_dict()])
+    elif schema.kind == "series" and not schema.rate:
+        if (channels := found.parts[0].inputs.shape[-1]) != 1:
+            raise UsageError(f"{request.path}: series of {channels} channels, expected sounds of one for this model")
+        request.note(f"the series have no sample rate, and are taken for sounds at {preprocessing.rate:,} Hz")
+        schema = replace(schema, rate=preprocessing.rate)
+    return found._replace(schema=replace(schema, preprocessing=for_schema(preprocessing)))
 
 
 def _both(part: Part) -> tuple[Rows, Rows]:
@@ -107,8 +139,7 @@ def _all_held_out(request: Request, found: Found, parts: Sequence[Part], counts:
     assert schema is not None
     inputs, targets = _both(parts[0]) if len(parts) == 1 else map(Joined, zip(*map(_both, parts), strict=True))
     report = request.report("all", counts, found.keys)
-    kind = CLASSES_OF[schema.kind]
-    return kind(
+    return _class_of(schema)(
         request.name,
         len(schema.classes) or None,
         inputs,
@@ -193,7 +224,7 @@ def _measured(request: Request, found: Found, train: Part, bounds: np.ndarray | 
 
     def measure() -> dict[str, list[float]]:
         measured: dict[str, list[float]] = {}
-        if found.schema.kind != "texts":
+        if found.schema.kind != "texts" and found.schema.preprocessing is None:
             some = inputs if request.named else sampled(inputs, bounds)
             mean, deviation = _statistics(request, some)
             if found.schema.kind == "images" and not request.named and np.isnan(some[:1]).any():
@@ -210,6 +241,7 @@ def _measured(request: Request, found: Found, train: Part, bounds: np.ndarray | 
 
     once = partial(request.once, measure, "measuring the samples")
     cheap = request.named or math.prod(inputs.shape) * inputs.dtype.itemsize <= SMALL
+    cheap = cheap or found.schema.preprocessing is not None  # the inputs are not measured
     numbers = once() if cheap else request.prepared(["statistics", found.identity], lambda draft: once()).about
     fields: dict[str, Any] = {name: tuple(values) for name, values in numbers.items()}
     return replace(found.schema, shape=tuple(inputs.shape[1:]), old_rules=request.old_rules, **fields)

@@ -87,6 +87,21 @@ def with_target_mask(batch: Batch, ignored: int | None) -> Batch:
     return batch._replace(target_mask=counted)
 
 
+def without_spare_padding(batch: Batch) -> Batch:
+    """Return a batch of token ids without the last columns that are padding in all its samples. One column stays."""
+    assert batch.mask is not None
+    length = 1 + int(np.flatnonzero(batch.mask.any(axis=0)).max(initial=0))
+
+    def cut(array: np.ndarray) -> np.ndarray:
+        return np.ascontiguousarray(array[:, :length])
+
+    inputs = tuple(map(cut, batch.inputs)) if isinstance(batch.inputs, tuple) else cut(batch.inputs)
+    if batch.targets.dtype.kind not in "iu" or batch.targets.shape != batch.mask.shape:
+        return batch._replace(inputs=inputs, mask=cut(batch.mask))
+    counted = None if batch.target_mask is None else cut(batch.target_mask)
+    return Batch(inputs, cut(batch.targets), cut(batch.mask), counted)
+
+
 def count_targets(batch: Batch, predictions: int | None) -> float:
     """Return how many targets of a batch count, after `with_target_mask`. `predictions`: of one sample, if known."""
     if batch.target_mask is not None:

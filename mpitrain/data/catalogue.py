@@ -14,6 +14,7 @@ from typing import Any, Literal, NamedTuple, overload
 from weakref import WeakKeyDictionary
 
 from mpitrain.data.cache import SMALL, VARIABLE, Cache, Stamp, cache_folder, stamp_of
+from mpitrain.data.fitting import check_kind
 from mpitrain.data.labelled import Images
 from mpitrain.data.request import Options, Purpose, Request
 from mpitrain.data.samples import DescribedSamples, SampleKind
@@ -125,6 +126,7 @@ def load(
         schema: The `schema` of other samples. These are read alike, and all of them count as held out.
         old_rules: Read the data of a name as 0.2.0 did, also where that was wrong.
         **options: The command line's options for data, such as `target`, `ignore`, `image_size` or `tokenizer`.
+            With `preprocessing`, from `preprocessing_of`, the data are read as a published model expects them.
 
     What was left out or converted is logged as a warning of the logger `mpitrain.data`. The same samples are given
     again while their files do not change, so that all ranks of one process share them.
@@ -244,6 +246,8 @@ def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> Desc
     try:
         format = wanted.format or request.once(partial(import_module("mpitrain.data.recognise").recognise, request))
         for option, formats in TAKEN_BY.items():
+            if option == "image_size" and request.takes == "images":  # then arrays are scaled, too
+                continue
             if getattr(wanted.options, option) not in (None, ()) and format not in formats:
                 raise UsageError(
                     f"--{option.replace('_', '-')}: expected none for {wanted.name}, whose format "
@@ -253,6 +257,8 @@ def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> Desc
         request.format = FORMATS[format][1]
         reader: Callable[[Request], DescribedSamples] = getattr(import_module(f"mpitrain.data.{module}"), function)
         samples = reader(request)
+        if request.takes is not None:
+            check_kind(request, samples.kind)
     except (OSError, MemoryError) as fault:
         raise explained(wanted.path, fault) from None
     finally:

@@ -10,7 +10,7 @@ number, a version and the number of tokens.
 import hashlib
 import pydoc_data.topics
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,10 +23,11 @@ from mpitrain.data.class_folders import ClassFolder
 from mpitrain.data.fitting import check_kind
 from mpitrain.data.folders import ending, in_parts, note_others, shared_folders, walk
 from mpitrain.data.labelled import Labelled
+from mpitrain.data.preprocessing import for_schema
 from mpitrain.data.request import Request
 from mpitrain.data.samples import Converted, Rows
 from mpitrain.data.schema import Column, Schema
-from mpitrain.data.text import SEQUENCE, Files, Memory, Source, Text, Tokens, checked
+from mpitrain.data.text import HELD_OUT, SEQUENCE, Files, Memory, Source, Text, Tokens, checked
 from mpitrain.data.text_files import (
     BLOCK,
     decoded_blocks,
@@ -37,7 +38,8 @@ from mpitrain.data.text_files import (
     utf8_copy,
     wide_encoding,
 )
-from mpitrain.data.tokenizer import Bytes, tokenizer_for
+from mpitrain.data.tokenizer import Bytes, ModelTokenizer, tokenizer_for
+from mpitrain.data.whole_text import MaskedText, check_room_for_text, framed
 from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
 from mpitrain.files import size
@@ -47,6 +49,8 @@ LLM_C = {20240520: "<u2", 20240801: "<u4"}
 
 LLM_C_HEADER = 1024  # bytes
 LONGEST = {"bytes": 512, "tokens": 256}  # of a text with a label, unless --sequence asks for more
+MODEL_SEQUENCE = 256  # tokens of a window for a published model, unless the text is short
+SHORTEST = 8  # tokens of such a window, unless --sequence asks for fewer
 FEW_FILES = 64  # fewer are tokenized in pieces
 MOST_TOKENS = 1 << 20  # different ones, in a file that comes without a tokenizer
 CUT = re.compile(r"\S(?= \S)|\S\n(?=\w)")
@@ -66,16 +70,24 @@ def windows(
     schema = request.schema or Schema(
         kind="text",
         columns=columns,
-        shape=(request.options.sequence or SEQUENCE,),
+        shape=(_sequence(request, source.size, held),),
         vocabulary=vocabulary or tokenizer.vocabulary,
         tokenizer=tokenizer.definition,
+        preprocessing=for_schema(request.preprocessing),
         old_rules=request.old_rules,
     )
     (sequence,), how = schema.shape, "the last tenth" if held is None else "as the data come"
     if request.purpose != "train":
         held, how = source.size, "all"
-    stride = sequence if request.options.stride is None else request.options.stride
-    text = Text(
+    make: Callable[..., Text] = Text
+    step = sequence
+    if request.takes == "whole text":
+        assert isinstance(tokenizer, ModelTokenizer)
+        check_room_for_text(sequence, tokenizer.frame(1))
+        tokenizer.id_of("mask_token")
+        make, step = partial(MaskedText, tokenizer=tokenizer), sequence - tokenizer.frame(1).added
+    stride = step if request.options.stride is None else request.options.stride
+    text = make(
         request.name,
         source,
         sequence,
@@ -88,18 +100,32 @@ def windows(
     return checked(text, f"{request.path}: ")
 
 
+def _sequence(request: Request, size: int, held: int | None) -> int:
+    """Return the length of the windows of a text of `size` ids. For a published model, it suits a short text."""
+    if request.preprocessing is None:
+        return request.options.sequence or SEQUENCE
+    usual = request.sequence(MODEL_SEQUENCE)
+    smaller_part = size // HELD_OUT if held is None else min(held, size - held)
+    if request.options.sequence or usual < smaller_part:
+        return usual
+    sequence = min(usual, max(SHORTEST, smaller_part - 1))
+    request.note(f"the text has only {size:,} tokens, so a window has {sequence}; --sequence sets the length")
+    return sequence
+
+
 def identity_of(tokenizer: Bytes) -> str:
     """Return what stands for a tokenizer in the key of a cache entry."""
-    return hashlib.sha256(tokenizer.definition.encode(errors="replace")).hexdigest()
+    return hashlib.sha256((tokenizer.definition + tokenizer.settings).encode(errors="replace")).hexdigest()
 
 
 def read_topics(request: Request) -> Text:
     """Read the help on Python that every Python has, in the order of its headings. Its words change with Python."""
+    check_kind(request, "text")
     topics, tokenizer = pydoc_data.topics.topics, tokenizer_for(request)
     text = "".join(topics[name] for name in sorted(topics))
-    return windows(
-        request, Tokens(tokenizer.encode([text])) if tokenizer.definition else Memory(text.encode()), tokenizer
-    )
+    if not tokenizer.definition:
+        return windows(request, Memory(text.encode()), tokenizer)
+    return windows(request, Tokens([np.concatenate([tokenizer.begin, *tokenizer.encode([text])])]), tokenizer)
 
 
 def read_text(request: Request) -> Text:
@@ -147,14 +173,19 @@ def read_text(request: Request) -> Text:
     return windows(request, Tokens([entry.arrays["ids"]]), tokenizer, entry.about[0] if parts[1:] else None)
 
 
-def join_scratch(draft: Draft, name: str, dtype: Any, counts: Sequence[int]) -> None:
-    """Make one array of the scratch files that tasks 0, 1, ... have written, with so many elements each."""
+def join_scratch(draft: Draft, name: str, dtype: Any, counts: Sequence[int], ending: str = "") -> None:
+    """Make one array of the scratch files that tasks 0, 1, ... have written, with so many elements each.
+
+    A file's name is the number of its task, and the `ending`.
+    """
     starts = np.cumsum([0, *counts]).tolist()
     draft.allocate(name, (starts[-1],), dtype)
 
     def copy(number: int) -> None:
         for start in range(0, counts[number], BLOCK):
-            some = np.fromfile(draft.scratch / str(number), dtype, BLOCK, offset=start * np.dtype(dtype).itemsize)
+            some = np.fromfile(
+                draft.scratch / f"{number}{ending}", dtype, BLOCK, offset=start * np.dtype(dtype).itemsize
+            )
             draft.write(name, starts[number] + start, some)
 
     draft.team.map("joining the pieces", copy, range(len(counts)))
@@ -215,8 +246,8 @@ def _pieces(request: Request, number: int, path: Path) -> list[tuple[int, Path, 
 
 def _ids(request: Request, tokenizer: Bytes, path: Path, piece: list[int] | None, first: bool) -> Iterator[np.ndarray]:
     """Yield the ids of a file, or of a piece of one. With a tokenizer, its end of a document comes between files."""
-    if tokenizer.definition and not first and (piece is None or piece[0] == 0):
-        yield tokenizer.end
+    if tokenizer.definition and (piece is None or piece[0] == 0):
+        yield tokenizer.begin if first else np.concatenate([tokenizer.end, tokenizer.begin])
     if piece is None:
         texts: Iterable[str] = _recut(decoded_blocks(path, encoding_of(request, path)))
     else:
@@ -252,7 +283,7 @@ def is_llm_c(head: bytes) -> bool:
 def read_tokens(request: Request) -> Text:
     """Read a token file, or a folder of such .bin files."""
     check_kind(request, "text")
-    path, tokenizer = request.path, tokenizer_for(request)
+    path, tokenizer = request.path, tokenizer_for(request, for_text=request.takes == "whole text")
 
     def files() -> list[list[str]]:
         names = [name for name in walk(path) if ending(name) == ".bin"] if path.is_dir() else [""]
@@ -270,8 +301,10 @@ def read_tokens(request: Request) -> Text:
 
     most, name = request.prepared(["highest token", parts], highest).about
     known = (request.schema.vocabulary or 256) if request.schema else tokenizer.vocabulary
+    whose = "the run's" if request.schema else "the tokenizer's" if known else "a tokenizer's"
+    if request.schema is None and request.preprocessing is not None and request.preprocessing.vocabulary:
+        known, whose = request.preprocessing.vocabulary, "the model's"
     if most >= (known or MOST_TOKENS):
-        whose = "the run's" if request.schema else "the tokenizer's" if known else "a tokenizer's"
         raise UsageError(f"{path / name}: token {most:,}, expected ids below {known or MOST_TOKENS:,}, like {whose}")
     if not known:
         request.note(
@@ -340,7 +373,10 @@ def read_text_classes(request: Request) -> Labelled:
     identity = ["texts", folder.identity, identity_of(tokenizer), request.options.encoding]
     entry = request.prepared(identity, make)
     spans = np.lib.stride_tricks.sliding_window_view(entry.arrays["ends"], 2)
-    texts = padded(request, entry.arrays["ids"], spans, tokenizer, entry.about)
+    if isinstance(tokenizer, ModelTokenizer):
+        (texts,) = framed(request, entry.arrays["ids"], [spans], tokenizer)
+    else:
+        texts = padded(request, entry.arrays["ids"], spans, tokenizer, entry.about)
     schema = Schema(
         kind="texts", classes=folder.classes, vocabulary=tokenizer.vocabulary, tokenizer=tokenizer.definition
     )

@@ -15,6 +15,7 @@ EXTRAS = {
     "soxr": "audio",
     "tokenizers": "hub",
     "huggingface_hub": "hub",
+    "jinja2": "hub",
 }
 
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from mpitrain.data.normalise import Statistics, spread
+from mpitrain.data.preprocessing import KINDS_TAKEN
 from mpitrain.data.request import Request
 from mpitrain.data.samples import Converted, Rows
 from mpitrain.data.schema import Schema
@@ -27,10 +28,13 @@ COMPARED = 1 << 24  # bytes of new inputs
 
 
 def check_kind(request: Request, kind: str) -> None:
-    """Raise `UsageError` if the request has the schema of another kind of samples."""
+    """Raise `UsageError` if the request has the schema of another kind of samples, or a model for another."""
     if request.schema is not None and request.schema.kind != kind:
         found, expected = (IN_WORDS.get(one, one) for one in (kind, request.schema.kind))
         raise UsageError(f"{request.path}: {found}, expected {expected} like those that the network was trained on")
+    if request.takes is not None and kind not in KINDS_TAKEN[request.takes]:
+        expected = request.takes if request.takes in ("images", "sound") else "text"
+        raise UsageError(f"{request.path}: {IN_WORDS.get(kind, kind)}, expected {expected}, which this model takes")
 
 
 IN_WORDS = {"table": "ratings", "texts": "texts with labels", "features": "rows of features"}
@@ -42,6 +46,8 @@ def fitted_inputs(request: Request, found: "Found") -> list[Rows]:
     assert schema is not None
     check_kind(request, found.schema.kind)
     parts = [_in_shape(request, schema, part.inputs) for part in found.parts]
+    if schema.preprocessing is not None:  # its statistics are the model's, not those of the run's data
+        return parts
     if not schema.mean or (request.purpose == "train" and not request.named):  # the run's own data
         return parts
     if schema.kind == "images" and not request.named:

@@ -3,10 +3,11 @@
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from functools import cached_property
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 
+from mpitrain.data.batch import Batch
 from mpitrain.data.normalise import Statistics
 from mpitrain.data.request import Report
 from mpitrain.data.samples import Indices, Rows, SampleKind, in_files
@@ -92,13 +93,13 @@ class Labelled:
         """Return True if the inputs to train on are read from files for each batch."""
         return in_files(self.train_inputs)
 
-    def batch(self, indices: Indices) -> tuple[np.ndarray, np.ndarray]:
+    def batch(self, indices: Indices) -> tuple[Any, ...]:
         """Return the training samples at `indices`: their inputs as normalised float32, and their targets."""
-        return self._normalised(self.train_inputs[indices]), self._targets(self.train_targets[indices])
+        return self._batch(self.train_inputs[indices], self._targets(self.train_targets[indices]))
 
-    def test_batch(self, indices: Indices) -> tuple[np.ndarray, np.ndarray]:
+    def test_batch(self, indices: Indices) -> tuple[Any, ...]:
         """Return the inputs and targets of the held-out samples at `indices`, normalised as in training."""
-        return self._normalised(self.test_inputs[indices]), self._targets(self.test_targets[indices])
+        return self._batch(self.test_inputs[indices], self._targets(self.test_targets[indices]))
 
     @cached_property
     def statistics(self) -> Statistics:
@@ -121,8 +122,8 @@ class Labelled:
             return self.own_order(global_batch, seed, epoch)
         return (order_of_many if self.from_path else epoch_order)(self.count, seed, epoch)
 
-    def _normalised(self, inputs: np.ndarray) -> np.ndarray:
-        return self.statistics.normalised(inputs, self.gaps or self.from_path)
+    def _batch(self, rows: np.ndarray, targets: np.ndarray) -> tuple[Any, ...]:
+        return self.statistics.normalised(rows, self.gaps or self.from_path), targets
 
     def _targets(self, rows: np.ndarray) -> np.ndarray:
         if self.classes is None:
@@ -250,5 +251,55 @@ class Texts(Labelled):
         """The number of different ids, with the one that fills up."""
         return (((self.schema and self.schema.vocabulary) or 256) + 1,)
 
-    def _normalised(self, inputs: np.ndarray) -> np.ndarray:
-        return inputs.astype(np.int64, copy=False)
+    def _batch(self, rows: np.ndarray, targets: np.ndarray) -> tuple[Any, ...]:
+        return rows.astype(np.int64, copy=False), targets
+
+
+# The same for published models, which have rules of their own.
+
+
+@dataclass(frozen=True, eq=False)
+class WholeTexts(Texts):
+    """Texts between a model's special tokens, with a mask. The inputs of pairs are `(ids, token_types)`.
+
+    A number of a row holds a token's id, above that its type, and above that whether it is padding.
+    """
+
+    padded: ClassVar[bool] = True
+    TYPE_SHIFT: ClassVar[int] = 32
+    PADDING: ClassVar[int] = 1 << 48
+
+    @property
+    def cardinalities(self) -> tuple[int]:
+        """The number of different ids."""
+        assert self.schema is not None
+        return (self.schema.vocabulary,)
+
+    def _batch(self, rows: np.ndarray, targets: np.ndarray) -> Batch:
+        assert self.schema is not None
+        types, ids = np.divmod(rows % self.PADDING, 1 << self.TYPE_SHIFT)
+        return Batch((ids, types) if len(self.schema.columns) == 2 else ids, targets, rows < self.PADDING)
+
+
+@dataclass(frozen=True, eq=False)
+class Sounds(Series):
+    """Sounds (n, length, 1) for a published model. Each is normalised by itself, and then padded."""
+
+    statistics: ClassVar[None] = None  # type: ignore[assignment]
+    EPSILON: ClassVar[float] = 1e-7  # beside the variance, as in transformers
+
+    def _batch(self, rows: np.ndarray, targets: np.ndarray) -> tuple[Any, ...]:
+        assert self.schema is not None and self.schema.preprocessing is not None
+        preprocessing = self.schema.preprocessing
+        sounds = rows.astype(np.float32) / np.float32(1 << 15 if rows.dtype == np.int16 else 1)
+        if np.isinf(sounds).any():
+            raise UsageError(f"{self.name}: some inputs are infinite: expected finite numbers, or NaN if missing")
+        real = ~np.isnan(sounds[..., 0])
+        for sound, there in zip(sounds, real, strict=True):
+            if preprocessing.normalise and there.any():
+                values = sound[there, 0]
+                sound[there, 0] = (values - values.mean()) / np.sqrt(values.var() + self.EPSILON)
+        sounds[~real] = preprocessing.padding
+        if not preprocessing.masked:
+            return sounds, targets
+        return Batch(sounds, targets, np.logical_or.accumulate(real[:, ::-1], axis=1)[:, ::-1].copy())

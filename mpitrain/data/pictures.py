@@ -3,7 +3,8 @@
     photos/cat/1.jpg  photos/dog/old/2.png ...        or        photos/train/cat/1.jpg  photos/val/cat/9.jpg ...
 
 An image of another size is scaled until it covers the wanted one, and its middle is taken. What is transparent becomes
-white. Pixels are 0 to 255: as float32 if some file has more than 8 bits, else as uint8.
+white. Pixels are 0 to 255: as float32 if some file has more than 8 bits, else as uint8. A published model has its own
+rules for the size: see `resize.py`.
 """
 
 import statistics
@@ -22,7 +23,9 @@ from mpitrain.data.extras import library
 from mpitrain.data.fitting import check_kind
 from mpitrain.data.folders import ending
 from mpitrain.data.labelled import Labelled
+from mpitrain.data.preprocessing import Preprocessing
 from mpitrain.data.request import Request
+from mpitrain.data.resize import note_size, resized
 from mpitrain.data.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.files import MAX_MIB, allowed_bytes, unreadable
@@ -59,20 +62,20 @@ def read_pictures(request: Request) -> Labelled:
         warnings.simplefilter("ignore")  # of EXIF data that are not used, and of large images that are allowed
         folder = ClassFolder(request, lambda name: ending(name) in ENDINGS, "images")
         survey = request.prepared(["image headers", folder.identity], lambda draft: _survey(request, folder)).about
-        shape = _shape(request, survey)
+        shape, preprocessing = _shape(request, survey), request.preprocessing
         dtype = np.float32 if survey["deep"] else np.uint8
 
         def decode(draft: Draft) -> None:
             def rows(part: slice) -> np.ndarray:
-                return np.stack([_pixels(path, shape, dtype) for path in folder.paths(part)])
+                return np.stack([_pixels(path, shape, dtype, preprocessing) for path in folder.paths(part)])
 
             step = max(1, min(FILES_A_TASK, (1 << 22) // int(np.prod(shape))))
             draft.fill("images", "decoding images", (folder.count, *shape), dtype, rows, step)
 
-        identity = ["images", folder.identity, shape]
+        identity = ["images", folder.identity, shape, *([preprocessing.to_dict()] if preprocessing else [])]
         images = request.prepared(identity, decode).arrays["images"]
     schema = Schema(kind="images", classes=folder.classes)
-    return assemble(request, Found(schema, folder.parts(images), identity, keys=folder.keys))
+    return assemble(request, Found(schema, folder.parts(images), identity, keys=folder.keys, resized=True))
 
 
 @contextmanager
@@ -127,7 +130,10 @@ def _survey(request: Request, folder: ClassFolder) -> dict[str, Any]:
 
 
 def _shape(request: Request, survey: dict[str, Any]) -> tuple[int, int, int]:
-    """Return height, width and colours: those of the run, of --image-size, or what suits the files."""
+    """Return height, width and colours: those of the model or the run, of --image-size, or what suits the files."""
+    if (preprocessing := request.preprocessing) is not None:
+        note_size(request, preprocessing)
+        return preprocessing.size[0], preprocessing.size[1], 3
     size, asked = survey["size"] and tuple(survey["size"]), request.options.image_size
     if request.schema is not None:
         height, width, colours = request.schema.shape
@@ -150,12 +156,13 @@ def _shape(request: Request, survey: dict[str, Any]) -> tuple[int, int, int]:
     return height, width, colours
 
 
-def _pixels(path: Path, shape: tuple[int, int, int], dtype: Any) -> np.ndarray:
+def _pixels(path: Path, shape: tuple[int, int, int], dtype: Any, preprocessing: Preprocessing | None) -> np.ndarray:
     from PIL import Image, ImageOps
 
     height, width, colours = shape
     with _opened(path) as image:
-        image.draft(None, (2 * max(height, width),) * 2)  # JPEG can decode a smaller image faster
+        if preprocessing is None:
+            image.draft(None, (2 * max(height, width),) * 2)  # JPEG can decode a smaller image faster
         image, scale = ImageOps.exif_transpose(image), 1.0
         if image.mode.startswith(DEEP):
             scale = 1 if image.mode == "F" else 1 / 257
@@ -164,7 +171,9 @@ def _pixels(path: Path, shape: tuple[int, int, int], dtype: Any) -> np.ndarray:
             if image.has_transparency_data and colours in (1, 3):
                 image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
             image = image.convert(MODES[colours])
-        if image.size != (width, height):
+        if preprocessing is not None:
+            image = resized(image, preprocessing)
+        elif image.size != (width, height):
             image = ImageOps.fit(image, (width, height), Image.Resampling.BILINEAR)
         pixels = np.asarray(image).reshape(height, width, -1)
     return np.broadcast_to(pixels if scale == 1 else pixels * scale, shape).astype(dtype)

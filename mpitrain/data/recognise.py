@@ -7,7 +7,7 @@ from pathlib import Path
 
 from mpitrain.data import pictures, sounds
 from mpitrain.data.corpus import is_llm_c
-from mpitrain.data.folders import ending, walk
+from mpitrain.data.folders import ending, part_named, walk
 from mpitrain.data.request import Request
 from mpitrain.data.tables import table
 from mpitrain.data.tables.cells import number
@@ -151,6 +151,9 @@ def _of_folder(request: Request) -> str:
     )
     if found == "text" and (request.kinds == ("texts",) or request.options.target == ("folder",)):
         return "text classes"
+    if found == "text" and request.kinds == ("texts", "text") and request.takes and _in_classes(path, data or names):
+        request.note("each folder of texts is a class; to train on masked words, put all files into one folder")
+        return "text classes"
     if found == "text" and request.options.target:
         raise UsageError(
             f"{path}: a folder of text files, expected tables that end in .csv or .tsv for --target; give one file, "
@@ -160,6 +163,15 @@ def _of_folder(request: Request) -> str:
         example = next(name for name in names if BY_ENDING.get(ending(name)) == found)
         raise UsageError(f"{path}: a folder of files with arrays, expected one such file, such as {path / example}")
     return found
+
+
+def _in_classes(path: Path, names: list[str]) -> bool:
+    """Return whether a file in the middle is below a folder that has others beside it, and is no part such as train."""
+    for folder in Path(names[len(names) // 2]).parents[:-1]:
+        beside = (entry for entry in (path / folder).parent.iterdir() if not entry.name.startswith((".", "__")))
+        if not part_named(folder.name) and any(entry.name != folder.name and entry.is_dir() for entry in beside):
+            return True
+    return False
 
 
 BESIDE = (".json", ".xml")

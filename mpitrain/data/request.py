@@ -1,14 +1,16 @@
 """What a reader is asked for, and what it reports."""
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from mpitrain.data.cache import Cache, Draft, Entry
+from mpitrain.data.preprocessing import KINDS_TAKEN, Preprocessing, Takes
 from mpitrain.data.samples import SampleKind
 from mpitrain.data.schema import Schema
 from mpitrain.data.team import Team
+from mpitrain.errors import UsageError
 
 Purpose = Literal["train", "score", "predict"]
 """train: hold a part out. score: all samples count as held out. predict: the same, and they need no targets."""
@@ -35,6 +37,7 @@ class Options:
     dates: str | None = None
     sheet: str | None = None
     kinds: tuple[SampleKind, ...] = ()  # that the model takes: they settle what a file leaves open
+    preprocessing: Preprocessing | None = None  # that a published model expects
 
 
 class Keys(NamedTuple):
@@ -81,7 +84,31 @@ class Request:
     @property
     def kinds(self) -> tuple[SampleKind, ...]:
         """The kinds of samples that are wanted; none if any will do."""
-        return self.options.kinds if self.schema is None else (self.schema.kind,)
+        if self.schema is not None:
+            return (self.schema.kind,)
+        return self.options.kinds or (() if self.takes is None else KINDS_TAKEN[self.takes])
+
+    @property
+    def preprocessing(self) -> Preprocessing | None:
+        """What a published model expects of these data, with the size of --image-size. The schema's has priority."""
+        if self.schema is not None:
+            return self.schema.preprocessing
+        preprocessing, size = self.options.preprocessing, self.options.image_size
+        if preprocessing is not None and preprocessing.takes == "images" and size:
+            return replace(preprocessing, size=(size[0], size[-1]))
+        return preprocessing
+
+    @property
+    def takes(self) -> Takes | None:
+        """What the published model reads; None for other networks."""
+        return None if self.preprocessing is None else self.preprocessing.takes
+
+    def sequence(self, default: int) -> int:
+        """Return --sequence, or else `default` tokens. Raise `UsageError` for more than the model has positions for."""
+        asked, longest = self.options.sequence, self.preprocessing.longest if self.preprocessing else 0
+        if asked and 0 < longest < asked:
+            raise UsageError(f"--sequence {asked}: expected at most {longest}, the positions that the model has")
+        return asked or min(default, longest or default)
 
     def note(self, text: str) -> None:
         """Record something that the user must hear of."""

@@ -12,7 +12,7 @@ SampleKind = Literal["images", "text", "texts", "series", "features", "table"]
 Indices = np.ndarray | slice
 """Which samples a batch is to have: an array of positions, or a slice."""
 Inputs = np.ndarray | tuple[np.ndarray, np.ndarray]
-"""The inputs of a batch: one array, or two for a table."""
+"""The inputs of a batch: one array, or two for a table and for pairs of texts."""
 
 
 class Samples(Protocol):
@@ -58,6 +58,7 @@ class DescribedSamples(Samples, Protocol):
 
     Batches are host arrays with one more dimension in front: `batch` takes positions below `count`, `test_batch`
     below `test_count`. Normalisation is by numbers from the training part alone, the same on every rank.
+    They are `(inputs, targets)`; for a published model they may be a `Batch` with masks.
     """
 
     @property
@@ -84,10 +85,10 @@ class DescribedSamples(Samples, Protocol):
     def streamed(self) -> bool:
         """Whether a batch to train on is read from files, so that it is worth reading ahead."""
 
-    def batch(self, indices: Indices, /) -> tuple[Inputs, np.ndarray]:
+    def batch(self, indices: Indices, /) -> tuple[Any, ...]:
         """These samples of the part to train on."""
 
-    def test_batch(self, indices: Indices, /) -> tuple[Inputs, np.ndarray]:
+    def test_batch(self, indices: Indices, /) -> tuple[Any, ...]:
         """These samples of the part held out."""
 
 

@@ -8,6 +8,7 @@ import json
 from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple
 
+from mpitrain.data.preprocessing import Preprocessing
 from mpitrain.data.samples import Form, SampleKind
 
 ColumnKind = Literal["number", "category", "date", "text"]
@@ -50,6 +51,8 @@ class Schema:
         rate: the sample rate of sounds, in Hz.
         vocabulary: the number of token ids of a text; 0 for bytes.
         tokenizer: the content of its tokenizer.json.
+        preprocessing: what a published model expects of its inputs; None for other networks.
+        dialogue: "chats" or "pairs" if the text was of prompts and answers.
         old_rules: the run was begun before format 4, and keeps the split and the files that it had.
     """
 
@@ -71,6 +74,8 @@ class Schema:
     rate: int = 0  # of sounds, in Hz
     vocabulary: int = 0  # of text: ids are less than this; 0 for bytes
     tokenizer: str = field(default="", repr=False)  # the content of its tokenizer.json
+    preprocessing: Preprocessing | None = None
+    dialogue: str = ""
     old_rules: bool = False  # the run was begun before format 4, and keeps the split and the files that it had
 
     @classmethod
@@ -94,6 +99,8 @@ class Schema:
         content = {one.name: getattr(self, one.name) for one in fields(self) if getattr(self, one.name) != one.default}
         if self.columns:
             content["columns"] = [column._asdict() for column in self.columns]
+        if self.preprocessing is not None:
+            content["preprocessing"] = self.preprocessing.to_dict()
         return json.dumps(content) + "\n"
 
     @classmethod
@@ -101,6 +108,8 @@ class Schema:
         """Return the schema in `text`, which `to_json` has written."""
         content = _with_tuples(json.loads(text))
         content["columns"] = tuple(Column(**_with_tuples(column)) for column in content.get("columns", ()))
+        if "preprocessing" in content:
+            content["preprocessing"] = Preprocessing.from_dict(dict(content["preprocessing"]))
         return cls(**content)
 
 

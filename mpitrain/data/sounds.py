@@ -4,6 +4,7 @@
 
 Python's `wave` reads WAV files of whole numbers; soundfile reads all others, and soxr changes rates. All sounds get the
 rate and the channels that most have. Those that are shorter than the longest end in NaN, which the network sees as 0.
+For a published model they get its rate and one channel.
 """
 
 import re
@@ -107,6 +108,8 @@ def _common(request: Request, folder: ClassFolder, headers: np.ndarray) -> tuple
 
     rate = (schema and schema.rate) or most_common(rates)
     channels = schema.shape[1] if schema else most_common(all_channels)
+    if request.preprocessing is not None:
+        rate, channels = request.preprocessing.rate, 1
     lengths = np.ceil(lengths * (rate / rates))
     if schema is not None:
         length = schema.shape[0]

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass
 from itertools import accumulate
 from pathlib import Path
-from typing import ClassVar, NamedTuple, Protocol
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 import numpy as np
 
@@ -129,6 +129,16 @@ class Text:
         return self.sequence
 
     @property
+    def step(self) -> int:
+        """The distance between windows that do not overlap."""
+        return self.sequence
+
+    @property
+    def span(self) -> int:
+        """The bytes that one window needs: its own, and the target of the last."""
+        return self.sequence + 1
+
+    @property
     def train_bytes(self) -> int:
         """How many bytes or tokens come before those held out."""
         return self.source.size - (self.source.size // HELD_OUT if self.held is None else self.held)
@@ -136,12 +146,12 @@ class Text:
     @property
     def count(self) -> int:
         """Windows to train on. If all are held out, these are the same."""
-        return ((self.train_bytes or self.source.size) - self.sequence - 1) // self.stride + 1
+        return ((self.train_bytes or self.source.size) - self.span) // self.stride + 1
 
     @property
     def test_count(self) -> int:
         """Windows held out."""
-        return (self.source.size - self.train_bytes - 1) // self.sequence
+        return (self.source.size - self.train_bytes - self.span) // self.step + 1
 
     @property
     def streamed(self) -> bool:
@@ -152,28 +162,32 @@ class Text:
         """Return the order of the windows to train on in an epoch."""
         return (order_of_many if self.from_path else epoch_order)(self.count, seed, epoch)
 
-    def batch(self, indices: Indices) -> tuple[np.ndarray, np.ndarray]:
+    def batch(self, indices: Indices) -> tuple[Any, ...]:
         """These windows of the part to train on, and the bytes that come next."""
         return self._windows(positions(indices, self.count) * self.stride)
 
-    def test_batch(self, indices: Indices) -> tuple[np.ndarray, np.ndarray]:
+    def test_batch(self, indices: Indices) -> tuple[Any, ...]:
         """These windows of the part held out, and the bytes that come next."""
         return self._windows(self.train_bytes + positions(indices, self.test_count) * self.sequence)
 
     def _windows(self, starts: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-        windows = np.empty((len(starts), self.sequence + 1), np.int64)
-        for window, start in zip(windows, starts.tolist(), strict=True):
-            found = self.source.read(start, self.sequence + 1)
-            window[:] = np.frombuffer(found, np.uint8) if isinstance(found, bytes) else found
+        windows = self._read(starts)
         return windows[:, :-1], windows[:, 1:]
+
+    def _read(self, starts: np.ndarray) -> np.ndarray:
+        windows = np.empty((len(starts), self.span), np.int64)
+        for window, start in zip(windows, starts.tolist(), strict=True):
+            found = self.source.read(start, self.span)
+            window[:] = np.frombuffer(found, np.uint8) if isinstance(found, bytes) else found
+        return windows
 
 
 def checked(text: Text, where: str) -> Text:
     """Return the text. Raise `UsageError`, which begins with `where`, if a part of it has no window."""
     unit = "token" if text.schema and text.schema.vocabulary else "byte"
-    if not 1 <= text.stride <= text.sequence:
-        raise UsageError(f"stride {text.stride}, expected 1 to the sequence's {text.sequence} {unit}s")
-    least = HELD_OUT * (text.sequence + 1)
+    if not 1 <= text.stride <= text.step:
+        raise UsageError(f"stride {text.stride}, expected 1 to the sequence's {text.step} {unit}s")
+    least = HELD_OUT * text.span
     if text.held is None and text.source.size < least:
         raise UsageError(
             f"{where}{text.source.size} {unit}s of text, expected at least {least}, since the last tenth "

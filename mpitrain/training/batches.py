@@ -14,7 +14,7 @@ import numpy as np
 
 from mpitrain.data import Images, epoch_order, share
 from mpitrain.data.augment import crop_and_flip
-from mpitrain.data.batch import IGNORED, Batch, as_batch, count_targets, with_target_mask
+from mpitrain.data.batch import IGNORED, Batch, as_batch, count_targets, with_target_mask, without_spare_padding
 from mpitrain.data.samples import Samples
 from mpitrain.data.shuffle import Order
 from mpitrain.engines.agreement import rows
@@ -109,6 +109,8 @@ class Batches:
         self.last = min(self.steps, most or self.steps)
         self.predictions: int | None = getattr(samples, "predictions", None)
         self.fixed = self.predictions is not None and ignored in (None, IGNORED) and not self._begins_with_masks()
+        # Ranks that exchange activations need one length.
+        self._trims = getattr(type(samples), "padded", False) and sides["pipeline"] == sides["tensor"] == 1
         self._shuffled: tuple[int, Order] = (-1, np.empty(0, np.int64))  # an epoch and its order
         self._last: tuple[Any, Dealt] = (None, Dealt(np.empty(0, np.int64), ()))  # what was asked for last
         self._of_step: list[Batch] = []
@@ -129,9 +131,12 @@ class Batches:
         return with_target_mask(as_batch(found, self.name), self.ignored)
 
     def checked(self, found: Any) -> Batch:
-        """Return what the samples gave as a `Batch`, whose `target_mask` says which targets count."""
+        """Return what the samples gave as a `Batch`, whose `target_mask` says which targets count.
+
+        Padded texts lose the columns that are padding in all of them, where the mesh allows it.
+        """
         if not self.fixed:
-            return self._masked(found)
+            return without_spare_padding(self._masked(found)) if self._trims else self._masked(found)
         if len(found) > 2 and any(mask is not None for mask in found[2:]):
             raise UsageError(
                 f"{self.name}: a batch has a mask, expected none, since the first held-out samples have none; set the "
@@ -198,13 +203,14 @@ class Batches:
         """Read the microbatch at that place in the run."""
         step, number = divmod(place, self.microbatches)
         own, samples = self.dealt(step, number).samples, self.samples
-        batch = self.checked(samples.batch(own))
+        epoch = step // self.steps_an_epoch
+        drawn = hasattr(type(samples), "batch_of_epoch")  # such as masked words, which are new in each epoch
+        batch = self.checked(samples.batch_of_epoch(own, self.seed, epoch) if drawn else samples.batch(own))
         if len(batch.targets) != len(own):
             raise UsageError(
                 f"{self.name}: a batch has {len(batch.targets)} samples, expected the {len(own)} asked for"
             )
         if isinstance(samples, Images) and samples.augment:
-            epoch = step // self.steps_an_epoch
             batch = batch._replace(inputs=crop_and_flip(np.asarray(batch.inputs), own, self.seed, epoch))
         return batch
 

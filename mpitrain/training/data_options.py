@@ -22,7 +22,7 @@ class FileOptions:
     ----------
     target
         Column of a table, or array, that is to be predicted. Several columns of numbers: a,b. For a folder with a
-        folder of text files for each class: folder.
+        folder of text files for each class: folder. For a published model that continues text: the answers.
     inputs
         Columns or arrays to learn from. Default: all other columns; the array with a usual name, such as images or x.
     separator
@@ -69,9 +69,11 @@ class DataOptions(FileOptions):
     numbers
         Columns whose cells are numbers, though they look like classes or like the numbers of the rows.
     image_size
-        Side, or height and width, to which image files are scaled. Default: their own, up to 64.
+        Side, or height and width, to which image files are scaled. Default: their own, up to 64, or that of a published
+        model.
     tokenizer
-        Turn text into tokens: a tokenizer.json, or a model's name on the Hugging Face hub. Default: bytes.
+        Turn text into tokens: a tokenizer.json, or a model's name on the Hugging Face hub. Default: bytes, or the
+        tokenizer of a published model.
     sequence
         Bytes or tokens in a sample of text, or samples in a sound. Default: depends on --size, or on the data.
     """

@@ -5,8 +5,9 @@ import io
 import json
 import warnings
 import zipfile
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,7 @@ from mpitrain.data.request import Request
 from mpitrain.data.schema import Column
 from mpitrain.data.tables.cells import Cells, Coded, canonical, number_text
 from mpitrain.data.tables.delimited import Delimited, Lines, from_arrow
-from mpitrain.data.tables.source import MOST_TASKS, Batch, TableFile, pieces_of, sampled
+from mpitrain.data.tables.source import MOST_TASKS, Batch, Record, TableFile, pieces_of, sampled
 from mpitrain.data.wording import folded, listed, resolved
 from mpitrain.errors import UsageError
 from mpitrain.files import check_room, parsing
@@ -62,6 +63,15 @@ class Parquet(TableFile):
     def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
         for group in pieces_of(task, len(self.starts) - 1):
             yield from self._group(group, list(wanted))
+
+    def records(self, task: int, names: Sequence[str]) -> Iterator[Record]:
+        stored = {name: self.fields[self.names.index(name)].name for name in names}
+        for group in pieces_of(task, len(self.starts) - 1):
+            with self._faults(), self.parquet.ParquetFile(self.path, metadata=self.metadata) as file:
+                batches = file.iter_batches(256, [group], list(stored.values()), use_threads=False)
+                rows = (row for batch in batches for row in batch.to_pylist())
+                for number, row in enumerate(rows, int(self.starts[group]) + 1):
+                    yield {name: row[own] for name, own in stored.items()}, partial("row {:,}".format, number)
 
     def _group(self, group: int, places: list[int]) -> Iterator[Batch]:
         first, about = int(self.starts[group]) + 1, self.metadata.row_group(group)
@@ -110,7 +120,7 @@ class JsonLines(TableFile):
 
     def __init__(self, request: Request, path: Path):
         self.path, self.word, self.lines = path, "line", Lines(request, path, quoted=False)
-        if self.lines.read(self.lines.bounds[0], 4096).lstrip().startswith(b"["):
+        if self.lines.read(self.lines.bounds[0], 4096).lstrip().startswith(b"[") and not self._begins_with_chat():
             what = ["json", str(path.relative_to(request.path)), request.options.encoding]
             entry = request.prepared(
                 what, lambda draft: draft.stream("lines", f"reading {path.name}", np.uint8, self._of_list)
@@ -119,6 +129,13 @@ class JsonLines(TableFile):
         self.tasks = min(len(self.lines.bounds) - 1, MOST_TASKS)
         self.names, nested = request.once(self._keys)
         self.nested = {self.names.index(name): kind for name, kind in nested.items()}
+
+    def _begins_with_chat(self) -> bool:
+        first = self.lines.read(self.lines.bounds[0], self.lines.bounds[0] + (1 << 20)).lstrip().splitlines()[0]
+        try:
+            return _is_chat(json.loads(first, strict=False))
+        except (ValueError, RecursionError):
+            return False
 
     def _of_list(self) -> Iterator[bytes]:
         content = self.lines.read(self.lines.bounds[0], self.lines.bounds[-1])
@@ -150,6 +167,8 @@ class JsonLines(TableFile):
                 record = json.loads(line.decode(errors="replace"), strict=False)
             except (ValueError, RecursionError) as fault:
                 record = getattr(fault, "msg", str(fault)[:100])
+            if _is_chat(record):
+                record = {"messages": record}
             if not isinstance(record, dict):
                 raise UsageError(
                     f"{self.path}: {self._place(piece, before)} is {line[:40].decode(errors='replace')!r}, expected a "
@@ -175,6 +194,18 @@ class JsonLines(TableFile):
 
     def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
         return (self._batch(piece, wanted) for piece in pieces_of(task, len(self.lines.bounds) - 1))
+
+    def records(self, task: int, names: Sequence[str]) -> Iterator[Record]:
+        for piece in pieces_of(task, len(self.lines.bounds) - 1):
+            for record, before in zip(*self._records(piece), strict=True):
+                yield {name: record.get(name) for name in names}, partial(self._place, piece, before)
+
+
+def _is_chat(value: Any) -> bool:
+    """Return whether a value of JSON is a bare list of messages."""
+    return (
+        isinstance(value, list) and bool(value) and isinstance(value[0], dict) and bool({"role", "from"} & {*value[0]})
+    )
 
 
 def _cell(value: Any) -> str:

@@ -8,7 +8,7 @@ import numpy as np
 
 from mpitrain.data.schema import Column
 from mpitrain.data.tables.cells import Coded
-from mpitrain.data.tables.source import Batch, TableFile
+from mpitrain.data.tables.source import Batch, Record, TableFile
 
 MISSING = "__HIVE_DEFAULT_PARTITION__"
 
@@ -35,6 +35,11 @@ class Partition(TableFile):
         for batch in self.file.batches(task, stored or {0: Column(self.names[0], "category")}):
             more = {place: Coded(np.zeros(batch.rows, np.int32), [own]) for place, (own, _) in self.values.items()}
             yield batch._replace(cells={**batch.cells, **more})
+
+    def records(self, task: int, names: Sequence[str]) -> Iterator[Record]:
+        more = {self.names[place]: own for place, (own, _) in self.values.items()}
+        for record, place in self.file.records(task, [name for name in names if name not in more]):
+            yield record | more, place
 
 
 def with_partitions(folder: Path, files: Sequence[tuple[TableFile, int]]) -> list[tuple[TableFile, int]]:

@@ -60,13 +60,19 @@ class Prepared(NamedTuple):
 class Conversion(NamedTuple):
     """What is made of a table's columns.
 
-    The last `targets` are what is predicted: a row that lacks one is left out. With a `tokenizer` the first is a text;
-    with `ends`, the end of a document follows each.
+    The last `targets` are what is predicted: a row that lacks one is left out. With a `tokenizer` the first is a text,
+    or of a `pair` the first two; with `ends`, each text is marked as a document.
     """
 
     targets: int
     tokenizer: Bytes | None = None
     ends: bool = False
+    pair: bool = False
+
+    @property
+    def texts(self) -> int:
+        """The number of columns that are texts."""
+        return 0 if self.tokenizer is None else 1 + self.pair
 
 
 def prepare(request: Request, readings: Sequence[Reading], conversion: Conversion) -> Prepared:
@@ -84,7 +90,7 @@ def prepare(request: Request, readings: Sequence[Reading], conversion: Conversio
 def _make(request: Request, readings: Sequence[Reading], conversion: Conversion, draft: Draft) -> dict[str, Any]:
     tasks = [(reading, task) for reading in readings for task in range(reading.source.tasks)]
     columns, team = list(readings[0].columns.values()), request.team
-    width = len(columns) + (conversion.tokenizer is not None)
+    width = len(columns) + conversion.texts
     most = team.map("counting the rows", lambda pair: pair[0].source.most_rows(pair[1]), tasks)
     guessed = np.cumsum([0, *most]).tolist()
     draft.allocate("cells", (guessed[-1], width), np.float64)
@@ -141,7 +147,7 @@ def _move(
 ) -> None:
     """Copy each task's rows from where they were `guessed` to where they start, and correct the numbers in them."""
     (_, width), _ = draft.arrays["cells"]
-    texts = width - len(categories)  # the one more column that a text takes
+    texts = width - len(categories)  # each text takes one more column
     numbers = [{name: number for number, name in enumerate(counts)} for counts in categories]
     first_ids, old = np.cumsum([0, *ids]), draft.scratch / "cells"
     draft.team.once(lambda: str((draft.folder / "cells").rename(old)))
@@ -200,8 +206,10 @@ class Parser:
                 more = np.bincount(converted[at] + 1, minlength=len(self.known[at]) + 1)[1:]
                 self.counts[at] = more + np.pad(self.counts[at], (0, len(more) - len(self.counts[at])))
         if self.conversion.tokenizer is not None:
-            texts = cells.as_coded(batch.cells[next(iter(self.columns))]).values
-            converted[:1] = self._spans(self.conversion.tokenizer, texts, converted[0])
+            spans: list[np.ndarray] = []
+            for place, codes in zip(self.columns, converted[: self.conversion.texts], strict=False):
+                spans += self._spans(self.conversion.tokenizer, cells.as_coded(batch.cells[place]).values, codes)
+            converted[: self.conversion.texts] = spans
         if self.rows + len(converted[0]) > len(self.room):
             raise UsageError(f"{self.source.path}: more rows than were counted; if it is being written, start again")
         self.draft.write("cells", self.room.start + self.rows, np.stack(converted, axis=1, dtype=np.float64))
@@ -211,7 +219,8 @@ class Parser:
         """Write the ids of these texts to the task's scratch file. Return where each begins and ends in it."""
         encoded = tokenizer.encode([*texts, ""])
         encoded = [
-            np.concatenate([ids, tokenizer.end]) if self.conversion.ends and len(ids) else ids for ids in encoded
+            np.concatenate([tokenizer.begin, ids, tokenizer.end]) if self.conversion.ends and len(ids) else ids
+            for ids in encoded
         ]
         lengths = np.array([len(ids) for ids in encoded])[codes]
         stops = self.ids + np.cumsum(lengths)

@@ -1,16 +1,17 @@
-"""What a table is: ratings, texts, UCR's series, or rows of features."""
+"""What a table is: ratings, chats, texts, UCR's series, or rows of features."""
 
 import re
 
 import numpy as np
 
 from mpitrain.data.assemble import Found, assemble
+from mpitrain.data.chats import chat_columns, read_chats
 from mpitrain.data.corpus import padded, windows
 from mpitrain.data.fitting import check_kind
 from mpitrain.data.labelled import Labelled
 from mpitrain.data.ratings import read_ratings
 from mpitrain.data.request import Request
-from mpitrain.data.samples import DescribedSamples
+from mpitrain.data.samples import DescribedSamples, Rows
 from mpitrain.data.schema import Column, Schema
 from mpitrain.data.tables.features import read_features
 from mpitrain.data.tables.prepare import Conversion, prepare
@@ -18,26 +19,72 @@ from mpitrain.data.tables.rating_columns import looks_like_ratings
 from mpitrain.data.tables.table import Table
 from mpitrain.data.tables.targets import note_lookalikes, parts_of, target_columns, target_names
 from mpitrain.data.text import Tokens
-from mpitrain.data.tokenizer import tokenizer_for
+from mpitrain.data.tokenizer import ModelTokenizer, tokenizer_for
+from mpitrain.data.whole_text import framed
 from mpitrain.data.wording import counted, folded, listed
 from mpitrain.errors import UsageError
 
 TEXT_NAMES = ("text", "content", "sentence", "review", "body", "document", "message", "comment", "tweet")
+PAIRS = (
+    *(
+        (f"{name}{one}", f"{name}{two}")
+        for name in ("sentence", "question", "text")
+        for one, two in ("12", ("_a", "_b"))
+    ),
+    ("premise", "hypothesis"),
+    ("question", "sentence"),
+    ("text", "text_pair"),
+)
+"""The usual names of two columns whose texts belong together."""
+
 PROSE = 4  # words in a cell, on average
 UCR = re.compile(r".*_(TRAIN|TEST)(\.\w+)*")
 
 
 def read_table(request: Request) -> DescribedSamples:
     """Read a table, or a folder of tables with the same columns."""
+    if request.takes == "images":
+        check_kind(request, "features")
     table, kinds = Table(request), request.kinds
     if not table.source.has_header and (kinds == ("series",) or (not kinds and UCR.fullmatch(table.source.path.name))):
         return _read_series(table)
     if kinds == ("table",) or (not kinds and looks_like_ratings(table)):
         return read_ratings(table)
+    if request.takes == "next token" and (columns := chat_columns(table)) is not None:
+        return read_chats(table, columns)
+    if request.takes == "whole text" and (pair := _pair_of_texts(table)):
+        return _read_texts(table, pair)
     if (name := _text_column(table)) is not None:
-        return _read_texts(table, name)
+        return _read_texts(table, [name])
     check_kind(request, "features")
     return read_features(table)
+
+
+def _pair_of_texts(table: Table) -> list[str]:
+    """Return the two columns whose texts are one sample with a label; none if there is no such pair."""
+    request, schema = table.request, table.request.schema
+    chosen = table.resolved("--inputs", request.options.inputs)
+    if schema is not None:
+        if chosen and len(chosen) != max(1, len(schema.columns)):
+            expected = counted(max(1, len(schema.columns)), "column")
+            raise UsageError(f"--inputs {listed(chosen)}: expected {expected} of text, as in the run")
+        return (chosen or [column.name for column in schema.columns]) if len(schema.columns) == 2 else []
+    if not target_names(table):
+        return []
+    if len(chosen) > 2:
+        raise UsageError(f"--inputs {listed(chosen)}: expected one column of text, or two that are a pair")
+    if chosen:
+        return chosen if len(chosen) == 2 else []
+    left_out = [*target_names(table), *table.resolved("--ignore", request.options.ignore)]
+    names = [name for name in table.names if name not in left_out and not table.is_index(name)]
+    by_name = {folded(name): name for name in names}
+    usual = ([by_name[name] for name in pair] for pair in PAIRS if by_name.keys() >= set(pair))
+    pair = next(usual, [name for name in names if table.profile(name).words >= PROSE])
+    if len(pair) != 2:
+        return []
+    unused = f"; not used: {listed(others)}" if (others := [name for name in names if name not in pair]) else ""
+    request.note(f"the texts are pairs of {pair[0]} and {pair[1]}{unused}; --inputs chooses other columns")
+    return pair
 
 
 def _text_column(table: Table) -> str | None:
@@ -91,30 +138,35 @@ def _text_column(table: Table) -> str | None:
     return found[0] if found else None
 
 
-def _read_texts(table: Table, name: str) -> DescribedSamples:
-    """Return one long text of a column's cells; with a target, each cell as a sample."""
+def _read_texts(table: Table, names: list[str]) -> DescribedSamples:
+    """Return one long text of a column's cells; with a target, each cell, or each pair of two columns, as a sample."""
     request, tokenizer = table.request, tokenizer_for(table.request)
     labelled = request.kinds == ("texts",) or (request.kinds != ("text",) and bool(target_names(table)))
     if request.options.target and not labelled:
         raise UsageError(f"--target {request.options.target[0]}: expected none for a model that continues text")
-    column, targets = table.column(name, "text"), target_columns(table) if labelled else []
-    prepared = prepare(
-        request, table.readings([column, *targets]), Conversion(len(targets), tokenizer, ends=not labelled)
-    )
-    if prepared.missing[0]:
-        request.note(f"{counted(prepared.missing[0], 'row')} with no text in {name}")
+    columns, targets = tuple(table.column(name, "text") for name in names), target_columns(table) if labelled else []
+    if both := [target.name for target in targets if target.name in names]:
+        raise UsageError(f"--target {both[0]}: expected another column than those of --inputs")
+    conversion = Conversion(len(targets), tokenizer, ends=not labelled, pair=len(names) == 2)
+    prepared = prepare(request, table.readings([*columns, *targets]), conversion)
+    for name, missing in zip(names, prepared.missing, strict=False):
+        if missing:
+            request.note(f"{counted(missing, 'row')} with no text in {name}")
     if not labelled:
         held = len(prepared.ids) - int(prepared.parts[1][0, 0]) if prepared.parts[1:] else None
-        return windows(request, Tokens([prepared.ids]), tokenizer, held, columns=(column,))
+        return windows(request, Tokens([prepared.ids]), tokenizer, held, columns=columns)
     for target in targets:
         note_lookalikes(request, target.name, prepared.categories[-1])
-    parts, classes = parts_of(
-        prepared, targets, lambda cells: padded(request, prepared.ids, cells[:, :2], tokenizer, prepared.longest)
-    )
+    spans: list[Rows] = [cells[:, : 2 * len(names)] for cells in prepared.parts]
+    if isinstance(tokenizer, ModelTokenizer):
+        texts = iter(framed(request, prepared.ids, spans, tokenizer))
+    else:
+        texts = iter([padded(request, prepared.ids, part, tokenizer, prepared.longest) for part in spans])
+    parts, classes = parts_of(prepared, targets, lambda _: next(texts))
     numbering = [name for name, profile in zip(table.names, table.profiles, strict=True) if profile.counts_rows]
     schema = Schema(
         kind="texts",
-        columns=(column,),
+        columns=columns,
         header=tuple(table.names),
         identifiers=tuple(numbering),
         targets=tuple(target.name for target in targets),

@@ -1,11 +1,12 @@
 """What every format of tables offers: names of columns, and batches of their cells."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from mpitrain.data.schema import Column
-from mpitrain.data.tables.cells import Cells
+from mpitrain.data.tables.cells import Cells, as_coded
 
 MOST_TASKS = 512
 """A file is shared out in at most so many tasks. Each leaves a file in the cache for a while."""
@@ -17,6 +18,10 @@ class Batch(NamedTuple):
     rows: int
     cells: Mapping[int, Cells]  # by the place of their column
     place: Callable[[int], str]
+
+
+Record = tuple[dict[str, Any], Callable[[], str]]
+"""One row: its cells by the names of their columns, and a function that says where it is."""
 
 
 class TableFile:
@@ -41,6 +46,14 @@ class TableFile:
     def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
         """Yield the rows of a task, with the cells of the `wanted` columns. Empty rows are left out."""
         raise NotImplementedError
+
+    def records(self, task: int, names: Sequence[str]) -> Iterator[Record]:
+        """Yield the rows of a task one by one, with these columns. Lists and objects in cells stay what they are."""
+        wanted = {self.names.index(name): Column(name, "text") for name in names}
+        for batch in self.batches(task, wanted):
+            coded = {column.name: as_coded(batch.cells[place]) for place, column in wanted.items()}
+            for row in range(batch.rows):
+                yield {name: one.values[one.codes[row]] for name, one in coded.items()}, partial(batch.place, row)
 
 
 def pieces_of(task: int, pieces: int) -> range:

@@ -1,0 +1,74 @@
+"""The files with which tiny published models describe their inputs, and data for them."""
+
+import json
+import wave
+
+import numpy as np
+
+WORDS = ["the", "a", "film", "book", "is", "was", "good", "bad", "very", "not", "long", "short", "and", "why", "yes"]
+TURNS = "{% for m in messages %}<{{ m.role }}> {{ m.content }} </s> {% endfor %}"
+TEMPLATE = "{{ bos_token }}" + TURNS + "{% if add_generation_prompt %}<assistant> {% endif %}"
+MARKS = {
+    "next token": ["<unk>", "<s>", "</s>", "<system>", "<user>", "<assistant>", "<tool>"],
+    "whole text": ["[UNK]", "[PAD]", "[CLS]", "[SEP]", "[MASK]"],
+}
+
+
+def write_text_model(folder, takes="next token", **config):
+    """Write a tokenizer of whole words, and the `config` beside it. Return the tokens in the order of their ids."""
+    import tokenizers
+
+    tokens = [*MARKS[takes], *WORDS]
+    ids = {token: number for number, token in enumerate(tokens)}
+    if takes == "next token":
+        tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel(ids, "<unk>"))
+        single, pair = "<s> $A", "<s> $A <s>:1 $B:1"
+        config = {"bos_token": "<s>", "eos_token": "</s>", "chat_template": TEMPLATE} | config
+    else:
+        tokenizer = tokenizers.Tokenizer(tokenizers.models.WordPiece(ids, unk_token="[UNK]"))
+        tokenizer.normalizer = tokenizers.normalizers.BertNormalizer()
+        single, pair = "[CLS] $A [SEP]", "[CLS] $A [SEP] $B:1 [SEP]:1"
+        config = {"tokenizer_class": "BertTokenizer"} | config
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    tokenizer.add_special_tokens(MARKS[takes])
+    marks = [(token, ids[token]) for token in MARKS[takes]]
+    tokenizer.post_processor = tokenizers.processors.TemplateProcessing(single=single, pair=pair, special_tokens=marks)
+    folder.mkdir(exist_ok=True)
+    tokenizer.save(str(folder / "tokenizer.json"))
+    write_json(folder / "tokenizer_config.json", config)
+    return tokens
+
+
+def write_json(path, content):
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(json.dumps(content))
+    return path
+
+
+def write_lines(path, records):
+    path.write_text("".join(f"{json.dumps(record)}\n" for record in records))
+    return path
+
+
+def sentences(count, seed=0, longest=9):
+    generator = np.random.default_rng(seed)
+    return [" ".join(generator.choice(WORDS, generator.integers(1, longest + 1))) for _ in range(count)]
+
+
+def chat(*contents):
+    """Return the messages of a user and an assistant who take turns."""
+    return [{"role": ("user", "assistant")[at % 2], "content": content} for at, content in enumerate(contents)]
+
+
+def write_sounds(folder, lengths, rate=16000, channels=1):
+    """Write noise of these lengths in two classes. Return the sounds in the order of their paths, from -1 to 1."""
+    generator, sounds = np.random.default_rng(0), []
+    for number, length in enumerate(lengths):
+        path = folder / "ab"[2 * number // len(lengths)] / f"{number:02}.wav"
+        path.parent.mkdir(parents=True, exist_ok=True)
+        numbers = generator.integers(-3000, 1000 * (number + 1), (length, channels)).astype("<i2")
+        with wave.open(str(path), "wb") as file:
+            file.setparams((channels, 2, rate, length, "NONE", ""))
+            file.writeframes(numbers.tobytes())
+        sounds.append(numbers.mean(axis=1, dtype=np.float32) / 32768)
+    return sounds
