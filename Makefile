@@ -52,9 +52,9 @@ $(SUITES): test-%:
 
 # Some suites need the extra of their name. Gigabytes of frameworks go into environments of their own.
 EXTRA = test
-test-course test-cuda test-frameworks test-pages test-torch test-trainers: EXTRA = $@
+test-course test-cuda test-frameworks test-pages test-published test-torch test-trainers: EXTRA = $@
 test-docs: EXTRA = lint
-test-frameworks test-torch: VENV = .venv-$(@:test-%=%)
+test-frameworks test-published test-torch: VENV = .venv-$(@:test-%=%)
 test-trainers: VENV = .venv-torch
 
 # Root gets missing programs from Debian, without starting their daemons. Others bring their own.
@@ -75,7 +75,7 @@ test-slurm: DEBIAN = slurm-wlm munge libpmix-dev iproute2
 WORKERS = auto
 test-docs test-jobs: WORKERS = $(if $(filter mpich intel,$(MPI)),0,4)
 test-course test-frameworks: WORKERS = 2
-test-busy test-install test-mpi4py test-pages test-recipes test-slurm test-trainers: WORKERS = 0
+test-busy test-install test-mpi4py test-pages test-published test-recipes test-slurm test-trainers: WORKERS = 0
 
 # test-mpi-N: ## tests/mpi on N real ranks: 1, 2, 3, 4, 5, 7 or 8
 $(LAUNCHES): test-mpi-%: $(VENV)/installed-test
@@ -150,7 +150,7 @@ $(VENV)/installed: $(PACKAGE) | $(BIN)/python
 	@touch $@
 
 # The tools of the tests, and one extra. Few of their modules are used: Python compiles those itself.
-READERS = $(if $(filter test-frameworks test-torch test-trainers,$*),,data$(COMMA))
+READERS = $(if $(filter test-frameworks test-published test-torch test-trainers,$*),,data$(COMMA))
 $(VENV)/installed-%: $(PACKAGE) $(CONSTRAINTS) | $(BIN)/python
 	$(BIN)/python -m pip install --quiet --no-compile $(CONSTRAINTS:%=--constraint %) --editable '.[$(WHEEL)plot,$(READERS)test,$*]'
 	$(SETTINGS_OF_$(MPI))

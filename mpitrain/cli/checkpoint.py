@@ -9,19 +9,22 @@ from cyclopts import Parameter
 
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable, write_asked
-from mpitrain.training.checkpoint import newest_in, safetensors, verify
+from mpitrain.models import Pretrained, save_pretrained
+from mpitrain.tensor_files import safetensors
+from mpitrain.training.checkpoint import newest_in, read_schema, verify
 from mpitrain.training.run_folder import RunFolder
-from mpitrain.training.trained import trained, weights_of
+from mpitrain.training.trained import saved_run, trained, weights_of
 
-Layout = Literal["torch", "mpitrain"]
+Layout = Literal["torch", "mpitrain", "transformers"]
 
 
 def checkpoint(
     action: Literal["verify", "export"],
     run: Path,
     *,
-    output: Annotated[Path, Parameter(name=["--output", "-o"])] = Path("weights.safetensors"),
-    layout: Layout = "torch",
+    output: Annotated[Path | None, Parameter(name=["--output", "-o"], negative="")] = None,
+    layout: Layout | None = None,
+    dtype: Literal["float32", "bfloat16", "float16"] | None = None,
     best: Annotated[bool, Parameter(negative="")] = False,
 ) -> int:
     """Check what a run has saved, or take it elsewhere: mpitrain checkpoint export runs/20261223-152117-cnn -o FILE
@@ -29,17 +32,31 @@ def checkpoint(
     Parameters
     ----------
     action
-        verify: read them all, and compare their checksums. export: write the weights of the newest one to one file.
+        verify: read them all, and compare their checksums. export: write the weights of the newest one.
     run
         Folder of the run.
     output
-        File to export to.
+        File to export to, by default weights.safetensors; for --layout transformers a folder.
     layout
-        torch: PyTorch's names and shapes, for `load_state_dict`. mpitrain: ours, for --init-weights.
+        torch: PyTorch's names and shapes, for `load_state_dict`. mpitrain: ours, for --init-weights. transformers: a
+        folder for `from_pretrained`. Default: transformers for a run of a published model, else torch.
+    dtype
+        Type of the weights, for --layout transformers. Default: the published type where that rounds nothing, else
+        float32.
     best
         Export the weights of the run's best evaluation, not its last ones.
     """
-    return _verify(run) if action == "verify" else _export(run, output, layout, best)
+    if action == "verify":
+        return _verify(run)
+    published = RunFolder(run).pretrained.exists()
+    layout = layout or ("transformers" if published else "torch")
+    if layout == "transformers":
+        return _export_folder(run, output, dtype, best)
+    if dtype is not None:
+        raise UsageError(f"--dtype {dtype}: expected --layout transformers with it")
+    if layout == "torch" and published:
+        raise UsageError("--layout torch: expected transformers for a published model; its file is a state_dict, too")
+    return _export(run, output or Path("weights.safetensors"), layout, best)
 
 
 def _verify(run: Path) -> int:
@@ -64,6 +81,26 @@ def _size(path: Path) -> str:
     return f"{sum(sizes) / 1e6:,.1f} MB in {len(sizes)} file{'s' * (len(sizes) != 1)}"
 
 
+def _export_folder(run: Path, output: Path | None, dtype: str | None, best: bool) -> int:
+    if not RunFolder(run).config.exists() and RunFolder(run).saved_steps:
+        raise UsageError(
+            f"{run}: a run of your own program, expected one of the command line; call "
+            f"mpitrain.models.save_pretrained(mpitrain.load(run, model), folder)"
+        )
+    config, saved = saved_run(run)
+    if not config.is_published:
+        raise UsageError(f"--layout transformers: expected a run of a published model, found {config.model}; use torch")
+    if output is None:
+        raise UsageError("--output: expected the folder to export to, such as -o mine/")
+    assert saved.origin.samples is not None
+    schema = read_schema(saved)
+    model = config.build_network(saved.origin.samples, schema)
+    assert isinstance(model, Pretrained)
+    written = save_pretrained(model, output, weights_of(run, saved, best)[0], dtype=dtype, schema=schema)
+    print(f"{output}: {written.tensors} tensors, {written.dtype}, {written.nbytes / 1e6:,.1f} MB")
+    return 0
+
+
 def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
     check_writable("--output", output)
     arrays: Mapping[str, np.ndarray]
@@ -78,7 +115,11 @@ def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
                 f"mpitrain, then mpitrain.nn.in_torch(model, arrays)"
             )
         network = trained(run, best)
-        arrays = dict(in_torch(network.model, network.weights, network.form.shape[-1]))
+        arrays = dict(
+            in_torch(
+                network.model, {name: np.asarray(one) for name, one in network.weights.items()}, network.form.shape[-1]
+            )
+        )
     kinds = {name: (arrays[name].dtype, arrays[name].shape) for name in arrays}
     write_asked("--output", output, safetensors(kinds, (arrays[name] for name in kinds)))
     print(f"{output}: {len(kinds)} arrays, {output.stat().st_size / 1e6:,.1f} MB")

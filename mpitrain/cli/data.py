@@ -1,5 +1,6 @@
 """`mpitrain data PATH`: what training would read, and how."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -10,7 +11,6 @@ from mpitrain.data.catalogue import notes_of
 from mpitrain.data.schema import Column, Schema
 from mpitrain.data.wording import counted, listed
 from mpitrain.escaping import one_line
-from mpitrain.models import MODELS
 from mpitrain.training.config import Config
 from mpitrain.training.data_options import DataOptions
 
@@ -22,7 +22,7 @@ def data(
     path: str,
     *,
     data_dir: Path | None = None,
-    model: Annotated[str, Parameter(choices=("auto", *MODELS))] = "auto",
+    model: str = "auto",
     run_dir: Path = Path("runs"),
     options: Annotated[DataOptions, Parameter(name="*")] = DEFAULTS,
 ) -> int:
@@ -37,15 +37,18 @@ def data(
     data_dir
         Folder or file, if the data are given by a name.
     model
-        The network that the data are for. It settles what a file leaves open.
+        The network that the data are for. It settles what a file leaves open; a published one brings its
+        tokenizer or its preprocessing.
     run_dir
         Folder for all runs. The cache is in it.
     """
     from mpitrain.engines.init import init
+    from mpitrain.training.published import with_model
     from mpitrain.training.reading import samples_for
 
     config = Config(data=path, data_dir=data_dir, model=model, run_dir=run_dir, **vars(options)).completed()
     with init() as world:
+        config = with_model(world, replace(config, from_scratch=config.is_published or None))  # without the weights
         samples = samples_for(world, config)
         if world.rank == 0:
             lines = [

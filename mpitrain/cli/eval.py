@@ -43,27 +43,34 @@ def eval(
     from mpitrain.engines.init import init
     from mpitrain.training.build import build
     from mpitrain.training.checkpoint import newest
+    from mpitrain.training.published import with_model
     from mpitrain.training.reading import samples_for, schema_of
     from mpitrain.training.trained import weights_of
 
     folder = RunFolder(run)
-    own = configuration({key: value for key, value in options_of(run).items() if key in KEPT}, folder.config)
+    stored = options_of(run)
+    kept = {*KEPT, "shard"} if stored.get("shard") == "parameters" else KEPT  # perhaps no rank can hold all weights
+    own = configuration({key: value for key, value in stored.items() if key in kept}, folder.config)
     config = with_other_data(own, data, data_dir, options)
     whole = data is not None and data not in NAMES
     with init() as world:
         found = newest(world, folder)
         if found is None:
             raise UsageError(f"{run}: no checkpoint there, expected a run that has saved itself", agreed=True)
+        own, config = with_model(world, own, run), with_model(world, config, run)
+        other_data = config.toml() != own.toml()
         schema = schema_of(world, own, run, found)
-        if schema is None and config != own:
+        if schema is None and other_data:
             print("the run's own data are gone: the given data are normalised by their own mean and deviation instead")
         samples = samples_for(
             world, config, run, schema, "score" if whole and schema else "train", old_rules=schema is None
         )
-        for note in notes_of(samples) if config != own and world.rank == 0 else ():
+        for note in notes_of(samples) if other_data and world.rank == 0 else ():
             print(note, file=sys.stderr)
         weights, step = agreed(world, lambda: weights_of(run, found, best))
-        trainer = build(world, replace(config, global_batch=world.size), samples, initial=weights)
+        trainer = build(
+            world, replace(config, global_batch=world.size, optimiser="sgd", momentum=0.0), samples, initial=weights
+        )
         held_out, score = trainer.evaluate(), trainer.task.score
         if world.rank == 0:
             print(
@@ -75,7 +82,7 @@ def eval(
 
 
 KEPT = frozenset((
-    "model", "hidden", "channels", "size", "dropout", "batch-norm", "data", "data-dir",
+    "model", "lora", "hidden", "channels", "size", "dropout", "batch-norm", "data", "data-dir",
     *(field.name.replace("_", "-") for field in fields(DataOptions)),
 ))  # fmt: skip
 """Options of the run that say what its network and its data are."""

@@ -1,18 +1,21 @@
-"""`mpitrain generate RUN`: a trained gpt continues a text, byte by byte or token by token."""
+"""`mpitrain generate RUN`: a trained language model continues a text, byte by byte or token by token."""
 
 import codecs
+import re
 import sys
 from collections.abc import Callable, Iterator
-from functools import partial
+from itertools import islice, takewhile
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
-import numpy as np
 from cyclopts import Parameter
 
 from mpitrain.data.schema import Schema
 from mpitrain.data.tokenizer import Tokenizer, definition_of
 from mpitrain.errors import UsageError
+from mpitrain.models import Pretrained
+from mpitrain.models import generate as draw_tokens
+from mpitrain.nn import Sequential
 from mpitrain.training.checkpoint import read_schema
 from mpitrain.training.option_types import Whole
 from mpitrain.training.trained import trained
@@ -22,22 +25,23 @@ def generate(
     run: Path,
     *,
     prompt: str = "The ",
-    nbytes: Whole = 400,
+    nbytes: Annotated[Whole, Parameter(alias="--tokens")] = 400,
     temperature: float = 0.8,
     top: Annotated[Whole | None, Parameter(negative="")] = None,
     seed: Whole = 0,
     tokenizer: str | None = None,
+    best: Annotated[bool, Parameter(negative="")] = False,
 ) -> int:
-    """Let a trained gpt continue a text: python -m mpitrain generate runs/20261125-173837-gpt
+    """Let a trained language model continue a text: python -m mpitrain generate runs/20261125-173837-gpt
 
     Parameters
     ----------
     run
-        Folder of a run of --model gpt.
+        Folder of a run of gpt, GPT-2 or Llama.
     prompt
-        Text to continue.
+        Text to continue. After a training on chats or pairs, it is what the user says, and the model answers.
     nbytes
-        Bytes to add; of a run with a tokenizer, tokens.
+        Bytes to add; of a run with a tokenizer, tokens. A published model stops earlier at its end token.
     temperature
         1: draw each byte with the probability that the network gives it; less than 1: prefer likely bytes; 0: always
         take the most likely one.
@@ -47,6 +51,8 @@ def generate(
         Seed of the random draws.
     tokenizer
         Tokenizer of the token files that the run was trained on, if the run does not have it.
+    best
+        Use the weights of the run's best evaluation, not its last ones.
     """
     for name, value, least in (("nbytes", nbytes, 1), ("temperature", temperature, 0), ("top", top, 1)):
         if value is not None and value < least:
@@ -54,13 +60,20 @@ def generate(
     text = prompt.encode()
     if not text:
         raise UsageError("--prompt: expected some text, found none")
-    network = trained(run)
-    if network.config.model != "gpt":
-        raise UsageError(f"{run}: a run of model {network.config.model}, expected a run of gpt")
-    schema, generator = read_schema(network.checkpoint), np.random.default_rng(seed)
+    network = trained(run, best)
+    model, schema = network.model, read_schema(network.checkpoint)
+    published = model.published if isinstance(model, Pretrained) else None
+    if network.config.model != "gpt" and (published is None or published.family.takes != "next token"):
+        raise UsageError(f"{run}: a run of model {network.config.model}, expected a run of gpt, GPT-2 or Llama")
+    assert isinstance(model, Sequential)
+    ends = () if published is None else published.end_tokens
+
+    def draw(ids: list[int]) -> Iterator[int]:
+        tokens = draw_tokens(model, ids, temperature=temperature, top=top, seed=seed)
+        return takewhile(lambda token: token not in ends, islice(tokens, nbytes))
+
     if schema is not None and schema.vocabulary:
-        draw = partial(_ids, network.model, temperature=temperature, top=top, generator=generator, count=nbytes)
-        _write_tokens(_tokenizer(run, schema, tokenizer), schema.vocabulary, prompt, draw)
+        _write_tokens(_tokenizer(run, schema, tokenizer), schema, prompt, draw)
         return 0
     decoder = codecs.getincrementaldecoder("utf-8")("replace")  # a character may take several bytes
 
@@ -72,7 +85,7 @@ def generate(
         sys.stdout.flush()
 
     write(text)
-    for byte in _ids(network.model, list(text), temperature, top, generator, nbytes):
+    for byte in draw(list(text)):
         write(bytes([byte]))
     write(b"\n")
     return 0
@@ -87,39 +100,27 @@ def _tokenizer(run: Path, schema: Schema, name: str | None) -> Tokenizer:
 
 
 def _write_tokens(
-    tokenizer: Tokenizer, vocabulary: int, prompt: str, draw: Callable[[list[int]], Iterator[int]]
+    tokenizer: Tokenizer, schema: Schema, prompt: str, draw: Callable[[list[int]], Iterator[int]]
 ) -> None:
-    """Print the prompt and the text of the tokens that are drawn after it, as they come."""
-    ids = tokenizer.encode([prompt])[0].tolist()
+    """Print the prompt and the text of the tokens that are drawn after it, as they come; of a chat, the answer."""
+    from mpitrain.data.chats import is_dialogue, prompt_ids
+
+    vocabulary = schema.vocabulary
+    ids = prompt_ids(schema, prompt) if schema.tokenizer else tokenizer.encode([prompt])[0].tolist()
     if not ids or max(ids) >= vocabulary:
         raise UsageError(
             f"--prompt {prompt!r}: expected a text of tokens that the run knows: those below {vocabulary:,}"
         )
-    print(prompt, end="", flush=True)
+    print("" if is_dialogue(schema) else prompt, end="", flush=True)
     shown = len(tokenizer.decode(ids))
     for token in draw(list(ids)):
         ids.append(token)
         text = tokenizer.decode(ids).rstrip("\ufffd")  # a character may take several tokens
-        print(text[shown:], end="", flush=True)
+        print(_harmless(text[shown:]), end="", flush=True)
         shown = max(shown, len(text))
     print()
 
 
-def _ids(model: Any, ids: list[int], temperature: float, top: int | None, generator: Any, count: int) -> Iterator[int]:
-    """Yield `count` ids that follow `ids`. The network sees as many of the last as it has positions for."""
-    from mpitrain.nn.layer import Call
-
-    longest = model.layers["positions"].longest
-    for _ in range(count):
-        logits, _ = model.forward(np.array([ids[-longest:]], np.int64), Call(False, forgetting=True))
-        ids.append(_drawn(logits[0, -1].astype(np.float64), temperature, top, generator))
-        yield ids[-1]
-
-
-def _drawn(logits: np.ndarray, temperature: float, top: int | None, generator: np.random.Generator) -> int:
-    if temperature == 0:
-        return int(logits.argmax())
-    if top is not None and top < len(logits):
-        logits = np.where(logits >= np.sort(logits)[-top], logits, -np.inf)
-    chances = np.exp((logits - logits.max()) / temperature)
-    return int(generator.choice(len(chances), p=chances / chances.sum()))
+def _harmless(text: str) -> str:
+    """Return the text, on a terminal without the control characters that would steer it."""
+    return re.sub(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]", "\ufffd", text) if sys.stdout.isatty() else text

@@ -13,11 +13,13 @@ from cyclopts.config import Dict
 from mpitrain.data import NAMES
 from mpitrain.data.catalogue import locate
 from mpitrain.data.folders import walk
+from mpitrain.data.tokenizer import definition_of
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import environment_rank
 from mpitrain.training.config import CHANGEABLE, Config, Conflict, as_typed, option, unused_options
 from mpitrain.training.config_file import options_of, read_options
 from mpitrain.training.data_options import DataOptions, FileOptions
+from mpitrain.training.published import fetched
 from mpitrain.training.run_folder import RunFolder
 
 ASKED_ANEW = ("steps", "trace")
@@ -98,11 +100,17 @@ def train_options(arguments: Sequence[str]) -> Asked:
 def check_data(asked: Asked) -> None:
     """Raise `UsageError` for what is wrong with small data, before any rank starts or waits in a queue.
 
-    Of large ones it only checks that they are there: all ranks prepare them together.
+    Of large ones it only checks that they are there: all ranks prepare them together. A published model and a tokenizer
+    are downloaded now, since compute nodes may have no network.
     """
     config, run = asked.config, asked.resume or asked.folder
     source = locate(config.recipe.data, config.data_dir)
     continues = run is not None and bool(RunFolder(run).saved_steps)  # then its schema says how they are read
+    if continues and config.is_published:
+        return
+    config = fetched(config)
+    if config.tokenizer is not None and not continues:
+        definition_of(config.tokenizer)
     if source is None or not source.exists() or (not continues and _is_small(source)):
         samples = config.load(runs=None if run is None else run.absolute().parent)
         config.suited(samples)

@@ -4,8 +4,11 @@ from mpitrain.models.catalogue import MODELS, Model
 from mpitrain.models.cnn import cnn
 from mpitrain.models.dlrm import DLRM
 from mpitrain.models.drive import drive
+from mpitrain.models.generation import generate
 from mpitrain.models.gpt import gpt
 from mpitrain.models.mlp import mlp
+from mpitrain.models.published.export import save_pretrained
+from mpitrain.models.published.model import Pretrained, pretrained
 from mpitrain.models.recipe import Recipe
 from mpitrain.models.resnet import resnet
 from mpitrain.models.task import CLASSES, LIKED, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Metric, Score, Task
@@ -14,8 +17,9 @@ from mpitrain.models.wav import wav
 from mpitrain.old_names import add_old_names
 
 __all__ = [
-    "CLASSES", "DLRM", "LIKED", "MODELS", "NEXT_BYTE", "NEXT_TOKEN", "NUMBERS", "Metric", "Model", "Recipe",
-    "Score", "Task", "cnn", "drive", "gpt", "mlp", "resnet", "textcnn", "wav",
+    "CLASSES", "DLRM", "LIKED", "MODELS", "NEXT_BYTE", "NEXT_TOKEN", "NUMBERS", "Metric", "Model", "Pretrained",
+    "Recipe", "Score", "Task", "cnn", "drive", "generate", "gpt", "mlp", "pretrained", "resnet", "save_pretrained",
+    "textcnn", "wav",
 ]  # fmt: skip
 
 

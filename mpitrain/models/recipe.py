@@ -30,7 +30,7 @@ class Recipe:
         optimiser: a name in `optim.OPTIMISERS`.
         lr: the learning rate for a global batch of `base_batch` samples.
         base_batch: the global batch for which `lr` is right.
-        scaling: how the learning rate grows with the batch: "linear" or "root".
+        scaling: how the learning rate grows with the batch: "linear", "root" or "none".
         weight_decay: the optimiser's weight decay.
         decays: which parameters decay: "all", or "weights", those of two dimensions or more.
         schedule: a name in `optim.SCHEDULES`.
@@ -43,7 +43,7 @@ class Recipe:
         channels: the number of output channels of each convolution.
         size: the name of a transformer's size.
         sequence: the number of positions in a sequence. None: that of the size.
-        dropout: the probability that dropout sets a value to 0.
+        dropout: the probability that dropout sets a value to 0. None: as a published model has it.
         batch_norm: "sync" takes the statistics of the global batch, "local" those of each rank's own samples.
     """
 
@@ -64,7 +64,7 @@ class Recipe:
     channels: tuple[int, ...] = ()
     size: str = "nano"
     sequence: int | None = None
-    dropout: float = 0.0
+    dropout: float | None = 0.0
     batch_norm: str = "sync"
 
     @property

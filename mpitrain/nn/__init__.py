@@ -1,17 +1,18 @@
 """Neural network layers in explicit form: numbers bound from outside, forward and backward with nothing in between."""
 
 from mpitrain.nn import initialise
-from mpitrain.nn.activation import GELU, ReLU, Sigmoid, SiLU, Tanh
+from mpitrain.nn.activation import GELU, ExactGELU, ReLU, Sigmoid, SiLU, SwiGLU, Tanh
 from mpitrain.nn.attention import Attention
 from mpitrain.nn.batch_norm import BatchNorm, SyncBatchNorm
 from mpitrain.nn.container import Branches, Container, Identity, Residual, Sequential
-from mpitrain.nn.convolution import Conv1d, Conv2d, ConvTranspose2d
+from mpitrain.nn.convolution import Conv1d, Conv2d, ConvTranspose2d, WeightNormConv1d
 from mpitrain.nn.dropout import Dropout
 from mpitrain.nn.embedding import Embedding, LearnedPositions
+from mpitrain.nn.group_norm import GroupNorm
 from mpitrain.nn.layer import Buffer, Call, Layer, Parameter
 from mpitrain.nn.layer_norm import LayerNorm, RMSNorm
 from mpitrain.nn.layout import Layout, Slot, load_weights
-from mpitrain.nn.linear import Linear
+from mpitrain.nn.linear import Linear, VocabularyHead
 from mpitrain.nn.loss import Scored, binary_cross_entropy, huber, mean_squared_error, softmax_cross_entropy
 from mpitrain.nn.pooling import AveragePool1d, AveragePool2d, GlobalAveragePool, MaxPool1d, MaxPool2d
 from mpitrain.nn.recurrent import GRU, LSTM
@@ -36,8 +37,10 @@ __all__ = [
     "ConvTranspose2d",
     "Dropout",
     "Embedding",
+    "ExactGELU",
     "Flatten",
     "GlobalAveragePool",
+    "GroupNorm",
     "Identity",
     "Layer",
     "LayerNorm",
@@ -55,8 +58,11 @@ __all__ = [
     "SiLU",
     "Sigmoid",
     "Slot",
+    "SwiGLU",
     "SyncBatchNorm",
     "Tanh",
+    "VocabularyHead",
+    "WeightNormConv1d",
     "binary_cross_entropy",
     "huber",
     "in_torch",

@@ -8,6 +8,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import lecun_normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
+from mpitrain.nn.lora import Adapter
 from mpitrain.ops.attention import attention, attention_backward
 from mpitrain.ops.matmul import as_rows, linear, matmul
 from mpitrain.ops.rotary import rotate
@@ -27,6 +28,9 @@ class Attention(Layer):
     `qkv.weight` (width, 3 width) makes queries, keys and values, each stored head after head. `out.weight` (width,
     width) mixes the results of the heads. No position attends to one that `Call.mask` marks as padding.
 
+    In grouped-query attention (Ainslie et al. 2023) there are fewer heads of keys and values, and query head h uses
+    number h mod `key_heads` of them. `qkv.weight` is narrower then.
+
     For the backward it keeps its input, queries, keys, values, the heads' results, and one number for each head and
     position. That is 5 width + heads numbers a position, however long the sequence is.
 
@@ -38,10 +42,15 @@ class Attention(Layer):
         bias: Add the parameters `qkv.bias` and `out.bias`.
         initialise: Draws the initial weights; see `mpitrain.nn.initialise`.
         initialise_out: Draws `out.weight` instead, if given.
+        key_heads: The number of heads of keys and values, a divisor of `heads`. Default: `heads`.
+        head_width: The features of each head. Default: width / heads.
 
     Raises:
         ValueError: If `heads` does not divide `width`, or rotary heads have an odd width.
     """
+
+    queries_a_key = 1  # heads of queries that share one head of keys and values
+    adapter: Adapter | None = None  # LoRA; see lora.py
 
     def __init__(
         self,
@@ -52,31 +61,48 @@ class Attention(Layer):
         bias: bool = True,
         initialise: Callable[..., Array] = lecun_normal,
         initialise_out: Callable[..., Array] | None = None,
+        key_heads: int | None = None,
+        head_width: int | None = None,
     ):
-        if heads < 1 or width % heads:
+        if heads < 1 or (head_width is None and width % heads):
             raise ValueError(f"a width of {width} cannot be shared by {heads} heads: expected a divisor of {width}")
-        if rotary is not None and width // heads % 2:
-            raise ValueError(f"rotary positions need heads of even width, found {width // heads}")
+        each = head_width or width // heads
+        if rotary is not None and each % 2:
+            raise ValueError(f"rotary positions need heads of even width, found {each}")
+        if key_heads is not None and key_heads != heads:  # stored runs know a layer by its attributes
+            if key_heads < 1 or heads % key_heads:
+                raise ValueError(f"{key_heads} heads of keys cannot serve {heads} heads: expected a divisor of {heads}")
+            self.queries_a_key = heads // key_heads
         self.width, self.heads, self.causal, self.rotary = width, heads, causal, rotary
         self.with_bias, self.initialise = bias, initialise
         self.initialise_out = initialise if initialise_out is None else initialise_out
-        self.each = width // heads  # numbers of a head
+        self.each = each  # numbers of a head
         self.biased: tuple[str, ...] = ("qkv", "out") if bias else ()
         self.scale = 1 / math.sqrt(self.each)
 
+    @property
+    def key_heads(self) -> int:
+        """The number of heads of keys, and of values."""
+        return self.heads // self.queries_a_key
+
     def parameters(self) -> tuple[Parameter, ...]:
+        projected, mixed = (self.heads + 2 * self.key_heads) * self.each, self.heads * self.each
         every = (
-            Parameter("qkv.weight", (self.width, 3 * self.width), self.initialise),
-            Parameter("qkv.bias", (3 * self.width,), zeros),
-            Parameter("out.weight", (self.width, self.width), self.initialise_out),
+            Parameter("qkv.weight", (self.width, projected), self.initialise),
+            Parameter("qkv.bias", (projected,), zeros),
+            Parameter("out.weight", (mixed, self.width), self.initialise_out),
             Parameter("out.bias", (self.width,), zeros),
         )
-        return every if self.with_bias else every[::2]
+        own = every if self.with_bias else every[::2]
+        if self.adapter is None:
+            return own
+        adapters = self.adapter.parameters("qkv.", self.width, projected)
+        return (*own, *adapters, *self.adapter.parameters("out.", mixed, self.width))
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
         length, numbers = x_shape[1], math.prod(x_shape)
         seen = (length + 1) / 2 if self.causal else length
-        return numbers * (8 * self.width + 4 * seen)
+        return numbers * ((4 + 4 / self.queries_a_key) * self.width + 4 * seen)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         if x.ndim != 3 or x.shape[2] != self.width:
@@ -85,7 +111,10 @@ class Attention(Layer):
         qkv = self._product(rows, "qkv")
         q, k, v = self._split(qkv, x.shape)
         if self.rotary is not None:
-            rotate(self._turned(qkv, x.shape), self.rotary)
+            rotate(self._turned(qkv, x.shape), self.rotary, start=0 if call.cache is None else call.cache.length)
+        k, v = self._repeated(k), self._repeated(v)
+        if call.cache is not None:
+            k, v = call.cache.extended(self.path, k, v)
         mixed, logsumexp = attention(q, k, v, self.scale, self.causal, call.mask)
         y = self._product(mixed.reshape(len(rows), self.heads * self.each), "out")
         return y.reshape(x.shape), (rows, qkv, mixed, logsumexp, call.mask)
@@ -97,10 +126,14 @@ class Attention(Layer):
         rows, qkv, mixed, logsumexp, mask = context
         dmixed = self._back(dy.reshape(len(qkv), self.width), "out").reshape(mixed.shape)
         dqkv = empty(qkv.shape, dy.dtype, namespace(dy))
-        attention_backward(
-            *self._split(qkv, dy.shape), mixed, logsumexp, dmixed, self._split(dqkv, dy.shape),
-            self.scale, self.causal, mask,
-        )  # fmt: skip
+        q, k, v = self._split(qkv, dy.shape)
+        dq, *shared = self._split(dqkv, dy.shape)
+        dk, dv = shared if self.queries_a_key == 1 else empty((2, *q.shape), dy.dtype, namespace(dy))
+        k, v = self._repeated(k), self._repeated(v)
+        attention_backward(q, k, v, mixed, logsumexp, dmixed, (dq, dk, dv), self.scale, self.causal, mask)
+        if self.queries_a_key > 1:
+            for total, repeated in zip(shared, (dk, dv), strict=True):
+                self._sum_repeats(repeated, total)
         if self.rotary is not None:
             rotate(self._turned(dqkv, dy.shape), self.rotary, back=True)
         return Prepared(dqkv, rows, mixed), dy
@@ -116,25 +149,51 @@ class Attention(Layer):
             weight, bias = f"{name}.weight", f"{name}.bias"
             if weight not in self.frozen_parameters:
                 take_product(self.gradients[weight], inputs.T, slope, self.adds(weight, accumulate))
-            if name in self.biased:
+            if name in self.biased and bias not in self.frozen_parameters:
                 take_row_sum(self.gradients[bias], slope, self.adds(bias, accumulate))
+            if self.adapter is not None:
+                self.adapter.store_gradients(self, f"{name}.", inputs, slope, accumulate)
 
     def _product(self, rows: Array, name: str) -> Array:
         weight = self.values[f"{name}.weight"]
         bias = self.values[f"{name}.bias"] if name in self.biased else None
-        return linear(rows, weight, bias, "identity", empty((len(rows), weight.shape[1]), rows.dtype, namespace(rows)))
+        y = linear(rows, weight, bias, "identity", empty((len(rows), weight.shape[1]), rows.dtype, namespace(rows)))
+        if self.adapter is not None:
+            self.adapter.add_forward(self, f"{name}.", rows, y)
+        return y
 
     def _back(self, slope: Array, name: str) -> Array:
-        """The gradient of what `_product` took."""
+        """Return the gradient of what `_product` took."""
         weight = self.values[f"{name}.weight"]
-        return matmul(slope, weight.T, out=empty((len(slope), len(weight)), slope.dtype, namespace(slope)))
+        dx = matmul(slope, weight.T, out=empty((len(slope), len(weight)), slope.dtype, namespace(slope)))
+        if self.adapter is not None:
+            self.adapter.add_input_gradient(self, f"{name}.", slope, dx)
+        return dx
+
+    def _heads(self, qkv: Array, shape: tuple[int, ...]) -> Array:
+        """Return a view of the heads of queries, keys and values: (batch, length, all heads, width of a head)."""
+        return qkv.reshape(*shape[:2], self.heads + 2 * self.key_heads, self.each)
 
     def _split(self, qkv: Array, shape: tuple[int, ...]) -> tuple[Array, Array, Array]:
-        """Views of queries, keys and values, (batch, length, heads, width of a head)."""
-        parts = qkv.reshape(*shape[:2], 3, self.heads, self.each)
-        return parts[:, :, 0], parts[:, :, 1], parts[:, :, 2]
+        """Return views of queries, keys and values, (batch, length, heads, width of a head)."""
+        parts, values = self._heads(qkv, shape), self.heads + self.key_heads
+        return parts[:, :, : self.heads], parts[:, :, self.heads : values], parts[:, :, values:]
 
     def _turned(self, qkv: Array, shape: tuple[int, ...]) -> Array:
-        """A view of all queries and keys, which turn alike: as if there were twice as many heads."""
-        parts = qkv.reshape(*shape[:2], 3 * self.heads, self.each)
-        return parts[:, :, : 2 * self.heads]
+        """Return a view of the heads of queries and keys, which rotary positions turn alike."""
+        return self._heads(qkv, shape)[:, :, : self.heads + self.key_heads]
+
+    def _repeated(self, shared: Array) -> Array:
+        """Return keys or values with one head for each head of the queries."""
+        if self.queries_a_key == 1:
+            return shared
+        batch, length, *head = shared.shape
+        repeated = empty((batch, length, self.queries_a_key, *head), shared.dtype, namespace(shared))
+        repeated[...] = shared[:, :, None]
+        return repeated.reshape(batch, length, self.heads, self.each)
+
+    def _sum_repeats(self, repeated: Array, total: Array) -> None:
+        """Write into `total` the gradient of what `_repeated` took."""
+        total[...] = repeated[:, :, : self.key_heads]
+        for start in range(self.key_heads, self.heads, self.key_heads):
+            total += repeated[:, :, start : start + self.key_heads]

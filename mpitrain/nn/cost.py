@@ -83,7 +83,7 @@ def cost(model: Layer, x: Any, ranks: int = 1) -> Cost:
     def count(path: str, x: Any, y: Array, context: Any) -> None:
         flops[path] += layers[path].flops(_shape(x), y.shape)
 
-    with watching(layers, count):
+    with watching(layers, count), np.errstate(all="ignore"):  # the weights may all be zero
         try_forward(model, x, Call(False, forgetting=True, counts=(samples,) * ranks))
     backward: dict[str, float] = {}
     units, since = [unit for unit, _ in model.units() if unit in layers and layers[unit].is_trainable()], 0.0

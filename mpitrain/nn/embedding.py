@@ -33,10 +33,12 @@ class LearnedPositions(Layer):
         return (Parameter("weight", (self.longest, self.width), self.initialise),)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
-        length = x.shape[1]
-        if length > self.longest:
-            raise ValueError(f"a sequence of {length}: expected at most {self.longest}, the number of positions")
-        y, table = empty(x.shape, x.dtype, namespace(x)), self.values["weight"][:length]
+        length, start = x.shape[1], 0 if call.cache is None else call.cache.length
+        if start + length > self.longest:
+            raise ValueError(
+                f"a sequence of {start + length}: expected at most {self.longest}, the number of positions"
+            )
+        y, table = empty(x.shape, x.dtype, namespace(x)), self.values["weight"][start : start + length]
         # The table is the bias of a sequence seen as one row.
         row = (len(x), length * self.width)
         bias_activation(x.reshape(row), table.reshape(row[1]), "identity", out=y.reshape(row))
@@ -63,10 +65,17 @@ class Embedding(Layer):
             check would make the host wait, it gives a row of NaN.
         width: The length of each row.
         initialise: Draws the initial `weight`. If omitted, it is normal with standard deviation 0.02.
+        padding: An id whose lookups give its row no gradient, as PyTorch's `padding_idx`.
     """
 
-    def __init__(self, count: int, width: int, initialise: Callable[..., Array] | None = None):
+    padding: int | None = None
+
+    def __init__(
+        self, count: int, width: int, initialise: Callable[..., Array] | None = None, padding: int | None = None
+    ):
         self.count, self.width = count, width
+        if padding is not None:  # stored runs know a layer by its attributes
+            self.padding = padding
         self.initialise = normal(0.02) if initialise is None else initialise
 
     def parameters(self) -> tuple[Parameter, ...]:
@@ -85,4 +94,6 @@ class Embedding(Layer):
         return None
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
+        if self.padding is not None:
+            dy = dy * (context != self.padding)[..., None]
         scatter_add(self.gradients["weight"], context, dy, self.adds("weight", accumulate))

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
+from mpitrain.nn.key_value_cache import KeyValueCache
 from mpitrain.ops.matmul import matmul, row_sum
 
 # How the gradient of a parameter takes in one microbatch: the first overwrites it, later ones add to it.
@@ -59,6 +60,7 @@ class Call(NamedTuple):
         mask: (batch, length) bool, on the device of the input: True at real positions, False at padding. None if all
             are real.
         counts: In tensor parallelism, the number of samples on each rank that shares the layers.
+        cache: In generation, the keys and values of the positions before those of the input. Else None.
     """
 
     training: bool
@@ -70,6 +72,7 @@ class Call(NamedTuple):
     forgetting: bool = False
     mask: Array | None = None
     counts: tuple[int, ...] = ()
+    cache: KeyValueCache | None = None
 
 
 class Cut(NamedTuple):
@@ -194,6 +197,8 @@ class Layer:
     path = ""  # of names, from the model down to this layer; see `place`
     begun_elsewhere: frozenset[str] = frozenset()  # parameters whose gradient another layer has begun (tied weights)
     frozen_parameters: frozenset[str] = frozenset()  # those that do not learn: nobody reads their gradients
+    always_frozen: tuple[str, ...] = ()  # of a whole network: patterns that stand before those of a trainer's `freeze`
+    _stored: Mapping[str, Any] = {}  # weights in files, from which trainers start; see stored_weights.py
     _scaling: Any = None  # for `predict`: how the data were scaled in training
 
     def __repr__(self) -> str:

@@ -8,7 +8,8 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import he_normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
-from mpitrain.ops.bias_activation import activation_backward, check_activation, keeps_slope
+from mpitrain.nn.lora import Adapter
+from mpitrain.ops.bias_activation import activation_backward, bias_activation, check_activation, keeps_slope
 from mpitrain.ops.matmul import as_rows, linear, matmul
 
 
@@ -24,11 +25,14 @@ class Linear(Layer):
         bias: Add a parameter `bias` (outputs,).
         transposed: Store `weight` as (outputs, inputs). That is the shape of an embedding's table, so the two can be
             tied.
-        activation: One of identity, relu, gelu, silu, tanh and sigmoid. It is applied in the same pass as the product.
+        activation: One of identity, relu, gelu, gelu_exact, silu, tanh and sigmoid. It is applied in the same pass as
+            the product.
 
     Raises:
         ValueError: If the activation is unknown.
     """
+
+    adapter: Adapter | None = None  # LoRA; see lora.py
 
     def __init__(
         self,
@@ -49,7 +53,8 @@ class Linear(Layer):
             weight = Parameter("weight", (self.outputs, self.inputs), self._initialise_transposed)
         else:
             weight = Parameter("weight", (self.inputs, self.outputs), self.initialise)
-        return (weight, Parameter("bias", (self.outputs,), zeros)) if self.bias else (weight,)
+        own = (weight, Parameter("bias", (self.outputs,), zeros)) if self.bias else (weight,)
+        return own if self.adapter is None else (*own, *self.adapter.parameters("", self.inputs, self.outputs))
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
         return 2 * self.inputs * math.prod(y_shape)
@@ -60,10 +65,13 @@ class Linear(Layer):
                 f"{self.path or 'Linear'}: expected {self.inputs} numbers on the last axis, found {x.shape}"
             )
         y = empty((*x.shape[:-1], self.outputs), x.dtype, namespace(x))
-        weight = self._weight()
         bias = self.values["bias"] if self.bias else None
         slope = empty(y.shape, y.dtype, namespace(y)) if call.training and keeps_slope(self.activation) else None
-        linear(as_rows(x), weight, bias, self.activation, as_rows(y), None if slope is None else as_rows(slope))
+        rows, slopes = as_rows(y), None if slope is None else as_rows(slope)
+        if self.adapter is None:
+            linear(as_rows(x), self._weight(), bias, self.activation, rows, slopes)
+        else:
+            bias_activation(self._product(as_rows(x), rows), bias, self.activation, rows, slopes)
         return y, (x, slope if self.activation == "identity" or keeps_slope(self.activation) else y)
 
     def prepare_backward(self, context: Any, dy: Array) -> tuple[Any, Array]:
@@ -72,7 +80,10 @@ class Linear(Layer):
 
     def backward_input(self, context: Any, dy: Array) -> Array:
         dx = empty(context[0].shape, dy.dtype, namespace(dy))
-        matmul(as_rows(self._before_activation(context[1], dy)), self._weight().T, out=as_rows(dx))
+        dz = as_rows(self._before_activation(context[1], dy))
+        matmul(dz, self._weight().T, out=as_rows(dx))
+        if self.adapter is not None:
+            self.adapter.add_input_gradient(self, "", dz, as_rows(dx))
         return dx
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
@@ -84,10 +95,19 @@ class Linear(Layer):
         if "weight" not in self.frozen_parameters:
             a, b = (dz, x) if self.transposed else (x, dz)
             take_product(self.gradients["weight"], as_rows(a).T, as_rows(b), self.adds("weight", accumulate))
+        if self.adapter is not None:
+            self.adapter.store_gradients(self, "", as_rows(x), as_rows(dz), accumulate)
 
     def _store_bias_gradient(self, dz: Array, accumulate: bool) -> None:
-        if self.bias:
+        if self.bias and "bias" not in self.frozen_parameters:
             take_row_sum(self.gradients["bias"], as_rows(dz), self.adds("bias", accumulate))
+
+    def _product(self, rows: Array, out: Array) -> Array:
+        """Write `rows` times the weight into `out`, with the adapter's share, and return it."""
+        matmul(rows, self._weight(), out=out)
+        if self.adapter is not None:
+            self.adapter.add_forward(self, "", rows, out)
+        return out
 
     def _weight(self) -> Array:
         """As (inputs, outputs)."""
@@ -103,3 +123,20 @@ class Linear(Layer):
 
     def _initialise_transposed(self, generator: Any, shape: tuple[int, ...]) -> Array:
         return self.initialise(generator, shape[::-1]).T
+
+
+class VocabularyHead(Linear):
+    """The last layer of a language model, from (..., width) to one logit for each token of the vocabulary.
+
+    Its `weight` is (vocabulary, width), so it can be tied to the table of an `Embedding`. Tensor parallelism splits
+    both by tokens.
+
+    Args:
+        width: Features at each position.
+        vocabulary: The number of tokens.
+        initialise: Draws the initial `weight`; see `mpitrain.nn.initialise`.
+        bias: Add a parameter `bias` (vocabulary,).
+    """
+
+    def __init__(self, width: int, vocabulary: int, initialise: Callable[..., Array] = he_normal, bias: bool = False):
+        super().__init__(width, vocabulary, initialise, bias=bias, transposed=True)

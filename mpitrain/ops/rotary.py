@@ -16,16 +16,17 @@ from mpitrain.ops.cast import is_half
 from mpitrain.ops.launch import THREADS, blocks, launch
 
 
-def rotate(x: Array, base: float, back: bool = False) -> None:
-    """Turn x (batch, length, heads, width) in place, position p of `length` by p steps; `back`: undo it.
+def rotate(x: Array, base: float, back: bool = False, start: int = 0) -> None:
+    """Turn x (batch, length, heads, width) in place, position p of `length` by `start` + p steps; `back`: undo it.
 
     x may be a view of an array (batch, length, ...) whose heads lie one behind the other. Raises ValueError for an odd
-    width.
+    width. On a device `start` must be 0.
     """
     xp, (batch, length, heads, width) = namespace(x), x.shape
     if width % 2:
         raise ValueError(f"rotary positions need heads of even width, found {width}")
     if xp is not np:
+        assert start == 0
         if x.size:
             sizes = (np.int64(batch * length), np.int32(length), np.int32(heads), np.int32(width))
             args = (x, *sizes, np.int64(x.strides[1] // x.itemsize), np.float64(base), np.int32(back))
@@ -35,7 +36,7 @@ def rotate(x: Array, base: float, back: bool = False) -> None:
     if x.size and not np.may_share_memory(rows, x):
         raise ValueError(f"rotary positions need heads that lie one behind the other, found strides {x.strides}")
     kind = np.result_type(x.dtype, np.complex64)  # of half types, too: they are turned in float32
-    turns = _turns(length, heads, width, base, back, kind)
+    turns = _turns(start, length, heads, width, base, back, kind)
     if is_half(x.dtype):
         whole = rows.astype(np.float32).view(kind)
         whole *= turns
@@ -47,7 +48,7 @@ def rotate(x: Array, base: float, back: bool = False) -> None:
 
 
 @lru_cache(maxsize=8)
-def _turns(length: int, heads: int, width: int, base: float, back: bool, kind: Any) -> Array:
+def _turns(start: int, length: int, heads: int, width: int, base: float, back: bool, kind: Any) -> Array:
     """(length, heads * width / 2) complex numbers."""
-    angles = np.outer(np.arange(length), base ** (-np.arange(0, width, 2) / width))
+    angles = np.outer(np.arange(start, start + length), base ** (-np.arange(0, width, 2) / width))
     return np.tile(np.exp((-1j if back else 1j) * angles), heads).astype(kind)

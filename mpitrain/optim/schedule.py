@@ -87,5 +87,5 @@ SCHEDULES: dict[str, Callable[..., float]] = {
 }
 """The learning rate schedules by name. Each is a function of (rate, step, steps, warmup), like `linear_decay`."""
 
-SCALINGS: dict[str, Callable[..., float]] = {"linear": scaled, "root": scaled_by_root}
+SCALINGS: dict[str, Callable[..., float]] = {"linear": scaled, "root": scaled_by_root, "none": lambda rate, *_: rate}
 """The rules that scale a learning rate with the batch, by name. Each takes the arguments of `scaled`."""

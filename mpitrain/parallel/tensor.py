@@ -8,7 +8,8 @@ Between such layers every rank has samples of its own, as in data parallelism. T
     own samples, all features       y             reduce-scatter
 
 Nothing else changes: norms, dropout and convolutions see a smaller batch. Attention is shared by its heads in the same
-way, an embedding by its rows. The backward pass goes the same way back, with the same exchanges.
+way, an embedding and a language model's head by their tokens. The backward pass goes the same way back, with the same
+exchanges. Of a LoRA adapter, the matrix on the side of the cut is cut alike; the other one is on all ranks.
 
     Shoeybi et al., Megatron-LM: training multi-billion parameter language models using model parallelism, 2019
     Korthikanti et al., Reducing activation recomputation in large transformer models, 2022 (section 4.2.2; they cut
@@ -16,7 +17,7 @@ way, an embedding by its rows. The backward pass goes the same way back, with th
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -24,14 +25,16 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.data import share
 from mpitrain.errors import UsageError
-from mpitrain.nn.activation import Activation, activated
+from mpitrain.memory import empty
+from mpitrain.nn.activation import Activation, SwiGLU, activated
 from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import Container, Identity, Sequential, with_layers
 from mpitrain.nn.embedding import Embedding
 from mpitrain.nn.layer import Call, Cut, Layer, Parameter, take_row_sum
-from mpitrain.nn.linear import Linear
+from mpitrain.nn.linear import Linear, VocabularyHead
+from mpitrain.nn.lora import A, B
 from mpitrain.ops.embedding import check_ids
-from mpitrain.ops.matmul import as_rows, matmul
+from mpitrain.ops.matmul import as_rows
 from mpitrain.world import World
 
 
@@ -76,19 +79,19 @@ class TensorParallelGroup:
 class ColumnParallelLinear(Linear):
     """Megatron-LM's column parallel linear layer: each rank holds some columns of the weight.
 
-    It gathers the samples of all ranks, and computes its own outputs for them. A `RowParallelLinear` follows it.
+    It gathers the samples of all ranks, and computes its own outputs for them. A `RowParallelLinear` follows it. Before
+    SwiGLU the outputs have two `halves`, and the rank holds the same columns of each.
     """
 
-    def __init__(self, layer: Linear, group: TensorParallelGroup):
+    def __init__(self, layer: Linear, group: TensorParallelGroup, halves: int = 1):
         vars(self).update(vars(layer))
-        start, stop = own = group.own(layer.outputs)
-        self.outputs = stop - start
-        self._whole, self._own, self._group = layer, own, group
+        start, stop = group.own(layer.outputs // halves)
+        self.outputs = halves * (stop - start)
+        self._whole, self._own, self._group = layer, (start, stop, halves), group
 
     def parameters(self) -> tuple[Parameter, ...]:
-        weight, *bias = self._whole.parameters()
-        weight = weight._replace(cut=Cut(0 if self.transposed else 1, *self._own))
-        return (weight, *(parameter._replace(cut=Cut(0, *self._own)) for parameter in bias))
+        axes = {"weight": 0 if self.transposed else 1, "bias": 0, B: 1}
+        return _cut(self._whole, {name: Cut(axis, *self._own) for name, axis in axes.items()})
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         y, context = super().forward(self._group.gather(x, call.counts), call)
@@ -115,12 +118,11 @@ class RowParallelLinear(Linear):
         self._whole, self._own, self._group = layer, own, group
 
     def parameters(self) -> tuple[Parameter, ...]:
-        weight, *bias = self._whole.parameters()
-        return (weight._replace(cut=Cut(1 if self.transposed else 0, *self._own)), *bias)
+        return _cut(self._whole, {"weight": Cut(1 if self.transposed else 0, *self._own), A: Cut(0, *self._own)})
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         parts = self._group.empty((*x.shape[:-1], self.outputs), x.dtype)
-        matmul(as_rows(x), self._weight(), out=as_rows(parts))
+        self._product(as_rows(x), as_rows(parts))
         y = self._group.scatter(parts, call.counts)
         kept = None
         if self.bias or self.activation != "identity":
@@ -147,19 +149,18 @@ class HeadParallelAttention(Attention):
 
     def __init__(self, layer: Attention, group: TensorParallelGroup):
         vars(self).update(vars(layer))
-        start, stop = group.own(layer.heads)
-        if layer.heads < group.world.size:
-            raise UsageError(f"tensor: {group.world.size} ranks cannot share {layer.heads} heads", agreed=True)
-        self.heads, self.biased = stop - start, self.biased[:1]  # the other bias is for the sum
+        start, stop = group.own(layer.key_heads)
+        if layer.key_heads < group.world.size:
+            heads = f"{layer.key_heads} heads{' of keys' * (layer.queries_a_key > 1)}"
+            raise UsageError(f"tensor: {group.world.size} ranks cannot share {heads}", agreed=True)
+        self.heads = (stop - start) * layer.queries_a_key
+        self.biased = self.biased[:1]  # the other bias is for the sum
         self._whole, self._group, self._own = layer, group, (start * layer.each, stop * layer.each)
 
     def parameters(self) -> tuple[Parameter, ...]:
-        cuts = {
-            "qkv.weight": Cut(1, *self._own, 3),
-            "qkv.bias": Cut(0, *self._own, 3),
-            "out.weight": Cut(0, *self._own),
-        }
-        return tuple(parameter._replace(cut=cuts.get(parameter.name)) for parameter in self._whole.parameters())
+        columns, rows = Cut(1, *self._own, self.queries_a_key + 2), Cut(0, *self._own, self.queries_a_key)
+        cuts = {"qkv.weight": columns, "qkv.bias": columns._replace(axis=0), "out.weight": rows}
+        return _cut(self._whole, cuts | {f"qkv.{B}": columns, f"out.{A}": rows})
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         mask = call.mask if call.mask is None else self._group.gather(call.mask, call.counts)
@@ -194,7 +195,8 @@ class VocabParallelEmbedding(Embedding):
 
     def __init__(self, layer: Embedding, group: TensorParallelGroup):
         start, stop = own = group.own(layer.count)
-        super().__init__(stop - start, layer.width, layer.initialise)
+        padding = None if layer.padding is None else layer.padding - start
+        super().__init__(stop - start, layer.width, layer.initialise, padding)
         self.begun_elsewhere = layer.begun_elsewhere
         self._whole, self._own, self._group = layer, own, group
 
@@ -220,11 +222,63 @@ class VocabParallelEmbedding(Embedding):
         super().backward_weights(ids, every, accumulate)
 
 
+class VocabParallelHead(ColumnParallelLinear):
+    """A language model's head of which each rank holds some tokens, the same as of a `VocabParallelEmbedding`.
+
+    It computes the logits of its own tokens for the samples of all ranks. An alltoall then gives it all logits for its
+    own samples, so that any loss and metric can follow.
+    """
+
+    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        every, context = super().forward(x, call)
+        y = empty((*x.shape[:-1], self._whole.outputs), x.dtype, namespace(x))
+        blocks = empty((y.size,), y.dtype, namespace(y))
+        by_rank, by_token = self._elements(y.shape, call.counts)
+        self._group.world.alltoall(every.reshape(-1), blocks, by_rank, by_token)
+        for columns, block in self._blocks(y, blocks):
+            columns[...] = block
+        return y, context
+
+    def prepare_backward(self, context: Any, dy: Array) -> tuple[Any, Array]:
+        """Exchange the gradient of the own samples for that of the own tokens."""
+        x, _, counts = context
+        blocks = empty((dy.size,), dy.dtype, namespace(dy))
+        for columns, block in self._blocks(dy, blocks):
+            block[...] = columns
+        every = empty((*x.shape[:-1], self.outputs), dy.dtype, namespace(dy))
+        by_rank, by_token = self._elements(dy.shape, counts)
+        self._group.world.alltoall(blocks, every.reshape(-1), by_token, by_rank)
+        return context, every
+
+    def _tokens(self) -> list[range]:
+        """Return the tokens of each rank."""
+        size = self._group.world.size
+        return [share(self._whole.outputs, rank, size) for rank in range(size)]
+
+    def _elements(self, shape: tuple[int, ...], counts: tuple[int, ...]) -> tuple[list[int], list[int]]:
+        """Return the number of logits of own tokens for each rank's samples, and of own samples for its tokens."""
+        positions = math.prod(shape[1:-1])
+        by_rank = [count * positions * self.outputs for count in counts]
+        return by_rank, [shape[0] * positions * len(tokens) for tokens in self._tokens()]
+
+    def _blocks(self, logits: Array, blocks: Array) -> Iterator[tuple[Array, Array]]:
+        """Yield, for each rank's tokens, their columns of `logits` and their place in the flat `blocks`."""
+        rows = math.prod(logits.shape[:-1])
+        for tokens in self._tokens():
+            columns = logits[..., tokens.start : tokens.stop]
+            yield columns, blocks[rows * tokens.start : rows * tokens.stop].reshape(columns.shape)
+
+
+def _cut(layer: Layer, cuts: Mapping[str, Cut]) -> tuple[Parameter, ...]:
+    """Return the parameters of a layer, with a cut for those that `cuts` name."""
+    return tuple(parameter._replace(cut=cuts.get(parameter.name)) for parameter in layer.parameters())
+
+
 def tensor(model: Layer, world: World) -> Layer:
     """Return the network with its large layers shared among the ranks of `world`.
 
-    These are attention, embeddings, and pairs of linear layers with only elementwise functions between them. Layers
-    with tied parameters stay whole.
+    These are attention, embeddings, a `VocabularyHead`, and pairs of linear layers with only elementwise functions
+    between them. Layers with tied parameters stay whole, except for such a head and its embedding.
     """
     return _shared(model, TensorParallelGroup(world))
 
@@ -244,28 +298,39 @@ def _shared(layer: Layer, group: TensorParallelGroup) -> Layer:
         return HeadParallelAttention(layer, group)
     if type(layer) is Embedding and layer.count >= group.world.size:
         return VocabParallelEmbedding(layer, group)
+    if type(layer) is VocabularyHead and layer.outputs >= group.world.size:
+        return VocabParallelHead(layer, group)
     if not isinstance(layer, Container):
         return layer
-    tied = {name.partition(".")[0] for tie in layer.ties.items() for name in tie}
+    tied = {name.partition(".")[0] for tie in layer.ties.items() if not _is_vocabulary(layer, tie) for name in tie}
     layers = {name: child if name in tied else _shared(child, group) for name, child in layer.layers.items()}
     return with_layers(layer, _paired(layers, tied, group) if isinstance(layer, Sequential) else layers)
 
 
+def _is_vocabulary(container: Container, tie: tuple[str, str]) -> bool:
+    """Return whether this is the only tie, and joins a head and an embedding, which are cut alike."""
+    try:
+        user, owner = (type(container.at(name.rpartition(".")[0])) for name in tie)
+    except KeyError:  # a parameter with a dot in its name
+        return False
+    return len(container.ties) == 1 and (user, owner) == (VocabularyHead, Embedding)
+
+
 def _paired(layers: Mapping[str, Layer], tied: set[str], group: TensorParallelGroup) -> dict[str, Layer]:
     """Return the layers with the first of each pair of linear layers cut by columns, and the second by rows."""
-    found, first = dict(layers), None
+    found, first, halves = dict(layers), "", 1
     for name, layer in layers.items():
         if type(layer) is Linear and name not in tied:
-            before = None if first is None else layers[first]
-            if isinstance(before, Linear) and before.outputs == layer.inputs >= group.world.size:
-                assert first is not None
-                found[first], found[name], first = (
-                    ColumnParallelLinear(before, group),
-                    RowParallelLinear(layer, group),
-                    None,
-                )
+            before = layers.get(first)
+            if isinstance(before, Linear) and before.outputs // halves == layer.inputs >= group.world.size:
+                found[first] = ColumnParallelLinear(before, group, halves)
+                found[name] = RowParallelLinear(layer, group)
+                first = ""
             else:
                 first = name
+            halves = 1
+        elif isinstance(layer, SwiGLU) and halves == 1:
+            halves = 2
         elif not isinstance(layer, Activation | Identity):
-            first = None
+            first = ""
     return found

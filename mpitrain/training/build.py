@@ -15,7 +15,7 @@ from mpitrain.data.schema import schema_in
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Task
+from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Pretrained, Task
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
 from mpitrain.parallel.mesh import Mesh, sides_of
 from mpitrain.training.config import Config, algorithm_faults
@@ -36,7 +36,12 @@ def build(
     config = config.completed() if config.model == "auto" and not config.has_path else config.suited(samples)
     agreed(world, lambda: _check(config, samples, world))
     recipe = config.recipe
-    model, task = MODELS[config.model].build(Form.of(samples), recipe), _task(config, samples)
+    model, task = (
+        agreed(world, lambda: config.build_network(Form.of(samples), schema_in(samples))),
+        _task(config, samples),
+    )
+    if initial is None and config.takes_weights and isinstance(model, Pretrained):
+        agreed(world, model.take_weights)
     fresh = (config.reinitialise or ()) if initial is None else ()
     if initial is None and (file := config.init_weights) is not None:
         initial = agreed(world, lambda: start_of(model, file, fresh).weights)
@@ -72,8 +77,9 @@ def _optimiser(config: Config) -> Callable[..., Optimiser]:
 
 def _task(config: Config, samples: DescribedSamples) -> Task:
     """The model's; one that tells classes apart learns numbers where the data have those."""
-    task = MODELS[config.model].task
-    schema = schema_in(samples)
+    task, schema = config.entry.task, schema_in(samples)
+    if config.is_published and samples.kind == "text":
+        return NEXT_TOKEN
     if task is NEXT_BYTE and schema is not None and schema.vocabulary:
         return NEXT_TOKEN
     return NUMBERS if task is CLASSES and samples.classes is None else task
@@ -81,7 +87,7 @@ def _task(config: Config, samples: DescribedSamples) -> Task:
 
 def _check(config: Config, samples: DescribedSamples, world: World) -> None:
     """`UsageError` where the data are not for the model, or the algorithm, with its parameters, for so many ranks."""
-    model = MODELS[config.model]
+    model = config.entry
     if samples.kind not in model.kinds:
         fitting = ", ".join(name for name, other in MODELS.items() if samples.kind in other.kinds)
         raise UsageError(

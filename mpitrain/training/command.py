@@ -16,15 +16,17 @@ from mpitrain.engines.agreement import agreed, rows
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import SURVIVE
 from mpitrain.log import logger
+from mpitrain.models import Pretrained
 from mpitrain.optim import SCALINGS
 from mpitrain.training.build import build
 from mpitrain.training.callbacks import Callback, EarlyStopping, KeepBest
 from mpitrain.training.checkpoint import Checkpoint, Origin, Weights, read_schema
 from mpitrain.training.config import Config
 from mpitrain.training.loop import Interrupted, fit
+from mpitrain.training.published import PublishedConfig, with_model
 from mpitrain.training.reading import samples_for
 from mpitrain.training.run import Run
-from mpitrain.training.run_folder import RunFolder, tensorboard_writer
+from mpitrain.training.run_folder import RunFolder, cannot_write, tensorboard_writer
 from mpitrain.training.signals import Signals
 from mpitrain.training.start import Identity, open_folder
 from mpitrain.training.steps import TrainingLoop
@@ -143,12 +145,13 @@ def _built(
     if saved is not None:
         config = replace(config, global_batch=config.global_batch or saved.origin.global_batch)
         saved.origin.check(config.mathematics)  # before a changed one could ask for anything
+    config = with_model(world, config, None if saved is None else run, signals)
     schema = None if saved is None else agreed(world, lambda: read_schema(saved))
     samples = samples_for(world, config, run, schema, old_rules=saved is not None and schema is None, signals=signals)
     for note in notes_of(samples) if world.rank == 0 else ():
         logger.info("%s", note)
     config = agreed(world, lambda: config.suited(samples))
-    trainer = build(world, config, samples, device, None if saved is None else Weights(saved, latest=True))
+    trainer = build(world, config, samples, device, None if saved is None else Weights(saved, latest=True).lazy())
     return replace(config, global_batch=trainer.global_batch), trainer  # from now on the same on any number of ranks
 
 
@@ -162,7 +165,7 @@ class Announcer(Callback):
 
     def on_start(self, run: Run) -> None:
         config, trainer = self._config, run.trainer
-        agreed(run.world, lambda: run.files.write_config(config) if run.world.rank == 0 else None)
+        agreed(run.world, lambda: self._write(run.files) if run.world.rank == 0 else None)
         assert isinstance(run, TrainingLoop)
         self.run = run
         if run.world.rank != 0:
@@ -171,9 +174,28 @@ class Announcer(Callback):
             if self._new:
                 ranks = ranks_as(run.world.size, str(trainer.mesh))
                 logger.info("%s on %s, ranks: %s, in %s", config.model, trainer.batches.name, ranks, run.folder)
+                for note in trainer.model.notes if isinstance(trainer.model, Pretrained) else ():
+                    logger.info("%s", note)
+                if config.is_published and trainer.frozen:
+                    _say_frozen(trainer)
             _say_rate(config, trainer.global_batch)
         if config.explain:
             logger.info("%s", trainer.strategy.explain())
+
+    def _write(self, files: RunFolder) -> None:
+        config = self._config
+        files.write_config(config)
+        if self._new and isinstance(config, PublishedConfig):
+            try:
+                config.published.copy_into(files.pretrained, config.takes_weights)
+            except OSError as error:
+                raise cannot_write(files.pretrained, error) from None
+
+
+def _say_frozen(trainer: Trainer) -> None:
+    whole = trainer.partition.whole
+    frozen = whole.only(trainer.frozen).size
+    logger.info("%s of %s parameters learn; the others are frozen", f"{whole.size - frozen:,}", f"{whole.size:,}")
 
 
 def _say_rate(config: Config, batch: int) -> None:

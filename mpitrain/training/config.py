@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, replace
+from difflib import get_close_matches
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, NoReturn
@@ -17,14 +18,17 @@ from cyclopts import Group, Parameter
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, near, own_file
 from mpitrain.data.catalogue import EMBEDDED, NAMES, READERS, read
 from mpitrain.data.request import Purpose
-from mpitrain.data.samples import DescribedSamples
+from mpitrain.data.samples import DescribedSamples, Form
 from mpitrain.data.schema import Schema
 from mpitrain.data.team import Team
 from mpitrain.errors import ScheduleError, UsageError
-from mpitrain.models import MODELS, Recipe
+from mpitrain.models import MODELS, Model, Recipe
 from mpitrain.models.catalogue import SUITED
+from mpitrain.models.published.family import FINE_TUNING
+from mpitrain.models.published.hub import TESTED, meant
 from mpitrain.models.recipe import SIZES
 from mpitrain.nn.batch_norm import NORMALISATIONS
+from mpitrain.nn.layer import Layer
 from mpitrain.optim import OPTIMISERS
 from mpitrain.optim import SCHEDULES as RATES
 from mpitrain.parallel import SHARDED, SharedWeights, Strategy
@@ -88,7 +92,7 @@ PERIOD, FACTOR = re.compile(r"0*[1-9]\d{0,8}[smh]?"), r"\d{1,9}:0*[1-9]\d*(\.\d+
 
 NUMBERS: tuple[tuple[str, str, Holds], ...] = (
     ("batch global_batch epochs steps keep bucket_bytes", "1 or more", lambda value: value >= 1),
-    ("virtual microbatches sequence patience eval_every", "1 or more", lambda value: value >= 1),
+    ("virtual microbatches sequence patience eval_every lora", "1 or more", lambda value: value >= 1),
     ("seed warmup_steps weight_decay", "0 or more", lambda value: value >= 0),
     (
         "image_size",
@@ -105,7 +109,7 @@ NUMBERS: tuple[tuple[str, str, Holds], ...] = (
     ("slow", "a rank and a factor of 1 or more, such as 1:4.0", re.compile(f"{FACTOR}(,{FACTOR})*").fullmatch),
     ("weight_decay", "a finite number", math.isfinite),
     (
-        "name run_dir data data_dir target inputs ignore categories numbers sheet tokenizer tuning trace "
+        "model name run_dir data data_dir target inputs ignore categories numbers sheet tokenizer tuning trace "
         "init_weights freeze reinitialise",
         "a name in UTF-8",
         _encodable,
@@ -133,11 +137,12 @@ def check(config: "Config") -> None:
         for name in names.split():
             if (value := getattr(config, name)) is not None and not holds(value):
                 _refuse(config, name, expected)
+    _check_model(config)
     if config.data == "":
         raise UsageError(f"--model {config.model}: expected --data with it, since this model has no data of its own")
     if config.model == "cnn" and not 1 <= len(config.channels or ()) <= 2:
         _refuse(config, "channels", "one or two convolutions")
-    if config.init_weights is None:
+    if config.init_weights is None and not config.is_published:
         _demand(config, "reinitialise", "--init-weights with it", None)
     if config.nesterov and config.momentum == 0:
         raise UsageError("--nesterov: expected a --momentum above 0 with it, found 0")
@@ -147,6 +152,8 @@ def check(config: "Config") -> None:
         _demand(config, "device", "cuda with --graphs", "cuda", "emulated")
         _demand(config, "microbatches", "1 with --graphs", 1)
         _demand(config, "dropout", "0 with --graphs: each launch would drop the same numbers", None, 0)
+        if config.is_published and config.dropout is None:
+            raise UsageError("--graphs: expected --dropout 0 with it: each launch would drop the same numbers")
         for name in ("mesh", "recompute"):
             _demand(config, name, "none with --graphs", None, False)
         _demand(config, "shard", "none or optimiser with --graphs", None, "optimiser")
@@ -177,6 +184,22 @@ def check(config: "Config") -> None:
         _demand(config, "device", "cpu with --virtual", "cpu")
         if config.algorithm == LIBRARY:
             _refuse(config, "algorithm", "one of our algorithms: the MPI library cannot run on virtual ranks")
+
+
+def _check_model(config: "Config") -> None:
+    if not config.is_published:
+        for name in ("lora", "from_scratch"):
+            _demand(config, name, f"a published --model with it, such as {TESTED[0]}", None)
+        return
+    if "/" not in config.model:
+        near = "".join(f"; did you mean {one}?" for one in get_close_matches(config.model, MODELS, 1))
+        others = "a folder, or owner/name on the Hugging Face hub"
+        _refuse(config, "model", f"auto, {', '.join(MODELS)}, {others}{meant(config.model) or near}")
+    for name, usual in (("hidden", ()), ("channels", ()), ("size", Recipe.size)):
+        _demand(config, name, "none for a published model: its config.json has its sizes", usual)
+    if config.from_scratch:
+        for name in ("lora", "init_weights"):
+            _demand(config, name, "none with --from-scratch, which starts from random weights", None)
 
 
 def _check_algorithm(config: "Config") -> None:
@@ -223,8 +246,13 @@ class Config(DataOptions):
     Parameters
     ----------
     model
-        Network to train; auto: one that suits the data. Each has a recipe: defaults for the options that show none
-        here. `mpitrain models` lists them.
+        Network to train: mlp, cnn, resnet20, resnet56, gpt, wav, textcnn, dlrm, drive; auto: one that suits the data;
+        or a published model, by its folder or its name on the Hugging Face hub, such as distilbert/distilgpt2. Each
+        has a recipe: defaults for the options that show none here. `mpitrain models` lists them.
+    from_scratch
+        Take only the architecture of a published model, and start from random weights.
+    lora
+        Train only low-rank adapters (LoRA) of this rank, such as 8, beside the frozen weights of a published model.
     hidden
         Widths of the hidden linear layers, such as 1024 1024 (mlp, cnn).
     channels
@@ -232,7 +260,8 @@ class Config(DataOptions):
     size
         Size of gpt: nano (4 blocks of width 128), small (12 of 768) or medium (24 of 1024).
     dropout
-        Share of numbers that are set to 0 at the end of each branch (gpt).
+        Share of numbers that are set to 0 at the end of each branch (gpt). For a published model it replaces
+        every dropout; 0 switches them off.
     batch_norm
         Normalise over the samples of all ranks (sync), or of each rank alone (local) (resnet20, resnet56, wav).
     data
@@ -250,7 +279,7 @@ class Config(DataOptions):
     microbatches
         Cut each rank's samples into this many parts, which go through the network one after the other; their gradients
         are added. This needs less memory. Batch normalisation sees one part at a time. Default: 1, and 4 for each stage
-        of a pipeline if there are enough samples.
+        of a pipeline if there are enough samples; for a published model, enough to have at most 2,048 tokens in each.
     epochs
         Passes over the training data. The schedule of the learning rate ends with the last one.
     steps
@@ -266,7 +295,8 @@ class Config(DataOptions):
     optimiser
         Optimiser.
     lr
-        Learning rate for the batch size that the recipe names. It is scaled to the actual batch size.
+        Learning rate for the batch size that the recipe names. It is scaled to the actual batch size, except for
+        a published model.
     schedule
         How the learning rate changes after the warm-up.
     momentum
@@ -284,8 +314,8 @@ class Config(DataOptions):
     init_weights
         Start from the weights in this .safetensors file, or in the folder of another run, instead of random ones.
     reinitialise
-        Layers that start from random weights despite --init-weights, such as a last layer for other classes. Patterns
-        as for --freeze.
+        Layers that start from random weights despite --init-weights or a published model, such as a last layer for
+        other classes. Patterns as for --freeze.
     seed
         Seed of the initial values and of the order of samples. `--seed array`: the job's number in its SLURM array.
     device
@@ -358,7 +388,9 @@ class Config(DataOptions):
         live: a progress bar; plain: one line for each epoch; auto: live on a terminal; none.
     """
 
-    model: Annotated[str, Parameter(choices=("auto", *MODELS))] = "auto"
+    model: str = "auto"
+    from_scratch: Annotated[bool | None, Parameter(negative="")] = None
+    lora: Whole | None = None
     hidden: Annotated[tuple[int, ...] | None, Several] = None
     channels: Annotated[tuple[int, ...] | None, Several] = None
     size: Annotated[str | None, Parameter(choices=tuple(SIZES))] = None
@@ -416,9 +448,28 @@ class Config(DataOptions):
     progress: Literal["auto", "live", "plain", "none"] = "auto"
 
     @property
+    def is_published(self) -> bool:
+        """Whether the model is none of ours, but a folder or a name on the hub. See published.py."""
+        return self.model != "auto" and self.model not in MODELS
+
+    @property
+    def takes_weights(self) -> bool:
+        """Whether a new run starts from the weights of its published model."""
+        return self.is_published and not self.from_scratch and self.init_weights is None
+
+    @property
+    def entry(self) -> Model:
+        """What the model takes, and its recipe. Until a published model is fetched, those of any."""
+        return UNFETCHED if self.is_published else MODELS[self._model]
+
+    def build_network(self, form: Form, schema: Schema | None = None) -> Layer:
+        """Build the network for data of this `form`, whose classes the `schema` names."""
+        return self.entry.build(form, self.recipe)
+
+    @property
     def recipe(self) -> Recipe:
         """That of the model, with what is given here in its place."""
-        recipe = MODELS[self._model].recipe
+        recipe = self.entry.recipe
         given = {name: getattr(self, name) for name in RECIPE_OPTIONS if getattr(self, name) is not None}
         if self.optimiser is None and self.strategy != "sync":
             given = dict(self.strategy_kind.recipe) | given
@@ -439,12 +490,13 @@ class Config(DataOptions):
         }
         config = replace(self, **paths)
         filled = config._filled()
-        if not self.has_path:
+        if not (self.has_path or self.is_published):
             return filled
-        name = self.model if self.model != "auto" else Path(str(self.data)).absolute().stem.lstrip(".") or "run"
-        return replace(
-            filled, **{name: getattr(self, name) for name in (*RECIPE_OPTIONS, *OPEN)}, name=self.name or name
-        )
+        still_open = {name: getattr(self, name) for name in (*RECIPE_OPTIONS, *OPEN)}
+        if self.model == "auto":
+            name = self.name or Path(str(self.data)).absolute().stem.lstrip(".") or "run"
+            still_open |= {"model": "auto", "name": name}
+        return replace(filled, **still_open)
 
     def suited(self, samples: DescribedSamples) -> "Config":
         """Return the completed options for these samples of a path: with a model that suits them, if none is given.
@@ -485,6 +537,8 @@ class Config(DataOptions):
     @property
     def _model(self) -> str:
         """The model; for auto the one that suits the data of a name, and until the data of a path are read, mlp."""
+        if self.is_published and os.path.exists(folder := os.path.expanduser(self.model)):
+            return os.path.abspath(folder)
         if self.model != "auto":
             return self.model
         named = EMBEDDED.get(self.data or "") or READERS.get(self.data or "")
@@ -497,8 +551,9 @@ class Config(DataOptions):
             self,
             **{name: getattr(recipe, name) for name in RECIPE_OPTIONS},
             model=self._model,
-            name=self._model if self.name is None else self.name,
+            name=(Path(self._model).name.lstrip(".") or "run") if self.name is None else self.name,
             tokenizer=None if self.tokenizer is None else located(self.tokenizer),
+            from_scratch=self.from_scratch or None,
             device="cuda" if self.device == "gpu" else self.device,
             shard=None if self.shard == "none" else self.shard,
             compress=None if self.compress == "none" else self.compress,
@@ -548,7 +603,7 @@ class Config(DataOptions):
         sized = self.model == "gpt" or (self.model == "auto" and self.size is not None)
         options = self.for_reader(
             sequence=recipe.gpt_size.sequence if sized else self.sequence,
-            kinds=() if self.model == "auto" else MODELS[self.model].kinds,
+            kinds=() if self.model == "auto" else self.entry.kinds,
         )
         return read(
             recipe.data,
@@ -570,13 +625,13 @@ class Config(DataOptions):
         """Every option that has a value, one a line, as --config reads them."""
         lines = [
             f"{option(f.name)[2:]} = {_value(getattr(self, f.name))}"
-            for f in sorted(fields(self), key=lambda f: f.name in DATA_OPTIONS)
+            for f in sorted(fields(Config), key=lambda f: f.name in DATA_OPTIONS)
         ]
         return "".join(f"{line}\n" for line in lines if not line.endswith(" = "))
 
 
 HEADINGS = {
-    "Network": "model hidden channels size dropout batch_norm",
+    "Network": "model from_scratch lora hidden channels size dropout batch_norm",
     "Data": "data data_dir augment batch global_batch microbatches init_weights reinitialise seed",
     "Optimisation": "epochs steps eval_every patience freeze optimiser lr schedule momentum nesterov weight_decay "
     "warmup_steps clip average",
@@ -596,13 +651,15 @@ for heading, names in HEADINGS.items():
 
 DATA_OPTIONS = frozenset(field.name for field in fields(DataOptions))
 
-OPEN = ("model", "microbatches", "momentum", "nesterov")
-"""What depends on the data of a path, besides the options of a recipe."""
+OPEN = ("microbatches", "momentum", "nesterov")
+"""What depends on the data of a path or on a published model, besides the options of a recipe."""
 
 STEPS_AN_EPOCH, FEWEST_STEPS, MOST_EPOCHS = 100, 400, 40
 """What `Config.suited` aims at for few samples."""
 
 CLIP = 3.0
+
+UNFETCHED = MODELS["mlp"]._replace(kinds=(), recipe=FINE_TUNING(lr=1e-4, global_batch=8))
 
 RECIPE_OPTIONS = {field.name for field in fields(Recipe)} & {field.name for field in fields(Config)}
 

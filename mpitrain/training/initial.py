@@ -86,7 +86,7 @@ def _read(initial: Initial) -> Start:
     if not path.is_dir() and not RunFolder(run).saved_steps:
         return Start(open_safetensors(path))
     checkpoint = newest_in(run)
-    weights = Weights(checkpoint) if path.is_dir() else open_safetensors(path)
+    weights = Weights(checkpoint).lazy() if path.is_dir() else open_safetensors(path)
     return Start(weights, Scaling.of(checkpoint.origin.samples, None).of_inputs)
 
 
@@ -104,12 +104,17 @@ def _loaded(model: Layer) -> Start:
         if isinstance(values := layer.values, LoadedValues):
             own = {joined(path, name): array for name, array in {**values, **layer.running}.items()}
             start = Start({**start.weights, **own}, start.normalisation if start.weights else values.normalisation)
+        elif layer._stored:
+            own = {joined(path, name): array for name, array in layer._stored.items()}
+            start = start._replace(weights={**start.weights, **own})
     return start
 
 
 def describe_start(model: Layer, start: Start) -> None:
     """Say what a trainer without `initial` does with the weights that its network has."""
     names = [parameter.name for parameter in model.parameters()]
+    if any(layer._stored for _, layer in leaves(model)):
+        return  # as everybody expects of a published model
     if taken := sum(name in start.weights for name in names):
         logger.info("the training starts from the loaded weights, for %d of %d parameters", taken, len(names))
     elif "_loaded" in vars(model):

@@ -85,9 +85,10 @@ def with_keywords(groups: Sequence[Any], keywords: Mapping[str, Any]) -> list[An
 
 def frozen_parameters(model: Layer, optimisation: Optimisation) -> frozenset[str]:
     """Return the names of the frozen parameters. Raise `UsageError` if nothing is left to learn."""
-    if not optimisation.freeze:
+    given = [optimisation.freeze] if isinstance(optimisation.freeze, str) else optimisation.freeze
+    if not (patterns := [*model.always_frozen, *(given if optimisation.freeze else ())]):
         return frozenset()
-    frozen = select(model, optimisation.freeze, "freeze")
+    frozen = select(model, patterns, "freeze")
     if len(frozen) == len(model.parameters()):
         last = model.parameters()[-1].name.partition(".")[0]
         raise UsageError(

@@ -10,6 +10,7 @@
         weights.safetensors   the parameters by name, of a run that has ended
         best.safetensors      the same at the best evaluation; its metadata say which that was
         summary.json          the run in numbers
+        pretrained/           of a published model: its config.json, tokenizer and preprocessor, without weights
         .lock                 while the run is running, and after it was killed
         state/                only in runs of format 1: their checkpoint; once they are resumed, all their files
 
@@ -28,6 +29,7 @@ from safetensors import safe_open
 
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing, read, write_at_once
+from mpitrain.models.published.files import COMPANIONS, CONFIG, TYPES
 from mpitrain.training.config import Config
 from mpitrain.training.folder_lock import LOCK, FolderLock
 from mpitrain.training.formats import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step, refuse_newer
@@ -77,7 +79,7 @@ class RunFolder:
         self.config, self.metrics, self.summary = path / "config.toml", path / "metrics.jsonl", path / "summary.json"
         self.timeline, self.calls = path / "timeline.json", path / "calls"
         self.checkpoints, self.weights = path / "checkpoints", path / "weights.safetensors"
-        self.best = path / "best.safetensors"
+        self.best, self.pretrained = path / "best.safetensors", path / "pretrained"
         self.format1 = path / FORMAT1_FOLDER
         self._metrics: TextIO | None = None
         self._scalars: Any = None  # a writer for TensorBoard
@@ -139,6 +141,8 @@ class RunFolder:
         """
         found = [path for path in (self.weights, self.summary, self.format1) if path.exists()]
         found += [self.best] if self.best.exists() and not about_best(self.best) else []
+        copied = {*COMPANIONS, CONFIG, TYPES}
+        found += [path for path in self.pretrained.glob("*") if path.name.removesuffix(".unfinished") not in copied]
         below = sorted(self.checkpoints.rglob("*"))
         found += [path for path in below if not UNSEALED.fullmatch(str(path.relative_to(self.checkpoints)))]
         with suppress(FileNotFoundError), self.metrics.open("rb") as file:

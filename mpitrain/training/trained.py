@@ -9,17 +9,18 @@ from pathlib import Path
 import numpy as np
 
 from mpitrain.data.array_files import open_safetensors
+from mpitrain.data.batch import Batch
 from mpitrain.data.samples import DescribedSamples, Form
 from mpitrain.data.scaling import Scaling
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
-from mpitrain.models import MODELS
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import Layout, load_weights
 from mpitrain.training.checkpoint import Checkpoint, Weights, newest_in, read_schema
 from mpitrain.training.config import Config
 from mpitrain.training.config_file import configuration, options_of
 from mpitrain.training.initial import mark_loaded
+from mpitrain.training.published import with_model_of
 from mpitrain.training.run_folder import RunFolder, about_best
 from mpitrain.training.start import describe_network
 
@@ -66,9 +67,9 @@ def load(path: str | Path, model: Layer | None = None, *, best: bool = False) ->
 
 
 def weights_of(run: Path, checkpoint: Checkpoint, best: bool) -> tuple[Mapping[str, np.ndarray], int]:
-    """Return the weights of a run's checkpoint, or its `best` ones, and their step."""
+    """Return the weights of a run's checkpoint, or its `best` ones, and their step. The arrays may be lazy."""
     if not best:
-        return Weights(checkpoint), checkpoint.origin.step
+        return Weights(checkpoint).lazy(), checkpoint.origin.step
     file = RunFolder(run).best
     if not file.exists():
         raise UsageError(f"{run}: no {file.name} there, expected a run that keeps its best weights; use the last ones")
@@ -89,8 +90,14 @@ def _bind(model: Layer, weights: Mapping[str, np.ndarray], where: Path) -> None:
 
 def trained(run: Path, best: bool = False, model: Layer | None = None) -> "Trained":
     """Return the network of a run of the command line, with its last or its `best` weights."""
-    config, checkpoint = configuration(options_of(run), RunFolder(run).config), newest_in(run)
+    config, checkpoint = saved_run(run)
     return Trained(config, checkpoint, weights_of(run, checkpoint, best)[0], model)
+
+
+def saved_run(run: Path) -> tuple[Config, Checkpoint]:
+    """Return the options of a run of the command line, and its newest checkpoint."""
+    config, checkpoint = configuration(options_of(run), RunFolder(run).config), newest_in(run)
+    return with_model_of(config, run), checkpoint
 
 
 class Trained:
@@ -101,11 +108,11 @@ class Trained:
     ):
         self.config, self.checkpoint, self.weights = config, checkpoint, weights
         self.form = checkpoint.origin.samples or Form.of(config.load(old_rules=True))
-        self.model = model or MODELS[config.model].build(self.form, config.recipe)
+        self.model = model or config.build_network(self.form, read_schema(checkpoint) if config.is_published else None)
         _bind(self.model, weights, checkpoint.path)
 
     def outputs(self, samples: DescribedSamples) -> Iterator[np.ndarray]:
         """Yield the network's outputs for the held-out samples, some at a time."""
         for start in range(0, samples.test_count, AT_ONCE):
-            inputs, _ = samples.test_batch(slice(start, start + AT_ONCE))
-            yield self.model.forward(inputs, Call(False, forgetting=True))[0].copy()
+            batch = Batch(*samples.test_batch(slice(start, start + AT_ONCE)))
+            yield self.model.forward(batch.inputs, Call(False, forgetting=True, mask=batch.mask))[0].copy()

@@ -1,0 +1,192 @@
+"""A network back into a folder that transformers loads with `from_pretrained`, one tensor at a time."""
+
+import json
+import math
+import os
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+from safetensors import SafetensorError, safe_open
+
+from mpitrain.data.schema import Schema
+from mpitrain.errors import UsageError
+from mpitrain.files import read, write_at_once
+from mpitrain.models.published.files import COMPANIONS, CONFIG, INDEX, WEIGHTS
+from mpitrain.models.published.model import LORA_SCALE, Pretrained
+from mpitrain.models.published.names import Stored
+from mpitrain.models.published.resnet import TIMM_RESNET
+from mpitrain.nn.container import joined, leaves
+from mpitrain.nn.layout import BLOCK
+from mpitrain.nn.lora import A, B
+from mpitrain.tensor_files import safetensors
+
+ABOUT = {"format": "pt", "written_by": "mpitrain"}
+
+DTYPES = ("float32", "bfloat16", "float16")
+
+
+class Exported(NamedTuple):
+    """What an export has written: how many `tensors` and bytes, and the type that its config.json names."""
+
+    tensors: int
+    nbytes: int
+    dtype: str
+
+
+def save_pretrained(
+    model: Pretrained,
+    folder: str | os.PathLike[str],
+    weights: Mapping[str, Any] | None = None,
+    *,
+    dtype: str | None = None,
+    schema: Schema | None = None,
+) -> Exported:
+    """Write a model as transformers does, with its tokenizer or preprocessor. LoRA's adapters are merged.
+
+    Call it in one process. A ResNet of timm is written in timm's layout.
+
+    Args:
+        model: A network from `pretrained`.
+        folder: Where to write. It must not hold a model, unless that is an earlier export.
+        weights: All parameters and buffers by name. Default: those that the model has now, as after training without
+            sharding or a mesh, or after `mpitrain.load`.
+        dtype: "float32", "bfloat16" or "float16". Default: each tensor has its published type if that rounds nothing,
+            else float32.
+        schema: That of the training data. If they had numbers to predict, the exported head gives them in their unit.
+
+    Returns:
+        The number of tensors and of bytes, and the type that config.json names.
+
+    Raises:
+        UsageError: The folder holds another model, or cannot be written.
+    """
+    if not isinstance(model, Pretrained):
+        raise TypeError(f"save_pretrained: found a {type(model).__name__}, expected a network from pretrained()")
+    if dtype not in (None, *DTYPES):
+        raise UsageError(f"dtype {dtype}: expected one of {', '.join(DTYPES)}")
+    import ml_dtypes  # noqa: F401  (NumPy knows bfloat16 from it)
+
+    folder, tensors = Path(folder), _Tensors(model, _present(model) if weights is None else weights, schema)
+    _check_free(folder, model.published.folder)
+    kinds = tensors.kinds(dtype)
+    types = {kind.name for kind, _ in kinds.values() if "float" in kind.name}
+    dtype = types.pop() if len(types) == 1 else "float32"
+    blocks = (_converted(name, block, kinds[name][0]) for name, block in tensors.blocks())
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        write_at_once(folder / WEIGHTS, safetensors(kinds, blocks, ABOUT))
+        for name in COMPANIONS:
+            if (source := model.published.folder / name).exists():
+                write_at_once(folder / name, [read(source, "a file of the model")])
+            else:
+                (folder / name).unlink(missing_ok=True)  # of an earlier export
+        write_at_once(folder / CONFIG, [json.dumps(_config(model, dtype, schema), indent=2).encode(), b"\n"])
+    except OSError as error:
+        raise UsageError(f"{folder}: cannot be written: {error.strerror}; choose another folder") from None
+    return Exported(len(kinds), (folder / WEIGHTS).stat().st_size, dtype)
+
+
+def _present(model: Pretrained) -> dict[str, Any]:
+    return {
+        joined(path, name): array
+        for path, layer in leaves(model)
+        for name, array in {**layer.values, **layer.running}.items()
+    }
+
+
+def _check_free(folder: Path, source: Path) -> None:
+    """Raise `UsageError` if the export would overwrite anything but an earlier one."""
+    found = [name for name in (WEIGHTS, INDEX, CONFIG, *COMPANIONS) if (folder / name).exists()]
+    if not found:
+        return
+    try:
+        with safe_open(folder / WEIGHTS, "numpy") as file:
+            ours = file.metadata() == ABOUT and not (source.exists() and folder.samefile(source))
+    except (OSError, SafetensorError):
+        ours = False
+    if not ours:
+        raise UsageError(f"{folder}: it has {found[0]}, which would be lost; expected a new or an empty folder")
+
+
+class _Tensors:
+    """The tensors of a published file, made of our `weights`, which may be lazy."""
+
+    def __init__(self, model: Pretrained, weights: Mapping[str, Any], schema: Schema | None):
+        self._model, self._weights, self._schema = model, weights, schema
+        self._entries = list(model.in_files())
+        for name, shape in model.shapes().items():
+            if name not in weights or tuple(weights[name].shape) != shape:
+                found = tuple(weights[name].shape) if name in weights else "none"
+                raise UsageError(f"weights: found {found} for {name}, expected shape {shape}: those of this network")
+        means = [stored.names[0] for name, _, stored in self._entries if name.endswith(".mean")]
+        self._counters = [name.replace("running_mean", "num_batches_tracked") for name in means]
+
+    def kinds(self, dtype: str | None) -> dict[str, tuple[np.dtype, tuple[int, ...]]]:
+        """Return the type and the shape of each tensor, in the order of `blocks`."""
+        kinds, published = {name: (np.dtype(np.int64), tuple[int, ...]()) for name in self._counters}, {}
+        if dtype is None:
+            published = {name: kind for name, kind in self._model.published_types.items() if kind in DTYPES}
+        for name, shape, stored in self._entries:
+            types = {theirs: np.dtype(dtype or published.get(theirs, "float32")) for theirs in stored.names}
+            if any(theirs in published for theirs in types):
+                for theirs, block in self._blocks_of(name, shape, stored):
+                    if not np.array_equal(block.astype(types[theirs]).astype(np.float32), block):
+                        types[theirs] = np.dtype(np.float32)
+            kinds |= {one: (types[one], size) for one, size in zip(stored.names, stored.shapes(shape), strict=True)}
+        return kinds
+
+    def blocks(self) -> Iterator[tuple[str, np.ndarray]]:
+        """Yield each tensor with its name, whole or in blocks of rows."""
+        for name in self._counters:
+            yield name, np.zeros((), np.int64)
+        for entry in self._entries:
+            yield from self._blocks_of(*entry)
+
+    def _blocks_of(self, name: str, shape: tuple[int, ...], stored: Stored) -> Iterator[tuple[str, np.ndarray]]:
+        layer, _, own = name.rpartition(".")
+        adapted = own == "weight" and joined(layer, A) in self._weights
+        if not (adapted or stored.axes or len(shape) < 2):  # as the tables of tokens, which are the largest
+            step = max(1, BLOCK // math.prod(shape[1:]))
+            for start in range(0, shape[0], step):
+                box = (slice(start, min(start + step, shape[0])), *(slice(0, side) for side in shape[1:]))
+                yield stored.names[0], np.asarray(self._weights[name][box], np.float32)
+            return
+        array = self._whole(name)
+        if adapted:
+            array = array + LORA_SCALE * self._whole(joined(layer, A)) @ self._whole(joined(layer, B))
+        if layer == "head" and self._schema is not None and self._schema.target_deviation:
+            array = array * np.array(self._schema.target_deviation, np.float32)
+            array = array + np.array(self._schema.target_mean, np.float32) if own == "bias" else array
+        yield from stored.tensors(array)
+
+    def _whole(self, name: str) -> np.ndarray:
+        return np.asarray(self._weights[name], np.float32)
+
+
+def _converted(name: str, block: np.ndarray, dtype: np.dtype) -> np.ndarray:
+    with np.errstate(over="ignore"):
+        converted = block.astype(dtype, copy=False)
+    if not np.isfinite(converted).all():
+        remedy = "export as float32 or bfloat16" if np.isfinite(block).all() else "train again"
+        raise UsageError(f"{name}: infinite or NaN as {dtype.name}, expected finite weights; {remedy}")
+    return converted
+
+
+def _config(model: Pretrained, dtype: str, schema: Schema | None) -> dict[str, Any]:
+    """Return the published settings, with the head, the classes and the type of the export."""
+    family, classes = model.published.family, model.classes
+    stale = ("_name_or_path", "num_labels", "_num_labels", "id2label", "label2id", "problem_type", "label_descriptions")
+    config = {name: value for name, value in model.published.config.items() if name not in stale}
+    config |= dict(family.exported) | {name: dtype for name in ("dtype", "torch_dtype") if name in config}
+    if family is TIMM_RESNET:
+        about = config.get("pretrained_cfg", {}) | {"num_classes": len(classes)}
+        return config | {"num_classes": len(classes), "label_names": list(classes), "pretrained_cfg": about}
+    config |= {"architectures": [family.for_classes if classes else family.for_tokens], "dtype": dtype}
+    if classes:
+        config["id2label"] = dict(enumerate(classes))
+        config["label2id"] = {name: number for number, name in enumerate(classes)}
+    if schema is not None and schema.target_deviation:
+        config["problem_type"] = "regression"
+    return config

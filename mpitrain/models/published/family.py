@@ -1,0 +1,62 @@
+"""What a family of published models is. Each is one file beside this one, and an entry in `model.FAMILIES`."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Literal, NamedTuple
+
+from mpitrain.data.samples import SampleKind
+from mpitrain.models.published.names import Names
+from mpitrain.models.published.settings import Settings
+from mpitrain.models.recipe import Recipe
+from mpitrain.nn.container import Sequential
+from mpitrain.nn.dropout import Dropout
+from mpitrain.nn.layer import Layer
+
+FINE_TUNING = partial(
+    Recipe, data="", optimiser="adamw", scaling="none", weight_decay=0.01, decays="weights", warmup_steps=10, clip=1.0,
+    epochs=3, dropout=None,
+)  # fmt: skip
+"""What the recipes of all families have in common."""
+
+
+class Family(NamedTuple):
+    """A kind of network, and how its files are read.
+
+    Attributes:
+        title: Its name in messages.
+        network: Builds it from the settings, for so many classes; for None, with a head that predicts tokens.
+        names: Makes the table of names, from the settings after `network` has read them.
+        prefix: What stands before the names of all tensors that are not of the head. Files without a head lack it.
+        takes: What its inputs are, for their preprocessing.
+        kinds: The kinds of samples that it takes.
+        recipe: The options that fine-tune it well.
+        for_tokens: The class of transformers that predicts tokens; "" if we train none.
+        for_classes: The class that tells classes apart; "" if we train none.
+        head: Our layers that are drawn at random if the file lacks them. The last one gives the outputs.
+        positions: The setting that limits the length of a text.
+        freeze: The layers that the recipe freezes, unless the network starts from scratch.
+        spare: A pattern of tensors that a file may have, and that no task of ours needs.
+        without_effect: A pattern of settings that do not change what the network computes.
+        exported: Settings that the export changes.
+    """
+
+    title: str
+    network: Callable[[Settings, int | None], Sequential]
+    names: Callable[[Settings], Names]
+    prefix: str
+    takes: Literal["next token", "whole text", "images", "sound"]
+    kinds: tuple[SampleKind, ...]
+    recipe: Recipe
+    for_tokens: str = ""
+    for_classes: str = ""
+    head: tuple[str, ...] = ("head",)
+    positions: str = ""
+    freeze: tuple[str, ...] = ()
+    spare: str = ""
+    without_effect: str = ""
+    exported: tuple[tuple[str, object], ...] = ()
+
+
+def dropout(probability: float, name: str = "dropout") -> dict[str, Layer]:
+    """Return a `Dropout` by its name, or nothing if the probability is 0."""
+    return {name: Dropout(probability)} if probability else {}

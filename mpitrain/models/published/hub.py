@@ -1,0 +1,123 @@
+"""From a name on the Hugging Face hub to a folder in its cache. What the cache has is used without the network."""
+
+import logging
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from difflib import get_close_matches
+from pathlib import Path
+from typing import Any
+
+from mpitrain.data.extras import library
+from mpitrain.errors import UsageError
+from mpitrain.models.published.files import COMPANIONS, CONFIG, INDEX, WEIGHTS, json_table, weight_files
+
+TESTED = (
+    "distilbert/distilgpt2",
+    "openai-community/gpt2",
+    "HuggingFaceTB/SmolLM2-135M-Instruct",
+    "google-bert/bert-base-uncased",
+    "microsoft/resnet-50",
+    "timm/resnet18.a1_in1k",
+    "facebook/wav2vec2-base-960h",
+)
+"""The models on whose published weights the tests compare us with transformers."""
+
+
+def is_folder(name: str) -> bool:
+    """Return whether a model's name means a folder: one that is there, or one that no name on the hub could be."""
+    return os.path.exists(os.path.expanduser(name)) or name.count("/") != 1 or name[0] in "./~" or name[-1] == "/"
+
+
+def meant(name: str) -> str:
+    """Return a suggestion for a misspelt name, as the end of a message; "" if there is none."""
+    by_spelling = {spelling.lower(): one for one in TESTED for spelling in (one, one.partition("/")[2])}
+    near = [by_spelling[one] for one in get_close_matches(name.lower(), by_spelling, 1, 0.8)]
+    return "".join(f"; did you mean {one}?" for one in near if one != name)
+
+
+def folder_of(name: str, weights: bool, check: Callable[[Path], object], download: bool = True) -> Path:
+    """Return the folder of a model, and download what is missing of it. Raise `UsageError` if that cannot be done.
+
+    Args:
+        name: A folder, or `owner/name` on the hub, perhaps with `@revision`.
+        weights: Whether the weights are needed, too.
+        check: Called with the folder before any weights are downloaded, to refuse a model that we cannot build.
+        download: If False, only the cache serves.
+    """
+    if is_folder(name):
+        folder = Path(os.path.expanduser(name))
+        if not folder.is_dir():
+            fault = "a file" if folder.exists() else "no such folder"
+            expected = f"expected a folder with {CONFIG}, or a name on the Hugging Face hub such as {TESTED[0]}"
+            raise UsageError(f"{name}: {fault}, {expected}{meant(name)}")
+        return folder.absolute()
+    hub = library("huggingface_hub", f"{name}: no such folder, and a download")
+    repository, _, revision = name.partition("@")
+    with _explained(name, hub):
+        cached = hub.try_to_load_from_cache(repository, CONFIG, revision=revision or None)
+        if isinstance(cached, str) and _is_complete(Path(cached).parent, weights):
+            return Path(cached).parent
+        if not download:
+            raise UsageError(f"{name}: not in the cache of this node, expected HF_HOME on a disk that all nodes share")
+        folder = Path(hub.hf_hub_download(repository, CONFIG, revision=revision or None)).parent
+    check(folder)
+    with _explained(name, hub):
+        wanted = [*COMPANIONS, *((INDEX, WEIGHTS) if weights else ())]
+        hub.snapshot_download(repository, revision=folder.name, allow_patterns=wanted)
+        if weights and (folder / INDEX).exists():
+            for file in weight_files(folder):
+                hub.hf_hub_download(repository, file.name, revision=folder.name)
+    return folder
+
+
+def _is_complete(folder: Path, weights: bool) -> bool:
+    """Return whether the cache has all that training needs. Other programs fetch only some files of a model."""
+    config = json_table(folder / CONFIG, "the settings of a model")
+    has_text = "vocab_size" in config and "conv_dim" not in config
+    needed = ["tokenizer.json", "tokenizer_config.json"] if has_text else ["preprocessor_config.json"]
+    files = [] if "pretrained_cfg" in config else [folder / name for name in needed]
+    return all(file.exists() for file in (*files, *(weight_files(folder) if weights else ())))
+
+
+@contextmanager
+def _explained(name: str, hub: Any) -> Iterator[None]:
+    """Turn the errors of the hub's library into one line. Hide its warnings, and its bars unless on a terminal."""
+    errors, logger = library("huggingface_hub.errors", name), logging.getLogger("huggingface_hub")
+    level, keeps_bars = logger.level, sys.stderr.isatty() or "HF_HUB_DISABLE_PROGRESS_BARS" in os.environ
+    silenced = not (keeps_bars or hub.utils.are_progress_bars_disabled())
+    logger.setLevel(logging.CRITICAL)
+    if silenced:
+        hub.utils.disable_progress_bars()
+    try:
+        yield
+    except UsageError:
+        raise
+    except Exception as error:  # each version has its own library for HTTP, with its own errors
+        raise UsageError(f"{name}: {_reason(name, error, errors)}") from None
+    finally:
+        logger.setLevel(level)
+        if silenced:
+            hub.utils.enable_progress_bars()
+
+
+def _reason(name: str, error: BaseException, errors: Any) -> str:
+    response = getattr(error, "response", getattr(error.__cause__, "response", None))
+    status = getattr(response, "status_code", None)
+    if isinstance(error, errors.GatedRepoError):
+        return "a gated model, expected access to it; accept its terms on its page of the hub, and set HF_TOKEN"
+    if isinstance(error, errors.RevisionNotFoundError):
+        return "no such revision, expected a branch, a tag or a commit of the model after the @"
+    if isinstance(error, errors.EntryNotFoundError) and not isinstance(error, errors.LocalEntryNotFoundError):
+        return f"a file is missing on the hub, expected a model with {CONFIG} and safetensors{meant(name)}"
+    if isinstance(error, errors.RepositoryNotFoundError | errors.HFValidationError) or status in (401, 403, 404):
+        remedy = meant(name) or "; check the name, or set HF_TOKEN if the model is private"
+        return f"no such folder, and no such model on the Hugging Face hub{remedy}"
+    if isinstance(error, OSError) and error.filename:
+        return f"cannot write {error.filename} ({error.strerror}), expected room in the cache; set HF_HOME"
+    why = f"answers with status {status}" if status else "cannot be reached"
+    return (
+        f"not in the cache, and the Hugging Face hub {why}; run the same command once where there is a network, with "
+        f"HF_HOME on a shared disk, or give a folder"
+    )

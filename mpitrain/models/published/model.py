@@ -1,0 +1,316 @@
+"""A published model: its files, its family, and the network that starts from its weights."""
+
+import json
+import os
+import re
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+
+from mpitrain.errors import UsageError
+from mpitrain.escaping import one_line
+from mpitrain.files import read, write_at_once
+from mpitrain.log import logger
+from mpitrain.models.published.bert import BERT
+from mpitrain.models.published.family import Family
+from mpitrain.models.published.files import COMPANIONS, CONFIG, TYPES, json_table, open_tensors
+from mpitrain.models.published.gpt2 import GPT2
+from mpitrain.models.published.hub import folder_of
+from mpitrain.models.published.llama import LLAMA
+from mpitrain.models.published.names import ImportedArray, Stored, look_up
+from mpitrain.models.published.resnet import RESNET, TIMM_RESNET
+from mpitrain.models.published.settings import Settings
+from mpitrain.models.published.wav2vec2 import WAV2VEC2
+from mpitrain.models.recipe import Recipe
+from mpitrain.nn.attention import Attention
+from mpitrain.nn.container import Sequential, leaves
+from mpitrain.nn.linear import Linear
+from mpitrain.nn.lora import A, Adapter, B
+from mpitrain.nn.stored_weights import start_from
+
+if TYPE_CHECKING:
+    from mpitrain.data.preprocessing import Preprocessing
+
+FAMILIES = {"gpt2": GPT2, "llama": LLAMA, "bert": BERT, "resnet": RESNET, "wav2vec2": WAV2VEC2}
+"""The families by the `model_type` of config.json. The files of timm have none."""
+
+LORA_SCALE, LORA_LR, SCRATCH_LR = 2.0, 5e-4, 5e-4
+
+Classes = int | Sequence[str] | None
+
+
+class Published:
+    """The model whose files are in `folder`. Making it checks the settings, and reads no weights."""
+
+    def __init__(self, folder: Path, name: str = ""):
+        self.folder, self.name = folder, name or str(folder)
+        self.config = json_table(folder / CONFIG, "the settings of a model, as transformers saves them")
+        self.where = f"{self.name}: {CONFIG}"
+        settings = Settings(self.config, self.where)
+        self.family = _family(settings)
+        self.family.network(settings, 2 if self.family.for_classes else None)
+        self.names, self._sizes = self.family.names(settings), settings.taken
+
+    @classmethod
+    def fetch(cls, name: str, weights: bool = True, download: bool = True) -> "Published":
+        """Return the model of a folder, or of a name on the hub. See `hub.folder_of`."""
+        return cls(folder_of(name, weights, lambda folder: cls(folder, name), download), name)
+
+    @cached_property
+    def preprocessing(self) -> "Preprocessing":
+        """What the model expects of its inputs."""
+        from mpitrain.data.preprocessing import preprocessing_of
+
+        longest, vocabulary = self._sizes.get(self.family.positions, 0), self._sizes.get("vocab_size", 0)
+        return preprocessing_of(self.folder, self.family.takes, longest=longest, vocabulary=vocabulary)
+
+    @cached_property
+    def tensors(self) -> dict[str, np.ndarray]:
+        """The published tensors, mapped from their files."""
+        return open_tensors(self.folder, self.family.prefix)
+
+    @cached_property
+    def types(self) -> dict[str, str]:
+        """The type of each published tensor that is not float32."""
+        if (self.folder / TYPES).exists():
+            return json_table(self.folder / TYPES, "the types of a model's tensors")
+        return {name: tensor.dtype.name for name, tensor in self.tensors.items() if tensor.dtype != np.float32}
+
+    @property
+    def labels(self) -> tuple[str, ...]:
+        """The names of the classes that the published head tells apart; none if it is no classifier of our kind."""
+        config = self.config
+        if self.family is TIMM_RESNET:
+            names, count = config.get("label_names"), config.get("num_classes", 0)
+        elif self.family.for_classes in (config.get("architectures") or ()):
+            names, count = config.get("id2label"), config.get("num_labels", 2)
+        else:
+            return ()
+        if isinstance(names, dict):
+            names = [names.get(str(number), f"LABEL_{number}") for number in range(len(names))]
+        if isinstance(names, list):
+            return tuple(map(str, names))
+        return tuple(f"LABEL_{number}" for number in range(count if type(count) is int and count < 1 << 24 else 0))
+
+    @property
+    def end_tokens(self) -> tuple[int, ...]:
+        """The tokens at which generation stops."""
+        file = self.folder / "generation_config.json"
+        found = json_table(file, "the settings of generation").get("eos_token_id") if file.exists() else None
+        found = self.config.get("eos_token_id") if found is None else found
+        return tuple(token for token in (found if isinstance(found, list) else [found]) if type(token) is int)
+
+    def recipe(self, lora: int | None, from_scratch: bool) -> Recipe:
+        """Return the options that train it well."""
+        recipe = self.family.recipe
+        if from_scratch:
+            return replace(recipe, lr=SCRATCH_LR, warmup_steps=100)
+        return recipe if lora is None else replace(recipe, lr=LORA_LR)
+
+    def copy_into(self, folder: Path, with_types: bool) -> None:
+        """Write all of it but the weights into `folder`: enough to build the network again, and to export it."""
+        shutil.rmtree(folder, ignore_errors=True)  # of a start that did not come to a checkpoint
+        folder.mkdir()
+        write_at_once(folder / TYPES, [json.dumps(self.types if with_types else {}).encode()])
+        for name in (*COMPANIONS, CONFIG):  # the last one says that all are there
+            if (self.folder / name).exists():
+                write_at_once(folder / name, [read(self.folder / name, "a file of the model")])
+
+
+def _family(settings: Settings) -> Family:
+    if "architecture" in settings.content and settings.get("model_type", "timm_wrapper") == "timm_wrapper":
+        return TIMM_RESNET
+    if not isinstance(kind := settings.get("model_type"), str) or kind not in FAMILIES:
+        settings.refuse("model_type", f"one of {', '.join(FAMILIES)}, or a ResNet of timm")
+    return FAMILIES[kind]
+
+
+class Pretrained(Sequential):
+    """The network of a published model. `pretrained` makes it; it is a `Sequential` like any other.
+
+    Args:
+        published: The model's files.
+        classes: The names or the number of its outputs; None for a head that predicts tokens.
+        dropout: Replaces every probability of dropout, if given.
+        lora: The rank of LoRA's adapters, if it is to have any.
+        batch_norm: "sync" or "local".
+
+    Attributes:
+        notes: What the user should know: which layers are new, and what of the model is left out.
+    """
+
+    def __init__(
+        self,
+        published: Published,
+        classes: Classes = None,
+        dropout: float | None = None,
+        lora: int | None = None,
+        batch_norm: str = "sync",
+    ):
+        family, count = published.family, classes if isinstance(classes, int | None) else len(classes)
+        if not (family.for_tokens if count is None else family.for_classes):
+            wanted = "classes=, the number or the names of its outputs" if count is None else "no classes"
+            raise UsageError(f"{published.name}: expected {wanted} for a model of the family {family.title}")
+        if count is not None and count < 1:
+            raise UsageError(f"{published.name}: {count} classes, expected 1 or more")
+        settings = Settings(published.config, published.where, dropout, batch_norm)
+        network = family.network(settings, count)
+        super().__init__(network.ties, **network.layers)
+        self.published, self.notes, self._from_scratch = published, list[str](), True
+        self._classes, self._own_head = _named(classes, published.labels)
+        if settings.left_out:
+            self.notes.append(f"training leaves out: {', '.join(settings.left_out)}")
+        if unknown := settings.unknown(family.without_effect):
+            self.notes.append(f"unknown settings in {CONFIG} have no effect: {one_line(', '.join(unknown))}")
+        if lora is not None:
+            self._adapt(lora)
+
+    @property
+    def preprocessing(self) -> "Preprocessing":
+        """What the model expects of its inputs: give it to `mpitrain.data.load`."""
+        return self.published.preprocessing
+
+    @property
+    def classes(self) -> tuple[str, ...]:
+        """The names of the outputs; none if the network predicts tokens."""
+        return self._classes
+
+    def _adapt(self, rank: int) -> None:
+        """Give each linear layer and attention of the blocks an adapter. Only these and a classifier will learn."""
+        adapted = [
+            one for path, one in leaves(self) if path.startswith("block") and isinstance(one, Linear | Attention)
+        ]
+        if not adapted:
+            raise UsageError(
+                f"--lora {rank}: expected a transformer, found a {self.published.family.title}; to train only its "
+                f"head, use --freeze '!head'"
+            )
+        width = min(layer.width for layer in adapted if isinstance(layer, Attention))
+        if not 1 <= rank <= width:
+            raise UsageError(f"--lora {rank}: expected a rank from 1 to {width}, the width of the model")
+        for layer in adapted:
+            layer.adapter = Adapter(rank, LORA_SCALE)
+        head = [name for name in self.published.family.head if name in self.layers and self._classes]
+        self.always_frozen = ("*", f"!*.{A}", f"!*.{B}", *(f"!{name}" for name in head))
+
+    def shapes(self) -> dict[str, tuple[int, ...]]:
+        """Return the shapes of all parameters and buffers, by name."""
+        return {one.name: one.shape for one in self.parameters()} | {one.name: one.shape for one in self.buffers()}
+
+    def in_files(self) -> Iterator[tuple[str, tuple[int, ...], Stored]]:
+        """Yield the name and the shape of each parameter and buffer that a published file has, and how it has it."""
+        for name, shape in self.shapes().items():
+            if not name.endswith((A, B)):
+                yield name, shape, look_up(self.published.names, name)
+
+    def take_weights(self, new_head: bool = False) -> None:
+        """Let the network start from the published weights, perhaps with a `new_head` in any case.
+
+        Raise `UsageError` if they do not fit its settings.
+        """
+        own_head = self._own_head and not (new_head and self._classes)
+        published, family = self.published, self.published.family
+        tensors, arrays, drawn, used = published.tensors, dict[str, Any](), dict[str, None](), set[str]()
+        for name, shape, stored in self.in_files():
+            layer = name.partition(".")[0]
+            lacking = any(one not in tensors for one in stored.names)
+            if layer in family.head and (lacking or (layer == "head" and not own_head)):
+                drawn[layer] = None
+                continue
+            for theirs, expected in zip(stored.names, stored.shapes(shape), strict=True):
+                _check_tensor(published, theirs, expected)
+            arrays[name] = ImportedArray(stored, [tensors[one] for one in stored.names], shape)
+            used.update(stored.names)
+        self._note_unused([name for name in tensors if name not in used and not re.fullmatch(family.spare, name)])
+        if drawn:
+            self.notes.insert(0, f"new layers, with random weights: {', '.join(drawn)}")
+        self._from_scratch = False
+        start_from(self, arrays)
+
+    def _note_unused(self, unused: Sequence[str]) -> None:
+        """Refuse tensors of the network's body that have no place in it, and name those of another head."""
+        published, family = self.published, self.published.family
+        heads = tuple(f"{name}." for name in published.names["head"].names)
+        for name in unused:
+            if name.startswith(family.prefix) and not name.startswith(heads):
+                raise UsageError(
+                    f"{published.name}: the tensor {name} has no place in the network of its {CONFIG}, expected the "
+                    f"weights of a plain {family.title} of that size"
+                )
+        if modules := dict.fromkeys(name.partition(".")[0] for name in unused):
+            self.notes.append(f"the published head is not used: {one_line(', '.join(modules))}")
+
+    @property
+    def published_types(self) -> Mapping[str, str]:
+        """The type of each published tensor that is not float32; none if the network did not start from them."""
+        return {} if self._from_scratch and not (self.published.folder / TYPES).exists() else self.published.types
+
+
+def _named(classes: Classes, published: tuple[str, ...]) -> tuple[tuple[str, ...], bool]:
+    """Return the names of the outputs, and whether the published head has the same."""
+    if classes is None:
+        return (), True
+    if isinstance(classes, int):
+        names = published if classes == len(published) else tuple(f"LABEL_{number}" for number in range(classes))
+    else:
+        names = tuple(map(str, classes))
+    return names, names == published
+
+
+def _check_tensor(published: Published, name: str, shape: tuple[int, ...]) -> None:
+    tensor, remedy = published.tensors.get(name), f"are the weights those of this {CONFIG}?"
+    if tensor is None:
+        raise UsageError(f"{published.name}: no tensor {name}, expected one of shape {shape}; {remedy}")
+    if tensor.shape != shape:
+        raise UsageError(f"{published.name}: {name} has shape {tensor.shape}, expected {shape}; {remedy}")
+    if "float" not in tensor.dtype.name:
+        raise UsageError(
+            f"{published.name}: {name} is {tensor.dtype.name}, expected floats: use weights that are not quantised"
+        )
+
+
+def pretrained(
+    name: str | os.PathLike[str],
+    *,
+    classes: Classes = None,
+    dropout: float | None = None,
+    lora: int | None = None,
+    from_scratch: bool = False,
+    batch_norm: str = "sync",
+) -> Pretrained:
+    """Build a published GPT-2, Llama, BERT, ResNet or wav2vec 2.0 with its weights. docs/pretrained.md has examples.
+
+    A `Trainer` starts from these weights, and each rank reads only its share. `predict` reads them when it needs them.
+    If several ranks call this for a name that is not in the cache, the cache's lock lets one of them download it.
+
+    Args:
+        name: A folder with config.json and safetensors, or a name on the Hugging Face hub, perhaps with `@revision`.
+        classes: The names or the number of the classes to tell apart. The head is new unless the published one has
+            the same. Default: the published classifier, or a head that predicts tokens.
+        dropout: The probability of every dropout; 0 switches all off. Default: the model's own.
+        lora: Add LoRA adapters of this rank. Then a `Trainer` trains only those, and a classifier.
+        from_scratch: Take the architecture alone, and start from random weights.
+        batch_norm: For a ResNet: "sync" takes the statistics of the global batch, "local" those of each rank.
+
+    Returns:
+        The network. It takes (batch, length) ids, (batch, height, width, 3) images or (batch, samples, 1) sounds.
+
+    Raises:
+        UsageError: The model cannot be fetched, a file is damaged, or a setting is not supported.
+    """
+    if lora is not None and from_scratch:
+        raise UsageError(f"lora={lora}: expected published weights to adapt, found from_scratch")
+    published = Published.fetch(name if isinstance(name, str) else os.path.abspath(name), not from_scratch)
+    network = Pretrained(published, published.labels or None if classes is None else classes, dropout, lora, batch_norm)
+    if from_scratch:
+        start_from(network, {})
+    else:
+        network.take_weights()
+    for note in network.notes:
+        logger.info("%s: %s", published.name, note)
+    return network

@@ -1,0 +1,121 @@
+"""The settings in a model's config.json. Each is checked when it is read, and none is ignored in silence."""
+
+import json
+import re
+from collections.abc import Mapping
+from typing import Any, NoReturn
+
+from mpitrain.errors import UsageError
+
+LARGEST, MOST_LAYERS = 1 << 24, 1000
+
+WITHOUT_EFFECT = (
+    r"_.*|architectures|model_type|transformers.*|(torch_)?dtype|id2label|label2id|num_labels|problem_type|use_cache|"
+    r"(bos|eos|pad|sep|decoder_start)_token_id|output_.*|return_dict.*|task_specific_params|gradient_checkpointing|"
+    r"chunk_size_feed_forward|finetuning_task|tokenizer_class|torchscript|attn_implementation"
+)
+"""Settings of any family that do not change what a network computes."""
+
+ABSENT = ("auto_map", "quantization_config", "pruned_heads", "add_cross_attention", "is_encoder_decoder")
+"""Settings of any family that must be absent, empty or false."""
+
+
+class Settings:
+    """The `content` of the config.json at `where`. `dropout`, if given, replaces every probability of dropout.
+
+    `batch_norm` is the user's choice between "sync" and "local". Defaults are those of transformers. `taken` has the
+    value of each setting that was read, and `left_out` the regularisers that the model asks for and we do not apply.
+    """
+
+    def __init__(self, content: Mapping[str, Any], where: str, dropout: float | None = None, batch_norm: str = "sync"):
+        self.content, self.where, self._dropout, self.batch_norm = content, where, dropout, batch_norm
+        self.taken: dict[str, Any] = {}
+        self.left_out: dict[str, None] = {}
+        for name in ABSENT:
+            if self.get(name):
+                self.refuse(name, "none" + ", since no code of a model is run" * (name == "auto_map"))
+
+    def get(self, name: str, default: Any = None) -> Any:
+        """Return a setting unchecked, or `default` if it is missing or null."""
+        self.taken[name] = default if self.content.get(name) is None else self.content[name]
+        return self.taken[name]
+
+    def refuse(self, name: str, expected: str) -> NoReturn:
+        """Raise `UsageError` for a setting whose value is wrong or not implemented."""
+        found = json.dumps(self.content.get(name, self.taken.get(name)))
+        raise UsageError(f"{self.where}: {name} = {found[:80]} is not supported, expected {expected}")
+
+    def size(self, name: str, default: int, most: int = LARGEST) -> int:
+        """Return a whole number of 1 or more."""
+        if type(value := self.get(name, default)) is not int or not 1 <= value <= most:
+            self.refuse(name, f"a whole number from 1 to {most:,}")
+        return value
+
+    def divisor(self, name: str, default: int, of: int) -> int:
+        """Return a whole number that divides `of`."""
+        if of % (value := self.size(name, default)):
+            self.refuse(name, f"a divisor of {of}")
+        return value
+
+    def sizes(self, name: str, default: list[int], count: int | None = None, most: int = LARGEST) -> list[int]:
+        """Return a list of whole numbers of 1 or more; of `count` such, if that is given."""
+        values = self.get(name, default)
+        right = isinstance(values, list) and values and all(type(one) is int and 1 <= one <= most for one in values)
+        if not right or count not in (None, len(values)):
+            self.refuse(name, f"a list of {count or 'some'} whole numbers from 1 to {most:,}")
+        return list(values)
+
+    def number(self, name: str, default: float) -> float:
+        """Return a finite number above 0."""
+        if type(value := self.get(name, default)) not in (int, float) or not 0 < value < 1e30:
+            self.refuse(name, "a number above 0")
+        return float(value)
+
+    def one_of(self, name: str, *allowed: Any) -> Any:
+        """Return a setting that has one of the `allowed` values. The first is the default."""
+        if (value := self.get(name, allowed[0])) not in allowed:
+            self.refuse(name, " or ".join(map(json.dumps, allowed)))
+        return value
+
+    def flag(self, name: str, default: bool) -> bool:
+        """Return a setting that is true or false."""
+        return bool(self.one_of(name, default, not default))
+
+    def activation(self, name: str, default: str) -> str:
+        """Return our name for an activation function."""
+        return ACTIVATIONS[self.one_of(name, *dict.fromkeys((default, *ACTIVATIONS)))]
+
+    def token(self, name: str, default: int | None, vocabulary: int) -> int | None:
+        """Return the id of a token, or None."""
+        value = self.content.get(name, default)
+        if value is not None and (type(value) is not int or not -vocabulary <= value < vocabulary):
+            self.refuse(name, f"null, or an id below {vocabulary:,}")
+        return None if value is None else value % vocabulary
+
+    def dropout(self, name: str, default: float) -> float:
+        """Return a probability of dropout."""
+        if type(value := self.get(name, default)) not in (int, float) or not 0 <= value < 0.999:
+            self.refuse(name, "a probability of at least 0 and below 1")
+        return float(value if self._dropout is None else self._dropout)
+
+    def leave_out(self, regulariser: str, name: str, default: float) -> None:
+        """Record that a `regulariser` is not applied, if the probability `name` asks for it."""
+        if self.get(name, default) and self._dropout != 0:
+            self.left_out[regulariser] = None
+
+    def unknown(self, without_effect: str) -> list[str]:
+        """Return the settings that were not read, and that do not match the family's pattern `without_effect`."""
+        known = re.compile(f"{WITHOUT_EFFECT}|{without_effect}")
+        return [name for name in self.content if name not in self.taken and not known.fullmatch(name)]
+
+
+ACTIVATIONS = {
+    "gelu": "gelu_exact",
+    "gelu_new": "gelu",
+    "gelu_pytorch_tanh": "gelu",
+    "gelu_fast": "gelu",
+    "relu": "relu",
+    "silu": "silu",
+    "swish": "silu",
+}
+"""Our names of the activations, by those of transformers."""

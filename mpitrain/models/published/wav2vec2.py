@@ -1,0 +1,158 @@
+"""wav2vec 2.0 (Baevski et al. 2020), for classes of sounds.
+
+    sound -> features -> project -> x + positions(x) -> [ attention, mlp ] * layers -> pool -> head -> logits
+
+`features` are strided convolutions that make one frame of every 320 samples. The base models normalise after each
+branch, and the large ones ("stable layer norm") before it.
+"""
+
+from typing import Any
+
+from mpitrain.array import Array, namespace
+from mpitrain.models.published.family import FINE_TUNING, Family, dropout
+from mpitrain.models.published.names import Names, conv1d, linear, same
+from mpitrain.models.published.settings import MOST_LAYERS, Settings
+from mpitrain.nn.activation import ExactGELU
+from mpitrain.nn.attention import Attention
+from mpitrain.nn.container import Residual, Sequential
+from mpitrain.nn.convolution import Conv1d, WeightNormConv1d
+from mpitrain.nn.group_norm import GroupNorm
+from mpitrain.nn.initialise import normal
+from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layer_norm import LayerNorm
+from mpitrain.nn.linear import Linear
+from mpitrain.nn.pooling import GlobalAveragePool
+
+
+def network(config: Settings, classes: int | None) -> Sequential:
+    """Build the network, from (batch, samples, 1) sounds to logits."""
+    assert classes is not None
+    for name in ("add_adapter", "use_weighted_layer_sum"):
+        config.one_of(name, False)
+    config.one_of("adapter_attn_dim", None)
+    config.leave_out("dropout of attention weights", "attention_dropout", 0.1)
+    config.leave_out("LayerDrop", "layerdrop", 0.1)
+    if config.flag("apply_spec_augment", True):
+        config.leave_out("SpecAugment", "mask_time_prob", 0.05)
+        config.leave_out("SpecAugment", "mask_feature_prob", 0.0)
+    width, hidden = config.size("hidden_size", 768), config.size("intermediate_size", 3072)
+    heads, activation = config.divisor("num_attention_heads", 12, width), config.activation("hidden_act", "gelu")
+    eps, start = config.number("layer_norm_eps", 1e-5), normal(config.number("initializer_range", 0.02))
+    dropped, inner_dropped = config.dropout("hidden_dropout", 0.1), config.dropout("activation_dropout", 0.1)
+    norm_first, pooled = config.flag("do_stable_layer_norm", False), config.size("classifier_proj_size", 256)
+    features, channels, frames = _features(config)
+
+    def branch(name: str, **layers: Layer) -> dict[str, Layer]:
+        if norm_first:
+            return {name: Residual(Sequential(norm=LayerNorm(width, eps), **layers, **dropout(dropped)))}
+        return {name: Residual(Sequential(**layers, **dropout(dropped))), f"{name}_norm": LayerNorm(width, eps)}
+
+    def block() -> Sequential:
+        up, down = Linear(width, hidden, start, activation=activation), Linear(hidden, width, start)
+        attention = branch("attention", attend=Attention(width, heads, initialise=start))
+        return OnFrames(frames, attention | branch("mlp", up=up, **dropout(inner_dropped, "thin"), down=down))
+
+    project: dict[str, Layer] = {"norm": LayerNorm(channels, eps), "dense": Linear(channels, width, start)}
+    project |= dropout(config.dropout("feat_proj_dropout", 0.0)) | {"silence": ZeroPadding()}
+    kernel = config.size("num_conv_pos_embeddings", 128)
+    positions = WeightNormConv1d(width, kernel, config.divisor("num_conv_pos_embedding_groups", 16, width))
+    norm: dict[str, Layer] = {"norm": LayerNorm(width, eps)}
+    return Sequential(
+        features=features,
+        project=OnFrames(frames, project),
+        positions=Residual(Sequential(conv=positions, gelu=ExactGELU(in_place=True))),
+        **({} if norm_first else norm),
+        **dropout(dropped),
+        **{f"block{number}": block() for number in range(config.size("num_hidden_layers", 12, MOST_LAYERS))},
+        **(norm if norm_first else {}),
+        pool=OnFrames(frames, {"mean": GlobalAveragePool(), "dense": Linear(width, pooled, start)}),
+        head=Linear(pooled, classes, start),
+    )
+
+
+def _features(config: Settings) -> tuple[Sequential, int, slice]:
+    """Return the convolutions, the channels of their result, and the last sample of each of its frames."""
+    config.one_of("feat_extract_activation", "gelu")
+    widths = config.sizes("conv_dim", [512] * 7)
+    kernels = config.sizes("conv_kernel", [10, 3, 3, 3, 3, 2, 2], len(widths))
+    strides = config.sizes("conv_stride", [5, 2, 2, 2, 2, 2, 2], len(widths))
+    grouped, bias = config.one_of("feat_extract_norm", "group", "layer") == "group", config.flag("conv_bias", False)
+    layers: dict[str, Layer] = {}
+    inputs, last, step = 1, 0, 1
+    for number, (outputs, kernel, stride) in enumerate(zip(widths, kernels, strides, strict=True)):
+        layers[f"conv{number}"] = Conv1d(inputs, outputs, kernel, stride, bias=bias)
+        if not grouped or number == 0:
+            layers[f"norm{number}"] = GroupNorm(outputs, outputs) if grouped else LayerNorm(outputs)
+        layers[f"gelu{number}"] = ExactGELU(in_place=True)
+        inputs = outputs
+        last += (kernel - 1) * step
+        step *= stride
+    return Sequential(**layers), inputs, slice(last, None, step)
+
+
+class OnFrames(Sequential):
+    """Layers that work on frames. They get a padding mask in which a frame is real if its last sample is."""
+
+    def __init__(self, frames: slice, layers: dict[str, Layer]):
+        super().__init__(**layers)
+        self._frames = frames
+
+    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        if call.mask is not None:
+            call = call._replace(mask=namespace(call.mask).ascontiguousarray(call.mask[:, self._frames]))
+        return super().forward(x, call)
+
+
+class ZeroPadding(Layer):
+    """Sets the positions that the mask marks as padding to zero, so that a convolution takes nothing from them."""
+
+    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        return self.backward_input(call.mask, x), call.mask
+
+    def backward_input(self, context: Any, dy: Array) -> Array:
+        return dy if context is None else dy * context[..., None]
+
+
+def names(config: Settings) -> Names:
+    """Return the table of names."""
+    layer, positions = "wav2vec2.encoder.layers.{}", "wav2vec2.encoder.pos_conv_embed.conv"
+    norm = ".body.norm" if config.taken["do_stable_layer_norm"] else "_norm"
+    return {
+        "features.conv{}": conv1d("wav2vec2.feature_extractor.conv_layers.{}.conv"),
+        "features.norm{}": same("wav2vec2.feature_extractor.conv_layers.{}.layer_norm"),
+        "project.norm": same("wav2vec2.feature_projection.layer_norm"),
+        "project.dense": linear("wav2vec2.feature_projection.projection"),
+        "positions.body.conv": same(positions),
+        "positions.body.conv.gain": conv1d(f"{positions}.parametrizations.weight.original0"),
+        "positions.body.conv.direction": conv1d(f"{positions}.parametrizations.weight.original1"),
+        "norm": same("wav2vec2.encoder.layer_norm"),
+        "block{}.attention.body.attend.qkv": linear(*(f"{layer}.attention.{part}_proj" for part in "qkv")),
+        "block{}.attention.body.attend.out": linear(f"{layer}.attention.out_proj"),
+        "block{}.attention" + norm: same(f"{layer}.layer_norm"),
+        "block{}.mlp.body.up": linear(f"{layer}.feed_forward.intermediate_dense"),
+        "block{}.mlp.body.down": linear(f"{layer}.feed_forward.output_dense"),
+        "block{}.mlp" + norm: same(f"{layer}.final_layer_norm"),
+        "pool.dense": linear("projector"),
+        "head": linear("classifier"),
+    }
+
+
+WAV2VEC2 = Family(
+    "wav2vec 2.0",
+    network,
+    names,
+    prefix="wav2vec2.",
+    takes="sound",
+    kinds=("series",),
+    recipe=FINE_TUNING(lr=5e-5, global_batch=8, epochs=5),
+    for_classes="Wav2Vec2ForSequenceClassification",
+    head=("pool", "head"),
+    freeze=("features",),
+    spare=r"wav2vec2\.masked_spec_embed",
+    without_effect=(  # of SpecAugment, of pre-training, and of other heads
+        r"mask_.*|no_mask_.*|.*codevector.*|contrastive_.*|diversity_.*|num_negatives|ctc_.*|tdnn_.*|xvector_.*|"
+        r"adapter_.*|num_adapter_layers|vocab_size|num_feat_extract_layers|final_dropout|hidden_dropout_prob|"
+        r"feat_(extract|quantizer)_dropout|freeze_feat_extract_train"
+    ),
+    exported=(("mask_time_prob", 0.0), ("mask_feature_prob", 0.0)),  # else transformers wants SpecAugment's vector
+)

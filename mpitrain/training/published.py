@@ -1,0 +1,107 @@
+"""Runs of a published model: `--model` names a folder, or a model on the Hugging Face hub.
+
+Rank 0 fetches the model, and all ranks open its files. The run keeps a copy of all but the weights in `pretrained/`, so
+that it continues, predicts and exports without the original.
+"""
+
+import math
+import os
+from dataclasses import dataclass, fields, replace
+from pathlib import Path
+from typing import Any
+
+from mpitrain.data.samples import DescribedSamples, Form
+from mpitrain.data.schema import Schema
+from mpitrain.engines.agreement import agreed
+from mpitrain.errors import UsageError
+from mpitrain.models import CLASSES, Model
+from mpitrain.models.published.files import CONFIG
+from mpitrain.models.published.model import Pretrained, Published
+from mpitrain.nn.layer import Layer
+from mpitrain.training.config import Config
+from mpitrain.training.preparation import Ranks
+from mpitrain.training.run_folder import RunFolder
+from mpitrain.training.signals import Signals
+from mpitrain.world import World
+
+TOKENS_AT_ONCE = 2048
+"""By default a rank takes no more in one microbatch: each needs a megabyte or so, with its logits."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class PublishedConfig(Config):
+    """The options of a run, with the `published` model that they name. `ranks` train it."""
+
+    published: Published
+    ranks: int = 1
+
+    @classmethod
+    def of(cls, config: Config, published: Published, ranks: int = 1) -> "PublishedConfig":
+        """Return these options with their model."""
+        options = {field.name: getattr(config, field.name) for field in fields(Config)}
+        return cls(**options, published=published, ranks=ranks)
+
+    @property
+    def entry(self) -> Model:
+        recipe = self.published.recipe(self.lora, bool(self.from_scratch))
+        return Model(lambda form, _: self.build_network(form), self.published.family.kinds, CLASSES, recipe)
+
+    def build_network(self, form: Form, schema: Schema | None = None) -> Layer:
+        names = () if schema is None else schema.classes or schema.targets
+        classes = None if form.kind == "text" else names if len(names) == form.outputs else form.outputs
+        return Pretrained(self.published, classes, self.dropout, self.lora, self.recipe.batch_norm)
+
+    def for_reader(self, **more: Any) -> Any:
+        return super().for_reader(**more, preprocessing=self.published.preprocessing)
+
+    def suited(self, samples: DescribedSamples) -> Config:
+        """Return the completed options: the family's recipe, and microbatches that fit into memory."""
+        config = self._filled()
+        if self.freeze is None and self.lora is None and not self.from_scratch:
+            config = replace(config, freeze=self.published.family.freeze or None)
+        if self.microbatches is None and samples.kind in ("text", "texts") and not self.graphs:
+            sharing = self.ranks // self._stages
+            batch = min(config.global_batch or config.recipe.batch * self.ranks, samples.count)
+            at_once = max(1, TOKENS_AT_ONCE // samples.shape[0])
+            needed = math.ceil(math.ceil(batch / max(1, sharing)) / at_once)
+            config = replace(config, microbatches=max(config.microbatches or 1, needed))
+        return replace(config, data=os.path.abspath(os.path.expanduser(str(self.data)))) if self.has_path else config
+
+
+def with_model(world: World, config: Config, run: Path | None = None, signals: Signals | None = None) -> Config:
+    """Return the options with the published model that they name, if any; that of a saved `run`. Collective."""
+    if not config.is_published:
+        return config
+    if run is not None:
+        return agreed(world, lambda: with_model_of(config, run, world.size))
+    name, weights = config.model, config.takes_weights
+    if getattr(world, "engine", "") == "virtual":
+        return PublishedConfig.of(config, agreed(world, lambda: Published.fetch(name, weights)), world.size)
+    team = Ranks(world, Path(name), config.progress, signals)
+    folder = Path(team.once(lambda: str(Published.fetch(name, weights).folder), f"fetching {name}"))
+
+    def opened() -> Published:
+        return Published(folder, name) if folder.exists() else Published.fetch(name, weights, download=False)
+
+    return PublishedConfig.of(config, agreed(world, opened), world.size)
+
+
+def with_model_of(config: Config, run: Path, ranks: int = 1) -> Config:
+    """Return the options of a `run` with its own copy of their published model, if they name one."""
+    if not config.is_published:
+        return config
+    folder = RunFolder(run).pretrained
+    if not (folder / CONFIG).exists():
+        raise UsageError(f"{folder}: no {CONFIG}, expected the run's copy of the files of {config.model}; restore it")
+    return PublishedConfig.of(config, Published(folder, config.model), ranks)
+
+
+def fetched(config: Config) -> Config:
+    """Return the options with their published model, if any, which this process fetches and checks before a job."""
+    if not config.is_published:
+        return config
+    published = Published.fetch(config.model, config.takes_weights)
+    network = Pretrained(published, 1 if published.family.for_classes else None, lora=config.lora)
+    if config.takes_weights:
+        network.take_weights(new_head=True)
+    return PublishedConfig.of(config, published)
