@@ -15,8 +15,10 @@ lists of blocks by size, it would be the sum of the most of each.
 """
 
 import ctypes
+import errno
 import math
 import mmap
+import resource
 import threading
 from bisect import bisect_left, insort
 from types import ModuleType
@@ -32,6 +34,9 @@ RESERVED_BYTES = 257 << 20
 """Of address space that are asked for at once at least; pages that nobody touches cost nothing. Segments often lie side
 by side. Were they 256 MiB long, copies from one to the other would take half as long again on AMD's processors, which
 take addresses for the same whose last 28 bits are."""
+
+LIMITED_BYTES = 16 << 20
+"""The same where a limit of the process (ulimit -v or -d) also counts pages that nobody touches."""
 
 
 class Figures(NamedTuple):
@@ -124,10 +129,18 @@ class Pool:
             self._note(address, size)
 
     def _grow(self, size: int) -> None:
-        whole = -(
-            -max(size + ALIGNMENT, RESERVED_BYTES, sum(segment.size for segment in self.segments)) // mmap.PAGESIZE
-        )
-        segment = self._segment(whole * mmap.PAGESIZE)
+        so_far = sum(segment.size for segment in self.segments)
+        limits = (resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA))
+        if all(limit == resource.RLIM_INFINITY for limit in limits):
+            reserved = max(RESERVED_BYTES, so_far)
+        else:
+            reserved = max(LIMITED_BYTES, so_far // 16)
+        try:
+            segment = self._segment(-(-max(size + ALIGNMENT, reserved) // mmap.PAGESIZE) * mmap.PAGESIZE)
+        except OSError as error:
+            if error.errno != errno.ENOMEM:
+                raise
+            raise MemoryError(f"unable to allocate {size / 2**20:,.1f} MiB more") from None
         self.segments.append(segment)
         self._note(segment.address, segment.size - ALIGNMENT)  # so that no range reaches into a segment beside it
 

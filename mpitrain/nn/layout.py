@@ -335,7 +335,7 @@ def _begins_row(row: tuple[int, ...], start: int, left: int) -> bool:
     return start % math.prod(row) == 0 and math.prod(row) <= left
 
 
-def sides(box: Box) -> tuple[int, ...]:
+def box_shape(box: Box) -> tuple[int, ...]:
     """Return the shape of a box."""
     return tuple(side.stop - side.start for side in box)
 
@@ -354,7 +354,7 @@ def regions(part: Array, shape: tuple[int, ...], cut: Cut | None, start: int, mo
     held = shape if cut is None else (*shape[:axis], cut.groups, cut.stop - cut.start, *shape[axis + 1 :])
     done = 0
     for box in boxes(held, start, start + part.size, most):
-        view = part[done : done + math.prod(sides(box))].reshape(sides(box))
+        view = part[done : done + math.prod(box_shape(box))].reshape(box_shape(box))
         done += view.size
         if cut is None:
             yield box, view

@@ -1,5 +1,6 @@
 """Which part of the network a rank gets: one stage, and perhaps only a part of that stage's large layers."""
 
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from types import SimpleNamespace
@@ -7,13 +8,13 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.array import Array, namespace, to_host
 from mpitrain.errors import UsageError
 from mpitrain.nn import Embedding
 from mpitrain.nn.container import copied, leaves
 from mpitrain.nn.cost import cost
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layout import Layout
+from mpitrain.nn.layout import BLOCK, Layout, box_shape, boxes
 from mpitrain.parallel.mesh import Mesh, meshes, nearest
 from mpitrain.parallel.pieces import ParameterOwners
 from mpitrain.parallel.pipeline import PipelineSplit, PipelineStage
@@ -49,7 +50,7 @@ class ModelPartition:
         try:
             model, cutting = cut(model, flops, self.group, stages.size, entry.parts)
         except UsageError as error:
-            possible = [sides for sides in meshes(mesh.world.size) if fits(model, sides, entry.parts)]
+            possible = [other for other in meshes(mesh.world.size) if fits(model, other, entry.parts)]
             raise UsageError(
                 f"{error}; the nearest mesh that fits is {nearest(mesh.sides, possible)}", agreed=True
             ) from None
@@ -119,25 +120,30 @@ class ModelPartition:
                 gradients[span][...] = together[: span.stop - span.start]
                 together = together[span.stop - span.start :]
 
-    def parameters(
-        self, own: Array, of: Callable[[slice], Array], frozen: np.ndarray | None = None, but: Collection[str] = ()
-    ) -> Iterator[tuple[str, Array]]:
-        """Yield each parameter of the whole network with its name, `but` for some. Collective, to the end.
+    def blocks(
+        self, own: Array, of: Callable[[slice], Array], frozen: np.ndarray, but: Collection[str] = ()
+    ) -> Iterator[tuple[str, np.ndarray]]:
+        """Yield the parameters of the whole network, `but` for some, in order. Collective, to the end.
 
-        `own` is this rank's vector of those that learn, of which `of` gives a range of the layout. `frozen` is the
-        vector of the others, on the host.
+        Each comes with its name, in flat blocks on the host, which may be views of the vectors. `own` is this rank's
+        vector of those that learn, of which `of` gives a range of the layout. `frozen` is the vector of the others.
         """
-        xp = namespace(own)
-        parts = {slot.name: partial(of, slot.span) for slot in self.layout.slots}
-        if frozen is not None:
-            parts |= {slot.name: partial(xp.asarray, frozen[slot.span]) for slot in self.frozen.slots}
-        for slot in self.whole.slots:
-            if slot.name in but:
-                continue
-            if self.owners is None:
-                yield slot.name, parts[slot.name]().reshape(slot.shape)
-            else:
-                yield slot.name, self.owners.parameter(slot.name, parts.get(slot.name, partial(of, slice(0))), own)
+        offsets = {slot.name: slot.offset for slot in (*self.layout.slots, *self.frozen.slots)}
+
+        def held(name: str, span: slice) -> Array:
+            span = slice(offsets[name] + span.start, offsets[name] + span.stop)
+            return namespace(own).asarray(frozen[span]) if name in self.frozen.parameters else of(span)
+
+        for name, _, shape, *_ in (slot for slot in self.whole.slots if slot.name not in but):
+            span = slice(0, 0)
+            if not math.prod(shape):
+                yield name, np.empty(0, own.dtype)
+            for box in boxes(shape, 0, math.prod(shape), BLOCK):
+                span = slice(span.stop, span.stop + math.prod(box_shape(box)))
+                if self.owners is None:
+                    yield name, to_host(held(name, span))
+                else:
+                    yield name, self.owners.block(name, box, span, partial(held, name), own).ravel()
 
     def gathered_buffers(self, own: Array) -> Array:
         """The same for buffers, of which each stage has its own. Collective."""

@@ -1,7 +1,8 @@
 """Who has what of each parameter: to save it, and to put it together again on any mesh.
 
 A rank has some layers, of these some columns or heads, and of these perhaps only the part that it updates. What it has
-of one parameter is a `Piece`. Weights are gathered parameter by parameter, so that no rank needs memory for all.
+of one parameter is a `Piece`. Weights are gathered and read block by block, so that no rank needs memory for a whole
+parameter.
 """
 
 import math
@@ -11,10 +12,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import Array, namespace
+from mpitrain.array import Array, namespace, to_host
 from mpitrain.engines.agreement import rows
 from mpitrain.nn.layer import Cut
-from mpitrain.nn.layout import Box, Layout, regions, sides
+from mpitrain.nn.layout import Box, Layout, box_shape, regions
 from mpitrain.world import World
 
 
@@ -69,24 +70,6 @@ def pieces(own: Array, layout: Layout, part: Shard | None) -> Iterator[tuple[str
             yield slot.name, Piece(own[place], layout.parameters[slot.name].shape, slot.cut, start)
 
 
-def joined(found: Iterable[Piece]) -> Array | None:
-    """The whole parameter; None if something is missing."""
-    whole, parts = None, dict[Cut | None, Array]()
-    left = 0
-    for piece in found:
-        own = piece.shape if piece.cut is None else piece.cut.shape(piece.shape)
-        if whole is None:
-            whole, left = namespace(piece.array).empty(piece.shape, piece.array.dtype), prod(piece.shape)
-        if piece.cut not in parts:
-            parts[piece.cut] = whole if piece.cut is None else namespace(whole).empty(own, whole.dtype)
-        parts[piece.cut].reshape(-1)[piece.start : piece.start + piece.array.size] = piece.array
-        left -= piece.array.size
-    for cut, part in parts.items():
-        if cut is not None:
-            cut.put(part, whole)
-    return None if left else whole
-
-
 class LazyArray:
     """An array of which a box is made when it is asked for: `array[box]`, with a plain slice for each axis."""
 
@@ -115,12 +98,12 @@ class Joined(LazyArray):
         ]
 
     def read(self, box: Box) -> np.ndarray:
-        block = np.empty(sides(box), self.dtype)
+        block = np.empty(box_shape(box), self.dtype)
         for place, view in self._regions:
             common = tuple(slice(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(box, place, strict=True))
             if common == box:
                 return view[(*_within(common, place), ...)]
-            if min(sides(common)) > 0:
+            if min(box_shape(common)) > 0:
                 block[_within(common, box)] = view[_within(common, place)]
         return block
 
@@ -138,13 +121,13 @@ def saved_parameter(key: str, states: Iterable[Mapping[str, Any]]) -> Joined | N
 
 
 class Mean(LazyArray):
-    """The mean of some `arrays`, in float32."""
+    """The mean of some `arrays` of one shape."""
 
     def __init__(self, arrays: Sequence[LazyArray]):
-        self.shape, self.dtype, self._arrays = arrays[0].shape, np.dtype(np.float32), arrays
+        self.shape, self.dtype, self._arrays = arrays[0].shape, np.result_type(arrays[0].dtype, np.float32), arrays
 
     def read(self, box: Box) -> np.ndarray:
-        total = self._arrays[0].read(box).astype(np.float32)
+        total = self._arrays[0].read(box).astype(self.dtype)
         for array in self._arrays[1:]:
             total += array.read(box)
         total /= len(self._arrays)
@@ -177,17 +160,29 @@ class ParameterOwners:
         self.shares = {name: 1 / having[name].count(tuple(cut)) for name, cut in own.items()}
         self.first = {name: self._holders[name][tuple(cut)] == world.rank for name, cut in own.items()}
 
-    def parameter(self, name: str, own: Callable[[], Array], like: Array) -> Array:
-        """A whole one; `own` gives what this rank has of it, flat, in the type of `like`. Collective."""
-        shape, lengths, cuts = self.whole.parameters[name].shape, [0] * self.world.size, dict[int, Cut | None]()
+    def block(self, name: str, box: Box, span: slice, own: Callable[[slice], Array], like: Array) -> np.ndarray:
+        """Return a box of a whole parameter on the host; it is the range `span` of the flattened one. Collective.
+
+        `own` gives a range of what this rank has of the parameter, in the type of `like`.
+        """
+        shape, lengths, held = self.whole.parameters[name].shape, [0] * self.world.size, {}
         for row, rank in self._holders[name].items():
-            cuts[rank] = cut = None if row == UNCUT else Cut(*row)
-            lengths[rank] = prod(shape if cut is None else cut.shape(shape))
-        every = namespace(like).empty(sum(lengths), like.dtype)
+            cut = None if row == UNCUT else Cut(*row)
+            start, stop = (_held_before(cut, shape, index) for index in (span.start, span.stop))
+            held[rank], lengths[rank] = (cut, start), stop - start
+        every, rank = namespace(like).empty(sum(lengths), like.dtype), self.world.rank
         starts = np.cumsum([0, *lengths]).tolist()
-        if self.first.get(name):
-            every[starts[self.world.rank] : starts[self.world.rank + 1]] = own()
-        self.world.allgather(every, lengths)
-        whole = joined(Piece(every[starts[rank] : starts[rank + 1]], shape, cut) for rank, cut in cuts.items())
-        assert whole is not None
-        return whole
+        if lengths[rank]:
+            every[starts[rank] : starts[rank + 1]] = own(slice(held[rank][1], held[rank][1] + lengths[rank]))
+        every = to_host(self.world.allgather(every, lengths))
+        return Joined([Piece(every[starts[one] : starts[one + 1]], shape, *held[one]) for one in held]).read(box)
+
+
+def _held_before(cut: Cut | None, shape: tuple[int, ...], index: int) -> int:
+    """Return how many of the first `index` elements of a flattened parameter belong to a cut."""
+    if cut is None:
+        return index
+    row = prod(shape[cut.axis + 1 :])
+    groups, rest = divmod(index, shape[cut.axis] // cut.groups * row)
+    width = (cut.stop - cut.start) * row
+    return groups * width + min(max(rest - cut.start * row, 0), width)

@@ -163,7 +163,7 @@ class KeepBest(Monitor):
         self._best = {"metric": self.metric, "value": value, "step": run.step, "epoch": run.epoch}
 
         def write() -> None:
-            weights = trainer.weights()
+            weights = trainer._weight_blocks()
             try:
                 if run.world.rank == 0:
                     write_best(run.files.best, trainer.partition.whole.shapes, weights, self._best)

@@ -7,16 +7,22 @@
         manifest.json                  written last: its format (formats.py), which files there are, and of what run
 
 It holds numbers, arrays, and `Piece`s of parameters, which ranks of any mesh can take: it knows nothing of ranks. No
-pickle. A step waits for a copy of all this; a thread writes it while the run goes on.
+pickle. A thread writes it while the run goes on. A step waits for a copy of a small state; of a large one, until the
+system has taken the bytes, but not for the disk. Many frozen parameters get a file of their own, to which the next
+checkpoint only links.
 """
 
 import json
 import math
+import os
 import re
 import shutil
+import threading
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial, reduce
 from itertools import chain
 from math import prod
 from pathlib import Path
@@ -45,8 +51,14 @@ from mpitrain.world import World
 FILE = re.compile(r"\d+-([0-9a-f]{8})\.safetensors")
 """A rank, and the checksum of what is in it."""
 
-AT_ONCE = 1 << 24
+AT_ONCE = 1 << 22
 """Bytes that are looked at together."""
+
+COPIED = 128 << 20
+"""The most bytes of a rank's state that are copied, so that the run can go on at once."""
+
+LINKED = 16 << 20
+"""From so many bytes, a rank's frozen parameters are a file of their own."""
 
 
 class Origin(NamedTuple):
@@ -101,17 +113,45 @@ class Writer:
         self._good = [step for step in sorted(sealed) if step <= since]
         self._thread = ThreadPoolExecutor(1, "checkpoint")
         self._copies: dict[str, np.ndarray] = {}  # for the next one, too: new memory is slow
-        self._writing: tuple[Origin, Future[str]] | None = None
+        self._writing: tuple[Origin, Future[list[str]]] | None = None
+        self._frozen: Path | None = None  # the last file of frozen parameters
         self._told = True
 
     def begin(self, origin: Origin, state: Mapping[str, Any]) -> None:
-        """Copy what this rank has, and write it while the run goes on. Collective."""
+        """Start to write what this rank has. Afterwards all but frozen parameters may change. Collective."""
         self.finish()
         path = self.folder / str(origin.step)
         agreed(self.world, lambda: _make(path) if self.world.rank == 0 else None)
-        copies = {name: self._copied(name, value) for name, value in state.items()}
-        self._writing = origin, self._thread.submit(_write, path, self.world.rank, copies)
-        self._told = False
+        frozen = {name: value for name, value in state.items() if vector_of(name) == FROZEN}
+        frozen = frozen if _nbytes(frozen) >= LINKED else {}
+        state = {name: value for name, value in state.items() if name not in frozen}
+        taken = threading.Event()
+        if _nbytes(state) <= COPIED:
+            state = {name: self._copied(name, value) for name, value in state.items()}
+            taken.set()
+        writing = self._thread.submit(self._write_files, path, state, frozen, taken.set)
+        writing.add_done_callback(lambda _: taken.set())  # also if the disk is full
+        self._writing, self._told = (origin, writing), False
+        taken.wait()
+
+    def _write_files(
+        self, path: Path, state: Mapping[str, Any], frozen: Mapping[str, Any], taken: Callable[[], None]
+    ) -> list[str]:
+        """Write this rank's files, and return their names. Call `taken` once `state` is no longer needed."""
+        names = [_write(path, self.world.rank, state, taken)] if state else []
+        if frozen:
+            self._frozen = path / (self._link(path, frozen) or _write(path, self.world.rank, frozen))
+            names.append(self._frozen.name)
+        return names
+
+    def _link(self, path: Path, frozen: Mapping[str, Any]) -> str | None:
+        """Link the last file of frozen parameters into `path`, and return its name. None if they must be written."""
+        if self._frozen is not None and self._frozen.name == _name(self.world.rank, _crc(_content(frozen))):
+            with suppress(OSError):  # it is gone, or the file system has no hard links
+                if self._frozen.name == _name(self.world.rank, _file_crc(self._frozen)):
+                    os.link(self._frozen, path / self._frozen.name)
+                    return self._frozen.name
+        return None
 
     def _copied(self, name: str, value: Any) -> Any:
         array = np.asarray(value.array if isinstance(value, Piece) else value)
@@ -133,7 +173,7 @@ class Writer:
         if self._writing is None:
             return
         (origin, writing), self._writing = self._writing, None
-        names = [name for name in texts(self.world, agreed(self.world, writing.result)) if name]
+        names = " ".join(texts(self.world, " ".join(agreed(self.world, writing.result)))).split()
         agreed(self.world, lambda: self._seal(origin, names) if self.world.rank == 0 else None)
 
     def _seal(self, origin: Origin, names: list[str]) -> None:
@@ -172,23 +212,45 @@ def _make(path: Path) -> None:
         raise cannot_write(path, error) from None
 
 
-def _write(path: Path, rank: int, state: Mapping[str, Any]) -> str:
-    """The file of a rank; gives its name, none if the rank has nothing."""
-    if not state:
-        return ""
+def _nbytes(state: Mapping[str, Any]) -> int:
+    return sum(np.asarray(value.array if isinstance(value, Piece) else value).nbytes for value in state.values())
+
+
+def _content(state: Mapping[str, Any]) -> Iterator[bytes | memoryview]:
+    """Yield the bytes of a rank's file."""
     pieces = {name: (piece.shape, piece.cut, piece.start) for name, piece in state.items() if isinstance(piece, Piece)}
-    arrays = {name: value.array if name in pieces else value for name, value in state.items()}
+    arrays = {name: np.asarray(value.array if name in pieces else value) for name, value in state.items()}
     kinds = {name: (array.dtype, array.shape) for name, array in arrays.items()}
+    blocks = chain.from_iterable(map(blocks_of, arrays.values()))
+    return safetensors(kinds, blocks, {"pieces": json.dumps(pieces)})
+
+
+def _crc(parts: Iterable[bytes | memoryview]) -> int:
+    return reduce(lambda checksum, part: zlib.crc32(part, checksum), parts, 0)
+
+
+def _file_crc(file: Path) -> int:
+    with file.open("rb") as opened:
+        return _crc(iter(partial(opened.read, AT_ONCE), b""))
+
+
+def _name(rank: int, checksum: int) -> str:
+    return f"{rank}-{checksum:08x}.safetensors"
+
+
+def _write(path: Path, rank: int, state: Mapping[str, Any], taken: Callable[[], None] = lambda: None) -> str:
+    """Write a file of a rank, and return its name. Call `taken` when only the disk is left to wait for."""
     checksum, file = 0, path / f"{rank}.safetensors"
 
     def content() -> Iterator[bytes | memoryview]:
         nonlocal checksum
-        for part in safetensors(kinds, arrays.values(), {"pieces": json.dumps(pieces)}):
+        for part in _content(state):
             checksum = zlib.crc32(part, checksum)
             yield part
+        taken()
 
     write_whole(file, content())
-    return file.rename(path / f"{rank}-{checksum:08x}.safetensors").name
+    return file.rename(path / _name(rank, checksum)).name
 
 
 KINDS = {np.dtype(code).name: name for name, code in DTYPES.items() if code != "bfloat16"} | {"bfloat16": "BF16"}
@@ -316,10 +378,7 @@ def verify(path: Path, rank: int = 0, size: int = 1) -> None:
             found = file.stat().st_size
             if found != nbytes:
                 raise UsageError(f"{file}: damaged: {found} bytes, expected {nbytes}")
-            checksum = 0
-            with file.open("rb") as opened:
-                while part := opened.read(AT_ONCE):
-                    checksum = zlib.crc32(part, checksum)
+            checksum = _file_crc(file)
         except OSError as error:
             raise UsageError(f"{file}: {error.strerror}, expected a part of the checkpoint") from None
         if named is None or int(named[1], 16) != checksum:
@@ -437,7 +496,7 @@ def write_best(
     weights: Iterable[tuple[str, np.ndarray]],
     about: Mapping[str, Any],
 ) -> None:
-    """Write `weights`, which come in the order of `shapes`, with a note `about` their step and result."""
+    """Write `weights`, whole or in blocks, in the order of `shapes`, with a note `about` their step and result."""
     kinds = {name: (np.dtype(np.float32), shape) for name, shape in shapes.items()}
     arrays = (array.astype(np.float32, copy=False) for _, array in weights)
     write_whole(path, safetensors(kinds, arrays, {BEST: json.dumps(about)}))

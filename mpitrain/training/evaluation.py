@@ -29,6 +29,9 @@ EVALUATED_AT_ONCE = 64
 
 PREDICTED_AT_ONCE = 1024
 
+LARGE = 10_000_000
+"""Parameters. A larger network takes no more samples at once than in training, so it needs no more memory."""
+
 
 class _LossAndScore(NamedTuple):
     loss: float
@@ -135,6 +138,8 @@ def _microbatches(
     """
     batches, replica = trainer.batches, trainer.replica
     at_once = max(1, min(EVALUATED_AT_ONCE, PREDICTED_AT_ONCE // trainer.positions))
+    if trainer.partition.whole.size > LARGE and batches.global_batch:
+        at_once = min(at_once, math.ceil(batches.global_batch / batches.ranks / batches.microbatches))
     shares = [share(count, rank, batches.ranks) for rank in batches.group]
     mine = shares[trainer.partition.group.rank]
 

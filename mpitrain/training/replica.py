@@ -12,7 +12,7 @@ from mpitrain.data.samples import Inputs
 from mpitrain.device import Device
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Task
-from mpitrain.nn.container import Sequential, descendants, forget_marks, leaves, mark_frozen
+from mpitrain.nn.container import Sequential, Wrapper, descendants, forget_marks, leaves, mark_frozen, with_layers
 from mpitrain.nn.cost import cost
 from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.linear import Linear
@@ -44,6 +44,26 @@ def _forgets_result(layer: Layer) -> bool:
         *_, layer = layer.layers.values()
     ours = isinstance(layer, Linear) and type(layer).__module__.startswith("mpitrain.")
     return ours and getattr(layer, "activation", "") == "identity"
+
+
+class Forgetting(Wrapper):
+    """Runs a layer that no backward reaches, and keeps nothing of its forward."""
+
+    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        return self.layer.forward(x, call._replace(forgetting=True))[0], None
+
+
+def _forgetting_below_lowest(network: Layer) -> Layer:
+    """Return the same network, in which frozen layers before the first that learns keep nothing for the backward."""
+    if type(network) is not Sequential or not network.is_trainable():
+        return network
+    layers = dict(network.layers)
+    for name, layer in network.layers.items():
+        if layer.is_trainable():
+            layers[name] = _forgetting_below_lowest(layer)
+            break
+        layers[name] = Forgetting(layer)
+    return with_layers(network, layers)
 
 
 def check_outputs(shape: tuple[int, ...], counted: np.ndarray) -> None:
@@ -223,6 +243,14 @@ class Replica:
             length = int(group.allreduce(np.array([0 if mask is None else mask.shape[1]]), "max")[0])
             mask = np.ones((samples, length), bool) if mask is None and length else mask
         return None if mask is None else self.device.array(np.ascontiguousarray(mask))
+
+    def forget_below_lowest(self) -> None:
+        """Keep no contexts of frozen layers that the backward does not reach."""
+        stage = self.partition.stage
+        for number, part in enumerate(parts := list(stage.parts)):
+            if self.partition.frozen.slots and stage.place(number) == stage.lowest:
+                parts[number] = _forgetting_below_lowest(part)
+        stage.parts = parts
 
     def recompute(self) -> None:
         """Each block keeps its input alone: before its backward comes its forward, once more."""

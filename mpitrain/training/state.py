@@ -10,16 +10,16 @@ epoch, run, callbacks/...          what `TrainingLoop` adds
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mpitrain.array import Array, to_host
+from mpitrain.array import Array, namespace, to_host
 from mpitrain.engines.agreement import agreed, rows
 from mpitrain.errors import UsageError
 from mpitrain.nn.layout import Layout, read_part
-from mpitrain.parallel.pieces import Shard, pieces, saved_parameter
+from mpitrain.parallel.pieces import Mean, Shard, pieces, saved_parameter
 
 if TYPE_CHECKING:
     from mpitrain.training.trainer import Trainer
@@ -29,7 +29,13 @@ STATISTICS, FROZEN, CALLBACKS = "statistics", "frozen", "callbacks"
 BESIDES = ("done", "last_loss", "epoch", "run", STATISTICS, FROZEN, CALLBACKS)
 """What a state has besides that of the strategy."""
 
+OF_THE_UPDATE = ("optimiser.", "average.")
+"""How the names of vectors begin that belong to one rank alone, so that they can be read in place."""
+
 State = Mapping[str, Any]
+
+Reader = Callable[[Array], Array]
+"""Fills a vector with saved values, block by block, and returns it."""
 
 
 def vector_of(key: str) -> str:
@@ -98,23 +104,33 @@ def load_state(trainer: "Trainer", state: State, *others: State) -> list[str]:
     and none has saved stays as it is, except that a copy of the initial weights becomes one of the saved weights.
     """
     saved, replica, strategy = (state, *others), trainer.replica, trainer.strategy
-    kept = strategy.state() | strategy.own_state()
+    own = strategy.own_state()
+    kept = strategy.state() | own
 
-    def read() -> tuple[np.ndarray, np.ndarray, dict[str, Array]]:
-        frozen = _taken(FROZEN, replica.frozen, trainer.partition.frozen, None, saved)
-        return _saved_buffers(trainer, state), frozen, _saved_vectors(trainer, saved)
+    def look() -> tuple[np.ndarray, Reader, dict[str, Array | Reader]]:
+        frozen = _reader([FROZEN], replica.frozen, trainer.partition.frozen, None, saved)
+        return _saved_buffers(trainer, state), frozen, _saved_vectors(trainer, kept, own, saved)
 
-    buffers, replica.frozen[...], found = agreed(trainer.world, read)
+    buffers, read_frozen, found = agreed(trainer.world, look)  # nothing has changed so far
+    read_frozen(replica.frozen)
     replica.publish_frozen()
     trainer.done, trainer.last_loss = state["done"].item(), state["last_loss"].item()
     if trainer.pace is not None:
         trainer.pace.begin(trainer.done)
     replica.buffers[...] = trainer.device.xp.asarray(trainer.partition.taken_buffers(buffers))
     others_kept = {name: np.array(to_host(array)) for name, array in kept.items() if name not in found}
-    initial = to_host(strategy.masters)
-    copies = [name for name, array in others_kept.items() if array.any() and np.array_equal(array, initial)]
+    copies = [name for name, array in others_kept.items() if _is_copy(array, strategy.masters)]
+    for name, read in found.items():
+        if callable(read):
+            like = kept[name]
+            in_place = like is strategy.masters or name.startswith(OF_THE_UPDATE)
+            found[name] = read(like if in_place else namespace(like).zeros(like.shape, like.dtype))
     strategy.load_state(others_kept | dict.fromkeys(copies, found["values"]) | found)
     return sorted({vector_of(key) for part in saved for key in part} - {*found, *BESIDES})
+
+
+def _is_copy(array: np.ndarray, masters: Array) -> bool:
+    return array.shape == masters.shape and bool(array.any()) and np.array_equal(array, to_host(masters))
 
 
 def _saved_buffers(trainer: "Trainer", state: State) -> np.ndarray:
@@ -135,42 +151,57 @@ def _saved_buffers(trainer: "Trainer", state: State) -> np.ndarray:
     return np.concatenate(every)
 
 
-def _saved_vectors(trainer: "Trainer", saved: Sequence[State]) -> dict[str, Array]:
-    """Return what the strategy keeps, as it was saved; without what does not fit, since it is of another mesh."""
+def _saved_vectors(
+    trainer: "Trainer", kept: Mapping[str, Array], own: Mapping[str, Array], saved: Sequence[State]
+) -> dict[str, Array | Reader]:
+    """Return what was saved of what the strategy has `kept`: a reader for each vector, and other arrays as they are.
+
+    `own` differs between replicas. What does not fit, since it is of another mesh, is left out.
+    """
     strategy, mesh = trainer.strategy, trainer.mesh
     keys = {key.partition("/")[0] for part in saved for key in part}
-    common, own = strategy.state(), strategy.own_state()
-    found = {}
-    for name, like in (common | own).items():
+    found: dict[str, Array | Reader] = {}
+    for name, like in kept.items():
         places = sorted(key for key in keys if vector_of(key) == name)  # those of each replica, or one for all
         mine = f"{mesh.at['data']}:{name}"
         if name in own and mine in places and len(places) == mesh.sides["data"]:
             places = [mine]
         if like.shape == strategy.masters.shape:
-            arrays = [_taken(place, like, trainer.partition.layout, strategy.part, saved) for place in places]
-        else:
-            here = [f"{place}/{_place(trainer)}" for place in places]
-            places = here if any(place in part for place in here for part in saved) else places
-            arrays = [part[place] for place in places for part in saved if place in part]
-            if any((array.shape, array.dtype) != (like.shape, like.dtype) for array in arrays):
-                arrays = []
-        if not arrays and name == "values":
-            raise UsageError("the saved state has no values; start a new run")
-        if arrays:
-            found[name] = arrays[0] if len(arrays) == 1 else np.mean(arrays, axis=0).astype(like.dtype)
+            if places:
+                found[name] = _reader(places, like, trainer.partition.layout, strategy.part, saved)
+            continue
+        here = [f"{place}/{_place(trainer)}" for place in places]
+        places = here if any(place in part for place in here for part in saved) else places
+        arrays = [part[place] for place in places for part in saved if place in part]
+        if arrays and all((array.shape, array.dtype) == (like.shape, like.dtype) for array in arrays):
+            found[name] = np.array(arrays[0]) if len(arrays) == 1 else np.mean(arrays, axis=0).astype(like.dtype)
+    if "values" not in found:
+        raise UsageError("the saved state has no values; start a new run")
     return found
 
 
-def _taken(key: str, like: Array, layout: Layout, part: Shard | None, saved: Sequence[State]) -> np.ndarray:
-    """Return this rank's `part` of a vector, from what all ranks had of it."""
-    own = np.zeros(like.shape, like.dtype)
-    for parameter, piece in pieces(own, layout, part):
-        whole = saved_parameter(f"{key}/{parameter}", saved)
-        if whole is None or (whole.shape, whole.dtype) != (piece.shape, own.dtype):
-            what = "in parts" if whole is None else f"{whole.shape} {whole.dtype}"
-            raise UsageError(
-                f"{parameter} in the saved {vector_of(key)} is {what}, expected {piece.shape} {own.dtype}; resume "
-                f"with the model that was saved"
-            )
-        read_part(whole, piece.array, piece.cut, piece.start)
-    return own
+def _reader(keys: Sequence[str], like: Array, layout: Layout, part: Shard | None, saved: Sequence[State]) -> Reader:
+    """Return the reader of this rank's `part` of a vector: the mean of those that were saved under `keys`.
+
+    Raise `UsageError` if a parameter is missing or does not fit.
+    """
+    sources = {}
+    for parameter, piece in pieces(like, layout, part):
+        found = []
+        for key in keys:
+            whole = saved_parameter(f"{key}/{parameter}", saved)
+            if whole is None or (whole.shape, whole.dtype) != (piece.shape, like.dtype):
+                what = "in parts" if whole is None else f"{whole.shape} {whole.dtype}"
+                raise UsageError(
+                    f"{parameter} in the saved {vector_of(key)} is {what}, expected {piece.shape} {like.dtype}; resume "
+                    f"with the model that was saved"
+                )
+            found.append(whole)
+        sources[parameter] = found[0] if len(found) == 1 else Mean(found)
+
+    def read(own: Array) -> Array:
+        for parameter, piece in pieces(own, layout, part):
+            read_part(sources[parameter], piece.array, piece.cut, piece.start)
+        return own
+
+    return read

@@ -23,14 +23,14 @@ from mpitrain.training.trainer import Trainer
 def digest(trainer: Trainer) -> str:
     """SHA-256 of the parameters, as 64 hexadecimal digits. Collective."""
     found = hashlib.sha256()
-    for _, array in trainer.parameters():
-        found.update(to_host(array).tobytes())
+    for _, block in trainer._parameter_blocks():
+        found.update(block.data)
     return found.hexdigest()
 
 
-def replicas_alike(trainer: Trainer) -> bool:
-    """Whether all ranks hold the same bits. Collective."""
-    own = np.frombuffer(bytes.fromhex(digest(trainer)), np.uint8)
+def replicas_alike(trainer: Trainer, known: str | None = None) -> bool:
+    """Return whether all ranks hold the same bits. `known`: this rank's `digest`. Collective."""
+    own = np.frombuffer(bytes.fromhex(known or digest(trainer)), np.uint8)
     return bool((rows(trainer.world, own) == own).all())
 
 
@@ -39,7 +39,7 @@ def apart(trainer: Trainer) -> float:
     own = to_host(trainer.strategy.masters).copy()
     with trainer.strategy.consensus():
         mean = to_host(trainer.strategy.masters)
-        distance = np.linalg.norm(own - mean) / (np.linalg.norm(mean) or 1.0)
+        distance = np.linalg.norm(np.subtract(own, mean, out=own)) / (np.linalg.norm(mean) or 1.0)
     return float(trainer.world.allreduce(np.array([distance]), "max")[0])
 
 
@@ -69,7 +69,8 @@ def summarise(
         rate = sum(rates) / trainer.together.size
         own = {"samples_per_second_of_ranks": rates, "apart": apart(trainer)}
     with nullcontext() if trainer.strategy.alike else trainer.strategy.consensus():
-        same, found = replicas_alike(trainer), digest(trainer)
+        found = digest(trainer)
+    same = replicas_alike(trainer, found)
     flops = float(world.allreduce(np.array([trainer.flops]), "mean")[0])
     metrics = {"loss": math.nan} if held_out is None else held_out.metrics
     results = {f"test_{name}": value if math.isfinite(value) else None for name, value in metrics.items()}

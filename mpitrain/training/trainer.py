@@ -37,6 +37,7 @@ from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy
 from mpitrain.parallel.update import Update
 from mpitrain.rank_names import numbered
 from mpitrain.training.batches import Batches, StreamBatches, name_of
+from mpitrain.training.capacity import check_memory
 from mpitrain.training.cleanup import Resources, close_unused
 from mpitrain.training.cuda_graph import GraphedPass
 from mpitrain.training.evaluation import Evaluation, evaluate, predict
@@ -59,6 +60,9 @@ UPDATE_FLOPS = 6
 
 
 SAMPLES_HAVE = ("test_count", "count", "batch", "test_batch")
+
+Blocks = Iterator[tuple[str, np.ndarray]]
+"""Arrays in flat blocks of some megabytes on the host, each with the name of its array, and valid until the next."""
 
 
 class StepDone(NamedTuple):
@@ -281,11 +285,14 @@ class Trainer:
             scaled=kind.scaled,
             settings=group_settings(model, self.optimisation),
         )
+        if self.device.on_host:
+            check_memory(self.mesh, partition, strategy, optimiser, kind.dtype, self.optimisation.average > 0)
         self.strategy = strategy(others, partition.layout, updating, seed=self.seed, dtype=kind.dtype)
         self.replica = Replica(partition, self.task, self.strategy.values, self.device, self.seed)
         self.replica.bind(self.strategy.gradients, sample)
         if self.parallelism.recompute:
             self.replica.recompute()
+        self.replica.forget_below_lowest()
         partition.stage.parts = [self.strategy.asking(part) for part in partition.stage.parts]
         self.replica.own(model)
 
@@ -386,11 +393,32 @@ class Trainer:
 
     def parameters(self) -> Iterator[tuple[str, Array]]:
         """Yield the name and the present value of each parameter, in float32. Every rank must take all of them."""
-        return self._whole(self.strategy.masters)
+        return ((name, self.device.xp.asarray(array)) for name, array in self._whole(self._parameter_blocks()))
 
-    def _whole(self, own: Array, but: Collection[str] = ()) -> Iterator[tuple[str, Array]]:
-        """Yield each parameter of the whole network, `but` for some, from a vector like `masters`. Collective."""
-        return self.partition.parameters(own, partial(self.strategy.whole, own), self.replica.frozen, but)
+    def _parameter_blocks(self, own: Array | None = None, but: Collection[str] = ()) -> Blocks:
+        """Yield the parameters of the whole network, `but` for some, from a vector like `masters`. Collective."""
+        own = self.strategy.masters if own is None else own
+        return self.partition.blocks(own, partial(self.strategy.whole, own), self.replica.frozen, but)
+
+    def _weight_blocks(self) -> Blocks:
+        """Yield what `weights` does, in blocks. Collective, to the end."""
+        with self._statistics_kept(), self.consensus():
+            yield from self._parameter_blocks()
+            buffers = to_host(self.partition.gathered_buffers(self.replica.buffers))
+            for name, array in self.partition.whole.named_buffers(buffers).items():
+                yield name, array.ravel()
+
+    def _whole(self, blocks: Blocks) -> Iterator[tuple[str, np.ndarray]]:
+        """Put parameters and buffers together from their blocks, in new memory."""
+        shapes, done = self.partition.whole.shapes, 0
+        for name, block in blocks:
+            if not done:
+                whole = np.empty(math.prod(shapes[name]), block.dtype)
+            whole[done : done + block.size] = block
+            done += block.size
+            if done == whole.size:
+                done = 0
+                yield name, whole.reshape(shapes[name])
 
     def lr(self, step: int) -> float:
         """Return the learning rate of a `step`, from 0."""
@@ -490,12 +518,7 @@ class Trainer:
 
         Every rank must take all of them, as `dict(trainer.weights())` does.
         """
-        with self._statistics_kept(), self.consensus():
-            for name, array in self._whole(self.strategy.masters):
-                yield name, np.array(to_host(array))
-            buffers = self.partition.gathered_buffers(self.replica.buffers)
-            for name, array in self.partition.whole.named_buffers(buffers).items():
-                yield name, np.array(to_host(array))
+        return self._whole(self._weight_blocks())
 
     @contextmanager
     def consensus(self) -> Iterator[None]:
@@ -515,7 +538,7 @@ class Trainer:
 
     def gradients(self) -> dict[str, np.ndarray]:
         """Return the gradients of the last step by name, on the host. Frozen parameters have none."""
-        return {name: np.array(to_host(array)) for name, array in self._whole(self.strategy.summed(), self.frozen)}
+        return dict(self._whole(self._parameter_blocks(self.strategy.summed(), self.frozen)))
 
     def close(self) -> None:
         """Free the trainer's shared memory and plans. A second call does nothing.

@@ -49,13 +49,18 @@ class SharedSegment(Segment):
         return mmap.mmap(self.descriptor, size)
 
 
+def backing_folder() -> str | None:
+    """Return the folder whose free space limits shared memory; None if only the memory does."""
+    return None if hasattr(ctypes.CDLL(None), "memfd_create") else "/dev/shm"
+
+
 def file_in_memory() -> int:
     """The descriptor of a new one, without a name. By the C library, since Python has no such call where it was built
     for an old one, as conda-forge's is; where the library is old itself, in /dev/shm."""
-    create = getattr(ctypes.CDLL(None, use_errno=True), "memfd_create", None)
-    if create is None:
-        with TemporaryFile(dir="/dev/shm") as file:
+    if (folder := backing_folder()) is not None:
+        with TemporaryFile(dir=folder) as file:
             return os.dup(file.fileno())
+    create = ctypes.CDLL(None, use_errno=True).memfd_create
     descriptor = int(create(b"mpitrain", 1))  # closed in the programs that this process starts
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -19,7 +19,8 @@ Both together send what an allreduce sends. Each bucket has a part of every rank
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from itertools import pairwise
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -38,6 +39,9 @@ from mpitrain.world import Work, World
 
 LARGE = 1 << 24
 """Bytes; to look for memory that can be given back takes a while, for each virtual rank."""
+
+LINE = 32
+"""Elements that fill whole cache lines in any type. A bucket begins at a multiple of them in its buffer."""
 
 
 class ShardedOptimiser(BucketedStrategy):
@@ -87,10 +91,16 @@ class ShardedOptimiser(BucketedStrategy):
         self.values = room(self.keeps_values)
         self.part = Shard(tuple(own_piece(bucket.span, world.rank, world.size) for bucket in buckets))
         empty = namespace(self.header).empty
-        self.masters = drawn(layout, self.part, seed, empty(self.part.size, wide(dtype)))
-        self.copy = empty(self.part.size, dtype) if dtype.itemsize < 4 else None
-        summed = dtype if self.keeps_gradients else wide(dtype)  # where many microbatches are added up
-        self.own_gradients = empty(self.part.size, summed)
+        alone = self.keeps_values and world.size == 1  # then its part is the whole vector
+        half = dtype.itemsize < 4
+        self.masters = self.values if alone and not half else empty(self.part.size, wide(dtype))
+        drawn(layout, self.part, seed, self.masters)
+        if half:
+            self.copy = self.values if alone else empty(self.part.size, dtype)
+        if self.keeps_gradients and empty is np.empty:  # after the exchange, the other ranks' pieces are free
+            self.own_gradients = self.gradients[: self.part.size]
+        else:  # a wide type where many microbatches are added up
+            self.own_gradients = empty(self.part.size, dtype if self.keeps_gradients else wide(dtype))
         padding = [at for span in map(self.part.of, layout.padding) for at in range(span.start, span.stop)]
         self._padding = namespace(self.header).asarray(padding, np.int64)
         self.update = updating(values=self.masters, copy=self.copy, part=self.part, gathered=self.whole)
@@ -179,14 +189,28 @@ def _overlap(span: slice, other: slice) -> slice:
     return slice(start, max(start, min(span.stop, other.stop)))
 
 
-def rooms(buckets: Sequence[Bucket], stay: set[int]) -> tuple[list[int], dict[int, int]]:
-    """In which room each bucket is, and the length of each room; see `BucketBuffers`."""
-    room_of, lengths, turn = list[int](), dict[int, int](), 0
-    for number, (span, _) in enumerate(buckets):
-        room_of.append(2 + number if number in stay else turn % 2)
-        turn += number not in stay
-        lengths[room_of[-1]] = max(lengths.get(room_of[-1], 0), span.stop - span.start)
-    return room_of, lengths
+class Place(NamedTuple):
+    """The buffer in which a bucket lies, and its range there."""
+
+    room: int
+    span: slice
+
+    def overlaps(self, other: "Place") -> bool:
+        """Return whether two buckets have memory in common."""
+        return self.room == other.room and self.span.start < other.span.stop and other.span.start < self.span.stop
+
+
+def rooms(buckets: Sequence[Bucket], stay: set[int]) -> tuple[list[Place], dict[int, int]]:
+    """Return the place of each bucket, and the length of each buffer; see `BucketBuffers`."""
+    sizes = [span.stop - span.start for span, _ in buckets]
+    turns = {number: -(-size // LINE) * LINE for number, size in enumerate(sizes) if number not in stay}
+    lengths = {0: max(map(sum, pairwise([0, *turns.values()])))} if turns else {}
+    places = {number: Place(1 + number, slice(0, sizes[number])) for number in sorted(stay)}
+    lengths |= {room: span.stop for room, span in places.values()}
+    for turn, (number, length) in enumerate(turns.items()):
+        start = lengths[0] - length if turn % 2 else 0
+        places[number] = Place(0, slice(start, start + sizes[number]))
+    return [places[number] for number in range(len(buckets))], lengths
 
 
 def staying(layout: Layout, buckets: Sequence[Bucket]) -> set[int]:
@@ -199,13 +223,15 @@ class BucketBuffers:
     """A flat vector with double buffering: only two neighbouring buckets have memory, and those that must stay.
 
     bucket   0  1  2  3  4        `stay`: 4
-    buffer   A  B  A  B  C
+    buffer   A  A  A  A  B
+
+    Buckets take the beginning and the end of A in turns, so it is only as long as the largest pair of neighbours.
     """
 
     def __init__(self, empty: Callable[[int, np.dtype], Array], buckets: Sequence[Bucket], stay: set[int], dtype: Any):
         self.dtype, self.starts = np.dtype(dtype), [bucket.span.start for bucket in buckets]
         self.shape = (buckets[-1].span.stop if buckets else 0,)
-        self.room_of, lengths = rooms(buckets, stay)
+        self.places, lengths = rooms(buckets, stay)
         self.rooms = {room: empty(length, self.dtype) for room, length in lengths.items()}
         for memory in self.rooms.values():
             memory[...] = 0
@@ -217,8 +243,8 @@ class BucketBuffers:
     def __getitem__(self, span: slice) -> Array:
         """A range within a bucket."""
         number = bisect_right(self.starts, span.start) - 1
-        start = self.starts[number]
-        return self.rooms[self.room_of[number]][span.start - start : span.stop - start]
+        start, place = self.starts[number], self.places[number]
+        return self.rooms[place.room][place.span][span.start - start : span.stop - start]
 
 
 class ShardedGradients(ShardedOptimiser):
@@ -279,7 +305,7 @@ class ShardedParameters(ShardedGradients):
     keeps_values = False
 
     def __init__(self, world: World, layout: Layout, updating: Callable[..., Update], **options: Any):
-        self._there, self._coming = dict[int, int](), dict[int, Work]()  # by room: a bucket; by bucket
+        self._there, self._coming = set[int](), dict[int, Work]()  # buckets that have memory; their gathers
         super().__init__(world, layout, updating, **options)
         self._staying = staying(layout, self.buckets)
 
@@ -311,15 +337,17 @@ class ShardedParameters(ShardedGradients):
         self._overlapped += self.world.now() - entered
 
     def _ask(self, number: int) -> None:
-        room = self.values.room_of[number]
-        before = self._there.get(room)
-        if before == number:
+        if number in self._there:
             return
-        if before in self._coming:  # nobody wanted it
-            self._coming.pop(before).wait()
+        places = self.values.places
+        for before in sorted(other for other in self._there if places[other].overlaps(places[number])):
+            self._there.remove(before)
+            if before in self._coming:  # nobody wanted it
+                self._coming.pop(before).wait()
         piece, own = self.part.pieces[number], self.masters if self.copy is None else self.copy
         self.values[piece][...] = own[self.part.of(piece)]
-        self._there[room], self._coming[number] = number, self.gathers[number].start()
+        self._there.add(number)
+        self._coming[number] = self.gathers[number].start()
 
     def _gather(self) -> None:
         """They have changed: each is to be asked for again."""

@@ -13,7 +13,7 @@ with one of the short files beside this one.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import lru_cache
 from typing import Any, ClassVar, NamedTuple
 
@@ -24,7 +24,7 @@ from mpitrain.array import Array
 from mpitrain.collectives import ring
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layout import Layout
+from mpitrain.nn.layout import BLOCK, Layout
 from mpitrain.ops.cast import cast
 from mpitrain.optim.optimiser import load_arrays
 from mpitrain.parallel.error_feedback import ErrorFeedback
@@ -103,6 +103,7 @@ class Strategy:
     """Steps between two exchanges."""
     feedback: ErrorFeedback | None = None
     """The compressor and its error feedback, if the strategy compresses what it sends."""
+    _averaged = False  # the masters and their moving average have changed places
 
     def __init__(self, world: World, layout: Layout):
         self.world, self.layout = world, layout
@@ -203,8 +204,9 @@ class Strategy:
 
         These are the moving average of the parameters, if one is kept. Afterwards each replica has its own again.
         """
-        if self.update.average is None and self.alike:
-            yield
+        if self.alike:
+            with nullcontext() if self.update.average is None or self._averaged else self._average_swapped_in():
+                yield
             return
         kept = self.masters.copy()
         if self.update.average is not None:
@@ -216,6 +218,25 @@ class Strategy:
         finally:
             self.masters[...] = kept
             self.publish()
+
+    @contextmanager
+    def _average_swapped_in(self) -> Iterator[None]:
+        """Let the masters and their moving average change places, which needs no third vector."""
+        self._swap_average()
+        try:
+            yield
+        finally:
+            self._swap_average()
+
+    def _swap_average(self) -> None:
+        assert self.update.average is not None
+        average, self._averaged = self.update.average.average, not self._averaged
+        for start in range(0, len(average), BLOCK):
+            block = slice(start, start + BLOCK)
+            kept = self.masters[block].copy()
+            self.masters[block] = average[block]
+            average[block] = kept
+        self.publish()
 
     def join(self) -> None:
         """Give all replicas the same masters, if theirs differ. Collective."""

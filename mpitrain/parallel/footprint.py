@@ -1,0 +1,87 @@
+"""ZeRO's formula: the memory of a rank's vectors, by strategy. Activations come on top.
+
+    strategy             parameters       gradients        optimiser's state, k numbers for each of n parameters
+    DataParallel         n                n                k n
+    ShardedOptimiser     n + n / p        n                k n / p
+    ShardedGradients     n + n / p        b + n / p        k n / p
+    ShardedParameters    b + n / p        b + n / p        k n / p
+
+p: the data parallel ranks. b: the buckets that have memory at one time. n / p of the parameters are the masters.
+"""
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.nn.layout import Layout
+from mpitrain.optim import Optimiser
+from mpitrain.parallel.strategies.buckets import cut_buckets
+from mpitrain.parallel.strategies.data_parallel import DataParallel
+from mpitrain.parallel.strategies.sharded import ShardedOptimiser, rooms, staying
+from mpitrain.parallel.strategies.shared_weights import SharedWeights
+from mpitrain.parallel.strategies.strategy import Strategy, wide
+
+
+class Footprint(NamedTuple):
+    """The bytes that a rank holds on the host. Of their `total`, `exchanged` come from `World.empty`."""
+
+    parameters: int
+    gradients: int
+    state: int
+    exchanged: int
+
+    @property
+    def total(self) -> int:
+        return self.parameters + self.gradients + self.state
+
+
+def footprint(
+    layout: Layout, ranks: int, strategy: Callable[..., Strategy], state: int, dtype: Any = np.float32
+) -> Footprint:
+    """Return what a rank holds of a `layout` that so many data parallel `ranks` have.
+
+    The optimiser keeps `state` numbers for each parameter, and the network computes in `dtype`. For strategies that are
+    not in the table above, this is a lower bound.
+    """
+    kind, options = unwrapped(strategy)
+    count, own, size, master = layout.count, layout.count // ranks, np.dtype(dtype).itemsize, wide(dtype).itemsize
+    whole, half = count * size, size < master
+    if _is(kind, SharedWeights):  # one rank of the node has the parameters of all
+        return Footprint(own * (size + half * master), whole, state * own * master, whole + own * size)
+    if not _is(kind, ShardedOptimiser):
+        parameters = whole + half * count * master
+        if _is(kind, DataParallel):
+            return Footprint(parameters, whole, state * count * master, parameters + whole)
+        return Footprint(parameters, whole, 0, parameters + whole)
+    usual = inspect.signature(ShardedOptimiser).parameters["bucket_bytes"].default
+    buckets = cut_buckets(layout.blocks, options.get("bucket_bytes", usual), size)
+    at_one_time = sum(rooms(buckets, staying(layout, buckets))[1].values()) * size
+    values, gradients = (whole if keeps else at_one_time for keeps in (kind.keeps_values, kind.keeps_gradients))
+    masters = own * (master + half * size - (size if kind.keeps_values and ranks == 1 else 0))
+    sums = 0 if kind.keeps_gradients else own * master
+    return Footprint(values + masters, gradients + sums, state * own * master, values + gradients)
+
+
+def state_numbers(optimiser: Callable[..., Optimiser]) -> int:
+    """Return how many numbers an optimiser keeps for each parameter; 0 for a program's own, which is not tried out."""
+    kind, _ = unwrapped(optimiser)
+    if not str(getattr(kind, "__module__", "")).startswith("mpitrain."):
+        return 0
+    if "matrices" in inspect.signature(kind).parameters:  # Muon has one vector for these, and two for the rest
+        return 1
+    return sum(array.size for array in optimiser(np.zeros(1, np.float32)).own.values() if array.ndim)
+
+
+def unwrapped(making: Callable[..., Any]) -> tuple[Any, dict[str, Any]]:
+    """Return the class or function inside a `functools.partial`, and the keywords that it gets."""
+    options: dict[str, Any] = {}
+    while isinstance(making, partial):
+        making, options = making.func, making.keywords | options
+    return making, options
+
+
+def _is(kind: Any, base: type[Strategy]) -> bool:
+    return isinstance(kind, type) and issubclass(kind, base)

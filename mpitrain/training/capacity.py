@@ -1,0 +1,205 @@
+"""Whether the vectors of a network fit into memory. A trainer asks before it allocates them.
+
+Each rank finds its limits. Ranks that are under the same one, such as those of a node, add up what they need.
+Activations are not counted, and neither is memory that the system can take back: so nothing is refused that would fit.
+"""
+
+import gc
+import json
+import os
+import resource
+import shutil
+import socket
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.engines.agreement import texts
+from mpitrain.engines.shared import arena
+from mpitrain.errors import UsageError
+from mpitrain.optim import Optimiser
+from mpitrain.parallel import SHARDED
+from mpitrain.parallel.footprint import footprint, state_numbers
+from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.partition import ModelPartition
+from mpitrain.parallel.strategies.strategy import Strategy, wide
+
+CHECKED_FROM = 1 << 21
+"""Parameters. A smaller network needs less memory than the interpreter."""
+
+HEADROOM = 1.25
+"""A remedy is named only if so many times its vectors would fit."""
+
+PROC, CGROUPS = Path("/proc"), Path("/sys/fs/cgroup")
+_PROCESS = uuid.uuid4().hex  # in containers, ranks of one host may have the same process number
+
+
+class Limit(NamedTuple):
+    """A limit of memory with so many `free` bytes. Ranks that find the same `key` share it.
+
+    `what` names it in a message. It counts a rank's `private` memory, its `shared` memory, or both.
+    """
+
+    key: str
+    what: str
+    free: int
+    private: bool = True
+    shared: bool = True
+
+
+class Need(NamedTuple):
+    """The bytes that a rank is about to allocate."""
+
+    private: int
+    shared: int
+
+    def under(self, limit: Limit) -> int:
+        """Return the bytes that count for a limit."""
+        return self.private * limit.private + self.shared * limit.shared
+
+
+def limits() -> list[Limit]:
+    """Return the limits of this process, as far as the system shows them."""
+    host, node, status = socket.gethostname(), _numbers(PROC / "meminfo"), _numbers(PROC / "self/status")
+    swap, found = node.get("SwapFree", 0), []
+    if "MemAvailable" in node:
+        found.append(Limit(host, f"on {host}", node["MemAvailable"] + swap))
+    for group, free in _cgroups():
+        found.append(Limit(f"{host} {group}", f"under the job's limit (cgroup) on {host}", free + swap))
+    for kind, used, flag in (resource.RLIMIT_AS, "VmSize", "-v"), (resource.RLIMIT_DATA, "VmData", "-d"):
+        if (most := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
+            key, what = f"{_PROCESS} {os.getpid()} {flag}", f"under the limit of a process (ulimit {flag})"
+            found.append(Limit(key, what, most - status.get(used, 0), shared=kind == resource.RLIMIT_AS))
+    if (folder := arena.backing_folder()) is not None:
+        with suppress(OSError):
+            found.append(Limit(f"{host} {folder}", f"in {folder} on {host}", shutil.disk_usage(folder).free, False))
+    return found
+
+
+def _numbers(path: Path) -> dict[str, int]:
+    """Read the lines `name: 12 kB` or `name 12288` of a file as bytes by name; none if it cannot be read."""
+    try:
+        lines = [line.replace(":", " ").split() for line in path.read_text(errors="replace").splitlines()]
+    except OSError:
+        return {}
+    return {one[0]: int(one[1]) << 10 * (one[2:] == ["kB"]) for one in lines if len(one) > 1 and one[1].isdecimal()}
+
+
+def _cgroups() -> Iterator[tuple[int, int]]:
+    """Yield the inode and the free bytes of this process's control group and those above it, if they have a limit."""
+    try:
+        lines = [line.split(":", 2) for line in (PROC / "self/cgroup").read_text().splitlines()]
+    except OSError:
+        return
+    for _, controllers, name in lines:
+        if controllers == "":
+            root, file, taken = CGROUPS, "memory.max", ("anon", "shmem")
+        elif "memory" in controllers.split(","):  # version 1
+            root, file, taken = CGROUPS / "memory", "memory.limit_in_bytes", ("total_rss", "total_shmem")
+        else:
+            continue
+        own = Path(name.lstrip("/"))
+        for folder in (root / group for group in (own, *own.parents)):
+            with suppress(OSError, ValueError):  # "max" is no limit
+                most, used = int((folder / file).read_text()), _numbers(folder / "memory.stat")
+                yield folder.stat().st_ino, most - sum(used.get(kind, 0) for kind in taken)
+
+
+class Account(NamedTuple):
+    """A rank's limits, and what it needs: as things are (""), and with other options."""
+
+    limits: Sequence[Limit]
+    needs: dict[str, Need]
+
+
+class Shortage(NamedTuple):
+    """So many `ranks` under a `limit` need more bytes than are free."""
+
+    limit: Limit
+    ranks: int
+    needed: int
+
+
+def shortage(accounts: Sequence[Account], option: str = "", times: float = 1.0) -> Shortage | None:
+    """Return the limit that the ranks exceed by the largest factor with an `option`, if they need so many `times` as
+    much. None if they exceed none."""
+    sums: dict[str, Shortage] = {}
+    for account in accounts:
+        for limit in account.limits:
+            seen, ranks, needed = sums.get(limit.key, (limit, 0, 0))
+            most = max(seen, limit, key=lambda one: one.free)
+            sums[limit.key] = Shortage(most, ranks + 1, needed + account.needs[option].under(limit))
+    short = [one for one in sums.values() if one.needed * times > max(0, one.limit.free)]
+    return max(short, key=lambda one: one.needed / max(1, one.limit.free), default=None)
+
+
+FEWER = "train fewer parameters (--lora, --freeze)"
+
+
+def check_memory(
+    mesh: Mesh,
+    partition: ModelPartition,
+    strategy: Callable[..., Strategy],
+    optimiser: Callable[..., Optimiser],
+    dtype: Any,
+    average: bool,
+) -> None:
+    """Raise `UsageError` on all ranks if their vectors cannot fit into the memory of their hosts. Collective."""
+    if partition.whole.size < CHECKED_FROM:
+        return
+    gc.collect()  # an earlier trainer may be left in a cycle
+    needs = _needs(mesh, partition, strategy, state_numbers(optimiser) + average, np.dtype(dtype))
+    accounts = [
+        Account([Limit(*one) for one in found], {option: Need(*need) for option, need in wanted.items()})
+        for found, wanted in map(json.loads, texts(mesh.world, json.dumps(Account(limits(), needs))))
+    ]
+    if (short := shortage(accounts)) is None:
+        return
+    who = "a rank needs" if short.ranks == 1 else f"{short.ranks} ranks need"
+    raise UsageError(
+        f"too little memory for {partition.whole.size:,} parameters: {who} {_shown(short.needed)} for them, their "
+        f"gradients and the optimiser's state, and {_shown(short.limit.free)} are free {short.limit.what}; "
+        f"{_remedy(accounts, mesh.world.size)}",
+        agreed=True,
+    )
+
+
+def _needs(
+    mesh: Mesh, partition: ModelPartition, strategy: Callable[..., Strategy], state: int, dtype: np.dtype
+) -> dict[str, Need]:
+    """Return what this rank needs now (""), and after each of some remedies; those on more ranks begin with -n."""
+    layout, ranks, master = partition.layout, mesh.sides["data"], wide(dtype).itemsize
+    each_frozen = master + (dtype.itemsize if dtype.itemsize < master else 0)
+    in_arena = arena.position_of(mesh["data"].empty(1)) is not None
+    used, taken = arena.figures()
+
+    def need(strategy: Callable[..., Strategy], times: int = 1) -> Need:
+        found = footprint(layout, ranks * times, strategy, state, dtype)
+        shared = found.exchanged if in_arena else 0
+        return Need(found.total - shared + partition.frozen.count * each_frozen, max(0, shared - (taken - used)))
+
+    stages = ["optimiser"] if mesh.sides["pipeline"] > 1 else ["optimiser", "gradients", "parameters"]
+    needs = {"": need(strategy)} | {f"--shard {stage}": need(SHARDED[stage]) for stage in stages if ranks > 1}
+    for times in (2**power for power in range(1, 11)):
+        needs[f"-n {mesh.world.size * times} --shard {stages[-1]}"] = need(SHARDED[stages[-1]], times)
+    return needs | {FEWER: Need((layout.count + partition.frozen.count) * each_frozen, 0)}
+
+
+def _remedy(accounts: Sequence[Account], ranks: int) -> str:
+    """Name the first options with which the vectors would fit."""
+    fitting = [option for option in accounts[0].needs if option and shortage(accounts, option, HEADROOM) is None]
+    remedies = [f"use {option}" for option in fitting if option.startswith("--shard")]
+    more = (option for option in fitting if option.startswith("-n"))
+    remedies += [f"use {option} on enough nodes to give each rank as much memory as now" for option in more]
+    if not remedies:
+        fewer = ", or fewer ranks on a node" if ranks > 1 else ""
+        remedies = [f"split the network over more nodes (--mesh pipeline=N or tensor=N), or use more memory{fewer}"]
+    return ", or ".join([remedies[0], *(option for option in fitting if option == FEWER)])
+
+
+def _shown(nbytes: int) -> str:
+    return f"{nbytes / 2**30:,.1f} GiB" if nbytes >= 10 << 30 else f"{max(0, nbytes) >> 20:,} MiB"
