@@ -33,7 +33,7 @@ CLASSES_OF: dict[str, type[Images | Series | Texts]] = {
     "features": Features,
     "texts": Texts,
 }
-FOR_PUBLISHED = CLASSES_OF | {"series": Sounds, "texts": WholeTexts}
+FOR_PUBLISHED: dict[str, type[Images | Series | Texts]] = {"images": Images, "series": Sounds, "texts": WholeTexts}
 FEWEST = 10  # samples, where some are to be held out
 MEASURED = 1 << 16  # samples, at most, from which the statistics of a path come
 

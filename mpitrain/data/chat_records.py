@@ -10,6 +10,7 @@ import ast
 import json
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from mpitrain.data.chat_template import BadChat, Chat, Message
@@ -95,7 +96,7 @@ def chat_of(record: Mapping[str, Any], columns: ChatColumns, calls_tools: bool) 
 def _parsed(cell: Any) -> Any:
     """Return the list that a cell spells in JSON, or in Python as pandas writes it; any other cell as it is."""
     if isinstance(cell, str) and cell.lstrip().startswith("["):
-        for parse in (lambda text: json.loads(text, strict=False), ast.literal_eval):
+        for parse in (partial(json.loads, strict=False), _literal):
             try:
                 with warnings.catch_warnings(action="ignore"):  # of odd backslashes
                     return parse(cell.strip())
@@ -104,10 +105,18 @@ def _parsed(cell: Any) -> Any:
     return cell
 
 
-def has_messages(cell: Any) -> bool:
-    """Return whether a cell holds a list of messages, or spells one."""
+def _literal(text: str) -> Any:
+    return ast.literal_eval(text.replace("}\n {", "}, {"))  # NumPy prints an array of objects without commas
+
+
+def _has_messages(cell: Any) -> bool:
+    """Return whether a cell holds a list of messages, or spells one. An answer may well be JSON of another kind."""
     found = _parsed(cell)
-    return isinstance(found, list) and any(isinstance(one, dict) and _key(one, ROLE_KEYS) for one in found)
+    return isinstance(found, list) and any(isinstance(one, dict) and _role(one) for one in found)
+
+
+def _role(message: Mapping[Any, Any]) -> str | None:
+    return ROLES.get(folded(str(message.get(_key(message, ROLE_KEYS)))))
 
 
 def _key(message: Mapping[Any, Any], usual: Sequence[str]) -> Any:
@@ -123,14 +132,14 @@ def _turns(cell: Any, name: str, role: str) -> list[Message]:
     """Return the messages in the cell of a prompt or an answer: those that it lists, or its text as one."""
     if isinstance(cell, dict) and _key(cell, ROLE_KEYS):
         cell = [cell]
-    if isinstance(cell, list) and has_messages(cell):
+    if _has_messages(cell):
         return _messages(cell, name)
     return [{"role": role, "content": _text(cell, name)}]
 
 
 def _history(cell: Any, name: str) -> list[Message]:
     pairs = _parsed(cell) or []
-    if has_messages(pairs):
+    if _has_messages(pairs):
         return _messages(pairs, name)
     if not isinstance(pairs, list) or not all(isinstance(pair, list | tuple) and len(pair) == 2 for pair in pairs):
         raise BadChat(f"{name} is {_shown(cell)}, expected a list of [prompt, answer]")
@@ -148,7 +157,7 @@ def _messages(cell: Any, name: str) -> list[Message]:
 def _message(found: Any, name: str) -> Message:
     if not isinstance(found, dict) or not (role_key := _key(found, ROLE_KEYS)):
         raise BadChat(f"{name} is {_shown(found)}, expected one with a role, such as {EXAMPLE}")
-    role, content_key = ROLES.get(folded(str(found[role_key]))), _key(found, CONTENT_KEYS)
+    role, content_key = _role(found), _key(found, CONTENT_KEYS)
     if role is None:
         raise BadChat(f"{name} has the role {_shown(found[role_key])}, expected system, user, assistant or tool")
     if content_key is None and not found.keys() & {"tool_calls", *CONTENT_KEYS}:

@@ -124,7 +124,7 @@ class ChatTemplate:
 def _compiled(template: str) -> Any:
     sandbox, extensions = (library(f"jinja2.{name}", "the model's chat template") for name in ("sandbox", "ext"))
 
-    class Generation(extensions.Extension):  # type: ignore[name-defined, misc]
+    class Generation(extensions.Extension):  # type: ignore[name-defined]
         """The tag with which some templates mark answers. It adds nothing to the text."""
 
         tags = frozenset(["generation"])

@@ -8,6 +8,7 @@
 all samples in a row, uncut, with the highest bit set in those of answers.
 """
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -17,7 +18,7 @@ import numpy as np
 
 from mpitrain.data.batch import IGNORED, Batch
 from mpitrain.data.cache import Draft
-from mpitrain.data.chat_records import ChatColumns, chat_of, has_messages
+from mpitrain.data.chat_records import ChatColumns, chat_of
 from mpitrain.data.chat_template import BadChat, Chat, ChatTemplate, Sample
 from mpitrain.data.corpus import identity_of, join_scratch
 from mpitrain.data.holdout import Chosen, Subset, by_class
@@ -49,7 +50,7 @@ class Chats:
     report: Report
 
     kind: ClassVar[SampleKind] = "text"
-    padded: ClassVar[bool] = True
+    trimmable: ClassVar[bool] = True  # a batch may lose the padding that all its samples have
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -129,7 +130,8 @@ def chat_columns(table: Table) -> ChatColumns | None:
                 f"({listed(others) or 'none'}); name it with --inputs"
             )
         return columns
-    columns = ChatColumns.among(names, chat=inputs[0], prompt="") if inputs else ChatColumns.among(names)
+    given = {"chat": inputs[0]} if inputs else {}
+    columns = ChatColumns.among(names, **given | ({"prompt": ""} if request.options.inputs else {}))
     if columns.chat and not request.once(lambda: _holds_lists(table.source, columns.chat)):
         columns = ChatColumns() if inputs else ChatColumns.among(names, chat="")
     if columns.chat or columns.prompt:
@@ -146,7 +148,7 @@ def _holds_lists(source: TableFile, name: str) -> bool:
     if source.names.index(name) in source.nested:
         return True
     rows = (row for task in range(min(1, source.tasks)) for row, _ in source.records(task, [name]))
-    return any(has_messages(row[name]) for row in islice(rows, LOOKED_AT))
+    return any(re.match(r"\s*\[\s*\{", str(row[name])) for row in islice(rows, LOOKED_AT))
 
 
 def read_chats(table: Table, columns: ChatColumns) -> Chats:

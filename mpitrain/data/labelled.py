@@ -265,7 +265,7 @@ class WholeTexts(Texts):
     A number of a row holds a token's id, above that its type, and above that whether it is padding.
     """
 
-    padded: ClassVar[bool] = True
+    trimmable: ClassVar[bool] = True  # a batch may lose the padding that all its samples have
     TYPE_SHIFT: ClassVar[int] = 32
     PADDING: ClassVar[int] = 1 << 48
 

@@ -110,7 +110,7 @@ class Batches:
         self.predictions: int | None = getattr(samples, "predictions", None)
         self.fixed = self.predictions is not None and ignored in (None, IGNORED) and not self._begins_with_masks()
         # Ranks that exchange activations need one length.
-        self._trims = getattr(type(samples), "padded", False) and sides["pipeline"] == sides["tensor"] == 1
+        self._trims = getattr(type(samples), "trimmable", False) and sides["pipeline"] == sides["tensor"] == 1
         self._shuffled: tuple[int, Order] = (-1, np.empty(0, np.int64))  # an epoch and its order
         self._last: tuple[Any, Dealt] = (None, Dealt(np.empty(0, np.int64), ()))  # what was asked for last
         self._of_step: list[Batch] = []

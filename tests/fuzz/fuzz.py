@@ -37,11 +37,13 @@ import pyarrow as pa
 import soundfile
 import zarr
 from matplotlib.figure import Figure
+from model_inputs import chat, sentences, write_json, write_lines, write_text_model
 from pyarrow import parquet
 from safetensors.numpy import save_file
 
 from mpitrain.cli import main
-from mpitrain.data import load
+from mpitrain.data import load, preprocessing_of
+from mpitrain.data.preprocessing import Takes
 from mpitrain.data.tables import delimited
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
@@ -212,6 +214,28 @@ def _texts(folder: Path) -> None:
     for number in range(10):
         (folder / "ab"[number % 2]).mkdir(exist_ok=True)
         (folder / "ab"[number % 2] / f"{number}.txt").write_text("good film " * number)
+
+
+def _chats(folder: Path) -> None:
+    write_text_model(folder / "model")
+    chats = [{"messages": chat(*sentences(4, seed))} for seed in range(4)]
+    write_lines(folder / "a.jsonl", [*chats, {"instruction": "why", "input": "a film", "output": "yes"}])
+
+
+def _reviews(folder: Path) -> None:
+    write_text_model(folder / "model", "whole text", do_lower_case=True, mask_token={"content": "[MASK]"})
+    write_lines(folder / "a.jsonl", [{"text": text, "label": at % 2} for at, text in enumerate(sentences(12))])
+
+
+def _processor(folder: Path) -> None:
+    settings = {"size": {"shortest_edge": 8}, "crop_pct": 0.875, "resample": 3, "image_std": [0.2, 0.3, 0.4]}
+    write_json(folder / "model" / "preprocessor_config.json", settings)
+    np.savez(folder / "a.npz", images=np.zeros((12, 5, 7), np.uint8), labels=np.arange(12) % 2)
+
+
+def _for_model(name: str, takes: Takes) -> Callable[[Path], None]:
+    """Return what reads the file of this name for the published model beside it."""
+    return lambda folder: _own(folder / name, preprocessing=preprocessing_of(folder / "model", takes), sequence=32)
 
 
 def _file(name: str, write: Callable[[Path], object], **options: object) -> Reader:
@@ -423,6 +447,10 @@ READERS = {
     "tokenizer": Reader(
         _tokenized, "*.json", lambda folder: _own(folder / "a.txt", tokenizer=str(folder / "tokenizer.json"))
     ),
+    "chats": Reader(_chats, "a.jsonl", _for_model("a.jsonl", "next token")),
+    "a model's chat template": Reader(_chats, "model/*", _for_model("a.jsonl", "next token")),
+    "a model's tokenizer": Reader(_reviews, "model/*", _for_model("a.jsonl", "whole text")),
+    "a model's image processor": Reader(_processor, "model/*", _for_model("a.npz", "images")),
     "tuning": Reader(lambda folder: _tuning(folder / "stranger"), "*", lambda folder: read_tables(folder / "stranger")),
     "network": Reader(
         lambda folder: (folder / "stranger").write_text(NETWORK), "*", lambda folder: _priced(folder / "stranger")
@@ -446,7 +474,7 @@ def _wrong(read: Callable[[Path], object], folder: Path, damaged: Path) -> str:
         read(folder)
     except UsageError as error:
         text = str(error)
-        whole = (f"{folder}: ", ".zarr: ", "the run was saved")  # data and runs that are a folder
+        whole = (f"{folder}: ", ".zarr: ", "the run was saved", "the model's")  # data and runs that are a folder
         named = any(name in text for name in (damaged.name, str(damaged.parent), *whole, "--data-dir", "--ranks"))
         return "" if named else f"it does not name {damaged}: {text}"
     except Exception:
