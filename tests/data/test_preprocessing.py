@@ -13,7 +13,7 @@ from mpitrain import Trainer, init, virtual
 from mpitrain.data import IGNORED, Form, Schema, load, preprocessing_of
 from mpitrain.data.chats import Chats
 from mpitrain.data.labelled import WholeTexts
-from mpitrain.nn import Attention, Embedding, GlobalAveragePool, Linear, Sequential
+from mpitrain.nn import Attention, Dropout, Embedding, GlobalAveragePool, Linear, Sequential
 from mpitrain.parallel import Mesh
 from mpitrain.training.batches import Batches
 
@@ -210,7 +210,9 @@ def test_to_cut_off_spare_padding_changes_no_result(kind, tmp_path, monkeypatch)
     def program(world):
         pooling = {} if kind is Chats else {"pool": GlobalAveragePool()}
         attention = Attention(8, 2, causal=kind is Chats)
-        model = Sequential(embed=Embedding(22, 8), attention=attention, **pooling, head=Linear(8, samples.classes))
+        model = Sequential(
+            embed=Embedding(22, 8), drop=Dropout(0.2), attention=attention, **pooling, head=Linear(8, samples.classes)
+        )
         trainer = Trainer(world, model, TASK, samples, lr=0.1, precision="fp64", global_batch=4, microbatches=2)
         return [*(trainer.step().loss for _ in range(4)), trainer.evaluate().loss]
 
