@@ -12,8 +12,8 @@
 
 enum {
     GROUP_ROWS = 8 * TILE_ROWS, /* of a, looked up and packed at a time */
-    MOST_DEPTH = 320,           /* of a block: a strip of a and a panel of b share the first-level cache */
-    PACKED_B = 64 << 10,        /* elements of a block of b: half of a second-level cache of 512 KiB */
+    MOST_DEPTH = 384,           /* of a block: a strip of a and a panel of b share the first-level cache */
+    PACKED_B = 96 << 10,        /* elements of a block of b: most of a second-level cache of 512 KiB */
     MOST_ROWS = 2048,           /* of a block */
     FEW_ROWS = 128,             /* below which b is hardly used before its next block is due: blocks are smaller then */
     LEAST_TASK = 1 << 18,       /* multiply-adds */
@@ -65,8 +65,26 @@ static void list_offsets(const Axes *axes, Size start, Size count, Size *offsets
     }
 }
 
+/* Copy four numbers of each of the six rows of a strip, column after column. */
+INLINE void transpose_strip(const float *a, const Size *rows, float *strip) {
+    Four low[3], high[3], *to = (Four *)strip;
+    for (int i = 0; i < 3; i++) {
+        Four even = *(Four *)(a + rows[2 * i]), odd = *(Four *)(a + rows[2 * i + 1]);
+        low[i] = SHUFFLE(even, odd, 0, 4, 1, 5);
+        high[i] = SHUFFLE(even, odd, 2, 6, 3, 7);
+    }
+    to[0] = SHUFFLE(low[0], low[1], 0, 1, 4, 5);
+    to[1] = SHUFFLE(low[2], low[0], 0, 1, 6, 7);
+    to[2] = SHUFFLE(low[1], low[2], 2, 3, 6, 7);
+    to[3] = SHUFFLE(high[0], high[1], 0, 1, 4, 5);
+    to[4] = SHUFFLE(high[2], high[0], 0, 1, 6, 7);
+    to[5] = SHUFFLE(high[1], high[2], 2, 3, 6, 7);
+}
+
 /* Copy a[rows[i] + offsets[k]] into strips of depth x TILE_ROWS. */
 static void pack_strips(const float *a, const Size *rows, Size count, const Size *offsets, Size depth, float *strips) {
+    bool in_fours = true;
+    for (Size k = 0; in_fours && k + 4 <= depth; k += 4) in_fours = are_four_in_a_row(offsets + k);
     for (Size first = 0, run; first < count; first += run, strips += run * depth) {
         for (run = 1; first + run < count && rows[first + run] == rows[first] + run;) run++;
         run -= run % TILE_ROWS; /* whole strips whose rows are adjacent */
@@ -77,8 +95,10 @@ static void pack_strips(const float *a, const Size *rows, Size count, const Size
         }
         if (run) continue;
         run = smaller(TILE_ROWS, count - first);
+        Size done = in_fours && run == TILE_ROWS ? depth - depth % 4 : 0;
+        for (Size k = 0; k < done; k += 4) transpose_strip(a + offsets[k], rows + first, strips + k * TILE_ROWS);
         for (Size i = 0; i < run; i++)
-            for (Size k = 0; k < depth; k++) strips[k * TILE_ROWS + i] = a[rows[first + i] + offsets[k]];
+            for (Size k = done; k < depth; k++) strips[k * TILE_ROWS + i] = a[rows[first + i] + offsets[k]];
     }
 }
 
@@ -216,6 +236,7 @@ static void product_work(const void *job, Size task, Size stop, void *memory) {
     Block block = first_block(p, task);
     Strip strip = {.columns = block.columns, .b = scratch->panels, .ahead = &scratch->ahead};
     strip.unfused = given->unfused.integer;
+    strip.packed = p->packs_a;
     strip.offsets = p->packs_a ? scratch->packed_offsets : scratch->a_offsets;
     for (Size k = 0; p->packs_a && k < p->block_depth; k++) scratch->packed_offsets[k] = k * TILE_ROWS;
     float *bias = given->bias.floats ? scratch->panels + p->block_depth * p->block_columns : NULL;
@@ -258,7 +279,8 @@ static Size block_size(Size size, Size blocks, Size unit) { return round_up(divi
 
 static void cut_into_blocks(Product *p, Size stacks) {
     bool few = p->rows < FEW_ROWS, transposed = p->a_depth.strides[p->a_depth.count - 1] != 1;
-    Size deepest = transposed ? 256 : few ? MOST_DEPTH / 2 : MOST_DEPTH;
+    bool in_runs = p->a_depth.count == 1 || p->a_depth.shape[p->a_depth.count - 1] % 4 == 0;
+    Size deepest = few ? 160 : transposed ? 256 : MOST_DEPTH;
     p->block_depth = block_size(p->depth, divide_up(p->depth, deepest), 4);
     Size depth_blocks = divide_up(p->depth, p->block_depth), result = stacks * p->rows * p->columns;
     bool shares_depth = result <= SMALL_RESULT && p->given->activation.integer == IDENTITY && depth_blocks >= 4;
@@ -281,7 +303,8 @@ static void cut_into_blocks(Product *p, Size stacks) {
     p->column_blocks = divide_up(p->columns, p->block_columns);
     p->row_blocks = divide_up(p->rows, p->block_rows);
     p->tasks = stacks * p->parts * p->row_blocks * p->column_blocks;
-    p->packs_a = transposed && p->block_columns >= 4 * TILE_COLUMNS; /* else packing costs more than it saves */
+    p->packs_a =
+        p->block_columns >= 4 * TILE_COLUMNS && (transposed || in_runs); /* else packing costs more than it saves */
 }
 
 static const char *matmul(const void *arguments) {

@@ -35,6 +35,7 @@ typedef struct {
     Size depth, columns;
     const float *a[TILE_ROWS];
     const Size *offsets;
+    bool packed;    /* a[i][offsets[k]] is a[0][k * TILE_ROWS + i] */
     const float *b; /* panels of TILE_COLUMNS columns; the last may be read to the end of a vector */
     Size panel_step;
     float *c[TILE_ROWS];
@@ -43,6 +44,16 @@ typedef struct {
     bool unfused;      /* round each product: the same bits on every path */
     Ahead *ahead;
 } Strip;
+
+/* Return multiply_add(a, b, sum), in the register of the sum. Left to choose, gcc spills sums in an unrolled loop. */
+INLINE Vector accumulate(Vector a, Vector b, Vector sum) {
+#if defined(__x86_64__) && defined(FUSED_MULTIPLY_ADD)
+    __asm__("vfmadd231ps %2, %1, %0" : "+v"(sum) : "v"(a), "v"(b));
+    return sum;
+#else
+    return multiply_add(a, b, sum);
+#endif
+}
 
 INLINE void tile_step(Vector sums[TILE_ROWS][TILE_VECTORS], const float *a[TILE_ROWS], Size offset, const float *b,
                       int rows, int vectors, bool fused) {
@@ -54,36 +65,44 @@ INLINE void tile_step(Vector sums[TILE_ROWS][TILE_VECTORS], const float *a[TILE_
         Vector number = splat(a[i][offset]);
 #pragma GCC unroll 4
         for (int j = 0; j < vectors; j++)
-            sums[i][j] = fused ? multiply_add(number, row[j], sums[i][j]) : number * row[j] + sums[i][j];
+            sums[i][j] = fused ? accumulate(number, row[j], sums[i][j]) : number * row[j] + sums[i][j];
     }
 }
 
-/* `rows`, `vectors` and `fused` are constants wherever this is called, so that the sums stay in registers. */
-INLINE void tile(const Strip *strip, Size column, const float *b, float *const *c, int rows, int vectors, bool fused) {
+/* Whether a tile may fuse a product with its sum. A PACKED one does, and needs no table to find its a. */
+enum { FUSED, UNFUSED, PACKED };
+
+/* `rows`, `vectors` and `kind` are constants wherever this is called, so that the sums stay in registers. */
+INLINE void tile(const Strip *strip, Size column, const float *b, float *const *c, int rows, int vectors, int kind) {
     Vector sums[TILE_ROWS][TILE_VECTORS];
+    bool fused = kind != UNFUSED;
     const float *a[TILE_ROWS];
 #pragma GCC unroll 6
     for (int i = 0; i < rows; i++) {
-        a[i] = strip->a[i];
+        a[i] = kind == PACKED ? strip->a[0] + i : strip->a[i];
         __builtin_prefetch(c[i] + vectors * LANES - 1, 1);
 #pragma GCC unroll 4
         for (int j = 0; j < vectors; j++) sums[i][j] = splat(0);
     }
-    const Size *offset = strip->offsets, *end = offset + strip->depth;
+    const Size *offsets = strip->offsets;
+    Size depth = strip->depth, k = 0;
     Ahead *ahead = strip->ahead;
-    Size pairs = smaller(smaller(ahead->pairs, (ahead->count - ahead->next) / 2), strip->depth / 4);
+    Size pairs = smaller(smaller(ahead->pairs, (ahead->count - ahead->next) / 2), depth / 4);
     const uintptr_t *line = ahead->lines + ahead->next, *last_line = line + 2 * pairs;
     ahead->next += 2 * pairs;
-    /* Unrolled further, the loops would leave the compiler short of registers. */
-    for (Size gap = 8 * pairs <= strip->depth ? 8 : 4; line < last_line; line += 2) {
-        __builtin_prefetch((const void *)line[0], 0, 2);
-        __builtin_prefetch((const void *)line[1], 0, 2);
 #pragma GCC unroll 1
-        for (const Size *stop = offset + gap; offset < stop; offset++, b += TILE_COLUMNS)
-            tile_step(sums, a, *offset, b, rows, vectors, fused);
+    for (Size stop = depth - depth % 4; k < stop; k += 4) {
+        if (line < last_line) {
+            __builtin_prefetch((const void *)*line++, 0, 2);
+            if (8 * pairs > depth) __builtin_prefetch((const void *)*line++, 0, 2);
+        }
+#pragma GCC unroll 4
+        for (int step = 0; step < 4; step++, b += TILE_COLUMNS)
+            tile_step(sums, a, kind == PACKED ? (k + step) * TILE_ROWS : offsets[k + step], b, rows, vectors, fused);
     }
-#pragma GCC unroll 2
-    for (; offset < end; offset++, b += TILE_COLUMNS) tile_step(sums, a, *offset, b, rows, vectors, fused);
+#pragma GCC unroll 1
+    for (; k < depth; k++, b += TILE_COLUMNS)
+        tile_step(sums, a, kind == PACKED ? k * TILE_ROWS : offsets[k], b, rows, vectors, fused);
     if (strip->bias) {
 #pragma GCC unroll 4
         for (int j = 0; j < vectors; j++) {
@@ -104,18 +123,20 @@ INLINE void tile(const Strip *strip, Size column, const float *b, float *const *
 
 typedef void Tile(const Strip *strip, Size column, const float *b, float *const *c);
 
-#define DEFINE_TILE(rows, vectors, fused)                                                                              \
-    static void tile_##rows##_##vectors##_##fused(const Strip *strip, Size column, const float *b, float *const *c) {  \
-        tile(strip, column, b, c, rows, smaller(vectors, TILE_VECTORS), fused);                                        \
+#define DEFINE_TILE(rows, vectors, kind)                                                                               \
+    static void tile_##rows##_##vectors##_##kind(const Strip *strip, Size column, const float *b, float *const *c) {   \
+        tile(strip, column, b, c, rows, smaller(vectors, TILE_VECTORS), kind);                                         \
     }
-#define NAME_TILE(rows, vectors, fused) tile_##rows##_##vectors##_##fused,
+#define NAME_TILE(rows, vectors, kind) tile_##rows##_##vectors##_##kind,
 #if TILE_VECTORS == 2
-#define EACH_WIDTH(apply, rows, fused) apply(rows, 1, fused) apply(rows, 2, fused)
+#define EACH_WIDTH(apply, rows, kind) apply(rows, 1, kind) apply(rows, 2, kind)
 #else
-#define EACH_WIDTH(apply, rows, fused)                                                                                 \
-    apply(rows, 1, fused) apply(rows, 2, fused) apply(rows, 3, fused) apply(rows, 4, fused)
+#define EACH_WIDTH(apply, rows, kind)                                                                                  \
+    apply(rows, 1, kind) apply(rows, 2, kind) apply(rows, 3, kind) apply(rows, 4, kind)
 #endif
-#define EACH_TILE(apply) EACH_WIDTH(apply, 2, 1) EACH_WIDTH(apply, 4, 1) EACH_WIDTH(apply, 6, 1) EACH_WIDTH(apply, 6, 0)
+#define EACH_TILE(apply)                                                                                               \
+    EACH_WIDTH(apply, 2, FUSED)                                                                                        \
+    EACH_WIDTH(apply, 4, FUSED) EACH_WIDTH(apply, 6, FUSED) EACH_WIDTH(apply, 6, UNFUSED) EACH_WIDTH(apply, 6, PACKED)
 
 EACH_TILE(DEFINE_TILE)
 static Tile *const TILES[] = {EACH_TILE(NAME_TILE)};
@@ -124,7 +145,9 @@ static Tile *const TILES[] = {EACH_TILE(NAME_TILE)};
 static void multiply_strip(Strip *strip) {
     Vector spare[TILE_ROWS][TILE_VECTORS];
     int rows = strip->rows;
-    Tile *const *tiles = TILES + TILE_VECTORS * (strip->unfused ? 3 : (rows - 1) / 2);
+    Tile *const *tiles = TILES + TILE_VECTORS * (strip->unfused                       ? 3
+                                                 : strip->packed && rows == TILE_ROWS ? 4
+                                                                                      : (rows - 1) / 2);
     for (int i = rows; i < TILE_ROWS; i++) strip->a[i] = strip->a[0];
     const float *b = strip->b;
     for (Size column = 0; column < strip->columns; column += TILE_COLUMNS, b += strip->panel_step) {
@@ -159,6 +182,8 @@ INLINE void transpose_four(const float *from, Size from_step, float *to, Size to
     *(Four *)(to + 3 * to_step) = SHUFFLE(ab_high, cd_high, 2, 3, 6, 7);
 }
 
+INLINE bool are_four_in_a_row(const Size *at) { return at[1] == at[0] + 1 && at[2] == at[0] + 2 && at[3] == at[0] + 3; }
+
 INLINE Size panel_size(Size depth) { return depth * TILE_COLUMNS; }
 
 /* Copy b[offsets[k] + j * step] into panels of depth x TILE_COLUMNS. Zeros fill the last vector of each row. */
@@ -178,7 +203,7 @@ static void pack_panels(const float *b, const Size *offsets, Size depth, Size st
         float *to = panels + j / TILE_COLUMNS * panel_size(depth) + j % TILE_COLUMNS;
         for (Size k = 0; k < depth;) {
             const Size *at = offsets + k;
-            if (j + 4 <= columns && k + 4 <= depth && at[1] == at[0] + 1 && at[2] == at[0] + 2 && at[3] == at[0] + 3) {
+            if (j + 4 <= columns && k + 4 <= depth && are_four_in_a_row(at)) {
                 transpose_four(b + at[0] + j * step, step, to + k * TILE_COLUMNS, TILE_COLUMNS);
                 k += 4;
             } else {
