@@ -145,7 +145,7 @@ $(BIN)/python:
 	$(PYTHON) -m venv $(VENV)
 
 $(VENV)/installed: $(PACKAGE) | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --editable '.[$(WHEEL)plot,tables,images]'
+	$(BIN)/python -m pip install --quiet --editable '.[$(WHEEL)plot,tables,images,hub]'
 	$(SETTINGS_OF_$(MPI))
 	@touch $@
 

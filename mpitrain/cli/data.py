@@ -89,8 +89,14 @@ def describe(samples: DescribedSamples) -> list[tuple[str, str]]:
             )
         )
     else:
-        lines.append(("target", f"{name}liked or not" if schema.kind == "table" else "what comes next"))
+        lines.append(("target", f"{name}liked or not" if schema.kind == "table" else _of_text(schema)))
     return lines
+
+
+def _of_text(schema: Schema) -> str:
+    if schema.preprocessing is not None and schema.preprocessing.takes == "whole text":
+        return "the masked words"
+    return "the tokens of the answers" if schema.dialogue else "what comes next"
 
 
 def _inputs(schema: Schema) -> str:
@@ -108,7 +114,8 @@ def _inputs(schema: Schema) -> str:
         return f"ratings, with {counted(shape[0], 'feature')} and {counted(shape[1], 'column')} of ids"
     unit = f"tokens, of {schema.vocabulary:,} different ones" if schema.vocabulary else "bytes"
     name = "".join(f"{column.name}: " for column in schema.columns)
-    return f"{name}{'windows of text' if schema.kind == 'text' else 'texts'} of {shape[0]:,} {unit}"
+    what = schema.dialogue or ("windows of text" if schema.kind == "text" else "texts")
+    return f"{name}{what} of {shape[0]:,} {unit}"
 
 
 def _column(column: Column, schema: Schema) -> str:

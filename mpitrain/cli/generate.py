@@ -10,6 +10,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from mpitrain.data.chats import end_ids, is_dialogue, prompt_ids
 from mpitrain.data.schema import Schema
 from mpitrain.data.tokenizer import Tokenizer, definition_of
 from mpitrain.errors import UsageError
@@ -66,7 +67,9 @@ def generate(
     if network.config.model != "gpt" and (published is None or published.family.takes != "next token"):
         raise UsageError(f"{run}: a run of model {network.config.model}, expected a run of gpt, GPT-2 or Llama")
     assert isinstance(model, Sequential)
-    ends = () if published is None else published.end_tokens
+    ends: set[int] = set()
+    if published is not None and schema is not None:
+        ends = {*published.end_tokens, *(end_ids(schema) if schema.tokenizer else ())}
 
     def draw(ids: list[int]) -> Iterator[int]:
         tokens = draw_tokens(model, ids, temperature=temperature, top=top, seed=seed)
@@ -103,8 +106,6 @@ def _write_tokens(
     tokenizer: Tokenizer, schema: Schema, prompt: str, draw: Callable[[list[int]], Iterator[int]]
 ) -> None:
     """Print the prompt and the text of the tokens that are drawn after it, as they come; of a chat, the answer."""
-    from mpitrain.data.chats import is_dialogue, prompt_ids
-
     vocabulary = schema.vocabulary
     ids = prompt_ids(schema, prompt) if schema.tokenizer else tokenizer.encode([prompt])[0].tolist()
     if not ids or max(ids) >= vocabulary:

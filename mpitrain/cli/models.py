@@ -6,6 +6,8 @@ from typing import Any
 from rich.table import Table
 
 from mpitrain.console import Console
+from mpitrain.models.published.hub import TESTED
+from mpitrain.models.published.model import FAMILIES
 from mpitrain.models.recipe import Recipe
 from mpitrain.training.config import option
 
@@ -35,6 +37,8 @@ def models() -> None:
     }
     Console().print(table)
     Console().print(f"Defaults where a recipe has none: {_shown(common)}", highlight=False)
+    families = ", ".join(family.title for family in FAMILIES.values())
+    Console().print(f"Or a folder or a name on the Hugging Face hub, such as {TESTED[0]}: {families}", highlight=False)
 
 
 def _shown(options: dict[str, Any]) -> str:

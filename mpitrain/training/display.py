@@ -14,6 +14,12 @@ from mpitrain.training.time_shares import Shares
 from mpitrain.training.trainer import StepDone
 
 REFRESH_SECONDS = 0.1
+LONGEST_SILENCE = 60.0
+"""Seconds after which a step gets a line of its own, where there is no bar."""
+
+
+def _rate(samples_a_second: float) -> str:
+    return f"{samples_a_second:,.{0 if samples_a_second >= 10 else 2}f} samples/s"
 
 
 class Silent:
@@ -33,16 +39,25 @@ class Silent:
 
 
 class Plain(Silent):
-    """One line an epoch."""
+    """One line an epoch, and one a minute in a long epoch."""
 
     def __init__(self, console: Console, epochs: int, steps: int, score: Score, predicted: bool = False):
         """`predicted`: time is a model's, and each line says when it is on that clock."""
         self.console, self.epochs, self.steps, self.score, self.predicted = console, epochs, steps, score, predicted
+        self._printed = time.monotonic()
+
+    def step(self, done: StepDone) -> None:
+        if time.monotonic() - self._printed >= LONGEST_SILENCE:
+            self._printed = time.monotonic()
+            indent = " " * len(f"epoch {self.epochs}/{self.epochs}  ")
+            line = f"{indent}step {done.step:{len(str(self.steps))}}  loss {done.loss:<#6.4g}  of {self.steps} steps"
+            self.console.print(line, soft_wrap=True, highlight=False)
 
     def epoch(self, done: StepDone, loss: float, held_out: Evaluation | None, rate: float, shares: Shares) -> None:
+        self._printed = time.monotonic()
         self.console.print(
             f"epoch {done.epoch:{len(str(self.epochs))}}/{self.epochs}  step {done.step:{len(str(self.steps))}}  "
-            f"loss {loss:<#6.4g}  {self._results(held_out)}{rate:,.0f} samples/s  "
+            f"loss {loss:<#6.4g}  {self._results(held_out)}{_rate(rate)}  "
             f"comm {shares.communication_share:.0%}"
             f"{f'  predicted {done.ended:#.3g} s' if self.predicted else ''}",
             soft_wrap=True,
@@ -81,12 +96,12 @@ class Live(Plain):
             TextColumn("epoch {task.fields[epoch]}/{task.fields[epochs]}"),
             BarColumn(bar_width=None),
             TextColumn("step {task.completed}/{task.total}  loss {task.fields[loss]:#.4g}"),
-            TextColumn("{task.fields[rate]:,.0f} samples/s  comm {task.fields[communication]:.0%}"),
+            TextColumn("{task.fields[rate]}  comm {task.fields[communication]:.0%}"),
             console=console,
             auto_refresh=False,
             expand=True,
         )
-        self.task = self.bar.add_task("", total=steps, epoch=1, epochs=epochs, loss=0.0, rate=0.0, communication=0.0)
+        self.task = self.bar.add_task("", total=steps, epoch=1, epochs=epochs, loss=0.0, rate="", communication=0.0)
         self.shown = 0.0
         self.bar.start()
         console.show_cursor(True)  # else a job that is killed leaves the terminal without one
@@ -99,7 +114,7 @@ class Live(Plain):
         seconds = done.ended - done.begun
         self.bar.update(
             self.task, completed=done.step, epoch=done.epoch, loss=done.loss,
-            rate=done.samples / seconds, communication=done.exchanged.seconds / seconds, refresh=True,
+            rate=_rate(done.samples / seconds), communication=done.exchanged.seconds / seconds, refresh=True,
         )  # fmt: skip
 
     def close(self) -> None:

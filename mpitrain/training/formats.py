@@ -5,6 +5,7 @@
     3    the same, with "format" in the manifest
     4    the same, with schema.json in a checkpoint and its checksum in the manifest
     5    the same, with frozen parameters, the state of callbacks, and the number of targets in an epoch's sums
+    6    the same, with the files of a published model in pretrained/, and its preprocessing in the schema
 
 Migrations work in memory: to open a run never changes its files. Each format has stored samples in tests/released/.
 """
@@ -28,7 +29,7 @@ from mpitrain.training.config import RECIPE_OPTIONS, unused_options
 
 Manifest = dict[str, Any]
 
-FORMAT = 5
+FORMAT = 6
 """The format that this version writes, and the newest that it reads."""
 
 UNNUMBERED = 2
@@ -49,6 +50,11 @@ def _add_callbacks(manifest: Manifest) -> Manifest:
     return manifest | {"format": 5}
 
 
+def _add_published(manifest: Manifest) -> Manifest:
+    """Change only the number: such a run has no published model."""
+    return manifest | {"format": 6}
+
+
 def migrate_epoch(sums: np.ndarray, predictions: int) -> np.ndarray:
     """Return an epoch's sums as format 5 has them. Before, the losses were weighted by samples, not by targets."""
     if sums.shape != (4,):
@@ -57,7 +63,12 @@ def migrate_epoch(sums: np.ndarray, predictions: int) -> np.ndarray:
     return np.array([loss * predictions, score, samples, seconds, samples * predictions])
 
 
-MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {2: _add_number, 3: _add_schema, 4: _add_callbacks}
+MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
+    2: _add_number,
+    3: _add_schema,
+    4: _add_callbacks,
+    5: _add_published,
+}
 """For each older format, the function that turns its manifest into one of the next format."""
 
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
+from mpitrain.data.preprocessing import KINDS_TAKEN
 from mpitrain.data.samples import DescribedSamples, Form
 from mpitrain.data.schema import Schema
 from mpitrain.engines.agreement import agreed
@@ -44,7 +45,9 @@ class PublishedConfig(Config):
     @property
     def entry(self) -> Model:
         recipe = self.published.recipe(self.lora, bool(self.from_scratch))
-        return Model(lambda form, _: self.build_network(form), self.published.family.kinds, CLASSES, recipe)
+        return Model(
+            lambda form, _: self.build_network(form), KINDS_TAKEN[self.published.family.takes], CLASSES, recipe
+        )
 
     def build_network(self, form: Form, schema: Schema | None = None) -> Layer:
         names = () if schema is None else schema.classes or schema.targets

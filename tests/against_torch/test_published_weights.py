@@ -1,12 +1,21 @@
 """The published weights of each family, against transformers and timm. They come from the Hugging Face hub."""
 
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
 import numpy as np
 import pytest
 
 torch = pytest.importorskip("torch")
 
 import published_in_torch as theirs  # noqa: E402
-from published import batch_for, trained  # noqa: E402
+from own_files import write_photos  # noqa: E402
+from published import batch_for, trained, write_data  # noqa: E402
 from safetensors.torch import load_file  # noqa: E402
 
 from mpitrain import virtual  # noqa: E402
@@ -80,3 +89,19 @@ def test_losses_on_two_ranks(case, options):
         pytest.skip("a ResNet has no layer that tensor parallelism splits")
     run = virtual.run(lambda world: trained(world, case.folder, case.batch, lr=LR, steps=3, **options)[0], 2)
     np.testing.assert_allclose(run.results[0], case.losses[:3], atol=1e-3)
+
+
+def test_the_page_leads_from_a_text_to_a_model_that_transformers_loads(tmp_path):
+    page = (Path(__file__).parents[2] / "docs/pretrained.md").read_text()
+    write_data(tmp_path)
+    write_photos(tmp_path / "photos")
+    variables = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    for kind, block in re.findall(r"^```(\w*)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL):
+        lines = [line.partition("  #")[0] for line in block.splitlines() if line.startswith("mpitrain")]
+        for line in [f"python -c {shlex.quote(block)}"] if kind == "python" else lines:
+            if line.startswith("mpitrain run"):
+                shutil.rmtree(tmp_path / "RUN", ignore_errors=True)
+                line += " --steps 1 --global-batch 4 --folder RUN" + " --inputs text" * ("stars" in line)
+            done = subprocess.run(line, shell=True, cwd=tmp_path, env=os.environ | variables, capture_output=True)
+            assert done.returncode == 0, (line, done.stderr.decode())
+    shutil.rmtree(tmp_path)

@@ -8,6 +8,7 @@ of each run. So use this only with the version that the folder is named after.
 
 import hashlib
 import json
+import os
 import re
 import shlex
 import shutil
@@ -51,6 +52,7 @@ RECIPES = {
     "table": Recipe(2, 13, f"--hidden 8 --data inputs/plants.csv --target species --global-batch 10 {SHORT}"),
     "prices": Recipe(3, 13, f"--hidden 8 --data inputs/plants.csv --target height --global-batch 10 {SHORT}"),
     "frozen": Recipe(2, 10, f"{MLP} --freeze fc1 fc2.bias --eval-every 5 --patience 9"),
+    "published": Recipe(2, 4, "--model tiny/llama --data inputs/chats.jsonl --lora 2 --save-every 4 --lr 0.01"),
     "fit": Recipe(2, 13, "inputs/disc.py"),
     "fit_transformer": Recipe(2, 13, "inputs/transformer.py"),
 }
@@ -117,6 +119,11 @@ def make_run(work, name):
         command = (arguments, run)
     else:
         command = ("-m", "mpitrain", *shlex.split(arguments), "--progress", "plain", "--folder", run)
+    cached = work / "hub/models--tiny--llama"  # as if it had been downloaded, so that the run stores no path
+    shutil.copytree(work / "inputs/tiny-llama", cached / "snapshots" / ("0" * 40))
+    (cached / "refs").mkdir()
+    (cached / "refs/main").write_text("0" * 40)
+    os.environ["HF_HUB_CACHE"] = str(cached.parent)
     python(work, "-c", KILLED.format(step=step), *command, ranks=ranks, check=step is None)
     assert step is None or (work / run / f"checkpoints/{step}/manifest.json").exists(), f"{name} has failed"
     shutil.rmtree(work / run / "calls", ignore_errors=True)

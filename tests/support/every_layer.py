@@ -2,9 +2,6 @@
 
 from mpitrain import nn
 from mpitrain.models.resnet import Subsample
-from mpitrain.nn.activation import ExactGELU, SwiGLU
-from mpitrain.nn.convolution import WeightNormConv1d
-from mpitrain.nn.group_norm import GroupNorm
 
 IMAGES, SERIES, ROWS, IDS = (3, 6, 5, 4), (3, 6, 4), (3, 4), (3, 6)
 LAYERS = {
@@ -13,6 +10,7 @@ LAYERS = {
     "LSTM": (lambda: nn.LSTM(4, 5), SERIES),
     "LSTM, last": (lambda: nn.LSTM(4, 5, last=True), SERIES),
     "Attention": (lambda: nn.Attention(4, 2, causal=True, rotary=100.0), SERIES),
+    "Attention, grouped": (lambda: nn.Attention(4, 6, True, 100.0, key_heads=2, head_width=2), SERIES),
     "AveragePool1d": (lambda: nn.AveragePool1d(2), SERIES),
     "AveragePool2d": (lambda: nn.AveragePool2d(3, 1, 1), IMAGES),
     "AveragePool2d, of many": (lambda: nn.AveragePool2d(16, 1, 8), (2, 16, 16, 2)),
@@ -24,11 +22,11 @@ LAYERS = {
     "ConvTranspose2d": (lambda: nn.ConvTranspose2d(4, 3, 3, stride=2), IMAGES),
     "Dropout": (lambda: nn.Dropout(0.3), SERIES),
     "Embedding": (lambda: nn.Embedding(7, 4), IDS),
-    "ExactGELU": (ExactGELU, ROWS),
+    "ExactGELU": (nn.ExactGELU, ROWS),
     "Flatten": (nn.Flatten, IMAGES),
     "GlobalAveragePool": (nn.GlobalAveragePool, IMAGES),
-    "GroupNorm": (lambda: GroupNorm(2, 4), IMAGES),
-    "GroupNorm, by channel": (lambda: GroupNorm(4, 4), SERIES),
+    "GroupNorm": (lambda: nn.GroupNorm(2, 4), IMAGES),
+    "GroupNorm, by channel": (lambda: nn.GroupNorm(4, 4), SERIES),
     "Identity": (nn.Identity, ROWS),
     "LayerNorm": (lambda: nn.LayerNorm(4), SERIES),
     "LearnedPositions": (lambda: nn.LearnedPositions(8, 4), SERIES),
@@ -49,7 +47,8 @@ LAYERS = {
     "Sigmoid": (nn.Sigmoid, ROWS),
     "SyncBatchNorm": (lambda: nn.SyncBatchNorm(4), IMAGES),
     "Subsample": (lambda: Subsample(6), IMAGES),
-    "SwiGLU": (SwiGLU, SERIES),
+    "SwiGLU": (nn.SwiGLU, SERIES),
     "Tanh": (nn.Tanh, ROWS),
-    "WeightNormConv1d": (lambda: WeightNormConv1d(4, 4, 2), SERIES),
+    "VocabularyHead": (lambda: nn.VocabularyHead(4, 7, bias=True), SERIES),
+    "WeightNormConv1d": (lambda: nn.WeightNormConv1d(4, 4, 2), SERIES),
 }

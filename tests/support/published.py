@@ -1,10 +1,13 @@
 """Tiny models of each family as transformers saves them, batches for them, and a training of ours on those."""
 
+import json
+import wave
+
 import numpy as np
 
 import mpitrain
 from mpitrain.data import Batch
-from mpitrain.models import CLASSES, pretrained
+from mpitrain.models import CLASSES, pretrained, save_pretrained
 from mpitrain.optim import AdamW
 
 VOCABULARY, LENGTH, CLASS_COUNT, BATCH, STEPS = 53, 11, 3, 6, 10
@@ -48,6 +51,78 @@ TINY = {
     ),
 }
 """The class of transformers and the settings of each."""
+
+SPECIAL = {
+    "unk_token": "[UNK]",
+    "bos_token": "[CLS]",
+    "eos_token": "[SEP]",
+    "pad_token": "[PAD]",
+    "mask_token": "[MASK]",
+}
+WORDS = [
+    "user", "assistant", ":", ".", "dear", "friend", "the", "tea", "soup", "is", "was", "good", "bad", "hot", "cold",
+    "how", "thank", "you",
+]  # fmt: skip
+TEMPLATE = (
+    "{% for message in messages %}{{ message.role }} : {{ message.content }} {{ eos_token }} {% endfor %}"
+    "{% if add_generation_prompt %}assistant : {% endif %}"
+)
+PREPROCESSORS = {
+    "resnet": {"image_processor_type": "ConvNextImageProcessor", "size": {"shortest_edge": 16}, "crop_pct": 0.875},
+    "wav2vec2": {"sampling_rate": 8000, "do_normalize": True, "return_attention_mask": True},
+}
+
+
+def write_model(folder, name, dtype=None, **changed):
+    """Write a tiny model of `TINY` with random weights, without transformers. Return the folder."""
+    (architecture, settings), family, plan = TINY[name], name.partition(",")[0], folder.with_name(f"{folder.name}-plan")
+    plan.mkdir(parents=True)
+    (plan / "config.json").write_text(json.dumps(settings | {"model_type": family, "architectures": [architecture]}))
+    if family in PREPROCESSORS:
+        (plan / "preprocessor_config.json").write_text(json.dumps(PREPROCESSORS[family]))
+    else:
+        write_tokenizer(plan, family)
+    save_pretrained(pretrained(plan, from_scratch=True), folder, dtype=dtype)
+    (folder / "config.json").write_text(json.dumps(json.loads((folder / "config.json").read_text()) | changed))
+    return folder
+
+
+def write_tokenizer(folder, family):
+    from tokenizers import Tokenizer, models, pre_tokenizers, processors
+
+    tokens = [*SPECIAL.values(), *WORDS]
+    tokens += [f"word{number}" for number in range(VOCABULARY - len(tokens))]
+    tokenizer = Tokenizer(models.WordLevel({token: number for number, token in enumerate(tokens)}, "[UNK]"))
+    tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+    tokenizer.add_special_tokens(list(SPECIAL.values()))
+    if family == "bert":
+        tokenizer.post_processor = processors.BertProcessing(("[SEP]", 2), ("[CLS]", 1))
+    tokenizer.save(str(folder / "tokenizer.json"))
+    (folder / "tokenizer_config.json").write_text(json.dumps(SPECIAL | {"chat_template": TEMPLATE}))
+
+
+def write_data(folder):
+    """Write letters.txt, chats.jsonl, reviews.csv and sounds/, in the words of the tiny tokenizer."""
+    generator = np.random.default_rng(0)
+    dishes = [(generator.choice(["tea", "soup"]), generator.choice(["good", "bad"])) for _ in range(60)]
+    (folder / "letters.txt").write_text(
+        "".join(f"dear friend the {one} was {how} . thank you\n" for one, how in dishes)
+    )
+    answers = {"tea": "the tea is hot .", "soup": "the soup is cold . thank you"}
+    turns = [[("user", f"how is the {one}"), ("assistant", answers[one])] for one, _ in dishes]
+    chats = [{"messages": [{"role": role, "content": text} for role, text in chat]} for chat in turns]
+    (folder / "chats.jsonl").write_text("".join(json.dumps(chat) + "\n" for chat in chats))
+    rows = [
+        f"the {one} was {how}{' thank you' * (n % 3)} word{n % 29},"
+        f"{1 + 4 * (how == 'good')},{1000 + 90.5 * len(how) + n}"
+        for n, (one, how) in enumerate(dishes)
+    ]
+    (folder / "reviews.csv").write_text("\n".join(["text,stars,price", *rows]))
+    for number in range(24):
+        (path := folder / "sounds" / ("low", "high")[number % 2]).mkdir(parents=True, exist_ok=True)
+        with wave.open(str(path / f"{number}.wav"), "w") as file:
+            file.setparams((1, 2, 8000, 0, "NONE", ""))
+            file.writeframes((9000 * np.sin(np.arange(300 + 5 * number) * (0.2 + number % 2))).astype("<i2").tobytes())
 
 
 def batch_for(architecture, count=BATCH, vocabulary=VOCABULARY, classes=CLASS_COUNT, side=33, sound=400):

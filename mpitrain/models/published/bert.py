@@ -129,7 +129,6 @@ BERT = Family(
     lambda config: NAMES,
     prefix="bert.",
     takes="whole text",
-    kinds=("texts", "text"),
     recipe=FINE_TUNING(lr=3e-5, global_batch=16),
     for_tokens="BertForMaskedLM",
     for_classes="BertForSequenceClassification",

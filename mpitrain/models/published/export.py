@@ -13,6 +13,7 @@ from safetensors import SafetensorError, safe_open
 from mpitrain.data.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.files import read, write_at_once
+from mpitrain.log import logger
 from mpitrain.models.published.files import COMPANIONS, CONFIG, INDEX, WEIGHTS
 from mpitrain.models.published.model import LORA_SCALE, Pretrained
 from mpitrain.models.published.names import Stored
@@ -82,9 +83,13 @@ def save_pretrained(
                 write_at_once(folder / name, [read(source, "a file of the model")])
             else:
                 (folder / name).unlink(missing_ok=True)  # of an earlier export
+        if schema is not None and schema.tokenizer not in ("", model.preprocessing.tokenizer):  # --tokenizer
+            write_at_once(folder / "tokenizer.json", [schema.tokenizer.encode()])
         write_at_once(folder / CONFIG, [json.dumps(_config(model, dtype, schema), indent=2).encode(), b"\n"])
     except OSError as error:
         raise UsageError(f"{folder}: cannot be written: {error.strerror}; choose another folder") from None
+    if schema is not None and schema.kind == "images" and schema.shape[:2] != model.preprocessing.size:
+        logger.warning("%s: its preprocessor has the published size; training had %d x %d", folder, *schema.shape[:2])
     return Exported(len(kinds), (folder / WEIGHTS).stat().st_size, dtype)
 
 

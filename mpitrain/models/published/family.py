@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
-from mpitrain.data.samples import SampleKind
+from mpitrain.data.preprocessing import Takes
 from mpitrain.models.published.names import Names
 from mpitrain.models.published.settings import Settings
 from mpitrain.models.recipe import Recipe
@@ -28,7 +28,6 @@ class Family(NamedTuple):
         names: Makes the table of names, from the settings after `network` has read them.
         prefix: What stands before the names of all tensors that are not of the head. Files without a head lack it.
         takes: What its inputs are, for their preprocessing.
-        kinds: The kinds of samples that it takes.
         recipe: The options that fine-tune it well.
         for_tokens: The class of transformers that predicts tokens; "" if we train none.
         for_classes: The class that tells classes apart; "" if we train none.
@@ -44,8 +43,7 @@ class Family(NamedTuple):
     network: Callable[[Settings, int | None], Sequential]
     names: Callable[[Settings], Names]
     prefix: str
-    takes: Literal["next token", "whole text", "images", "sound"]
-    kinds: tuple[SampleKind, ...]
+    takes: Takes
     recipe: Recipe
     for_tokens: str = ""
     for_classes: str = ""

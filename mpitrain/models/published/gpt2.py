@@ -67,7 +67,6 @@ GPT2 = Family(
     lambda config: NAMES,
     prefix="transformer.",
     takes="next token",
-    kinds=("text",),
     recipe=FINE_TUNING(lr=1e-4, global_batch=8),
     for_tokens="GPT2LMHeadModel",
     positions="n_positions",

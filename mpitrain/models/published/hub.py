@@ -11,6 +11,7 @@ from typing import Any
 
 from mpitrain.data.extras import library
 from mpitrain.errors import UsageError
+from mpitrain.escaping import one_line
 from mpitrain.models.published.files import COMPANIONS, CONFIG, INDEX, WEIGHTS, json_table, weight_files
 
 TESTED = (
@@ -55,7 +56,7 @@ def folder_of(name: str, weights: bool, check: Callable[[Path], object], downloa
         return folder.absolute()
     hub = library("huggingface_hub", f"{name}: no such folder, and a download")
     repository, _, revision = name.partition("@")
-    with _explained(name, hub):
+    with _explained(name):
         cached = hub.try_to_load_from_cache(repository, CONFIG, revision=revision or None)
         if isinstance(cached, str) and _is_complete(Path(cached).parent, weights):
             return Path(cached).parent
@@ -63,7 +64,7 @@ def folder_of(name: str, weights: bool, check: Callable[[Path], object], downloa
             raise UsageError(f"{name}: not in the cache of this node, expected HF_HOME on a disk that all nodes share")
         folder = Path(hub.hf_hub_download(repository, CONFIG, revision=revision or None)).parent
     check(folder)
-    with _explained(name, hub):
+    with _explained(name):
         wanted = [*COMPANIONS, *((INDEX, WEIGHTS) if weights else ())]
         hub.snapshot_download(repository, revision=folder.name, allow_patterns=wanted)
         if weights and (folder / INDEX).exists():
@@ -82,14 +83,18 @@ def _is_complete(folder: Path, weights: bool) -> bool:
 
 
 @contextmanager
-def _explained(name: str, hub: Any) -> Iterator[None]:
+def _explained(name: str) -> Iterator[None]:
     """Turn the errors of the hub's library into one line. Hide its warnings, and its bars unless on a terminal."""
-    errors, logger = library("huggingface_hub.errors", name), logging.getLogger("huggingface_hub")
+    errors, logger = (
+        library("huggingface_hub.errors", name),
+        library("huggingface_hub.utils.logging", name).get_logger(),
+    )
+    bars = library("huggingface_hub.utils", name)
     level, keeps_bars = logger.level, sys.stderr.isatty() or "HF_HUB_DISABLE_PROGRESS_BARS" in os.environ
-    silenced = not (keeps_bars or hub.utils.are_progress_bars_disabled())
+    silenced = not (keeps_bars or bars.are_progress_bars_disabled())
     logger.setLevel(logging.CRITICAL)
     if silenced:
-        hub.utils.disable_progress_bars()
+        bars.disable_progress_bars()
     try:
         yield
     except UsageError:
@@ -99,7 +104,7 @@ def _explained(name: str, hub: Any) -> Iterator[None]:
     finally:
         logger.setLevel(level)
         if silenced:
-            hub.utils.enable_progress_bars()
+            bars.enable_progress_bars()
 
 
 def _reason(name: str, error: BaseException, errors: Any) -> str:
@@ -116,7 +121,8 @@ def _reason(name: str, error: BaseException, errors: Any) -> str:
         return f"no such folder, and no such model on the Hugging Face hub{remedy}"
     if isinstance(error, OSError) and error.filename:
         return f"cannot write {error.filename} ({error.strerror}), expected room in the cache; set HF_HOME"
-    why = f"answers with status {status}" if status else "cannot be reached"
+    cause = one_line(str(error.__cause__ or error) or type(error).__name__)
+    why = f"answers with status {status}" if status else f"cannot be reached ({cause[:100]})"
     return (
         f"not in the cache, and the Hugging Face hub {why}; run the same command once where there is a network, with "
         f"HF_HOME on a shared disk, or give a folder"

@@ -97,7 +97,6 @@ LLAMA = Family(
     names,
     prefix="model.",
     takes="next token",
-    kinds=("text",),
     recipe=FINE_TUNING(lr=5e-5, global_batch=8),
     for_tokens="LlamaForCausalLM",
     positions="max_position_embeddings",

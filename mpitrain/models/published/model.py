@@ -8,10 +8,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 
+from mpitrain.data.preprocessing import Preprocessing, preprocessing_of
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.files import read, write_at_once
@@ -32,9 +33,6 @@ from mpitrain.nn.container import Sequential, leaves
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.lora import A, Adapter, B
 from mpitrain.nn.stored_weights import start_from
-
-if TYPE_CHECKING:
-    from mpitrain.data.preprocessing import Preprocessing
 
 FAMILIES = {"gpt2": GPT2, "llama": LLAMA, "bert": BERT, "resnet": RESNET, "wav2vec2": WAV2VEC2}
 """The families by the `model_type` of config.json. The files of timm have none."""
@@ -62,10 +60,8 @@ class Published:
         return cls(folder_of(name, weights, lambda folder: cls(folder, name), download), name)
 
     @cached_property
-    def preprocessing(self) -> "Preprocessing":
+    def preprocessing(self) -> Preprocessing:
         """What the model expects of its inputs."""
-        from mpitrain.data.preprocessing import preprocessing_of
-
         longest, vocabulary = self._sizes.get(self.family.positions, 0), self._sizes.get("vocab_size", 0)
         return preprocessing_of(self.folder, self.family.takes, longest=longest, vocabulary=vocabulary)
 
@@ -171,7 +167,7 @@ class Pretrained(Sequential):
             self._adapt(lora)
 
     @property
-    def preprocessing(self) -> "Preprocessing":
+    def preprocessing(self) -> Preprocessing:
         """What the model expects of its inputs: give it to `mpitrain.data.load`."""
         return self.published.preprocessing
 

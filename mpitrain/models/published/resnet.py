@@ -109,7 +109,6 @@ RESNET = Family(
     lambda config: NAMES,
     prefix="resnet.",
     takes="images",
-    kinds=("images",),
     recipe=FINE_TUNING(lr=5e-4, global_batch=32, epochs=5),
     for_classes="ResNetForImageClassification",
     spare=r".*\.num_batches_tracked",

@@ -143,7 +143,6 @@ WAV2VEC2 = Family(
     names,
     prefix="wav2vec2.",
     takes="sound",
-    kinds=("series",),
     recipe=FINE_TUNING(lr=5e-5, global_batch=8, epochs=5),
     for_classes="Wav2Vec2ForSequenceClassification",
     head=("pool", "head"),

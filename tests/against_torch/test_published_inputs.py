@@ -178,13 +178,15 @@ def test_pixels_are_those_of_transformers(model, tmp_path):
 @pytest.mark.parametrize(
     "model",
     [
-        pytest.param({"input_size": [3, 32, 32], "crop_pct": 0.9, "std": [0.3, 0.2, 0.1]}, marks=pytest.mark.gate),
+        {"input_size": [3, 32, 32], "crop_pct": 0.9, "std": [0.3, 0.2, 0.1]},
         {"input_size": [3, 32, 48], "crop_mode": "squash", "interpolation": "bilinear"},
         "timm/resnet18.a1_in1k",
     ],
     ids=str,
 )
+@pytest.mark.published
 def test_pixels_are_those_of_timm(model, tmp_path):
+    import published_in_torch  # noqa: F401  (lets timm import torchvision)
     from timm.data import create_transform, resolve_data_config
 
     local = tmp_path / "model" / "config.json"
