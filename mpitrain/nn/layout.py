@@ -309,7 +309,7 @@ class Layout:
         parameter = self.parameters[name]
         generator = partial(np.random.default_rng, [seed, _stable_hash(name)])
         if getattr(parameter.initialise, "__code__", None) in _ELEMENTWISE and math.prod(parameter.shape) > BLOCK:
-            whole = _DrawnRows(parameter, generator)
+            whole: Array = _DrawnRows(parameter, generator)
         else:
             whole = parameter.initialise(generator(), parameter.shape)
             if tuple(np.shape(whole)) != parameter.shape:  # a program's initialiser may give a number, or a flat array

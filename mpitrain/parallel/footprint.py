@@ -79,7 +79,8 @@ def unwrapped(making: Callable[..., Any]) -> tuple[Any, dict[str, Any]]:
     """Return the class or function inside a `functools.partial`, and the keywords that it gets."""
     options: dict[str, Any] = {}
     while isinstance(making, partial):
-        making, options = making.func, making.keywords | options
+        options = making.keywords | options
+        making = making.func
     return making, options
 
 

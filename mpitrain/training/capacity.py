@@ -151,13 +151,19 @@ def check_memory(
     """Raise `UsageError` on all ranks if their vectors cannot fit into the memory of their hosts. Collective."""
     if partition.whole.size < CHECKED_FROM:
         return
+    state = state_numbers(optimiser) + average
+
+    def of_all_ranks() -> list[Account]:
+        own = Account(limits(), _needs(mesh, partition, strategy, state, np.dtype(dtype)))
+        return [
+            Account([Limit(*one) for one in found], {option: Need(*need) for option, need in needs.items()})
+            for found, needs in map(json.loads, texts(mesh.world, json.dumps(own)))
+        ]
+
+    if shortage(of_all_ranks()) is None:
+        return
     gc.collect()  # an earlier trainer may be left in a cycle
-    needs = _needs(mesh, partition, strategy, state_numbers(optimiser) + average, np.dtype(dtype))
-    accounts = [
-        Account([Limit(*one) for one in found], {option: Need(*need) for option, need in wanted.items()})
-        for found, wanted in map(json.loads, texts(mesh.world, json.dumps(Account(limits(), needs))))
-    ]
-    if (short := shortage(accounts)) is None:
+    if (short := shortage(accounts := of_all_ranks())) is None:
         return
     who = "a rank needs" if short.ranks == 1 else f"{short.ranks} ranks need"
     raise UsageError(

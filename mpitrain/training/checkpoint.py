@@ -42,6 +42,7 @@ from mpitrain.log import logger
 from mpitrain.nn.layer import Cut
 from mpitrain.nn.layout import BLOCK, boxes, copy_block
 from mpitrain.parallel.pieces import LazyArray, Mean, Piece, saved_parameter
+from mpitrain.tensor_files import safetensors
 from mpitrain.training.config import lasting
 from mpitrain.training.formats import FORMAT, FORMAT1_FOLDER, Manifest, from_format1, migrate, refuse_newer
 from mpitrain.training.run_folder import BEST, MANIFEST, SCHEMA, RunFolder, cannot_write, write_whole
@@ -251,26 +252,6 @@ def _write(path: Path, rank: int, state: Mapping[str, Any], taken: Callable[[], 
 
     write_whole(file, content())
     return file.rename(path / _name(rank, checksum)).name
-
-
-KINDS = {np.dtype(code).name: name for name, code in DTYPES.items() if code != "bfloat16"} | {"bfloat16": "BF16"}
-"""What safetensors calls them."""
-
-
-def safetensors(
-    kinds: Mapping[str, tuple[np.dtype, tuple[int, ...]]],
-    arrays: Iterable[np.ndarray],
-    about: Mapping[str, str] | None = None,
-) -> Iterator[bytes | memoryview]:
-    """A file of arrays of these types and shapes, which come one after the other, each whole or in blocks: together
-    they may be more than there is memory for. The format is a length, a table in JSON, and the numbers."""
-    table, end = dict[str, Any]({"__metadata__": about} if about else {}), 0
-    for name, (dtype, shape) in kinds.items():
-        start, end = end, end + dtype.itemsize * prod(shape)
-        table[name] = {"dtype": KINDS[dtype.name], "shape": shape, "data_offsets": (start, end)}
-    head = json.dumps(table).encode()
-    head = head.ljust(-(-len(head) // 8) * 8)
-    return chain([len(head).to_bytes(8, "little"), head], (np.ascontiguousarray(array).data for array in arrays))
 
 
 # The way back.

@@ -1,0 +1,118 @@
+"""Too little memory for a network: one line, before anything is allocated, with a remedy that fits."""
+
+import resource
+import socket
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+
+from mpitrain import Trainer, UsageError, virtual
+from mpitrain.data import Features
+from mpitrain.models import CLASSES, mlp
+from mpitrain.optim import AdamW
+from mpitrain.parallel import SHARDED
+from mpitrain.training import capacity
+from mpitrain.training.capacity import Limit
+
+MIB = 1 << 20
+POINTS = np.zeros((10, 255), np.float32)
+SAMPLES = Features("points", 256, POINTS, np.arange(10), POINTS, np.arange(10))
+
+
+def fault(monkeypatch, ranks, free, shard=None, **options):
+    """Return what all ranks say to a network of 2 MiB, with so many MiB `free` on their node."""
+    monkeypatch.setattr(capacity, "CHECKED_FROM", 0)
+    monkeypatch.setattr(capacity.gc, "collect", lambda: 0)  # which takes long, for each rank
+    monkeypatch.setattr(capacity, "limits", lambda: [Limit("node", "on node7", int(free * MIB))])
+
+    def program(world):
+        try:
+            Trainer(
+                world,
+                mlp(255, 256, (256,) * 7),
+                CLASSES,
+                SAMPLES,
+                AdamW,
+                SHARDED[shard],
+                lr=1,
+                global_batch=10,
+                **options,
+            )
+        except UsageError as error:
+            return error.agreed and str(error)
+        return None
+
+    (said,) = set(virtual.run(program, ranks).results)
+    return said
+
+
+def test_the_line_has_both_numbers_and_a_remedy(monkeypatch):
+    assert fault(monkeypatch, 5, 39) == (
+        "too little memory for 526,080 parameters: 5 ranks need 40 MiB for them, their gradients and the optimiser's "
+        "state, and 39 MiB are free on node7; use --shard optimiser, or train fewer parameters (--lora, --freeze)"
+    )
+    assert fault(monkeypatch, 5, 39, "optimiser") is None
+
+
+@pytest.mark.parametrize("ranks", [1, 2, 3, 5])
+def test_what_fits_is_not_refused(monkeypatch, ranks):
+    exactly = ranks * 16 * 526_080 / MIB
+    assert fault(monkeypatch, ranks, exactly) is None
+    assert fault(monkeypatch, ranks, exactly - 0.01).startswith("too little memory")
+    assert fault(monkeypatch, ranks, exactly / 2, freeze="!fc8") is None
+
+
+def test_without_a_remedy_on_these_nodes(monkeypatch):
+    assert fault(monkeypatch, 2, 1).endswith(
+        "; split the network over more nodes (--mesh pipeline=N or tensor=N), or use more memory, or fewer ranks on a "
+        "node"
+    )
+
+
+@pytest.mark.parametrize(
+    ("line", "root", "limit", "none", "stat"),
+    [
+        ("0::/job/step", "", "memory.max", "max", "anon 100\nfile 500\nshmem 20\n"),
+        ("4:memory:/job/step", "memory", "memory.limit_in_bytes", "", "total_rss 100\ntotal_cache 9\ntotal_shmem 20\n"),
+    ],
+)
+def test_limits_of_the_node_and_of_a_job(tmp_path, monkeypatch, line, root, limit, none, stat):
+    """A group above the process's own has the limit. Cached files do not count as used, and swap counts as free."""
+    files = {
+        "proc/meminfo": "MemFree: 1 kB\nMemAvailable: 8 kB\nSwapFree: 1 kB\n",
+        "proc/self/cgroup": f"3:cpu:/other\n{line}\n",
+        f"groups/{root}/job/{limit}": "1000\n",
+        f"groups/{root}/job/memory.stat": stat,
+        f"groups/{root}/job/step/{limit}": none,
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.setattr(capacity, "PROC", tmp_path / "proc")
+    monkeypatch.setattr(capacity, "CGROUPS", tmp_path / "groups")
+    host = socket.gethostname()
+    found = [(one.what, one.free) for one in capacity.limits()[:2]]
+    assert found == [(f"on {host}", 9 << 10), (f"under the job's limit (cgroup) on {host}", 880 + 1024)]
+
+
+@pytest.mark.parametrize(
+    ("options", "start"),
+    [
+        ("--hidden 20000 20000 --batch 8", "mpitrain: too little memory for 400,"),
+        ("--hidden 300000 --batch 2000", "mpitrain: out of memory (unable to allocate "),
+    ],
+)
+def test_under_a_real_limit(tmp_path, options, start):
+    """The parameters do not fit, or the activations of a step."""
+    (tmp_path / "points.csv").write_text("x,y\n" + "".join(f"{x / 7},{'ab'[x % 2]}\n" for x in range(2000)))
+    ended = subprocess.run(
+        [sys.executable, "-m", "mpitrain", *f"--data points.csv --target y --progress none {options}".split()],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_DATA, (1500 * MIB,) * 2),
+    )
+    assert ended.returncode == 2 and "Traceback" not in ended.stderr
+    assert ended.stderr.splitlines()[-1].startswith(start)
