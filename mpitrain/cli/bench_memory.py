@@ -138,9 +138,11 @@ def memory(
         raise UsageError(f"bench memory --device {config.device}: expected none: the summary of a run has the device's")
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
+    from mpitrain.training.published import with_model
     from mpitrain.training.reading import samples_for
 
     with init(config.engine, tuning=config.tuning) as world:
+        config = with_model(world, config)
         dataset = samples_for(world, config)
         measured = footprint(world, config.suited(dataset), dataset)
         if world.rank == 0:

@@ -464,6 +464,7 @@ class Config(DataOptions):
 
     def build_network(self, form: Form, schema: Schema | None = None) -> Layer:
         """Build the network for data of this `form`, whose classes the `schema` names."""
+        assert not self.is_published, "see published.with_model"
         return self.entry.build(form, self.recipe)
 
     @property

@@ -44,11 +44,16 @@ class Case:
 
     def __init__(self, folder, name, architecture, classes):
         self.name, self.architecture, self.folder = name, architecture, folder
-        self.batch = batch_for(architecture, 4, vocabulary=30000, side=96, sound=8000)
+        self.batch = batch_for(architecture, 4, vocabulary=30000, side=64, sound=8000)
         self.model = pretrained(name, classes=classes)
         save_pretrained(self.model, folder)
         original = theirs.loaded(name, architecture, head_from=folder if classes else None)
-        self.outputs, self.losses = theirs.outputs(original, self.batch), theirs.losses(original, self.batch, LR)
+        self.outputs, batch = theirs.outputs(original, self.batch), self.batch
+        # Batch norm over few images amplifies rounding: PyTorch's own losses in float32 and float64 differ by 0.05.
+        self.options = {"lr": LR, "precision": "fp64" if "Image" in architecture else "fp32"}
+        if "Image" in architecture:
+            original, batch = original.double(), batch._replace(inputs=batch.inputs.astype(np.float64))
+        self.losses = theirs.losses(original, batch, LR)
 
 
 @pytest.fixture(scope="module", params=MODELS)
@@ -73,7 +78,7 @@ def test_an_untrained_export_has_the_original_tensors(case):
 
 
 def test_ten_steps_and_their_export(case, tmp_path):
-    losses, weights, outputs = trained(SoloWorld(), case.folder, case.batch, lr=LR)
+    losses, weights, outputs = trained(SoloWorld(), case.folder, case.batch, **case.options)
     np.testing.assert_allclose(losses, case.losses, atol=1e-3)
     save_pretrained(case.model, tmp_path, weights)
     exported = theirs.loaded(tmp_path, case.architecture)
@@ -87,7 +92,8 @@ def test_ten_steps_and_their_export(case, tmp_path):
 def test_losses_on_two_ranks(case, options):
     if "Image" in case.architecture and options.get("mesh") == "tensor=2":
         pytest.skip("a ResNet has no layer that tensor parallelism splits")
-    run = virtual.run(lambda world: trained(world, case.folder, case.batch, lr=LR, steps=3, **options)[0], 2)
+    options = options | case.options
+    run = virtual.run(lambda world: trained(world, case.folder, case.batch, steps=3, **options)[0], 2)
     np.testing.assert_allclose(run.results[0], case.losses[:3], atol=1e-3)
 
 
