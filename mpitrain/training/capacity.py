@@ -169,7 +169,7 @@ def check_memory(
     raise UsageError(
         f"too little memory for {partition.whole.size:,} parameters: {who} {_shown(short.needed)} for them, their "
         f"gradients and the optimiser's state, and {_shown(short.limit.free)} are free {short.limit.what}; "
-        f"{_remedy(accounts, mesh.world.size)}",
+        f"{_remedy(accounts, short.ranks)}",
         agreed=True,
     )
 
@@ -196,7 +196,7 @@ def _needs(
 
 
 def _remedy(accounts: Sequence[Account], ranks: int) -> str:
-    """Name the first options with which the vectors would fit."""
+    """Name the first options with which the vectors would fit. So many `ranks` share the exceeded limit."""
     fitting = [option for option in accounts[0].needs if option and shortage(accounts, option, HEADROOM) is None]
     remedies = [f"use {option}" for option in fitting if option.startswith("--shard")]
     more = (option for option in fitting if option.startswith("-n"))
