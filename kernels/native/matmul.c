@@ -6,14 +6,15 @@
    Rows and depth may each be several axes, with any strides. So the windows of an image are a matrix as they lie, and
    a convolution and both of its gradients are this product (mpitrain/ops/compiled_convolution.py).
 
-   A task is a block of the result. It copies a block of b into panels that stay in the second-level cache, and runs
-   strips of a along them (Goto and van de Geijn 2008). The depth is cut by its own size and the result's alone, so
-   the bits do not depend on the number of threads. */
+   A task is a block of the result. It copies a block of b into panels, and runs strips of a along as many of them as
+   stay in the second-level cache (Goto and van de Geijn 2008). The depth is cut by its own size and the result's alone,
+   so the bits do not depend on the number of threads. */
 
 enum {
     GROUP_ROWS = 8 * TILE_ROWS, /* of a, looked up and packed at a time */
     MOST_DEPTH = 384,           /* of a block: a strip of a and a panel of b share the first-level cache */
-    PACKED_B = 96 << 10,        /* elements of a block of b: most of a second-level cache of 512 KiB */
+    PACKED_B = 288 << 10,       /* elements of a block of b: the wider it is, the fewer times a is packed */
+    CACHED_B = 48 << 10,        /* of these at a time for a group: they fit a second-level cache of 512 KiB */
     MOST_ROWS = 2048,           /* of a block */
     FEW_ROWS = 128,             /* below which b is hardly used before its next block is due: blocks are smaller then */
     LEAST_TASK = 1 << 18,       /* multiply-adds */
@@ -90,6 +91,9 @@ static void pack_strips(const float *a, const Size *rows, Size count, const Size
         run -= run % TILE_ROWS; /* whole strips whose rows are adjacent */
         for (Size k = 0; k < depth && run; k++) {
             const float *from = a + rows[first] + offsets[k], *end = from + run;
+            const float *later = a + rows[first] + offsets[smaller(k + 8, depth - 1)];
+            for (Size i = 0; i < run; i += CACHE_LINE / sizeof(float)) __builtin_prefetch(later + i);
+            __builtin_prefetch(later + run - 1);
             for (float *to = strips + k * TILE_ROWS; from < end; from += TILE_ROWS, to += depth * TILE_ROWS)
                 memcpy(to, from, TILE_ROWS * sizeof(float));
         }
@@ -201,8 +205,12 @@ static void plan_ahead(const Product *p, const Block *block, const Block *next, 
     ahead->pairs = divide_up(ahead->count, 2 * divide_up(rows, TILE_ROWS) * divide_up(block->columns, TILE_COLUMNS));
 }
 
-/* Run a group of rows along the packed block of b. */
-static void multiply_group(const Product *p, const Block *block, Size row, Strip *strip, ProductScratch *scratch) {
+/* Return the size of equal blocks, a multiple of `unit`, for so many of them. */
+static Size block_size(Size size, Size blocks, Size unit) { return round_up(divide_up(size, blocks), unit); }
+
+/* Run a group of rows along the packed block of b. `bias` is that of the block's columns, or NULL. */
+static void multiply_group(const Product *p, const Block *block, Size row, const float *bias, Strip *strip,
+                           ProductScratch *scratch) {
     const Matmul *given = p->given;
     Size count = smaller(GROUP_ROWS, block->end_row - row), a_rows[GROUP_ROWS], out_rows[GROUP_ROWS];
     list_offsets(&p->a_rows, row, count, a_rows);
@@ -214,17 +222,23 @@ static void multiply_group(const Product *p, const Block *block, Size row, Strip
         for (Size i = 0; i < count; i++) out_rows[i] = (row + i) * p->columns;
     }
     bool activates = given->activation.integer != IDENTITY && block->k + block->depth == p->depth;
-    for (Size first = 0; first < count; first += TILE_ROWS) {
-        strip->rows = smaller(TILE_ROWS, count - first);
-        for (int i = 0; i < strip->rows; i++) {
-            strip->a[i] = p->packs_a ? scratch->strips + first * block->depth + i : block->a + a_rows[first + i];
-            strip->c[i] = out + out_rows[first + i] + block->column;
-        }
-        multiply_strip(strip);
-        for (int i = 0; activates && i < strip->rows; i++) {
-            Size place = (block->stack * p->rows + row + first + i) * p->columns + block->column;
-            float *slope = given->slope.floats ? given->slope.floats + place : NULL;
-            activate(given->activation.integer, strip->c[i], NULL, strip->c[i], slope, block->columns);
+    Size widest = block_size(block->columns, divide_up(block->columns * p->block_depth, CACHED_B), TILE_COLUMNS);
+    for (Size column = 0; column < block->columns; column += widest) {
+        strip->columns = smaller(widest, block->columns - column);
+        strip->b = scratch->panels + column / TILE_COLUMNS * strip->panel_step;
+        strip->bias = bias ? bias + column : NULL;
+        for (Size first = 0; first < count; first += TILE_ROWS) {
+            strip->rows = smaller(TILE_ROWS, count - first);
+            for (int i = 0; i < strip->rows; i++) {
+                strip->a[i] = p->packs_a ? scratch->strips + first * block->depth + i : block->a + a_rows[first + i];
+                strip->c[i] = out + out_rows[first + i] + block->column + column;
+            }
+            multiply_strip(strip);
+            for (int i = 0; activates && i < strip->rows; i++) {
+                Size place = (block->stack * p->rows + row + first + i) * p->columns + block->column + column;
+                float *slope = given->slope.floats ? given->slope.floats + place : NULL;
+                activate(given->activation.integer, strip->c[i], NULL, strip->c[i], slope, strip->columns);
+            }
         }
     }
 }
@@ -234,7 +248,7 @@ static void product_work(const void *job, Size task, Size stop, void *memory) {
     const Matmul *given = p->given;
     ProductScratch *scratch = memory;
     Block block = first_block(p, task);
-    Strip strip = {.columns = block.columns, .b = scratch->panels, .ahead = &scratch->ahead};
+    Strip strip = {.ahead = &scratch->ahead};
     strip.unfused = given->unfused.integer;
     strip.packed = p->packs_a;
     strip.offsets = p->packs_a ? scratch->packed_offsets : scratch->a_offsets;
@@ -249,13 +263,12 @@ static void product_work(const void *job, Size task, Size stop, void *memory) {
         strip.depth = block.depth;
         strip.panel_step = panel_size(block.depth);
         strip.add = block.k > block.first_k || (given->add.integer && !p->partial);
-        strip.bias = block.k == 0 ? bias : NULL;
         list_offsets(&p->a_depth, block.k, block.depth, scratch->a_offsets);
         list_offsets(&p->b_depth, block.k, block.depth, scratch->b_offsets);
         pack_panels(block.b, scratch->b_offsets, block.depth, p->b_step, block.columns, scratch->panels);
         for (Size row = block.first_row; row < block.end_row; row += GROUP_ROWS) {
             plan_ahead(p, &block, &next, row, &scratch->ahead);
-            multiply_group(p, &block, row, &strip, scratch);
+            multiply_group(p, &block, row, block.k == 0 ? bias : NULL, &strip, scratch);
         }
         last = block.k + block.depth == block.end_k;
         block = next;
@@ -274,12 +287,9 @@ static void add_parts_work(const void *job, Size start, Size stop, void *scratch
     }
 }
 
-/* Return the size of equal blocks, a multiple of `unit`, for so many of them. */
-static Size block_size(Size size, Size blocks, Size unit) { return round_up(divide_up(size, blocks), unit); }
-
 static void cut_into_blocks(Product *p, Size stacks) {
     bool few = p->rows < FEW_ROWS, transposed = p->a_depth.strides[p->a_depth.count - 1] != 1;
-    bool in_runs = p->a_depth.count == 1 || p->a_depth.shape[p->a_depth.count - 1] % 4 == 0;
+    bool in_fours = p->a_depth.count == 1 || p->a_depth.shape[p->a_depth.count - 1] % 4 == 0;
     Size deepest = few ? 160 : transposed ? 256 : MOST_DEPTH;
     p->block_depth = block_size(p->depth, divide_up(p->depth, deepest), 4);
     Size depth_blocks = divide_up(p->depth, p->block_depth), result = stacks * p->rows * p->columns;
@@ -288,7 +298,7 @@ static void cut_into_blocks(Product *p, Size stacks) {
     p->part_depth = divide_up(depth_blocks, parts) * p->block_depth;
     p->parts = divide_up(p->depth, p->part_depth);
 
-    Size widest = larger((few ? PACKED_B / 2 : PACKED_B) / p->block_depth / TILE_COLUMNS, 1) * TILE_COLUMNS;
+    Size widest = larger((few ? CACHED_B : PACKED_B) / p->block_depth / TILE_COLUMNS, 1) * TILE_COLUMNS;
     Size across = divide_up(p->columns, widest), down = divide_up(p->rows, MOST_ROWS), threads = thread_count();
     Size wanted = threads == 1 ? 1 : smaller(4 * threads, (double)result * p->depth / LEAST_TASK);
     while (stacks * p->parts * across * down < wanted) {
@@ -303,8 +313,8 @@ static void cut_into_blocks(Product *p, Size stacks) {
     p->column_blocks = divide_up(p->columns, p->block_columns);
     p->row_blocks = divide_up(p->rows, p->block_rows);
     p->tasks = stacks * p->parts * p->row_blocks * p->column_blocks;
-    p->packs_a =
-        p->block_columns >= 4 * TILE_COLUMNS && (transposed || in_runs); /* else packing costs more than it saves */
+    /* Else packing costs more than it saves. */
+    p->packs_a = p->block_columns >= 4 * TILE_COLUMNS && (transposed || in_fours);
 }
 
 static const char *matmul(const void *arguments) {

@@ -190,11 +190,13 @@ INLINE Size panel_size(Size depth) { return depth * TILE_COLUMNS; }
 static void pack_panels(const float *b, const Size *offsets, Size depth, Size step, Size columns, float *panels) {
     if (step == 1) {
         for (Size k = 0; k < depth; k++) {
-            const float *from = b + offsets[k];
+            const float *from = b + offsets[k], *later = b + offsets[smaller(k + 4, depth - 1)];
             float *to = panels + k * TILE_COLUMNS;
             Size j = 0;
-            for (; j + TILE_COLUMNS <= columns; j += TILE_COLUMNS, to += panel_size(depth))
+            for (; j + TILE_COLUMNS <= columns; j += TILE_COLUMNS, to += panel_size(depth)) {
+                for (int i = 0; i < TILE_COLUMNS; i += CACHE_LINE / sizeof(float)) __builtin_prefetch(later + j + i);
                 for (int i = 0; i < TILE_COLUMNS; i += LANES) store(to + i, load(from + j + i, LANES), LANES);
+            }
             FOR_VECTORS(i, n, columns - j, { store(to + i, load(from + j + i, n), LANES); });
         }
         return;
@@ -204,6 +206,7 @@ static void pack_panels(const float *b, const Size *offsets, Size depth, Size st
         for (Size k = 0; k < depth;) {
             const Size *at = offsets + k;
             if (j + 4 <= columns && k + 4 <= depth && are_four_in_a_row(at)) {
+                __builtin_prefetch(b + at[0] + smaller(j + 4 + k / 4 % 4, columns - 1) * step);
                 transpose_four(b + at[0] + j * step, step, to + k * TILE_COLUMNS, TILE_COLUMNS);
                 k += 4;
             } else {
