@@ -5,9 +5,8 @@ from contextlib import suppress
 from functools import partial
 from itertools import product
 from types import SimpleNamespace
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any
 
-import numpy as np
 from cyclopts import Parameter
 from rich.console import Group
 from rich.table import Table
@@ -22,10 +21,9 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel import SHARDED
+from mpitrain.parallel.footprint import Footprint, footprint, state_numbers
 from mpitrain.parallel.mesh import meshes, shown, sides_of
 from mpitrain.parallel.partition import costs, cut
-from mpitrain.parallel.strategies.buckets import cut_buckets
-from mpitrain.parallel.strategies.sharded import rooms, staying
 from mpitrain.training.config import Config
 
 
@@ -62,33 +60,10 @@ def mesh(
     if mesh is not None:
         Console().print(picture(title, _sizes(Layout.of(network)), cut_up, sides_of(mesh), shard))
         return
-    own = OPTIMISERS[recipe.optimiser](np.zeros(1, np.float32)).own
-    state = sum(array.size for array in own.values() if array.ndim)
-    needs = partial(held, shard=shard, state=state, bucket_bytes=config.bucket_bytes)
+    needs = partial(footprint, strategy=SHARDED[shard], state=state_numbers(OPTIMISERS[recipe.optimiser]))
     possible = (sides for sides in meshes(ranks) if sides["pipeline"] == 1 or shard in (None, "optimiser"))
     Console().print(f"{title} on {ranks} ranks, {recipe.optimiser}: MiB of the rank that has most")
     Console().print(table(possible, cut_up, needs))
-
-
-class Held(NamedTuple):
-    """Numbers that one rank holds."""
-
-    parameters: int
-    gradients: int
-    state: int
-
-
-def held(layout: Layout, ranks: int, shard: str | None, state: int, bucket_bytes: int) -> Held:
-    """Of a part of a network that so many ranks have; an optimiser keeps `state` numbers for each parameter."""
-    count, own = layout.count, -(-layout.count // ranks)
-    if shard is None:
-        return Held(count, count, state * count)
-    buckets = cut_buckets(layout.blocks, bucket_bytes, 4)
-    at_a_time = sum(rooms(buckets, staying(layout, buckets))[1].values())  # of the layers that are computed
-    return Held(
-        own + (at_a_time if shard == "parameters" else count), own + (count if shard == "optimiser" else at_a_time),
-        state * own,
-    )  # fmt: skip
 
 
 def stages(network: Layer, flops: Mapping[str, float], sides: Mapping[str, int], rank: int) -> list[Layout]:
@@ -102,7 +77,7 @@ Cut = Callable[[Mapping[str, int], int], list[Layout]]
 """`stages` of one network."""
 
 
-def table(every: Iterable[Mapping[str, int]], cut_up: Cut, needs: Callable[[Layout, int], Held]) -> Table:
+def table(every: Iterable[Mapping[str, int]], cut_up: Cut, needs: Callable[[Layout, int], Footprint]) -> Table:
     """The meshes that the network can be cut for, and what they need."""
     found = Table()
     found.add_column("--mesh", no_wrap=True)
@@ -110,8 +85,10 @@ def table(every: Iterable[Mapping[str, int]], cut_up: Cut, needs: Callable[[Layo
         found.add_column(column, justify="right")
     for sides in every:
         with suppress(UsageError):  # the last rank's part is as large as any
-            most = max((needs(layout, sides["data"]) for layout in cut_up(sides, sides["tensor"] - 1)), key=sum)
-            found.add_row(shown(sides), *(f"{4 * count / 2**20:,.1f}" for count in (*most, sum(most))))
+            stages = [needs(layout, sides["data"]) for layout in cut_up(sides, sides["tensor"] - 1)]
+            most = max(stages, key=lambda stage: stage.total)
+            parts = most.parameters, most.gradients, most.state, most.total
+            found.add_row(shown(sides), *(f"{nbytes / 2**20:,.1f}" for nbytes in parts))
     return found
 
 

@@ -142,7 +142,7 @@ def open_safetensors(path: Path) -> dict[str, np.ndarray]:
     nbytes = size(path, "a .safetensors file")
     begin, entries = _safetensors_header(path, nbytes)
     tensors: dict[str, np.ndarray] = {}
-    end = 0
+    end, content = 0, np.memmap(path, np.uint8, "r")[begin:]  # one map, since each keeps the file open
     for name, entry in sorted(entries.items(), key=lambda item: _offsets(path, *item)):
         kind, shape = DTYPES.get(str(entry.get("dtype"))), entry.get("shape")
         if kind is None or not isinstance(shape, list) or not all(type(s) is int and s >= 0 for s in shape):
@@ -163,7 +163,7 @@ def open_safetensors(path: Path) -> dict[str, np.ndarray]:
             raise UsageError(f"{path}: truncated, {nbytes} bytes, expected {begin + last} for {name}; fetch it again")
         if first == last:
             raise UsageError(f"{path}: {name} has no elements, expected at least one sample")
-        tensors[name], end = np.memmap(path, dtype, "r", begin + first, tuple(shape)), last
+        tensors[name], end = content[first:last].view(dtype).reshape(shape), last
     if begin + end != nbytes:
         raise UsageError(
             f"{path}: trailing bytes, {nbytes} bytes, expected {begin + end} for all tensors; fetch it again"

@@ -11,10 +11,11 @@ import numpy as np
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.errors import UsageError
 from mpitrain.nn import Embedding
+from mpitrain.nn.boxes import BLOCK, box_shape, boxes
 from mpitrain.nn.container import copied, leaves
 from mpitrain.nn.cost import cost
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layout import BLOCK, Layout, box_shape, boxes
+from mpitrain.nn.layout import Layout
 from mpitrain.parallel.mesh import Mesh, meshes, nearest
 from mpitrain.parallel.pieces import ParameterOwners
 from mpitrain.parallel.pipeline import PipelineSplit, PipelineStage

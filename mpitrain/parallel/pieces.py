@@ -14,8 +14,9 @@ import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.engines.agreement import rows
+from mpitrain.nn.boxes import Box, box_shape, regions
 from mpitrain.nn.layer import Cut
-from mpitrain.nn.layout import Box, Layout, box_shape, regions
+from mpitrain.nn.layout import Layout
 from mpitrain.world import World
 
 

@@ -39,8 +39,8 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.files import parsing
 from mpitrain.log import logger
+from mpitrain.nn.boxes import BLOCK, boxes, copy_block
 from mpitrain.nn.layer import Cut
-from mpitrain.nn.layout import BLOCK, boxes, copy_block
 from mpitrain.parallel.pieces import LazyArray, Mean, Piece, saved_parameter
 from mpitrain.tensor_files import safetensors
 from mpitrain.training.config import lasting

@@ -18,7 +18,8 @@ import numpy as np
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.engines.agreement import agreed, rows
 from mpitrain.errors import UsageError
-from mpitrain.nn.layout import Layout, read_part
+from mpitrain.nn.boxes import read_part
+from mpitrain.nn.layout import Layout
 from mpitrain.parallel.pieces import Mean, Shard, pieces, saved_parameter
 
 if TYPE_CHECKING:

@@ -168,6 +168,7 @@ class Trainer:
         self.mesh = Mesh(world, **sides_of(mesh)) if isinstance(mesh, str) else mesh
         self.frozen = frozen_parameters(model, self.optimisation)
         self.pace: OwnPace | None = None
+        self._counted_length = 0
         start = agreed(world, lambda: start_of(model, initial, reinitialise))
         if initial is None and world.rank == 0:
             describe_start(model, start)
@@ -260,6 +261,7 @@ class Trainer:
         if self.samples.test_count:
             first = self.batches.checked(self.samples.test_batch(slice(0, 1)))
             sample = first.inputs
+            self._counted_length = 0 if first.mask is None else first.mask.shape[1]
             self.positions = self.batches.predictions or (1 if first.mask is None else first.mask.shape[1])
         else:
             sample, self.positions = rows_of(checked_inputs(self.samples.example, None)[0], slice(0, 1)), 1
@@ -439,13 +441,15 @@ class Trainer:
         alike = self.mesh["tensor" if self.strategy.of_own_samples else ("data", "tensor")]
         replica, reduce = self.replica, alike.allreduce if alike.size > 1 else None
         mask = None if self.batches.fixed else replica.place_mask(taken().mask, len(samples))
+        # Operations were counted for one sample; a batch without its spare padding has another length.
+        work = len(samples) * (1 if mask is None else mask.shape[1] / (self._counted_length or mask.shape[1]))
         return Microbatch(
             len(samples),
             lambda: replica.place(taken().inputs),
             Call(True, self.seed, self.done, samples, reduce, mask=mask, counts=counts),
             lambda output: replica.loss(output, taken(), scale),
-            lambda part, back: self._computed(replica.flops(part, back) * len(samples)),
-            partial(self._finished, len(samples), number),
+            lambda part, back: self._computed(replica.flops(part, back) * work),
+            partial(self._finished, work, number),
             accumulate=self.collected.accumulate(number),
         )
 
@@ -555,7 +559,7 @@ class Trainer:
         if kind is None:  # after an error, other ranks may never come
             self.close()
 
-    def _finished(self, samples: int, number: int, unit: str) -> None:
+    def _finished(self, samples: float, number: int, unit: str) -> None:
         """A microbatch's backward is past a unit."""
         self._computed(self.replica.unit_flops.get(unit, 0.0) * samples)
         self.collected.finished(number, unit)

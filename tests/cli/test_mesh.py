@@ -1,15 +1,18 @@
 """`mpitrain mesh` says what ranks hold."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 
 from mpitrain import virtual
-from mpitrain.cli.mesh import held, mesh
+from mpitrain.cli.mesh import mesh
 from mpitrain.data import Features
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, mlp
 from mpitrain.optim import Adam
 from mpitrain.parallel import SHARDED
+from mpitrain.parallel.footprint import footprint
 from mpitrain.parallel.strategies.sharded import BucketBuffers
 from mpitrain.training.trainer import Trainer
 
@@ -24,20 +27,20 @@ def test_a_rank_holds_what_the_list_says(shard):
     def numbers(array):
         return sum(room.size for room in array.rooms.values()) if isinstance(array, BucketBuffers) else array.size
 
-    def main(world):
-        def strategy(*how, **options):
-            return SHARDED[shard](*how, bucket_bytes=1, **options)
+    strategy = partial(SHARDED[shard], bucket_bytes=1)
 
+    def main(world):
         model = mlp(64, 8, (64, 64, 64))
         trainer = Trainer(world, model, CLASSES, SAMPLES, Adam, strategy, lr=0.1, global_batch=8)
         trainer.step()
         kept = trainer.strategy
         own = 0 if shard is None else kept.masters.size
+        sums = 0 if kept.keeps_gradients else kept.own_gradients.size
         state = sum(array.size for array in trainer.update.optimiser.own.values() if array.ndim)
-        return trainer.layout, (own + numbers(kept.values), own + numbers(kept.gradients), state)
+        return trainer.layout, (own + numbers(kept.values), sums + numbers(kept.gradients), state)
 
     for layout, found in virtual.run(main, 4).results:
-        np.testing.assert_allclose(found, held(layout, 4, shard, 2, 1), atol=8)
+        np.testing.assert_allclose(found, np.divide(footprint(layout, 4, strategy, 2)[:3], 4), atol=8)
 
 
 def test_meshes_that_fit_are_listed(capsys):

@@ -13,7 +13,7 @@ from mpitrain import Trainer, UsageError, init, virtual
 from mpitrain.callbacks import KeepBest
 from mpitrain.data import Features
 from mpitrain.models import CLASSES
-from mpitrain.nn import Layer, Linear, Sequential, layout
+from mpitrain.nn import Layer, Linear, Sequential, boxes, layout
 from mpitrain.optim import AdamW
 from mpitrain.parallel import SHARDED, partition
 from mpitrain.parallel.footprint import footprint
@@ -32,7 +32,7 @@ ORIGIN = Origin(1, 1, 1, "", None)
 
 @pytest.fixture(autouse=True)
 def small_is_large(monkeypatch):
-    for module in layout, partition, strategy, checkpoint:
+    for module in boxes, layout, partition, strategy, checkpoint:
         monkeypatch.setattr(module, "BLOCK", 20_000)
     for name in "COPIED", "LINKED":
         monkeypatch.setattr(checkpoint, name, 1000)

@@ -10,10 +10,11 @@ import mpitrain
 from mpitrain import Trainer, virtual
 from mpitrain.data import Features
 from mpitrain.models import CLASSES
-from mpitrain.nn import Linear, Sequential, layout
+from mpitrain.nn import Linear, Sequential, boxes, layout
+from mpitrain.nn.boxes import read_part
 from mpitrain.nn.initialise import he_normal, normal, ones, uniform
 from mpitrain.nn.layer import Cut, Parameter
-from mpitrain.nn.layout import Layout, read_part
+from mpitrain.nn.layout import Layout
 from mpitrain.parallel.pieces import Joined, Piece
 from mpitrain.parallel.strategies.sharded import ShardedParameters
 from mpitrain.training.checkpoint import Weights, newest_in
@@ -49,8 +50,9 @@ def trainer(world, **options):
 @pytest.mark.parametrize("block", [1, 4, 17, 1000])
 @pytest.mark.parametrize("dtype", [np.float32, np.float16, bfloat16])
 def test_a_part_is_read_once_and_nothing_else(monkeypatch, cut, block, dtype):
-    monkeypatch.setattr(layout, "BLOCK", block)
-    monkeypatch.setattr(layout, "TILE", 2)
+    for module in (layout, boxes):
+        monkeypatch.setattr(module, "BLOCK", block)
+    monkeypatch.setattr(boxes, "TILE", 2)
     whole = np.random.default_rng(0).normal(size=(6, 9, 5)).astype(dtype)
     held = (whole if cut is None else cut.of(whole)).ravel()
     for start, stop in (0, held.size), (7, 8), (3, held.size - 11):
@@ -67,14 +69,16 @@ def test_drawn_parts_have_the_bits_of_the_whole(monkeypatch, cut, initialise):
     size = np.prod(parameters.parameters["w"].held)
     parameters.initialise_part("w", whole := np.empty(size), seed=3)
     for block in 4, 50, 100:
-        monkeypatch.setattr(layout, "BLOCK", block)
+        for module in (layout, boxes):
+            monkeypatch.setattr(module, "BLOCK", block)
         for start in 0, 53:
             parameters.initialise_part("w", part := np.empty(size - start), 3, start)
             np.testing.assert_array_equal(part, whole[start:])
 
 
 def test_a_large_table_is_drawn_in_blocks(monkeypatch):
-    monkeypatch.setattr(layout, "BLOCK", 10_000)
+    for module in (layout, boxes):
+        monkeypatch.setattr(module, "BLOCK", 10_000)
     parameters, part = Layout((), {"w": Parameter("w", (5000, 100), normal(1))}), np.empty(100_000, np.float32)
     tracemalloc.start()
     parameters.initialise_part("w", part, 0, start=400_000)

@@ -18,8 +18,8 @@ from mpitrain.models.published.files import COMPANIONS, CONFIG, INDEX, WEIGHTS
 from mpitrain.models.published.model import LORA_SCALE, Pretrained
 from mpitrain.models.published.names import Stored
 from mpitrain.models.published.resnet import TIMM_RESNET
+from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.container import joined, leaves
-from mpitrain.nn.layout import BLOCK
 from mpitrain.nn.lora import A, B
 from mpitrain.tensor_files import safetensors
 

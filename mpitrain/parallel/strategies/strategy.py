@@ -23,8 +23,9 @@ from mpitrain.analysis.card import bytes_sent
 from mpitrain.array import Array
 from mpitrain.collectives import ring
 from mpitrain.collectives.algorithm import Algorithm
+from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layout import BLOCK, Layout
+from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import cast
 from mpitrain.optim.optimiser import load_arrays
 from mpitrain.parallel.error_feedback import ErrorFeedback
