@@ -41,7 +41,7 @@ def build(
         _task(config, samples),
     )
     if initial is None and config.takes_weights and isinstance(model, Pretrained):
-        agreed(world, model.take_weights)
+        agreed(world, partial(model.take_weights, schema_in(samples)))
     fresh = (config.reinitialise or ()) if initial is None else ()
     if initial is None and (file := config.init_weights) is not None:
         initial = agreed(world, lambda: start_of(model, file, fresh).weights)

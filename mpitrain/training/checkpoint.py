@@ -19,6 +19,7 @@ import re
 import shutil
 import threading
 import zlib
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -115,7 +116,7 @@ class Writer:
         self._thread = ThreadPoolExecutor(1, "checkpoint")
         self._copies: dict[str, np.ndarray] = {}  # for the next one, too: new memory is slow
         self._writing: tuple[Origin, Future[list[str]]] | None = None
-        self._frozen: Path | None = None  # the last file of frozen parameters
+        self._frozen = deque[Path](maxlen=min(keep, 2))  # the last files of frozen parameters
         self._told = True
 
     def begin(self, origin: Origin, state: Mapping[str, Any]) -> None:
@@ -141,17 +142,22 @@ class Writer:
         """Write this rank's files, and return their names. Call `taken` once `state` is no longer needed."""
         names = [_write(path, self.world.rank, state, taken)] if state else []
         if frozen:
-            self._frozen = path / (self._link(path, frozen) or _write(path, self.world.rank, frozen))
-            names.append(self._frozen.name)
+            names.append(self._link(path, frozen) or _write(path, self.world.rank, frozen))
+            self._frozen.append(path / names[-1])
         return names
 
     def _link(self, path: Path, frozen: Mapping[str, Any]) -> str | None:
-        """Link the last file of frozen parameters into `path`, and return its name. None if they must be written."""
-        if self._frozen is not None and self._frozen.name == _name(self.world.rank, _crc(_content(frozen))):
-            with suppress(OSError):  # it is gone, or the file system has no hard links
-                if self._frozen.name == _name(self.world.rank, _file_crc(self._frozen)):
-                    os.link(self._frozen, path / self._frozen.name)
-                    return self._frozen.name
+        """Link an earlier file of frozen parameters into `path`, and return its name. None if they must be written.
+
+        It is the file before the last, so that damage to one file cannot reach both of the newest checkpoints.
+        """
+        if len(self._frozen) != self._frozen.maxlen:
+            return None
+        earlier, rank = self._frozen[0], self.world.rank
+        with suppress(OSError):  # it is gone, or the file system has no hard links
+            if earlier.name == _name(rank, _crc(_content(frozen))) == _name(rank, _file_crc(earlier)):
+                os.link(earlier, path / earlier.name)
+                return earlier.name
         return None
 
     def _copied(self, name: str, value: Any) -> Any:

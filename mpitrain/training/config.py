@@ -552,7 +552,7 @@ class Config(DataOptions):
             self,
             **{name: getattr(recipe, name) for name in RECIPE_OPTIONS},
             model=self._model,
-            name=(Path(self._model).name.lstrip(".") or "run") if self.name is None else self.name,
+            name=(Path(self._model.partition("@")[0]).name.lstrip(".") or "run") if self.name is None else self.name,
             tokenizer=None if self.tokenizer is None else located(self.tokenizer),
             from_scratch=self.from_scratch or None,
             device="cuda" if self.device == "gpu" else self.device,

@@ -104,7 +104,8 @@ def fetched(config: Config) -> Config:
     if not config.is_published:
         return config
     published = Published.fetch(config.model, config.takes_weights)
-    network = Pretrained(published, 1 if published.family.for_classes else None, lora=config.lora)
+    classes = ["any"] if published.family.for_classes else None  # the data will tell
+    network = Pretrained(published, classes, config.dropout, config.lora)
     if config.takes_weights:
-        network.take_weights(new_head=True)
+        network.take_weights()
     return PublishedConfig.of(config, published)

@@ -141,7 +141,7 @@ class RunFolder:
         """
         found = [path for path in (self.weights, self.summary, self.format1) if path.exists()]
         found += [self.best] if self.best.exists() and not about_best(self.best) else []
-        copied = {*COMPANIONS, CONFIG, TYPES}
+        copied = {*COMPANIONS, CONFIG, TYPES} if (self.pretrained / TYPES).exists() else {TYPES}  # written first
         found += [path for path in self.pretrained.glob("*") if path.name.removesuffix(".unfinished") not in copied]
         below = sorted(self.checkpoints.rglob("*"))
         found += [path for path in below if not UNSEALED.fullmatch(str(path.relative_to(self.checkpoints)))]

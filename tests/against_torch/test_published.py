@@ -10,7 +10,7 @@ torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
 import published_in_torch as theirs  # noqa: E402
-from published import TINY, batch_for, trained  # noqa: E402
+from published import TINY, batch_for, trained, write_data, write_model  # noqa: E402
 from safetensors.torch import load_file  # noqa: E402
 
 from mpitrain import virtual  # noqa: E402
@@ -131,3 +131,17 @@ def test_a_new_head_is_named_and_exported_with_its_classes(kind, head, tmp_path)
     loaded, batch = theirs.loaded(tmp_path / "out", "BertForSequenceClassification"), batch_for("Bert")
     assert loaded.config.id2label == {0: "no", 1: "yes"}
     theirs.assert_same_outputs(model.predict(batch.inputs, batch.mask), theirs.outputs(loaded, batch), batch)
+
+
+@pytest.mark.parametrize("name", ["gpt2", "bert"])
+def test_an_export_has_the_tokenizer_of_its_training(name, here, tmp_path):
+    write_data(tmp_path)
+    (write_model(tmp_path / "tiny", name) / "vocab.txt").write_text("[UNK]\n")
+    other = (tmp_path / "tiny/tokenizer.json").read_text().replace('"dear"', '"Hi"')
+    (tmp_path / "other.json").write_text(other)
+    assert here(*["--model", "tiny", "--tokenizer", "other.json", "--data", "letters.txt", "--steps", "1", "--folder", "run"])[0] == 0
+    assert here("checkpoint", "export", "run", "-o", "mine")[0] == 0
+    assert transformers.AutoTokenizer.from_pretrained("mine")("Hi friend", add_special_tokens=False).input_ids == [
+        9,
+        10,
+    ]

@@ -91,6 +91,18 @@ def test_an_exported_regression_answers_in_the_unit_of_the_data(command, tmp_pat
     predicted = float(command("predict run one.csv"))
     assert pretrained("mine").predict(np.array([[1, 11, 12, 2]])).item() == pytest.approx(predicted, rel=1e-5)
     assert predicted > 1000
+    command("--model mine --data reviews.csv --target price --inputs text --steps 1 --lr 1e-12 --folder again")
+    assert float(command("predict again one.csv")) == pytest.approx(predicted, rel=1e-5)
+
+
+def test_neither_a_run_nor_an_export_overwrites_the_users_model(command, here, tmp_path):
+    write_model(tmp_path / "tiny", "gpt2")
+    shutil.copytree("tiny-plan", "own/pretrained")
+    code, _, err = here(*["--model", "own/pretrained", "--from-scratch", "--data", "letters.txt", "--folder", "own"])
+    assert code == 2 and "own holds pretrained/" in err and Path("own/pretrained/config.json").exists()
+    command("--model tiny --data letters.txt --steps 1 --folder run")
+    code, _, err = here("checkpoint", "export", "run", "-o", "tiny")
+    assert code == 2 and "which would be lost" in err
 
 
 def test_the_convolutions_of_wav2vec2_are_frozen_by_its_recipe(command, tmp_path):

@@ -13,6 +13,7 @@ import mpitrain
 from mpitrain import nn, virtual
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import CLASSES, generate, pretrained, save_pretrained
+from mpitrain.models.published.hub import is_folder
 from mpitrain.nn.container import leaves
 from mpitrain.nn.lora import Adapter
 from mpitrain.parallel import ShardedParameters
@@ -103,14 +104,28 @@ def test_any_slice_of_an_imported_array_is_that_of_the_whole(folders, name):
             assert np.array_equal(array[box], np.asarray(array)[box])
 
 
-@pytest.mark.parametrize("name", [name for name in TINY if "," not in name and name != "resnet"])
+@pytest.mark.parametrize("name", ["gpt2", "bert", "wav2vec2"])
 def test_dropout_is_the_models_own_unless_it_is_given(folders, name):
     def rates(**options):
         return {layer.p for _, layer in leaves(pretrained(folders[name], **options)) if isinstance(layer, nn.Dropout)}
 
-    assert (rates(), rates(dropout=0), rates(dropout=0.3)) == (
-        (set(),) * 3 if name == "llama" else ({0.1}, set(), {0.3})
-    )
+    assert (rates(), rates(dropout=0), rates(dropout=0.3)) == ({0.1}, set(), {0.3})
+
+
+def test_options_that_would_do_nothing_are_refused(folders, tmp_path):
+    assert "a Llama has no dropout" in refused(pretrained, folders["llama"], dropout=0.5)
+    headless = write_model(tmp_path / "tiny", "bert", architectures=["BertModel"])
+    assert "no head for tokens" in refused(pretrained, headless, lora=2)
+
+
+def test_rounded_copies_of_weights_are_not_exported(folders, tmp_path):
+    model, samples = pretrained(folders["gpt2"]), OneBatch(batch_for("GPT2"))
+    with mpitrain.Trainer(SoloWorld(), model, CLASSES, samples, lr=0.1, global_batch=6, precision="bf16"):
+        assert "pass dict(trainer.weights())" in refused(save_pretrained, model, tmp_path)
+
+
+def test_a_revision_may_have_slashes():
+    assert [is_folder(name) for name in ("a/b", "a/b@refs/pr/1", "./a/b", "a/b/c", "a/b/")] == [False] * 2 + [True] * 3
 
 
 @pytest.mark.parametrize(
@@ -135,7 +150,7 @@ def test_the_gradients_of_adapters(layer):
 )
 def test_lora_with_dropout_on_a_mesh_equals_one_rank(folders, name, ranks, options):
     def run(world, **options):
-        building = {"lora": 2, "dropout": 0.1}
+        building = {"lora": 2, "dropout": None}
         return trained(world, folders[name], batch, lr=0.01, steps=3, building=building, precision="fp64", **options)
 
     batch = batch_for(TINY[name][0])

@@ -125,7 +125,7 @@ def test_a_full_disk_does_not_leave_the_step_waiting(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("meanwhile", ["nothing", "changed", "damaged", "no links"])
-def test_frozen_parameters_are_written_once(tmp_path, monkeypatch, meanwhile):
+def test_frozen_parameters_are_written_only_twice(tmp_path, monkeypatch, meanwhile):
     frozen, writer = np.ones(1000, np.float32), Writer(init("solo"), tmp_path / "checkpoints", 2)
 
     def saved(step):
@@ -136,15 +136,16 @@ def test_frozen_parameters_are_written_once(tmp_path, monkeypatch, meanwhile):
     def refuse(*paths):
         raise PermissionError
 
-    first = saved(1)
+    first, second = saved(1), saved(2)
+    inode = first.stat().st_ino
+    assert not first.samefile(second)
     if meanwhile == "changed":
         frozen += 1
     elif meanwhile == "damaged":
         first.write_bytes(first.read_bytes()[:-1] + b"x")
     elif meanwhile == "no links":
         monkeypatch.setattr(os, "link", refuse)
-    assert saved(2).samefile(first) == (meanwhile == "nothing")
-    saved(3)
+    assert (saved(3).stat().st_ino == inode) == (meanwhile == "nothing")
     found = newest_in(tmp_path)
     assert found.origin.step == 3 and (Weights(found)["f"] == frozen).all()
 

@@ -11,6 +11,7 @@ import numpy as np
 from safetensors import SafetensorError, safe_open
 
 from mpitrain.data.schema import Schema
+from mpitrain.data.tokenizer import ModelTokenizer
 from mpitrain.errors import UsageError
 from mpitrain.files import read, write_at_once
 from mpitrain.log import logger
@@ -51,8 +52,8 @@ def save_pretrained(
     Args:
         model: A network from `pretrained`.
         folder: Where to write. It must not hold a model, unless that is an earlier export.
-        weights: All parameters and buffers by name. Default: those that the model has now, as after training without
-            sharding or a mesh, or after `mpitrain.load`.
+        weights: All parameters and buffers by name. Default: those that the model has now, as after
+            `mpitrain.load`. Without a run's folder, pass `dict(trainer.weights())`.
         dtype: "float32", "bfloat16" or "float16". Default: each tensor has its published type if that rounds nothing,
             else float32.
         schema: That of the training data. If they had numbers to predict, the exported head gives them in their unit.
@@ -70,8 +71,8 @@ def save_pretrained(
     import ml_dtypes  # noqa: F401  (NumPy knows bfloat16 from it)
 
     folder, tensors = Path(folder), _Tensors(model, _present(model) if weights is None else weights, schema)
-    _check_free(folder, model.published.folder)
-    kinds = tensors.kinds(dtype)
+    _check_free(folder, Path(model.published.name))
+    kinds, companions = tensors.kinds(dtype), _companions(model, schema)
     types = {kind.name for kind, _ in kinds.values() if "float" in kind.name}
     dtype = types.pop() if len(types) == 1 else "float32"
     blocks = (_converted(name, block, kinds[name][0]) for name, block in tensors.blocks())
@@ -79,12 +80,10 @@ def save_pretrained(
         folder.mkdir(parents=True, exist_ok=True)
         write_at_once(folder / WEIGHTS, safetensors(kinds, blocks, ABOUT))
         for name in COMPANIONS:
-            if (source := model.published.folder / name).exists():
-                write_at_once(folder / name, [read(source, "a file of the model")])
+            if name in companions:
+                write_at_once(folder / name, [companions[name]])
             else:
                 (folder / name).unlink(missing_ok=True)  # of an earlier export
-        if schema is not None and schema.tokenizer not in ("", model.preprocessing.tokenizer):  # --tokenizer
-            write_at_once(folder / "tokenizer.json", [schema.tokenizer.encode()])
         write_at_once(folder / CONFIG, [json.dumps(_config(model, dtype, schema), indent=2).encode(), b"\n"])
     except OSError as error:
         raise UsageError(f"{folder}: cannot be written: {error.strerror}; choose another folder") from None
@@ -94,11 +93,27 @@ def save_pretrained(
 
 
 def _present(model: Pretrained) -> dict[str, Any]:
-    return {
+    arrays = {
         joined(path, name): array
         for path, layer in leaves(model)
         for name, array in {**layer.values, **layer.running}.items()
     }
+    if any(array.dtype.itemsize < 4 for array in arrays.values()):
+        raise UsageError("save_pretrained: the network has rounded copies of its weights; pass dict(trainer.weights())")
+    return arrays
+
+
+def _companions(model: Pretrained, schema: Schema | None) -> dict[str, bytes]:
+    """Return the files that describe the model's inputs: the published ones, unless --tokenizer has replaced them."""
+    paths = [model.published.folder / name for name in COMPANIONS]
+    if schema is None or schema.tokenizer in ("", model.preprocessing.tokenizer):
+        return {path.name: read(path, "a file of the model") for path in paths if path.exists()}
+    tokenizer = ModelTokenizer(schema.tokenizer, "the run's tokenizer", model.preprocessing)
+    settings: dict[str, Any] = {"tokenizer_class": "PreTrainedTokenizerFast", **tokenizer.special}
+    settings |= {"model_max_length": model.preprocessing.longest, "chat_template": model.preprocessing.template or None}
+    if model.preprocessing.takes == "whole text":
+        settings["model_input_names"] = ["input_ids", "token_type_ids", "attention_mask"]
+    return {"tokenizer.json": schema.tokenizer.encode(), "tokenizer_config.json": json.dumps(settings).encode()}
 
 
 def _check_free(folder: Path, source: Path) -> None:

@@ -2,6 +2,7 @@
 
 import logging
 import os
+import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -28,7 +29,7 @@ TESTED = (
 
 def is_folder(name: str) -> bool:
     """Return whether a model's name means a folder: one that is there, or one that no name on the hub could be."""
-    return os.path.exists(os.path.expanduser(name)) or name.count("/") != 1 or name[0] in "./~" or name[-1] == "/"
+    return os.path.exists(os.path.expanduser(name)) or not re.fullmatch(r"[^./~][^/@]*/[^/@]+(@.+)?", name)
 
 
 def meant(name: str) -> str:

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.data.preprocessing import Preprocessing, preprocessing_of
+from mpitrain.data.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.files import read, write_at_once
@@ -30,6 +31,7 @@ from mpitrain.models.published.wav2vec2 import WAV2VEC2
 from mpitrain.models.recipe import Recipe
 from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import Sequential, leaves
+from mpitrain.nn.dropout import Dropout
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.lora import A, Adapter, B
 from mpitrain.nn.stored_weights import start_from
@@ -110,12 +112,13 @@ class Published:
 
     def copy_into(self, folder: Path, with_types: bool) -> None:
         """Write all of it but the weights into `folder`: enough to build the network again, and to export it."""
+        names = [name for name in (*COMPANIONS, CONFIG) if (self.folder / name).exists()]
+        files = {TYPES: json.dumps(self.types if with_types else {}).encode()}
+        files |= {name: read(self.folder / name, "a file of the model") for name in names}
         shutil.rmtree(folder, ignore_errors=True)  # of a start that did not come to a checkpoint
         folder.mkdir()
-        write_at_once(folder / TYPES, [json.dumps(self.types if with_types else {}).encode()])
-        for name in (*COMPANIONS, CONFIG):  # the last one says that all are there
-            if (self.folder / name).exists():
-                write_at_once(folder / name, [read(self.folder / name, "a file of the model")])
+        for name, content in files.items():  # the first says that they are ours, the last that all are there
+            write_at_once(folder / name, [content])
 
 
 def _family(settings: Settings) -> Family:
@@ -159,6 +162,8 @@ class Pretrained(Sequential):
         super().__init__(network.ties, **network.layers)
         self.published, self.notes, self._from_scratch = published, list[str](), True
         self._classes, self._own_head = _named(classes, published.labels)
+        if dropout and not any(isinstance(layer, Dropout) for _, layer in leaves(self)):
+            raise UsageError(f"--dropout {dropout}: expected none or 0, since a {family.title} has no dropout here")
         if settings.left_out:
             self.notes.append(f"training leaves out: {', '.join(settings.left_out)}")
         if unknown := settings.unknown(family.without_effect):
@@ -204,18 +209,17 @@ class Pretrained(Sequential):
             if not name.endswith((A, B)):
                 yield name, shape, look_up(self.published.names, name)
 
-    def take_weights(self, new_head: bool = False) -> None:
-        """Let the network start from the published weights, perhaps with a `new_head` in any case.
+    def take_weights(self, schema: Schema | None = None) -> None:
+        """Let the network start from the published weights. Raise `UsageError` if they do not fit its settings.
 
-        Raise `UsageError` if they do not fit its settings.
+        If the data of the `schema` have scaled numbers to predict, a head that is kept is scaled alike.
         """
-        own_head = self._own_head and not (new_head and self._classes)
         published, family = self.published, self.published.family
         tensors, arrays, drawn, used = published.tensors, dict[str, Any](), dict[str, None](), set[str]()
         for name, shape, stored in self.in_files():
             layer = name.partition(".")[0]
             lacking = any(one not in tensors for one in stored.names)
-            if layer in family.head and (lacking or (layer == "head" and not own_head)):
+            if layer in family.head and (lacking or (layer == "head" and not self._own_head)):
                 drawn[layer] = None
                 continue
             for theirs, expected in zip(stored.names, stored.shapes(shape), strict=True):
@@ -223,6 +227,14 @@ class Pretrained(Sequential):
             arrays[name] = ImportedArray(stored, [tensors[one] for one in stored.names], shape)
             used.update(stored.names)
         self._note_unused([name for name in tensors if name not in used and not re.fullmatch(family.spare, name)])
+        if drawn and self.always_frozen and not self._classes:
+            raise UsageError(
+                f"{published.name}: no head for tokens, expected one, since --lora freezes it; omit --lora"
+            )
+        if schema is not None and schema.target_deviation and "head.weight" in arrays:
+            arrays["head.weight"] = np.asarray(arrays["head.weight"], np.float64) / schema.target_deviation
+            bias = np.asarray(arrays["head.bias"], np.float64)
+            arrays["head.bias"] = (bias - schema.target_mean) / schema.target_deviation
         if drawn:
             self.notes.insert(0, f"new layers, with random weights: {', '.join(drawn)}")
         self._from_scratch = False
