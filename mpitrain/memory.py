@@ -21,6 +21,7 @@ import mmap
 import resource
 import threading
 from bisect import bisect_left, insort
+from contextlib import suppress
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -57,7 +58,10 @@ class Segment:
         self.size, self.touched = size, 0
 
     def mapped(self, size: int) -> mmap.mmap:
-        return mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        with suppress(OSError):  # large products are some percent faster on huge pages, where the system has them
+            memory.madvise(mmap.MADV_HUGEPAGE)
+        return memory
 
 
 class Pool:

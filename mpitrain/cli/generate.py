@@ -26,7 +26,7 @@ def generate(
     run: Path,
     *,
     prompt: str = "The ",
-    nbytes: Annotated[Whole, Parameter(alias="--tokens")] = 400,
+    nbytes: Annotated[Whole, Parameter(alias=("--tokens", "--max-new-tokens"))] = 400,
     temperature: float = 0.8,
     top: Annotated[Whole | None, Parameter(negative="")] = None,
     seed: Whole = 0,

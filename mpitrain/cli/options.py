@@ -145,6 +145,8 @@ def checked_options(given: Config, run: Path | None) -> tuple[Config, list[str]]
                 raise
             notes.append(f"{as_typed(given, name)} of the run is dropped: the new options do not go with it")
             given = replace(given, **{name: getattr(Config, name)})
+    if not stored and not given.is_published and Path(given.model, "config.json").exists():
+        notes.append(f"--model {given.model} is the built-in model; for the folder of that name, write ./{given.model}")
     optimiser = config.recipe.optimiser
     unused = [name for name in unused_options(optimiser) if getattr(given, name) and not stored.get(name)]
     return config, notes + [f"{option(name)} is ignored: {optimiser} does not take it" for name in unused]

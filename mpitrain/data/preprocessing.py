@@ -35,7 +35,7 @@ FILTERS = ("nearest", "lanczos", "bilinear", "bicubic", "box", "hamming")  # by 
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
 IMAGENET_DEVIATION = (0.229, 0.224, 0.225)
 LARGEST_SIDE = 1 << 13  # pixels
-PROCESSOR = "preprocessor_config.json"
+PROCESSOR, WHOLE_PROCESSOR = "preprocessor_config.json", "processor_config.json"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -114,13 +114,20 @@ def preprocessing_of(folder: Path, takes: Takes, *, longest: int = 0, vocabulary
     folder = Path(folder)
     if takes in ("next token", "whole text"):
         return _of_text(folder, takes, longest, vocabulary)
-    processor = Settings.of(folder / PROCESSOR)
+    processor = processor_settings(folder, takes)
     if takes == "sound":
         return _of_sound(processor)
     config = Settings.of(folder / "config.json")
     if timm := config.get("pretrained_cfg", None, _is(dict), "an object"):
         return _of_timm(Settings(config.path, timm))
     return _of_convnext(processor)
+
+
+def processor_settings(folder: Path, takes: Takes) -> "Settings":
+    """Return the settings for images or sound. transformers 5 may save them as a part of processor_config.json."""
+    whole, part = Settings.of(folder / WHOLE_PROCESSOR), "feature_extractor" if takes == "sound" else "image_processor"
+    nested = whole.get(part, None, _is(dict), "an object")
+    return Settings.of(folder / PROCESSOR) if nested is None else Settings(whole.path, nested)
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,7 @@ from mpitrain.nn.batch_norm import BatchNorm
 from mpitrain.nn.container import joined, leaves, owners_of
 from mpitrain.nn.convolution import Conv1d, Conv2d
 from mpitrain.nn.embedding import Embedding, LearnedPositions
+from mpitrain.nn.group_norm import GroupNorm
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layer_norm import LayerNorm
 from mpitrain.nn.linear import Linear
@@ -36,6 +37,7 @@ NAMES: Mapping[type[Layer], Mapping[str, tuple[str, Laid]]] = {
     Conv2d: {"weight": ("weight", lambda array: array.transpose(3, 2, 0, 1)), "bias": ("bias", _as_it_is)},
     Embedding: {"weight": ("weight", _as_it_is)},
     LearnedPositions: {"weight": ("weight", _as_it_is)},
+    GroupNorm: {"gain": ("weight", _as_it_is), "bias": ("bias", _as_it_is)},
     LayerNorm: {"gain": ("weight", _as_it_is), "bias": ("bias", _as_it_is)},
     BatchNorm: {
         "gain": ("weight", _as_it_is), "bias": ("bias", _as_it_is),

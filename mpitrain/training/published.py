@@ -7,6 +7,7 @@ that it continues, predicts and exports without the original.
 import math
 import os
 from dataclasses import dataclass, fields, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -55,6 +56,8 @@ class PublishedConfig(Config):
         return Pretrained(self.published, classes, self.dropout, self.lora, self.recipe.batch_norm)
 
     def for_reader(self, **more: Any) -> Any:
+        if self.published.inputs != self.published.folder:  # --tokenizer, with all its files
+            more["tokenizer"] = None
         return super().for_reader(**more, preprocessing=self.published.preprocessing)
 
     def suited(self, samples: DescribedSamples) -> Config:
@@ -77,14 +80,19 @@ def with_model(world: World, config: Config, run: Path | None = None, signals: S
         return config
     if run is not None:
         return agreed(world, lambda: with_model_of(config, run, world.size))
-    name, weights = config.model, config.takes_weights
+    name = config.model
+    fetch = partial(Published.fetch, name, config.takes_weights, tokenizer=config.tokenizer)
     if getattr(world, "engine", "") == "virtual":
-        return PublishedConfig.of(config, agreed(world, lambda: Published.fetch(name, weights)), world.size)
-    team = Ranks(world, Path(name), config.progress, signals)
-    folder = Path(team.once(lambda: str(Published.fetch(name, weights).folder), f"fetching {name}"))
+        return PublishedConfig.of(config, agreed(world, fetch), world.size)
+
+    def folders() -> list[str]:
+        published = fetch()
+        return [str(published.folder), str(published.inputs)]
+
+    folder, inputs = map(Path, Ranks(world, Path(name), config.progress, signals).once(folders, f"fetching {name}"))
 
     def opened() -> Published:
-        return Published(folder, name) if folder.exists() else Published.fetch(name, weights, download=False)
+        return Published(folder, name, inputs) if folder.exists() and inputs.exists() else fetch(download=False)
 
     return PublishedConfig.of(config, agreed(world, opened), world.size)
 
@@ -103,7 +111,7 @@ def fetched(config: Config) -> Config:
     """Return the options with their published model, if any, which this process fetches and checks before a job."""
     if not config.is_published:
         return config
-    published = Published.fetch(config.model, config.takes_weights)
+    published = Published.fetch(config.model, config.takes_weights, tokenizer=config.tokenizer)
     classes = ["any"] if published.family.for_classes else None  # the data will tell
     network = Pretrained(published, classes, config.dropout, config.lora)
     if config.takes_weights:

@@ -2,6 +2,7 @@
 
 import json
 from itertools import islice
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -10,6 +11,8 @@ torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")
 
 import published_in_torch as theirs  # noqa: E402
+from own_files import write_photos  # noqa: E402
+from PIL import Image  # noqa: E402
 from published import TINY, batch_for, trained, write_data, write_model  # noqa: E402
 from safetensors.torch import load_file  # noqa: E402
 
@@ -139,9 +142,43 @@ def test_an_export_has_the_tokenizer_of_its_training(name, here, tmp_path):
     (write_model(tmp_path / "tiny", name) / "vocab.txt").write_text("[UNK]\n")
     other = (tmp_path / "tiny/tokenizer.json").read_text().replace('"dear"', '"Hi"')
     (tmp_path / "other.json").write_text(other)
-    assert here(*["--model", "tiny", "--tokenizer", "other.json", "--data", "letters.txt", "--steps", "1", "--folder", "run"])[0] == 0
+    assert (
+        here(
+            *[
+                "--model",
+                "tiny",
+                "--tokenizer",
+                "other.json",
+                "--data",
+                "letters.txt",
+                "--steps",
+                "1",
+                "--folder",
+                "run",
+            ]
+        )[0]
+        == 0
+    )
     assert here("checkpoint", "export", "run", "-o", "mine")[0] == 0
     assert transformers.AutoTokenizer.from_pretrained("mine")("Hi friend", add_special_tokens=False).input_ids == [
         9,
         10,
     ]
+
+
+def test_an_export_has_the_processor_of_its_training(here, tmp_path):
+    write_data(tmp_path)
+    write_photos(tmp_path / "photos")
+    for name in ("resnet", "wav2vec2"):
+        (write_model(tmp_path / name, name) / "preprocessor_config.json").unlink()
+    Path("wav2vec2/processor_config.json").write_text('{"feature_extractor": {"sampling_rate": 8000}}')
+    for name, data in (("resnet", "photos --image-size 24"), ("wav2vec2", "sounds")):
+        assert here(*f"--model {name} --data {data} --steps 1 --folder {name}-run".split())[0] == 0
+        assert here("checkpoint", "export", f"{name}-run", "-o", f"{name}-out")[0] == 0
+    assert transformers.AutoFeatureExtractor.from_pretrained("wav2vec2-out").sampling_rate == 8000
+    assert here("predict", "resnet-run", "photos", "-o", "ours.npy")[0] == 0
+    files = [line.partition("\t")[0] for line in here("predict", "resnet-run", "photos")[1].splitlines()]
+    processor = transformers.ConvNextImageProcessorPil.from_pretrained("resnet-out")
+    pixels = processor([Image.open(Path("photos", file)).convert("RGB") for file in files], return_tensors="pt")
+    logits = theirs.loaded(Path("resnet-out"), "ResNetForImageClassification").eval()(**pixels).logits
+    np.testing.assert_allclose(np.load("ours.npy"), logits.detach(), atol=1e-5)

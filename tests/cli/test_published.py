@@ -73,6 +73,14 @@ def test_a_model_learns_the_answers_of_chats_and_gives_them(command, here, tmp_p
     assert here("generate", "run", "--prompt", "how is the tea", "--temperature", "0")[1].strip() == "the tea is hot ."
 
 
+def test_another_tokenizer_brings_its_chat_template(command, tmp_path):
+    for file in write_model(tmp_path / "tiny", "llama").glob("tokenizer*"):
+        file.unlink()
+    command("--model tiny --tokenizer tiny-plan --data chats.jsonl --steps 1 --folder run")
+    command("checkpoint export run -o mine")
+    assert Path("mine/tokenizer_config.json").read_bytes() == Path("tiny-plan/tokenizer_config.json").read_bytes()
+
+
 def test_a_new_head_is_named_and_predicts_by_name(command, tmp_path):
     write_model(tmp_path / "tiny", "bert, masked words")
     out = command("--model tiny --data reviews.csv --target stars --inputs text --lr 0.01 --epochs 8 --folder run")

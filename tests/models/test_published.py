@@ -124,6 +124,13 @@ def test_rounded_copies_of_weights_are_not_exported(folders, tmp_path):
         assert "pass dict(trainer.weights())" in refused(save_pretrained, model, tmp_path)
 
 
+@pytest.mark.parametrize("classes", [["LABEL_2", "LABEL_0", "LABEL_1"], ["2", "0", "1"]])
+def test_a_head_is_kept_for_its_classes_in_any_order(folders, classes):
+    batch = batch_for("Bert")
+    usual, other = (pretrained(folders["bert"], classes=one).predict(batch.inputs) for one in (None, classes))
+    np.testing.assert_allclose(other, usual[:, [2, 0, 1]], atol=1e-6)
+
+
 def test_a_revision_may_have_slashes():
     assert [is_folder(name) for name in ("a/b", "a/b@refs/pr/1", "./a/b", "a/b/c", "a/b/")] == [False] * 2 + [True] * 3
 

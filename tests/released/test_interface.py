@@ -108,5 +108,5 @@ def test_a_name_that_is_gone_is_noticed(line):
 
 
 def test_a_flag_or_a_choice_that_is_gone_is_noticed():
-    gone = ["gone", "train --gone", "train --model = gone", "train --lr", "eval #2 = --run", "eval --run optional"]
+    gone = ["gone", "train --gone", "train --optimiser = gone", "train --lr", "eval #2 = --run", "eval --run optional"]
     assert command_lines.missing([*gone, "train --lr = 0.1"], command_lines.listing()) == gone

@@ -1,8 +1,10 @@
 """BERT (Devlin et al. 2019): an encoder for classes of texts, or for masked words.
 
 ids, types -> embed + positions -> norm -> [ norm(x + attention(x)) -> norm(x + mlp(x)) ] * layers
-    classes:        -> first position -> pool -> head
+    classes:        -> pool -> head
     masked words:   -> transform -> head
+
+A classifier reads only the first position, so its last block drops the others after the attention.
 """
 
 from collections.abc import Callable
@@ -32,22 +34,25 @@ def network(config: Settings, classes: int | None) -> Sequential:
     dropped, start = config.dropout("hidden_dropout_prob", 0.1), normal(config.number("initializer_range", 0.02))
     head_dropped, tied = config.dropout("classifier_dropout", dropped), config.flag("tie_word_embeddings", True)
 
-    def block() -> Sequential:
+    def block(last: bool) -> Sequential:
+        first: dict[str, Layer] = {"first": FirstPosition()} if last and classes is not None else {}
         up, down = Linear(width, hidden, start, activation=activation), Linear(hidden, width, start)
         return Sequential(
             attention=Residual(Sequential(attend=Attention(width, heads, initialise=start), **dropout(dropped))),
+            **first,
             attention_norm=LayerNorm(width, eps),
             mlp=Residual(Sequential(up=up, down=down, **dropout(dropped))),
             mlp_norm=LayerNorm(width, eps),
         )
 
+    layers = config.size("num_hidden_layers", 12, MOST_LAYERS)
     words = Embedding(vocabulary, width, start, config.token("pad_token_id", 0, vocabulary))
     encoder: dict[str, Layer] = {
         "embed": WordsAndTypes(words, Embedding(config.size("type_vocab_size", 2), width, start)),
         "positions": LearnedPositions(config.size("max_position_embeddings", 512), width, start),
         "norm": LayerNorm(width, eps),
         **dropout(dropped),
-        **{f"block{number}": block() for number in range(config.size("num_hidden_layers", 12, MOST_LAYERS))},
+        **{f"block{number}": block(number == layers - 1) for number in range(layers)},
     }
     if classes is not None:
         return Sequential(**encoder, **_classifier(width, classes, start, head_dropped))
@@ -59,7 +64,7 @@ def network(config: Settings, classes: int | None) -> Sequential:
 
 
 def _classifier(width: int, classes: int, start: Callable[..., Array], dropped: float) -> dict[str, Layer]:
-    pool = Sequential(first=FirstPosition(), dense=Linear(width, width, start, activation="tanh"), **dropout(dropped))
+    pool = Sequential(dense=Linear(width, width, start, activation="tanh"), **dropout(dropped))
     return {"pool": pool, "head": Linear(width, classes, start)}
 
 

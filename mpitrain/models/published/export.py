@@ -10,10 +10,17 @@ from typing import Any, NamedTuple
 import numpy as np
 from safetensors import SafetensorError, safe_open
 
+from mpitrain.data.preprocessing import (
+    IMAGENET_DEVIATION,
+    IMAGENET_MEAN,
+    PROCESSOR,
+    WHOLE_PROCESSOR,
+    processor_settings,
+)
 from mpitrain.data.schema import Schema
 from mpitrain.data.tokenizer import ModelTokenizer
 from mpitrain.errors import UsageError
-from mpitrain.files import read, write_at_once
+from mpitrain.files import decoded, write_at_once
 from mpitrain.log import logger
 from mpitrain.models.published.files import COMPANIONS, CONFIG, INDEX, WEIGHTS
 from mpitrain.models.published.model import LORA_SCALE, Pretrained
@@ -27,6 +34,19 @@ from mpitrain.tensor_files import safetensors
 ABOUT = {"format": "pt", "written_by": "mpitrain"}
 
 DTYPES = ("float32", "bfloat16", "float16")
+
+TOKENIZER_CONFIG = "tokenizer_config.json"
+
+USUAL_PROCESSORS: dict[str, dict[str, Any]] = {
+    "images": {
+        "image_processor_type": "ConvNextImageProcessor",
+        "size": {"shortest_edge": 224},
+        "image_mean": IMAGENET_MEAN,
+        "image_std": IMAGENET_DEVIATION,
+    },
+    "sound": {"feature_extractor_type": "Wav2Vec2FeatureExtractor", "sampling_rate": 16000, "do_normalize": True},
+}
+"""What training assumes for a model that has no processor of its own."""
 
 
 class Exported(NamedTuple):
@@ -84,11 +104,11 @@ def save_pretrained(
                 write_at_once(folder / name, [companions[name]])
             else:
                 (folder / name).unlink(missing_ok=True)  # of an earlier export
-        write_at_once(folder / CONFIG, [json.dumps(_config(model, dtype, schema), indent=2).encode(), b"\n"])
+        write_at_once(folder / CONFIG, [_json(_config(model, dtype, schema))])
     except OSError as error:
         raise UsageError(f"{folder}: cannot be written: {error.strerror}; choose another folder") from None
-    if schema is not None and schema.kind == "images" and schema.shape[:2] != model.preprocessing.size:
-        logger.warning("%s: its preprocessor has the published size; training had %d x %d", folder, *schema.shape[:2])
+    if schema is not None:
+        _warn_of_differences(folder, model, schema)
     return Exported(len(kinds), (folder / WEIGHTS).stat().st_size, dtype)
 
 
@@ -104,16 +124,46 @@ def _present(model: Pretrained) -> dict[str, Any]:
 
 
 def _companions(model: Pretrained, schema: Schema | None) -> dict[str, bytes]:
-    """Return the files that describe the model's inputs: the published ones, unless --tokenizer has replaced them."""
-    paths = [model.published.folder / name for name in COMPANIONS]
-    if schema is None or schema.tokenizer in ("", model.preprocessing.tokenizer):
-        return {path.name: read(path, "a file of the model") for path in paths if path.exists()}
-    tokenizer = ModelTokenizer(schema.tokenizer, "the run's tokenizer", model.preprocessing)
-    settings: dict[str, Any] = {"tokenizer_class": "PreTrainedTokenizerFast", **tokenizer.special}
-    settings |= {"model_max_length": model.preprocessing.longest, "chat_template": model.preprocessing.template or None}
-    if model.preprocessing.takes == "whole text":
-        settings["model_input_names"] = ["input_ids", "token_type_ids", "attention_mask"]
-    return {"tokenizer.json": schema.tokenizer.encode(), "tokenizer_config.json": json.dumps(settings).encode()}
+    """Return the files that describe the model's inputs: the published ones, with what the training has changed."""
+    files, own = model.published.companions(), model.preprocessing
+    trained = own if schema is None or schema.preprocessing is None else schema.preprocessing
+    if own.takes in ("images", "sound"):
+        if own.library == "timm":  # whose config.json has all that
+            return files
+        settings = processor_settings(model.published.inputs, own.takes).content or USUAL_PROCESSORS[own.takes]
+        if trained.size != own.size:
+            settings = settings | {"size": {"shortest_edge": min(trained.size)}}
+        files.pop(WHOLE_PROCESSOR, None)
+        return files | {PROCESSOR: _json(settings)}
+    if schema is None:
+        return files
+    if schema.tokenizer not in ("", own.tokenizer):  # --tokenizer FILE
+        special = ModelTokenizer(schema.tokenizer, "the run's tokenizer", own).special
+        settings = {"tokenizer_class": "PreTrainedTokenizerFast", **special, "chat_template": own.template or None}
+        if own.takes == "whole text":
+            settings["model_input_names"] = ["input_ids", "token_type_ids", "attention_mask"]
+        files = {"tokenizer.json": schema.tokenizer.encode(), TOKENIZER_CONFIG: _json(settings)}
+    if schema.kind == "texts" and TOKENIZER_CONFIG in files:  # `predict` cuts texts to this length
+        settings = json.loads(decoded(files[TOKENIZER_CONFIG]))
+        files[TOKENIZER_CONFIG] = _json(settings | {"model_max_length": schema.shape[0]})
+    return files
+
+
+def _json(content: Mapping[str, Any]) -> bytes:
+    return json.dumps(content, indent=2).encode() + b"\n"
+
+
+def _warn_of_differences(folder: Path, model: Pretrained, schema: Schema) -> None:
+    """Say what of the training's inputs the exported files cannot describe."""
+    if schema.kind == "images" and schema.shape[0] != schema.shape[1] and model.preprocessing.library != "timm":
+        logger.warning("%s: its processor makes square images; training had %d x %d", folder, *schema.shape[:2])
+    if schema.kind == "series" and not model.preprocessing.masked:
+        logger.warning(
+            "%s: this model takes no mask, so it hears padding. For the answers of `predict`, give its feature "
+            "extractor padding='max_length', max_length=%d, truncation=True",
+            folder,
+            schema.shape[0],
+        )
 
 
 def _check_free(folder: Path, source: Path) -> None:
@@ -202,6 +252,9 @@ def _config(model: Pretrained, dtype: str, schema: Schema | None) -> dict[str, A
     config |= dict(family.exported) | {name: dtype for name in ("dtype", "torch_dtype") if name in config}
     if family is TIMM_RESNET:
         about = config.get("pretrained_cfg", {}) | {"num_classes": len(classes)}
+        if schema is not None and schema.shape[:2] != model.preprocessing.size:
+            about = {name: value for name, value in about.items() if name not in ("test_input_size", "test_crop_pct")}
+            about["input_size"] = [3, *schema.shape[:2]]
         return config | {"num_classes": len(classes), "label_names": list(classes), "pretrained_cfg": about}
     config |= {"architectures": [family.for_classes if classes else family.for_tokens], "dtype": dtype}
     if classes:

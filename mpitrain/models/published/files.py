@@ -7,14 +7,14 @@ import numpy as np
 
 from mpitrain.data.array_files import open_safetensors
 from mpitrain.errors import UsageError
-from mpitrain.files import decoded, parsing, read, read_json
+from mpitrain.files import decoded, parsing, read, read_json, size
 
 CONFIG, WEIGHTS, INDEX = "config.json", "model.safetensors", "model.safetensors.index.json"
 
 COMPANIONS = (
     "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json", "vocab.json",
     "vocab.txt", "merges.txt", "tokenizer.model", "chat_template.jinja", "generation_config.json",
-    "preprocessor_config.json",
+    "preprocessor_config.json", "processor_config.json",
 )  # fmt: skip
 """The files that describe a model's inputs. They go with it into a run and into its export."""
 
@@ -38,6 +38,16 @@ def json_table(path: Path, expected: str) -> dict[str, Any]:
     if not isinstance(table, dict):
         raise UsageError(f"{path}: not a table of settings, expected {expected}")
     return table
+
+
+def read_config(folder: Path) -> dict[str, Any]:
+    """Return the settings of a model. Raise `UsageError`, with a hint, for a folder that has none."""
+    if not (folder / CONFIG).exists():
+        if (folder / "adapter_config.json").exists():
+            raise UsageError(f"{folder}: an adapter of PEFT, expected a whole model; save its merge_and_unload()")
+        if inner := max(folder.glob(f"*/{CONFIG}"), key=lambda path: (len(str(path)), path), default=None):
+            raise UsageError(f"{folder}: no {CONFIG}, expected the folder of a model; did you mean {inner.parent}?")
+    return json_table(folder / CONFIG, "the settings of a model, as transformers saves them")
 
 
 def weight_files(folder: Path) -> list[Path]:
@@ -65,7 +75,10 @@ def open_tensors(folder: Path, prefix: str) -> dict[str, np.ndarray]:
         )
     tensors: dict[str, np.ndarray] = {}
     for file in files:
+        if file.exists() and size(file, WEIGHTS) < 1024 and read(file, WEIGHTS).startswith(b"version https://git-lfs"):
+            raise UsageError(f"{file}: a pointer of Git LFS, expected the weights themselves; run git lfs pull there")
         tensors |= open_safetensors(file)
+    tensors = {name.removeprefix("_orig_mod."): tensor for name, tensor in tensors.items()}  # of torch.compile
     missing = "" if any(name.startswith(prefix) for name in tensors) else prefix
     return {missing + _renamed(name.removeprefix("timm_model.")): tensor for name, tensor in tensors.items()}
 

@@ -4,6 +4,7 @@ import logging
 import os
 import re
 import sys
+import textwrap
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from difflib import get_close_matches
@@ -25,6 +26,9 @@ TESTED = (
     "facebook/wav2vec2-base-960h",
 )
 """The models on whose published weights the tests compare us with transformers."""
+
+
+TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json")
 
 
 def is_folder(name: str) -> bool:
@@ -74,11 +78,21 @@ def folder_of(name: str, weights: bool, check: Callable[[Path], object], downloa
     return folder
 
 
+def tokenizer_folder(name: str, download: bool = True) -> Path | None:
+    """Return the folder with all files of the tokenizer that --tokenizer names. None if it is one file alone."""
+    path = Path(os.path.expanduser(name))
+    if not is_folder(name) and path.suffix != ".json":
+        return folder_of(name, False, lambda folder: None, download)
+    folder = path.parent if path.name == "tokenizer.json" else path
+    return folder.absolute() if all((folder / one).exists() for one in TOKENIZER_FILES) else None
+
+
 def _is_complete(folder: Path, weights: bool) -> bool:
     """Return whether the cache has all that training needs. Other programs fetch only some files of a model."""
     config = json_table(folder / CONFIG, "the settings of a model")
     has_text = "vocab_size" in config and "conv_dim" not in config
-    needed = ["tokenizer.json", "tokenizer_config.json"] if has_text else ["preprocessor_config.json"]
+    processor = "processor_config.json" if (folder / "processor_config.json").exists() else "preprocessor_config.json"
+    needed = TOKENIZER_FILES if has_text else (processor,)
     files = [] if "pretrained_cfg" in config else [folder / name for name in needed]
     return all(file.exists() for file in (*files, *(weight_files(folder) if weights else ())))
 
@@ -122,9 +136,10 @@ def _reason(name: str, error: BaseException, errors: Any) -> str:
         return f"no such folder, and no such model on the Hugging Face hub{remedy}"
     if isinstance(error, OSError) and error.filename:
         return f"cannot write {error.filename} ({error.strerror}), expected room in the cache; set HF_HOME"
-    cause = one_line(str(error.__cause__ or error) or type(error).__name__)
-    why = f"answers with status {status}" if status else f"cannot be reached ({cause[:100]})"
+    cause = textwrap.shorten(one_line(str(error.__cause__ or error) or type(error).__name__), 100, placeholder=" ...")
+    cause = "HF_HUB_OFFLINE is set" if isinstance(error.__cause__ or error, errors.OfflineModeIsEnabled) else cause
+    why = f"answers with status {status}" if status else f"cannot be reached ({cause})"
     return (
         f"not in the cache, and the Hugging Face hub {why}; run the same command once where there is a network, with "
-        f"HF_HOME on a shared disk, or give a folder"
+        f"HF_HOME on a shared disk, or give a folder{meant(name)}"
     )

@@ -20,9 +20,9 @@ from mpitrain.files import read, write_at_once
 from mpitrain.log import logger
 from mpitrain.models.published.bert import BERT
 from mpitrain.models.published.family import Family
-from mpitrain.models.published.files import COMPANIONS, CONFIG, TYPES, json_table, open_tensors
+from mpitrain.models.published.files import COMPANIONS, CONFIG, TYPES, json_table, open_tensors, read_config
 from mpitrain.models.published.gpt2 import GPT2
-from mpitrain.models.published.hub import folder_of
+from mpitrain.models.published.hub import folder_of, tokenizer_folder
 from mpitrain.models.published.llama import LLAMA
 from mpitrain.models.published.names import ImportedArray, Stored, look_up
 from mpitrain.models.published.resnet import RESNET, TIMM_RESNET
@@ -45,11 +45,14 @@ Classes = int | Sequence[str] | None
 
 
 class Published:
-    """The model whose files are in `folder`. Making it checks the settings, and reads no weights."""
+    """The model whose files are in `folder`. Making it checks the settings, and reads no weights.
 
-    def __init__(self, folder: Path, name: str = ""):
-        self.folder, self.name = folder, name or str(folder)
-        self.config = json_table(folder / CONFIG, "the settings of a model, as transformers saves them")
+    The files that describe its inputs are in the same folder, or in `inputs`, if another tokenizer is to be used.
+    """
+
+    def __init__(self, folder: Path, name: str = "", inputs: Path | None = None):
+        self.folder, self.name, self.inputs = folder, name or str(folder), inputs or folder
+        self.config = read_config(folder)
         self.where = f"{self.name}: {CONFIG}"
         settings = Settings(self.config, self.where)
         self.family = _family(settings)
@@ -57,15 +60,16 @@ class Published:
         self.names, self._sizes = self.family.names(settings), settings.taken
 
     @classmethod
-    def fetch(cls, name: str, weights: bool = True, download: bool = True) -> "Published":
-        """Return the model of a folder, or of a name on the hub. See `hub.folder_of`."""
-        return cls(folder_of(name, weights, lambda folder: cls(folder, name), download), name)
+    def fetch(cls, name: str, weights: bool = True, download: bool = True, tokenizer: str | None = None) -> "Published":
+        """Return the model of a folder or of a name on the hub, perhaps with another `tokenizer`. See `folder_of`."""
+        folder = folder_of(name, weights, lambda folder: cls(folder, name), download)
+        return cls(folder, name, None if tokenizer is None else tokenizer_folder(tokenizer, download))
 
     @cached_property
     def preprocessing(self) -> Preprocessing:
         """What the model expects of its inputs."""
         longest, vocabulary = self._sizes.get(self.family.positions, 0), self._sizes.get("vocab_size", 0)
-        return preprocessing_of(self.folder, self.family.takes, longest=longest, vocabulary=vocabulary)
+        return preprocessing_of(self.inputs, self.family.takes, longest=longest, vocabulary=vocabulary)
 
     @cached_property
     def tensors(self) -> dict[str, np.ndarray]:
@@ -110,11 +114,15 @@ class Published:
             return replace(recipe, lr=SCRATCH_LR, warmup_steps=100)
         return recipe if lora is None else replace(recipe, lr=LORA_LR)
 
+    def companions(self) -> dict[str, bytes]:
+        """Return the content of the files that describe the model's inputs, by name."""
+        paths = [(self.folder if name == "generation_config.json" else self.inputs) / name for name in COMPANIONS]
+        return {path.name: read(path, "a file of the model") for path in paths if path.exists()}
+
     def copy_into(self, folder: Path, with_types: bool) -> None:
         """Write all of it but the weights into `folder`: enough to build the network again, and to export it."""
-        names = [name for name in (*COMPANIONS, CONFIG) if (self.folder / name).exists()]
         files = {TYPES: json.dumps(self.types if with_types else {}).encode()}
-        files |= {name: read(self.folder / name, "a file of the model") for name in names}
+        files |= self.companions() | {CONFIG: read(self.folder / CONFIG, "the settings of a model")}
         shutil.rmtree(folder, ignore_errors=True)  # of a start that did not come to a checkpoint
         folder.mkdir()
         for name, content in files.items():  # the first says that they are ours, the last that all are there
@@ -161,7 +169,7 @@ class Pretrained(Sequential):
         network = family.network(settings, count)
         super().__init__(network.ties, **network.layers)
         self.published, self.notes, self._from_scratch = published, list[str](), True
-        self._classes, self._own_head = _named(classes, published.labels)
+        self._classes, self._head_order = _named(classes, published.labels)
         if dropout and not any(isinstance(layer, Dropout) for _, layer in leaves(self)):
             raise UsageError(f"--dropout {dropout}: expected none or 0, since a {family.title} has no dropout here")
         if settings.left_out:
@@ -219,7 +227,7 @@ class Pretrained(Sequential):
         for name, shape, stored in self.in_files():
             layer = name.partition(".")[0]
             lacking = any(one not in tensors for one in stored.names)
-            if layer in family.head and (lacking or (layer == "head" and not self._own_head)):
+            if layer in family.head and (lacking or (layer == "head" and self._head_order is None)):
                 drawn[layer] = None
                 continue
             for theirs, expected in zip(stored.names, stored.shapes(shape), strict=True):
@@ -231,6 +239,8 @@ class Pretrained(Sequential):
             raise UsageError(
                 f"{published.name}: no head for tokens, expected one, since --lora freezes it; omit --lora"
             )
+        if self._classes and "head.weight" in arrays:
+            arrays |= {name: np.asarray(arrays[name])[..., self._head_order] for name in ("head.weight", "head.bias")}
         if schema is not None and schema.target_deviation and "head.weight" in arrays:
             arrays["head.weight"] = np.asarray(arrays["head.weight"], np.float64) / schema.target_deviation
             bias = np.asarray(arrays["head.bias"], np.float64)
@@ -259,15 +269,21 @@ class Pretrained(Sequential):
         return {} if self._from_scratch and not (self.published.folder / TYPES).exists() else self.published.types
 
 
-def _named(classes: Classes, published: tuple[str, ...]) -> tuple[tuple[str, ...], bool]:
-    """Return the names of the outputs, and whether the published head has the same."""
+def _named(classes: Classes, published: tuple[str, ...]) -> tuple[tuple[str, ...], list[int] | None]:
+    """Return the names of the outputs, and the place of each in the published head; None if that has others."""
     if classes is None:
-        return (), True
+        return (), []
     if isinstance(classes, int):
         names = published if classes == len(published) else tuple(f"LABEL_{number}" for number in range(classes))
     else:
         names = tuple(map(str, classes))
-    return names, names == published
+    if names == published:  # also if some have one name, as in ImageNet
+        return names, list(range(len(names)))
+    for spelling in (published, [label.removeprefix("LABEL_") for label in published]):
+        places = {label: place for place, label in enumerate(spelling)}
+        if len(names) == len(published) and set(names) == places.keys():
+            return names, [places[name] for name in names]
+    return names, None
 
 
 def _check_tensor(published: Published, name: str, shape: tuple[int, ...]) -> None:
