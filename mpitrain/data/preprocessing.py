@@ -88,7 +88,7 @@ class Preprocessing:
 
     @classmethod
     def from_dict(cls, content: dict[str, Any]) -> "Preprocessing":
-        """Return the preprocessing whose `to_dict` has passed through JSON."""
+        """Return the preprocessing of `content`, which is `to_dict` after a way through JSON."""
         return cls(**{name: _as_tuples(value) for name, value in content.items()})
 
 

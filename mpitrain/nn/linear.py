@@ -65,11 +65,12 @@ class Linear(Layer):
                 f"{self.path or 'Linear'}: expected {self.inputs} numbers on the last axis, found {x.shape}"
             )
         y = empty((*x.shape[:-1], self.outputs), x.dtype, namespace(x))
+        weight = self._weight()
         bias = self.values["bias"] if self.bias else None
         slope = empty(y.shape, y.dtype, namespace(y)) if call.training and keeps_slope(self.activation) else None
         rows, slopes = as_rows(y), None if slope is None else as_rows(slope)
         if self.adapter is None:
-            linear(as_rows(x), self._weight(), bias, self.activation, rows, slopes)
+            linear(as_rows(x), weight, bias, self.activation, rows, slopes)
         else:
             bias_activation(self._product(as_rows(x), rows), bias, self.activation, rows, slopes)
         return y, (x, slope if self.activation == "identity" or keeps_slope(self.activation) else y)

@@ -101,7 +101,8 @@ def _stride(x: Array) -> Any:
     row = x.strides[1] // x.itemsize if length > 1 else x.strides[0] // x.itemsize
     expected = tuple(x.itemsize * step for step in (length * row, row, width, 1))
     # Where there is one thing there is no step to the next.
-    if any(size > 1 and step != right for size, step, right in zip(x.shape, x.strides, expected, strict=True)):
+    steps = zip(x.shape, x.strides, expected, strict=True)
+    if x.size and any(size > 1 and step != right for size, step, right in steps):
         raise ValueError(f"expected evenly spaced rows of heads side by side, found strides {x.strides} of {x.shape}")
     return np.int64(row)
 

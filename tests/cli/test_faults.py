@@ -6,7 +6,7 @@ from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.measure.contenders import BENCHED
 from mpitrain.models import MODELS
 
-CHOICES = ", ".join(f'"{name}"' for name in ("auto", *MODELS))
+CHOICES = ", ".join(("auto", *MODELS))
 FAULTS = {
     "--bach 3": "Unknown option: --bach. Did you mean --batch?",
     "--batch many": 'Invalid value for --batch: expected a whole number, found "many"',
@@ -27,7 +27,9 @@ FAULTS = {
     "--algorithm rings": (
         "--algorithm rings: expected ring, swing or another that `mpitrain prove allreduce` lists, library, or auto"
     ),
-    "--model rnn": f'Invalid value "rnn" for --model. Choose from: {CHOICES}. Did you mean "cnn"?',
+    "--model rnn": (
+        f"--model rnn: expected {CHOICES}, a folder, or owner/name on the Hugging Face hub; did you mean cnn?"
+    ),
     "--run-dir a\udcff": "--run-dir a\\udcff: expected a name in UTF-8",
     "--name a/b": "--name a/b: expected a name without /",
     "--config no.toml": "--config no.toml: cannot read no.toml: No such file or directory",

@@ -90,4 +90,5 @@ def test_a_run_of_another_model(tmp_path, capfdbinary):
     with pytest.raises(SystemExit):
         main(["--steps", "1", "--hidden", "4", "--progress", "none", "--run-dir", str(tmp_path)])
     (run,) = tmp_path.iterdir()
-    assert generated(run, capfdbinary)[2] == f"mpitrain: {run}: a run of model mlp, expected a run of gpt\n"
+    told = f"mpitrain: {run}: a run of model mlp, expected a run of gpt, GPT-2 or Llama\n"
+    assert generated(run, capfdbinary)[2] == told

@@ -169,7 +169,7 @@ def test_data_that_are_missing_are_reported_before_anything_starts(command, tmp_
     ("options", "site", "fault"),
     [
         (("--array", "0-9"), "", "--array 0-9: expected an option and its values, such as seed=0-9 or lr=0.1,0.03"),
-        (("--model", "foo"), "", 'Invalid value "foo" for --model. Choose from: "auto", "mlp", "cnn",'),
+        (("--model", "foo"), "", "--model foo: expected auto, mlp, cnn,"),
         (("--time", "1h"), "", "--time 1h: expected minutes, or hours as in 2:00:00"),
         (("--gpus", "1"), "", "; in a SLURM job, mpitrain submit --gpus-per-node N"),
         (("--batch", "0"), "", "--batch 0: expected 1 or more"),

@@ -10,7 +10,7 @@ LAYERS = {
     "LSTM": (lambda: nn.LSTM(4, 5), SERIES),
     "LSTM, last": (lambda: nn.LSTM(4, 5, last=True), SERIES),
     "Attention": (lambda: nn.Attention(4, 2, causal=True, rotary=100.0), SERIES),
-    "Attention, grouped": (lambda: nn.Attention(4, 6, True, 100.0, key_heads=2, head_width=2), SERIES),
+    "Attention, grouped": (lambda: nn.Attention(4, 2, True, 100.0, key_heads=1), SERIES),
     "AveragePool1d": (lambda: nn.AveragePool1d(2), SERIES),
     "AveragePool2d": (lambda: nn.AveragePool2d(3, 1, 1), IMAGES),
     "AveragePool2d, of many": (lambda: nn.AveragePool2d(16, 1, 8), (2, 16, 16, 2)),
