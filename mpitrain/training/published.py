@@ -29,6 +29,9 @@ from mpitrain.world import World
 TOKENS_AT_ONCE = 2048
 """By default a rank takes no more in one microbatch: each needs a megabyte or so, with its logits."""
 
+FEWEST_STEPS, MOST_EPOCHS = 100, 20
+"""Few samples get more epochs: a new head, and the running statistics of batch norm, need some 60 steps."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class PublishedConfig(Config):
@@ -65,9 +68,12 @@ class PublishedConfig(Config):
         config = self._filled()
         if self.freeze is None and self.lora is None and not self.from_scratch:
             config = replace(config, freeze=self.published.family.freeze or None)
+        batch = min(config.global_batch or config.recipe.batch * self.ranks, samples.count)
+        if self.epochs is None and samples.kind != "text":
+            wanted = math.ceil(FEWEST_STEPS / math.ceil(samples.count / batch))
+            config = replace(config, epochs=max(config.recipe.epochs, min(wanted, MOST_EPOCHS)))
         if self.microbatches is None and samples.kind in ("text", "texts") and not self.graphs:
             sharing = self.ranks // self._stages
-            batch = min(config.global_batch or config.recipe.batch * self.ranks, samples.count)
             at_once = max(1, TOKENS_AT_ONCE // samples.shape[0])
             needed = math.ceil(math.ceil(batch / max(1, sharing)) / at_once)
             config = replace(config, microbatches=max(config.microbatches or 1, needed))

@@ -73,6 +73,12 @@ def test_a_model_learns_the_answers_of_chats_and_gives_them(command, here, tmp_p
     assert here("generate", "run", "--prompt", "how is the tea", "--temperature", "0")[1].strip() == "the tea is hot ."
 
 
+def test_few_samples_get_enough_epochs_for_a_new_head(command, tmp_path):
+    write_model(tmp_path / "tiny", "bert")
+    command("--model tiny --data reviews.csv --target stars --inputs text --global-batch 6 --steps 1 --folder run")
+    assert "\nepochs = 12\n" in Path("run/config.toml").read_text()  # 54 samples: 9 steps each
+
+
 def test_another_tokenizer_brings_its_chat_template(command, tmp_path):
     for file in write_model(tmp_path / "tiny", "llama").glob("tokenizer*"):
         file.unlink()

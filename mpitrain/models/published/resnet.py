@@ -109,7 +109,7 @@ RESNET = Family(
     lambda config: NAMES,
     prefix="resnet.",
     takes="images",
-    recipe=FINE_TUNING(lr=5e-4, global_batch=32, epochs=5),
+    recipe=FINE_TUNING(lr=5e-4, global_batch=16, epochs=5),
     for_classes="ResNetForImageClassification",
     spare=r".*\.num_batches_tracked",
     without_effect=r"stage_names|out_features|out_indices",
