@@ -37,7 +37,7 @@ by side. Were they 256 MiB long, copies from one to the other would take half as
 take addresses for the same whose last 28 bits are."""
 
 LIMITED_BYTES = 16 << 20
-"""The same where a limit of the process (ulimit -v or -d) also counts pages that nobody touches."""
+"""The least address space that the pool reserves at once under ulimit -v or -d, which count untouched pages, too."""
 
 
 class Figures(NamedTuple):

@@ -20,7 +20,7 @@ from mpitrain.errors import UsageError
 
 UNCUT_FROM = 384  # pixels
 THINNEST = 32
-"""Of an image that is more than so many times as long as the result, only the middle is scaled: to save memory."""
+"""Scale only the middle of an image that is over this many times as long as the result. That saves memory."""
 
 
 def resized(image: Any, preprocessing: Preprocessing) -> Any:

@@ -60,7 +60,7 @@ COPIED = 128 << 20
 """The most bytes of a rank's state that are copied, so that the run can go on at once."""
 
 LINKED = 16 << 20
-"""From so many bytes, a rank's frozen parameters are a file of their own."""
+"""A rank's frozen parameters get a file of their own if they have this many bytes; later checkpoints link it."""
 
 
 class Origin(NamedTuple):

@@ -107,6 +107,15 @@ def test_a_name_that_is_gone_is_noticed(line):
     assert fault(line)
 
 
+def test_the_models_of_the_releases_are_still_built_in():
+    """--model takes any name now, so the list of choices cannot notice one that is gone."""
+    from mpitrain.models import MODELS
+
+    lines = [line for file in Path(__file__).parent.glob("*/commands.txt") for line in file.read_text().splitlines()]
+    offered = {line.rpartition(" ")[2] for line in lines if line.startswith("train --model = ")}
+    assert offered and offered <= MODELS.keys()
+
+
 def test_a_flag_or_a_choice_that_is_gone_is_noticed():
     gone = ["gone", "train --gone", "train --optimiser = gone", "train --lr", "eval #2 = --run", "eval --run optional"]
     assert command_lines.missing([*gone, "train --lr = 0.1"], command_lines.listing()) == gone

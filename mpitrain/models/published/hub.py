@@ -1,4 +1,4 @@
-"""From a name on the Hugging Face hub to a folder in its cache. What the cache has is used without the network."""
+"""Find a model's folder, or download it from the Hugging Face hub. A model in the cache needs no network."""
 
 import logging
 import os
