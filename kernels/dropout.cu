@@ -13,13 +13,13 @@ constexpr int BLOCK = 8;  // numbers that one counter serves
 template <typename T>
 __device__ void dropout(const T *x, const long long *samples, T *out, unsigned int level, unsigned int key0,
                         unsigned int key1, unsigned int step, wide<T> scale, int packed, long long rows,
-                        long long width) {
+                        long long width, unsigned int first_block) {
     const long long blocks = (width + BLOCK - 1) / BLOCK, threads = gridDim.x * (long long)blockDim.x;
     for (long long i = blockIdx.x * (long long)blockDim.x + threadIdx.x; i < rows * blocks; i += threads) {
         const long long row = i / blocks, block = i - row * blocks, start = row * width + block * BLOCK;
         const unsigned long long sample = samples[row];
-        const Words words = philox({{(unsigned int)block, (unsigned int)sample, (unsigned int)(sample >> 32), step}},
-                                   key0, key1);
+        const unsigned int place = first_block + (unsigned int)block;
+        const Words words = philox({{place, (unsigned int)sample, (unsigned int)(sample >> 32), step}}, key0, key1);
         const auto kept = [&](int k) { return (words.word[k / 2] >> 16 * (k % 2) & 0xffffu) >= level; };
         const auto taken = [&](T number, int k) { return kept(k) ? narrow<T>(widen(number) * scale) : narrow<T>(0); };
         constexpr int length = Pack<T>::length;
@@ -46,8 +46,8 @@ __device__ void dropout(const T *x, const long long *samples, T *out, unsigned i
 #define KERNEL(NAME, T)                                                                                               \
     extern "C" __global__ void dropout_##NAME(const T *x, const long long *samples, T *out, unsigned int level,       \
                                               unsigned int key0, unsigned int key1, unsigned int step, wide<T> scale, \
-                                              int packed, long long rows, long long width) {                          \
-        dropout(x, samples, out, level, key0, key1, step, scale, packed, rows, width);                                \
+                                              int packed, long long rows, long long width, unsigned int first_block) { \
+        dropout(x, samples, out, level, key0, key1, step, scale, packed, rows, width, first_block);                   \
     }
 
 KERNEL(float32, float)

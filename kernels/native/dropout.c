@@ -1,14 +1,15 @@
 /* Dropout: draw the mask by Philox4x32-10, and apply it. Defined in mpitrain/ops/dropout.py; the masks are the same. */
 
 typedef struct {
-    Argument samples, mask, level, key0, key1, step;
+    Argument samples, mask, level, key0, key1, step, first;
 } DropoutMask;
 
 /* A byte of the mask for each of `count` counters. The compiler runs several counters in one vector. */
 static void draw_bytes(uint8_t *restrict bytes, uint32_t count, uint64_t sample, const DropoutMask *p) {
     uint32_t level = p->level.integer, step = p->step.integer, key0 = p->key0.integer, key1 = p->key1.integer;
+    uint32_t start = p->first.integer;
     for (uint32_t block = 0; block < count; block++) {
-        uint32_t words[4] = {block, sample, sample >> 32, step}, byte = 0;
+        uint32_t words[4] = {start + block, sample, sample >> 32, step}, byte = 0;
 #pragma GCC unroll 10
         for (uint32_t round = 0; round < 10; round++) {
             uint32_t first = words[0], third = words[2];
@@ -42,7 +43,8 @@ static const Kernel DROPOUT_MASK = {"dropout_mask",
                                      {"level", INTEGER},
                                      {"key0", INTEGER},
                                      {"key1", INTEGER},
-                                     {"step", INTEGER}}};
+                                     {"step", INTEGER},
+                                     {"first", INTEGER}}};
 
 typedef struct {
     Argument mask, x, out, scale;

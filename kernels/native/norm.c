@@ -41,3 +41,44 @@ static const char *sum_of_squares(const void *arguments) {
 
 static const Kernel SUM_OF_SQUARES = {
     "sum_of_squares", sum_of_squares, {{"vector", FLOAT32 | HALVES, "n"}, {"sums", FLOAT64 | WRITTEN, "t"}}};
+
+/* The squares of a vector as whole numbers, summed by exponent. Defined by `square_bins` in mpitrain/ops/norm.py. */
+
+enum {
+    EXPONENTS = 256,
+    TABLES = 4
+}; /* neighbours often have one exponent: in one table they would wait for each other */
+
+typedef struct {
+    Argument vector, bins;
+} SquareBins;
+
+static void square_bins_work(const void *job, Size start, Size stop, void *scratch) {
+    const SquareBins *p = job;
+    int64_t tables[TABLES][EXPONENTS] = {{0}}, *bins = p->bins.integers + start / NORM_TILE * EXPONENTS;
+    float buffer[PIECE];
+    uint32_t squares[PIECE], exponents[PIECE];
+    for (Size at = start; at < stop; at += PIECE) {
+        Size count = smaller(PIECE, stop - at);
+        const float *x = widen(&p->vector, at, count, buffer);
+        for (Size j = 0; j < count; j++) {
+            uint32_t bits;
+            memcpy(&bits, x + j, sizeof bits);
+            exponents[j] = bits >> 23 & 0xFF;
+            uint32_t mantissa = (bits & 0x7FFFFF) | (exponents[j] ? 0x800000 : 0);
+            squares[j] = (uint64_t)mantissa * mantissa >> 20;
+        }
+#pragma GCC unroll 4
+        for (Size j = 0; j < count; j++) tables[j & (TABLES - 1)][exponents[j]] += squares[j];
+    }
+    for (int e = 0; e < EXPONENTS; e++) bins[e] = tables[0][e] + tables[1][e] + tables[2][e] + tables[3][e];
+}
+
+static const char *square_bins(const void *arguments) {
+    const SquareBins *p = arguments;
+    if (p->bins.size != divide_up(p->vector.size, NORM_TILE) * EXPONENTS) return "expected 256 bins for each tile";
+    return run_tasks(square_bins_work, p, p->vector.size, NORM_TILE, 0);
+}
+
+static const Kernel SQUARE_BINS = {
+    "square_bins", square_bins, {{"vector", FLOAT32 | HALVES, "n"}, {"bins", INT64 | WRITTEN, "b"}}};

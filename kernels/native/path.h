@@ -69,6 +69,7 @@ const Kernel *const KERNELS[] = {
     &SCALE_COLUMNS,
     &SCATTER_ADD,
     &SGD,
+    &SQUARE_BINS,
     &SUM_OF_SQUARES,
     &SWIGLU,
     &WINOGRAD,

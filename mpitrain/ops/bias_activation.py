@@ -238,12 +238,14 @@ _BACKWARDS: dict[str, Callable[..., Any]] = {
 def _tiles(bias: Array | None, *arrays: Array | None) -> Iterator[tuple[Array, ...]]:
     """The same piece of each array, piece after piece: whole rows if a bias is to be added to them."""
     size = arrays[0].size if arrays[0] is not None else 0
+    if not size:
+        return
     width = 1 if bias is None else len(bias)
     flat = [
         None if array is None else array.reshape(-1, width) if bias is not None else array.ravel() for array in arrays
     ]
     rows = max(1, TILE // width)
-    for start in range(0, size // width if width else 0, rows):
+    for start in range(0, size // width, rows):
         yield tuple(None if array is None else array[start : start + rows] for array in flat)
 
 

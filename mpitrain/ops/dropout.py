@@ -76,6 +76,7 @@ class Places(NamedTuple):
     key: tuple[int, int]
     samples: Array  # (batch,) int64, on the device
     step: int
+    first: int
 
 
 def drop_level(p: float) -> int:
@@ -83,17 +84,17 @@ def drop_level(p: float) -> int:
     return round(p * LEVELS)
 
 
-def dropout(x: Array, level: int, key: tuple[int, int], samples: Array, step: int, out: Array) -> Any:
+def dropout(x: Array, level: int, key: tuple[int, int], samples: Array, step: int, out: Array, first: int = 0) -> Any:
     """out = x with each number 0 with probability level / 2^16, else scaled up by what is missing.
 
     `x` (batch, ...) is contiguous, `samples` (batch,) int64, on the host or x's device. Returns what `dropout_backward`
-    is to be given: the mask, or what to draw again.
+    is to be given: the mask, or what to draw again. If the rows are parts of samples, they begin at the block `first`.
     """
     xp = namespace(x)
     kept = (
-        kept_bits(math.prod(x.shape[1:]), level, key, samples, step)
+        kept_bits(math.prod(x.shape[1:]), level, key, samples, step, first)
         if xp is np
-        else Places(key, xp.asarray(samples, np.int64), step)
+        else Places(key, xp.asarray(samples, np.int64), step, first)
     )
     dropout_backward(kept, x, level, out)
     return kept
@@ -119,26 +120,26 @@ def dropout_backward(kept: Any, dy: Array, level: int, out: Array) -> None:
         flat_out[tile] = np.multiply(flat_dy[tile] * factor, mask)
 
 
-def kept_bits(width: int, level: int, key: tuple[int, int], samples: Array, step: int) -> Array:
+def kept_bits(width: int, level: int, key: tuple[int, int], samples: Array, step: int, first: int = 0) -> Array:
     """(batch, groups) bytes, a bit for each of a sample's `width` numbers: whether it is kept, lowest bit first."""
     groups = -(-width // BLOCK)
     bits = empty((len(samples), groups), np.uint8)
     if 0 <= step < 1 << 32 and (kernels := compiled()):
-        kernels.dropout_mask(np.require(samples, np.int64, ("C", "A")), bits, level, *key, int(step))
+        kernels.dropout_mask(np.require(samples, np.int64, ("C", "A")), bits, level, *key, int(step), first)
         return bits
     flat = bits.reshape(-1)
     for start in range(0, len(flat), TILE):
         place = np.arange(start, min(start + TILE, len(flat)))
         sample = samples[place // groups].astype(np.uint64)
         counter = empty((4, len(place)), np.uint64)
-        counter[0] = place % groups
+        counter[0] = first + place % groups
         np.bitwise_and(sample, np.uint64(0xFFFFFFFF), out=counter[1])
         np.right_shift(sample, np.uint64(32), out=counter[2])
         counter[3] = step
-        first, second, third, fourth = philox(counter, key)
+        a, b, c, d = philox(counter, key)
         words = empty((len(place), 2), np.uint64)
-        words[:, 0] = second << np.uint64(32) | first
-        words[:, 1] = fourth << np.uint64(32) | third
+        words[:, 0] = b << np.uint64(32) | a
+        words[:, 1] = d << np.uint64(32) | c
         flat[start : start + TILE] = np.packbits(words.view("<u2") >= level, bitorder="little")
     return bits
 
@@ -154,5 +155,5 @@ def _on_gpu(places: Places, dy: Array, level: int, scale: float, out: Array) -> 
         blocks(dy, rows * -(-width // BLOCK)),
         THREADS,
         (dy, places.samples, out, *map(np.uint32, (level, *places.key, places.step)), wide_type(dy.dtype).type(scale))
-        + (np.int32(packed), np.int64(rows), np.int64(width)),
+        + (np.int32(packed), np.int64(rows), np.int64(width), np.uint32(places.first)),
     )

@@ -8,7 +8,7 @@ lines while it is in the cache.
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -19,6 +19,7 @@ from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import for_kernel
 from mpitrain.ops.launch import NULL, PACK, THREADS, blocks, launch
+from mpitrain.ops.norm import sum_of_squares
 
 # Parts of a flat vector, given as slices: for NumPy the pieces of a tile, for a kernel one bit an element.
 
@@ -144,6 +145,12 @@ def _cut(start: int, stop: int, size: int, layer: int) -> Iterator[Chunk]:
 def summed(sums: Array, reduce: Reduce | None) -> Array:
     """Of sums of squares on this rank, those on all ranks together that hold parts of the vector."""
     return sums if reduce is None else reduce(sums)
+
+
+def summed_whole(pairs: Iterable[tuple[Array, Array]], whole: Callable[[Array, int], Array]) -> np.ndarray:
+    """Return the sums of squares (2, layers) of two vectors for each layer, which `whole` gathers from the ranks."""
+    sums = [[sum_of_squares(whole(own, layer))[0] for own in pair] for layer, pair in enumerate(pairs)]
+    return np.array(sums, np.float64).reshape(-1, 2).T
 
 
 def ratios(above: Array, below: Array) -> Array:

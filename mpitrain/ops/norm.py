@@ -56,6 +56,35 @@ def sums_of_squares(vector: Array, spans: Sequence[slice]) -> Array:
     return np.array([sum_of_squares(vector[span])[0] for span in spans], np.float64)
 
 
+EXPONENTS = 256
+DROPPED = 20  # of the 48 bits of a squared mantissa, so that an int64 can sum 2^35 of them
+
+
+def square_bins(vector: np.ndarray) -> np.ndarray:
+    """Return the squares of a vector on the host as int64 (256,): for each exponent of float32, those of the mantissas.
+
+    Sums of integers do not depend on their order. So the bins of a vector's parts add up to the same bins, however the
+    vector is cut. See `sum_of_bins`.
+    """
+    tiles = np.empty((-(-len(vector) // TILE), EXPONENTS), np.int64)
+    if kernels := compiled(halves=(vector,)):
+        kernels.square_bins(for_kernel(vector), tiles.reshape(-1))
+        return np.asarray(tiles.sum(axis=0))
+    for number, start in enumerate(range(0, len(vector), TILE)):
+        with np.errstate(over="ignore", under="ignore"):
+            bits = vector[start : start + TILE].astype(np.float32).view(np.uint32).astype(np.int64)
+        exponents = bits >> 23 & 0xFF
+        mantissas = bits & 0x7FFFFF | (exponents > 0) << 23
+        tiles[number] = np.bincount(exponents, mantissas * mantissas >> DROPPED, EXPONENTS)  # below 2^53: exact
+    return np.asarray(tiles.sum(axis=0))
+
+
+def sum_of_bins(bins: np.ndarray) -> np.ndarray:
+    """Return the sum of the squares in some `square_bins`, as float64 (1,). It is right to one part in 2^26."""
+    powers = 2 * (np.maximum(np.arange(EXPONENTS), 1) - 150) + DROPPED
+    return np.array([math.inf if bins[-1] else math.fsum(np.ldexp(bins.astype(np.float64), powers))])
+
+
 def add_partial(partial: Array, ranges: Array | None = None) -> Array:
     """On a device: float64 (kinds, sums) of the partial sums (kinds, count), each in order.
 

@@ -20,16 +20,15 @@ def rotate(x: Array, base: float, back: bool = False, start: int = 0) -> None:
     """Turn x (batch, length, heads, width) in place, position p of `length` by `start` + p steps; `back`: undo it.
 
     x may be a view of an array (batch, length, ...) whose heads lie one behind the other. Raises ValueError for an odd
-    width. On a device `start` must be 0.
+    width.
     """
     xp, (batch, length, heads, width) = namespace(x), x.shape
     if width % 2:
         raise ValueError(f"rotary positions need heads of even width, found {width}")
     if xp is not np:
-        assert start == 0
         if x.size:
             sizes = (np.int64(batch * length), np.int32(length), np.int32(heads), np.int32(width))
-            args = (x, *sizes, np.int64(x.strides[1] // x.itemsize), np.float64(base), np.int32(back))
+            args = (x, *sizes, np.int64(x.strides[1] // x.itemsize), np.float64(base), np.int32(back), np.int64(start))
             launch(xp, "rotary.cu", f"rotary_{x.dtype.name}", blocks(x, x.size // (2 * heads)), THREADS, args)
         return
     rows = x.reshape(batch, length, heads * width)

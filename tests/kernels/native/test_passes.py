@@ -191,7 +191,7 @@ def test_dropout_has_the_bits_of_numpy(path, rows, width, level, step):
 
     def compute():
         y, dx = np.empty((2, rows, width), np.float32)
-        mask = dropout(x, level, (0xFEDCBA98, 5), np.arange(rows) * (2**32 + 3), step, y)
+        mask = dropout(x, level, (0xFEDCBA98, 5), np.arange(rows) * (2**32 + 3), step, y, first=width % 3)
         dropout_backward(mask, x + 1, level, dx)
         return mask, y, dx
 

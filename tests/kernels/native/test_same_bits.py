@@ -8,7 +8,7 @@ import pytest
 from kernel_paths import assert_same_bits, every_path, forced
 
 from mpitrain.ops.matmul import reproducible_product
-from mpitrain.ops.norm import sum_of_squares
+from mpitrain.ops.norm import square_bins, sum_of_squares
 from mpitrain.optim import LAMB, LARS, SGD, Adagrad, Adam, AdamW, Average, Lion
 from mpitrain.optim.muon import Matrix, Muon
 
@@ -62,11 +62,11 @@ def test_optimisers_have_the_bits_of_numpy(path, name, dtype):
 def test_the_norm_has_the_bits_of_numpy(path, count, dtype):
     vector = draw(np.random.default_rng(count), count, dtype)
     with forced("numpy"):
-        expected = sum_of_squares(vector)
+        expected = [sum_of_squares(vector), square_bins(vector)]
     for threads in (1, 2, 5):
         with forced(path, threads) as called:
-            assert_same_bits([sum_of_squares(vector)], [expected])
-        assert called == {"sum_of_squares"}
+            assert_same_bits([sum_of_squares(vector), square_bins(vector)], expected)
+        assert called == {"sum_of_squares", "square_bins"}
 
 
 def test_a_reproducible_product_rounds_after_each_operation(path):
