@@ -8,6 +8,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from mpitrain.collectives import ring
 from mpitrain.collectives.algorithm import Algorithm, Opaque
 from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, find, listed
 from mpitrain.errors import UsageError
@@ -58,3 +59,10 @@ def check_picture(path: Path) -> None:
         raise UsageError(f"--plot {path}: expected a name that ends in .svg, .png or .pdf")
     if find_spec("matplotlib") is None:
         raise UsageError('--plot: needs matplotlib: pip install "mpitrain[plot]"')
+
+
+def ring_of_sequence(algorithm: str | None) -> list[Algorithm]:
+    """Return the two collectives whose steps ring attention takes. Raise `UsageError` if another one is named."""
+    if algorithm not in (None, "ring"):
+        raise UsageError(f"--algorithm {algorithm}: expected ring for sequence, or none")
+    return [ring.allgather, ring.reduce_scatter]

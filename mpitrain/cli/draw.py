@@ -5,7 +5,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from mpitrain.cli.arguments import Ranks, algorithms, check_ranks
+from mpitrain.cli.arguments import Ranks, algorithms, check_ranks, ring_of_sequence
 from mpitrain.collectives.algorithm import Algorithm, Opaque
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.files import check_writable, write_asked
@@ -31,7 +31,7 @@ def draw(
     ----------
     collective
         allreduce, reduce_scatter, allgather, bcast, reduce, gather, scatter, alltoall, scan, exscan, barrier or gossip;
-        or pipeline.
+        or pipeline; or sequence, for ring attention.
     algorithm
         An algorithm of the collective, or a file with your own: my_ring.py, or my_ring.py:my_allreduce. Several:
         ring,my_ring.py. Default: all.
@@ -58,7 +58,13 @@ def draw(
     from mpitrain.analysis.prove import applicable
 
     check_ranks(ranks, 64)
-    found = list(algorithms(collective, algorithm).values())
+    found = (
+        ring_of_sequence(algorithm) if collective == "sequence" else list(algorithms(collective, algorithm).values())
+    )
+    if collective == "sequence" and html is None:
+        from mpitrain.parallel.sequence import drawn
+
+        print(f"{drawn(ranks)}\n\nKeys and values travel by an allgather, their gradients by a reduce-scatter:\n")
     if opaque := next((one for one in found if isinstance(one, Opaque)), None):
         raise ScheduleError(f"{opaque}: the MPI library does not show its steps, so there is nothing to draw")
     known, missing = list[Algorithm](), list[ScheduleError]()

@@ -11,7 +11,7 @@ from rich.table import Table
 
 from mpitrain.analysis.price import Bound, Curve, Estimate, Reign, best, bound, curve, nodes_of, reigns
 from mpitrain.analysis.prove import proved
-from mpitrain.cli.arguments import Ranks, Sizes, algorithms, check_ranks, nbytes_of
+from mpitrain.cli.arguments import Ranks, Sizes, algorithms, check_ranks, nbytes_of, ring_of_sequence
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.console import Console
 from mpitrain.errors import ScheduleError, UsageError
@@ -72,6 +72,19 @@ def show(
     console.print(table)
     for line in _notes(ranks, network, curves, bound):
         console.print(line, highlight=False)
+
+
+def show_sequence(ranks: int, network: Network, sizes: Mapping[str, int], ring: Sequence[Algorithm]) -> None:
+    """Print what the messages of one layer of ring attention take: an allgather, then that and a reduce-scatter."""
+    keys, gradients = (curve(one.name, one, ranks, network, nodes_of(network, ranks)) for one in ring)
+    table = Table(title=f"ring attention on {ranks:,} ranks, microseconds", title_justify="left")
+    table.add_column("pass")
+    for size in sizes:
+        table.add_column(size, justify="right", no_wrap=True)
+    for name, curves in (("forward", [keys]), ("backward", [keys, gradients])):
+        table.add_row(name, *(_microseconds(sum(one.seconds(size) for one in curves)) for size in sizes.values()))
+    Console().print(table)
+    print(f"messages alone: computing hides them if it takes longer\nnetwork: {network}")
 
 
 def _notes(ranks: int, network: Network, curves: Sequence[Curve], bound: Bound | None) -> list[str]:
@@ -147,7 +160,8 @@ def price(
     Parameters
     ----------
     collective
-        allreduce, reduce_scatter, allgather, bcast, reduce, gather, scatter, alltoall, scan, exscan, barrier or gossip.
+        allreduce, reduce_scatter, allgather, bcast, reduce, gather, scatter, alltoall, scan, exscan, barrier or gossip;
+        or sequence, for one layer of ring attention whose keys and values together have --nbytes.
     algorithm
         An algorithm of the collective, or a file with your own: my_ring.py, or my_ring.py:my_allreduce. Several:
         all,my_ring.py. Default: all.
@@ -171,6 +185,9 @@ def price(
         found.check_ranks(ranks)
     except ValueError as error:
         raise UsageError(f"--ranks {ranks}: {error}") from None
+    if collective == "sequence":
+        show_sequence(ranks, found, sizes, ring_of_sequence(algorithm))
+        return
     asked = algorithms(collective, algorithm)
     for one in asked.values():
         if not isinstance(one, Algorithm):

@@ -5,6 +5,7 @@ products of matrices in float32 and half types. The other pool sleeps.
 """
 
 import os
+import platform
 from types import ModuleType
 from typing import Any
 
@@ -68,6 +69,17 @@ def _product_arithmetic(xp: ModuleType) -> str:
     pools = _blas_pools()
     described = "{internal_api} {version} for {architecture} on {num_threads} threads"
     return ", ".join(described.format_map({"architecture": "any processor"} | pool) for pool in pools) or "NumPy"
+
+
+def instruction_set(float64: bool = False) -> str:
+    """Return what the bits of this process's arithmetic depend on, such as "x86_64 avx2".
+
+    Without compiled kernels, and in `float64`, that includes the BLAS library.
+    """
+    path = kernel_path()
+    pools = _blas_pools() if float64 or path.kernels is None else []
+    blas = [f"{pool['internal_api']} {pool['version']} {pool.get('architecture', '')}".strip() for pool in pools[:1]]
+    return ", ".join([f"{platform.machine()} {path.name}", *blas])
 
 
 def blas_threads() -> int:

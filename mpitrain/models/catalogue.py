@@ -61,7 +61,9 @@ MODELS = {
     "resnet20": Model(_resnet(20), kinds=("images",), task=CLASSES, recipe=RESNET),
     "resnet56": Model(_resnet(56), kinds=("images",), task=CLASSES, recipe=RESNET),
     "gpt": Model(
-        lambda form, recipe: gpt(recipe.gpt_size, form.outputs, recipe.dropout or 0.0),
+        lambda form, recipe: gpt(
+            recipe.gpt_size, form.outputs, recipe.dropout or 0.0, recipe.experts, recipe.experts_per_token
+        ),
         kinds=("text",),
         task=NEXT_BYTE,
         recipe=ADAMW(

@@ -14,6 +14,7 @@ from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import Residual, Sequential
 from mpitrain.nn.dropout import Dropout
 from mpitrain.nn.embedding import Embedding, LearnedPositions
+from mpitrain.nn.experts import MixtureOfExperts
 from mpitrain.nn.initialise import normal
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layer_norm import LayerNorm
@@ -22,13 +23,21 @@ from mpitrain.nn.linear import Linear
 DEVIATION = 0.02  # of starting weights, as in GPT-2's code
 
 
-def gpt(size: Size, classes: int = 256, dropout: float = 0.0) -> Sequential:
+def gpt(
+    size: Size,
+    classes: int = 256,
+    dropout: float = 0.0,
+    experts: int | None = None,
+    experts_per_token: int | None = None,
+) -> Sequential:
     """Build a transformer that predicts the next byte or token.
 
     Args:
         size: its layers, width, heads and longest sequence, as `Recipe.gpt_size` returns them.
         classes: the number of different ids.
         dropout: the probability that dropout sets a value to 0.
+        experts: the number of experts in the place of each block's mlp. None: the plain mlp.
+        experts_per_token: how many of them each token goes to. None: 2.
 
     Returns:
         A network from (batch, length) ids, length at most `size.sequence`, to (batch, length, classes) logits of the
@@ -39,16 +48,21 @@ def gpt(size: Size, classes: int = 256, dropout: float = 0.0) -> Sequential:
         {"head.weight": "embed.weight"},
         embed=Embedding(classes, width, normal(DEVIATION)),
         positions=LearnedPositions(size.sequence, width, normal(DEVIATION)),
-        **{f"block{number}": _block(size, dropout) for number in range(1, size.layers + 1)},
+        **{f"block{number}": _block(size, dropout, experts, experts_per_token) for number in range(1, size.layers + 1)},
         norm=LayerNorm(width),
         head=Linear(width, classes, normal(DEVIATION), bias=False, transposed=True),
     )
 
 
-def _block(size: Size, dropout: float) -> Sequential:
+def _block(size: Size, dropout: float, experts: int | None, per_token: int | None) -> Sequential:
     width, start, last = size.width, normal(DEVIATION), normal(DEVIATION / math.sqrt(2 * size.layers))
     attention = Attention(width, size.heads, causal=True, initialise=start, initialise_out=last)
-    mlp = {"up": Linear(width, 4 * width, start, activation="gelu"), "down": Linear(4 * width, width, last)}
+    mlp: dict[str, Layer]
+    if experts is None:
+        mlp = {"up": Linear(width, 4 * width, start, activation="gelu"), "down": Linear(4 * width, width, last)}
+    else:
+        chosen = per_token or min(2, experts)
+        mlp = {"experts": MixtureOfExperts(width, 4 * width, experts, chosen, initialise=start, initialise_out=last)}
     return Sequential(
         attention=Residual(_branch(width, dropout, attend=attention)),
         mlp=Residual(_branch(width, dropout, **mlp)),

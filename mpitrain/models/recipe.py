@@ -45,6 +45,8 @@ class Recipe:
         sequence: the number of positions in a sequence. None: that of the size.
         dropout: the probability that dropout sets a value to 0. None: as a published model has it.
         batch_norm: "sync" takes the statistics of the global batch, "local" those of each rank's own samples.
+        experts: the number of experts in each block of gpt. None: a plain mlp.
+        experts_per_token: how many of them each token goes to. None: 2.
     """
 
     data: str  # "": the model has none of its own
@@ -66,6 +68,8 @@ class Recipe:
     sequence: int | None = None
     dropout: float | None = 0.0
     batch_norm: str = "sync"
+    experts: int | None = None
+    experts_per_token: int | None = None
 
     @property
     def gpt_size(self) -> Size:

@@ -8,6 +8,7 @@ from mpitrain.nn.container import Branches, Container, Identity, Residual, Seque
 from mpitrain.nn.convolution import Conv1d, Conv2d, ConvTranspose2d, WeightNormConv1d
 from mpitrain.nn.dropout import Dropout
 from mpitrain.nn.embedding import Embedding, LearnedPositions
+from mpitrain.nn.experts import MixtureOfExperts
 from mpitrain.nn.group_norm import GroupNorm
 from mpitrain.nn.layer import Buffer, Call, Layer, Parameter
 from mpitrain.nn.layer_norm import LayerNorm, RMSNorm
@@ -49,6 +50,7 @@ __all__ = [
     "Linear",
     "MaxPool1d",
     "MaxPool2d",
+    "MixtureOfExperts",
     "Parameter",
     "RMSNorm",
     "ReLU",

@@ -9,6 +9,7 @@ from mpitrain.memory import empty
 from mpitrain.nn.initialise import lecun_normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
 from mpitrain.nn.lora import Adapter
+from mpitrain.nn.positions import Heads, Positions, spans
 from mpitrain.ops.attention import attention, attention_backward
 from mpitrain.ops.matmul import as_rows, linear, matmul
 from mpitrain.ops.rotary import rotate
@@ -100,9 +101,11 @@ class Attention(Layer):
         return (*own, *adapters, *self.adapter.parameters("out.", mixed, self.width))
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
-        length, numbers = x_shape[1], math.prod(x_shape)
-        seen = (length + 1) / 2 if self.causal else length
-        return numbers * ((4 + 4 / self.queries_a_key) * self.width + 4 * seen)
+        return math.prod(x_shape) * (4 + 4 / self.queries_a_key) * self.width + self.attending_flops(x_shape)
+
+    def attending_flops(self, x_shape: tuple[int, ...]) -> float:
+        """Return the operations of a forward between the two projections, for an input of the shape `x_shape`."""
+        return 4 * math.prod(x_shape) * ((x_shape[1] + 1) / 2 if self.causal else x_shape[1])
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         if x.ndim != 3 or x.shape[2] != self.width:
@@ -110,32 +113,61 @@ class Attention(Layer):
         rows = as_rows(x)
         qkv = self._product(rows, "qkv")
         q, k, v = self._split(qkv, x.shape)
-        if self.rotary is not None:
-            rotate(self._turned(qkv, x.shape), self.rotary, start=0 if call.cache is None else call.cache.length)
-        k, v = self._repeated(k), self._repeated(v)
+        self._rotate(qkv, x.shape, call.positions, start=0 if call.cache is None else call.cache.length)
         if call.cache is not None:
-            k, v = call.cache.extended(self.path, k, v)
-        mixed, logsumexp = attention(q, k, v, self.scale, self.causal, call.mask)
+            k, v = call.cache.extended(self.path, self._repeated(k), self._repeated(v))
+        if call.positions is None:
+            mixed, logsumexp = self.attend((q, k, v), call.mask, self.causal)
+        else:
+            mixed, logsumexp = call.positions.attend(self, (q, k, v), call.mask)
         y = self._product(mixed.reshape(len(rows), self.heads * self.each), "out")
-        return y.reshape(x.shape), (rows, qkv, mixed, logsumexp, call.mask)
+        return y.reshape(x.shape), (rows, qkv, mixed, logsumexp, call.mask, call.positions)
+
+    def attend(self, heads: Heads, mask: Array | None, causal: bool) -> tuple[Array, Array]:
+        """Let some queries attend to some keys.
+
+        Args:
+            heads: Queries, keys and values, each (batch, positions, heads, width of a head).
+            mask: (batch, keys): True for the keys that may be seen. None for all.
+            causal: Let no query see a later key.
+
+        Returns:
+            The result for each query, and the logarithm of its softmax's denominator, (batch, heads, queries).
+        """
+        q, k, v = heads
+        return attention(q, self._repeated(k), self._repeated(v), self.scale, causal, mask)
+
+    def attend_backward(self, heads: Heads, mask: Array | None, causal: bool, result: Heads, gradients: Heads) -> None:
+        """Compute the gradients of what `attend` took.
+
+        Args:
+            heads: As for `attend`.
+            mask: As for `attend`.
+            causal: As for `attend`.
+            result: The two arrays that it returned, and the gradient of the first.
+            gradients: The arrays into which the gradients of queries, keys and values are written.
+        """
+        (q, k, v), (dq, *shared) = heads, gradients
+        k, v = self._repeated(k), self._repeated(v)
+        dk, dv = shared if self.queries_a_key == 1 else empty((2, *k.shape), k.dtype, namespace(k))
+        attention_backward(q, k, v, *result, (dq, dk, dv), self.scale, causal, mask)
+        if self.queries_a_key > 1:
+            for total, repeated in zip(shared, (dk, dv), strict=True):
+                self._sum_repeats(repeated, total)
 
     def prepare_backward(self, context: Any, dy: Array) -> tuple[Any, Array]:
         """Compute the gradients of queries, keys and values."""
         if isinstance(context, Prepared):
             return context, dy
-        rows, qkv, mixed, logsumexp, mask = context
-        dmixed = self._back(dy.reshape(len(qkv), self.width), "out").reshape(mixed.shape)
+        rows, qkv, mixed, logsumexp, mask, positions = context
+        result = mixed, logsumexp, self._back(dy.reshape(len(qkv), self.width), "out").reshape(mixed.shape)
         dqkv = empty(qkv.shape, dy.dtype, namespace(dy))
-        q, k, v = self._split(qkv, dy.shape)
-        dq, *shared = self._split(dqkv, dy.shape)
-        dk, dv = shared if self.queries_a_key == 1 else empty((2, *q.shape), dy.dtype, namespace(dy))
-        k, v = self._repeated(k), self._repeated(v)
-        attention_backward(q, k, v, mixed, logsumexp, dmixed, (dq, dk, dv), self.scale, self.causal, mask)
-        if self.queries_a_key > 1:
-            for total, repeated in zip(shared, (dk, dv), strict=True):
-                self._sum_repeats(repeated, total)
-        if self.rotary is not None:
-            rotate(self._turned(dqkv, dy.shape), self.rotary, back=True)
+        heads, gradients = self._split(qkv, dy.shape), self._split(dqkv, dy.shape)
+        if positions is None:
+            self.attend_backward(heads, mask, self.causal, result, gradients)
+        else:
+            positions.attend_backward(self, heads, mask, result, gradients)
+        self._rotate(dqkv, dy.shape, positions, back=True)
         return Prepared(dqkv, rows, mixed), dy
 
     def backward_input(self, context: Any, dy: Array) -> Array:
@@ -179,13 +211,24 @@ class Attention(Layer):
         parts, values = self._heads(qkv, shape), self.heads + self.key_heads
         return parts[:, :, : self.heads], parts[:, :, self.heads : values], parts[:, :, values:]
 
-    def _turned(self, qkv: Array, shape: tuple[int, ...]) -> Array:
-        """Return a view of the heads of queries and keys, which rotary positions turn alike."""
-        return self._heads(qkv, shape)[:, :, : self.heads + self.key_heads]
+    def _rotate(
+        self, qkv: Array, shape: tuple[int, ...], positions: Positions | None, start: int = 0, back: bool = False
+    ) -> None:
+        """Turn queries and keys by their positions, if these are rotary. `start` is the first of a whole sequence."""
+        if self.rotary is None:
+            return
+        turned = self._heads(qkv, shape)[:, :, : self.heads + self.key_heads]
+        if positions is None:
+            rotate(turned, self.rotary, back, start)
+            return
+        for piece, span in spans(positions.pieces):
+            part = turned[:, span].copy()
+            rotate(part, self.rotary, back, piece.start)
+            turned[:, span] = part
 
     def _repeated(self, shared: Array) -> Array:
         """Return keys or values with one head for each head of the queries."""
-        if self.queries_a_key == 1:
+        if shared.shape[2] == self.heads:
             return shared
         batch, length, *head = shared.shape
         repeated = empty((batch, length, self.queries_a_key, *head), shared.dtype, namespace(shared))

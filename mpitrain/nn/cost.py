@@ -73,15 +73,16 @@ class Cost(NamedTuple):
     layers: Mapping[str, float]
 
 
-def cost(model: Layer, x: Any, ranks: int = 1) -> Cost:
+def cost(model: Layer, x: Any, ranks: int = 1, flops_of: Callable[..., float] | None = None) -> Cost:
     """Of one sample like those in the batch `x` (an array, or a tuple of arrays), which goes through the model once; on
-    all `ranks` that share its layers at a time."""
+    all `ranks` that share its layers at a time. `flops_of(layer, x_shape, y_shape)` may replace `Layer.flops`."""
     samples = len(x[0] if isinstance(x, tuple) else x)
     layers = dict(leaves(model))
     flops: dict[str, float] = defaultdict(float)  # by path of layer, in forward order
 
     def count(path: str, x: Any, y: Array, context: Any) -> None:
-        flops[path] += layers[path].flops(_shape(x), y.shape)
+        shapes = _shape(x), y.shape
+        flops[path] += layers[path].flops(*shapes) if flops_of is None else flops_of(layers[path], *shapes)
 
     with watching(layers, count), np.errstate(all="ignore"):  # the weights may all be zero
         try_forward(model, x, Call(False, forgetting=True, counts=(samples,) * ranks))

@@ -1,5 +1,6 @@
 """Dropout: in training each number is left out with a probability, so that no other can rely on it."""
 
+import math
 from typing import Any
 
 import numpy as np
@@ -7,7 +8,8 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.ops.dropout import LEVELS, drop_level, dropout, dropout_backward, philox_key
+from mpitrain.nn.positions import spans
+from mpitrain.ops.dropout import BLOCK, LEVELS, drop_level, dropout, dropout_backward, philox_key
 
 
 class Dropout(Layer):
@@ -34,12 +36,37 @@ class Dropout(Layer):
         if not call.training or not self.level:
             return x, None
         samples = np.arange(len(x)) if call.samples is None else call.samples
-        y = empty(x.shape, x.dtype, namespace(x))
-        return y, dropout(x, self.level, philox_key(call.seed, self.path), samples, call.step, y)
+        y, key = empty(x.shape, x.dtype, namespace(x)), philox_key(call.seed, self.path)
+        if call.positions is None:
+            return y, dropout(x, self.level, key, samples, call.step, y)
+        kept = []
+        for piece, span in spans(call.positions.pieces):
+            first, lead = divmod(piece.start * math.prod(x.shape[2:]), BLOCK)
+            rows = _led(x[:, span], lead)
+            out = empty(rows.shape, x.dtype, namespace(x))
+            kept.append((span, lead, dropout(rows, self.level, key, samples, call.step, out, first)))
+            y[:, span] = out[:, lead:].reshape(y[:, span].shape)
+        return y, kept
 
     def backward_input(self, context: Any, dy: Array) -> Array:
         if context is None:
             return dy
         dx = empty(dy.shape, dy.dtype, namespace(dy))
-        dropout_backward(context, dy, self.level, dx)
+        if not isinstance(context, list):
+            dropout_backward(context, dy, self.level, dx)
+            return dx
+        for span, lead, kept in context:
+            rows = _led(dy[:, span], lead)
+            out = empty(rows.shape, dy.dtype, namespace(dy))
+            dropout_backward(kept, rows, self.level, out)
+            dx[:, span] = out[:, lead:].reshape(dx[:, span].shape)
         return dx
+
+
+def _led(piece: Array, lead: int) -> Array:
+    """Return a piece of each sequence as one row, behind `lead` zeros: random numbers come in whole blocks."""
+    width = math.prod(piece.shape[1:])
+    rows = empty((len(piece), lead + width), piece.dtype, namespace(piece))
+    rows[:, :lead] = 0
+    rows[:, lead:] = piece.reshape(len(piece), width)
+    return rows

@@ -7,6 +7,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import normal
 from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
+from mpitrain.nn.positions import spans
 from mpitrain.ops.bias_activation import bias_activation
 from mpitrain.ops.embedding import gather, scatter_add
 
@@ -16,7 +17,7 @@ from mpitrain.ops.embedding import gather, scatter_add
 class LearnedPositions(Layer):
     """Learned position embeddings: add row t of `weight` (longest, width) to position t of each sequence.
 
-    Input and result are (batch, length, width). For the backward it keeps only the length. Rotary positions are an
+    Input and result are (batch, length, width). For the backward it keeps no array. Rotary positions are an
     option of `Attention`.
 
     Args:
@@ -33,25 +34,31 @@ class LearnedPositions(Layer):
         return (Parameter("weight", (self.longest, self.width), self.initialise),)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
-        length, start = x.shape[1], 0 if call.cache is None else call.cache.length
-        if start + length > self.longest:
-            raise ValueError(
-                f"a sequence of {start + length}: expected at most {self.longest}, the number of positions"
-            )
-        y, table = empty(x.shape, x.dtype, namespace(x)), self.values["weight"][start : start + length]
+        start = 0 if call.cache is None else call.cache.length
+        pieces = [range(start, start + x.shape[1])] if call.positions is None else call.positions.pieces
+        length = pieces[0].stop if call.positions is None else call.positions.length
+        if length > self.longest:
+            raise ValueError(f"a sequence of {length}: expected at most {self.longest}, the number of positions")
+        y, rows = empty(x.shape, x.dtype, namespace(x)), [self.values["weight"][one.start : one.stop] for one in pieces]
+        table = rows[0] if len(rows) == 1 else namespace(x).concatenate(rows)
         # The table is the bias of a sequence seen as one row.
-        row = (len(x), length * self.width)
+        row = (len(x), table.size)
         bias_activation(x.reshape(row), table.reshape(row[1]), "identity", out=y.reshape(row))
-        return y, length
+        return y, pieces
 
     def backward_input(self, context: Any, dy: Array) -> Array:
         return dy
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
-        length, gradient, adds = context, self.gradients["weight"], self.adds("weight", accumulate)
-        take_row_sum(gradient[:length].reshape(-1), dy.reshape(len(dy), length * self.width), adds)
+        gradient, adds, done = self.gradients["weight"], self.adds("weight", accumulate), 0
+        for piece, span in spans(context):
+            rows = namespace(dy).ascontiguousarray(dy[:, span]).reshape(len(dy), len(piece) * self.width)
+            take_row_sum(gradient[piece.start : piece.stop].reshape(-1), rows, adds)
+            if not adds and done < piece.start:
+                gradient[done : piece.start] = 0
+            done = piece.stop
         if not adds:
-            gradient[length:] = 0
+            gradient[done:] = 0
 
 
 class Embedding(Layer):

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
 from mpitrain.nn.key_value_cache import KeyValueCache
+from mpitrain.nn.positions import Positions
 from mpitrain.ops.matmul import matmul, row_sum
 
 # How the gradient of a parameter takes in one microbatch: the first overwrites it, later ones add to it.
@@ -61,6 +62,11 @@ class Call(NamedTuple):
             are real.
         counts: In tensor parallelism, the number of samples on each rank that shares the layers.
         cache: In generation, the keys and values of the positions before those of the input. Else None.
+        positions: In sequence parallelism, the part of each sequence that the layers get. `mask` keeps its whole
+            length: `positions.take(mask)` is that part. Else None.
+        sample_weight: The factor of the gradient of a loss that a layer adds for each sample, such as the balancing
+            loss of experts. 0: there is none.
+        loads: If given, each mixture of experts adds to it, under its path, the number of tokens of each expert.
     """
 
     training: bool
@@ -73,6 +79,9 @@ class Call(NamedTuple):
     mask: Array | None = None
     counts: tuple[int, ...] = ()
     cache: KeyValueCache | None = None
+    positions: Positions | None = None
+    sample_weight: float = 0.0
+    loads: dict[str, Array] | None = None
 
 
 class Cut(NamedTuple):
@@ -198,6 +207,7 @@ class Layer:
     begun_elsewhere: frozenset[str] = frozenset()  # parameters whose gradient another layer has begun (tied weights)
     frozen_parameters: frozenset[str] = frozenset()  # those that do not learn: nobody reads their gradients
     always_frozen: tuple[str, ...] = ()  # of a whole network: patterns that stand before those of a trainer's `freeze`
+    positionwise = False  # it computes each position of a sequence alone, wherever that is: see `Call.positions`
     _stored: Mapping[str, Any] = {}  # weights in files, from which trainers start; see stored_weights.py
     _scaling: Any = None  # for `predict`: how the data were scaled in training
 

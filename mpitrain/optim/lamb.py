@@ -16,14 +16,14 @@ The moves are computed twice, for their norms and for the step: to keep them wou
 bytes.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.ops import flat
-from mpitrain.ops.flat import OUTSIDE, Layers, Reduce, ratios, summed
+from mpitrain.ops.flat import OUTSIDE, Layers, Reduce, ratios, summed, summed_whole
 from mpitrain.ops.launch import NULL, THREADS, launch
 from mpitrain.ops.norm import TILE, add_partial, add_tiles, sum_of_squares
 from mpitrain.optim.adam import Adam, corrections, direction, shares, take
@@ -41,6 +41,9 @@ class LAMB(Adam):
             rank's shard these are the layers' parts: as many on every rank, perhaps empty.
         reduce: sums a float64 array over the ranks. Needed if `values` are a rank's shard.
     """
+
+    whole: Callable[[Array, int], Array] | None = None
+    """If set, it gathers a layer from its shards before its norm is taken, whose bits then do not depend on them."""
 
     def __init__(
         self,
@@ -76,7 +79,7 @@ class LAMB(Adam):
             if layer != OUTSIDE:
                 _move(value, mean, square, numbers, True, move, spare)
                 sums[:, layer] += sum_of_squares(value)[0], sum_of_squares(move)[0]
-        ratio = ratios(*np.sqrt(summed(sums, self.reduce)))
+        ratio = self._ratios(sums)
         for tile, layer in layers.chunks(TILE):
             value, inside = self.values[tile], layer != OUTSIDE
             move, spare = scratch[:, : len(value)]
@@ -87,6 +90,20 @@ class LAMB(Adam):
             if copy is not None:
                 copy[tile] = value
 
+    def _ratios(self, sums: np.ndarray) -> np.ndarray:
+        """Return each layer's trust ratio, given this rank's sums of the squares of its values and of its move."""
+        if self.whole is None:
+            return np.asarray(ratios(*np.sqrt(summed(sums, self.reduce))))
+        corrected = corrections(int(self.steps), 1.0, self.betas, self.eps)
+        numbers = flat.scalars(self.values.dtype, *corrected, self.weight_decay)
+
+        def pair(part: slice) -> tuple[Array, Array]:
+            move, spare = empty((2, part.stop - part.start), self.values.dtype)
+            _move(self.values[part], self.mean[part], self.square[part], numbers, True, move, spare)
+            return self.values[part], move
+
+        return np.asarray(ratios(*np.sqrt(summed_whole(map(pair, self.layers.slices), self.whole))))
+
     def _step_compiled(self, step: flat.CompiledStep, lr: float) -> None:
         corrected = corrections(int(self.steps), 1.0, self.betas, self.eps)
         sums, without_copy = np.zeros((2, len(self.layers))), step._replace(copy=None)
@@ -95,7 +112,7 @@ class LAMB(Adam):
             without_copy.run("lamb_moments", part, (self.weight_decay, *corrected, *shares(self.betas)), tiles)
             if layer != OUTSIDE:
                 sums[:, layer] = add_tiles(tiles[:, 0]), add_tiles(tiles[:, 1])
-        ratio = ratios(*np.sqrt(summed(sums, self.reduce)))
+        ratio = self._ratios(sums)
         for part, layer in self.layers.whole():
             decay, rate = (0, lr) if layer == OUTSIDE else (self.weight_decay, lr * ratio[layer])
             step.run("lamb", part, (decay, *corrected, rate))

@@ -12,14 +12,14 @@ You, Gitman and Ginsburg 2017, Large batch training of convolutional networks, e
 the layers the ratio is 1 and nothing decays.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.ops import flat
-from mpitrain.ops.flat import OUTSIDE, Layers, Reduce, ratios, summed
+from mpitrain.ops.flat import OUTSIDE, Layers, Reduce, ratios, summed, summed_whole
 from mpitrain.ops.launch import NULL, THREADS, launch
 from mpitrain.ops.norm import add_partial, sums_of_squares
 from mpitrain.optim.optimiser import Optimiser, check_below_one, check_not_negative
@@ -39,6 +39,9 @@ class LARS(Optimiser):
             rank's shard these are the layers' parts: as many on every rank, perhaps empty.
         reduce: sums a float64 array over the ranks. Needed if `values` are a rank's shard.
     """
+
+    whole: Callable[[Array, int], Array] | None = None
+    """If set, it gathers a layer from its shards before its norm is taken, whose bits then do not depend on them."""
 
     def __init__(
         self,
@@ -62,8 +65,12 @@ class LARS(Optimiser):
             self._step_on_device(gradients, lr, scale, copy)
             return
         dtype = self.values.dtype
-        sums = np.stack([sums_of_squares(vector, self.layers.slices) for vector in (self.values, gradients)])
-        lengths, slopes = np.sqrt(summed(sums, self.reduce))
+        if self.whole is None:
+            own_sums = [sums_of_squares(vector, self.layers.slices) for vector in (self.values, gradients)]
+            sums = summed(np.stack(own_sums), self.reduce)
+        else:
+            sums = summed_whole(((self.values[part], gradients[part]) for part in self.layers.slices), self.whole)
+        lengths, slopes = np.sqrt(sums)
         keep, factor = flat.scalars(dtype, self.momentum, scale)
         ratio = ratios(self.trust * lengths, slopes * factor.item() + self.weight_decay * lengths)
         if step := flat.compiled_step(self.values, gradients, scale, copy, self.velocity):

@@ -12,6 +12,7 @@ from mpitrain.pages.page import Figure, Page, page
 from mpitrain.pages.run_data import Line, Part, RunData, slowest
 from mpitrain.rank_names import numbered
 from mpitrain.training.run_folder import is_built_in
+from mpitrain.training.summary import describe_loads, describe_parts
 from mpitrain.training.time_shares import PARTS
 
 MOST_SLICES = 60_000
@@ -52,6 +53,7 @@ def report_page(runs: Sequence[RunData], predict: Network | None = None) -> Page
         if len(runs) > 1:
             sheet.text("h2", run.name)
         modelled = run.summary.get("network")
+        _experts(sheet, run)
         _waits(sheet, run)
         for part in run.parts:
             if len(run.parts) > 1:
@@ -101,6 +103,7 @@ def _summaries(sheet: Sheet, runs: Sequence[RunData]) -> None:
         "time in steps": [_shares(run) for run in runs],
         "time outside of steps": [_outside(run) for run in runs],
         "algorithm": [run.summary.get("algorithm", "") for run in runs],
+        "reproducible": [describe_parts(run.summary) for run in runs],
         "engine": [run.summary.get("engine", "") for run in runs],
         "memory of a rank": [_memory(run) for run in runs],
     }
@@ -223,6 +226,17 @@ def _points(lines: Sequence[Line], key: str) -> list[tuple[int, float]]:
     every = -(-len(having) // POINTS) or 1
     parts = [having[at : at + every] for at in range(0, len(having), every)]
     return [(part[-1]["step"], sum(one[key] for one in part) / len(part)) for part in parts]
+
+
+def _experts(sheet: Sheet, run: RunData) -> None:
+    if not (loads := run.summary.get("expert_loads")):
+        return
+    sheet.text("h2", "Load of each expert")
+    sheet.table(
+        ["layer", *map(str, range(max(map(len, loads.values()))))],
+        [[path, *(f"{count / (sum(counts) or 1):.1%}" for count in counts)] for path, counts in loads.items()],
+    )
+    sheet.text("p", f"Of the held-out tokens at the end of the run: {describe_loads(loads)}.", class_="faint")
 
 
 def _waits(sheet: Sheet, run: RunData) -> None:

@@ -249,6 +249,8 @@ def _summary(path: Path) -> Line:
         found["stalls"] = [(float(at), str(text)) for at, text in found.get("stalls", ())]
         if (best := found.get("best")) is not None:
             _ = f"{best['metric']} {best['value']:g} {best['epoch']:d} {best['step']:d}"  # it can be shown
+        loads = dict(found.get("expert_loads", {}))
+        found["expert_loads"] = {str(path): [int(count) for count in counts] for path, counts in loads.items()}
         if wrong := [name for name, kind in SUMMARY.items() if not isinstance(found.get(name), kind)]:
             raise ValueError(f"{wrong[0]} is {found.get(wrong[0])!r}")
         return found

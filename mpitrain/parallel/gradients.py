@@ -13,21 +13,25 @@ from mpitrain.parallel.strategies.strategy import Strategy
 
 
 class GradientAccumulator:
-    """Those of one step at a time, of so many `microbatches`."""
+    """Those of one step at a time, of so many `microbatches`. `in_order`: a subclass adds them up itself."""
 
-    def __init__(self, partition: ModelPartition, strategy: Strategy, microbatches: int):
+    def __init__(self, partition: ModelPartition, strategy: Strategy, microbatches: int, in_order: bool = False):
         self.partition, self.strategy, self.microbatches = partition, strategy, microbatches
         self._complete: set[str] = set()  # units that wait for one before them, whose weights are computed later
         self._order = cycle(partition.layout.units)  # in which the strategy hears of them
         self._next = next(self._order, "")
         self._waiting: list[str] = []  # in this order, complete but for the sum over the replica's ranks
         self.sums: Any = None  # of the microbatches' gradients, where their own type would lose the small ones
-        if microbatches > 1 and strategy.keeps_gradients and is_half(strategy.gradients.dtype):
+        self._adds = strategy.keeps_gradients and not in_order
+        if microbatches > 1 and self._adds and is_half(strategy.gradients.dtype):
             self.sums = namespace(strategy.gradients).empty(partition.layout.count, np.float32)
 
     def accumulate(self, number: int) -> bool:
         """Whether layers add this microbatch's to those that are there."""
-        return number > 0 and self.sums is None and self.strategy.keeps_gradients
+        return number > 0 and self.sums is None and self._adds
+
+    def begin(self) -> None:
+        """Prepare for the passes of a step."""
 
     def finished(self, number: int, unit: str) -> None:
         """A microbatch's backward is past a unit, whose gradients are complete after the last one."""

@@ -6,9 +6,8 @@
 """
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import cached_property
-from itertools import product
 from math import log, prod
 
 import numpy as np
@@ -17,11 +16,19 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.world import World
 
-SIDES = ("data", "pipeline", "tensor")
+SIDES = ("data", "pipeline", "expert", "sequence", "tensor")
 """From the outermost, whose ranks may be far from each other, to the innermost, whose ranks talk most."""
 
+OWN_SAMPLES = ("data", "expert", "tensor")
+"""The sides along which ranks have different samples."""
 
-SHORT = {"dp": "data", "pp": "pipeline", "tp": "tensor"}
+OWN_PARAMETERS = ("pipeline", "expert", "tensor")
+"""The sides along which ranks have different parts of the network."""
+
+REPLICAS = ("data", "sequence")
+"""The other sides: these ranks have the same parameters, and the strategy works between them."""
+
+SHORT = {"dp": "data", "pp": "pipeline", "ep": "expert", "cp": "sequence", "tp": "tensor"}
 """What other tools call them."""
 
 
@@ -32,7 +39,7 @@ def sides_of(text: str) -> dict[str, int]:
         written = re.fullmatch(r" *(\w+)=([1-9]\d{0,8}) *", part)
         side = "" if written is None else SHORT.get(written[1], written[1])
         if written is None or side not in SIDES or side in found:
-            raise UsageError(f"--mesh {text}: expected sizes such as {','.join(f'{side}=2' for side in SIDES)}")
+            raise UsageError(f"--mesh {text}: expected sizes such as data=2,tensor=2, of the sides {', '.join(SIDES)}")
         found[side] = int(written[2])
     return found
 
@@ -40,20 +47,33 @@ def sides_of(text: str) -> dict[str, int]:
 def meshes(ranks: int) -> list[dict[str, int]]:
     """Return the sizes of the sides of every mesh with this many ranks."""
     sizes = [size for size in range(1, ranks + 1) if ranks % size == 0]
-    return [
-        {"data": ranks // (stages * sharing), "pipeline": stages, "tensor": sharing}
-        for stages, sharing in product(sizes, sizes)
-        if ranks % (stages * sharing) == 0
-    ]
+    found = [{"data": ranks}]
+    for side in SIDES[1:]:
+        found = [
+            mesh | {"data": mesh["data"] // size, side: size}
+            for mesh in found
+            for size in sizes
+            if mesh["data"] % size == 0
+        ]
+    return found
 
 
-def nearest(asked: Mapping[str, int], possible: Iterable[Mapping[str, int]]) -> str:
-    """Return the possible mesh whose sides differ least from those `asked` for, as --mesh takes it."""
+def nearest(
+    asked: Mapping[str, int],
+    possible: Iterable[Mapping[str, int]],
+    fits: Callable[[Mapping[str, int]], bool] = lambda sides: True,
+) -> str:
+    """Return the mesh that `fits` and differs least from the one `asked` for, as --mesh takes it.
+
+    It has expert or sequence ranks only if those were asked for.
+    """
 
     def distance(found: Mapping[str, int]) -> float:
         return sum(abs(log(found[side] / asked.get(side, 1))) * (1 if side == "data" else 2) for side in SIDES)
 
-    return shown(min(possible, key=distance))
+    unasked = [side for side in ("expert", "sequence") if asked.get(side, 1) == 1]
+    near = sorted((sides for sides in possible if all(sides[side] == 1 for side in unasked)), key=distance)
+    return shown(next(filter(fits, near)))
 
 
 def shown(sides: Mapping[str, int]) -> str:
@@ -62,15 +82,15 @@ def shown(sides: Mapping[str, int]) -> str:
 
 
 class Mesh:
-    """The ranks of a world as a grid, with one side for each kind of parallelism: data, pipeline and tensor.
+    """The ranks of a world as a grid, with one side for each kind of parallelism.
 
     `mesh["tensor"]` is the world of the ranks that differ from this one only along that side. All ranks must make the
     mesh together, and ask for a side for the first time together (collective).
 
     Args:
         world: All ranks.
-        **sides: The sizes of `data`, `pipeline` and `tensor`. An omitted side has size 1, except `data`, which gets the
-            ranks that are left.
+        **sides: The sizes of `data`, `pipeline`, `expert`, `sequence` and `tensor`. An omitted side has size 1,
+            except `data`, which gets the ranks that are left.
 
     Raises:
         UsageError: If the product of the sizes is not the number of ranks.
@@ -97,12 +117,21 @@ class Mesh:
         """This rank's coordinate along each side, by the side's name."""
         return dict(zip(SIDES, map(int, np.unravel_index(self.world.rank, tuple(self.sides.values()))), strict=True))
 
+    def size(self, sides: tuple[str, ...]) -> int:
+        """Return the number of ranks that differ from this one only along these `sides`, without making their world."""
+        return prod(self.sides[side] for side in sides)
+
+    def place(self, sides: tuple[str, ...]) -> int:
+        """Return this rank's number among those that differ from it only along these `sides`."""
+        return int(np.ravel_multi_index([self.at[side] for side in sides], [self.sides[side] for side in sides]))
+
     def __getitem__(self, sides: str | tuple[str, ...]) -> World:
         """Return the world of the ranks that differ from this one only along these `sides`, in the mesh's order."""
-        key = (sides,) if isinstance(sides, str) else sides
+        asked = (sides,) if isinstance(sides, str) else sides
+        key = tuple(side for side in SIDES if side in asked and (self.sides[side] > 1 or side == "data"))
         if all(size == 1 for side, size in self.sides.items() if side not in key):
             return self.world
-        if "data" not in key and all(self.sides[side] == 1 for side in key):
+        if not key:
             return SoloWorld()
         if key not in self._worlds:
             fixed = [self.at[side] if side not in key else 0 for side in SIDES]

@@ -16,16 +16,18 @@ from mpitrain.nn.container import copied, leaves
 from mpitrain.nn.cost import cost
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
-from mpitrain.parallel.mesh import Mesh, meshes, nearest
+from mpitrain.parallel.expert import check_frozen_alike, expert, experts_in
+from mpitrain.parallel.mesh import OWN_PARAMETERS, Mesh, meshes, nearest
 from mpitrain.parallel.pieces import ParameterOwners
 from mpitrain.parallel.pipeline import PipelineSplit, PipelineStage
 from mpitrain.parallel.pipeline_schedules import named
+from mpitrain.parallel.sequence import check_divisible
 from mpitrain.parallel.tensor import check_shared, tensor
 from mpitrain.world import Event, World
 
 
 class ModelPartition:
-    """This rank's part of a network: a pipeline stage, with its share of the tensor parallel layers.
+    """This rank's part of a network: a pipeline stage, with its share of the experts and of the large layers.
 
     `model` is that part, and `whole` the layout of the whole network. The part's parameters lie in two vectors:
     `layout` has those that learn, and is all that a strategy sees; `frozen` has the others. Collective to make.
@@ -44,17 +46,23 @@ class ModelPartition:
         frozen: Collection[str] = (),
     ):
         self.whole, self.group, stages = Layout.of(model), mesh["tensor"], mesh["pipeline"]
+        groups = {side: mesh[side] for side in ("expert", "sequence", "tensor")}
+        self.ring = groups["sequence"] if groups["sequence"].size > 1 else None
         self.embeddings = {path for path, layer in leaves(model) if isinstance(layer, Embedding)}  # in all stages
         self.tied: dict[str, World] = {}  # parameters that other stages have, too
         entry, parts = named(pipeline if stages.size > 1 else "1f1b"), [model]
-        flops = costs(model, inputs) if stages.size > 1 else {}
+        if groups["expert"].size > 1:
+            check_frozen_alike(model, frozen)
+        experts = experts_in(model)
         try:
-            model, cutting = cut(model, flops, self.group, stages.size, entry.parts)
+            if self.ring is not None:  # before it gets a part of the inputs
+                check_divisible(model)
+            flops = costs(model, inputs) if stages.size > 1 else {}
+            model, cutting = cut(model, flops, groups, stages.size, entry.parts)
         except UsageError as error:
-            possible = [other for other in meshes(mesh.world.size) if fits(model, other, entry.parts)]
-            raise UsageError(
-                f"{error}; the nearest mesh that fits is {nearest(mesh.sides, possible)}", agreed=True
-            ) from None
+            other = nearest(mesh.sides, meshes(mesh.world.size), partial(fits, model, parts=entry.parts))
+            raise UsageError(f"{error}; the nearest mesh that fits is {other}", agreed=True) from None
+        self.split = cutting
         if cutting is None:
             parts = [model]
         else:
@@ -65,8 +73,16 @@ class ModelPartition:
         self.model, held = model, Layout.of(model)
         self.layout, self.frozen = held.only(held.parameters.keys() - frozen), held.only(frozen)
         self.stage = PipelineStage(stages, entry.schedule, parts, empty)
-        self._unobserved = self.group.observe(self._heard) if self.group.size > 1 else lambda: None
-        within = mesh["pipeline", "tensor"]  # the ranks that have one network together
+        # Whose gradients of a parameter are summed, by whether it is cut, and whether it is an expert's.
+        summing = {(False, False): mesh["expert", "tensor"], (True, False): mesh["expert"], (False, True): self.group}
+        self._summing = [
+            (world, {slot.name for slot in self.layout.slots if (slot.cut is not None, slot.name in experts) == kind})
+            for kind, world in summing.items()
+            if world.size > 1
+        ]
+        worlds = {id(world): world for world, _ in self._summing}.values()
+        self._unobserve = [world.observe(self._heard) for world in worlds]
+        within = mesh[OWN_PARAMETERS]  # the ranks that have one network together
         self.owners = ParameterOwners(self.whole, held, within) if within.size > 1 else None
 
     @property
@@ -81,7 +97,8 @@ class ModelPartition:
 
     def close(self) -> None:
         """Collective."""
-        self._unobserved()
+        for unobserve in self._unobserve:
+            unobserve()
         for world in self.tied.values():
             world.close()
 
@@ -113,13 +130,14 @@ class ModelPartition:
         for name, stages in self.tied.items():  # in one order on all stages, which that of their slots is not
             if name in shared:
                 stages.allreduce(gradients[shared[name]])
-        spans = [slot.span for slot in slots if slot.cut is None]
-        if self.group.size > 1 and spans:
-            together = namespace(gradients[spans[0]]).concatenate([gradients[span] for span in spans])
-            self.group.allreduce(together)
-            for span in spans:
-                gradients[span][...] = together[: span.stop - span.start]
-                together = together[span.stop - span.start :]
+        for world, names in self._summing:
+            if spans := [slot.span for slot in slots if slot.name in names]:
+                together = world.allreduce(
+                    namespace(gradients[spans[0]]).concatenate([gradients[span] for span in spans])
+                )
+                for span in spans:
+                    gradients[span][...] = together[: span.stop - span.start]
+                    together = together[span.stop - span.start :]
 
     def blocks(
         self, own: Array, of: Callable[[slice], Array], frozen: np.ndarray, but: Collection[str] = ()
@@ -167,21 +185,30 @@ class ModelPartition:
 
 
 def cut(
-    model: Layer, costs: Mapping[str, float], group: Any, stages: int, parts: int = 1
+    model: Layer, costs: Mapping[str, float], groups: Mapping[str, Any], stages: int, parts: int = 1
 ) -> tuple[Layer, PipelineSplit | None]:
-    """The network whose large layers a `group` shares, in so many stages. `UsageError` if it cannot be cut so."""
+    """Return the network as the `groups` of the inner sides share it, and its stages.
+
+    A group has a `rank` and a `size`; a side that is omitted has one rank. Raise `UsageError` if they cannot share it.
+    """
+    sharing = {side: group for side, group in groups.items() if group.size > 1}
+    if "sequence" in sharing:
+        check_divisible(model)
     if stages > 1:
         model = copied(model)  # whose layers will know other ties
-    if group.size > 1:
-        model = tensor(model, group)
+    if "expert" in sharing:
+        model = expert(model, sharing["expert"])
+    if "tensor" in sharing:
+        model = tensor(model, sharing["tensor"])
         check_shared(model)
     return model, PipelineSplit(model, costs, stages, parts) if stages > 1 else None
 
 
 def fits(model: Layer, sides: Mapping[str, int], parts: int = 1) -> bool:
     """Whether a mesh can share this network."""
+    groups = {side: SimpleNamespace(rank=0, size=size) for side, size in sides.items()}
     try:
-        cut(model, {}, SimpleNamespace(rank=0, size=sides["tensor"]), sides["pipeline"], parts)
+        cut(model, {}, groups, sides["pipeline"], parts)
     except UsageError:
         return False
     return True

@@ -98,15 +98,18 @@ class PipelineSplit:
         whole = Sequential(ties, **held, **own)
         return whole, [whole] if len(parts) == 1 else [Sequential(**part) for part in parts]
 
-    def tied(self) -> dict[str, tuple[int, ...]]:
-        """The parameters that several stages have, and which."""
-        at = {name: number % self.stages for number, names in enumerate(self.names) for name in names}
+    def places_of_ties(self) -> dict[str, list[int]]:
+        """Return, for each tied parameter, the places of the parts that use it, in order."""
+        at = {name: place for place, names in enumerate(self.names) for name in names}
         found: dict[str, set[int]] = {}
         for user, owner in self.model.ties.items():
-            homes = {at[name.partition(".")[0]] for name in (user, owner)}
-            if len(homes) > 1:
-                found.setdefault(owner, set()).update(homes)
-        return {owner: tuple(sorted(homes)) for owner, homes in found.items()}
+            found.setdefault(owner, set()).update(at[name.partition(".")[0]] for name in (user, owner))
+        return {owner: sorted(places) for owner, places in found.items()}
+
+    def tied(self) -> dict[str, tuple[int, ...]]:
+        """Return the parameters that several stages have, each with these stages."""
+        homes = {owner: {place % self.stages for place in places} for owner, places in self.places_of_ties().items()}
+        return {owner: tuple(sorted(stages)) for owner, stages in homes.items() if len(stages) > 1}
 
 
 class Microbatch(NamedTuple):
@@ -148,6 +151,16 @@ class PipelineStage:
     def place(self, part: int) -> int:
         """Of one of its parts among all of the network."""
         return part * self.world.size + self.world.rank
+
+    def wait(self, work: Work) -> Array:
+        """Wait for a message, and note for how long."""
+        entered = self.world.now()
+        result = work.wait()
+        if work.event is None:
+            self.waits.append((entered, self.world.now()))
+        else:  # the device waits, and the host hears later for how long
+            self.awaited.append(work.event)
+        return result
 
     def find_lowest(self) -> None:
         """Agree on the first part of the network that has a parameter to learn. Collective."""
@@ -295,20 +308,11 @@ class PipelinePass:
     def ended(self) -> tuple[Any, Any]:
         """Once all that was sent has arrived: the sums of loss and score."""
         for work in self._sent:
-            self._wait(work)
+            self.stage.wait(work)
         return self.loss_sum, self.score_sum
 
     def _arrived(self, action: Action) -> Array:
-        return self._wait(self._arriving.pop(_key(action)))
-
-    def _wait(self, work: Work) -> Array:
-        entered = self.world.now()
-        result = work.wait()
-        if work.event is None:
-            self.stage.waits.append((entered, self.world.now()))
-        else:  # the device waits, and the host hears later for how long
-            self.stage.awaited.append(work.event)
-        return result
+        return self.stage.wait(self._arriving.pop(_key(action)))
 
     def _send(self, array: Array, place: int, microbatch: int, back: int) -> None:
         """To the stage that has this place in the row."""

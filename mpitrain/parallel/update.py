@@ -16,9 +16,10 @@ from mpitrain.array import Array, namespace, to_host
 from mpitrain.data import share
 from mpitrain.engines.cores import check_same_products
 from mpitrain.errors import UsageError
+from mpitrain.memory import empty
 from mpitrain.nn.layout import Slot
-from mpitrain.ops.norm import sum_of_squares
-from mpitrain.optim import Average, Clipped, LossScale, Optimiser, clip_norm
+from mpitrain.ops.norm import clip_factor, square_bins, sum_of_bins, sum_of_squares
+from mpitrain.optim import LAMB, LARS, Average, Clipped, LossScale, Optimiser, clip_norm
 from mpitrain.optim.groups import GroupedOptimiser, Segment
 from mpitrain.optim.muon import Matrix
 from mpitrain.parallel.partition import ModelPartition
@@ -42,6 +43,7 @@ class Update:
     more, which alone decay if `decays` says so, and have a rate of their own where an optimiser has one for each layer.
     Gradients whose norm is longer than `clip` are shortened to it. `average` is the decay of a moving average of the
     values, 0 for none. `scaled`: losses are, since the network's type would lose small gradients.
+    `reproducible`: norms do not depend on how the ranks share the parameters.
     """
 
     def __init__(
@@ -58,11 +60,13 @@ class Update:
         scaled: bool = False,
         gathered: Callable[[Array, slice], Array] | None = None,
         settings: Mapping[str, GroupSettings] | None = None,
+        reproducible: bool = False,
     ):
         """`gathered`, for a `part`: a range of the layout's vector, of which each rank has its part. `settings`: by
         name, for the parameters that belong to a group. Collective."""
         self.world, self.copy, self.part, self.clip = world, copy, part, clip
         self._partition, self._values, self._gathered = partition, values, gathered
+        self._reproducible = reproducible
         group, owners, slots = partition.group, partition.owners, partition.layout.slots
         self.group, self.within = group if group.size > 1 else None, None if owners is None else owners.world
         shares = [] if owners is None else [(owners.shares[slot.name], slot) for slot in slots]
@@ -118,11 +122,26 @@ class Update:
         if "matrices" in takes:
             options |= self._matrices(weights, span.start)
         whole = span == slice(0, len(self._values))
-        return optimiser(self._values if whole else self._values[span], **options)
+        made = optimiser(self._values if whole else self._values[span], **options)
+        if self._reproducible and "reduce" in options:
+            if not isinstance(made, LAMB | LARS):
+                raise UsageError(
+                    f"--reproducible: the norms of {type(made).__name__} depend on the shards, expected no --shard",
+                    agreed=True,
+                )
+            made.whole = partial(self._whole, weights)
+        return made
+
+    def _whole(self, slots: Sequence[Slot], own: Array, number: int) -> Array:
+        """Return the parameter of one of the `slots`, given each rank's `own` part of it. Collective."""
+        assert self.part is not None and self._gathered is not None
+        vector = empty((self.part.size,), own.dtype, namespace(own))
+        vector[self._own(slots[number].span)] = own
+        return self._gathered(vector, slots[number].span)
 
     def _matrices(self, weights: Sequence[Slot], start: int) -> dict[str, Any]:
         """Return Muon's arguments for the hidden ones among `weights`: not embeddings, nor the last layer."""
-        partition, part, gathered = self._partition, self.part, self._gathered
+        partition, part = self._partition, self.part
         if self.group is not None:
             raise UsageError(
                 "--optimiser muon: expected a mesh without tensor, since it needs whole matrices", agreed=True
@@ -135,15 +154,7 @@ class Update:
             if part is not None:
                 first = next((max(0, p.start - slot.offset) for p in part.pieces if p.stop > slot.offset), 0)
             matrices.append(Matrix(self._own(slot.span, start), first, (slot.shape[0], math.prod(slot.shape[1:]))))
-        if gathered is None or part is None:
-            return {"matrices": matrices}
-
-        def whole(move: Array, number: int) -> Array:
-            vector = namespace(move).zeros(part.size, move.dtype)
-            vector[self._own(slots[number].span)] = move
-            return gathered(vector, slots[number].span)
-
-        return {"matrices": matrices, "gathered": whole}
+        return {"matrices": matrices} | ({} if part is None else {"gathered": partial(self._whole, slots)})
 
     def _summed(self, held: np.ndarray, sums: Array) -> Array:
         """Add up `sums`, one for each layer on the last axis, over all ranks that have parts of the layers."""
@@ -174,12 +185,25 @@ class Update:
     def _clipped(self, gradients: Array) -> Clipped:
         """Take the norm. If it clips, each rank sums a share: that is quicker, and GPUs sum in another order."""
         world, scale = self.world, 1 / self.scale
+        if self._reproducible and self.clip < math.inf:
+            return Clipped(*clip_factor(self._exact_squares(gradients), self.clip, scale))
         if self.part is not None or self.within is not None:
             return clip_norm(gradients, self.clip, scale, partial(self._everyones, gradients))
         if self.clip == math.inf or world.size == 1:
             return clip_norm(gradients, self.clip, scale)
         own = share(len(gradients), world.rank, world.size)
         return clip_norm(gradients[own.start : own.stop], self.clip, scale, world.allreduce)
+
+    def _exact_squares(self, gradients: Array) -> Array:
+        """Return the sum of the squares of all gradients, with the same bits however the ranks share them."""
+        own = range(len(gradients)) if self.part else share(len(gradients), self.world.rank, self.world.size)
+        bins, owners = square_bins(gradients[own.start : own.stop]), self._partition.owners
+        for slot in self._partition.layout.slots if owners else ():
+            if owners and not owners.first[slot.name]:  # another stage counts it
+                span = self._own(slot.span)
+                bins -= square_bins(gradients[max(span.start, own.start) : min(span.stop, own.stop)])
+        self.world.allreduce(bins)
+        return sum_of_bins(bins if self.within is None else self.within.allreduce(bins))
 
     def _everyones(self, gradients: Array, squares: Array) -> Array:
         """The sum of the squares of all parameters, each counted once, from that of the gradients that are here."""

@@ -6,7 +6,7 @@ anywhere after a resume, changes no bit. Data in memory are cheaper to take when
 
 import math
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -19,7 +19,8 @@ from mpitrain.data.samples import Samples
 from mpitrain.data.shuffle import Order
 from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
-from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.fixed_tree import Turns
+from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
 from mpitrain.world import World
 
 
@@ -99,10 +100,9 @@ class Batches:
         label of targets that do not count."""
         self.samples: Any = samples
         self.mesh, self.name, self.ignored = mesh or Mesh(world), name_of(samples), ignored
-        at, sides = self.mesh.at, self.mesh.sides
-        self.ranks = world.size // sides["pipeline"]  # to so many; all stages of a pipeline have the same
-        first = at["data"] * sides["tensor"]
-        self.place, self.group = first + at["tensor"], range(first, first + sides["tensor"])
+        self.ranks, self.place, sides = self.mesh.size(OWN_SAMPLES), self.mesh.place(OWN_SAMPLES), self.mesh.sides
+        first = self.place - self.mesh.at["tensor"]
+        self.group = range(first, first + sides["tensor"])
         self.microbatches, self.seed, self.epochs = microbatches, seed, epochs
         self.global_batch, self.steps_an_epoch = self._sizes(global_batch)
         self.steps = self.steps_an_epoch * epochs
@@ -156,7 +156,7 @@ class Batches:
             samples = self.own(step) if of_replica else self.count(step)
             return Totals(samples, samples * self.predictions)
         own = np.sum([(len(one.targets), count_targets(one, self.predictions)) for one in self._of_step], axis=0)
-        count, targets = self.mesh["tensor" if of_replica else ("data", "tensor")].allreduce(own.astype(float)).tolist()
+        count, targets = self.mesh[OWN_SAMPLES[1:] if of_replica else OWN_SAMPLES].allreduce(own.astype(float)).tolist()
         return Totals(round(count), targets)
 
     def count(self, step: int) -> int:
@@ -170,7 +170,10 @@ class Batches:
 
     def own(self, step: int) -> int:
         """Return the samples of this replica in a step."""
-        return sum(sum(self.dealt(step, number).counts) for number in range(self.microbatches))
+        first = self.group.start - self.mesh.at["expert"] * len(self.group)
+        places = range(first, first + self.mesh.size(OWN_SAMPLES[1:]))
+        sizes = [len(share(self.count(step), number, self.microbatches)) for number in range(self.microbatches)]
+        return sum(len(share(size, place, self.ranks)) for size in sizes for place in places)
 
     def dealt(self, step: int, number: int) -> Dealt:
         """Return this rank's share of a microbatch of a step, both from 0."""
@@ -180,11 +183,15 @@ class Batches:
         return last[1]
 
     def _deal(self, step: int, number: int) -> Dealt:
-        epoch, position = divmod(step, self.steps_an_epoch)
-        batch = self._order(epoch)[position * self.global_batch : (position + 1) * self.global_batch]
+        batch = self._global(step)
         batch = batch[_indices(share(len(batch), number, self.microbatches))]  # alike on any number of ranks
         own = batch[_indices(share(len(batch), self.place, self.ranks))]
         return Dealt(own, tuple(len(share(len(batch), rank, self.ranks)) for rank in self.group))
+
+    def _global(self, step: int) -> np.ndarray:
+        """Return the samples of all ranks in a step."""
+        epoch, position = divmod(step, self.steps_an_epoch)
+        return self._order(epoch)[position * self.global_batch : (position + 1) * self.global_batch]
 
     def take(self, step: int, number: int) -> Batch:
         """Return the arrays of that share, for a step that has begun."""
@@ -225,6 +232,39 @@ class Batches:
         return shuffled[1]
 
 
+class PartBatches(Batches):
+    """The batches of a reproducible run: each microbatch is one of a fixed number of parts, by this rank's `turns`."""
+
+    def __init__(self, *arguments: Any, turns: Turns, **options: Any):
+        self.turns = turns
+        options["microbatches"] = len(turns.own)
+        super().__init__(*arguments, **options)
+        self._trims = False  # a pipeline cannot trim, and padding changes how sums are cut
+
+    def _deal(self, step: int, number: int) -> Dealt:
+        batch, part = self._global(step), self.turns.own[number]
+        own = batch[_indices(range(0) if part is None else share(len(batch), part, self.turns.parts))]
+        return Dealt(own, (len(own),))
+
+    def totals(self, step: int, of_replica: bool) -> Totals:
+        if self.fixed:
+            return super().totals(step, of_replica)
+        own = zip(self.turns.own, self._of_step, strict=True)
+        counts = {part: count_targets(batch, self.predictions) for part, batch in own if part is not None}
+        return Totals(self.count(step), sum_of_parts(self.mesh["data"], counts, self.turns.parts, 1).item())
+
+
+def sum_of_parts(world: World, own: Mapping[int, Any], parts: int, width: int) -> np.ndarray:
+    """Sum `width` numbers over the parts, given this rank's `own`. Collective.
+
+    The bits do not depend on the ranks if each part is on one of them: the allreduce only adds zeros.
+    """
+    table = np.zeros((parts, width))
+    for part, row in own.items():
+        table[part] = row
+    return np.asarray(world.allreduce(table).sum(axis=0))
+
+
 class StreamBatches(Batches):
     """The batches of a `Stream`: nothing is dealt, since each rank brings its own. Its `global_batch` is 0."""
 
@@ -234,14 +274,15 @@ class StreamBatches(Batches):
     def begin(self, step: int) -> None:
         """Ask for this rank's batch, and learn the sizes of those that go through the same network. Collective."""
         batch = self._masked(self.samples.next_batch(step))
-        count, together = len(batch.targets), self.mesh["pipeline", "tensor"]
+        count, together = len(batch.targets), self.mesh["pipeline", "sequence", "tensor"]
         self._counts = [count]
         if together.size > 1:
             own = np.array([count, zlib.crc32(batch.targets.tobytes())])
             stages = rows(together, own).reshape(-1, len(self.group), 2)
             if (stages != stages[0]).any():
+                who = "the stages of a pipeline" if self.mesh.sides["sequence"] == 1 else "sequence ranks"
                 raise UsageError(
-                    f"{self.name}: the stages of a pipeline have different batches in step {step + 1}, expected the "
+                    f"{self.name}: {who} have different batches in step {step + 1}, expected the "
                     f'same; seed them by mesh.at["data"], not by the rank'
                 )
             self._counts = stages[0, :, 0].tolist()

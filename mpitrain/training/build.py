@@ -45,7 +45,7 @@ def build(
     fresh = (config.reinitialise or ()) if initial is None else ()
     if initial is None and (file := config.init_weights) is not None:
         initial = agreed(world, lambda: start_of(model, file, fresh).weights)
-    global_batch = min(recipe.global_batch or recipe.batch * world.size, samples.count)
+    global_batch = min(recipe.global_batch or recipe.batch * (config.parts or world.size), samples.count)
     highest = SCALINGS[recipe.scaling](recipe.lr, global_batch, recipe.base_batch)
     schedule = SCHEDULES[recipe.schedule]
 
@@ -61,6 +61,7 @@ def build(
         mesh=None if config.mesh is None else Mesh(world, **sides_of(config.mesh)), pipeline=config.pipeline,
         recompute=config.recompute, slowdown=1.0 if config.virtual else config.slowdowns.get(world.rank, 1.0),
         initial=initial, reinitialise=fresh, freeze=config.freeze or (),
+        reproducible=bool(config.parts), reproducible_parts=config.parts or 1,
     )  # fmt: skip
 
 

@@ -74,6 +74,7 @@ class Origin(NamedTuple):
     samples: Form | None  # None: not stored, as in format 1
     data: str = ""  # a checksum of some samples
     schema: str = ""  # the checksum of schema.json; none if there is no such file
+    instruction_set: str = ""  # on which a reproducible run has computed
 
     @property
     def global_batch(self) -> int | None:

@@ -37,6 +37,7 @@ from mpitrain.parallel.pipeline_schedules import SCHEDULES
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.training.data_options import DataOptions, Names
 from mpitrain.training.option_types import Engine, Seed, Several, Whole
+from mpitrain.training.options import Parallelism
 from mpitrain.training.precision import PRECISIONS
 
 
@@ -93,6 +94,8 @@ PERIOD, FACTOR = re.compile(r"0*[1-9]\d{0,8}[smh]?"), r"\d{1,9}:0*[1-9]\d*(\.\d+
 NUMBERS: tuple[tuple[str, str, Holds], ...] = (
     ("batch global_batch epochs steps keep bucket_bytes", "1 or more", lambda value: value >= 1),
     ("virtual microbatches sequence patience eval_every lora", "1 or more", lambda value: value >= 1),
+    ("experts experts_per_token", "1 to 1024", lambda value: 1 <= value <= 1024),
+    ("reproducible_parts", "1 to 65536", lambda value: 1 <= value <= 65536),
     ("seed warmup_steps weight_decay", "0 or more", lambda value: value >= 0),
     (
         "image_size",
@@ -175,6 +178,13 @@ def check(config: "Config") -> None:
     else:
         expected = "none or optimiser with a pipeline, whose microbatches would each send all gradients"
         _demand(config, "shard", expected, None, "optimiser")
+    if config.reproducible:
+        _demand(config, "strategy", "sync with --reproducible: the results of others depend on the ranks", "sync")
+        _demand(config, "compress", "none with --reproducible: each rank would round its own gradient", None)
+        _demand(config, "weights", "own with --reproducible", "own")
+        _demand(config, "device", "cpu with --reproducible: no order of the sums is fixed on GPUs", "cpu")
+    else:
+        _demand(config, "reproducible_parts", "--reproducible with it", None)
     _check_algorithm(config)
     if config.virtual is None:
         for name in ("network", "trace"):
@@ -187,6 +197,12 @@ def check(config: "Config") -> None:
 
 
 def _check_model(config: "Config") -> None:
+    if config.model != "gpt":
+        _demand(config, "experts", "--model gpt with it", None)
+    if config.experts is None:
+        _demand(config, "experts_per_token", "--experts with it", None)
+    elif (config.experts_per_token or 1) > config.experts:
+        _refuse(config, "experts_per_token", f"at most the {config.experts} of --experts")
     if not config.is_published:
         for name in ("lora", "from_scratch"):
             _demand(config, name, f"a published --model with it, such as {TESTED[0]}", None)
@@ -259,6 +275,10 @@ class Config(DataOptions):
         Channels of the one or two convolutions (cnn).
     size
         Size of gpt: nano (4 blocks of width 128), small (12 of 768) or medium (24 of 1024).
+    experts
+        Put a mixture of this many experts in the place of each mlp of gpt. --mesh expert=2 deals them to 2 ranks.
+    experts_per_token
+        How many of the experts each token goes to. Default: 2.
     dropout
         Share of numbers that are set to 0 at the end of each branch (gpt). For a published model it replaces
         every dropout; 0 switches them off.
@@ -328,7 +348,8 @@ class Config(DataOptions):
         gradients are exchanged after it, not during it.
     mesh
         How the ranks share the work, such as data=2,pipeline=2,tensor=2. data: samples. pipeline: the network, stage by
-        stage. tensor: the large layers. `mpitrain mesh` lists what is possible. Default: data only.
+        stage. tensor: the large layers. sequence: the positions of each sequence (ring attention). expert: the
+        experts. `mpitrain mesh` lists what is possible. Default: data only.
     pipeline
         Schedule of the stages, with --mesh pipeline=2 or more: `mpitrain draw pipeline` shows them. Cut the batch into
         several --microbatches, so that the stages can work at the same time.
@@ -350,6 +371,11 @@ class Config(DataOptions):
     recompute
         Keep only the input of each block for the backward pass, and compute the rest again. This needs less memory, and
         a third more time.
+    reproducible
+        Compute the same bits on any number of ranks: every loss, and the final weights. The global batch is cut into
+        a fixed number of parts, which are the microbatches; --batch is the size of one.
+    reproducible_parts
+        The number of these parts: the most data parallel ranks that the run can use. Default: 8.
     algorithm
         Allreduce algorithm for the gradients: auto; library (the MPI library's own); one that `mpitrain prove
         allreduce` lists, such as ring; or a file with your own, such as my_ring.py or my_ring.py:my_allreduce.
@@ -394,6 +420,8 @@ class Config(DataOptions):
     hidden: Annotated[tuple[int, ...] | None, Several] = None
     channels: Annotated[tuple[int, ...] | None, Several] = None
     size: Annotated[str | None, Parameter(choices=tuple(SIZES))] = None
+    experts: Whole | None = None
+    experts_per_token: Whole | None = None
     dropout: float | None = None
     batch_norm: Annotated[str | None, Parameter(choices=tuple(NORMALISATIONS))] = None
     data: str | None = None
@@ -430,6 +458,8 @@ class Config(DataOptions):
     slow: str | None = None
     weights: Literal["own", "shared"] = "own"
     recompute: Annotated[bool, Parameter(negative="")] = False
+    reproducible: Annotated[bool | None, Parameter(negative="")] = None
+    reproducible_parts: Whole | None = None
     algorithm: str = "auto"
     engine: Engine = "auto"
     tuning: Annotated[Path | None, Parameter(negative="")] = None
@@ -477,6 +507,11 @@ class Config(DataOptions):
         if "batch" in given and "global_batch" not in given:
             given["global_batch"] = None  # so many samples a rank, in the place of the recipe's for all of them
         return replace(recipe, **given)
+
+    @property
+    def parts(self) -> int | None:
+        """Into how many parts a reproducible run cuts its global batch. None for another run."""
+        return (self.reproducible_parts or Parallelism.reproducible_parts) if self.reproducible else None
 
     def completed(self) -> "Config":
         """Return the options with the model's recipe filled in, and without those that the optimiser does not take.
@@ -555,10 +590,12 @@ class Config(DataOptions):
             name=(Path(self._model.partition("@")[0]).name.lstrip(".") or "run") if self.name is None else self.name,
             tokenizer=None if self.tokenizer is None else located(self.tokenizer),
             from_scratch=self.from_scratch or None,
+            reproducible=self.reproducible or None,
+            reproducible_parts=self.parts or self.reproducible_parts,
             device="cuda" if self.device == "gpu" else self.device,
             shard=None if self.shard == "none" else self.shard,
             compress=None if self.compress == "none" else self.compress,
-            microbatches=self.microbatches or (1 if stages == 1 else min(4 * stages, samples)),
+            microbatches=self.microbatches or (1 if stages == 1 or self.reproducible else min(4 * stages, samples)),
             network=None if self.network is None else located(self.network),
             algorithm=located(self.algorithm) if own_file(self.algorithm) else self.algorithm,
             strategy=re.sub(r"[^\s(),=:]+\.py", lambda file: located(file[0]), self.strategy),
@@ -632,12 +669,12 @@ class Config(DataOptions):
 
 
 HEADINGS = {
-    "Network": "model from_scratch lora hidden channels size dropout batch_norm",
+    "Network": "model from_scratch lora hidden channels size experts experts_per_token dropout batch_norm",
     "Data": "data data_dir augment batch global_batch microbatches init_weights reinitialise seed",
     "Optimisation": "epochs steps eval_every patience freeze optimiser lr schedule momentum nesterov weight_decay "
     "warmup_steps clip average",
     "Computation": "device precision graphs",
-    "Parallelism": "mesh pipeline shard weights recompute",
+    "Parallelism": "mesh pipeline shard weights recompute reproducible reproducible_parts",
     "Strategy": "strategy compress slow",
     "Communication": "algorithm engine tuning explain bucket_bytes stall_warn stall_abort",
     "Virtual ranks": "virtual network trace",

@@ -2,6 +2,7 @@
 
 import json
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
@@ -16,8 +17,11 @@ from mpitrain.errors import UsageError
 from mpitrain.models.task import Metric
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored
+from mpitrain.nn.positions import Positions, spans
 from mpitrain.nn.predict import checked_inputs, rows_of, widened_copy
+from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.pipeline import Microbatch
+from mpitrain.training.batches import sum_of_parts
 from mpitrain.training.replica import check_outputs
 from mpitrain.world import World
 
@@ -45,9 +49,11 @@ class Evaluation(_LossAndScore):
         loss: The mean loss over the targets that count.
         score: The task's main result, such as an accuracy.
         metrics: All results by name: "loss", the score's key, and each of the task's metrics.
+        expert_loads: For each mixture of experts, by its path, the number of tokens that each expert got.
     """
 
     metrics: Mapping[str, float]
+    expert_loads: Mapping[str, list[int]] = {}
 
     def __new__(cls, loss: float, score: float, metrics: Mapping[str, float] | None = None) -> Self:
         evaluation = super().__new__(cls, loss, score)
@@ -60,27 +66,35 @@ def evaluate(trainer: "Trainer") -> Evaluation:
     samples, batches, task = trainer.samples, trainer.batches, trainer.task
     if not samples.test_count:
         raise UsageError(f"{batches.name}: nothing is held out, expected a held_out batch to evaluate", agreed=True)
-    totals, sums = np.zeros(3), MetricSums(task.metrics)
+    parts = 1 if trainer.parts is None else trainer.parts.turns.parts
+    totals: defaultdict[int, np.ndarray] = defaultdict(lambda: np.zeros(3))
+    sums, loads = MetricSums(task.metrics, parts), dict[str, Array]()
 
-    def score(read: Callable[[], Batch], output: Array) -> Scored:
+    def score(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
         batch = read()
-        totals[2] += count_targets(batch, batches.predictions)
-        if task.metrics and len(batch.targets):  # before the loss, which may overwrite the output
-            sums.add(*_counted_rows(trainer, widened_copy(output), batch))
+        totals[part][2] += count_targets(batch, batches.predictions if call.positions is None else None)
+        if task.metrics and batch.targets.size:  # before the loss, which may overwrite the output
+            sums.add(*_counted_rows(trainer, widened_copy(output), batch), part)
         return trainer.replica.loss(output, batch, 1.0)
 
     def read(part: slice) -> Batch:
         return batches.checked(samples.test_batch(part))
 
     with trainer.consensus():
-        for microbatch in _microbatches(trainer, samples.test_count, read, score, not batches.fixed):
-            totals[:2] += list(map(float, trainer.partition.stage.run([microbatch])))
-    loss_sum, score_sum, count = trainer.world.allreduce(totals).tolist()
+        for part, microbatch in _microbatches(trainer, samples.test_count, read, score, not batches.fixed, loads):
+            found = trainer.partition.stage.run([microbatch])
+            totals[part][:2] += list(map(float, found))
+    loss_sum, score_sum, count = sum_of_parts(trainer.world, totals, parts, 3).tolist()
     if not count:
         raise UsageError(f"{batches.name}: all held-out targets are ignored, expected some that count", agreed=True)
     loss = loss_sum / count
     main = task.score.of(loss, score_sum / count)
-    return Evaluation(loss, main, {"loss": loss, task.score.key: main} | sums.values(trainer.world))
+    evaluation = Evaluation(loss, main, {"loss": loss, task.score.key: main} | sums.values(trainer.world))
+    evaluation.expert_loads = {
+        path: trainer.world.allreduce(np.zeros(layer.experts, np.int64) + loads.get(path, 0)).tolist()
+        for path, layer in mixtures(trainer.model).items()
+    }
+    return evaluation
 
 
 def predict(trainer: "Trainer", inputs: Any, mask: Any) -> np.ndarray:
@@ -100,14 +114,16 @@ def predict(trainer: "Trainer", inputs: Any, mask: Any) -> np.ndarray:
     def read(part: slice) -> Batch:
         return Batch(trainer.scaling.inputs(rows_of(inputs, part)), np.empty(0), None if mask is None else mask[part])
 
-    def keep(read: Callable[[], Batch], output: Array) -> Scored:
-        own.append(widened_copy(output))
+    def keep(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
+        own.append(widened_copy(output) if call.positions is None else _joined(call.positions, widened_copy(output)))
         return Scored(0.0, 0.0, None)
 
     with trainer.consensus():
-        for microbatch in _microbatches(trainer, count, read, keep, mask is not None):
+        for _, microbatch in _microbatches(trainer, count, read, keep, mask is not None):
             trainer.partition.stage.run([microbatch])
     outputs = np.concatenate(own) if own else None  # only last stages have any
+    if outputs is not None and trainer.mesh.at["sequence"] > 0:
+        outputs = outputs[:0]
     kind = None if outputs is None else (outputs.dtype.str, outputs.shape)
     kinds = [json.loads(text) for text in texts(world, json.dumps(kind))]
     dtype, (_, *shape) = kinds[-1]
@@ -117,6 +133,14 @@ def predict(trainer: "Trainer", inputs: Any, mask: Any) -> np.ndarray:
         every[sum(sizes[: world.rank]) :][: outputs.size] = outputs.ravel()
     world.allgather(every, sizes)
     return trainer.scaling.outputs(every.reshape(count, *shape))
+
+
+def _joined(positions: Positions, own: np.ndarray) -> np.ndarray:
+    """Return the outputs of whole sequences, given those of this rank's `positions`. Collective."""
+    whole = np.zeros((len(own), positions.length, *own.shape[2:]), own.dtype)
+    for piece, span in spans(positions.pieces):
+        whole[:, piece.start : piece.stop] = own[:, span]
+    return np.asarray(positions.sum(whole))
 
 
 def _checksum(inputs: Any, mask: np.ndarray | None) -> str:
@@ -129,36 +153,51 @@ def _microbatches(
     trainer: "Trainer",
     count: int,
     read: Callable[[slice], Batch],
-    finish: Callable[[Callable[[], Batch], Array], Scored],
+    finish: Callable[[Callable[[], Batch], int, Call, Array], Scored],
     masked: bool,
-) -> Iterator[Microbatch]:
-    """Deal `count` samples to the ranks, and yield this rank's in microbatches, as many on all ranks.
+    loads: dict[str, Array] | None = None,
+) -> Iterator[tuple[int, Microbatch]]:
+    """Deal `count` samples to the ranks, and yield this rank's microbatches, as many on all ranks, each with its part.
 
-    `finish` gets the output of each. Unless the batches are `masked`, only the stages that need one read it.
+    `finish` gets the output of each. Unless the batches are `masked`, only the stages that need one read it. `loads`
+    count the tokens of experts; without them, the batches have no targets.
     """
     batches, replica = trainer.batches, trainer.replica
-    at_once = max(1, min(EVALUATED_AT_ONCE, PREDICTED_AT_ONCE // trainer.positions))
-    if trainer.partition.whole.size > LARGE and batches.global_batch:
-        at_once = min(at_once, math.ceil(batches.global_batch / batches.ranks / batches.microbatches))
-    shares = [share(count, rank, batches.ranks) for rank in batches.group]
-    mine = shares[trainer.partition.group.rank]
 
-    def microbatch(done: int) -> Microbatch:
-        part = slice(*(min(mine.start + at, mine.stop) for at in (done, done + at_once)))
-        counts = tuple(max(0, min(at_once, len(own) - done)) for own in shares)
-        taken, size = cache(partial(read, part)), part.stop - part.start
-        mask = replica.place_mask(taken().mask, size) if masked else None
+    def computed(flops: float) -> None:
+        trainer.world.compute(flops=flops)
+
+    def microbatch(part: int, shares: list[range]) -> Microbatch:
+        own = shares[trainer.partition.group.rank]
+        taken: Callable[[], Batch] = cache(partial(read, slice(own.start, own.stop)))
+        mask = replica.place_mask(taken().mask, len(own)) if masked else None
+        positions, taken = replica.own_positions(taken, computed, targets=loads is not None)
+        call = Call(False, trainer.seed, trainer.done, forgetting=True, mask=mask, counts=tuple(map(len, shares)))
+        call = call._replace(positions=positions, loads=loads)
         return Microbatch(
-            size,
+            len(own),
             lambda: replica.place(taken().inputs),
-            Call(False, trainer.seed, trainer.done, forgetting=True, mask=mask, counts=counts),
-            partial(finish, taken),
-            lambda part, back: trainer.world.compute(flops=replica.flops(part, back) * size),
+            call,
+            partial(finish, taken, part, call),
+            lambda layers, back: computed(replica.flops(layers, back) * len(own)),
         )
 
     replica.check_loaded()
     replica.resume()
-    yield from map(microbatch, range(0, max(1, math.ceil(count / batches.ranks)), at_once))
+    # The samples are cut into `shares`. Of each of its `rows`, a rank takes that of its place among the tensor ranks.
+    shares, rows, turns = batches.ranks, [list(batches.group)], batches.microbatches
+    if trainer.parts is not None:  # the same microbatches on any number of ranks
+        shares, turns = trainer.parts.turns.parts, 1
+        rows = [[part] for part in share(shares, batches.place, batches.ranks)]
+        rows += [[shares]] * (math.ceil(shares / batches.ranks) - len(rows))  # beyond the samples
+    at_once = max(1, min(EVALUATED_AT_ONCE, PREDICTED_AT_ONCE // trainer.positions))
+    if trainer.partition.whole.size > LARGE and batches.global_batch:
+        at_once = min(at_once, math.ceil(batches.global_batch / shares / turns))
+    for row in rows:
+        part = 0 if trainer.parts is None else min(row[0], shares - 1)
+        whole = [share(count, place, shares) if place < shares else range(0) for place in row]
+        for done in range(0, max(1, math.ceil(count / shares)), at_once):
+            yield part, microbatch(part, [own[done : done + at_once] for own in whole])
     replica.check_bound()
 
 
@@ -176,20 +215,20 @@ def _counted_rows(trainer: "Trainer", output: np.ndarray, batch: Batch) -> tuple
 
 
 class MetricSums:
-    """This rank's sums of each metric so far."""
+    """This rank's sums of each metric so far, for each of some `parts` of the samples."""
 
-    def __init__(self, metrics: Sequence[Metric]):
-        self.metrics = metrics
-        self.sums: dict[str, np.ndarray] = {}
+    def __init__(self, metrics: Sequence[Metric], parts: int = 1):
+        self.metrics, self.parts = metrics, parts
+        self.sums: defaultdict[str, dict[int, np.ndarray]] = defaultdict(dict)
         self.shapes: set[tuple[str, tuple[int, ...]]] = set()
 
-    def add(self, output: np.ndarray, targets: np.ndarray) -> None:
+    def add(self, output: np.ndarray, targets: np.ndarray, part: int = 0) -> None:
         """Add the sums of one batch."""
         for metric in self.metrics if len(targets) else ():
             sums = np.array(metric.sums(output, targets), np.float64)
             self.shapes.add((metric.name, sums.shape))
-            if self.sums.setdefault(metric.name, np.zeros_like(sums)).shape == sums.shape:
-                self.sums[metric.name] += sums
+            if self.sums[metric.name].setdefault(part, np.zeros(sums.size)).size == sums.size:
+                self.sums[metric.name][part] += sums.ravel()
 
     def values(self, world: World) -> dict[str, float]:
         """Add the sums of all ranks, and return the value of each metric. Collective."""
@@ -209,7 +248,7 @@ class MetricSums:
                     f"all batches; sum over the samples",
                     agreed=True,
                 )
-            total = world.allreduce(self.sums.get(metric.name, np.zeros(shape)).ravel()).reshape(shape)
+            total = sum_of_parts(world, self.sums[metric.name], self.parts, math.prod(shape)).reshape(shape)
             with np.errstate(divide="ignore", invalid="ignore"):  # 0 / 0 is NaN: not defined yet
                 found[metric.name] = float(metric.value(total))
         return found

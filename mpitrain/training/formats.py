@@ -6,6 +6,7 @@
     4    the same, with schema.json in a checkpoint and its checksum in the manifest
     5    the same, with frozen parameters, the state of callbacks, and the number of targets in an epoch's sums
     6    the same, with the files of a published model in pretrained/, and its preprocessing in the schema
+    7    the same, with the instruction set of a reproducible run in the manifest, and with experts
 
 Migrations work in memory: to open a run never changes its files. Each format has stored samples in tests/released/.
 """
@@ -29,7 +30,7 @@ from mpitrain.training.config import RECIPE_OPTIONS, unused_options
 
 Manifest = dict[str, Any]
 
-FORMAT = 6
+FORMAT = 7
 """The format that this version writes, and the newest that it reads."""
 
 UNNUMBERED = 2
@@ -55,6 +56,11 @@ def _add_published(manifest: Manifest) -> Manifest:
     return manifest | {"format": 6}
 
 
+def _add_instruction_set(manifest: Manifest) -> Manifest:
+    """Say that there is none: such a run is not reproducible."""
+    return manifest | {"format": 7, "instruction_set": ""}
+
+
 def migrate_epoch(sums: np.ndarray, predictions: int) -> np.ndarray:
     """Return an epoch's sums as format 5 has them. Before, the losses were weighted by samples, not by targets."""
     if sums.shape != (4,):
@@ -68,6 +74,7 @@ MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     3: _add_schema,
     4: _add_callbacks,
     5: _add_published,
+    6: _add_instruction_set,
 }
 """For each older format, the function that turns its manifest into one of the next format."""
 

@@ -46,6 +46,9 @@ class Parallelism:
         microbatches: Into how many parts each rank's samples are cut; their gradients are added.
         recompute: Keep only the input of each block for the backward, and compute the rest again.
         slowdown: Make this rank take so many times as long, to try what the others do then.
+        reproducible: Compute the same bits on any number of ranks. It limits BLAS to one thread in this process.
+        reproducible_parts: Into how many parts such a run cuts its global batch: the most data parallel ranks that it
+            can use. Each part is a microbatch.
     """
 
     mesh: Mesh | str | None = None
@@ -53,6 +56,8 @@ class Parallelism:
     microbatches: int = 1
     recompute: bool = False
     slowdown: float = 1.0
+    reproducible: bool = False
+    reproducible_parts: int = 8
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -68,11 +68,11 @@ class PublishedConfig(Config):
         config = self._filled()
         if self.freeze is None and self.lora is None and not self.from_scratch:
             config = replace(config, freeze=self.published.family.freeze or None)
-        batch = min(config.global_batch or config.recipe.batch * self.ranks, samples.count)
+        batch = min(config.global_batch or config.recipe.batch * (self.parts or self.ranks), samples.count)
         if self.epochs is None and samples.kind != "text":
             wanted = math.ceil(FEWEST_STEPS / math.ceil(samples.count / batch))
             config = replace(config, epochs=max(config.recipe.epochs, min(wanted, MOST_EPOCHS)))
-        if self.microbatches is None and samples.kind in ("text", "texts") and not self.graphs:
+        if self.microbatches is None and samples.kind in ("text", "texts") and not (self.graphs or self.parts):
             sharing = self.ranks // self._stages
             at_once = max(1, TOKENS_AT_ONCE // samples.shape[0])
             needed = math.ceil(math.ceil(batch / max(1, sharing)) / at_once)

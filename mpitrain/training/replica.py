@@ -1,6 +1,7 @@
 """One rank's copy of the network: its layers, the vectors they work on, and a batch's way through them."""
 
 import math
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -17,9 +18,12 @@ from mpitrain.nn.cost import cost
 from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.loss import Scored, softmax_cross_entropy
+from mpitrain.nn.positions import Positions
 from mpitrain.nn.recompute import recomputed
 from mpitrain.ops.cast import cast, wide_type
+from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.partition import ModelPartition
+from mpitrain.parallel.sequence import RingAttention, flops_beside_ring, pieces_of
 
 BOUND = ("values", "gradients", "running", "begun_elsewhere", "frozen_parameters", "path")
 """The attributes that a layer gets from the network and the vectors that it works in."""
@@ -30,6 +34,20 @@ def placed(device: Device, inputs: Inputs, dtype: np.dtype) -> Any:
     if isinstance(inputs, tuple):
         return tuple(placed(device, part, dtype) for part in inputs)
     return _cast(device.array(inputs), dtype)
+
+
+def own_part(inputs: Inputs, mesh: Mesh, first: bool = False) -> Any:
+    """Return this rank's part of the sequences in some inputs, or that of the `first` rank of the sequence side."""
+    size, length = mesh.sides["sequence"], _length(inputs)
+    if size == 1 or length is None:
+        return inputs
+    return Positions(length, pieces_of(0 if first else mesh.at["sequence"], size, length)).take(inputs)
+
+
+def _length(inputs: Inputs) -> int | None:
+    """Return the length of axis 1 of some inputs; None if they have none, or several."""
+    shapes = {array.shape[1:2] for array in (inputs if isinstance(inputs, tuple) else (inputs,))}
+    return shapes.pop()[0] if len(shapes) == 1 and () not in shapes else None
 
 
 def _cast(inputs: Any, dtype: np.dtype) -> Any:
@@ -133,7 +151,8 @@ class Replica:
         if stage.world.size > 1:
             stage.find_lowest()
             comes = stage.learn_shapes(comes[0], Call(False, forgetting=True, counts=(1,) * ranks))
-        self.costs = [cost(part, x, ranks) for part, x in zip(stage.parts, comes, strict=True)]
+        flops_of = None if self.partition.ring is None else flops_beside_ring
+        self.costs = [cost(part, x, ranks, flops_of) for part, x in zip(stage.parts, comes, strict=True)]
         self.unit_flops, self.input_flops = dict[str, float](), [0.0] * len(self.costs)
         for number, found in enumerate(self.costs):
             units = dict(found.backward)
@@ -235,6 +254,30 @@ class Replica:
     def place(self, inputs: Inputs) -> Any:
         """A batch on the host as the network takes it."""
         return placed(self.device, inputs, self.values.dtype)
+
+    def own_positions(
+        self, read: Callable[[], Batch], computed: Callable[[float], None], targets: bool = True
+    ) -> tuple[Positions | None, Callable[[], Batch]]:
+        """Return this rank's positions in the batch that `read` gives, and a function that gives its part of it.
+
+        `computed` is told the operations of ring attention. Without sequence ranks, nothing is read or cut.
+        """
+        if (ring := self.partition.ring) is None:
+            return None, read
+        batch = read()
+        length, counted = _length(batch.inputs), batch.target_mask
+        if length is None or (targets and batch.targets.shape[1:2] != (length,)):
+            raise UsageError(
+                f"sequence: the targets of a sample have shape {batch.targets.shape[1:]}, expected one for each "
+                f"position, as in a language model; use a mesh without sequence",
+                agreed=True,
+            )
+        positions = RingAttention(ring, length, computed, self.partition.stage.wait)
+        if counted is not None and counted.ndim == 1:
+            counted = np.repeat(counted[:, np.newaxis], length, axis=1)
+        inputs, mask, counted = positions.take((batch.inputs, batch.mask, counted))
+        own = Batch(inputs, positions.take(batch.targets) if targets else batch.targets, mask, counted)
+        return positions, lambda: own
 
     def place_mask(self, mask: np.ndarray | None, samples: int) -> Array | None:
         """Return the padding mask of some `samples` on the device. Collective for the ranks that share layers: they

@@ -92,6 +92,12 @@ def resume(trainer: Trainer, folder: OpenFolder) -> list[str]:
     if saved.origin.ranks == world.size:  # else the bits differ anyway
         limit_blas_threads(saved.origin.blas_threads)
 
+    was, now = saved.origin.instruction_set, "" if trainer.parts is None else trainer.parts.instruction_set
+    if was != now and world.rank == 0:
+        logger.warning(
+            "%s: computed on %s, and continues on %s: its bits will differ from now on", saved.path, was, now
+        )
+
     def load() -> list[str]:
         try:
             return load_state(trainer, *saved.states)
@@ -147,6 +153,8 @@ def identity_of(trainer: Trainer, path: Path) -> Identity:
     )
     if trainer.frozen:
         text += f"{len(trainer.frozen)} frozen parameters ({_digest(repr(sorted(trainer.frozen)))})\n"
+    if trainer.parts is not None:
+        text += f"reproducible in {trainer.parts.turns.parts} parts\n"
     if optimisation.groups:
         text += f"groups {[tuple(group) for group in optimisation.groups]}\n"
     return Identity(text, partial(_compare, text, path))

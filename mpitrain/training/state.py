@@ -20,6 +20,7 @@ from mpitrain.engines.agreement import agreed, rows
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import read_part
 from mpitrain.nn.layout import Layout
+from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS
 from mpitrain.parallel.pieces import Mean, Shard, pieces, saved_parameter
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ def state_of(trainer: "Trainer", alone: bool = False) -> dict[str, Any]:
     without a word to the others, which may be gone.
     """
     partition, strategy = trainer.partition, trainer.strategy
-    first, replica = alone or trainer.world.rank == 0, 0 if alone else trainer.mesh.at["data"]
+    first, replica = alone or trainer.world.rank == 0, 0 if alone else trainer.mesh.place(REPLICAS)
     buffers = to_host(partition.gathered_buffers(trainer.replica.buffers))
     every = rows(trainer.world, buffers) if trainer.statistics_differ and not alone else buffers[np.newaxis]
     state: dict[str, Any] = {}
@@ -74,7 +75,9 @@ def state_of(trainer: "Trainer", alone: bool = False) -> dict[str, Any]:
 def _place(trainer: "Trainer") -> str:
     """Return a name for this rank's part of the network, which is the same only on a mesh that cuts it alike."""
     at, sides = trainer.mesh.at, trainer.mesh.sides
-    return ",".join(f"{side} {at[side]} of {sides[side]}" for side in ("pipeline", "tensor"))
+    return ",".join(
+        f"{side} {at[side]} of {sides[side]}" for side in OWN_PARAMETERS if side != "expert" or sides[side] > 1
+    )
 
 
 def _named(trainer: "Trainer", kept: Mapping[str, Array], numbers: bool) -> dict[str, Any]:
@@ -164,8 +167,8 @@ def _saved_vectors(
     found: dict[str, Array | Reader] = {}
     for name, like in kept.items():
         places = sorted(key for key in keys if vector_of(key) == name)  # those of each replica, or one for all
-        mine = f"{mesh.at['data']}:{name}"
-        if name in own and mine in places and len(places) == mesh.sides["data"]:
+        mine = f"{mesh.place(REPLICAS)}:{name}"
+        if name in own and mine in places and len(places) == mesh.size(REPLICAS):
             places = [mine]
         if like.shape == strategy.masters.shape:
             if places:

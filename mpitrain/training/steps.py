@@ -120,7 +120,8 @@ class TrainingLoop(Run):
     def origin(self, step: int, ranks: int) -> Origin:
         """Return the description of a checkpoint of this run after `step` on so many `ranks`."""
         assert self._opened.identity is not None
-        return Origin(step, ranks, blas_threads(), self._opened.identity.text, self.trainer.form, self._data)
+        origin = Origin(step, ranks, blas_threads(), self._opened.identity.text, self.trainer.form, self._data)
+        return origin._replace(instruction_set="" if self.trainer.parts is None else self.trainer.parts.instruction_set)
 
     def train(self, signals: Signals, every: Periods, keep: int, progress: str) -> dict[str, Any] | None:
         """Take the steps that are left, and write the summary, which it returns. None if a signal ends it before."""

@@ -68,6 +68,10 @@ def summarise(
         rates = rows(world, np.array([rate or 0.0]))[:, 0].tolist()
         rate = sum(rates) / trainer.together.size
         own = {"samples_per_second_of_ranks": rates, "apart": apart(trainer)}
+    if trainer.parts is not None:
+        own |= {"reproducible_parts": trainer.parts.turns.parts, "instruction_set": trainer.parts.instruction_set}
+    if held_out is not None and held_out.expert_loads:
+        own["expert_loads"] = dict(held_out.expert_loads)
     with nullcontext() if trainer.strategy.alike else trainer.strategy.consensus():
         found = digest(trainer)
     same = replicas_alike(trainer, found)
@@ -106,8 +110,8 @@ def summarise(
         "device_bytes_taken": memory and memory.total,
         "collective": " + ".join(trainer.strategy.collectives),
         "algorithm": trainer.strategy.algorithms,
-        "algorithm_why": trainer.strategy.why,
-        "engine": trainer.strategy.engines if trainer.mesh.sides["data"] > 1 else world.engine,
+        "algorithm_why": trainer.strategy.why if trainer.parts is None else "proved to sum in the fixed tree",
+        "engine": trainer.strategy.engines if trainer.strategy.world.size > 1 else world.engine,
         "strategy": type(trainer.strategy).__name__,
         "bytes_a_step": trainer.strategy.nbytes,
         "exchanges": trainer.done // trainer.strategy.every,
@@ -140,7 +144,7 @@ def show(console: Console, summary: dict[str, Any], folder: str, task: Task) -> 
     flops = None if network else summary["flops_per_second"]  # virtual ranks compute as fast as their model says
     speed = f", {flops / 1e9:,.{1 if flops < 1e11 else 0}f} GFlop/s a rank" if flops else ""
     frozen = f" ({summary['frozen_parameters']:,} frozen)" if summary["frozen_parameters"] else ""
-    alone, replicas = summary["ranks"] == 1, summary["mesh"].split(",")[0] != "data=1"
+    alone, replicas = summary["ranks"] == 1, summary["mesh"].split(",")[0] != "data=1" or "sequence" in summary["mesh"]
     for name, value in (
         (f"held-out {task.score.label}", summary["shown_score"]),
         *((f"held-out {name}", "" if value is None else f"{value:.4g}") for name, value in metrics),
@@ -162,6 +166,8 @@ def show(console: Console, summary: dict[str, Any], folder: str, task: Task) -> 
         ("device", _device(summary)),
         ("parameters", f"{summary['parameters']:,}{frozen}{f', {alike}' if replicas else ''}"),
         ("parameter SHA-256", summary["parameters_sha256"][:16] + "..."),
+        ("reproducible", describe_parts(summary)),
+        ("load of experts", describe_loads(summary.get("expert_loads", {}))),
         ("run folder", folder),
     ):
         if value:
@@ -174,6 +180,18 @@ def describe_best(best: Mapping[str, Any], score: Score) -> str:
     own = best["metric"] == score.key
     value = f"{score.label} {score.shown(best['value'])}" if own else f"{best['metric']} {best['value']:.4g}"
     return f"{value} in epoch {best['epoch']}, step {best['step']}"
+
+
+def describe_parts(summary: Mapping[str, Any]) -> str:
+    """Return on which ranks a reproducible run has the same bits; nothing for another run."""
+    parts = summary.get("reproducible_parts")
+    return f"the same bits on up to {parts} data parallel ranks, on {summary.get('instruction_set')}" if parts else ""
+
+
+def describe_loads(loads: Mapping[str, list[int]]) -> str:
+    """Return the least and the most that any expert has of its layer's held-out tokens, beside an even share."""
+    shares = [count * len(counts) / (sum(counts) or 1) for counts in loads.values() for count in counts]
+    return f"{min(shares):.2f} to {max(shares):.2f} times an even share" if shares else ""
 
 
 def ranks_as(ranks: int, mesh: str) -> str:

@@ -10,7 +10,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data import Form, Samples, Stream
-from mpitrain.data.batch import as_batch
+from mpitrain.data.batch import Batch, as_batch
 from mpitrain.data.labelled import Labelled
 from mpitrain.data.scaling import Scaling
 from mpitrain.data.schema import schema_in
@@ -27,8 +27,9 @@ from mpitrain.nn.layout import ON_DEVICES
 from mpitrain.nn.predict import checked_inputs, rows_of
 from mpitrain.old_names import add_old_names
 from mpitrain.optim import SGD, Optimiser
+from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.gradients import GradientAccumulator
-from mpitrain.parallel.mesh import Mesh, sides_of
+from mpitrain.parallel.mesh import OWN_PARAMETERS, OWN_SAMPLES, REPLICAS, Mesh, sides_of
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.catalogue import strategy_named
@@ -36,7 +37,7 @@ from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy
 from mpitrain.parallel.update import Update
 from mpitrain.rank_names import numbered
-from mpitrain.training.batches import Batches, StreamBatches, name_of
+from mpitrain.training.batches import Batches, PartBatches, StreamBatches, name_of
 from mpitrain.training.capacity import check_memory
 from mpitrain.training.cleanup import Resources, close_unused
 from mpitrain.training.cuda_graph import GraphedPass
@@ -52,7 +53,8 @@ from mpitrain.training.options import (
 )
 from mpitrain.training.own_pace import OwnPace
 from mpitrain.training.precision import PRECISIONS
-from mpitrain.training.replica import Replica, placed
+from mpitrain.training.replica import Replica, own_part, placed
+from mpitrain.training.reproducible import Parts, algorithm_for, prepare
 from mpitrain.world import World
 
 UPDATE_FLOPS = 6
@@ -118,7 +120,7 @@ class Trainer:
             file, or the folder of a run. Default: those that `mpitrain.load` has given to layers of the model, if any.
         reinitialise: Patterns, as for `freeze`, of parameters that start from random values all the same: a new head.
         optimisation: Frozen parameters, groups, clipping, and the moving average.
-        parallelism: The mesh, microbatches, and recomputation.
+        parallelism: The mesh, microbatches, recomputation, and whether the bits may depend on the ranks.
         computation: The device and the precision.
         **options: Any field of those three groups by itself, such as `freeze=["encoder"]` or `clip=1.0`.
 
@@ -166,6 +168,10 @@ class Trainer:
         self.device = self.computation.device or find("cpu")
         mesh = self.parallelism.mesh or Mesh(world)
         self.mesh = Mesh(world, **sides_of(mesh)) if isinstance(mesh, str) else mesh
+        making = strategy_named(strategy) if isinstance(strategy, str) else strategy
+        self.parts: Parts | None = None
+        if self.parallelism.reproducible:
+            prepare(self, making, samples)
         self.frozen = frozen_parameters(model, self.optimisation)
         self.pace: OwnPace | None = None
         self._counted_length = 0
@@ -174,19 +180,24 @@ class Trainer:
             describe_start(model, start)
         self.use(normalised_as_before(samples, start, world.rank == 0))
         try:
-            self._build(optimiser, strategy_named(strategy) if isinstance(strategy, str) else strategy, start.weights)
+            self._build(optimiser, making, start.weights)
         except InputMismatch as error:
             raise UsageError(f"the network does not take {self.batches.name}: {error}", agreed=True) from error
         self._check_strategy()
         if self.strategy.own_pace:
             self.pace = OwnPace(world, self.strategy, self.batches)
         # The ranks whose samples make one gradient.
-        self.together = self.mesh["pipeline", "tensor"] if self.strategy.of_own_samples else world
+        self.together = self.mesh[OWN_PARAMETERS] if self.strategy.of_own_samples else world
         self.update = self.strategy.update
         self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
         graphs = self.computation.graphs
         self.graphed = GraphedPass(self.device, self._whole_pass, self.replica.buffers) if graphs else None
-        self.collected = GradientAccumulator(self.partition, self.strategy, self.parallelism.microbatches)
+        self.collected: GradientAccumulator
+        if self.parts is None:
+            self.collected = GradientAccumulator(self.partition, self.strategy, self.parallelism.microbatches)
+        else:
+            self.collected = self.parts.gradients
+            self.use(self.samples)  # now that the strategy's algorithm says which parts this rank has
         self.done = 0
         self.last_loss = math.nan
         self.flops = 0.0  # that this rank has done in its steps, as `nn/cost.py` counts them
@@ -232,16 +243,20 @@ class Trainer:
         self.samples = samples
         self.task = self._task if schema is None else self._task.in_unit(schema.target_deviation)
         self.shown = _alike(self.world, samples)
-        self.batches = (StreamBatches if isinstance(samples, Stream) else Batches)(
+        kind: Callable[..., Batches] = StreamBatches if isinstance(samples, Stream) else Batches
+        if self.parallelism.reproducible:
+            turns = Turns(self.parallelism.reproducible_parts, [None]) if self.parts is None else self.parts.turns
+            kind = partial(PartBatches, turns=turns)
+        self.batches = kind(
             self.world,
             samples,
             global_batch or 0,
             epochs,
             steps,
-            self.parallelism.microbatches,
-            self.seed,
-            self.mesh,
-            self._task.ignored_label,
+            microbatches=self.parallelism.microbatches,
+            seed=self.seed,
+            mesh=self.mesh,
+            ignored=self._task.ignored_label,
         )
         self.global_batch, self.steps_an_epoch = self.batches.global_batch, self.batches.steps_an_epoch
         described = all(hasattr(samples, name) for name in ("kind", "shape", "classes"))
@@ -257,7 +272,7 @@ class Trainer:
         initial: Mapping[str, Array] | None,
     ) -> None:
         """Cut the network for this rank, let the strategy make its vectors, and bind the layers to them."""
-        model, kind, others = self.model, PRECISIONS[self.precision], self.mesh["data"]
+        model, kind, others = self.model, PRECISIONS[self.precision], self.mesh[REPLICAS]
         if self.samples.test_count:
             first = self.batches.checked(self.samples.test_batch(slice(0, 1)))
             sample = first.inputs
@@ -265,7 +280,7 @@ class Trainer:
             self.positions = self.batches.predictions or (1 if first.mask is None else first.mask.shape[1])
         else:
             sample, self.positions = rows_of(checked_inputs(self.samples.example, None)[0], slice(0, 1)), 1
-        inputs = placed(find("cpu"), sample, np.dtype(np.float32))
+        inputs = placed(find("cpu"), own_part(sample, self.mesh, first=True), np.dtype(np.float32))
         self.partition = partition = ModelPartition(
             model, self.mesh, self.parallelism.pipeline, inputs, self.device.xp.empty, self.frozen
         )
@@ -286,16 +301,24 @@ class Trainer:
             average=self.optimisation.average,
             scaled=kind.scaled,
             settings=group_settings(model, self.optimisation),
+            reproducible=self.parallelism.reproducible,
         )
+        if self.parallelism.reproducible:
+            learning = partition.whole.only(partition.whole.parameters.keys() - self.frozen)
+            parts = self.parallelism.reproducible_parts
+            summing = algorithm_for(strategy, self.mesh, learning, parts)
+            strategy = partial(strategy, **summing)
         if self.device.on_host:
             check_memory(self.mesh, partition, strategy, optimiser, kind.dtype, self.optimisation.average > 0)
         self.strategy = strategy(others, partition.layout, updating, seed=self.seed, dtype=kind.dtype)
         self.replica = Replica(partition, self.task, self.strategy.values, self.device, self.seed)
-        self.replica.bind(self.strategy.gradients, sample)
+        self.replica.bind(self.strategy.gradients, own_part(sample, self.mesh))
         if self.parallelism.recompute:
             self.replica.recompute()
         self.replica.forget_below_lowest()
         partition.stage.parts = [self.strategy.asking(part) for part in partition.stage.parts]
+        if self.parallelism.reproducible:
+            self.parts = Parts(self.strategy, self.replica, self.mesh, parts, summing["algorithm"])
         self.replica.own(model)
 
     def _check_strategy(self) -> None:
@@ -308,6 +331,12 @@ class Trainer:
         if self.strategy.own_pace and self.mesh.sides["data"] < self.world.size:
             raise UsageError(
                 f"mesh {self.mesh}: expected data parallel ranks alone, each of which goes at its own pace", agreed=True
+            )
+        if self.mesh.sides["sequence"] > 1 and (self.strategy.of_own_samples or not self.strategy.alike):
+            raise UsageError(
+                f"mesh {self.mesh}: expected --strategy sync, since the parts of a sequence need one model; or no "
+                f"sequence ranks",
+                agreed=True,
             )
         if self.strategy.own_pace and isinstance(self.samples, Stream):
             raise UsageError(
@@ -342,7 +371,9 @@ class Trainer:
         if strategy.of_own_samples == strategy.alike:
             reported = batches.totals(self.done, of_replica=not strategy.alike)
         scale = self.update.scale / (counted.targets or 1)
-        own_loss_sum = self._pass(scale) if self.graphed is None else self._pass_by_graph(self.graphed, scale)
+        own_loss_sum = (
+            self._pass(scale, counted.samples) if self.graphed is None else self._pass_by_graph(self.graphed, scale)
+        )
         self.replica.check_bound()
         self.world.wait_for_compute()  # what comes after this is the exchange
         if self.parallelism.slowdown > 1:
@@ -351,6 +382,9 @@ class Trainer:
         exchanged, moved = strategy.step(lr)
         self._check_vectors()
         exchanged, waits = self._of_all(exchanged, asked), tuple(self.partition.waits())
+        if self.parts is not None:
+            loss_sum, score_sum = self.parts.end()
+            exchanged = exchanged._replace(loss_sum=loss_sum, score_sum=score_sum)
         exchanged = exchanged._replace(overlapped=exchanged.overlapped + sum(ended - begun for begun, ended in waits))
         loss = exchanged.loss_sum / (reported.targets or 1)
         if not (math.isfinite(loss) and (moved or skipping)):
@@ -426,27 +460,36 @@ class Trainer:
         """Return the learning rate of a `step`, from 0."""
         return self._lr(step, self.batches.steps) if callable(self._lr) else self._lr
 
-    def _pass(self, scale: float) -> Any:
-        """Pass all microbatches; buckets go out while the last backward runs. Return the sum of the losses."""
-        microbatches = [self._microbatch(number, scale) for number in range(self.batches.microbatches)]
+    def _pass(self, scale: float, count: int) -> Any:
+        """Pass all microbatches; buckets go out while the last backward runs. Return the sum of the losses.
+
+        The gradient is the mean over `count` samples, and `scale` is the factor of each target's loss.
+        """
+        weight = self.update.scale / (count or 1)
+        microbatches = [self._microbatch(number, scale, weight) for number in range(self.batches.microbatches)]
+        if self.parts is not None:
+            microbatches = self.parts.watched(microbatches, count)
+        self.collected.begin()
         self._own_sums = self.partition.stage.run(microbatches, self._forward_done)
         self.collected.end()
         return self._own_sums[0]
 
-    def _microbatch(self, number: int, scale: float) -> Microbatch:
+    def _microbatch(self, number: int, scale: float, weight: float) -> Microbatch:
         """Return a microbatch of this step. Unless it may have a mask, it is read when a stage asks for it."""
         samples, counts = self.batches.dealt(self.done, number)
-        taken = cache(partial(self.batches.take, self.done, number))
+        taken: Callable[[], Batch] = cache(partial(self.batches.take, self.done, number))
         # The ranks that have the same layers.
-        alike = self.mesh["tensor" if self.strategy.of_own_samples else ("data", "tensor")]
-        replica, reduce = self.replica, alike.allreduce if alike.size > 1 else None
+        alike = self.mesh[OWN_SAMPLES[1:] if self.strategy.of_own_samples else OWN_SAMPLES]
+        replica, reduce = self.replica, alike.allreduce if alike.size > 1 and self.parts is None else None
         mask = None if self.batches.fixed else replica.place_mask(taken().mask, len(samples))
         # Operations were counted for one sample; a batch without its spare padding has another length.
         work = len(samples) * (1 if mask is None else mask.shape[1] / (self._counted_length or mask.shape[1]))
+        positions, taken = replica.own_positions(taken, self._computed)
+        call = Call(True, self.seed, self.done, samples, reduce, mask=mask, counts=counts)
         return Microbatch(
             len(samples),
             lambda: replica.place(taken().inputs),
-            Call(True, self.seed, self.done, samples, reduce, mask=mask, counts=counts),
+            call._replace(positions=positions, sample_weight=weight),
             lambda output: replica.loss(output, taken(), scale),
             lambda part, back: self._computed(replica.flops(part, back) * work),
             partial(self._finished, work, number),
@@ -515,6 +558,8 @@ class Trainer:
     def statistics_differ(self) -> bool:
         """Whether each rank keeps running statistics of its own."""
         own = not self.strategy.alike and self.layout.buffer_count > 0
+        if self.parts is not None:
+            return False
         return self.world.size > 1 and (own or any(type(layer) is BatchNorm for _, layer in leaves(self.model)))
 
     def weights(self) -> Iterator[tuple[str, np.ndarray]]:
@@ -529,7 +574,7 @@ class Trainer:
         """Give all replicas the network that is evaluated, with the mean of their statistics, while this lasts."""
         with nullcontext() if self.strategy.alike else self._statistics_kept():
             if self.statistics_differ:
-                self.mesh["data", "tensor"].allreduce(self.replica.buffers, "mean")
+                self.mesh[OWN_SAMPLES].allreduce(self.replica.buffers, "mean")
             with self.strategy.consensus():
                 yield
 

@@ -133,7 +133,8 @@ def test_nobody_waits_for_a_device(name):
     for accumulate in (False, True):
         _, context = case.layer.forward(case.x, case.call())
         case.layer.backward(context, case.dy, accumulate)
-    assert xp.synchronisations() == before
+    routed = isinstance(case.layer, nn.MixtureOfExperts)  # on the host: once in each forward and each backward
+    assert xp.synchronisations() == before + 4 * routed
 
 
 @EVERY

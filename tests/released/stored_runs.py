@@ -53,6 +53,8 @@ RECIPES = {
     "prices": Recipe(3, 13, f"--hidden 8 --data inputs/plants.csv --target height --global-batch 10 {SHORT}"),
     "frozen": Recipe(2, 10, f"{MLP} --freeze fc1 fc2.bias --eval-every 5 --patience 9"),
     "published": Recipe(2, 4, "--model tiny/llama --data inputs/chats.jsonl --lora 2 --save-every 4 --lr 0.01"),
+    "reproducible": Recipe(3, 13, f"{TINY} --reproducible --reproducible-parts 4 --clip 1"),
+    "fit_experts": Recipe(4, 13, "inputs/experts.py"),
     "fit": Recipe(2, 13, "inputs/disc.py"),
     "fit_transformer": Recipe(2, 13, "inputs/transformer.py"),
 }

@@ -10,6 +10,8 @@ LAYERS = {
     "LSTM": (lambda: nn.LSTM(4, 5), SERIES),
     "LSTM, last": (lambda: nn.LSTM(4, 5, last=True), SERIES),
     "Attention": (lambda: nn.Attention(4, 2, causal=True, rotary=100.0), SERIES),
+    "MixtureOfExperts": (lambda: nn.MixtureOfExperts(4, 5, 3), SERIES),
+    "MixtureOfExperts, one each": (lambda: nn.MixtureOfExperts(4, 5, 3, 1, activation="tanh"), SERIES),
     "Attention, grouped": (lambda: nn.Attention(4, 2, True, 100.0, key_heads=1), SERIES),
     "AveragePool1d": (lambda: nn.AveragePool1d(2), SERIES),
     "AveragePool2d": (lambda: nn.AveragePool2d(3, 1, 1), IMAGES),

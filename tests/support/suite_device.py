@@ -5,12 +5,17 @@ from contextlib import contextmanager
 import numpy as np
 import pytest
 from mpi4py import MPI
+from sequences import WIDTH, WORDS, Sequences
 
+from mpitrain import Trainer
 from mpitrain.data import load
 from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
+from mpitrain.models import CLASSES
 from mpitrain.models.recipe import SIZES, Size
+from mpitrain.nn import Attention, Dropout, Embedding, Linear, Sequential
+from mpitrain.nn.initialise import normal
 from mpitrain.parallel.compressors import COMPRESSORS
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
 from mpitrain.training.build import build
@@ -59,12 +64,14 @@ def test_a_device_trains_as_the_cpu_does(world, model):
         assert replicas_alike(trainer)
 
 
-@pytest.mark.parametrize("side", ["tensor", "pipeline"])
+@pytest.mark.parametrize("side", ["tensor", "pipeline", "sequence", "expert"])
 def test_devices_share_a_network(world, side):
     """What their layers give goes from device to device."""
     if world.size % 2:
         pytest.skip("an odd number of ranks")
     options = SMALL["gpt"] | {"model": "gpt", "microbatches": 2}
+    if side in ("sequence", "expert"):
+        options |= {"experts": 3, "dropout": 0.1, "sequence": 7}
     config = Config(**options).completed()
     on_cpu = build(SoloWorld(), config, loaded(config))
     with device_trainer(world, mesh=f"{side}=2", **options) as trainer:
@@ -155,3 +162,15 @@ def test_a_graph_is_the_pass_that_it_records(world, model):
         for _ in range(4):
             assert graphed.step().loss == plain.step().loss
         np.testing.assert_array_equal(graphed.values.get(), plain.values.get())
+
+
+def test_ring_attention_with_rotary_positions_and_masks(world):
+    def trainer(world, **options):
+        attend = Attention(WIDTH, 2, causal=True, rotary=100.0, key_heads=1)
+        model = Sequential(Embedding(WORDS, WIDTH, normal(1)), attend, Dropout(0.2), Linear(WIDTH, WORDS))
+        return Trainer(world, model, CLASSES, Sequences(padded=True), lr=0.1, global_batch=5, **options)
+
+    on_cpu, device = trainer(SoloWorld()), find("emulated")
+    with reach_devices(world, device) as reaching, trainer(reaching, device=device, mesh=f"cp={world.size}") as ring:
+        for _ in range(STEPS):
+            np.testing.assert_allclose(ring.step().loss, on_cpu.step().loss, rtol=2e-4)

@@ -15,6 +15,7 @@ from mpitrain.nn.layer import Call
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.linear import Linear
 from mpitrain.optim import LAMB, LARS, SGD, Adagrad, Adam, AdamW, Lion, Muon
+from mpitrain.parallel import SHARDED
 from mpitrain.parallel.mesh import Mesh, meshes
 from mpitrain.parallel.partition import ModelPartition, fits
 from mpitrain.parallel.strategies.data_parallel import DataParallel
@@ -161,10 +162,11 @@ def test_they_give_the_bits_of_plain_data_parallelism(world):
     plain.close()
 
 
-@pytest.mark.parametrize("side", ["pipeline", "tensor"])
+@pytest.mark.parametrize("side", ["pipeline", "tensor", "sequence", "expert"])
 def test_ranks_that_share_a_network_do_what_one_does(world, side):
     """On the mesh with as many sides as these ranks can have, that one among them."""
-    model, samples = partial(gpt, Size(2, 24, 4, 16), 256, 0.1), load(MODELS["gpt"].recipe.data, sequence=16)
+    model = partial(gpt, Size(2, 24, 4, 16), 256, 0.1, 8 if side == "expert" else None)
+    samples = load(MODELS["gpt"].recipe.data, sequence=16)
     possible = [sides for sides in meshes(world.size) if fits(model(), sides)]
     sides = max(possible, key=lambda sides: (sides[side] > 1, sum(size > 1 for size in sides.values())))
 
@@ -178,3 +180,16 @@ def test_ranks_that_share_a_network_do_what_one_does(world, side):
     np.testing.assert_allclose(losses, expected, rtol=1e-10)
     for name, array in alone.items():
         np.testing.assert_allclose(weights[name], array, atol=1e-9, err_msg=f"{name} on {sides}")
+
+
+@pytest.mark.parametrize(("shard", "precision"), [(None, "fp32"), ("optimiser", "bf16"), ("parameters", "fp32")])
+def test_a_reproducible_run_has_the_bits_of_one_rank(world, shard, precision):
+    samples = load(MODELS["gpt"].recipe.data, sequence=16)
+
+    def trained(world, shard):
+        model, strategy = gpt(Size(1, 24, 4, 16), 256, 0.1), partial(SHARDED[shard], bucket_bytes=4000)
+        options = {"lr": 0.01, "global_batch": 11, "clip": 0.1, "precision": precision, "reproducible": True}
+        with Trainer(world, model, MODELS["gpt"].task, samples, AdamW, strategy, **options) as trainer:
+            return [trainer.step().loss for _ in range(3)], trainer.values.tobytes()
+
+    assert trained(world, shard) == trained(SoloWorld(), None)

@@ -31,6 +31,7 @@ from mpitrain.nn.container import Sequential, Wrapper, leaves, with_layers
 from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.ops.cast import add_up
+from mpitrain.parallel.fixed_tree import TreeSum
 from mpitrain.parallel.pieces import Shard, pieces
 from mpitrain.parallel.strategies.buckets import Bucket, BucketedStrategy, cut_buckets
 from mpitrain.parallel.strategies.strategy import Exchanged, sent, wide
@@ -59,6 +60,7 @@ class ShardedOptimiser(BucketedStrategy):
         algorithm: The algorithm of the collectives, or "auto".
         bucket_bytes: The size of the buckets in which gradients are exchanged while the backward runs.
         dtype: The type in which the network computes.
+        gather_algorithm: The algorithm of the allgather, if it is another one.
     """
 
     collectives = ("reduce_scatter", "allgather")
@@ -76,6 +78,7 @@ class ShardedOptimiser(BucketedStrategy):
         algorithm: str = "auto",
         bucket_bytes: int = 1 << 20,
         dtype: Any = np.float32,
+        gather_algorithm: str | None = None,
     ):
         super().__init__(world, layout)
         dtype = np.dtype(dtype)
@@ -104,6 +107,7 @@ class ShardedOptimiser(BucketedStrategy):
         padding = [at for span in map(self.part.of, layout.padding) for at in range(span.start, span.stop)]
         self._padding = namespace(self.header).asarray(padding, np.int64)
         self.update = updating(values=self.masters, copy=self.copy, part=self.part, gathered=self.whole)
+        algorithm = gather_algorithm or algorithm
         self.gathers = [world.plan("allgather", self.values[span], algorithm=algorithm) for span, _ in buckets]
         self.publish()
 
@@ -260,11 +264,13 @@ class ShardedGradients(ShardedOptimiser):
         algorithm: The algorithm of the collectives, or "auto".
         bucket_bytes: The size of the buckets in which gradients are exchanged while the backward runs.
         dtype: The type in which the network computes.
+        gather_algorithm: The algorithm of the allgather, if it is another one.
     """
 
     keeps_gradients = False
     _taken = 0  # buckets of this pass whose sums are in the own gradients
-    _first = True  # pass of the step
+    _passes = 0  # of this step that have been exchanged
+    tree: TreeSum | None = None  # adds the sums of the passes, if they must have one order
 
     def finished(self, unit: str) -> None:
         """Start a bucket if it is complete, and wait for the one before it, whose buffer the next one needs."""
@@ -274,19 +280,25 @@ class ShardedGradients(ShardedOptimiser):
             self._take(len(self._under_way) - 1)
         else:
             self._take(len(self._under_way))
-            self._under_way, self._taken, self._first = [], 0, False
+            self._under_way, self._taken, self._passes = [], 0, self._passes + 1
         self._overlapped += self.world.now() - entered
 
     def _take(self, stop: int) -> None:
         for number in range(self._taken, stop):
             self._under_way[number].wait()
             piece = self.part.pieces[number]
-            add_up(self.gradients[piece], self.own_gradients[self.part.of(piece)], self._first)
+            summed, span = self.gradients[piece], self.part.of(piece)
+            if self.tree is None:
+                add_up(summed, self.own_gradients[span], first=self._passes == 0)
+            else:
+                self.tree.fold(self._passes, summed, span)
+                if self._passes == len(self.tree.folds) - 1:
+                    add_up(summed, self.own_gradients[span], first=True)
             self._taken = number + 1
 
     def _take_own(self) -> None:
         self._take(len(self.buckets))
-        self._under_way, self._taken, self._first = [], 0, True
+        self._under_way, self._taken, self._passes = [], 0, 0
 
 
 class ShardedParameters(ShardedGradients):

@@ -1,0 +1,67 @@
+"""The tree in which a schedule adds the ranks' contributions. It decides the bits of a floating-point sum.
+
+    recursive_doubling on 5 ranks     (((0, 1), 2), (3, 4))
+
+a + b and b + a round alike, so the branch with the lower rank stands first.
+"""
+
+from fractions import Fraction
+from functools import lru_cache
+from typing import Any, NamedTuple
+
+from mpitrain.analysis.replay import replay
+from mpitrain.analysis.values import PROMISES, Contribution, Memory
+from mpitrain.collectives.algorithm import Algorithm
+from mpitrain.collectives.steps import Side
+from mpitrain.errors import ScheduleError
+
+Tree = Any
+"""A rank, or a pair of trees."""
+
+
+class Branch(NamedTuple):
+    """A partial sum: its lowest rank, the longest chain of additions in it, and its tree."""
+
+    lowest: int
+    depth: int
+    tree: Tree
+
+
+class Trees:
+    """The domain of sums whose chains of additions are at most `depth` long."""
+
+    def __init__(self, depth: int):
+        self._depth = depth
+        self._pairs: dict[tuple[int, int], Tree] = {}  # equal trees are one object, and so are compared at once
+
+    def leaf(self, contribution: Contribution) -> Branch:
+        return Branch(contribution.rank, 0, contribution.rank)
+
+    def scale(self, value: Branch, weight: Fraction) -> Branch:
+        raise ScheduleError("with a weight")
+
+    def combine(self, own: Branch, incoming: Branch, side: Side, weight: Fraction | None) -> Branch:
+        left, right = (own, incoming) if own.lowest < incoming.lowest else (incoming, own)
+        if (depth := 1 + max(left.depth, right.depth)) > self._depth:
+            raise ScheduleError("in too long a chain")
+        key = tuple(id(tree) if isinstance(tree, tuple) else ~tree for tree in (left.tree, right.tree))
+        return Branch(left.lowest, depth, self._pairs.setdefault((key[0], key[1]), (left.tree, right.tree)))
+
+
+@lru_cache(maxsize=256)
+def sum_tree(algorithm: Algorithm, size: int) -> Tree | None:
+    """Return the one tree in which an allreduce or a reduce-scatter sums every element, for every rank.
+
+    Return None if the trees differ, as in a ring, if the tree is deeper than log2(size) rounded up, or if the algorithm
+    does not run on so many ranks.
+    """
+    try:
+        schedule = algorithm.schedule(size)
+        memory = Memory[Branch](schedule, Trees((size - 1).bit_length()))
+        replay(schedule, memory)
+    except ScheduleError:
+        return None
+    after = PROMISES[algorithm.collective].after
+    places = ((rank, chunk) for rank in range(size) for chunk in range(schedule.chunks) if after(schedule, rank, chunk))
+    first, *others = (memory.result(rank, chunk) for rank, chunk in places)
+    return first.tree if first is not None and all(other == first for other in others) else None

@@ -1,0 +1,50 @@
+"""The part of each sequence that a forward gets, when others compute the rest. See parallel/sequence.py."""
+
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Any
+
+from mpitrain.array import Array, namespace
+
+if TYPE_CHECKING:
+    from mpitrain.nn.attention import Attention
+
+Heads = tuple[Array, Array, Array]
+"""Queries, keys and values, or their gradients: each (batch, positions, heads, width of a head)."""
+
+
+def spans(pieces: Sequence[range]) -> Iterator[tuple[range, slice]]:
+    """Yield each piece that is not empty, with its place in an array that has the pieces back to back."""
+    start = 0
+    for piece in filter(None, pieces):
+        yield piece, slice(start, start + len(piece))
+        start += len(piece)
+
+
+class Positions:
+    """Some `pieces` of sequences of this `length`. They lie back to back on axis 1 of what the layers get.
+
+    A subclass reaches the other pieces.
+    """
+
+    def __init__(self, length: int, pieces: Sequence[range]):
+        self.length, self.pieces = length, pieces
+
+    def take(self, whole: Any) -> Any:
+        """Return the pieces of an array (batch, length, ...), or of each in a tuple. None stays None."""
+        if whole is None or isinstance(whole, tuple):
+            return whole and tuple(map(self.take, whole))
+        return namespace(whole).concatenate([whole[:, piece.start : piece.stop] for piece in self.pieces], axis=1)
+
+    def sum(self, own: Array) -> Array:
+        """Sum a small array over all parts of the sequences, in place."""
+        raise NotImplementedError
+
+    def attend(self, layer: "Attention", heads: Heads, mask: Array | None) -> tuple[Array, Array]:
+        """Do what `layer.attend` does, for these queries and the keys of all parts. `mask` has the whole length."""
+        raise NotImplementedError
+
+    def attend_backward(
+        self, layer: "Attention", heads: Heads, mask: Array | None, result: Heads, gradients: Heads
+    ) -> None:
+        """Do what `layer.attend_backward` does. The gradients of keys and values come from the queries of all parts."""
+        raise NotImplementedError

@@ -1,0 +1,121 @@
+"""Expert parallelism: each rank holds some experts of every mixture, and tokens travel to their experts.
+
+Outside of the experts every rank has samples of its own, as in data parallelism. A mixture of experts becomes
+
+    own tokens, sorted by expert     route
+    the number for each expert       alltoall
+    all tokens of the own experts    alltoall with these counts: dispatch
+    their results                    the experts
+    the results of the own tokens    alltoall: combine
+
+The counts are exact, so nothing is padded and no token is dropped. The backward pass makes the same two exchanges of
+rows. An expert's gradient is then complete on its rank; those of all other parameters are summed over the ranks.
+
+With T tokens on a rank, k experts for each and an even load, a rank sends 4 k T (p - 1) / p rows for each layer.
+
+    Lepikhin et al., GShard: scaling giant models with conditional computation and automatic sharding, ICLR 2021
+"""
+
+from collections.abc import Collection
+
+import numpy as np
+
+from mpitrain.array import Array, namespace
+from mpitrain.data import share
+from mpitrain.errors import UsageError
+from mpitrain.memory import empty
+from mpitrain.nn.container import Container, joined, leaves, with_layers
+from mpitrain.nn.experts import Dispatch, MixtureOfExperts
+from mpitrain.nn.layer import Layer
+from mpitrain.ops.embedding import gather
+from mpitrain.world import World
+
+
+class AlltoallDispatch(Dispatch):
+    """The way of one batch's rows to experts on all ranks of `world`. This rank has `wanted[e]` rows for expert e.
+
+    Collective to make, as are its methods.
+    """
+
+    def __init__(self, world: World, wanted: np.ndarray):
+        held = [share(len(wanted), rank, world.size) for rank in range(world.size)]
+        own = len(held[world.rank])
+        coming = np.empty(world.size * own, wanted.dtype)
+        world.alltoall(wanted, coming, [*map(len, held)], [own] * world.size)
+        by_rank = coming.reshape(world.size, own)
+        super().__init__(by_rank.sum(axis=0))
+        self._world = world
+        self._sent = [int(wanted[experts.start : experts.stop].sum()) for experts in held]
+        self._received = by_rank.sum(axis=1).tolist()
+        # Rows arrive rank by rank, and each expert wants its own together.
+        self._by_expert = np.argsort(np.repeat(np.tile(np.arange(own), world.size), coming), kind="stable")
+
+    def to_experts(self, rows: Array) -> Array:
+        return gather(self._exchange(rows, self._sent, self._received), namespace(rows).asarray(self._by_expert))
+
+    def from_experts(self, rows: Array) -> Array:
+        by_rank = gather(rows, namespace(rows).asarray(np.argsort(self._by_expert)))
+        return self._exchange(by_rank, self._received, self._sent)
+
+    def _exchange(self, rows: Array, sent: list[int], received: list[int]) -> Array:
+        """Send so many rows to each rank, and return those that come."""
+        width = rows.shape[1]
+        arrived = empty((sum(received), width), rows.dtype, namespace(rows))
+        counts = ([count * width for count in some] for some in (sent, received))
+        self._world.alltoall(rows.reshape(-1), arrived.reshape(-1), *counts)
+        return arrived
+
+
+class ExpertParallel(MixtureOfExperts):
+    """A mixture of experts of which each rank of `world` holds the router and some of the experts."""
+
+    def __init__(self, layer: MixtureOfExperts, world: World):
+        if layer.experts < world.size:
+            raise UsageError(f"expert: {world.size} ranks cannot share {layer.experts} experts", agreed=True)
+        vars(self).update(vars(layer))
+        self._held, self._world = share(layer.experts, world.rank, world.size), world
+
+    def _dispatch(self, loads: np.ndarray) -> Dispatch:
+        return AlltoallDispatch(self._world, loads)
+
+
+def expert(model: Layer, world: World) -> Layer:
+    """Return the network with its experts dealt to the ranks of `world`. Raise `UsageError` if it has none."""
+    if not experts_in(model):
+        raise UsageError("expert: this network has no mixture of experts, expected gpt with --experts", agreed=True)
+    return _dealt(model, world)
+
+
+def _dealt(layer: Layer, world: World) -> Layer:
+    if isinstance(layer, MixtureOfExperts):
+        return ExpertParallel(layer, world)
+    if not isinstance(layer, Container):
+        return layer
+    if tied := sorted(experts_in(layer) & {*layer.ties, *layer.ties.values()}):
+        raise UsageError(f"expert: {tied[0]} is tied, expected experts that are used at one place", agreed=True)
+    return with_layers(layer, {name: _dealt(child, world) for name, child in layer.layers.items()})
+
+
+def mixtures(model: Layer) -> dict[str, MixtureOfExperts]:
+    """Return the network's mixtures of experts by path."""
+    return {path: layer for path, layer in leaves(model) if isinstance(layer, MixtureOfExperts)}
+
+
+def experts_in(model: Layer) -> set[str]:
+    """Return the names of the parameters of all experts."""
+    return {name for path, layer in mixtures(model).items() for row in _names(path, layer) for name in row}
+
+
+def check_frozen_alike(model: Layer, frozen: Collection[str]) -> None:
+    """Raise `UsageError` if the experts of a layer are not frozen alike: some ranks would skip its backward."""
+    for path, layer in mixtures(model).items():
+        if len({tuple(name in frozen for name in row) for row in _names(path, layer)}) > 1:
+            raise UsageError(
+                f"freeze: only some experts of {path} are frozen, expected all or none on a mesh with expert ranks",
+                agreed=True,
+            )
+
+
+def _names(path: str, layer: MixtureOfExperts) -> list[list[str]]:
+    """Return the names of the parameters of each expert."""
+    return [[joined(path, one.name) for one in layer.parameters_of(number)] for number in range(layer.experts)]
