@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
+from itertools import pairwise
 from typing import NamedTuple
 
 from mpitrain.errors import Deadlock
@@ -42,23 +43,84 @@ class Costs(NamedTuple):
 
 def timeline(entry: ScheduleEntry, stages: int, microbatches: int, costs: Sequence[Costs] = ()) -> list[Timed]:
     """`Deadlock` if some action never can begin. `costs` of each stage, all its parts together."""
+    turns = _turns(entry, stages, microbatches)
+    parts = [Costs(*(seconds / entry.parts for seconds in whole)) for whole in costs or [Costs()] * stages]
+    times = _times(turns, stages, parts * entry.parts, [0.0] * stages * entry.parts)
+    return [Timed(turn.stage, turn.action, *span) for turn, span in zip(turns, times, strict=True)]
+
+
+def stage_ends(
+    entry: ScheduleEntry, stages: int, microbatches: int, costs: Sequence[Costs], travel: Sequence[float]
+) -> list[float]:
+    """Return when each stage ends its last action.
+
+    `costs` are those of each part of the network, from the input on. `travel` are the seconds of a message between
+    each part and the next one.
+    """
+    turns, ends = _kept_turns(entry, stages, microbatches), [0.0] * stages
+    for turn, (_, ended) in zip(turns, _times(turns, stages, costs, travel), strict=True):
+        ends[turn.stage] = ended
+    return ends
+
+
+class Turn(NamedTuple):
+    """An action of a stage on the part at `place` in the network.
+
+    It needs the result of the turn with the number `after`, which crosses the gap behind the part `gap`: -1 if it
+    needs nothing from another part.
+    """
+
+    stage: int
+    action: Action
+    place: int
+    after: int
+    gap: int
+
+
+def _turns(entry: ScheduleEntry, stages: int, microbatches: int) -> list[Turn]:
+    """Return the actions of all stages, each behind those that it needs."""
     programs = [list(entry.schedule(stage, stages, microbatches)) for stage in range(stages)]
-    ended: dict[Needed, float] = {}
-    found, at, free = list[Timed](), [0] * stages, [0.0] * stages
-    while moved := [stage for stage in range(stages) if _may_begin(programs, at, ended, stage, stages, entry.parts)]:
+    done: dict[Needed, int] = {}
+    turns, at = list[Turn](), [0] * stages
+    while moved := [stage for stage in range(stages) if _may_begin(programs, at, done, stage, stages, entry.parts)]:
         for stage in moved:
             action = programs[stage][at[stage]]
-            needed = _needed(action, stage, stages, entry.parts)
-            begun = max(free[stage], 0.0 if needed is None else ended[needed])
-            free[stage] = begun + (costs[stage] if costs else Costs()).of(action) / entry.parts
+            place, needed = action.part * stages + stage, _needed(action, stage, stages, entry.parts)
+            gap = -1 if needed is None or needed[2] == place else min(place, needed[2])
             if not isinstance(action, BackwardWeights):
-                ended[isinstance(action, Forward), action.microbatch, action.part * stages + stage] = free[stage]
-            found.append(Timed(stage, action, begun, free[stage]))
+                done[isinstance(action, Forward), action.microbatch, place] = len(turns)
+            turns.append(Turn(stage, action, place, -1 if needed is None else done[needed], gap))
             at[stage] += 1
     for stage, program in enumerate(programs):
         if at[stage] < len(program):
             raise Deadlock(f"stage {stage} waits for ever in its action {at[stage]}, {program[at[stage]]}")
-    return found
+    return turns
+
+
+_kept_turns = lru_cache(maxsize=64)(_turns)
+
+
+def _times(
+    turns: Sequence[Turn], stages: int, costs: Sequence[Costs], travel: Sequence[float]
+) -> list[tuple[float, float]]:
+    """Return when each turn begins and ends.
+
+    A stage sends one message at a time. A message leaves only once its receiver has come to the action before.
+    """
+    kinds = (Forward, Backward, BackwardInput, BackwardWeights)
+    seconds = [{kind: part.of(kind(0)) for kind in kinds} for part in costs]
+    gaps = [0.0, *travel[: len(costs) - 1], 0.0]
+    sending = [dict(zip(kinds, (behind, before, before, 0.0), strict=True)) for before, behind in pairwise(gaps)]
+    times, delivered = list[tuple[float, float]](), list[float]()
+    free, posted, port = [0.0] * stages, [0.0] * stages, [0.0] * stages
+    for stage, action, place, after, gap in turns:
+        begun = free[stage] if gap < 0 else max(free[stage], delivered[after], posted[stage] + travel[gap])
+        posted[stage] = free[stage]
+        free[stage] = begun + seconds[place][type(action)]
+        port[stage] = max(port[stage], free[stage]) + sending[place][type(action)]
+        times.append((begun, free[stage]))
+        delivered.append(port[stage])
+    return times
 
 
 Needed = tuple[bool, int, int]
@@ -66,7 +128,7 @@ Needed = tuple[bool, int, int]
 
 
 def _may_begin(
-    programs: Sequence[Sequence[Action]], at: Sequence[int], ended: Mapping[Needed, float], stage: int, stages: int,
+    programs: Sequence[Sequence[Action]], at: Sequence[int], ended: Mapping[Needed, int], stage: int, stages: int,
     parts: int,
 ) -> bool:  # fmt: skip
     if at[stage] == len(programs[stage]):

@@ -10,6 +10,8 @@ buckets in the order in which backward finishes them. One exchange runs at a tim
 gradients are there and the exchange before it has ended. The step ends with the last of them. What the optimiser does
 counts as computing if the measured time behind `seconds` had it.
 
+`Clock` holds these rules. `step` plays a data parallel step on it, and `planning/timing.py` that of any mesh.
+
     Li et al., PyTorch distributed: experiences on accelerating data parallel training, VLDB 13(12), 2020: buckets
     Sergeev and Del Balso, Horovod, arXiv 1802.05799: tensor fusion
 """
@@ -17,7 +19,7 @@ counts as computing if the measured time behind `seconds` had it.
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
 from math import ceil
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from mpitrain.analysis.price import curve, nodes_of
 from mpitrain.collectives.algorithm import Algorithm
@@ -70,6 +72,90 @@ class Step(NamedTuple):
         return sum(exchange.end - exchange.begin for exchange in self.exchanges)
 
 
+class Duration(NamedTuple):
+    """The `seconds` that an exchange takes by itself, in so many `steps`.
+
+    Of these, the rank spends some on `summing`. The next exchange waits only for those at the `port`; None: all.
+    """
+
+    seconds: float
+    summing: float = 0.0
+    steps: int = 1
+    port: float | None = None
+
+
+Progress = Literal["thread", "layers", "none"]
+"""How exchanges move on while a rank computes: all the time, by one step in `Clock.move_on`, or not at all."""
+
+
+class Clock:
+    """The time of one rank, which computes and exchanges side by side. Its port serves one exchange at a time."""
+
+    def __init__(self, now: float = 0.0, progress: Progress = "thread"):
+        self.now, self.progress = now, progress
+        self.exchanges: list[Exchange] = []
+        self._free = now  # when the port has sent all that it was given
+        self._turns: list[tuple[float, float]] = []  # of each exchange: the seconds of a step, and about when it ends
+        self._stepping: dict[int, tuple[Duration, int]] = {}  # exchanges that wait for the rank, and their steps left
+
+    def compute(self, seconds: float) -> None:
+        """Compute for so many seconds."""
+        self.now += seconds
+
+    def start(self, duration: Duration, nbytes: int = 0) -> int:
+        """Start an exchange, and return its number in `exchanges`."""
+        number, begin = len(self.exchanges), max(self.now, self._free)
+        if self.progress == "layers":
+            self._stepping[number] = duration, duration.steps
+            end = self._free = begin + (duration.seconds - duration.summing) / duration.steps
+        else:
+            end = begin + duration.seconds
+            self._free = end if duration.port is None else begin + duration.port
+        self.exchanges.append(Exchange(begin, end, nbytes))
+        self._turns.append(((duration.port or duration.seconds) / duration.steps, begin + duration.seconds))
+        if self.progress == "none":
+            self.now = end
+        return number
+
+    def wait(self, number: int) -> None:
+        """Wait for the end of an exchange."""
+        while number in self._stepping:
+            self.now = max(self.now, min(self.exchanges[other].end for other in self._stepping))
+            self.move_on()
+        self.now = max(self.now, self.exchanges[number].end)
+
+    def held_up(self, steps: float = 1.0) -> float:
+        """Return how long messages in so many `steps` wait at the port: each behind a step of what is under way."""
+        ahead = sum(turn for turn, ended in self._turns[-2:] if ended > self.now)
+        return min(steps * ahead, max(0.0, self._free - self.now))
+
+    def block(self, seconds: float, steps: float, slack: float = 0.0) -> None:
+        """Wait for so many seconds in exchanges of so many `steps`, which may be held up by `slack` unnoticed."""
+        end = self.now + seconds + max(0.0, self.held_up(steps) - slack)
+        if self._free > self.now and self.progress == "thread":
+            self._free += seconds
+            self.exchanges[-1] = self.exchanges[-1]._replace(end=self.exchanges[-1].end + seconds)
+        while self._stepping and (arrival := min(self.exchanges[other].end for other in self._stepping)) < end:
+            self.now = max(self.now, arrival)
+            self.move_on()
+        self.now = max(self.now, end)
+
+    def move_on(self) -> None:
+        """Between two layers: sum what has arrived for each exchange that waits for it, and send its next step."""
+        for number, (duration, left) in list(self._stepping.items()):
+            begin, arrival, nbytes = self.exchanges[number]
+            if arrival > self.now:
+                continue
+            self.now += duration.summing / duration.steps
+            if left == 1:
+                del self._stepping[number]
+                self.exchanges[number] = Exchange(begin, self.now, nbytes)
+            else:
+                self._stepping[number] = duration, left - 1
+                self._free = max(self.now, self._free) + (duration.seconds - duration.summing) / duration.steps
+                self.exchanges[number] = Exchange(begin, self._free, nbytes)
+
+
 def flops(layers: Sequence[Layer]) -> int:
     """Of forward and backward, for one sample."""
     return sum(layer.flops + _backward(layers, number) for number, layer in enumerate(layers))
@@ -110,13 +196,11 @@ def buckets(gradients: Sequence[Gradients], bucket_bytes: int, cycle: float = 0)
 
 def step(computing: float, ready: Sequence[Gradients], seconds: Seconds, overlap: bool = True) -> Step:
     """A step that computes for so long, and exchanges these buckets. Without overlap they all wait for its end."""
-    exchanges: list[Exchange] = []
-    free = 0.0 if overlap else computing
+    clock = Clock(0.0 if overlap else computing)
     for bucket in ready:
-        begin = max(bucket.ready, free)
-        free = begin + seconds(bucket.nbytes)
-        exchanges.append(Exchange(begin, free, bucket.nbytes))
-    return Step(computing, tuple(exchanges))
+        clock.now = max(clock.now, bucket.ready)
+        clock.start(Duration(seconds(bucket.nbytes)), bucket.nbytes)
+    return Step(computing, tuple(clock.exchanges))
 
 
 # What a rank computes in a step of a model, from its layers and a speed.

@@ -12,6 +12,7 @@ other is added up:
 Hockney, The communication challenge for MPP: Intel Paragon and Meiko CS-2, Parallel Computing 20(3), 1994
 """
 
+from collections import defaultdict
 from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple
@@ -19,7 +20,7 @@ from typing import NamedTuple
 from mpitrain.analysis import card
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE
-from mpitrain.collectives.steps import Copy, Program, Reduce, Send
+from mpitrain.collectives.steps import Combine, Copy, Program, Reduce, Send
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect.topology import Wire
 
@@ -52,6 +53,7 @@ class Terms(NamedTuple):
     far: float  # messages
     near: float
     ports: tuple[Port, ...]  # of some ranks
+    sent: float  # bytes of the rank that sends most, for each byte of data
 
     def seconds(self, nbytes: int, links: Links) -> float:
         """Without what steps cost besides."""
@@ -110,7 +112,38 @@ def _terms(name: str, algorithm: Algorithm, ranks: int, node: int) -> Terms | No
         far,
         max(steps, own) - far,
         tuple(Port(scale * shared * (port.far > 0), scale * port.near, scale * port.summed) for port in ports),
+        most,
     )
+
+
+class Hop(NamedTuple):
+    """Messages of rank 0 to ranks about `distance` away: how many, and their `share` of the data's bytes.
+
+    `mutual`: those ranks answer in the same step. Else they send on, the same way.
+    """
+
+    distance: int
+    mutual: bool
+    messages: int
+    share: float
+
+
+@lru_cache(maxsize=256)
+def habits(
+    collective: str, name: str, ranks: int, node_sizes: tuple[int, ...], segments: int
+) -> tuple[float, tuple[Hop, ...]]:
+    """Return the share of the data that rank 0 sums in an algorithm, also in its scratch, and where it sends."""
+    schedule = CATALOGUE[collective][name].fitted(segments=segments, ranks_per_node=node_sizes).schedule(ranks)
+    summed, hops = 0, defaultdict[tuple[int, bool], list[int]](list)
+    for step in schedule.program(0):
+        summed += _chunks(receive for receive in step.recv if isinstance(receive, Reduce))
+        summed += sum(one.target.stop - one.target.start for one in step.local if isinstance(one, Combine))
+        answering = {receive.peer for receive in step.recv}
+        for send in step.send:
+            distance = 1 << min(send.peer, ranks - send.peer).bit_length() - 1
+            hops[distance, send.peer in answering].append(_chunks([send]))
+    found = (Hop(*where, len(chunks), sum(chunks) / schedule.chunks) for where, chunks in hops.items())
+    return summed / schedule.chunks, tuple(found)
 
 
 def _port(program: Program, node: int, chunks: int) -> Port:
