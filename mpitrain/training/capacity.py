@@ -6,11 +6,13 @@ Activations are not counted, and neither is memory that the system can take back
 
 import gc
 import json
+import math
 import os
 import resource
 import shutil
 import socket
 import uuid
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -24,9 +26,10 @@ from mpitrain.errors import UsageError
 from mpitrain.optim import Optimiser
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.footprint import footprint, state_numbers
-from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.mesh import REPLICAS, Mesh
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.strategies.strategy import Strategy, wide
+from mpitrain.world import World
 
 CHECKED_FROM = 1 << 21
 """Parameters. A smaller network needs less memory than the interpreter."""
@@ -109,6 +112,14 @@ def _cgroups() -> Iterator[tuple[int, int]]:
                 yield folder.stat().st_ino, most - sum(used.get(kind, 0) for kind in taken)
 
 
+def free_for_each_rank(world: World) -> tuple[float, str]:
+    """Return the bytes that every rank can take at the same time, and the limit that says so. Collective."""
+    every = [Limit(*one) for found in texts(world, json.dumps(limits())) for one in json.loads(found)]
+    sharing = Counter(limit.key for limit in every)
+    shares = [(max(0, one.free) / sharing[one.key], f"that is free {one.what}") for one in every if one.private]
+    return min(shares, default=(math.inf, ""))
+
+
 class Account(NamedTuple):
     """A rank's limits, and what it needs: as things are (""), and with other options."""
 
@@ -178,9 +189,9 @@ def _needs(
     mesh: Mesh, partition: ModelPartition, strategy: Callable[..., Strategy], state: int, dtype: np.dtype
 ) -> dict[str, Need]:
     """Return what this rank needs now (""), and after each of some remedies; those on more ranks begin with -n."""
-    layout, ranks, master = partition.layout, mesh.sides["data"], wide(dtype).itemsize
+    layout, ranks, master = partition.layout, mesh.size(REPLICAS), wide(dtype).itemsize
     each_frozen = master + (dtype.itemsize if dtype.itemsize < master else 0)
-    in_arena = arena.position_of(mesh["data"].empty(1)) is not None
+    in_arena = arena.position_of(mesh[REPLICAS].empty(1)) is not None
     used, taken = arena.figures()
 
     def need(strategy: Callable[..., Strategy], times: int = 1) -> Need:

@@ -78,6 +78,18 @@ def folder_of(name: str, weights: bool, check: Callable[[Path], object], downloa
     return folder
 
 
+def config_folder(name: str) -> Path:
+    """Return a folder with the config.json of a model. Of a model on the hub, no other file is downloaded."""
+    if is_folder(name):
+        return folder_of(name, False, lambda folder: None)
+    hub = library("huggingface_hub", f"{name}: no such folder, and a download")
+    repository, _, revision = name.partition("@")
+    with _explained(name):
+        cached = hub.try_to_load_from_cache(repository, CONFIG, revision=revision or None)
+        file = cached if isinstance(cached, str) else hub.hf_hub_download(repository, CONFIG, revision=revision or None)
+    return Path(file).parent
+
+
 def tokenizer_folder(name: str, download: bool = True) -> Path | None:
     """Return the folder with all files of the tokenizer that --tokenizer names. None if it is one file alone."""
     path = Path(os.path.expanduser(name))

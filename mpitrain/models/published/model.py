@@ -65,11 +65,16 @@ class Published:
         folder = folder_of(name, weights, lambda folder: cls(folder, name), download)
         return cls(folder, name, None if tokenizer is None else tokenizer_folder(tokenizer, download))
 
+    @property
+    def longest(self) -> int:
+        """The number of positions that the model has; 0 if there is no limit."""
+        return int(self._sizes.get(self.family.positions, 0))
+
     @cached_property
     def preprocessing(self) -> Preprocessing:
         """What the model expects of its inputs."""
-        longest, vocabulary = self._sizes.get(self.family.positions, 0), self._sizes.get("vocab_size", 0)
-        return preprocessing_of(self.inputs, self.family.takes, longest=longest, vocabulary=vocabulary)
+        vocabulary = self._sizes.get("vocab_size", 0)
+        return preprocessing_of(self.inputs, self.family.takes, longest=self.longest, vocabulary=vocabulary)
 
     @cached_property
     def tensors(self) -> dict[str, np.ndarray]:

@@ -1,0 +1,10 @@
+"""The planner: how ranks should share a training, found without running it. docs/planner.md says how to use it.
+
+survey.py     what each layer takes, gives and keeps for one sample, found without weights
+work.py       what a rank of a mesh computes, sends and keeps for it
+stages.py     the layers and parameters of each stage of a pipeline
+machine.py    what exchanges cost, by the prices of `analysis/price`
+timing.py     the time of a step, on the clock of `scaling/step.py`
+memory.py     its peak of memory
+search.py     the fastest choices that fit
+"""

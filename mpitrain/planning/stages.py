@@ -1,0 +1,165 @@
+"""A network as a mesh cuts it: the layers and parameters of each stage. The cuts are those that a trainer makes."""
+
+from collections.abc import Sequence
+from functools import cache
+from itertools import groupby
+from types import SimpleNamespace
+from typing import NamedTuple
+
+from mpitrain.errors import UsageError
+from mpitrain.nn.batch_norm import SyncBatchNorm
+from mpitrain.nn.container import Sequential, joined, leaves, owners_of
+from mpitrain.nn.layer import Layer
+from mpitrain.nn.layout import Layout
+from mpitrain.parallel.expert import check_frozen_alike, experts_in
+from mpitrain.parallel.partition import cut
+from mpitrain.parallel.pipeline import PipelineSplit
+from mpitrain.planning.job import Job, Sides
+from mpitrain.planning.survey import survey
+from mpitrain.planning.work import Work, passes_of, work_of
+
+
+class Row(NamedTuple):
+    """A layer of the network's first level, such as a block.
+
+    Attributes:
+        name: Its name.
+        paths: The paths of the layers in it, in forward order.
+        works: Their work.
+        nested: Whether it has layers of its own. Only then it is recomputed.
+        learns: Whether it has a parameter that learns.
+        reached: Whether the backward comes to it.
+        taken: The bytes of its input on a rank, for one sample.
+        given: Those of its result.
+    """
+
+    name: str
+    paths: tuple[str, ...]
+    works: tuple[Work, ...]
+    nested: bool
+    learns: bool
+    reached: bool
+    taken: float
+    given: float
+
+
+class Stage(NamedTuple):
+    """The ranks at one place of a pipeline.
+
+    Attributes:
+        parts: For each of its parts, the numbers of its rows.
+        layout: The parameters that learn.
+        frozen: The number of the other ones.
+        tied: The elements of those that other stages have, too.
+        summed: For each row, the elements whose gradients are summed along some inner sides.
+    """
+
+    parts: tuple[range, ...]
+    layout: Layout
+    frozen: int
+    tied: int
+    summed: dict[str, dict[tuple[str, ...], int]]
+
+
+class Cuts:
+    """Cuts the network of a `job` for many meshes, and remembers what they have in common."""
+
+    def __init__(self, job: Job, real: bool):
+        self.job, self._real = job, real
+        self.surveyed = survey(job.network, job.inputs, job.dtype.itemsize)
+        self._layers, self._experts = dict(leaves(job.network)), experts_in(job.network)
+        self._owners = owners_of(job.network)
+        self.normalises = any(isinstance(layer, SyncBatchNorm) for layer in self._layers.values())
+        self.nested = isinstance(job.network, Sequential) and any("." in path for path in self._layers)
+        self.flops: dict[str, float] = {}
+        for seen in self.surveyed:
+            name = seen.path.partition(".")[0]
+            self.flops[name] = self.flops.get(name, 0.0) + self._layers[seen.path].flops(seen.x_shape, seen.y_shape)
+        self._inner, self._rows, self._stages = cache(self._cut), cache(self._make_rows), cache(self._make_stages)
+        self._divisible = cache(self._takes_sequence)
+
+    def suits(self, sides: Sides, parts: int = 1) -> bool:
+        """Return whether the network can be cut for a mesh whose stages have so many `parts`."""
+        if sides.sequence > 1 and not (self._divisible() and 2 * sides.sequence <= self.surveyed[0].y_shape[1]):
+            return False
+        return bool(self.stages(sides, parts))
+
+    def rows(self, sides: Sides) -> Sequence[Row]:
+        """Return all rows of the network on a rank of that mesh."""
+        return self._rows(sides._replace(data=1, pipeline=1))
+
+    def stages(self, sides: Sides, parts: int = 1) -> Sequence[Stage]:
+        """Return the stages of that mesh; none if the network cannot be cut so."""
+        return self._stages(sides.expert, sides.tensor, sides.pipeline, parts)
+
+    def _takes_sequence(self) -> bool:
+        try:
+            cut(self.job.network, {}, {"sequence": SimpleNamespace(rank=0, size=2)}, 1)
+        except UsageError:
+            return False
+        return True
+
+    def _cut(self, expert: int, tensor: int) -> tuple[Layer, Layout] | None:
+        """Return the part of the last expert and tensor rank, which is as large as any, and its layout."""
+        groups = {
+            side: SimpleNamespace(rank=size - 1, size=size) for side, size in (("expert", expert), ("tensor", tensor))
+        }
+        try:
+            if expert > 1:
+                check_frozen_alike(self.job.network, self.job.frozen)
+            network, _ = cut(self.job.network, {}, groups, 1)
+        except UsageError:
+            return None
+        return network, Layout.of(network)
+
+    def _make_rows(self, sides: Sides) -> list[Row]:
+        inner, job = self._inner(sides.expert, sides.tensor), self.job
+        assert inner is not None
+        parts, rows, reached = dict(leaves(inner[0])), [], False
+        in_turn = isinstance(job.network, Sequential)
+        for name, row in groupby(self.surveyed, lambda seen: seen.path.partition(".")[0] if in_turn else ""):
+            inside, works, learns = list(row), [], False
+            for seen in inside:
+                whole = self._layers[seen.path]
+                names = {one.name: joined(seen.path, one.name) for one in whole.parameters()}
+                learning = [own for own, path in names.items() if self._owners.get(path, path) not in job.frozen]
+                is_unit = any(names[own] not in self._owners for own in learning)
+                passes = passes_of(whole, learning, is_unit, reached, self._real)
+                works.append(work_of(whole, parts[seen.path], seen, job, sides, passes, self._real))
+                learns, reached = learns or bool(learning), reached or bool(learning)
+            paths = tuple(seen.path for seen in inside)
+            sizes = inside[0].taken / sides.sequence, inside[-1].given / sides.sequence
+            rows.append(Row(name, paths, tuple(works), in_turn and paths != (name,), learns, reached, *sizes))
+        return rows
+
+    def _make_stages(self, expert: int, tensor: int, stages: int, parts: int) -> list[Stage]:
+        if (inner := self._inner(expert, tensor)) is None:
+            return []
+        network, layout = inner
+        if stages == 1:
+            count = len(network.children()) if isinstance(network, Sequential) else 1
+            return [self._stage((range(count),), layout, ())]
+        try:
+            split = PipelineSplit(network, self.flops, stages, parts)
+        except UsageError:
+            return []
+        numbers, tied, found = {name: number for number, name in enumerate(network.children())}, split.tied(), []
+        for stage in range(stages):
+            own = split.names[stage::stages]
+            names = {name for part in own for name in part}
+            shared = [name for name, homes in tied.items() if stage in homes]
+            held = layout.only({*shared, *(name for name in layout.parameters if name.partition(".")[0] in names)})
+            found.append(
+                self._stage(tuple(range(numbers[part[0]], numbers[part[-1]] + 1) for part in own), held, shared)
+            )
+        return found
+
+    def _stage(self, parts: tuple[range, ...], held: Layout, tied: Sequence[str]) -> Stage:
+        layout = held.only(held.parameters.keys() - self.job.frozen) if self.job.frozen else held
+        summed: dict[str, dict[tuple[str, ...], int]] = {}
+        for slot in layout.slots:
+            along = ("expert",) * (slot.name not in self._experts) + ("tensor",) * (slot.cut is None)
+            row = summed.setdefault(slot.name.partition(".")[0] if layout.in_turn else "", {})
+            row[along] = row.get(along, 0) + slot.span.stop - slot.span.start
+        shared = sum(slot.span.stop - slot.span.start for slot in layout.slots if slot.name in tied)
+        return Stage(parts, layout, held.count - layout.count, shared, summed)

@@ -1,0 +1,74 @@
+"""What the planner has found, in words."""
+
+import math
+from collections.abc import Sequence
+
+from mpitrain.planning.job import Arrangement, Sides
+from mpitrain.planning.search import Forecast, Planner
+
+MOST_RANKS = 4096
+"""Up to so many, more ranks are tried for a training that does not fit."""
+
+
+def size_of(nbytes: float) -> str:
+    """Return bytes with three digits and a unit, such as 1.25 GiB."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if nbytes < 999.5:
+            return f"{nbytes:.3g} {unit}"
+        nbytes /= 1024
+    return f"{nbytes:.3g} TiB" if nbytes < 999.5 else f"{nbytes:,.0f} TiB"
+
+
+def time_of(seconds: float) -> str:
+    """Return seconds with three digits and a unit, such as 12.5 ms."""
+    if seconds >= 99.95:
+        return f"{seconds:,.0f} s"
+    return f"{seconds:.3g} s" if seconds >= 0.9995 else f"{seconds * 1e3:.3g} ms"
+
+
+def reason(planner: Planner, found: Sequence[Forecast], limit: float) -> str:
+    """Return why the first of the forecasts is taken: beside the second, and beside plain data parallelism."""
+    first, *others = found
+    within = f" of {size_of(limit)}" if math.isfinite(limit) else ""
+    parts = [
+        f"the {'fastest' if others else 'only'} choice that fits, {time_of(first.timing.seconds)} a step and "
+        f"{size_of(first.memory.total)}{within} on a rank"
+    ]
+    parts += [f"next is {one.arrangement.options}, {time_of(one.timing.seconds)}" for one in others[:1]]
+    plain = Arrangement(Sides(first.arrangement.sides.size()))
+    if planner.permits(plain) and plain not in (one.arrangement for one in found[:2]):
+        forecast = planner.forecast(plain)
+        fits = forecast.memory.total <= limit
+        costs = f"take {time_of(forecast.timing.seconds)}" if fits else f"need {size_of(forecast.memory.total)}"
+        parts.append(f"plain data parallelism would {costs}")
+    return "; ".join(parts)
+
+
+def nothing_fits(planner: Planner, ranks: int, limit: float, limited_by: str) -> str:
+    """Return the message for a training that does not fit: the least memory that would, and the fewest ranks."""
+    counted = f"{ranks:,} rank{'s' * (ranks > 1)}"
+    if (smallest := planner.smallest(ranks)) is None:
+        fewer = next((count for count in range(ranks - 1, 0, -1) if next(planner.arrangements(count), None)), None)
+        remedy = "fix fewer options" + (f", or use -n {fewer}" if fewer else "")
+        return f"no mesh of {counted} suits this network with these options; {remedy}"
+    arrangement, needed = smallest
+    more = (ranks << doubled for doubled in range(1, (_most_ranks(planner) // ranks).bit_length()))
+    enough = next((count for count in more if planner.any_fits(count, limit)), None)
+    remedy = f"use that much, or -n {enough}"
+    if enough is None:
+        remedy = "more ranks do not help: use that much, or a smaller model, batch or --sequence"
+    return (
+        f"{limited_by}: nothing fits into {size_of(limit)} on each of {counted}, expected --memory "
+        f"{_rounded_up(needed.total)} or more ({arrangement.options}); {remedy}"
+    )
+
+
+def _most_ranks(planner: Planner) -> int:
+    return min(MOST_RANKS, planner.machine.network.topology.ranks or MOST_RANKS)
+
+
+def _rounded_up(nbytes: int) -> str:
+    """Return a size as --memory takes it."""
+    if nbytes >= 1 << 30:
+        return f"{math.ceil(10 * nbytes / 2**30) / 10:.1f}G"
+    return f"{math.ceil(nbytes / 2**20)}M" if nbytes >= 1 << 20 else f"{math.ceil(nbytes / 2**10)}K"
