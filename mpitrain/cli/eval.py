@@ -82,7 +82,8 @@ def eval(
 
 
 KEPT = frozenset((
-    "model", "lora", "hidden", "channels", "size", "dropout", "batch-norm", "data", "data-dir",
+    "model", "lora", "hidden", "channels", "size", "experts", "experts-per-token", "dropout", "batch-norm", "data",
+    "data-dir",
     *(field.name.replace("_", "-") for field in fields(DataOptions)),
 ))  # fmt: skip
 """Options of the run that say what its network and its data are."""

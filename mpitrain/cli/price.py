@@ -77,12 +77,13 @@ def show(
 def show_sequence(ranks: int, network: Network, sizes: Mapping[str, int], ring: Sequence[Algorithm]) -> None:
     """Print what the messages of one layer of ring attention take: an allgather, then that and a reduce-scatter."""
     keys, gradients = (curve(one.name, one, ranks, network, nodes_of(network, ranks)) for one in ring)
-    table = Table(title=f"ring attention on {ranks:,} ranks, microseconds", title_justify="left")
+    table = Table()
     table.add_column("pass")
     for size in sizes:
         table.add_column(size, justify="right", no_wrap=True)
     for name, curves in (("forward", [keys]), ("backward", [keys, gradients])):
         table.add_row(name, *(_microseconds(sum(one.seconds(size) for one in curves)) for size in sizes.values()))
+    print(f"a layer of ring attention on {ranks:,} ranks, microseconds")
     Console().print(table)
     print(f"messages alone: computing hides them if it takes longer\nnetwork: {network}")
 
