@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from mpitrain.training.trainer import Trainer
     from mpitrain.world import Event, Plan, Work, World
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 _HOMES = {
     "Algorithm": "collectives.algorithm",

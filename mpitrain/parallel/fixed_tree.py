@@ -6,17 +6,17 @@ computes subtrees for another one first, and sends them there:
 
     fixed tree     (((0 1) (2 3)) ((4 5) (6 7)))
     3 ranks        ((rank 0   rank 1)   rank 2)        recursive doubling
-    homes             0 1       2 3     4 5 6 7        rank 0 computes part 7 for rank 2, so none has more than 3
+    homes            0 1      2 3     4 5 6 7          rank 0 computes part 7 for rank 2, so none has more than 3
 
 A strategy that keeps only shards of the gradients exchanges them after each microbatch. There the ranks' tree is laid
-over the bottom instead: each exchange sums one subtree, with at most one part on a rank. The others give -0, which
-changes no sum. Each rank then adds the results for its shard.
+over the bottom instead: each exchange sums one subtree, with at most one part on a rank. Each rank then adds the
+results for its shard. In both cases a rank that has nothing to bring gives -0, which changes no sum.
 
 A subtree is the `range` of its parts.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from itertools import count, permutations
+from itertools import count
 from typing import NamedTuple
 
 import numpy as np
@@ -42,19 +42,22 @@ def subtrees(tree: range, whole: Callable[[range], object]) -> Iterator[range]:
             yield from subtrees(half, whole)
 
 
-def laid_over(ranks: Tree, tree: range, idle: bool = False) -> dict[int, range] | None:
-    """Return the subtree of each rank if the tree of the `ranks` adds them as `tree` does; else None.
-
-    With `idle`, a rank gets one part or none. Else every rank gets one part or more.
-    """
+def homes_of(ranks: Tree, tree: range) -> dict[int, range]:
+    """Return the subtree of each rank, so that the tree of the `ranks` adds them as `tree` does. Some may be empty."""
     if isinstance(ranks, int):
-        return None if idle and len(tree) > 1 else {ranks: tree}
-    if len(tree) == 1:
-        return laid_over(ranks[0], tree, idle) if idle else None
-    for order in permutations(halves(tree)):
-        if (left := laid_over(ranks[0], order[0], idle)) and (right := laid_over(ranks[1], order[1], idle)):
-            return left | right
-    return None
+        return {ranks: tree}
+    more, fewer = sorted(ranks, key=_count, reverse=True)
+    larger, smaller = halves(tree) if len(tree) > 1 else (tree, range(0))
+    return homes_of(more, larger) | homes_of(fewer, smaller)
+
+
+def _count(ranks: Tree) -> int:
+    return 1 if isinstance(ranks, int) else sum(map(_count, ranks))
+
+
+def one_each(ranks: Tree, tree: range) -> bool:
+    """Return whether the tree of the `ranks` can add a subtree with at most one of its parts on each rank."""
+    return all(len(home) <= 1 for home in homes_of(ranks, tree).values())
 
 
 class Loan(NamedTuple):

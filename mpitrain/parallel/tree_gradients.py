@@ -12,7 +12,7 @@ from mpitrain.analysis.sum_tree import Tree
 from mpitrain.array import Array
 from mpitrain.nn.container import Wrapper, leaves, mark_ties
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.parallel.fixed_tree import Loan, TreeSum, Turns, laid_over, loans, subtrees
+from mpitrain.parallel.fixed_tree import Loan, TreeSum, Turns, homes_of, loans, one_each, subtrees
 from mpitrain.parallel.gradients import GradientAccumulator
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pipeline import TiedParameters
@@ -31,8 +31,7 @@ class TreeAccumulator(GradientAccumulator):
     """
 
     def __init__(self, partition: ModelPartition, strategy: Strategy, ranks: Tree, parts: int, multiple: int):
-        self.world, homes = strategy.world, laid_over(ranks, range(parts))
-        assert homes is not None
+        self.world, homes = strategy.world, homes_of(ranks, range(parts))
         rank, every = self.world.rank, loans(homes, parts)
         self._sum = TreeSum(partial(np.empty_like, strategy.gradients))
         self._sent: dict[int, Loan] = {}  # by the number of the summand that completes it
@@ -44,8 +43,9 @@ class TreeAccumulator(GradientAccumulator):
         self._coming = {loan: self._sum.buffer(new=True) for loan in every if loan.home == rank}
         at_home = homes[rank][: len(homes[rank]) - sum(len(loan.tree) for loan in self._coming)]
         given = {loan.tree: number for loan, number in self._coming.items()}
-        self._sum.plan(homes[rank], _leaves(at_home), given, last=True)
-        self._idle = -len(self._sum.folds) % multiple
+        if at_home:
+            self._sum.plan(homes[rank], _leaves(at_home), given, last=True)
+        self._homeless, self._idle = not at_home, -len(self._sum.folds) % multiple if self._sum.folds else multiple
         self.turns = Turns(parts, (*[None] * self._idle, *own, *at_home))
         super().__init__(partition, strategy, len(self.turns.own), in_order=True)
         self._borrowed = {path for path, layer in leaves(partition.model) if isinstance(layer, TiedParameters)}
@@ -75,6 +75,8 @@ class TreeAccumulator(GradientAccumulator):
                 self._leaving.append(self.world.start_send(total, loan.home, loan.tree.start))
             if self._arriving or self._leaving:
                 self.world.move_on()
+        if unit in units and self._homeless and unit not in self._borrowed and number == self.microbatches - 1:
+            self.strategy.gradients[units[unit]] = NOTHING
         super().finished(number, unit)
 
     def end(self) -> None:
@@ -90,13 +92,11 @@ class ShardedTreeAccumulator(GradientAccumulator):
     """Deals the parts for a strategy that exchanges after each microbatch, and lets it sum the results in the tree."""
 
     def __init__(self, partition: ModelPartition, strategy: ShardedGradients, ranks: Tree, parts: int):
-        passes = {
-            tree: laid_over(ranks, tree, True) for tree in subtrees(range(parts), partial(laid_over, ranks, idle=True))
-        }
-        own = [(dealt or {}).get(strategy.world.rank) for dealt in passes.values()]
+        passes = list(subtrees(range(parts), partial(one_each, ranks)))
+        own = [homes_of(ranks, tree)[strategy.world.rank] for tree in passes]
         self.turns = Turns(parts, [tree.start if tree else None for tree in own])
         strategy.tree = TreeSum(partial(np.empty, strategy.part.size, strategy.gradients.dtype))
-        strategy.tree.plan(range(parts), passes.keys(), {}, last=True)
+        strategy.tree.plan(range(parts), passes, {}, last=True)
         super().__init__(partition, strategy, len(own), in_order=True)
 
     def finished(self, number: int, unit: str) -> None:

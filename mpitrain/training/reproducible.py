@@ -27,7 +27,6 @@ from mpitrain.nn.container import leaves
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.loss import Scored
 from mpitrain.parallel import SHARDED, ShardedGradients, Strategy
-from mpitrain.parallel.fixed_tree import laid_over
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.mesh import Mesh, shown
 from mpitrain.parallel.pipeline import Microbatch
@@ -75,7 +74,7 @@ def prepare(trainer: "Trainer", strategy: Callable[..., Strategy], samples: Any)
             logger.warning("--reproducible: batch norm takes the statistics of each of the %d parts alone", parts)
 
 
-def algorithm_for(strategy: Callable[..., Strategy], mesh: Mesh, layout: Layout, parts: int) -> dict[str, Any]:
+def algorithm_for(strategy: Callable[..., Strategy], mesh: Mesh, layout: Layout) -> dict[str, Any]:
     """Return the strategy's arguments for an algorithm that sums in the fixed tree: the one that it names, or the best.
 
     `layout` is that of the whole network: all stages of a pipeline need the same tree. Collective.
@@ -83,10 +82,10 @@ def algorithm_for(strategy: Callable[..., Strategy], mesh: Mesh, layout: Layout,
     (kind, options), world = unwrapped(strategy), mesh["data"]
     collective, asked = kind.collectives[0], options.get("algorithm", "auto")
     if asked != "auto":
-        tree_of([_found(collective, asked)], world, parts, kind, asked)
+        tree_of([_found(collective, asked)], world, kind, asked)
         return {"algorithm": asked}
     nbytes = 4 * layout.count // max(1, len(cut_buckets(layout.units, options.get("bucket_bytes", 1 << 20), 4)))
-    chosen = texts(mesh.world, next(_suitable(collective, world, nbytes, parts)))[0]
+    chosen = texts(mesh.world, next(_suitable(collective, world, nbytes)))[0]
     return {"algorithm": chosen} | ({"gather_algorithm": "auto"} if "allgather" in kind.collectives else {})
 
 
@@ -94,27 +93,22 @@ def _found(collective: str, algorithm: Any) -> Any:
     return find(collective, algorithm) if isinstance(algorithm, str) else algorithm
 
 
-def _suitable(collective: str, world: World, nbytes: int, parts: int) -> Iterator[str]:
+def _suitable(collective: str, world: World, nbytes: int) -> Iterator[str]:
     """Yield the algorithms whose proof shows the tree: that of `auto` first, then by their price."""
     priced = sorted(terms(collective, world.size, (world.size,), 1), key=lambda one: one.seconds(nbytes, CLUSTER))
     usual = [world.explain(collective, nbytes).algorithm] if world.size > 1 else []
     for name in dict.fromkeys([*usual, *(one.algorithm for one in priced), *CATALOGUE[collective]]):
         found = find(collective, name)
-        plain = isinstance(found, Algorithm) and not found.parameters  # which a world would fit to its nodes
-        if plain and _tree(found, world.size, parts) is not None:
+        # One with parameters is left out: a world would fit them to its nodes.
+        if isinstance(found, Algorithm) and not found.parameters and sum_tree(found, world.size) is not None:
             yield name
 
 
-def _tree(algorithm: Any, size: int, parts: int) -> Tree | None:
-    tree = sum_tree(algorithm, size) if isinstance(algorithm, Algorithm) else None
-    return None if tree is None or laid_over(tree, range(parts)) is None else tree
-
-
-def tree_of(algorithms: list[Any], world: World, parts: int, kind: Any, name: object) -> Tree:
-    """Return the tree in which all these algorithms add. Raise `UsageError` if it is not the top of the fixed one."""
-    trees = {_tree(algorithm, world.size, parts) for algorithm in algorithms}
+def tree_of(algorithms: list[Any], world: World, kind: Any, name: object) -> Tree:
+    """Return the tree in which all these algorithms add. Raise `UsageError` if they have none in common."""
+    trees = {sum_tree(one, world.size) if isinstance(one, Algorithm) else None for one in algorithms}
     if len(trees) > 1 or None in trees:
-        suitable = _suitable(kind.collectives[0], world, 1 << 20, parts)
+        suitable = _suitable(kind.collectives[0], world, 1 << 20)
         names = [one for one in suitable if all(one in CATALOGUE[collective] for collective in kind.collectives)]
         raise UsageError(
             f"--reproducible: --algorithm {name} is not proved to sum in the fixed tree on {world.size} ranks, "
@@ -132,7 +126,7 @@ class Parts:
         found = [plan.found for plan in strategy.plans]  # type: ignore[attr-defined]
         # A stage on which nothing learns has no plans, but it must have the same parts as the others.
         found = found or [_found(strategy.collectives[0], algorithm)]
-        tree = tree_of(found, strategy.world, parts, type(strategy), strategy.algorithms)
+        tree = tree_of(found, strategy.world, type(strategy), strategy.algorithms)
         self.gradients: TreeAccumulator | ShardedTreeAccumulator
         if isinstance(strategy, ShardedGradients):
             self.gradients = ShardedTreeAccumulator(partition, strategy, tree, parts)

@@ -305,8 +305,7 @@ class Trainer:
         )
         if self.parallelism.reproducible:
             learning = partition.whole.only(partition.whole.parameters.keys() - self.frozen)
-            parts = self.parallelism.reproducible_parts
-            summing = algorithm_for(strategy, self.mesh, learning, parts)
+            summing = algorithm_for(strategy, self.mesh, learning)
             strategy = partial(strategy, **summing)
         if self.device.on_host:
             check_memory(self.mesh, partition, strategy, optimiser, kind.dtype, self.optimisation.average > 0)
@@ -318,6 +317,7 @@ class Trainer:
         self.replica.forget_below_lowest()
         partition.stage.parts = [self.strategy.asking(part) for part in partition.stage.parts]
         if self.parallelism.reproducible:
+            parts = self.parallelism.reproducible_parts
             self.parts = Parts(self.strategy, self.replica, self.mesh, parts, summing["algorithm"])
         self.replica.own(model)
 

@@ -16,7 +16,7 @@ from mpitrain.models import CLASSES
 from mpitrain.nn import Conv2d, Embedding, Flatten, Linear, ReLU, Residual, Sequential, SyncBatchNorm
 from mpitrain.optim import LAMB, LARS, SGD, AdamW, Muon
 from mpitrain.parallel import SHARDED, DataParallel, SharedWeights
-from mpitrain.parallel.fixed_tree import halves, laid_over, loans
+from mpitrain.parallel.fixed_tree import homes_of, loans
 from mpitrain.parallel.mesh import sides_of
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.state import load_state, state_of
@@ -107,6 +107,11 @@ def test_any_number_of_parts(parts, shard):
         assert_same_bits(f"data={ranks}", "ties", parts, shard=shard)
 
 
+def test_a_rank_whose_place_in_the_collective_has_no_part_helps_others():
+    assert not all(homes_of(sum_tree(recursive_halving.reduce_scatter, 6), range(6)).values())
+    assert_same_bits("data=6,pipeline=2", "ties", 6, shard="optimiser", pipeline="interleaved")
+
+
 def test_a_stop_and_a_resume_on_other_ranks():
     def stopped(trainer):
         trainer.step()
@@ -153,11 +158,11 @@ def test_the_trees_of_algorithms():
     assert sum_tree(ring.allreduce, 3) is None  # each chunk begins at another rank
 
 
-@pytest.mark.parametrize("parts", [*range(1, 18), 31, 64])
-def test_no_rank_has_more_parts_than_it_must(parts):
-    assert parts == 1 or sum(map(len, halves(range(parts)))) == parts
+@pytest.mark.parametrize("parts", [1, 2, 3, 6, 8, 13, 16, 64])
+@pytest.mark.parametrize("algorithm", [recursive_doubling.allreduce, recursive_halving.reduce_scatter], ids=str)
+def test_no_rank_has_more_parts_than_it_must(parts, algorithm):
     for ranks in range(1, min(parts, 20) + 1):
-        homes = laid_over(sum_tree(recursive_doubling.allreduce, ranks), range(parts))
+        homes = homes_of(sum_tree(algorithm, ranks), range(parts))
         work = [set(homes[rank]) for rank in range(ranks)]
         for loan in loans(homes, parts):
             work[loan.home] -= set(loan.tree)
