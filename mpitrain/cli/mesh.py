@@ -1,116 +1,268 @@
-"""`mpitrain mesh --model gpt -n 8`: how so many ranks can share a network, and what each of them must hold then."""
+"""`mpitrain mesh --model gpt -n 8`: how so many ranks can share a training, the fastest way first."""
 
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
-from functools import partial
+import math
+import shlex
+from collections.abc import Mapping, Sequence
+from dataclasses import fields, replace
 from itertools import product
 from types import SimpleNamespace
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
+import numpy as np
 from cyclopts import Parameter
 from rich.console import Group
 from rich.table import Table
 
 from mpitrain.cli.arguments import Ranks, check_ranks
 from mpitrain.console import Console
-from mpitrain.data import Form, load
+from mpitrain.data import Form
+from mpitrain.data.corpus import MODEL_SEQUENCE
+from mpitrain.data.schema import schema_in
+from mpitrain.data.sounds import LONGEST as LONGEST_SOUND
 from mpitrain.errors import UsageError
-from mpitrain.models import MODELS
+from mpitrain.models import Pretrained
+from mpitrain.models.published.hub import config_folder
+from mpitrain.models.published.model import Published
 from mpitrain.models.recipe import SIZES
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel import SHARDED
-from mpitrain.parallel.footprint import Footprint, footprint, state_numbers
-from mpitrain.parallel.mesh import meshes, shown, sides_of
-from mpitrain.parallel.partition import costs, cut
-from mpitrain.training.config import Config
+from mpitrain.parallel.mesh import REPLICAS, sides_of
+from mpitrain.parallel.partition import cut
+from mpitrain.parallel.pipeline_schedules import SCHEDULES
+from mpitrain.planning.job import Sides
+from mpitrain.planning.search import Forecast, Planner
+from mpitrain.planning.wording import MOST_RANKS, size_of, time_of
+from mpitrain.training.auto_mesh import choices, global_batch_of, machine_of, planner_for
+from mpitrain.training.config import AUTO, Config, as_typed, memory_bytes, option
+from mpitrain.training.option_types import Several, Whole
+from mpitrain.training.precision import PRECISIONS
+from mpitrain.training.published import PublishedConfig
+
+Flag = Annotated[bool, Parameter(negative="")]
+
+IMAGE_SIDE = 224
+"""Pixels of a published model's images, unless its files say otherwise."""
+
+NO_DATA = "PATH"
+"""What stands for the data of a published model, if none are named."""
+
+ARRANGING = ("mesh", "shard", "microbatches", "recompute", "pipeline", "network", "memory")
+"""The options that a choice replaces."""
 
 
 def mesh(
     *,
-    model: Annotated[str, Parameter(choices=tuple(name for name, one in MODELS.items() if one.recipe.data))] = "gpt",
-    size: Annotated[str | None, Parameter(choices=tuple(SIZES))] = None,
+    model: str = "gpt",
     ranks: Ranks = 8,
-    shard: Annotated[str | None, Parameter(choices=tuple(filter(None, SHARDED)))] = None,
+    network: str | None = None,
+    memory: str | None = None,
+    global_batch: Whole | None = None,
+    top: Whole = 10,
+    size: Annotated[str | None, Parameter(choices=tuple(SIZES))] = None,
+    hidden: Annotated[tuple[int, ...] | None, Several] = None,
+    experts: Whole | None = None,
+    experts_per_token: Whole | None = None,
+    lora: Whole | None = None,
+    data: str | None = None,
+    sequence: Whole | None = None,
+    optimiser: Annotated[str | None, Parameter(choices=tuple(OPTIMISERS), alias="--optimizer")] = None,
+    precision: Annotated[str, Parameter(choices=tuple(PRECISIONS))] = "fp32",
+    device: Literal["cpu", "cuda"] = "cpu",
     mesh: str | None = None,
+    shard: Annotated[str | None, Parameter(choices=("none", *filter(None, SHARDED)))] = None,
+    microbatches: Whole | None = None,
+    pipeline: Annotated[str | None, Parameter(choices=tuple(SCHEDULES))] = None,
+    recompute: Flag = False,
+    reproducible: Flag = False,
 ) -> None:
-    """List how ranks can share a network, and the memory that each rank needs for it, besides activations.
+    """List how ranks can share a training, the fastest way first: memory, time of a step, and the options for it.
+
+    Nothing is trained, and of a published model only config.json is read. In training, --mesh auto takes the first.
 
     Parameters
     ----------
     model
-        Network, with its recipe.
-    size
-        Size of gpt.
+        Network: one that `mpitrain models` lists, or a published model by its folder or its name on the hub.
     ranks
         Number of ranks.
-    shard
-        As in train: what each data parallel rank keeps a part of only.
+    network
+        A TOML file, or the name of a network that is included, such as cluster. Times are those of virtual ranks on
+        it. Default: real ranks on one node.
+    memory
+        Memory of a rank, such as 16G. Choices that need more are left out.
+    global_batch
+        Samples of all ranks together in each step. Default: as in train.
+    top
+        List at most this many choices.
+    size
+        Size of gpt.
+    hidden
+        Widths of the hidden linear layers (mlp, cnn).
+    experts
+        Experts in each block of gpt.
+    experts_per_token
+        Experts that each token goes to.
+    lora
+        Train only adapters of this rank.
+    data
+        Take the shape of the samples from these data. Default: the model's own; for a published model, the usual shape.
+    sequence
+        Tokens of a text, or samples of a sound.
+    optimiser
+        Optimiser.
+    precision
+        Type in which the network computes.
+    device
+        Whether the ranks compute on CPUs or GPUs.
     mesh
-        Show one mesh instead, such as data=2,tensor=2: which part of each layer is on which rank.
+        One mesh, such as data=2,tensor=2: show which part of each layer is on which rank. With --network, --memory or
+        --global-batch, list its choices instead.
+    shard
+        Only choices with this sharding.
+    microbatches
+        Only choices with this many microbatches.
+    pipeline
+        Only this schedule for pipelines.
+    recompute
+        Only choices that recompute.
+    reproducible
+        Only choices that give the same bits on any number of ranks.
     """
-    check_ranks(ranks, 4096)
-    config = Config(model=model, size=size).completed()
-    recipe, title = config.recipe, f"{model}{f' {size}' if size else ''}"
-    samples = load(recipe.data, sequence=recipe.gpt_size.sequence)
-    network = MODELS[model].build(Form.of(samples), recipe)
-    flops = costs(network, samples.test_batch(slice(0, 1))[0])
-    cut_up = partial(stages, network, flops)
-    if mesh is not None:
-        Console().print(picture(title, _sizes(Layout.of(network)), cut_up, sides_of(mesh), shard))
-        return
-    needs = partial(footprint, strategy=SHARDED[shard], state=state_numbers(OPTIMISERS[recipe.optimiser]))
-    possible = (sides for sides in meshes(ranks) if sides["pipeline"] == 1 or shard in (None, "optimiser"))
-    Console().print(f"{title} on {ranks} ranks, {recipe.optimiser}: MiB of the rank that has most")
-    Console().print(table(possible, cut_up, needs))
+    given = {name: value for name, value in locals().items() if name in {field.name for field in fields(Config)}}
+    sides = None if mesh in (None, AUTO) else Sides(**sides_of(str(mesh)))
+    check_ranks(ranks := ranks if sides is None else sides.size(), MOST_RANKS)
+    if top < 1:
+        raise UsageError(f"--top {top}: expected 1 or more")
+    typed = replace(Config(**given), mesh=AUTO, reproducible=reproducible or None)
+    config, layers, inputs, count = described(typed)
+    batch = global_batch_of(config, ranks, count)
+    planner = planner_for(config, layers, inputs, batch, machine_of(config, ranks, ranks, real=network is None))
+    title, console = f"{model}{f' {size}' if size else ''}", Console(highlight=False)
+    if sides is not None:
+        if (network, memory, global_batch) == (None, None, None):
+            console.print(picture(title, planner, sides, None if shard == "none" else shard))
+            return
+        _held(planner, sides, 0, 0)  # says why, if the network cannot be cut so
+        allows = planner.freedom.allows
+        planner.freedom = replace(planner.freedom, allows=lambda other: other == sides and allows(other))
+    limit = math.inf if memory is None else memory_bytes(memory)
+    found = choices(planner, ranks, limit, top, f"--memory {memory}")
+    for line in (*heading(title, config, planner, ranks), "", *table(found), "", *first_choice(typed, found[0], batch)):
+        console.print(line, soft_wrap=True)
 
 
-def stages(network: Layer, flops: Mapping[str, float], sides: Mapping[str, int], rank: int) -> list[Layout]:
-    """What each stage of a pipeline has of the network, on that rank of the tensor side. `UsageError` if it cannot."""
-    group: Any = SimpleNamespace(rank=rank, size=sides["tensor"])
-    part, cutting = cut(network, flops, group, sides["pipeline"])
-    return [Layout.of(part if cutting is None else cutting.stage(number)[0]) for number in range(sides["pipeline"])]
+def described(typed: Config) -> tuple[Config, Layer, Any, float]:
+    """Return the completed options, their network, a batch of its inputs, and the number of samples if it is known."""
+    if typed.is_published and typed.data is None:
+        config = replace(typed, data=NO_DATA).completed()
+        return _of_config_file(PublishedConfig.of(config, Published(config_folder(config.model), config.model)))
+    config = typed.completed()
+    if config.is_published:
+        config = PublishedConfig.of(config, Published.fetch(config.model, weights=False))
+    elif (config.model, config.data) == ("gpt", config.entry.recipe.data):  # whose text may be shorter than --sequence
+        shape = (config.recipe.gpt_size.sequence,)
+        return config, config.build_network(Form("text", shape, 256)), np.empty((0, *shape), np.int64), math.inf
+    samples = config.load()
+    config = config.suited(samples)
+    network = config.build_network(Form.of(samples), schema_in(samples))
+    return config, network, samples.test_batch(slice(0, 1))[0], samples.count
 
 
-Cut = Callable[[Mapping[str, int], int], list[Layout]]
-"""`stages` of one network."""
+def _of_config_file(config: PublishedConfig) -> tuple[Config, Layer, Any, float]:
+    """Do the same for a published model without data: its samples have the shape that a training takes by default."""
+    published = config.published
+    takes, longest = published.family.takes, published.longest
+    if takes == "images":
+        inputs = np.empty((0, IMAGE_SIDE, IMAGE_SIDE, 3), np.float32)
+    elif takes == "sound":
+        inputs = np.empty((0, config.sequence or LONGEST_SOUND, 1), np.float32)
+    elif (config.sequence or 0) > longest:
+        raise UsageError(f"--sequence {config.sequence}: expected at most {longest}, the positions that the model has")
+    else:
+        usual = min(MODEL_SEQUENCE, longest) if takes == "next token" else longest
+        inputs = np.empty((0, config.sequence or usual), np.int64)
+    classes = (published.labels or 2) if published.family.for_classes else None
+    network = Pretrained(published, classes, lora=config.lora)
+    return replace(config, freeze=None if config.lora else published.family.freeze), network, inputs, math.inf
 
 
-def table(every: Iterable[Mapping[str, int]], cut_up: Cut, needs: Callable[[Layout, int], Footprint]) -> Table:
-    """The meshes that the network can be cut for, and what they need."""
-    found = Table()
-    found.add_column("--mesh", no_wrap=True)
-    for column in ("parameters", "gradients", "optimiser's state", "sum"):
-        found.add_column(column, justify="right")
-    for sides in every:
-        with suppress(UsageError):  # the last rank's part is as large as any
-            stages = [needs(layout, sides["data"]) for layout in cut_up(sides, sides["tensor"] - 1)]
-            most = max(stages, key=lambda stage: stage.total)
-            parts = most.parameters, most.gradients, most.state, most.total
-            found.add_row(shown(sides), *(f"{nbytes / 2**20:,.1f}" for nbytes in parts))
-    return found
+# The list.
 
 
-def picture(title: str, of_all: Mapping[str, int], cut_up: Cut, asked: Mapping[str, int], shard: str | None) -> Group:
+def heading(title: str, config: Config, planner: Planner, ranks: int) -> list[str]:
+    """Return the lines that say what was planned, and for which machine."""
+    job, machine = planner.job, planner.machine
+    whole, shape = Layout.of(job.network), " x ".join(map(str, np.shape(_first(job.inputs))[1:]))
+    learning = f" ({whole.size - whole.only(job.frozen).size:,} learn)" if job.frozen else ""
+    where = str(machine.network) if config.network else f"one node, a {'core' if job.on_host else 'GPU'} for each rank"
+    return [
+        f"{title} on {ranks:,} rank{'s' * (ranks > 1)}, {config.recipe.optimiser}, {config.precision}: "
+        f"{whole.size:,} parameters{learning}, {job.global_batch:,} samples of {shape} in a step",
+        f"{where}; {machine.network.speed / 1e9:,g} Gflop/s a rank",
+    ]
+
+
+def _first(inputs: Any) -> Any:
+    return inputs[0] if isinstance(inputs, tuple) else inputs
+
+
+def table(found: Sequence[Forecast]) -> list[str]:
+    """Return a line for each choice. No line is wrapped, so that its options can be pasted."""
+    rows = [("memory", "step", "idle", "sent", "options")]
+    for arrangement, memory, (seconds, idle, sent) in found:
+        rows.append(
+            (size_of(memory.total), time_of(seconds), f"{100 * idle:.0f} %", size_of(sent), arrangement.options)
+        )
+    widths = [max(len(row[column]) for row in rows) for column in range(4)]
+    return ["  ".join([*map(str.rjust, row, widths), row[4]]) for row in rows]
+
+
+def first_choice(typed: Config, first: Forecast, batch: int) -> list[str]:
+    """Return what the memory of the first choice is made of, and the command that trains with it."""
+    names = ("parameters", "gradients", "optimiser's state", "activations")
+    parts = ", ".join(f"{name} {size_of(nbytes)}" for name, nbytes in zip(names, first.memory, strict=True))
+    typed, words = replace(typed, global_batch=batch), []
+    for name in (field.name for field in fields(Config) if field.name not in ARRANGING):
+        if (value := getattr(typed, name)) is True:
+            words.append(option(name))
+        elif value != getattr(Config, name):
+            words.append(f"{option(name)} {shlex.quote(value)}" if isinstance(value, str) else as_typed(typed, name))
+    words += [f"--data {NO_DATA}"] * (typed.is_published and typed.data is None)
+    command = f"mpitrain run -n {first.arrangement.sides.size()} {' '.join(words)} {first.arrangement.options}"
+    return [f"The first choice holds: {parts}", command]
+
+
+# The picture of one mesh.
+
+
+def picture(title: str, planner: Planner, sides: Sides, shard: str | None) -> Group:
     """A row for each layer, a column for each rank, and there the part of the layer that the rank has, in percent."""
-    sides = {side: asked.get(side, 1) for side in ("data", "pipeline", "tensor")}
     kind = {None: "parameters", "parameters": "parameters", "gradients": "gradients and state", "optimiser": "state"}
-    parts = [[_sizes(layout) for layout in cut_up(sides, sharing)] for sharing in range(sides["tensor"])]
-    columns = [parts[sharing][stage] for _, stage, sharing in product(*map(range, sides.values()))]
-    found, share = Table(), 100 / (sides["data"] if shard else 1)
+    parts = {own: _held(planner, sides, *own) for own in product(range(sides.expert), range(sides.tensor))}
+    columns = [parts[expert, sharing][stage] for _, stage, expert, _, sharing in product(*map(range, sides))]
+    found, share = Table(), 100 / (sides.size(REPLICAS) if shard else 1)
     found.add_column("rank", no_wrap=True)
     for rank in range(len(columns)):
         found.add_column(str(rank), justify="right")
-    for name, whole in of_all.items():
+    for name, whole in _sizes(planner.job.network).items():
         found.add_row(name, *(f"{share * part[name] / whole:.0f}" if name in part else "" for part in columns))
-    return Group(f"{title}, {shown(sides)}: % of each layer's {kind[shard]}, by rank", found)
+    return Group(f"{title}, {sides}: % of each layer's {kind[shard]}, by rank", found)
 
 
-def _sizes(layout: Layout) -> dict[str, int]:
-    """Parameters of each layer of the first level."""
+def _held(planner: Planner, sides: Sides, expert: int, tensor: int) -> list[Mapping[str, int]]:
+    """Return what each stage has at that place of the expert and tensor sides. `UsageError` if it cannot be cut so."""
+    places = {"expert": expert, "sequence": 0, "tensor": tensor}
+    groups = {side: SimpleNamespace(rank=rank, size=getattr(sides, side)) for side, rank in places.items()}
+    part, cutting = cut(planner.job.network, planner.cuts.flops, groups, sides.pipeline)
+    return [_sizes(part if cutting is None else cutting.stage(number)[0]) for number in range(sides.pipeline)]
+
+
+def _sizes(network: Layer) -> dict[str, int]:
+    """Return the number of parameters of each layer of the first level."""
     sizes: dict[str, int] = {}
-    for slot in reversed(layout.slots):
+    for slot in reversed(Layout.of(network).slots):
         name = slot.name.partition(".")[0]
         sizes[name] = sizes.get(name, 0) + slot.span.stop - slot.span.start
     return sizes

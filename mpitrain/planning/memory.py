@@ -16,8 +16,11 @@ from mpitrain.parallel.footprint import footprint
 from mpitrain.parallel.mesh import REPLICAS
 from mpitrain.parallel.pipeline_schedules import Backward, BackwardInput, BackwardWeights, Forward, named
 from mpitrain.parallel.strategies.strategy import Strategy, wide
-from mpitrain.planning.job import Arrangement, Job
-from mpitrain.planning.stages import Cuts, Row, Stage
+from mpitrain.planning.job import Arrangement, Sides
+from mpitrain.planning.stages import Cuts, Row
+
+GAPS = 1.05
+"""The memory that the pool takes, for each byte that it lends: free ranges are left between the arrays."""
 
 
 class Memory(NamedTuple):
@@ -42,46 +45,70 @@ class Held(NamedTuple):
     peak: float
 
 
-def memory(cuts: Cuts, arrangement: Arrangement) -> Memory:
-    """Return the peak of the rank that needs most."""
-    job, sides, entry = cuts.job, arrangement.sides, named(arrangement.pipeline)
-    samples, rows = job.most_samples(arrangement), cuts.rows(sides)
-    of_row = cache(partial(_in_row, samples=samples))
-    held = [_recomputed(of_row(row._replace(name="", paths=())), row, samples, arrangement.recompute) for row in rows]
-    if not job.on_host:  # there the loss does not overwrite the logits
-        held[-1] = held[-1]._replace(peak=held[-1].peak + samples * rows[-1].given)
-    found = []
-    for number, stage in enumerate(cuts.stages(sides, entry.parts)):
-        states = _states(arrangement.pipeline, number, sides.pipeline, arrangement.microbatches)
-        splits = any(deferred for *_, deferred in states) or arrangement.pipeline == "zero_bubble"
-        parts = [_in_part(held, rows, part, samples, splits) for part in stage.parts]
-        peak = max(
-            sum(count * part.kept for count, part in zip(flying, parts, strict=True))
-            + deferred * parts[0].deferred
-            + parts[working].peak
-            for flying, working, deferred in states
-        )
-        if sides.pipeline > 1:  # a message that arrives for the next action, and one that leaves
-            peak += 2 * samples * rows[stage.parts[0][-1] if number == 0 else stage.parts[0][0] - 1].given
-        found.append(_vectors(job, stage, arrangement)._replace(activations=round(peak)))
-    return max(found, key=lambda one: one.total)
+class Gauge:
+    """Finds the memory of the arrangements of one job."""
 
+    def __init__(self, cuts: Cuts):
+        self.cuts = cuts
+        self._all_rows, self._all_vectors = cache(self._rows), cache(self._vectors)
+        self._all_activations = cache(self._activations)
 
-def _vectors(job: Job, stage: Stage, arrangement: Arrangement) -> Memory:
-    size, master, strategy = job.dtype.itemsize, wide(job.dtype).itemsize, SHARDED[arrangement.shard]
-    replicas = arrangement.sides.size(REPLICAS)
-    making: Callable[..., Strategy] = strategy
-    found = footprint(stage.layout, replicas, partial(making, bucket_bytes=job.bucket_bytes), job.state, job.dtype)
-    frozen = stage.frozen * (size + master if job.on_host and size < master else size)
-    adds_up = size < master and arrangement.microbatches > 1 and strategy.keeps_gradients
-    sums = int(adds_up) * stage.layout.count
-    if job.parts is not None:  # a sum waits on each level of the fixed tree
-        sums = (
-            (arrangement.microbatches - 1).bit_length()
-            * stage.layout.count
-            // (1 if strategy.keeps_gradients else replicas)
+    def memory(self, arrangement: Arrangement) -> Memory:
+        """Return the peak of the rank that needs most."""
+        sides, shard, microbatches, recompute, pipeline = arrangement
+        samples = self.cuts.job.most_samples(arrangement)
+        activations = self._all_activations(sides._replace(data=1), pipeline, microbatches, samples, recompute)
+        sums = microbatches if self.cuts.job.parts else min(2, microbatches)
+        vectors = self._all_vectors(
+            sides._replace(data=sides.size(REPLICAS), sequence=1), named(pipeline).parts, shard, sums
         )
-    return Memory(found.parameters + frozen, found.gradients + sums * master, found.state, 0)
+        return max((Memory(*own, peak) for own, peak in zip(vectors, activations, strict=True)), key=sum)
+
+    def _vectors(self, sides: Sides, parts: int, shard: str | None, microbatches: int) -> list[tuple[int, int, int]]:
+        """Return the bytes of each stage's parameters, gradients and optimiser's state."""
+        job, keeps_gradients = self.cuts.job, SHARDED[shard].keeps_gradients
+        size, master = job.dtype.itemsize, wide(job.dtype).itemsize
+        strategy: Callable[..., Strategy] = SHARDED[shard]
+        # Vectors of sums: one on each level of a reproducible run's tree, or one in float32 beside a half type.
+        sums: float = (microbatches - 1).bit_length() if job.parts or (size < master and keeps_gradients) else 0
+        sums /= 1 if keeps_gradients else sides.data
+        found = []
+        for stage in self.cuts.stages(sides, parts):
+            own = footprint(
+                stage.layout, sides.data, partial(strategy, bucket_bytes=job.bucket_bytes), job.state, job.dtype
+            )
+            frozen = stage.frozen * (size + master if job.on_host and size < master else size)
+            found.append(
+                (own.parameters + frozen, own.gradients + round(sums * stage.layout.count) * master, own.state)
+            )
+        return found
+
+    def _activations(self, sides: Sides, schedule: str, microbatches: int, samples: int, recompute: bool) -> list[int]:
+        """Return the bytes of each stage's activations and scratch."""
+        rows, held = self.cuts.rows(sides), self._all_rows(sides._replace(pipeline=1), samples, recompute)
+        found = []
+        for number, stage in enumerate(self.cuts.stages(sides, named(schedule).parts)):
+            parts = [_in_part(held, rows, part, samples, schedule == "zero_bubble") for part in stage.parts]
+            peak = max(
+                sum(count * part.kept for count, part in zip(flying, parts, strict=True))
+                + deferred * parts[0].deferred
+                + parts[working].peak
+                for flying, working, deferred in _states(schedule, number, sides.pipeline, microbatches)
+            )
+            if sides.pipeline > 1:  # a message that arrives for the next action, and one that leaves
+                peak += 2 * samples * rows[stage.parts[0][-1] if number == 0 else stage.parts[0][0] - 1].given
+            found.append(round(GAPS * peak))
+        return found
+
+    def _rows(self, sides: Sides, samples: int, recompute: bool) -> list[Held]:
+        """Return what each row holds of a microbatch. A recomputed one keeps its input alone."""
+        rows, found = self.cuts.rows(sides), []
+        for row in rows:
+            held = _in_row(row, samples)
+            found.append(held._replace(kept=samples * row.taken) if recompute and row.nested and row.reached else held)
+        if not self.cuts.job.on_host:  # there the loss does not overwrite the logits
+            found[-1] = found[-1]._replace(peak=found[-1].peak + samples * rows[-1].given)
+        return found
 
 
 def _in_row(row: Row, samples: int) -> Held:
@@ -91,10 +118,6 @@ def _in_row(row: Row, samples: int) -> Held:
         kept += samples * work.kept
         peak = max(peak, kept + samples * (work.scratch + row.nested * row.given) + work.widened)
     return Held(kept, samples * sum(work.deferred for work in row.works), peak)
-
-
-def _recomputed(held: Held, row: Row, samples: int, recompute: bool) -> Held:
-    return held._replace(kept=samples * row.taken) if recompute and row.nested and row.reached else held
 
 
 def _in_part(held: Sequence[Held], rows: Sequence[Row], part: range, samples: int, splits: bool) -> Held:

@@ -6,7 +6,7 @@ the order of that bound, until none of the rest could enter the list (branch and
 
 import math
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import product
 from typing import NamedTuple
 
@@ -15,7 +15,7 @@ from mpitrain.parallel.mesh import OWN_SAMPLES, REPLICAS, meshes
 from mpitrain.parallel.pipeline_schedules import named
 from mpitrain.planning.job import Arrangement, Job, Sides
 from mpitrain.planning.machine import Machine
-from mpitrain.planning.memory import Memory, memory
+from mpitrain.planning.memory import Gauge, Memory
 from mpitrain.planning.stages import Cuts
 from mpitrain.planning.timing import Timer, Timing
 
@@ -57,26 +57,29 @@ class Planner:
     def __init__(self, job: Job, machine: Machine, freedom: Freedom | None = None):
         self.job, self.machine, self.freedom = job, machine, freedom or Freedom()
         self.cuts = Cuts(job, real=machine.processor is not None)
-        self._timer = Timer(self.cuts, machine)
+        self._timer, self._gauge = Timer(self.cuts, machine), Gauge(self.cuts)
 
     def forecast(self, arrangement: Arrangement) -> Forecast:
         """Return the memory and the time of an arrangement that suits the network."""
-        return Forecast(arrangement, memory(self.cuts, arrangement), self._timer.time(arrangement))
+        return Forecast(arrangement, self._gauge.memory(arrangement), self._timer.time(arrangement))
 
-    def fastest(self, ranks: int, limit: float = math.inf, count: int = 1) -> list[Forecast]:
+    def fastest(
+        self, ranks: int, limit: float = math.inf, count: int = 1, freedom: Freedom | None = None
+    ) -> list[Forecast]:
         """Return up to `count` forecasts that need at most `limit` bytes on a rank, the fastest first.
 
-        Each has another mesh or sharding. Of equally fast ones, the simplest comes first.
+        Each has another mesh or sharding. Of equally fast ones, the simplest comes first. A `freedom` replaces the
+        planner's own.
         """
         best: dict[tuple[Sides, str | None], Forecast] = {}
         cutoff = math.inf
-        for least, arrangement in self._by_bound(ranks):
+        for least, arrangement in self._by_bound(self.arrangements(ranks, freedom)):
             if least > cutoff:
                 break
             rival = best.get(arrangement[:2])
             if rival is not None and least >= _rounded(rival.timing.seconds):
                 continue
-            if (needed := memory(self.cuts, arrangement)).total > limit:
+            if (needed := self._gauge.memory(arrangement)).total > limit:
                 continue
             found = Forecast(arrangement, needed, self._timer.time(arrangement))
             best[arrangement[:2]] = min(found, rival or found, key=_order)
@@ -86,12 +89,12 @@ class Planner:
 
     def smallest(self, ranks: int) -> tuple[Arrangement, Memory] | None:
         """Return the arrangement that needs least memory, and that memory. None if no mesh suits."""
-        found = ((one, memory(self.cuts, one)) for one in self._finest(ranks))
+        found = ((one, self._gauge.memory(one)) for one in self._finest(ranks))
         return min(found, key=lambda pair: pair[1].total, default=None)
 
     def any_fits(self, ranks: int, limit: float) -> bool:
         """Return whether some arrangement needs at most `limit` bytes on each of so many ranks."""
-        return any(memory(self.cuts, one).total <= limit for one in self._finest(ranks))
+        return any(self._gauge.memory(one).total <= limit for one in self._finest(ranks))
 
     def permits(self, arrangement: Arrangement) -> bool:
         """Return whether an arrangement suits the network, and differs from nothing that is fixed."""
@@ -106,12 +109,15 @@ class Planner:
         )
 
     def _finest(self, ranks: int) -> Iterable[Arrangement]:
-        """Return the arrangements with the smallest microbatches, which need least memory."""
-        return {one._replace(microbatches=0): one for one in self.arrangements(ranks)}.values()
+        """Return those that may need least memory: the smallest microbatches, with recomputation, and 1F1B."""
+        free = self.freedom
+        recompute = free.recompute[-1:] if self.cuts.nested else free.recompute
+        found = self.arrangements(ranks, replace(free, recompute=recompute, pipelines=free.pipelines[:1]))
+        return {one._replace(microbatches=0): one for one in found}.values()
 
-    def arrangements(self, ranks: int) -> Iterator[Arrangement]:
+    def arrangements(self, ranks: int, freedom: Freedom | None = None) -> Iterator[Arrangement]:
         """Yield all that suit the network. Meshes with ranks that get no sample are left out, if others suit."""
-        freedom = self.freedom
+        freedom = freedom or self.freedom
         suiting = [sides for mesh in meshes(ranks) if freedom.allows(sides := Sides(**mesh)) and self.cuts.suits(sides)]
         busy = [sides for sides in suiting if sides.size(OWN_SAMPLES) <= self.job.global_batch]
         recompute = freedom.recompute if self.cuts.nested else freedom.recompute[:1]
@@ -119,25 +125,25 @@ class Planner:
             shards = [one for one in freedom.shards if sides.pipeline == 1 or SHARDED[one].keeps_gradients]
             for pipeline in freedom.pipelines if sides.pipeline > 1 else ("1f1b",):
                 parts = named(pipeline).parts
-                counts = [one for one in self._microbatches(sides) if parts == 1 or one % sides.pipeline == 0]
+                counts = [one for one in self._microbatches(sides, freedom) if parts == 1 or one % sides.pipeline == 0]
                 if counts and self.cuts.suits(sides, parts):
                     for shard, again, count in product(
                         shards if sides.size(REPLICAS) > 1 else shards[:1], recompute, counts
                     ):
                         yield Arrangement(sides, shard, count, again, pipeline)
 
-    def _microbatches(self, sides: Sides) -> list[int]:
+    def _microbatches(self, sides: Sides, freedom: Freedom) -> list[int]:
         """Return the numbers of microbatches to try, ascending: for 1, 2, 4, ... samples in each, and all divisors."""
-        if (fixed := self.freedom.microbatches(sides)) is not None:
+        if (fixed := freedom.microbatches(sides)) is not None:
             return [fixed]
         samples = min(math.ceil(self.job.global_batch / sides.size(OWN_SAMPLES)), self.job.global_batch)
         halved = {math.ceil(samples / 2**power) for power in range(samples.bit_length() + 1)}
         return sorted(halved | {count for count in range(1, min(samples, 8) + 1) if samples % count == 0})
 
-    def _by_bound(self, ranks: int) -> list[tuple[float, Arrangement]]:
+    def _by_bound(self, arrangements: Iterable[Arrangement]) -> list[tuple[float, Arrangement]]:
         bounds: dict[Arrangement, float] = {}
         found = []
-        for arrangement in self.arrangements(ranks):
+        for arrangement in arrangements:
             if (unsharded := arrangement._replace(shard=None)) not in bounds:
                 bounds[unsharded] = _rounded(self._timer.least(unsharded))
             found.append((bounds[unsharded], arrangement))

@@ -93,6 +93,8 @@ class Cuts:
         return self._stages(sides.expert, sides.tensor, sides.pipeline, parts)
 
     def _takes_sequence(self) -> bool:
+        if self.surveyed[-1].y_shape[1:-1] != self.surveyed[0].y_shape[1:2]:  # it predicts nothing for each position
+            return False
         try:
             cut(self.job.network, {}, {"sequence": SimpleNamespace(rank=0, size=2)}, 1)
         except UsageError:

@@ -201,7 +201,7 @@ class Timer:
 
     def _blocked(self, transfer: Transfer, sides: Sides, samples: float) -> Spent:
         price = self._price(transfer.collective, sides, transfer.along, transfer.fixed + samples * transfer.each)
-        calling = self.machine.seconds(0.0, price.sent, 1) if price.sent else 0.0
+        calling = self.machine.seconds(0.0, 2 * price.sent, WAIT_CALLS) if price.sent else 0.0
         return Spent(0.0, price.duration.seconds + calling, price.sent, price.duration.steps * (price.sent > 0))
 
     def _ring(self, work: Work, sides: Sides, samples: float) -> tuple[Spent, Spent]:
@@ -234,6 +234,9 @@ def share_port(plays: Sequence["StagePlay"], ends: Sequence[float]) -> None:
             sharing = max(1.0, round(play.replicas.sharing * meeting / len(plays), 1))
             play.replicas = play.replicas._replace(sharing=sharing)
 
+
+WAIT_CALLS = 4
+"""A blocking exchange costs a real rank as much as so many calls of a layer: it also waits for ranks that are late."""
 
 RING_COPIES, RING_CALLS = 6, 8
 """How often a real rank goes through memory of the size of the keys and values in a step of the ring, and its calls."""
@@ -306,7 +309,7 @@ class StagePlay:
         count, shard, machine = self.stage.layout.count, self._arrangement.shard, self._machine
         own = count / self.replicas.size if shard and machine.processor else count
         # The norm reads the gradient. The optimiser reads it, too, and reads and writes the values and its state.
-        copies = 0 if shard is None else 2 if self._strategy.keeps_gradients else 2 * self._arrangement.microbatches
+        copies = 0 if shard is None else 1 + (1 if self._strategy.keeps_gradients else self._arrangement.microbatches)
         self.updating = machine.seconds(UPDATE_FLOPS * own, 4 * own * (4 + 2 * self._job.state + 2 * copies))
         self.clock = Clock(self.updating, self.clock.progress)
         if shard in ("optimiser", "gradients"):
@@ -357,6 +360,7 @@ class StagePlay:
         """Wait for the sharded parameters of a row, and start to gather the next ones, as `ShardedParameters` does."""
         if not (self._gathers and row.learns):
             return
+        self.clock.compute(self._machine.seconds(0.0, calls=1))
         prefetched = number in self._gathered
         for near in (*self._staying, number, number + onwards):
             if 0 <= near < len(self._buckets) and near not in self._gathered:
@@ -372,7 +376,7 @@ class StagePlay:
         nbytes = (span.stop - span.start) * self._job.dtype.itemsize
         price = self._machine.price(collective, self.replicas, nbytes, self._job.algorithm)
         self.sent += price.sent
-        self.clock.compute(self._machine.seconds(0.0, calls=1))
+        self.clock.compute(self._machine.seconds(0.0, calls=WAIT_CALLS))
         return self.clock.start(price.duration, nbytes)
 
     def _block(self, group: Group, elements: int) -> None:

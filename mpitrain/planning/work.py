@@ -4,7 +4,7 @@ The rules of the inner sides are those of their files in `parallel/`:
 
     tensor     a shared layer does 1 / t of the work for t times the samples, which it gathers and scatters
     sequence   a rank has 1 / s of the positions; keys and values go round the ring
-    expert     k copies of each token go to their experts and back, forward and backward; the load is taken to be even
+    expert     k copies of each token go to their experts and back, forward and backward
 """
 
 import math
@@ -28,6 +28,9 @@ from mpitrain.parallel.tensor import (
 )
 from mpitrain.planning.job import Job, Sides
 from mpitrain.planning.survey import Surveyed
+
+BUSIEST = 1.25
+"""The busiest expert rank is taken to get so many times the mean load: the usual capacity factor."""
 
 
 class Transfer(NamedTuple):
@@ -77,6 +80,8 @@ def work_of(whole: Layer, cut: Layer, seen: Surveyed, job: Job, sides: Sides, pa
     # Where heads or columns do not divide evenly, this rank has more than its share.
     uneven = sides.tensor * sum(held) / sum(math.prod(one.shape) for one in whole.parameters()) if is_shared else 1.0
     total = whole.flops(seen.x_shape, seen.y_shape) * uneven if real else cut.flops(seen.x_shape, seen.y_shape)
+    if real and isinstance(whole, MixtureOfExperts) and sides.expert > 1:
+        total *= BUSIEST
     attending = keys = 0.0
     if isinstance(whole, Attention) and sides.sequence > 1:
         attending = whole.attending_flops(seen.x_shape)
@@ -164,11 +169,13 @@ def _memory(whole: Layer, cut: Layer, seen: Surveyed, sides: Sides, uneven: floa
         return kept, x + mixed + qkv + dy, dy + qkv + max(mixed + repeated, x)
     if isinstance(whole, MixtureOfExperts):
         rows = whole.per_token * seen.taken
-        hidden = rows * whole.hidden / whole.width
-        return x + 2 * rows + 2 * hidden, x + 2 * rows + 2 * hidden, dy + x + hidden + 2 * rows
+        arrived = rows * (BUSIEST if sides.expert > 1 else 1.0)
+        hidden = arrived * whole.hidden / whole.width
+        kept = x + rows + arrived + 2 * hidden
+        return kept, kept, dy + x + hidden + 2 * rows + 2 * arrived * (sides.expert > 1)
     if isinstance(whole, Linear):
         before_activation = seen.given * uneven * (whole.activation != "identity")
         exchanged = 2 * seen.given * isinstance(cut, VocabParallelHead)
         return kept, x + dy, dy + x + before_activation + exchanged
     is_product = any(len(parameter.shape) > 1 for parameter in whole.parameters())
-    return kept, x + dy if is_product else 0.0, dy + x * seen.fresh
+    return kept, x + dy if is_product else dy, dy + x * seen.fresh

@@ -18,7 +18,9 @@ from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Pretrained, Task
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
 from mpitrain.parallel.mesh import Mesh, sides_of
-from mpitrain.training.config import Config, algorithm_faults
+from mpitrain.planning.job import Arrangement
+from mpitrain.training.auto_mesh import applied, global_batch_of, with_choice
+from mpitrain.training.config import AUTO, Config, algorithm_faults
 from mpitrain.training.initial import start_of
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
@@ -34,6 +36,10 @@ def build(
     """`UsageError` on all ranks if its parts do not fit together. `initial`: the weights of a run that goes on.
     Collective."""
     config = config.completed() if config.model == "auto" and not config.has_path else config.suited(samples)
+    if config.mesh == AUTO:
+        config = applied(
+            config, Arrangement.of(config.chosen or str(with_choice(world, config, samples, device).chosen))
+        )
     agreed(world, lambda: _check(config, samples, world))
     recipe = config.recipe
     model, task = (
@@ -45,7 +51,7 @@ def build(
     fresh = (config.reinitialise or ()) if initial is None else ()
     if initial is None and (file := config.init_weights) is not None:
         initial = agreed(world, lambda: start_of(model, file, fresh).weights)
-    global_batch = min(recipe.global_batch or recipe.batch * (config.parts or world.size), samples.count)
+    global_batch = global_batch_of(config, world.size, samples.count)
     highest = SCALINGS[recipe.scaling](recipe.lr, global_batch, recipe.base_batch)
     schedule = SCHEDULES[recipe.schedule]
 
@@ -58,7 +64,7 @@ def build(
         lr=lr, global_batch=global_batch, epochs=recipe.epochs, steps=config.steps,
         microbatches=config.microbatches or 1, decays=recipe.decays, clip=recipe.clip or math.inf,
         average=config.average, precision=config.precision, graphs=config.graphs, seed=config.seed, device=device,
-        mesh=None if config.mesh is None else Mesh(world, **sides_of(config.mesh)), pipeline=config.pipeline,
+        mesh=None if config.mesh is None else Mesh(world, **sides_of(config.mesh)), pipeline=config.pipeline or "1f1b",
         recompute=config.recompute, slowdown=1.0 if config.virtual else config.slowdowns.get(world.rank, 1.0),
         initial=initial, reinitialise=fresh, freeze=config.freeze or (),
         reproducible=bool(config.parts), reproducible_parts=config.parts or 1,
@@ -86,8 +92,8 @@ def _task(config: Config, samples: DescribedSamples) -> Task:
     return NUMBERS if task is CLASSES and samples.classes is None else task
 
 
-def _check(config: Config, samples: DescribedSamples, world: World) -> None:
-    """`UsageError` where the data are not for the model, or the algorithm, with its parameters, for so many ranks."""
+def check_suited(config: Config, samples: DescribedSamples) -> None:
+    """Raise `UsageError` if the data are not for the model."""
     model = config.entry
     if samples.kind not in model.kinds:
         fitting = ", ".join(name for name, other in MODELS.items() if samples.kind in other.kinds)
@@ -100,6 +106,12 @@ def _check(config: Config, samples: DescribedSamples, world: World) -> None:
             f"--data {samples.name}: classes to predict, expected numbers for model {config.model}; "
             f"`mpitrain models` lists what each model takes"
         )
+
+
+def _check(config: Config, samples: DescribedSamples, world: World) -> None:
+    """`UsageError` where the data are not for the model, or the algorithm, with its parameters, for so many ranks."""
+    check_suited(config, samples)
+    model = config.entry
     summing = config.graphs and world.size > 1 and config.recipe.batch_norm == "sync"
     if summing and model.build(Form.of(samples), config.recipe).buffers():
         raise UsageError(

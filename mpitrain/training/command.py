@@ -18,10 +18,11 @@ from mpitrain.launch.environment import SURVIVE
 from mpitrain.log import logger
 from mpitrain.models import Pretrained
 from mpitrain.optim import SCALINGS
-from mpitrain.training.build import build
+from mpitrain.training.auto_mesh import with_choice
+from mpitrain.training.build import build, check_suited
 from mpitrain.training.callbacks import Callback, EarlyStopping, KeepBest
 from mpitrain.training.checkpoint import Checkpoint, Origin, Weights, read_schema
-from mpitrain.training.config import Config
+from mpitrain.training.config import AUTO, Config
 from mpitrain.training.loop import Interrupted, fit
 from mpitrain.training.published import PublishedConfig, with_model
 from mpitrain.training.reading import samples_for
@@ -151,6 +152,9 @@ def _built(
     for note in notes_of(samples) if world.rank == 0 else ():
         logger.info("%s", note)
     config = agreed(world, lambda: config.suited(samples))
+    if config.mesh == AUTO:
+        agreed(world, lambda: check_suited(config, samples))
+        config = with_choice(world, config, samples, device)
     trainer = build(world, config, samples, device, None if saved is None else Weights(saved, latest=True).lazy())
     return replace(config, global_batch=trainer.global_batch), trainer  # from now on the same on any number of ranks
 

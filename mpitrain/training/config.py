@@ -40,6 +40,9 @@ from mpitrain.training.option_types import Engine, Seed, Several, Whole
 from mpitrain.training.options import Parallelism
 from mpitrain.training.precision import PRECISIONS
 
+AUTO = "auto"
+"""The value of --mesh that leaves it to the planner. See auto_mesh.py."""
+
 
 def option(name: str) -> str:
     """A field's name on the command line."""
@@ -52,7 +55,7 @@ CHANGEABLE = frozenset((
     "steps", "progress", "data-dir", "engine", "tuning", "explain", "stall-warn", "stall-abort", "virtual", "network",
     "trace", "save-every", "keep", "mesh", "pipeline", "shard", "recompute", "weights", "microbatches", "slow",
     "tensorboard", "epochs", "strategy", "compress", "device", "algorithm", "bucket-bytes", "lr", "patience",
-    "eval-every",
+    "eval-every", "memory", "chosen",
 ))  # fmt: skip
 """What may be given anew when a run is resumed: its numbers do not depend on it, or may from here on."""
 
@@ -91,6 +94,13 @@ def _encodable(name: object) -> bool:
 
 PERIOD, FACTOR = re.compile(r"0*[1-9]\d{0,8}[smh]?"), r"\d{1,9}:0*[1-9]\d*(\.\d+)?"
 
+
+def memory_bytes(text: str) -> int:
+    """Return the bytes of a size such as 16G or 1.5GiB, in powers of 1024; 0 for any other text."""
+    found = re.fullmatch(r"(\d{1,15}(?:\.\d{1,9})?) ?(?:([KMGT])i?)?B?", text, re.IGNORECASE)
+    return int(float(found[1]) * 1024 ** " KMGT".index((found[2] or " ").upper())) if found else 0
+
+
 NUMBERS: tuple[tuple[str, str, Holds], ...] = (
     ("batch global_batch epochs steps keep bucket_bytes", "1 or more", lambda value: value >= 1),
     ("virtual microbatches sequence patience eval_every lora", "1 or more", lambda value: value >= 1),
@@ -108,6 +118,7 @@ NUMBERS: tuple[tuple[str, str, Holds], ...] = (
     ("stall_warn stall_abort", "seconds, more than 0", lambda value: value > 0),
     ("momentum average dropout", "0 or more and less than 1", lambda value: 0 <= value < 1),
     ("save_every", "steps such as 500, or a time such as 30s, 10m or 2h", PERIOD.fullmatch),
+    ("memory", "the memory of a rank, such as 512M or 16G", memory_bytes),
     ("clip", "a number above 0", lambda value: value > 0),
     ("slow", "a rank and a factor of 1 or more, such as 1:4.0", re.compile(f"{FACTOR}(,{FACTOR})*").fullmatch),
     ("weight_decay", "a finite number", math.isfinite),
@@ -173,9 +184,11 @@ def check(config: "Config") -> None:
             _demand(config, "device", f"cpu with --strategy {config.strategy}", "cpu")
     if config.compress is not None:
         _demand(config, "precision", "fp32 with --compress", "fp32")
-    if config._stages == 1:
+    if config.mesh != AUTO:
+        _demand(config, "memory", "--mesh auto with it", None)
+    if config._stages == 1 and config.mesh != AUTO:
         _demand(config, "pipeline", "--mesh pipeline=2 or more with it", "1f1b")
-    else:
+    elif config._stages > 1:
         expected = "none or optimiser with a pipeline, whose microbatches would each send all gradients"
         _demand(config, "shard", expected, None, "optimiser")
     if config.reproducible:
@@ -187,7 +200,7 @@ def check(config: "Config") -> None:
         _demand(config, "reproducible_parts", "--reproducible with it", None)
     _check_algorithm(config)
     if config.virtual is None:
-        for name in ("network", "trace"):
+        for name in ("trace",) if config.mesh == AUTO else ("network", "trace"):
             _demand(config, name, "--virtual and a number of ranks with it", None)
     else:
         _demand(config, "engine", "none with --virtual", "auto")
@@ -349,10 +362,15 @@ class Config(DataOptions):
     mesh
         How the ranks share the work, such as data=2,pipeline=2,tensor=2. data: samples. pipeline: the network, stage by
         stage. tensor: the large layers. sequence: the positions of each sequence (ring attention). expert: the
-        experts. `mpitrain mesh` lists what is possible. Default: data only.
+        experts. `mpitrain mesh` lists what is possible. auto: the fastest that fits into memory, with its --shard,
+        --microbatches, --pipeline and --recompute, unless those are given. Default: data only.
+    memory
+        Memory of a rank for --mesh auto, such as 16G. Default: 85 % of what is free; no limit for virtual ranks.
+    chosen
+        What --mesh auto has chosen. A run stores it.
     pipeline
         Schedule of the stages, with --mesh pipeline=2 or more: `mpitrain draw pipeline` shows them. Cut the batch into
-        several --microbatches, so that the stages can work at the same time.
+        several --microbatches, so that the stages can work at the same time. Default: 1f1b.
     shard
         What the ranks divide among them. optimiser: its state. gradients: its state and the gradients. parameters: all
         three; they are gathered layer by layer when they are needed. Default: every rank keeps all.
@@ -392,7 +410,7 @@ class Config(DataOptions):
         Train on this many virtual ranks in one process, without MPI, on a modelled network.
     network
         Network of the virtual ranks: a TOML file, or the name of one that is included, such as cluster or ethernet.
-        Default: flat.
+        Default: flat. For real ranks, the network that --mesh auto plans for.
     trace
         Write what every virtual rank did, and when, to this file. Open it in ui.perfetto.dev.
     run_dir
@@ -451,7 +469,9 @@ class Config(DataOptions):
     precision: Annotated[str, Parameter(choices=tuple(PRECISIONS))] = "fp32"
     graphs: Annotated[bool, Parameter(negative="")] = False
     mesh: str | None = None
-    pipeline: Annotated[str, Parameter(choices=tuple(SCHEDULES))] = "1f1b"
+    memory: str | None = None
+    chosen: Annotated[str | None, Parameter(show=False)] = None
+    pipeline: Annotated[str | None, Parameter(choices=tuple(SCHEDULES))] = None
     shard: Annotated[str | None, Parameter(choices=("none", *filter(None, SHARDED)))] = None
     strategy: str = "sync"
     compress: str | None = None
@@ -593,6 +613,7 @@ class Config(DataOptions):
             reproducible=self.reproducible or None,
             reproducible_parts=self.parts or self.reproducible_parts,
             device="cuda" if self.device == "gpu" else self.device,
+            pipeline=self.pipeline or "1f1b",
             shard=None if self.shard == "none" else self.shard,
             compress=None if self.compress == "none" else self.compress,
             microbatches=self.microbatches or (1 if stages == 1 or self.reproducible else min(4 * stages, samples)),
@@ -600,21 +621,27 @@ class Config(DataOptions):
             algorithm=located(self.algorithm) if own_file(self.algorithm) else self.algorithm,
             strategy=re.sub(r"[^\s(),=:]+\.py", lambda file: located(file[0]), self.strategy),
         )
+        if self.chosen is not None and self.mesh != AUTO:  # a run of --mesh auto continues on a given mesh
+            config = replace(config, chosen=None, memory=None, network=config.network if self.virtual else None)
         check(config)
         defaults: dict[str, Any] = {name: getattr(Config, name) for name in unused_options(recipe.optimiser)}
+        if self.mesh == AUTO:  # what is not given is left to the planner
+            defaults |= {"shard": self.shard, "microbatches": self.microbatches, "pipeline": self.pipeline}
         return replace(config, **defaults)
 
     @property
     def _stages(self) -> int:
         """Of the pipeline."""
-        return 1 if self.mesh is None else sides_of(self.mesh).get("pipeline", 1)
+        return 1 if self.mesh is None or self.mesh == AUTO else sides_of(self.mesh).get("pipeline", 1)
 
     @property
     def making(self) -> partial[Strategy]:
         """What makes the strategy."""
         if (self.strategy, self.compress) != ("sync", None):
             return strategy_named(self.strategy, self.compress)
-        return partial(SharedWeights if self.weights == "shared" else SHARDED[self.shard])
+        return partial(
+            SharedWeights if self.weights == "shared" else SHARDED[None if self.shard == "none" else self.shard]
+        )
 
     @property
     def strategy_kind(self) -> type[Strategy]:
@@ -674,7 +701,7 @@ HEADINGS = {
     "Optimisation": "epochs steps eval_every patience freeze optimiser lr schedule momentum nesterov weight_decay "
     "warmup_steps clip average",
     "Computation": "device precision graphs",
-    "Parallelism": "mesh pipeline shard weights recompute reproducible reproducible_parts",
+    "Parallelism": "mesh memory chosen pipeline shard weights recompute reproducible reproducible_parts",
     "Strategy": "strategy compress slow",
     "Communication": "algorithm engine tuning explain bucket_bytes stall_warn stall_abort",
     "Virtual ranks": "virtual network trace",

@@ -20,7 +20,7 @@ from mpitrain.models import CLASSES, Model
 from mpitrain.models.published.files import CONFIG
 from mpitrain.models.published.model import Pretrained, Published
 from mpitrain.nn.layer import Layer
-from mpitrain.training.config import Config
+from mpitrain.training.config import AUTO, Config
 from mpitrain.training.preparation import Ranks
 from mpitrain.training.run_folder import RunFolder
 from mpitrain.training.signals import Signals
@@ -72,7 +72,11 @@ class PublishedConfig(Config):
         if self.epochs is None and samples.kind != "text":
             wanted = math.ceil(FEWEST_STEPS / math.ceil(samples.count / batch))
             config = replace(config, epochs=max(config.recipe.epochs, min(wanted, MOST_EPOCHS)))
-        if self.microbatches is None and samples.kind in ("text", "texts") and not (self.graphs or self.parts):
+        if (
+            self.microbatches is None
+            and samples.kind in ("text", "texts")
+            and not (self.graphs or self.parts or self.mesh == AUTO)
+        ):
             sharing = self.ranks // self._stages
             at_once = max(1, TOKENS_AT_ONCE // samples.shape[0])
             needed = math.ceil(math.ceil(batch / max(1, sharing)) / at_once)

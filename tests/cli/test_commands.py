@@ -93,7 +93,7 @@ def test_the_command_line_wins_over_the_file_and_the_file_over_defaults(mpitrain
     assert (written["epochs"], written["batch"], written["hidden"], written["seed"]) == (1, 500, [6], 8)
     assert written.keys() == {option(f.name)[2:] for f in fields(Config)} - {
         "eval-every", "freeze", "patience", "reinitialise", "from-scratch", "lora",
-        "experts", "experts-per-token", "reproducible", "reproducible-parts",
+        "experts", "experts-per-token", "reproducible", "reproducible-parts", "memory", "chosen",
         "channels", "clip", "compress", "data-dir", "init-weights", "mesh", "momentum", "network", "sequence",
         "shard", "slow", "stall-abort", "trace", "tuning", "virtual", "augment", "categories", "dates", "decimal",
         "encoding", "header", "ignore", "image-size", "inputs", "numbers", "separator", "sheet", "target", "tokenizer",

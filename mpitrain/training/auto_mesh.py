@@ -1,0 +1,198 @@
+"""`--mesh auto`: the options of a run become a question for the planner, and its first answer becomes options.
+
+A run keeps `mesh = "auto"` and what the user has fixed, and stores the answer as `chosen`. It continues with that
+answer as long as it suits the ranks and the options. Else the planner is asked again.
+"""
+
+import math
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from mpitrain.data.samples import DescribedSamples, Form
+from mpitrain.data.schema import schema_in
+from mpitrain.device import Device
+from mpitrain.engines.agreement import rows, texts
+from mpitrain.errors import UsageError
+from mpitrain.interconnect import read
+from mpitrain.log import logger
+from mpitrain.nn.cost import InputMismatch
+from mpitrain.nn.layer import Layer
+from mpitrain.optim import OPTIMISERS
+from mpitrain.parallel import SHARDED
+from mpitrain.parallel.footprint import state_numbers
+from mpitrain.planning.job import Arrangement, Job, Sides
+from mpitrain.planning.machine import Machine
+from mpitrain.planning.search import Forecast, Freedom, Planner
+from mpitrain.planning.wording import nothing_fits, reason
+from mpitrain.training.capacity import free_for_each_rank
+from mpitrain.training.config import Config, memory_bytes
+from mpitrain.training.options import Optimisation, frozen_parameters
+from mpitrain.training.precision import PRECISIONS
+from mpitrain.world import World
+
+USABLE = 0.85
+"""The share of the free memory that a choice may fill: a forecast can be 15 % too low."""
+
+
+def applied(config: Config, arrangement: Arrangement) -> Config:
+    """Return the options with this arrangement in the place of `--mesh auto`."""
+    sides, shard, microbatches, recompute, pipeline = arrangement
+    return replace(
+        config,
+        mesh=str(sides),
+        shard=shard,
+        microbatches=config.microbatches if config.parts else microbatches,
+        recompute=recompute,
+        pipeline=pipeline,
+        chosen=None,
+        memory=None,
+        network=None if config.virtual is None else config.network,
+    )
+
+
+def planner_for(config: Config, network: Layer, inputs: Any, global_batch: int, machine: Machine) -> Planner:
+    """Return the planner of a training with the completed options `config`, whose mesh is auto."""
+    optimiser = OPTIMISERS[config.recipe.optimiser]
+    job = Job(
+        network=network,
+        inputs=inputs,
+        global_batch=global_batch,
+        dtype=PRECISIONS[config.precision].dtype,
+        state=state_numbers(optimiser) + (config.average > 0),
+        frozen=frozen_parameters(network, Optimisation(freeze=config.freeze or ())),
+        on_host=config.device == "cpu",
+        bucket_bytes=config.bucket_bytes,
+        algorithm=config.algorithm,
+        parts=config.parts,
+    )
+    if (config.microbatches or 1) > global_batch:
+        raise UsageError(f"--microbatches {config.microbatches}: expected at most the {global_batch} samples of a step")
+    try:
+        return Planner(job, machine, freedom_of(config))
+    except InputMismatch as error:
+        raise UsageError(f"the network does not take such samples: {error}") from None
+
+
+def freedom_of(config: Config) -> Freedom:
+    """Return what the options leave open."""
+    kind, parts, usual = config.strategy_kind, config.parts, Freedom()
+
+    def allows(sides: Sides) -> bool:
+        if parts is not None and (sides.data > parts or sides.data * sides.pipeline < sides.size()):
+            return False
+        return not (
+            (kind.own_pace and sides.data < sides.size())
+            or (sides.sequence > 1 and (kind.of_own_samples or not kind.alike))
+            or (sides.tensor > 1 and config.recipe.optimiser == "muon")
+        )
+
+    def microbatches(sides: Sides) -> int | None:
+        return config.microbatches if parts is None else math.ceil(parts / sides.data)
+
+    return Freedom(
+        allows=allows,
+        shards=tuple(_shards(config)),
+        recompute=(True,) if config.recompute else usual.recompute,
+        pipelines=usual.pipelines if config.pipeline is None else (config.pipeline,),
+        microbatches=microbatches,
+    )
+
+
+def _shards(config: Config) -> Iterator[str | None]:
+    """Yield the values of --shard that go with the other options."""
+    if config.shard is not None:
+        yield None if config.shard == "none" else config.shard
+        return
+    for shard in SHARDED:
+        try:
+            replace(config, shard=shard or "none").completed()
+        except UsageError:
+            continue
+        yield shard
+
+
+def choices(planner: Planner, ranks: int, limit: float, count: int, limited_by: str) -> list[Forecast]:
+    """Return the fastest choices. If none fits, raise `UsageError`, which says what the memory is `limited_by`.
+
+    Microbatches change what batch normalisation computes, so such a network gets several only if its memory needs them.
+    """
+    free, found = planner.freedom, []
+    if planner.job.network.buffers():
+        found = planner.fastest(
+            ranks, limit, count, replace(free, microbatches=lambda sides: free.microbatches(sides) or 1)
+        )
+    if not (found := found or planner.fastest(ranks, limit, count)):
+        raise UsageError(nothing_fits(planner, ranks, limit, limited_by))
+    return found
+
+
+def global_batch_of(config: Config, ranks: int, count: float) -> int:
+    """Return the samples of a step on so many `ranks`, for data of `count` samples."""
+    recipe = config.recipe
+    return int(min(recipe.global_batch or recipe.batch * (config.parts or ranks), count))
+
+
+def with_choice(world: World, config: Config, samples: DescribedSamples, device: Device | None) -> Config:
+    """Return the options with what `--mesh auto` has `chosen`; rank 0 says why. Collective.
+
+    Raises:
+        UsageError: On all ranks, if nothing fits.
+    """
+    limit, limited_by = _limit(world, config, device)
+    ranks_per_node = int(rows(world, np.array([world.node_size])).max())
+
+    def choose() -> str:
+        network, inputs = config.build_network(Form.of(samples), schema_in(samples)), samples.test_batch(slice(0, 1))[0]
+        machine = machine_of(config, world.size, ranks_per_node, real=config.virtual is None)
+        planner = planner_for(config, network, inputs, global_batch_of(config, world.size, samples.count), machine)
+        earlier = None if config.chosen is None else Arrangement.of(config.chosen)
+        suits = earlier is not None and earlier.sides.size() == world.size and planner.permits(earlier)
+        if earlier is not None and suits and planner.forecast(earlier).memory.total <= limit:
+            _say(config, f"--mesh auto keeps {earlier.options}, which the run has chosen before")
+            return earlier.options
+        found = choices(planner, world.size, limit, 2, limited_by)
+        _say(config, f"--mesh auto takes {found[0].arrangement.options}: {reason(planner, found, limit)}")
+        return found[0].arrangement.options
+
+    chosen = fault = ""
+    try:
+        chosen = choose() if world.rank == 0 else ""
+    except UsageError as error:
+        fault = str(error)
+    if fault := texts(world, fault)[0]:
+        raise UsageError(fault, agreed=True)
+    return replace(config, chosen=texts(world, chosen)[0])
+
+
+def machine_of(config: Config, ranks: int, ranks_per_node: int, real: bool) -> Machine:
+    """Return the ranks to plan for: virtual or `real` ones, on the network of the options if they name one."""
+    network = None if real and config.network is None else read(config.network or "flat")
+    if network is None:
+        return Machine.real(ranks_per_node, config.device == "cpu")
+    try:
+        network.check_ranks(ranks)
+    except ValueError as error:
+        raise UsageError(f"--network {config.network}: {error}") from None
+    return Machine.real(ranks_per_node, config.device == "cpu", network) if real else Machine(network)
+
+
+def _say(config: Config, text: str) -> None:
+    if config.progress != "none":
+        logger.info("%s", text)
+
+
+def _limit(world: World, config: Config, device: Device | None) -> tuple[float, str]:
+    """Return the bytes that a rank may use, and what says so. Collective."""
+    if config.memory is not None:
+        return memory_bytes(config.memory), f"--memory {config.memory}"
+    if config.virtual is not None:
+        return math.inf, "--mesh auto"
+    if device is None or device.on_host:
+        free, where = free_for_each_rank(world)
+    else:
+        own = device.xp.cuda.runtime.getDeviceProperties(device.xp.cuda.runtime.getDevice())["totalGlobalMem"]
+        free, where = float(rows(world, np.array([own])).min()), "on the GPU"
+    return USABLE * free, f"--mesh auto, with {USABLE:.0%} of the memory {where}"
