@@ -177,6 +177,9 @@ CHOICE = (
     {"model": "mlp", "hidden": (2048, 2048, 2048), "global_batch": 16, "optimiser": "adamw"},
     {"model": "cnn", "global_batch": 64},
     {"model": "resnet20", "global_batch": 64},
+    {"model": "dlrm", "global_batch": 512},
+    {"model": "drive", "global_batch": 32},
+    {"model": "gpt", "sequence": 256, "global_batch": 3},
 )
 
 

@@ -35,6 +35,7 @@ from mpitrain.planning.job import Sides
 from mpitrain.planning.search import Forecast, Planner
 from mpitrain.planning.wording import MOST_RANKS, size_of, time_of
 from mpitrain.training.auto_mesh import choices, global_batch_of, machine_of, planner_for
+from mpitrain.training.build import check_suited
 from mpitrain.training.config import AUTO, Config, as_typed, memory_bytes, option
 from mpitrain.training.option_types import Several, Whole
 from mpitrain.training.precision import PRECISIONS
@@ -148,7 +149,7 @@ def mesh(
         allows = planner.freedom.allows
         planner.freedom = replace(planner.freedom, allows=lambda other: other == sides and allows(other))
     limit = math.inf if memory is None else memory_bytes(memory)
-    found = choices(planner, ranks, limit, top, f"--memory {memory}")
+    found = choices(config, planner, ranks, limit, top, f"--memory {memory}")
     for line in (*heading(title, config, planner, ranks), "", *table(found), "", *first_choice(typed, found[0], batch)):
         console.print(line, soft_wrap=True)
 
@@ -166,6 +167,7 @@ def described(typed: Config) -> tuple[Config, Layer, Any, float]:
         return config, config.build_network(Form("text", shape, 256)), np.empty((0, *shape), np.int64), math.inf
     samples = config.load()
     config = config.suited(samples)
+    check_suited(config, samples)
     network = config.build_network(Form.of(samples), schema_in(samples))
     return config, network, samples.test_batch(slice(0, 1))[0], samples.count
 

@@ -31,7 +31,7 @@ class Processor(NamedTuple):
     byte: float
 
 
-CORE, CORE_SPEED = Processor(call=2e-5, byte=1 / 25e9), 1e11
+CORE, CORE_SPEED = Processor(call=4e-5, byte=1 / 20e9), 6e10
 """A core of a server, and its operations a second. Rounded from `benchmarks/planner.py`."""
 
 GPU, GPU_SPEED = Processor(call=3e-5, byte=1 / 1e12), 2e13

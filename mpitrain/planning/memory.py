@@ -121,15 +121,16 @@ def _in_row(row: Row, samples: int) -> Held:
 
 
 def _in_part(held: Sequence[Held], rows: Sequence[Row], part: range, samples: int, splits: bool) -> Held:
-    """Follow some rows. The last part of the network also keeps the gradient of the loss."""
+    """Follow some rows. The network's last part also holds the gradient of the loss, to the end of its backward."""
     kept = peak = 0.0
+    of_loss = samples * rows[-1].given if part[-1] == len(rows) - 1 else 0.0
     deferred = later = sum(held[number].deferred for number in part) if splits else 0.0
     for number in part:
         own = held[number]
         later -= own.deferred * splits
-        peak = max(peak, kept + max(own.peak, own.deferred * splits) + later)
+        peak = max(peak, kept + max(own.peak, own.deferred * splits) + later + of_loss * (number < part[-1]))
         kept += own.kept
-    return Held(kept + (part[-1] == len(rows) - 1) * samples * rows[-1].given, deferred, peak)
+    return Held(kept + of_loss, deferred, peak)
 
 
 @lru_cache(maxsize=4096)

@@ -114,16 +114,18 @@ def _shards(config: Config) -> Iterator[str | None]:
         yield shard
 
 
-def choices(planner: Planner, ranks: int, limit: float, count: int, limited_by: str) -> list[Forecast]:
+def choices(config: Config, planner: Planner, ranks: int, limit: float, count: int, limited_by: str) -> list[Forecast]:
     """Return the fastest choices. If none fits, raise `UsageError`, which says what the memory is `limited_by`.
 
-    Microbatches change what batch normalisation computes, so such a network gets several only if its memory needs them.
+    Some choices change what is computed, and are taken only if no others fit: microbatches, for batch normalisation;
+    and fewer replicas, for a strategy that is not the plain sum.
     """
-    free, found = planner.freedom, []
+    free = same = planner.freedom
     if planner.job.network.buffers():
-        found = planner.fastest(
-            ranks, limit, count, replace(free, microbatches=lambda sides: free.microbatches(sides) or 1)
-        )
+        same = replace(same, microbatches=lambda sides: free.microbatches(sides) or 1)
+    if config.strategy != "sync" or config.compress is not None:
+        same = replace(same, allows=lambda sides: sides.data == ranks and free.allows(sides))
+    found = [] if same is free else planner.fastest(ranks, limit, count, same)
     if not (found := found or planner.fastest(ranks, limit, count)):
         raise UsageError(nothing_fits(planner, ranks, limit, limited_by))
     return found
@@ -153,7 +155,7 @@ def with_choice(world: World, config: Config, samples: DescribedSamples, device:
         if earlier is not None and suits and planner.forecast(earlier).memory.total <= limit:
             _say(config, f"--mesh auto keeps {earlier.options}, which the run has chosen before")
             return earlier.options
-        found = choices(planner, world.size, limit, 2, limited_by)
+        found = choices(config, planner, world.size, limit, 2, limited_by)
         _say(config, f"--mesh auto takes {found[0].arrangement.options}: {reason(planner, found, limit)}")
         return found[0].arrangement.options
 
@@ -193,6 +195,6 @@ def _limit(world: World, config: Config, device: Device | None) -> tuple[float, 
     if device is None or device.on_host:
         free, where = free_for_each_rank(world)
     else:
-        own = device.xp.cuda.runtime.getDeviceProperties(device.xp.cuda.runtime.getDevice())["totalGlobalMem"]
+        own = device.xp.cuda.runtime.getDeviceProperties(device.index)["totalGlobalMem"]
         free, where = float(rows(world, np.array([own])).min()), "on the GPU"
     return USABLE * free, f"--mesh auto, with {USABLE:.0%} of the memory {where}"

@@ -367,7 +367,7 @@ class Config(DataOptions):
     memory
         Memory of a rank for --mesh auto, such as 16G. Default: 85 % of what is free; no limit for virtual ranks.
     chosen
-        What --mesh auto has chosen. A run stores it.
+        What --mesh auto has chosen. A run stores it, and keeps it as long as it suits the ranks and the options.
     pipeline
         Schedule of the stages, with --mesh pipeline=2 or more: `mpitrain draw pipeline` shows them. Cut the batch into
         several --microbatches, so that the stages can work at the same time. Default: 1f1b.
@@ -470,7 +470,7 @@ class Config(DataOptions):
     graphs: Annotated[bool, Parameter(negative="")] = False
     mesh: str | None = None
     memory: str | None = None
-    chosen: Annotated[str | None, Parameter(show=False)] = None
+    chosen: str | None = None
     pipeline: Annotated[str | None, Parameter(choices=tuple(SCHEDULES))] = None
     shard: Annotated[str | None, Parameter(choices=("none", *filter(None, SHARDED)))] = None
     strategy: str = "sync"

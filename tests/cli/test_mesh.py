@@ -1,5 +1,8 @@
-"""`mpitrain mesh` says what ranks hold."""
+"""`mpitrain mesh` says what ranks hold, and lists the ways to share a training."""
 
+import json
+import re
+import shlex
 from functools import partial
 
 import numpy as np
@@ -43,14 +46,134 @@ def test_a_rank_holds_what_the_list_says(shard):
         np.testing.assert_allclose(found, np.divide(footprint(layout, 4, strategy, 2)[:3], 4), atol=8)
 
 
+LLAMA_3_8B = {
+    "model_type": "llama", "hidden_size": 4096, "intermediate_size": 14336, "num_hidden_layers": 32,
+    "num_attention_heads": 32, "num_key_value_heads": 8, "vocab_size": 128256, "max_position_embeddings": 8192,
+    "rope_theta": 500000.0,
+}  # fmt: skip
+UNITS = {"B": 1, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30, "TiB": 2**40, "s": 1, "ms": 1e-3}
+ROW = re.compile(r" *([\d.]+) (\w+) +([\d.,]+) (m?s) +(\d+) % +[\d.]+ \w+  (--mesh .*)")
+
+
+def listed(out):
+    """The bytes, the seconds and the options of each choice."""
+    rows = [found for found in map(ROW.fullmatch, out.splitlines()) if found]
+    return [(float(row[1]) * UNITS[row[2]], float(row[3].replace(",", "")) * UNITS[row[4]], row[6]) for row in rows]
+
+
+def folder_with(tmp_path, config, name="model"):
+    (tmp_path / name).mkdir()
+    (tmp_path / name / "config.json").write_text(json.dumps(config))
+    return f"./{name}"
+
+
 def test_meshes_that_fit_are_listed(capsys):
     mesh(model="gpt", ranks=2)
-    listed = capsys.readouterr().out
-    assert "gpt on 2 ranks, adamw" in listed
-    for row in ("data=2 ", "data=1,tensor=2 ", "data=1,pipeline=2 "):
-        assert f"│ {row}" in listed
+    out = capsys.readouterr().out
+    assert "gpt on 2 ranks, adamw" in out
+    meshes = {options.split()[1] for *_, options in listed(out)}
+    assert meshes == {"data=2", "data=1,tensor=2", "data=1,pipeline=2", "data=1,sequence=2"}
     mesh(model="dlrm", ranks=2)
     assert "pipeline" not in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("ranks", [64, pytest.param(1024, marks=pytest.mark.thorough)])
+def test_eight_billion_parameters_need_only_their_config(here, tmp_path, ranks):
+    model = folder_with(tmp_path, LLAMA_3_8B, "[bold]llama")
+    code, out, err = here(
+        "mesh", "--model", model, "-n", ranks, "--network", "cluster", "--memory", "16G", "--global-batch", 512
+    )
+    assert (code, err) == (0, "")
+    assert out.startswith(
+        f"./[bold]llama on {ranks:,} ranks, adamw, fp32: 8,030,261,248 parameters, 512 samples of 256"
+    )
+    sizes, seconds, _ = zip(*listed(out), strict=True)
+    assert len(sizes) == 10
+    assert 16 * 8.03e9 / ranks < min(sizes) <= max(sizes) <= 16 * 2**30
+    assert list(seconds) == sorted(seconds)
+    # 6 operations for each token and each parameter but the embedding's (Kaplan et al. 2020), at 50 Gflop/s.
+    assert seconds[0] == pytest.approx(6 * 7.5e9 * 512 * 256 / ranks / 50e9, rel=0.25)
+
+
+def test_the_command_of_the_first_choice_trains(here):
+    _, out, _ = here("mesh", "-n", 4, "--network", "ethernet", "--model", "mlp", "--hidden", 64, 32, "--memory", "1M")
+    words = shlex.split(out.splitlines()[-1])
+    assert words[:4] == ["mpitrain", "run", "-n", "4"]
+    assert " ".join(words).endswith(listed(out)[0][2])
+    assert here("train", "--virtual", 4, *words[4:], "--steps", 1)[::2] == (0, "")
+
+
+@pytest.mark.parametrize(
+    ("fixed", "holds"),
+    [
+        ("--shard parameters", lambda options: "--shard parameters" in options and "pipeline" not in options),
+        ("--shard none", lambda options: "--shard" not in options),
+        ("--microbatches 2", lambda options: "--microbatches 2" in options),
+        ("--recompute", lambda options: options.endswith("--recompute")),
+        ("--pipeline gpipe", lambda options: ("pipeline=" in options) == ("--pipeline gpipe" in options)),
+        ("--optimiser muon", lambda options: "tensor" not in options),
+        ("--reproducible", lambda options: re.match(r"--mesh data=\d(,pipeline=\d)? ", options)),
+        ("--mesh data=2,tensor=2 --global-batch 8", lambda options: options.startswith("--mesh data=2,tensor=2 ")),
+    ],
+)
+def test_options_narrow_the_list(here, fixed, holds):
+    found = listed(here("mesh", "-n", 4, "--top", 99, *fixed.split())[1])
+    assert len(found) > 2
+    assert all(holds(options) for *_, options in found)
+
+
+@pytest.mark.parametrize("less", ["--precision bf16", "--optimiser sgd", "--lora 4", "--sequence 16"])
+def test_options_that_save_memory(here, tmp_path, less):
+    model = folder_with(tmp_path, {"model_type": "gpt2", "n_layer": 2, "vocab_size": 1000})
+    asked = ("mesh", "--model", model, "-n", 1, "--microbatches", 1, "--global-batch", 16)
+    assert listed(here(*asked, *less.split())[1])[0][0] < 0.95 * listed(here(*asked)[1])[0][0]
+
+
+@pytest.mark.parametrize("kind", ["bert", "resnet", "wav2vec2"])
+def test_other_families_are_listed(here, tmp_path, kind):
+    code, out, _ = here("mesh", "--model", folder_with(tmp_path, {"model_type": kind}), "-n", 2)
+    assert code == 0
+    assert "--mesh data=2 " in out
+    assert "sequence=" not in out
+
+
+def test_what_nothing_fits_says_would_fit_does(here):
+    code, out, err = here("mesh", "-n", 2, "--memory", "6M")
+    found = re.fullmatch(
+        r"mpitrain: --memory 6M: nothing fits into 6 MiB on each of 2 ranks, expected --memory (\d+)M or more "
+        r"\(--mesh [^)]*\); use that much, or -n (\d+)\n",
+        err,
+    )
+    assert (code, out) == (2, "")
+    megabytes, ranks = map(int, found.groups())
+    asked = [(2, megabytes), (2, megabytes - 1), (ranks, 6), (ranks // 2, 6)]
+    assert [here("mesh", "-n", count, "--memory", f"{size}M")[0] for count, size in asked] == [0, 2, 0, 2]
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ("--memory lots", "--memory lots: expected the memory of a rank, such as 512M or 16G"),
+        ("--memory 0G", "--memory 0G: expected the memory of a rank, such as 512M or 16G"),
+        ("--top 0", "--top 0: expected 1 or more"),
+        ("-n 5000", "--ranks 5000: expected 1 to 4096"),
+        ("--global-batch 0", "--global-batch 0: expected 1 or more"),
+        ("--microbatches 17", "--microbatches 17: expected at most the 16 samples of a step"),
+        ("--model ./model --sequence 9000", "--sequence 9000: expected at most 8192, the positions that the model has"),
+        ("--model textcnn", "--model textcnn: expected --data with it, since this model has no data of its own"),
+        (
+            "--reproducible -n 13",
+            "no mesh of 13 ranks suits this network with these options; fix fewer options, or use -n 12",
+        ),
+        (
+            "-n 65 --network torus",
+            "--network torus: 65 ranks on a network for 64: torus 4 x 4 x 4, 1 us and 10 GB/s a link",
+        ),
+    ],
+)
+def test_one_line_for_what_is_wrong(here, tmp_path, options, text):
+    folder_with(tmp_path, LLAMA_3_8B)
+    assert here("mesh", *options.split()) == (2, "", f"mpitrain: {text}\n")
 
 
 def test_a_mesh_is_drawn(capsys):

@@ -3,7 +3,7 @@
 import pytest
 
 from mpitrain.scaling.layers import MODELS, Layer, layers_of
-from mpitrain.scaling.step import Exchange, Gradients, buckets, finished, flops, step
+from mpitrain.scaling.step import Clock, Duration, Exchange, Gradients, buckets, finished, flops, step
 
 FIRST, LAST = Layer("conv", "convolution", 300, 1000), Layer("fc", "linear", 100, 4000)
 TWO = (FIRST, LAST)
@@ -108,3 +108,31 @@ def test_overlap_helps_and_hides_no_more_than_there_is(model):
             assert bare.seconds == pytest.approx(0.5 + bare.exchanging)
             assert hidden.exchanging == pytest.approx(bare.exchanging)
             assert max(0.5, hidden.exchanging) < hidden.seconds <= bare.seconds
+
+
+def test_between_layers_an_exchange_moves_on_by_one_step():
+    """3 steps of 1 s on the wire and 1 s of summing. One arrives during the layer; the rank waits for the others."""
+    clock = Clock(progress="layers")
+    exchange = clock.start(Duration(6.0, summing=3.0, steps=3))
+    clock.compute(10.0)
+    clock.move_on()
+    clock.wait(exchange)
+    assert clock.now == 10 + 1 + 2 * 2
+
+
+@pytest.mark.parametrize(("progress", "end"), [("thread", 10), ("none", 16)])
+def test_only_a_thread_hides_a_whole_exchange(progress, end):
+    clock = Clock(progress=progress)
+    exchange = clock.start(Duration(6.0, summing=3.0, steps=3))
+    clock.compute(10.0)
+    clock.wait(exchange)
+    assert clock.now == end
+
+
+def test_a_blocking_exchange_waits_behind_one_step_of_another():
+    clock = Clock()
+    exchange = clock.start(Duration(8.0, steps=4))
+    clock.block(1.0, steps=1)
+    assert clock.now == 2 + 1
+    clock.wait(exchange)
+    assert clock.now == 8 + 1
