@@ -131,14 +131,16 @@ class Clock:
 
     def block(self, seconds: float, steps: float, slack: float = 0.0) -> None:
         """Wait for so many seconds in exchanges of so many `steps`, which may be held up by `slack` unnoticed."""
+        if self.progress == "layers":  # each wait lets the others send their next step, behind which its own comes
+            for _ in range(ceil(steps)):
+                self.now += seconds / ceil(steps) + max(0.0, self._free - self.now - slack / steps)
+                self.move_on()
+            return
         end = self.now + seconds + max(0.0, self.held_up(steps) - slack)
-        if self._free > self.now and self.progress == "thread":
+        if self._free > self.now:
             self._free += seconds
             self.exchanges[-1] = self.exchanges[-1]._replace(end=self.exchanges[-1].end + seconds)
-        while self._stepping and (arrival := min(self.exchanges[other].end for other in self._stepping)) < end:
-            self.now = max(self.now, arrival)
-            self.move_on()
-        self.now = max(self.now, end)
+        self.now = end
 
     def move_on(self) -> None:
         """Between two layers: sum what has arrived for each exchange that waits for it, and send its next step."""
