@@ -63,11 +63,24 @@ def transformer(world: World) -> Mapping[str, Trainer]:
         "each rank a part of the batch": trainer(Mesh(SoloWorld()), global_batch=16 // world.size),
         "data parallel": trainer(Mesh(world)),
         "tensor": trainer(Mesh(world, tensor=world.size)),
+        "sequence": trainer(Mesh(world, sequence=world.size)),
     }
     return found | {
         f"pipeline, {name}": trainer(stages, microbatches=MICROBATCHES, pipeline=name)
         for name in ("1f1b", "zero_bubble")
     }
+
+
+def experts(world: World) -> Mapping[str, Trainer]:
+    """gpt nano with 8 experts, on a batch of 16."""
+    samples: Samples = load(MODELS["gpt"].recipe.data, sequence=SIZES["nano"].sequence)
+
+    def trainer(mesh: Mesh) -> Trainer:
+        model = gpt(SIZES["nano"], 256, experts=8)
+        return Trainer(mesh.world, model, MODELS["gpt"].task, samples, lr=0.001, global_batch=16, mesh=mesh)
+
+    meshes = {"one rank": Mesh(SoloWorld()), "data parallel": Mesh(world), "expert": Mesh(world, expert=world.size)}
+    return {name: trainer(mesh) for name, mesh in meshes.items()}
 
 
 def strategies(world: World) -> Mapping[str, Trainer]:
@@ -126,6 +139,7 @@ def main() -> None:
             return first / (1 if name == "one rank" else size)
 
         compared(world, "gpt nano, batch 16", transformer(world), rounds, max(1, given.steps // 3), best)
+        compared(world, "gpt nano with 8 experts", experts(world), rounds, max(1, given.steps // 3), best)
         compared(world, "strategies", strategies(world), rounds, 10 * given.steps, lambda name, first, busy: first)
 
 

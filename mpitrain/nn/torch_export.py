@@ -72,7 +72,7 @@ def in_torch(model: Layer, arrays: Mapping[str, np.ndarray], channels: int = 1) 
         flattened = flattened or isinstance(layer, Flatten)
         for name in (*(p.name for p in layer.parameters()), *(b.name for b in layer.buffers())):
             if not kinds:
-                raise UsageError(f"{path}: {type(layer).__name__} has no name in PyTorch here; use our own layout")
+                raise UsageError(f"{path}: {type(layer).__name__} has no name in PyTorch here; use --layout mpitrain")
             theirs, laid = NAMES[kinds[0]][name]
             own = joined(path, name)
             array = arrays[tied.get(own, own)]

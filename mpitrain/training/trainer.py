@@ -27,6 +27,7 @@ from mpitrain.nn.layout import ON_DEVICES
 from mpitrain.nn.predict import checked_inputs, rows_of
 from mpitrain.old_names import add_old_names
 from mpitrain.optim import SGD, Optimiser
+from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.gradients import GradientAccumulator
 from mpitrain.parallel.mesh import OWN_PARAMETERS, OWN_SAMPLES, REPLICAS, Mesh, sides_of
@@ -230,6 +231,10 @@ class Trainer:
             (
                 self.computation.graphs and microbatches > 1,
                 f"graphs: expected 1 microbatch with them, found {microbatches}",
+            ),
+            (
+                self.computation.graphs and mixtures(self.model),
+                "graphs: expected a network without experts, whose tokens are routed on the host; omit graphs",
             ),
             (self.precision not in PRECISIONS, f"precision {self.precision}: expected one of {', '.join(PRECISIONS)}"),
             (twice, f"metric {twice}: the task has another result of that name, expected a name of its own"),

@@ -40,6 +40,7 @@ MESHES = [
     "--model gpt --mesh data=2,tensor=2 --shard parameters",
     "--model gpt --mesh data=2,pipeline=2 --microbatches 2 --shard optimiser --precision bf16",
     "--model gpt --mesh pipeline=2,tensor=2 --microbatches 2",
+    "--model gpt --experts 3 --dropout 0.1 --mesh expert=2,sequence=2 --precision bf16",
 ]
 
 
