@@ -233,7 +233,7 @@ def first_choice(typed: Config, first: Forecast, batch: int) -> list[str]:
             words.append(f"{option(name)} {shlex.quote(value)}" if isinstance(value, str) else as_typed(typed, name))
     words += [f"--data {NO_DATA}"] * (typed.is_published and typed.data is None)
     command = f"mpitrain run -n {first.arrangement.sides.size()} {' '.join(words)} {first.arrangement.options}"
-    return [f"The first choice holds: {parts}", command]
+    return [f"The first choice holds: {parts}", f"Train with it: {command}"]
 
 
 # The picture of one mesh.

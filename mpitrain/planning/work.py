@@ -130,8 +130,8 @@ def passes_of(layer: Layer, learning: Collection[str], is_unit: bool, reached: b
 def _transfers(cut: Layer, taken: float, given: float, sides: Sides) -> tuple[tuple[Transfer, ...], ...]:
     """Return the exchanges of a layer's forward, and those of its backward."""
 
-    def both_ways(nbytes: float) -> tuple[Transfer, Transfer]:
-        return tuple(Transfer(name, ("tensor",), sides.tensor * nbytes) for name in ("allgather", "reduce_scatter"))  # type: ignore[return-value]
+    def both_ways(nbytes: float) -> list[Transfer]:
+        return [Transfer(name, ("tensor",), sides.tensor * nbytes) for name in ("allgather", "reduce_scatter")]
 
     if isinstance(cut, SyncBatchNorm):
         sums = (Transfer("allreduce", OWN_SAMPLES, fixed=16 * cut.channels),)

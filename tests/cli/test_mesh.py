@@ -97,7 +97,7 @@ def test_eight_billion_parameters_need_only_their_config(here, tmp_path, ranks):
 
 def test_the_command_of_the_first_choice_trains(here):
     _, out, _ = here("mesh", "-n", 4, "--network", "ethernet", "--model", "mlp", "--hidden", 64, 32, "--memory", "1M")
-    words = shlex.split(out.splitlines()[-1])
+    words = shlex.split(out.splitlines()[-1].removeprefix("Train with it: "))
     assert words[:4] == ["mpitrain", "run", "-n", "4"]
     assert " ".join(words).endswith(listed(out)[0][2])
     assert here("train", "--virtual", 4, *words[4:], "--steps", 1)[::2] == (0, "")
