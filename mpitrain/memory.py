@@ -136,7 +136,7 @@ class Pool:
         so_far = sum(segment.size for segment in self.segments)
         limits = (resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA))
         if all(limit == resource.RLIM_INFINITY for limit in limits):
-            reserved = max(RESERVED_BYTES, so_far)
+            reserved = max(RESERVED_BYTES, so_far + mmap.PAGESIZE)  # larger than the last, or best fit would fill both
         else:
             reserved = max(LIMITED_BYTES, so_far // 16)
         try:

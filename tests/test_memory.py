@@ -129,6 +129,15 @@ def test_more_than_a_segment(monkeypatch):
     assert pool.figures().total <= sum(segment.size for segment in pool.segments)
 
 
+def test_the_second_segment_stays_as_empty_as_it_can(monkeypatch):
+    """Steps that need a little more than one segment must not fill both in turns."""
+    monkeypatch.setattr(memory, "RESERVED_BYTES", 1 << 20)
+    pool = Pool()
+    for order in (1, -1, 1, -1):
+        pool.returned += [pool.take(100_000) for _ in range(12)][::order]
+    assert pool.figures()[1] < 1_300_000
+
+
 def test_trimmed_memory_is_the_systems_again_and_lent_memory_stays():
     pool = Pool()
     kept, gone = pool.take(1 << 20), pool.take(1 << 22)

@@ -120,6 +120,9 @@ class RowParallelLinear(Linear):
     def parameters(self) -> tuple[Parameter, ...]:
         return _cut(self._whole, {"weight": Cut(1 if self.transposed else 0, *self._own), A: Cut(0, *self._own)})
 
+    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
+        return self._whole.flops(x_shape, y_shape)  # 1 / p of the rows, for p times the samples of the result
+
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         parts = self._group.empty((*x.shape[:-1], self.outputs), x.dtype)
         self._product(as_rows(x), as_rows(parts))

@@ -73,13 +73,13 @@ class Work(NamedTuple):
 def work_of(whole: Layer, cut: Layer, seen: Surveyed, job: Job, sides: Sides, passes: Costs, real: bool) -> Work:
     """Return the work of the layer `whole`, of which a rank has the part `cut`.
 
-    `passes` says how many forwards each pass costs. Virtual ranks are charged what the cut layer claims.
+    `passes` says how many forwards each pass costs.
     """
     held = [math.prod(parameter.held) for parameter in cut.parameters()]
     is_shared = any(parameter.cut for parameter in cut.parameters())
     # Where heads or columns do not divide evenly, this rank has more than its share.
     uneven = sides.tensor * sum(held) / sum(math.prod(one.shape) for one in whole.parameters()) if is_shared else 1.0
-    total = whole.flops(seen.x_shape, seen.y_shape) * uneven if real else cut.flops(seen.x_shape, seen.y_shape)
+    total = whole.flops(seen.x_shape, seen.y_shape) * (uneven if real else 1.0)
     if real and isinstance(whole, MixtureOfExperts) and sides.expert > 1:
         total *= BUSIEST
     attending = keys = 0.0

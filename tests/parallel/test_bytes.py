@@ -66,3 +66,15 @@ def test_tensor_ranks_send_what_megatron_says():
     activations = 4 * 2 * batch * length * width  # an allreduce sends each number once from each of two ranks
     alike = 2 * (4 * width + 2 * width)  # gradients of two norms and two biases, which both ranks have
     assert bytes_of(3) - bytes_of(2) == FLOAT * (activations + alike)
+
+
+def test_tensor_ranks_do_the_operations_of_one_rank_together():
+    samples = load(MODELS["gpt"].recipe.data, sequence=16)
+
+    def main(world):
+        trainer = Trainer(
+            world, gpt(Size(1, 24, 4, 16)), MODELS["gpt"].task, samples, lr=0.1, global_batch=4, mesh=f"tp={world.size}"
+        )
+        return trainer.replica.costs[0].forward
+
+    assert virtual.run(main, 4).results == virtual.run(main, 1).results * 4  # of each of its own samples
