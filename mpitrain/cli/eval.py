@@ -49,6 +49,8 @@ def eval(
 
     folder = RunFolder(run)
     stored = options_of(run)
+    if "--shard parameters" in stored.get("chosen", ""):
+        stored["shard"] = "parameters"
     kept = {*KEPT, "shard"} if stored.get("shard") == "parameters" else KEPT  # perhaps no rank can hold all weights
     own = configuration({key: value for key, value in stored.items() if key in kept}, folder.config)
     config = with_other_data(own, data, data_dir, options)
