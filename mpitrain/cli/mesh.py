@@ -1,6 +1,7 @@
 """`mpitrain mesh --model gpt -n 8`: how so many ranks can share a training, the fastest way first."""
 
 import math
+import re
 import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
@@ -13,7 +14,7 @@ from cyclopts import Parameter
 from rich.console import Group
 from rich.table import Table
 
-from mpitrain.cli.arguments import Ranks, check_ranks
+from mpitrain.cli.arguments import check_ranks
 from mpitrain.console import Console
 from mpitrain.data import Form
 from mpitrain.data.corpus import MODEL_SEQUENCE
@@ -31,12 +32,13 @@ from mpitrain.parallel import SHARDED
 from mpitrain.parallel.mesh import REPLICAS, sides_of
 from mpitrain.parallel.partition import cut
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
-from mpitrain.planning.job import Sides
+from mpitrain.planning.job import Arrangement, Sides
 from mpitrain.planning.search import Forecast, Planner
 from mpitrain.planning.wording import MOST_RANKS, size_of, time_of
 from mpitrain.training.auto_mesh import choices, global_batch_of, machine_of, planner_for
 from mpitrain.training.build import check_suited
 from mpitrain.training.config import AUTO, Config, as_typed, memory_bytes, option
+from mpitrain.training.data_options import Names
 from mpitrain.training.option_types import Several, Whole
 from mpitrain.training.precision import PRECISIONS
 from mpitrain.training.published import PublishedConfig
@@ -56,7 +58,7 @@ ARRANGING = ("mesh", "shard", "microbatches", "recompute", "pipeline", "network"
 def mesh(
     *,
     model: str = "gpt",
-    ranks: Ranks = 8,
+    ranks: Annotated[Whole | None, Parameter(name=["-n", "--ranks"], alias="-np")] = None,
     network: str | None = None,
     memory: str | None = None,
     global_batch: Whole | None = None,
@@ -67,6 +69,8 @@ def mesh(
     experts_per_token: Whole | None = None,
     lora: Whole | None = None,
     data: str | None = None,
+    target: str | None = None,
+    inputs: Names = None,
     sequence: Whole | None = None,
     optimiser: Annotated[str | None, Parameter(choices=tuple(OPTIMISERS), alias="--optimizer")] = None,
     precision: Annotated[str, Parameter(choices=tuple(PRECISIONS))] = "fp32",
@@ -77,6 +81,7 @@ def mesh(
     pipeline: Annotated[str | None, Parameter(choices=tuple(SCHEDULES))] = None,
     recompute: Flag = False,
     reproducible: Flag = False,
+    reproducible_parts: Whole | None = None,
 ) -> None:
     """List how ranks can share a training, the fastest way first: memory, time of a step, and the options for it.
 
@@ -87,7 +92,7 @@ def mesh(
     model
         Network: one that `mpitrain models` lists, or a published model by its folder or its name on the hub.
     ranks
-        Number of ranks.
+        Number of ranks. Default: those of --mesh, or 8.
     network
         A TOML file, or the name of a network that is included, such as cluster. Times are those of virtual ranks on
         it. Default: real ranks on one node.
@@ -109,6 +114,10 @@ def mesh(
         Train only adapters of this rank.
     data
         Take the shape of the samples from these data. Default: the model's own; for a published model, the usual shape.
+    target
+        The column of a table to predict.
+    inputs
+        The columns of a table to predict it from.
     sequence
         Tokens of a text, or samples of a sound.
     optimiser
@@ -130,19 +139,27 @@ def mesh(
         Only choices that recompute.
     reproducible
         Only choices that give the same bits on any number of ranks.
+    reproducible_parts
+        The parts of such a run: the most data parallel ranks. Default: 8.
     """
     given = {name: value for name, value in locals().items() if name in {field.name for field in fields(Config)}}
     sides = None if mesh in (None, AUTO) else Sides(**sides_of(str(mesh)))
-    check_ranks(ranks := ranks if sides is None else sides.size(), MOST_RANKS)
+    drawing = (network, memory, global_batch) == (None, None, None)
+    if sides is not None and ranks is not None and not drawing:
+        if "data" not in sides_of(str(mesh)):  # it gets the ranks that are left, as in training
+            sides = sides._replace(data=max(1, ranks // sides.size()))
+        if ranks != sides.size():
+            raise UsageError(f"--mesh {sides}: expected -n {sides.size()}, found {ranks}; omit -n, or change the mesh")
+    check_ranks(ranks := (8 if ranks is None else ranks) if sides is None else sides.size(), MOST_RANKS)
     if top < 1:
         raise UsageError(f"--top {top}: expected 1 or more")
     typed = replace(Config(**given), mesh=AUTO, reproducible=reproducible or None)
-    config, layers, inputs, count = described(typed)
+    config, layers, sample, count = described(typed)
     batch = global_batch_of(config, ranks, count)
-    planner = planner_for(config, layers, inputs, batch, machine_of(config, ranks, ranks, real=network is None))
+    planner = planner_for(config, layers, sample, batch, machine_of(config, ranks, ranks, real=network is None))
     title, console = f"{model}{f' {size}' if size else ''}", Console(highlight=False)
     if sides is not None:
-        if (network, memory, global_batch) == (None, None, None):
+        if drawing:
             console.print(picture(title, planner, sides, None if shard == "none" else shard))
             return
         _held(planner, sides, 0, 0)  # says why, if the network cannot be cut so
@@ -150,7 +167,13 @@ def mesh(
         planner.freedom = replace(planner.freedom, allows=lambda other: other == sides and allows(other))
     limit = math.inf if memory is None else memory_bytes(memory)
     found = choices(config, planner, ranks, limit, top, f"--memory {memory}")
-    for line in (*heading(title, config, planner, ranks), "", *table(found), "", *first_choice(typed, found[0], batch)):
+    for line in (
+        *heading(title, config, planner, ranks),
+        "",
+        *table(typed, found),
+        "",
+        *first_choice(typed, found[0], batch),
+    ):
         console.print(line, soft_wrap=True)
 
 
@@ -210,12 +233,17 @@ def _first(inputs: Any) -> Any:
     return inputs[0] if isinstance(inputs, tuple) else inputs
 
 
-def table(found: Sequence[Forecast]) -> list[str]:
+def pasted(arrangement: Arrangement, typed: Config) -> str:
+    """Return the options that ask for an arrangement. The microbatches of a reproducible run are its parts."""
+    return re.sub(r" --microbatches \d+", "", arrangement.options) if typed.reproducible else arrangement.options
+
+
+def table(typed: Config, found: Sequence[Forecast]) -> list[str]:
     """Return a line for each choice. No line is wrapped, so that its options can be pasted."""
     rows = [("memory", "step", "idle", "sent", "options")]
     for arrangement, memory, (seconds, idle, sent) in found:
         rows.append(
-            (size_of(memory.total), time_of(seconds), f"{100 * idle:.0f} %", size_of(sent), arrangement.options)
+            (size_of(memory.total), time_of(seconds), f"{100 * idle:.0f} %", size_of(sent), pasted(arrangement, typed))
         )
     widths = [max(len(row[column]) for row in rows) for column in range(4)]
     return ["  ".join([*map(str.rjust, row, widths), row[4]]) for row in rows]
@@ -232,7 +260,7 @@ def first_choice(typed: Config, first: Forecast, batch: int) -> list[str]:
         elif value != getattr(Config, name):
             words.append(f"{option(name)} {shlex.quote(value)}" if isinstance(value, str) else as_typed(typed, name))
     words += [f"--data {NO_DATA}"] * (typed.is_published and typed.data is None)
-    command = f"mpitrain run -n {first.arrangement.sides.size()} {' '.join(words)} {first.arrangement.options}"
+    command = f"mpitrain run -n {first.arrangement.sides.size()} {' '.join(words)} {pasted(first.arrangement, typed)}"
     return [f"The first choice holds: {parts}", f"Train with it: {command}"]
 
 

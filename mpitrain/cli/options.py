@@ -16,7 +16,7 @@ from mpitrain.data.folders import walk
 from mpitrain.data.tokenizer import definition_of
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import environment_rank
-from mpitrain.training.config import CHANGEABLE, Config, Conflict, as_typed, option, unused_options
+from mpitrain.training.config import AUTO, CHANGEABLE, Config, Conflict, as_typed, option, unused_options
 from mpitrain.training.config_file import options_of, read_options
 from mpitrain.training.data_options import DataOptions, FileOptions
 from mpitrain.training.published import fetched
@@ -57,6 +57,8 @@ def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection
 def _give(app: App, arguments: ArgumentCollection, path: Path, what: str, but: Sequence[str] = ()) -> None:
     """The values of one file, `but` for these options."""
     content = {name: value for name, value in read_options(path, what).items() if name not in but}
+    if but and _given(arguments, "--mesh") == AUTO != content.get("mesh"):  # a run had these for its earlier mesh
+        content = {name: value for name, value in content.items() if name not in ("microbatches", "pipeline")}
     if _given(arguments, "--batch") is not None:
         content.pop("global-batch", None)
     if isinstance(content.get("target"), list):

@@ -17,8 +17,7 @@ from mpitrain.files import check_writable
 from mpitrain.interconnect import Network, Straggler, read
 from mpitrain.launch.environment import SURVIVE, environment_rank
 from mpitrain.training.command import train as train_all
-from mpitrain.training.config import AUTO, Config
-from mpitrain.training.config_file import options_of
+from mpitrain.training.config import Config
 from mpitrain.training.run_folder import RunFolder
 from mpitrain.training.signals import Signals, for_launcher
 from mpitrain.world import World
@@ -59,7 +58,6 @@ def train(
         checked, notes = checked_options(options, resume or folder)
     except UsageError as error:
         raise error if resume is None else UsageError(f"{RunFolder(resume).config}: {error}") from None
-    checked = _reopened(checked, resume or folder)
     for note in notes:
         print(note, flush=True)
     if folder is not None and resume is not None:
@@ -99,17 +97,6 @@ def train(
 
         leave(code)
     return for_launcher(code)
-
-
-def _reopened(config: Config, run: Path | None) -> Config:
-    """Leave to --mesh auto what a `run` has stored for the mesh that it had before."""
-    if config.mesh != AUTO or run is None or not RunFolder(run).config.exists():
-        return config
-    if (stored := options_of(run)).get("mesh") == AUTO:
-        return config
-    unchanged = [name for name in ("microbatches", "pipeline") if stored.get(name) == getattr(config, name)]
-    opened: dict[str, Any] = dict.fromkeys(unchanged)
-    return replace(config, **opened)
 
 
 def train_virtual(config: Config, resumed: Path | None, folder: Path | None = None) -> int:

@@ -70,6 +70,8 @@ class Task(NamedTuple):
         targets: "classes" or "numbers".
         metrics: Further results on the held-out data.
         ignored: For classes: the label of targets that do not count.
+        positionwise: Says that a loss of your own is a sum over single positions, so that sequence ranks may each give
+            it a part of every sequence.
     """
 
     loss: Callable[[Array, Array, float], Any]
@@ -77,6 +79,7 @@ class Task(NamedTuple):
     targets: str = "classes"
     metrics: Sequence[Metric] = ()
     ignored: int = IGNORED
+    positionwise: bool = False
 
     def with_metrics(self, *metrics: Metric) -> "Task":
         """Return the same task with these `metrics`, too."""

@@ -119,6 +119,8 @@ class Planner:
         """Yield all that suit the network. Meshes with ranks that get no sample are left out, if others suit."""
         freedom = freedom or self.freedom
         suiting = [sides for mesh in meshes(ranks) if freedom.allows(sides := Sides(**mesh)) and self.cuts.suits(sides)]
+        if not any(SHARDED[shard].keeps_gradients for shard in freedom.shards):
+            suiting = [sides for sides in suiting if sides.pipeline == 1]
         busy = [sides for sides in suiting if sides.size(OWN_SAMPLES) <= self.job.global_batch]
         recompute = freedom.recompute if self.cuts.nested else freedom.recompute[:1]
         for sides in busy or suiting:

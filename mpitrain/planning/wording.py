@@ -49,7 +49,9 @@ def nothing_fits(planner: Planner, ranks: int, limit: float, limited_by: str) ->
     counted = f"{ranks:,} rank{'s' * (ranks > 1)}"
     if (smallest := planner.smallest(ranks)) is None:
         fewer = next((count for count in range(ranks - 1, 0, -1) if next(planner.arrangements(count), None)), None)
-        remedy = "fix fewer options" + (f", or use -n {fewer}" if fewer else "")
+        remedy = "omit options that limit the mesh, such as --mesh, --shard, --pipeline or --reproducible" + (
+            f", or use -n {fewer}" if fewer else ""
+        )
         return f"no mesh of {counted} suits this network with these options; {remedy}"
     arrangement, needed = smallest
     more = (ranks << doubled for doubled in range(1, (_most_ranks(planner) // ranks).bit_length()))

@@ -22,6 +22,7 @@ from mpitrain.planning.job import Arrangement
 from mpitrain.training.auto_mesh import applied, global_batch_of, with_choice
 from mpitrain.training.config import AUTO, Config, algorithm_faults
 from mpitrain.training.initial import start_of
+from mpitrain.training.options import Parallelism
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
 
@@ -67,7 +68,7 @@ def build(
         mesh=None if config.mesh is None else Mesh(world, **sides_of(config.mesh)), pipeline=config.pipeline or "1f1b",
         recompute=config.recompute, slowdown=1.0 if config.virtual else config.slowdowns.get(world.rank, 1.0),
         initial=initial, reinitialise=fresh, freeze=config.freeze or (),
-        reproducible=bool(config.parts), reproducible_parts=config.parts or 1,
+        reproducible=bool(config.parts), reproducible_parts=config.parts or Parallelism.reproducible_parts,
     )  # fmt: skip
 
 

@@ -611,7 +611,7 @@ class Config(DataOptions):
             tokenizer=None if self.tokenizer is None else located(self.tokenizer),
             from_scratch=self.from_scratch or None,
             reproducible=self.reproducible or None,
-            reproducible_parts=self.parts or self.reproducible_parts,
+            reproducible_parts=self.parts if self.reproducible_parts is None else self.reproducible_parts,
             device="cuda" if self.device == "gpu" else self.device,
             pipeline=self.pipeline or "1f1b",
             shard=None if self.shard == "none" else self.shard,
@@ -626,7 +626,7 @@ class Config(DataOptions):
         check(config)
         defaults: dict[str, Any] = {name: getattr(Config, name) for name in unused_options(recipe.optimiser)}
         if self.mesh == AUTO:  # what is not given is left to the planner
-            defaults |= {"shard": self.shard, "microbatches": self.microbatches, "pipeline": self.pipeline}
+            defaults |= {"shard": self.shard, "microbatches": self.microbatches or None, "pipeline": self.pipeline}
         return replace(config, **defaults)
 
     @property

@@ -20,6 +20,7 @@ from mpitrain.models import CLASSES, Model
 from mpitrain.models.published.files import CONFIG
 from mpitrain.models.published.model import Pretrained, Published
 from mpitrain.nn.layer import Layer
+from mpitrain.parallel.mesh import sides_of
 from mpitrain.training.config import AUTO, Config
 from mpitrain.training.preparation import Ranks
 from mpitrain.training.run_folder import RunFolder
@@ -77,8 +78,9 @@ class PublishedConfig(Config):
             and samples.kind in ("text", "texts")
             and not (self.graphs or self.parts or self.mesh == AUTO)
         ):
-            sharing = self.ranks // self._stages
-            at_once = max(1, TOKENS_AT_ONCE // samples.shape[0])
+            cuts = 1 if self.mesh is None else sides_of(self.mesh).get("sequence", 1)
+            sharing = self.ranks // (self._stages * cuts)  # the ranks with samples of their own
+            at_once = max(1, TOKENS_AT_ONCE * cuts // samples.shape[0])
             needed = math.ceil(math.ceil(batch / max(1, sharing)) / at_once)
             config = replace(config, microbatches=max(config.microbatches or 1, needed))
         return replace(config, data=os.path.abspath(os.path.expanduser(str(self.data)))) if self.has_path else config

@@ -29,6 +29,7 @@ from mpitrain.old_names import add_old_names
 from mpitrain.optim import SGD, Optimiser
 from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.fixed_tree import Turns
+from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.gradients import GradientAccumulator
 from mpitrain.parallel.mesh import OWN_PARAMETERS, OWN_SAMPLES, REPLICAS, Mesh, sides_of
 from mpitrain.parallel.partition import ModelPartition
@@ -219,6 +220,7 @@ class Trainer:
             raise TypeError("Trainer() needs the argument global_batch: the samples of all ranks in one step")
         names = ["loss", "train_loss", *{task.score.key} - {"loss"}, *(metric.name for metric in task.metrics)]
         twice = next((name for name in names if names.count(name) > 1), None)
+        reproducible, parts = self.parallelism.reproducible, self.parallelism.reproducible_parts
         size = math.inf if global_batch is None else global_batch
         for wrong, told in (
             (stream and global_batch is not None, f"global_batch {size}: expected none: a Stream has its own batches"),
@@ -227,7 +229,10 @@ class Trainer:
             (not stream and samples.count < 1, f"{name}: no samples to train on, expected some"),
             (not stream and samples.test_count < 1, f"{name}: no samples are held out, expected some to evaluate with"),
             (microbatches < 1, f"microbatches {microbatches}: expected 1 or more"),
-            (microbatches > size, f"microbatches {microbatches}: expected at most the {size} of a step"),
+            (
+                microbatches > size and not reproducible,
+                f"microbatches {microbatches}: expected at most the {size} of a step",
+            ),
             (
                 self.computation.graphs and microbatches > 1,
                 f"graphs: expected 1 microbatch with them, found {microbatches}",
@@ -235,6 +240,10 @@ class Trainer:
             (
                 self.computation.graphs and mixtures(self.model),
                 "graphs: expected a network without experts, whose tokens are routed on the host; omit graphs",
+            ),
+            (
+                parts != Parallelism.reproducible_parts and not reproducible,
+                f"reproducible_parts {parts}: expected reproducible=True with it",
             ),
             (self.precision not in PRECISIONS, f"precision {self.precision}: expected one of {', '.join(PRECISIONS)}"),
             (twice, f"metric {twice}: the task has another result of that name, expected a name of its own"),
@@ -294,7 +303,7 @@ class Trainer:
         self.layout = partition.layout
         if not self.device.on_host:
             partition.frozen = partition.frozen.aligned(ON_DEVICES)
-            if _is_built_in(strategy):
+            if _is_built_in(strategy):  # a program's own expects vectors without padding
                 partition.layout = self.layout.aligned(ON_DEVICES)
         updating = partial(
             Update,
@@ -341,6 +350,12 @@ class Trainer:
             raise UsageError(
                 f"mesh {self.mesh}: expected --strategy sync, since the parts of a sequence need one model; or no "
                 f"sequence ranks",
+                agreed=True,
+            )
+        if self.mesh.sides["sequence"] > 1 and not (self._task.positionwise or _is_built_in(self._task.loss)):
+            raise UsageError(
+                f"mesh {self.mesh}: a loss of your own would get only a part of each sequence; if it is a sum over "
+                f"single positions, say so by Task(..., positionwise=True); else use no sequence ranks",
                 agreed=True,
             )
         if self.strategy.own_pace and isinstance(self.samples, Stream):
@@ -629,11 +644,9 @@ class Trainer:
         )
 
 
-def _is_built_in(strategy: Callable[..., Strategy]) -> bool:
-    """Return whether the strategy is one of mpitrain's. A program's own expects vectors without padding."""
-    while isinstance(strategy, partial):
-        strategy = strategy.func
-    return str(getattr(strategy, "__module__", "")).startswith("mpitrain.")
+def _is_built_in(function: Callable[..., Any]) -> bool:
+    """Return whether a strategy or a loss is one of mpitrain's."""
+    return str(getattr(unwrapped(function)[0], "__module__", "")).startswith("mpitrain.")
 
 
 def _sums(batch: Any, name: str, by_place: bool = False) -> list[float]:

@@ -136,3 +136,9 @@ def test_on_real_ranks(mpitrain, tmp_path):
     assert (code, err, out.count("--mesh auto takes")) == (0, "", 1)
     options, summary = stored(tmp_path)
     assert options["chosen"].startswith(f"--mesh {summary['mesh']} ")
+
+
+def test_a_resume_keeps_typed_microbatches_that_equal_the_stored_ones(here, tmp_path):
+    assert here("--hidden", 4, "--virtual", 2, "--microbatches", 4, "--steps", 1, "--folder", "run")[0] == 0
+    assert here("--resume", "run", "--mesh", "auto", "--microbatches", 4, "--steps", 2)[0] == 0
+    assert "--microbatches 4" in (tmp_path / "run/config.toml").read_text()

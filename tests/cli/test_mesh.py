@@ -109,10 +109,11 @@ def test_the_command_of_the_first_choice_trains(here):
         ("--shard parameters", lambda options: "--shard parameters" in options and "pipeline" not in options),
         ("--shard none", lambda options: "--shard" not in options),
         ("--microbatches 2", lambda options: "--microbatches 2" in options),
+        ("--microbatches 0", lambda options: "--microbatches 0" not in options),  # as in training: the default
         ("--recompute", lambda options: options.endswith("--recompute")),
         ("--pipeline gpipe", lambda options: ("pipeline=" in options) == ("--pipeline gpipe" in options)),
         ("--optimiser muon", lambda options: "tensor" not in options),
-        ("--reproducible", lambda options: re.match(r"--mesh data=\d(,pipeline=\d)? ", options)),
+        ("--reproducible", lambda options: re.match(r"--mesh data=\d(,pipeline=\d)?( |$)", options)),
         ("--mesh data=2,tensor=2 --global-batch 8", lambda options: options.startswith("--mesh data=2,tensor=2 ")),
     ],
 )
@@ -163,7 +164,8 @@ def test_what_nothing_fits_says_would_fit_does(here):
         ("--model textcnn", "--model textcnn: expected --data with it, since this model has no data of its own"),
         (
             "--reproducible -n 13",
-            "no mesh of 13 ranks suits this network with these options; fix fewer options, or use -n 12",
+            "no mesh of 13 ranks suits this network with these options; omit options that limit the mesh, such as "
+            "--mesh, --shard, --pipeline or --reproducible, or use -n 12",
         ),
         (
             "-n 65 --network torus",
@@ -185,3 +187,31 @@ def test_a_mesh_is_drawn(capsys):
     assert drawn["embed"] == ["100"] * 4  # whose table is that of the last layer, too
     with pytest.raises(UsageError, match=r"^tensor: 5 ranks cannot share 4 heads$"):
         mesh(mesh="tensor=5")
+
+
+def test_ranks_that_a_mesh_leaves_are_data_parallel(here):
+    asked = ("mesh", "--model", "mlp", "--network", "cluster", "-n", 8, "--mesh")
+    code, out, _ = here(*asked, "pipeline=2")
+    assert code == 0 and "mpitrain run -n 8 " in out and "--mesh data=4,pipeline=2" in out
+    code, _, err = here(*asked, "data=2,pipeline=2")
+    assert code == 2 and "expected -n 4, found 8" in err
+
+
+def test_reproducible_choices_name_no_microbatches(here):
+    code, out, _ = here("mesh", "--model", "mlp", "-n", 3, "--reproducible")
+    assert code == 0 and "--reproducible" in out and "--microbatches" not in out
+    out = here("mesh", "--model", "mlp", "-n", 16, "--reproducible", "--reproducible-parts", 16)[1]
+    assert "--reproducible-parts 16 --mesh data=16" in out
+
+
+def test_ranks_without_samples_are_planned_where_no_other_mesh_may_shard(here):
+    code, out, _ = here(
+        "mesh", "--model", "mlp", "-n", 4, "--global-batch", 2, "--shard", "gradients", "--reproducible"
+    )
+    assert code == 0 and "--mesh data=4 --shard gradients" in out
+
+
+def test_the_columns_of_a_table_can_be_named(here, tmp_path):
+    (tmp_path / "a.csv").write_text("a,t,b\n" + "".join(f"{n / 7},{n % 2},{n / 3}\n" for n in range(50)))
+    code, out, _ = here("mesh", "--model", "mlp", "-n", 2, "--data", "a.csv", "--target", "t", "--inputs", "b")
+    assert code == 0 and "samples of 1 in a step" in out and "--target t --inputs b" in out

@@ -49,6 +49,7 @@ def test_a_resume_on_another_instruction_set_says_so(mpitrain):
         ("--reproducible --compress topk", "--compress topk: expected none with --reproducible"),
         ("--reproducible --virtual 3 --algorithm ring", "--algorithm ring is not proved to sum in the fixed tree"),
         ("--reproducible-parts 4", "--reproducible-parts 4: expected --reproducible with it"),
+        ("--reproducible --reproducible-parts 0", "--reproducible-parts 0: expected 1 to 65536"),
         ("--experts 4", "--experts 4: expected --model gpt with it"),
         ("--model gpt --experts 2 --experts-per-token 3", "--experts-per-token 3: expected at most the 2 of --experts"),
         ("price sequence --algorithm bruck", "--algorithm bruck: expected ring for sequence"),

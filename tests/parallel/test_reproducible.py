@@ -197,6 +197,11 @@ def test_what_cannot_keep_the_promise_is_refused(mesh, options, told):
         on(mesh, "gpt", **options)
 
 
+def test_parts_without_the_option_are_refused():
+    with pytest.raises(UsageError, match="reproducible_parts 4: expected reproducible=True with it"):
+        on("data=1", "gpt", reproducible=False, reproducible_parts=4)
+
+
 def test_what_is_replaced_is_said(caplog):
     on("data=2", "batch norm", Trainer.step, microbatches=3, optimiser=SGD)
     assert caplog.messages == [

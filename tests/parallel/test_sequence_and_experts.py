@@ -2,6 +2,7 @@
 
 from functools import partial
 from itertools import product
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -13,6 +14,7 @@ from mpitrain import Trainer, virtual
 from mpitrain.data import Stream
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, mlp, pretrained
+from mpitrain.models.published.model import Published
 from mpitrain.nn import GRU, Attention, Embedding, Layer, Linear, MixtureOfExperts, Sequential
 from mpitrain.nn.cost import counting
 from mpitrain.optim import LAMB, AdamW, Muon
@@ -20,6 +22,8 @@ from mpitrain.parallel import SHARDED
 from mpitrain.parallel.mesh import meshes, shown, sides_of
 from mpitrain.parallel.sequence import blocks, pieces_of
 from mpitrain.testing import assert_equals_serial
+from mpitrain.training.config import Config
+from mpitrain.training.published import PublishedConfig
 from mpitrain.training.state import load_state, state_of
 
 NEW = [shown(sides) for ranks in range(2, 9) for sides in meshes(ranks) if sides["expert"] * sides["sequence"] > 1]
@@ -201,6 +205,21 @@ def test_a_layer_of_ones_own_can_say_that_it_takes_positions_alone():
 def test_a_mesh_that_does_not_fit(mesh, options, told):
     with pytest.raises(UsageError, match=told):
         on(mesh, Trainer.step, **options)
+
+
+def test_a_loss_of_ones_own_must_say_that_it_takes_positions_alone():
+    task = CLASSES._replace(loss=lambda *arguments: CLASSES.loss(*arguments))
+    with pytest.raises(UsageError, match="a loss of your own would get only a part of each sequence"):
+        same(tiny_gpt(layers=1), Sequences(), task, mesh="sequence=2")
+    same(tiny_gpt(layers=1), Sequences(), task._replace(positionwise=True), mesh="sequence=2")
+
+
+@pytest.mark.parametrize(("mesh", "ranks", "expected"), [(None, 1, 8), ("sequence=4", 4, 8), ("data=2,cp=8", 16, 2)])
+def test_a_published_model_has_no_more_tokens_at_once_on_sequence_ranks(tmp_path, mesh, ranks, expected):
+    folder = write_model(tmp_path / "model", "llama")
+    config = Config(model=str(folder), data="topics", mesh=mesh, global_batch=8)
+    texts = SimpleNamespace(kind="text", shape=(8192,), count=100)
+    assert PublishedConfig.of(config, Published(folder, "llama"), ranks).suited(texts).microbatches == expected
 
 
 def test_sequence_ranks_need_one_stream():
