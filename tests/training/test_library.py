@@ -83,7 +83,10 @@ QUICK = {
 
 
 def cases():
-    for sides in [*meshes(3), *meshes(4), meshes(5)[0], sides_of("data=2,pipeline=2,tensor=2")]:
+    plain = [sides for sides in (*meshes(3), *meshes(4)) if sides["expert"] == sides["sequence"] == 1]
+    for strategy in (*SAME, "topk"):  # the parts of a sequence need one model
+        yield pytest.param("data=2,sequence=2", strategy, marks=pytest.mark.thorough)
+    for sides in [*plain, meshes(5)[0], sides_of("data=2,pipeline=2,tensor=2")]:
         for strategy in SAME | OTHERS:
             refused = strategy in ("gradients", "parameters") and sides["pipeline"] > 1
             if not refused:
