@@ -13,7 +13,10 @@ from mpitrain.parallel.strategies.strategy import Strategy
 
 
 class GradientAccumulator:
-    """Those of one step at a time, of so many `microbatches`. `in_order`: a subclass adds them up itself."""
+    """Adds up the gradients of a step's `microbatches`, and tells the strategy which units are complete.
+
+    With `in_order`, each microbatch overwrites the gradients, and a subclass adds them in an order of its own.
+    """
 
     def __init__(self, partition: ModelPartition, strategy: Strategy, microbatches: int, in_order: bool = False):
         self.partition, self.strategy, self.microbatches = partition, strategy, microbatches

@@ -1,4 +1,4 @@
-"""From the backward passes of a replica to its strategy, in the order of the fixed tree. See fixed_tree.py."""
+"""Add the gradients of a reproducible run's microbatches in one fixed order, which fixed_tree.py describes."""
 
 from collections import Counter, defaultdict, deque
 from collections.abc import Mapping
