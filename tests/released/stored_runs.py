@@ -57,6 +57,9 @@ RECIPES = {
     "fit_experts": Recipe(4, 13, "inputs/experts.py"),
     "fit": Recipe(2, 13, "inputs/disc.py"),
     "fit_transformer": Recipe(2, 13, "inputs/transformer.py"),
+    "fit_own_layers": Recipe(3, 13, "inputs/own_layers.py"),
+    "fit_own_container": Recipe(2, 13, "inputs/own_container.py"),
+    "fit_chats": Recipe(2, 4, "inputs/chats.py"),
 }
 
 KILLED = """

@@ -69,6 +69,25 @@ def test_the_examples_of_d70d923_run(launch, example, ranks, printed):
     assert printed in out
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("example", "printed"),
+    [
+        ("gated_layer.py", "F1 of the best weights: 0.9"),
+        ("cart_pole.py", "the pole stays up for"),
+        ("heat_surrogate.py", "error of the surrogate"),
+        ("knowledge_graph.py", "by chance: 1.7%"),
+        ("own_network.py", "runs/disc"),
+    ],
+)
+def test_the_examples_of_a2523c3_run(launch, example, printed):
+    """Its other examples are those of dc2c79a, but for ring.py, which shows a deadlock."""
+    job = launch(3, HERE / "a2523c3/examples" / example)
+    out, err = job.communicate(timeout=300)
+    assert job.returncode == 0, err
+    assert printed in out
+
+
 # The guards themselves.
 
 

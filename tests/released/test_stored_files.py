@@ -21,7 +21,18 @@ RUNS = {
     for path in sorted(HERE.glob("*/runs.json"))
     for name, entry in json.loads(path.read_text()).items()
 }
-KILLED = [run for run, entry in RUNS.items() if entry["killed_after"]]
+QUICK = ("fit_own_layers", "fit_own_container", "table", "published")
+"""The runs of 0.3.0 that `make test` takes. The others are left to `make test-thorough`."""
+
+
+def cases(having=None):
+    """Return the stored runs whose entry has this key, each in its suite."""
+    return [
+        pytest.param(run, marks=[pytest.mark.thorough] * (run.startswith("a2523c3") and Path(run).name not in QUICK))
+        for run, entry in RUNS.items()
+        if having is None or entry.get(having)
+    ]
+
 
 LOSS = 1e-4  # other kernels and processors round differently
 SCORE = 0.01  # relative; rounding may put a sample into another class
@@ -46,7 +57,7 @@ def test_every_format_has_a_stored_run():
     assert formats == set(range(1, FORMAT + 1))
 
 
-@pytest.mark.parametrize("stored", RUNS)
+@pytest.mark.parametrize("stored", cases())
 def test_a_run_is_listed_reported_verified_and_exported_without_a_change(here, expected, tmp_path):
     before = files_in(tmp_path / "runs")
     state = f"stopped, saved at step {expected['killed_after']}" if expected["killed_after"] else "finished"
@@ -61,7 +72,7 @@ def test_a_run_is_listed_reported_verified_and_exported_without_a_change(here, e
     assert files_in(tmp_path / "runs") == before
 
 
-@pytest.mark.parametrize("stored", [run for run, entry in RUNS.items() if "eval" in entry])
+@pytest.mark.parametrize("stored", cases("eval"))
 def test_a_run_evaluates_as_it_did(here, expected):
     code, out, err = here("eval", "runs/stored")
     assert (code, err) == (0, "")
@@ -71,7 +82,7 @@ def test_a_run_evaluates_as_it_did(here, expected):
     }
 
 
-@pytest.mark.parametrize("stored", KILLED)
+@pytest.mark.parametrize("stored", cases("killed_after"))
 def test_a_run_resumes_to_the_same_end(launch, expected, tmp_path):
     made_by, run = expected["made_by"], tmp_path / "runs/stored"
     first_step = (run / "metrics.jsonl").read_text().partition("\n")[0]
@@ -113,6 +124,17 @@ def test_the_cost_model_of_d70d923_predicts_as_it_did():
     schedule = ring.allreduce.schedule(2)
     found = {engine: model.predict(schedule, 20_000) for engine, model in calibration.models.items()}
     assert found == pytest.approx({"shared": 6.6876038e-06, "mpi": 2.3490367e-05})
+
+
+def test_the_tuning_table_and_the_calibrations_of_a2523c3_hold():
+    (table,) = read_tables(HERE / "a2523c3/tuning.json")
+    choice = choose("allreduce", 1024, Tuning(table.place, table.collectives))
+    assert (choice.algorithm, choice.engine) == ("recursive_doubling", "shared") and "(46.5 us)" in str(choice)
+    (calibration,) = read_calibrations(HERE / "a2523c3/calibration.json", "--predict")
+    found = {engine: model.predict(ring.allreduce.schedule(2), 20_000) for engine, model in calibration.models.items()}
+    assert found == pytest.approx({"shared": 3.7574498e-06, "mpi": 3.1305085e-05})
+    network = read(HERE / "a2523c3/calibration.toml")
+    assert (network.alpha, network.beta, network.gamma) == (7.566e-06, 1.156e-09, 0)
 
 
 def test_the_calibration_prices_as_it_did(here):
