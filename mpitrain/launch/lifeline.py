@@ -1,0 +1,151 @@
+"""A rank's connection to `mpitrain run`, which must know by itself whether the work was finished.
+
+Launchers cannot be trusted with that: Open MPI's returns 0 if it loses a host, and waits for ever for a silent one. So
+each rank connects to `run` by TCP before it does anything else, and says how far it has come. It shares the connection
+with its sentry (sentry.py), a small process that answers while the rank is busy, and outlives it.
+
+    rank      hello KEY RANK HOST DAEMON     DAEMON: the number of the process that started it for the launcher
+              started                        MPI has started, so all ranks are there
+              saved                          the work is saved, but not finished
+              finalized                      all ranks have come to the end of MPI
+              exit CODE                      the program has ended
+    run       ?                              every second; it closes the connection to end the rank
+    sentry    here                           the answer
+              ended, orphaned, swept         what is gone: the rank, its daemon, or both
+
+Needs nothing but Python. In a process that `run` has not started, all of this does nothing.
+"""
+
+import atexit
+import os
+import select
+import signal
+import socket
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from mpitrain.launch.environment import environment_rank, launcher_on_host
+
+LIFELINE = "MPITRAIN_LIFELINE"
+"""Holds, with commas between them: the greeting of `run`, the key that ranks answer with, the seconds for which a host
+may be silent, the port of `run`, and its addresses."""
+
+PATIENCE = 10.0
+"""Seconds in which `run` must greet a rank."""
+
+OF_A_RANK = ("OMPI_", "PMI_", "PMIX_", "SLURM_PROCID")
+"""How the variables begin by which tools find the ranks of a job. A sentry does not get them."""
+
+_connections: list[socket.socket] = []  # the one of this process, if it has one
+
+
+@contextmanager
+def connected() -> Iterator[None]:
+    """Run the whole program of a rank in this block: `run` hears of its start, and of its exit code."""
+    _connect()
+    code = 1
+    atexit.register(lambda: tell(f"exit {code}"))  # the first to be registered is the last to be called
+    try:
+        yield
+        code = 0
+    except SystemExit as end:
+        code = end.code % 256 if isinstance(end.code, int) else int(end.code is not None)
+        raise
+
+
+def tell(line: str) -> bool:
+    """Send a line to `run`. Return False if nobody listens."""
+    try:
+        _connections[0].sendall(f"{line}\n".encode(), socket.MSG_NOSIGNAL)
+    except (IndexError, OSError):
+        return False
+    return True
+
+
+def for_launcher(code: int) -> int:
+    """Return the code with which this rank exits. For 75, "saved but not finished", that is 0 if `run` could be told:
+    the launcher would report a failure, and kill the ranks that are still saving."""
+    return 0 if code == os.EX_TEMPFAIL and tell("saved") else code
+
+
+def _connect() -> None:
+    """Connect to `run`, and start the sentry. A rank that cannot reach it says so, and goes on."""
+    told, launched = os.environ.pop(LIFELINE, ""), environment_rank(os.environ)  # what this rank starts is no rank
+    if not told or launched is None:
+        return
+    greeting, key, silence, port, *addresses = told.split(",")
+    host, daemon = socket.gethostname(), launcher_on_host()
+    connection = _first_to_greet(addresses, int(port), greeting.encode())
+    if connection is None:
+        sys.stderr.write(
+            f"mpitrain: rank {launched.rank} on {host} cannot reach `mpitrain run` at port {port} of "
+            f"{', '.join(addresses)}; it goes on, but nobody will notice if this host falls silent\n"
+        )
+        return
+    _connections.append(connection)
+    daemon_number = 0 if daemon is None else int(daemon.name)
+    tell(f"hello {key} {launched.rank} {host.replace(' ', '_') or '?'} {daemon_number}")
+    _start_sentry(connection, daemon_number, silence)
+    os.register_at_fork(after_in_child=_forget)
+
+
+def _forget() -> None:
+    """Close a forked child's copy of the connection: its end is not that of the rank."""
+    while _connections:
+        _connections.pop().close()
+
+
+def _first_to_greet(addresses: Sequence[str], port: int, greeting: bytes) -> socket.socket | None:
+    """Try all addresses at once, and return the first connection on which the greeting arrives.
+
+    Some lead nowhere from this host, and some to another machine. Nothing is sent to those.
+    """
+    poll, trying, deadline = select.poll(), {}, time.monotonic() + PATIENCE
+    with ExitStack() as stack:
+        for address in addresses:
+            with suppress(OSError):
+                one = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET))
+                one.setblocking(False)
+                one.connect_ex((address, port))
+                trying[one.fileno()] = one
+                poll.register(one, select.POLLIN)
+        while trying and (left := deadline - time.monotonic()) > 0:
+            for descriptor, _ in poll.poll(1000 * left):
+                poll.unregister(descriptor)
+                one = trying.pop(descriptor)
+                with suppress(OSError):
+                    if one.recv(len(greeting)) == greeting:
+                        one.setblocking(True)
+                        one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                        return one.dup()
+    return None
+
+
+def _start_sentry(connection: socket.socket, daemon: int, silence: str) -> None:
+    """Start the sentry in a session of its own, out of reach of the launcher's signals, and as no child of the rank,
+    whose program may wait for all its children."""
+    script = str(Path(__file__).with_name("sentry.py"))
+    command = (sys.executable, "-I", "-S", script, str(os.getpid()), str(daemon), silence)
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(OF_A_RANK)}
+    if child := os.fork():
+        with suppress(ChildProcessError):  # where SIGCHLD is ignored
+            os.waitpid(child, 0)
+        return
+    try:
+        os.setsid()
+        if os.fork() == 0:
+            os.dup2(connection.fileno(), 0)
+            nowhere = os.open(os.devnull, os.O_WRONLY)  # the launcher would wait for whoever holds the rank's output
+            os.dup2(nowhere, 1)
+            os.dup2(nowhere, 2)
+            for descriptor in map(int, os.listdir("/proc/self/fd")):
+                if descriptor > 2:
+                    with suppress(OSError):
+                        os.close(descriptor)
+            signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # SLURM signals all processes of a job
+            os.execve(sys.executable, command, environment)
+    finally:
+        os._exit(0)

@@ -1,0 +1,129 @@
+"""The sentry of a rank: `python sentry.py RANK DAEMON SECONDS`, with the lifeline as its input.
+
+It tells `mpitrain run` that this host is alive, and what became of the rank and of the launcher's daemon (lifeline.py
+has the words). It ends the rank if `run` or the daemon is gone. A thread could do none of this: a rank may hold
+Python's lock for as long as it likes, and cannot report its own death.
+
+It runs without site-packages, and imports nothing of mpitrain.
+"""
+
+import os
+import select
+import signal
+import socket
+import sys
+import time
+
+LOOK = 0.1
+"""Seconds between two looks at the processes, where the kernel cannot wake the sentry at their end."""
+
+GRACE = 2.0
+"""Seconds that a process gets to end by itself, and to remove its files."""
+
+DAEMONS = ("prted", "orted", "hydra_pmi_proxy")
+"""Daemons that serve one job, and are not the launcher itself."""
+
+EXITING, KILL_PENDING = 0x4, 1 << signal.SIGKILL - 1
+"""Bits of a process's flags, and of its pending signals."""
+
+
+class Process:
+    """A process of this host. Its file in /proc stays open, so that no later process can be taken for it."""
+
+    def __init__(self, number: int):
+        self.number, self.name = number, ""
+        try:
+            self._stat = os.open(f"/proc/{number}/stat", os.O_RDONLY)
+            self.name = os.read(self._stat, 100).partition(b"(")[2].rpartition(b")")[0].decode(errors="replace")
+        except OSError:
+            self._stat = -1
+
+    def _fields(self) -> list[bytes]:
+        """Return the fields of proc_pid_stat(5) from the state on; none if the process is gone."""
+        try:
+            return os.pread(self._stat, 2000, 0).rpartition(b") ")[2].split()
+        except OSError:
+            return []
+
+    def has_ended(self) -> bool:
+        return self._fields()[:1] in ([], [b"Z"], [b"X"])
+
+    def is_stopped(self) -> bool:
+        return self._fields()[:1] == [b"T"]
+
+    def is_ending(self) -> bool:
+        """Return whether it has been killed or has begun to exit. To free its memory may take it seconds."""
+        fields = self._fields()
+        return not fields or bool(int(fields[6]) & EXITING or int(fields[28]) & KILL_PENDING)
+
+    def ends_within(self, seconds: float) -> bool:
+        deadline = time.monotonic() + seconds
+        while not self.has_ended() and time.monotonic() < deadline:
+            time.sleep(LOOK)
+        return self.has_ended()
+
+    def send(self, number: int) -> None:
+        """Send it a signal, and the process group that it leads, too."""
+        if not self.has_ended():
+            try:
+                os.kill(-self.number if os.getpgid(self.number) == self.number else self.number, number)
+            except OSError:  # it has ended meanwhile
+                return
+
+
+def watch(connection: socket.socket, rank: Process, daemon: Process | None) -> None:
+    """Answer until the rank or its daemon has ended, and say which. Return, or raise OSError, if `run` is gone."""
+    poll, timeout = select.poll(), None
+    poll.register(connection, select.POLLIN)
+    for process in filter(None, (rank, daemon)):
+        try:
+            poll.register(os.pidfd_open(process.number), select.POLLIN)
+        except (AttributeError, OSError):  # before Linux 5.3, or in a Python that was built for one
+            timeout = 1000 * LOOK
+    while True:
+        if daemon is not None and daemon.is_ending():
+            connection.sendall(b"swept\n" if rank.is_ending() else b"orphaned\n")
+            return
+        if rank.has_ended():
+            connection.sendall(b"ended\n")
+            return
+        if connection.fileno() in dict(poll.poll(timeout)):
+            if not connection.recv(4096):
+                return
+            if not (daemon is not None and daemon.name in DAEMONS and daemon.is_stopped()):
+                connection.sendall(b"here\n")
+
+
+def end(rank: Process, daemon: Process | None) -> None:
+    """End the rank, unless it ends by itself. Its daemon gets the first try, since that also removes files."""
+    if rank.ends_within(GRACE):
+        return
+    if daemon is not None and daemon.name in DAEMONS:
+        daemon.send(signal.SIGTERM)
+        daemon.ends_within(GRACE)
+        daemon.send(signal.SIGKILL)
+        rank.ends_within(GRACE / 2)
+    rank.send(signal.SIGKILL)
+
+
+def main(rank_number: int, daemon_number: int, silence: int) -> None:
+    """Watch the process of a rank, and see to its end. `daemon_number` is 0 if the launcher's daemon is unknown.
+
+    This host is cut off after `silence` seconds without a sign of the machine of `run`. Its kernel gives that sign, so
+    `run` may be stopped for any time.
+    """
+    rank, daemon = Process(rank_number), Process(daemon_number) if daemon_number else None
+    connection = socket.socket(fileno=0)
+    try:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 5)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * min(silence + 5, 2_000_000))
+        watch(connection, rank, daemon)
+    except OSError:  # the link is cut, or `run` has ended
+        pass
+    end(rank, daemon)
+
+
+if __name__ == "__main__":
+    main(*map(int, sys.argv[1:]))
