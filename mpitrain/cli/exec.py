@@ -21,8 +21,9 @@ from mpitrain.engines.watch.sites import PACKAGE
 from mpitrain.errors import CollectiveMismatch, Deadlock, RankFailed, UsageError
 from mpitrain.files import check_writable, write_json
 from mpitrain.launch.environment import environment_rank
+from mpitrain.launch.lifeline import for_launcher
 from mpitrain.training.config import Config
-from mpitrain.training.signals import TRY_AGAIN, for_launcher
+from mpitrain.training.signals import TRY_AGAIN
 
 FLAGS = ("--label", "--report", "--timed", "--torch", "--help", "-h")
 """Options without a value."""

@@ -34,9 +34,10 @@ import torch.distributed as dist
 
 from mpitrain.engines.mpi.start import MPI, before_finalize
 from mpitrain.errors import UsageError
+from mpitrain.launch.lifeline import for_launcher
 from mpitrain.torch import outside
 from mpitrain.torch.engine import WORLD
-from mpitrain.training.signals import TRY_AGAIN, for_launcher
+from mpitrain.training.signals import TRY_AGAIN
 
 PAUSE = 0.01
 """Seconds between two looks of a rank that waits for the parent, or of the parent that waits for a rank."""

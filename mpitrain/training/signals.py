@@ -10,28 +10,19 @@ A rank notes what it hears. The next exchange of gradients tells all ranks, so t
 import os
 import signal
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from typing import NamedTuple
 
 import numpy as np
 
 from mpitrain.engines.watch.endings import listening, say
-from mpitrain.launch.environment import SAVED, write_past_launcher
+from mpitrain.launch.environment import write_past_launcher
 from mpitrain.world import Work, World
 
 OPEN_MPI = "OMPI_COMM_WORLD_RANK" in os.environ
 
 TRY_AGAIN = os.EX_TEMPFAIL
 """75: the run is not finished, and a batch script may start it again."""
-
-
-def for_launcher(code: int) -> int:
-    """This rank's exit code; 0 if `mpitrain run` has asked it to end, and takes the code from a file."""
-    if code and SAVED in os.environ:
-        with suppress(OSError), open(os.environ[SAVED], "r+") as file:
-            print(code, file=file, flush=True)
-            return 0
-    return code
 
 
 class Asked(NamedTuple):

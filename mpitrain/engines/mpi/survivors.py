@@ -13,16 +13,13 @@ import sys
 import time
 import traceback
 from collections.abc import Sequence
-from contextlib import suppress
 from types import TracebackType
 from typing import NoReturn
 
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.watch.endings import TELLING, say_last
-
-ENDED = "MPITRAIN_ENDED"
-"""Names the file in which ranks that finish write their exit codes, for `mpitrain run`."""
+from mpitrain.launch.lifeline import tell
 
 
 def survivors_of(error: BaseException, comms: Sequence[MPI.Intracomm]) -> MPI.Intracomm | None:
@@ -42,9 +39,7 @@ def survivors_of(error: BaseException, comms: Sequence[MPI.Intracomm]) -> MPI.In
 def leave(code: int) -> NoReturn:
     """End this rank: MPI_Finalize would wait for those that have died. All are done when they come here; a moment, so
     that none takes the end of another for its death."""
-    if ENDED in os.environ:
-        with suppress(OSError), open(os.environ[ENDED], "a") as codes:
-            codes.write(f"{code}\n")
+    tell(f"exit {code}")
     time.sleep(TELLING)
     sys.stdout.flush()
     sys.stderr.flush()
