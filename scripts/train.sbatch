@@ -46,9 +46,16 @@ training=$!
 trap 'kill -USR1 $training' USR1
 while wait $training; code=$?; kill -0 $training 2>/dev/null; do :; done  # a signal ends `wait`, too
 
+job=$SLURM_JOB_ID  # but the last task of an array has the number of the whole array
+[ -z "${SLURM_ARRAY_TASK_ID:-}" ] || job=${SLURM_ARRAY_JOB_ID}_${SLURM_ARRAY_TASK_ID}
+
+if [ $code != 69 ]; then
+    rm -f "$run.lost"
+elif scontrol show job "$job" | grep -q JobState=RUNNING && echo "$SLURM_JOB_NODELIST" >> "$run.lost"; then
+    [ "$(wc -l < "$run.lost")" -gt 3 ] || code=75  # a host was lost: go on from the last checkpoint, 3 times in a row
+fi
+
 if [ $code = 75 ]; then  # saved, but not finished
-    job=$SLURM_JOB_ID  # but the last task of an array has the number of the whole array
-    [ -z "${SLURM_ARRAY_TASK_ID:-}" ] || job=${SLURM_ARRAY_JOB_ID}_${SLURM_ARRAY_TASK_ID}
     echo "job $job goes back into the queue, and will continue by itself"
     scontrol requeue "$job"
 elif [ $code = 138 ]; then

@@ -138,6 +138,11 @@ exit $code
 """
 
 OF_A_RUN = """\
+if [ $code != 69 ]; then
+    rm -f "$run.lost"
+elif scontrol show job "$job" | grep -q JobState=RUNNING && echo "$SLURM_JOB_NODELIST" >> "$run.lost"; then
+    [ "$(wc -l < "$run.lost")" -gt 3 ] || code=75  # a host was lost: go on from the last checkpoint, 3 times in a row
+fi
 [ $code = 0 ] || [ $code = 75 ] || [ ! -d "$run/checkpoints" ] || echo "to continue: mpitrain submit --resume $run\""""
 
 OF_A_PROGRAM = """\

@@ -38,6 +38,11 @@ warned=no
 trap 'warned=yes; kill -USR1 $training' USR1
 while wait $training; code=$?; kill -0 $training 2>/dev/null; do :; done  # a signal ends `wait`, too
 [ $code != 138 ] || echo "SIGUSR1 came before the run had begun: expected a longer --time"
+if [ $code != 69 ]; then
+    rm -f "$run.lost"
+elif scontrol show job "$job" | grep -q JobState=RUNNING && echo "$SLURM_JOB_NODELIST" >> "$run.lost"; then
+    [ "$(wc -l < "$run.lost")" -gt 3 ] || code=75  # a host was lost: go on from the last checkpoint, 3 times in a row
+fi
 [ $code = 0 ] || [ $code = 75 ] || [ ! -d "$run/checkpoints" ] || echo "to continue: mpitrain submit --resume $run"
 
 if [ $code = 75 ]; then  # saved, but not finished
@@ -148,6 +153,17 @@ def test_a_job_that_is_too_short_to_begin_ends_with_a_line(told, tmp_path):
     done = subprocess.run(["bash"], input=text, env=environment, stdout=subprocess.PIPE, text=True)
     line = "SIGUSR1 came before the run had begun: expected a longer --time"
     assert (done.returncode, done.stdout.splitlines()[1:]) == (138, [line])
+
+
+@pytest.mark.parametrize(("state", "codes"), [("RUNNING", [75, 75, 75, 69]), ("CANCELLED", [69])])
+def test_a_run_that_has_lost_a_host_comes_back_but_not_for_ever(told, tmp_path, state, codes):
+    for name, text in {"python": "exit 69", "scontrol": f'echo "$1" >> asked; echo JobState={state}'}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    text = told("--folder", "it").replace(sys.executable, str(tmp_path / "python"))
+    job = {"SLURM_JOB_ID": "1", "SLURM_JOB_NODELIST": "n1", "PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    assert [subprocess.run(["bash"], input=text, env=os.environ | job, text=True).returncode for _ in codes] == codes
+    assert (tmp_path / "asked").read_text().count("requeue") == codes.count(75)
 
 
 def test_where_jobs_may_not_be_requeued(told):
