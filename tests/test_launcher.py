@@ -221,17 +221,27 @@ def test_only_the_wheel_is_told_anything_and_no_setting_is_replaced(tmp_path, wh
     [
         (
             machine(OPENMPI),
-            "/venv/bin/mpirun --host a:8,b:1 --prtemca plm_ssh_agent ssh -x MPITRAIN_TERMINAL -n 9 --bind-to none",
+            "/venv/bin/mpirun --host a:8,b:1 --prtemca plm_ssh_agent ssh -x MPITRAIN_TERMINAL -n 9 "
+            "--map-by slot --bind-to none",
         ),
         (
             machine(OPENMPI_4),
-            "/usr/bin/mpirun --host a:8,b:1 --mca plm_rsh_agent ssh -x MPITRAIN_TERMINAL -n 9 --bind-to none",
+            "/usr/bin/mpirun --host a:8,b:1 --mca plm_rsh_agent ssh -x MPITRAIN_TERMINAL -n 9 "
+            "--map-by slot --bind-to none",
         ),
         (machine(MPICH), "/venv/bin/mpirun -launcher ssh -launcher-exec ssh -hosts a:8,b:1 -n 9"),
     ],
 )
 def test_other_hosts(where, command):
     assert plan({}, where, None, PROGRAM, hosts=hosts_of("a:8,b")).command == (*command.split(), *PROGRAM)
+
+
+def test_a_permission_to_oversubscribe_does_not_put_all_ranks_on_one_node():
+    told = {"PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe"}
+    assert "-n 4 --map-by slot --bind-to none " in str(
+        plan(told, machine(OPENMPI), None, PROGRAM, hosts=hosts_of("a:2,b:2"))
+    )
+    assert "-n 6 --map-by slot:oversubscribe " in str(plan(told | JOB, machine(OPENMPI), None, PROGRAM))
 
 
 def test_terminal_is_passed_on():

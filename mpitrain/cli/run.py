@@ -1,29 +1,30 @@
 """`mpitrain run -n 8 [train options]`: the same as `mpirun -n 8 python -m mpitrain`, on any machine."""
 
-import ctypes
+import math
 import os
 import re
 import signal
-import subprocess
 import sys
-import threading
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from itertools import chain, pairwise
 from pathlib import Path
-from tempfile import gettempdir
-from typing import IO, Annotated
-from uuid import uuid4
+from typing import Annotated
 
 from cyclopts import Parameter
 
 from mpitrain.cli import COMMANDS
 from mpitrain.cli.options import check_data, train_options
+from mpitrain.engines.watch.starting import limits_of
 from mpitrain.errors import UsageError
-from mpitrain.launch.environment import SAVED
+from mpitrain.escaping import visible
 from mpitrain.launch.hosts import check_alike, hosts_of
 from mpitrain.launch.launcher import plan, survey
+from mpitrain.launch.lifeline import LIFELINE
+from mpitrain.launch.roll import ENDING, HOST_LOST, SILENCE, SILENCE_UNDER_SRUN, Expected, Roll
+from mpitrain.launch.supervisor import Switchboard, supervise
+
+OF_BATCH_JOBS = ("SLURM_JOB_ID", "PBS_NODEFILE", "LSB_JOBID", "PE_HOSTFILE")
+"""Variables of the batch systems from which launchers learn of other hosts by themselves."""
 
 FLAGS = ("--survive", "--dry-run", "--exclusive", "--no-exclusive", "--preflight", "--no-preflight")
 """Options without a value, of this command and of `submit`."""
@@ -65,6 +66,8 @@ def run(
     The launcher is srun in a SLURM job, else the mpirun of the installed MPI wheel, else the machine's own. Options
     that it needs are added, such as permission for root or for more ranks than cores.
 
+    The exit code is 0 only if the work was finished, and 69 if a host was lost.
+
     Parameters
     ----------
     ranks:
@@ -91,29 +94,38 @@ def run(
         raise UsageError("--survive: expected options of training: other programs end when a rank dies")
     command = (sys.executable, *interpreter, "-m", "mpitrain", *arguments)
     others = () if hosts is None else hosts_of(hosts)
-    launch = plan(os.environ, survey(os.environ), ranks, command, ranks_per_node, others, ssh, survive)
+    launch_in = partial(
+        plan, machine=survey(os.environ), ranks=ranks, program=command, per_node=ranks_per_node, hosts=others, ssh=ssh,
+        survive=survive,
+    )  # fmt: skip
+    launch = launch_in(os.environ)
     if dry_run:
         print(f"# {launch.why}\n{launch}")
         return 0
-    if others:
-        check_alike(others, ssh)
+    scheduler = "srun" if launch.family == "srun" else "slurm" * ("SLURM_JOB_ID" in os.environ)
+    silence = _silence(asked.config.stall_abort if training else None, scheduler)
+    hostnames = check_alike(others, ssh) if others else {}
+    roll = Roll(Expected(launch.ranks, others, hostnames, launch.per_node, survive, scheduler, silence))
+    board = Switchboard(roll, other_hosts=bool(others) or any(name in os.environ for name in OF_BATCH_JOBS))
+    environment = os.environ | {LIFELINE: board.variable}
+    launch = launch_in(environment)  # which hands the variable to other hosts
     sys.stdout.flush()
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])  # a mask outlives what this process becomes
-    environment = os.environ | dict(launch.environment)
-    ended = None
-    if survive:
-        ended = Path(asked.config.run_dir).absolute() / f".ended-{os.getpid()}"
-        ended.parent.mkdir(parents=True, exist_ok=True)
-        environment["MPITRAIN_ENDED"] = str(ended)
-    answers = training or arguments[0] == "exec"
-    try:
-        if answers and launch.family == "openmpi":
-            code = saved_on_interrupt(launch.command, environment, reads=not training)
-            return code if ended is None else of_survivors(ended, code)
-        # Becoming the launcher, rather than watching over it, passes on signals and the exit code untouched.
-        os.execvpe(launch.command[0], launch.command, environment)
-    except OSError as error:
-        raise UsageError(f"cannot start {launch.command[0]}: {error.strerror}") from error
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
+    saves = "save the run and to end" if training else "end" * (arguments[0] == "exec")
+    code, line = supervise(launch, environment | dict(launch.environment), board, not training, saves)
+    if line:
+        resumable = training and code in (HOST_LOST, 128 + signal.SIGKILL)
+        remedy = "; --resume with the run's folder continues from its last checkpoint" * resumable
+        print(f"mpitrain: {visible(line)}{remedy}", file=sys.stderr, flush=True)
+    return code
+
+
+def _silence(stall_abort: float | None, scheduler: str) -> int:
+    """Return the seconds for which a host may be silent. With a limit for stalls, the ranks can report first."""
+    limit = limits_of(os.environ, SILENCE, stall_abort).abort
+    if math.isfinite(limit):
+        return math.ceil(limit) + 2 * ENDING
+    return SILENCE_UNDER_SRUN if scheduler == "srun" else SILENCE
 
 
 def as_command(arguments: tuple[str, ...]) -> tuple[list[str], tuple[str, ...]]:
@@ -136,74 +148,3 @@ def options_of_python(arguments: tuple[str, ...]) -> tuple[list[str], tuple[str,
     if "-c" in arguments[:at] or not arguments[at:]:
         raise UsageError("python: expected a program in a file, or -m and a module")
     return list(arguments[:at]), arguments[at:]
-
-
-def of_survivors(ended: Path, code: int) -> int:
-    """The exit code of a job started with --survive. The launcher says 0 even if all its ranks have died, so each rank
-    that finishes writes its own code to the file `ended`."""
-    codes = ended.read_text().split() if ended.exists() else []
-    ended.unlink(missing_ok=True)
-    if not codes and code == 0:
-        print("mpitrain: no rank has come to its end: all have died, or one while the job started", file=sys.stderr)
-        return 1
-    return code or int(codes[0])
-
-
-def saved_on_interrupt(command: Sequence[str], environment: Mapping[str, str], reads: bool) -> int:
-    """Run Open MPI's launcher where no signal reaches it but ours. On Ctrl-C, SIGTERM or SIGHUP it would end its ranks
-    before they could save the run; so the first of these becomes SIGUSR1, which asks the ranks to do so. The next ones
-    are passed on. Gives the exit code. `reads`: the ranks' program may read what is typed."""
-    saved = Path(gettempdir()) / f"mpitrain-saved-{uuid4().hex}"
-    environment = {**environment, SAVED: str(saved)}
-    typed = reads and sys.stdin is not None and sys.stdin.isatty()
-    with subprocess.Popen(
-        command, env=environment, stdin=subprocess.PIPE if typed else None if reads else subprocess.DEVNULL,
-        process_group=0, preexec_fn=partial(ctypes.CDLL(None).prctl, PR_SET_PDEATHSIG, signal.SIGTERM),
-    ) as launcher:  # fmt: skip
-        ending = list[int]()
-
-        def hear(number: int, frame: object) -> None:
-            if number != signal.SIGUSR1 and not ending:
-                ending.append(number)
-                with suppress(OSError):
-                    saved.touch()
-                told = f"mpitrain: asked the ranks to {'' if reads else 'save the run and to '}end"
-                print(f"{told}; a second signal ends them at once", file=sys.stderr, flush=True)
-                number = signal.SIGUSR1
-            launcher.send_signal(number)
-
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1):
-            if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:  # as `nohup` has it
-                signal.signal(number, hear)
-        signal.signal(signal.SIGTSTP, lambda number, _: pause_with(launcher))
-        if typed:
-            threading.Thread(target=pass_on_typed, args=(launcher.stdin,), daemon=True).start()
-        code = launcher.wait()
-        if saved.exists():
-            code = code or (os.EX_TEMPFAIL if saved.read_text() else 0)
-            saved.unlink()
-        if code in (128 + signal.SIGKILL, -signal.SIGKILL):
-            remedy = "" if reads else "; --resume with the run's folder continues from its last checkpoint"
-            print(f"mpitrain: {'a rank' if code > 0 else 'the launcher'} was killed{remedy}")
-        if code and ending:
-            return 128 + ending[0]
-        return code if code >= 0 else 128 - code
-
-
-def pass_on_typed(target: IO[bytes]) -> None:
-    """The launcher may not read from the terminal, since it is in the background."""
-    with suppress(OSError), target:
-        while typed := os.read(sys.stdin.fileno(), 4096):
-            target.write(typed)
-            target.flush()
-
-
-def pause_with(launcher: subprocess.Popen[bytes]) -> None:
-    """On Ctrl-Z: stop with all ranks, until the shell's `fg` or `bg`."""
-    launcher.send_signal(signal.SIGTSTP)
-    os.kill(os.getpid(), signal.SIGSTOP)
-    launcher.send_signal(signal.SIGCONT)
-
-
-PR_SET_PDEATHSIG = 1
-"""Of Linux's prctl: the signal that a process gets when its parent has ended."""

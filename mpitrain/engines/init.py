@@ -9,6 +9,7 @@ from pathlib import Path
 
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import SURVIVE, environment_rank
+from mpitrain.launch.lifeline import tell
 from mpitrain.world import World
 
 own_world: Callable[[], World] | None = None
@@ -90,6 +91,7 @@ def init(
     world = MPIWorld.of_job("mpi" if SURVIVE in os.environ else engine, tuning)
     unlink_startup_segments(world.size)  # which the program's own start of MPI has left
     limit_threads(cores_of_rank(world))
+    tell("started")
     if SURVIVE in os.environ:
         end_rank_on_failure(world.rank, world.size)
         end_with_launcher()
@@ -97,6 +99,7 @@ def init(
     end_job_on_failure(world)
     end_waits_on_interrupt(world)
     end_with_launcher()
+    before_finalize(partial(tell, "finalized"))  # called after the watch, which waits for all ranks
     watch(limits)
     before_finalize(partial(_as_uncaught, world.progress.works.raise_unheard))
     world.progress.tally.count_anew()

@@ -12,10 +12,6 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-SAVED = "MPITRAIN_SAVED"
-"""Names a file that exists once `mpitrain run` has asked its ranks to end. They say there that the run is saved but not
-finished: if their exit code said so, Open MPI's launcher would report a failure."""
-
 SURVIVE = "MPITRAIN_SURVIVE"
 """Set if a job is to go on when a rank dies."""
 

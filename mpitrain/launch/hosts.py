@@ -4,13 +4,18 @@ A job on them needs the same Python, MPI and mpitrain under the same paths every
 host, all at the same time, before any rank starts.
 """
 
+import fcntl
 import json
 import os
 import re
 import shlex
+import socket
+import struct
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import NamedTuple
 
 from mpitrain.errors import UsageError
@@ -36,19 +41,20 @@ def hosts_of(text: str) -> tuple[Host, ...]:
 
 
 PROBE = """
-import json, os, sys
+import json, os, socket, sys
 from mpitrain.launch.installation import installation
 from mpitrain.launch.launcher import survey
 launcher = survey(os.environ).launcher
 print(json.dumps(installation() | {
     "MPI": launcher and f"{launcher.family} ({launcher.path})",
     "the working directory": os.path.isdir(sys.argv[1]) and sys.argv[1],
+    "hostname": socket.gethostname(),
 }))
 """
 
 
-def check_alike(hosts: Sequence[Host], ssh: str) -> None:
-    """`UsageError` names the first host that does not answer, or is unlike this one."""
+def check_alike(hosts: Sequence[Host], ssh: str) -> dict[str, str]:
+    """Return what each host calls itself. `UsageError` names the first that does not answer, or is unlike this one."""
     probe = (sys.executable, "-c", PROBE, os.getcwd())
     names = [host.name for host in hosts]
     asked = [_start(probe), *(_start((*shlex.split(ssh), name, shlex.join(probe))) for name in names)]
@@ -57,6 +63,7 @@ def check_alike(hosts: Sequence[Host], ssh: str) -> None:
     finally:
         for process in asked:
             process.kill()
+    own = {"localhost", "127.0.0.1", here.pop("hostname"), *own_addresses()}  # launchers do not log in to these
     for name, there in zip(names, others, strict=True):
         for what, expected in here.items():
             if there.get(what) != expected:
@@ -64,15 +71,41 @@ def check_alike(hosts: Sequence[Host], ssh: str) -> None:
                     f"host {name}: {what} is {there.get(what) or 'missing'}, expected {expected} as on this host: "
                     f"install the same there, or put it on a disk that all hosts share"
                 )
+    return {
+        name: socket.gethostname() if name in own else str(there["hostname"])
+        for name, there in zip(names, others, strict=True)
+    }
+
+
+SIOCGIFADDR = 0x8915
+"""Linux's request for the IPv4 address of an interface."""
+
+
+def own_addresses() -> list[str]:
+    """Return the addresses by which other hosts may reach this one: of IPv4, and the global ones of IPv6."""
+    found = []
+    with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as asking:
+        for _, name in socket.if_nameindex():
+            with suppress(OSError):  # it has none
+                answer = fcntl.ioctl(asking, SIOCGIFADDR, struct.pack("40s", name.encode()))
+                found.append(socket.inet_ntoa(answer[20:24]))
+    with suppress(OSError):
+        for address, _, _, scope, *_ in map(str.split, Path("/proc/net/if_inet6").read_text().splitlines()):
+            if scope == "00":
+                found.append(socket.inet_ntop(socket.AF_INET6, bytes.fromhex(address)))
+    return [address for address in found if not address.startswith("127.")]
 
 
 def _start(command: Sequence[str]) -> subprocess.Popen[str]:
-    return subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    )
+    try:
+        return subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+        )
+    except OSError as error:
+        raise UsageError(f"cannot start {command[0]}: {error.strerror}; --ssh names what logs in to hosts") from error
 
 
-def _answer(process: subprocess.Popen[str], name: str) -> Mapping[str, str | None]:
+def _answer(process: subprocess.Popen[str], name: str) -> dict[str, str | None]:
     try:
         out, err = process.communicate(timeout=PATIENCE)
     except subprocess.TimeoutExpired:

@@ -29,6 +29,9 @@ INTEL = "impi-rt"
 STUB = "without the mpiexec/mpirun commands"
 """What the mpirun of Spack's Open MPI says, where it is only a script that points to srun."""
 
+MAPPING = "PRTE_MCA_rmaps_default_mapping_policy"
+"""How Open MPI 5 places ranks. With ":oversubscribe" alone, all ranks of a job on several nodes land on the first."""
+
 
 @dataclass(frozen=True)
 class Launcher:
@@ -63,12 +66,14 @@ class Machine:
 @dataclass(frozen=True)
 class Launch:
     """A command, the variables it needs beyond those already set, the reason for the choice, and the family of its
-    launcher, which may be "srun"."""
+    launcher, which may be "srun". It starts so many `ranks`, and so many `per_node` unless the launcher decides."""
 
     command: tuple[str, ...]
     environment: Mapping[str, str]
     why: str
     family: str = ""
+    ranks: int = 0
+    per_node: int | None = None
 
     def __str__(self) -> str:
         """One line to paste into a shell."""
@@ -94,6 +99,7 @@ def plan(
     if hosts:
         if ranks is not None or per_node is not None:
             raise UsageError("--hosts: expected no --ranks with it, but numbers behind the hosts, as in a:8,b:8")
+        ranks = sum(host.ranks for host in hosts)
         launch = _on_hosts(environment, machine, hosts, ssh, survive)
     else:
         ranks, per_node = _counted(environment, machine, ranks, per_node)
@@ -103,7 +109,8 @@ def plan(
     terminal = "{}x{}".format(*machine.terminal) if machine.terminal else "no"
     needs = {**launch.environment, **({SURVIVE: "1"} if survive else {}), "MPITRAIN_TERMINAL": terminal}
     unset = {name: value for name, value in needs.items() if name not in environment}
-    return replace(launch, command=(*slurm.without_task(environment), *launch.command, *program), environment=unset)
+    command = (*slurm.without_task(environment), *launch.command, *program)
+    return replace(launch, command=command, environment=unset, ranks=ranks, per_node=per_node)
 
 
 def _counted(
@@ -159,6 +166,8 @@ def _by_launcher(
     if per_node is not None and (allocated or machine.pbs_nodes > 1):
         by_family = {"openmpi": ("--map-by", f"ppr:{per_node}:node"), "pals": ("--ppn", str(per_node))}
         command += by_family.get(launcher.family, ("-ppn", str(per_node)))
+    elif allocated and launcher.family == "openmpi" and environment.get(MAPPING, "").startswith(":"):
+        command += ("--map-by", f"slot{environment[MAPPING]}")
     if not allocated:
         room, share = machine.cores, machine.cores // (per_node or ranks)
     elif per_node is not None:
@@ -178,6 +187,9 @@ def _on_hosts(
     """Return how the library's own launcher starts the ranks on a list of hosts."""
     launcher, command = _launcher(machine, survive)
     command += (*_remote(launcher, hosts, ssh, environment), "-n", str(sum(host.ranks for host in hosts)))
+    if launcher.family == "openmpi":  # this beats the mapping in its variables and its files of settings
+        command += ("--map-by", "slot")
+        environment = {name: value for name, value in environment.items() if not name.endswith("_mapping_policy")}
     command += _unbound(environment, launcher)  # nobody knows here how many cores they have
     why = f"{os.path.basename(launcher.path)} {launcher.origin}, which starts the ranks of other hosts"
     why += "" if launcher.family == "pals" else f" by {ssh}"
@@ -247,8 +259,7 @@ def _permissions(machine: Machine, launcher: Launcher, crowded: bool) -> dict[st
     if crowded and launcher.is_before_openmpi_5:
         needs["OMPI_MCA_rmaps_base_oversubscribe"] = "1"
     elif crowded:
-        # With ":oversubscribe" alone, all ranks of a job on several nodes land on the first one.
-        needs["PRTE_MCA_rmaps_default_mapping_policy"] = "slot:oversubscribe"
+        needs[MAPPING] = "slot:oversubscribe"
     return needs
 
 

@@ -1,0 +1,274 @@
+"""What `mpitrain run` knows of its ranks, and what follows from it: which host is lost, and the job's exit code.
+
+Pure bookkeeping. It gets the lines of lifeline.py, and a `tick` for each second in which `run` itself was running: so
+the time for which a job is suspended does not count as silence.
+"""
+
+import os
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from mpitrain.launch.hosts import Host
+from mpitrain.rank_names import numbered
+
+HOST_LOST = os.EX_UNAVAILABLE
+"""69: the exit code of a job that has lost a host. A batch script may start it again, on other nodes."""
+
+SILENCE = 30
+"""Seconds without an answer after which a host is lost."""
+
+SILENCE_UNDER_SRUN = 330
+"""The same where SLURM watches the nodes. It should notice first, since it then requeues the job: by default it takes
+300 seconds."""
+
+ENDING = 5
+"""The same once a rank has failed. The launcher gets twice as long to end the other ranks."""
+
+LINGERING = 15
+"""Seconds that the launcher may go on after its last rank."""
+
+DROPPED = "dropped"
+"""Stands for the last word of a connection that was closed without one: the sentry was killed, too."""
+
+
+class Expected(NamedTuple):
+    """The job that was asked for.
+
+    Attributes:
+        ranks: Their number.
+        hosts: Those of --hosts.
+        hostnames: What each of these calls itself, by its name there.
+        per_node: The ranks on each node, if that was asked for.
+        survive: Whether the job goes on when a rank dies.
+        scheduler: "srun" if that is the launcher, "slurm" for another one in a SLURM job, else "".
+        silence: Seconds without an answer after which a host is lost.
+    """
+
+    ranks: int
+    hosts: Sequence[Host] = ()
+    hostnames: Mapping[str, str] = {}
+    per_node: int | None = None
+    survive: bool = False
+    scheduler: str = ""
+    silence: int = SILENCE
+
+
+class Site(NamedTuple):
+    """Where a rank runs: the name that its host gives itself, and the process number of the launcher's daemon there."""
+
+    hostname: str
+    daemon: int
+
+
+@dataclass
+class Member:
+    """A rank: what it has `said`, its exit `code`, its sentry's last word, and the tick of the latest line."""
+
+    rank: int
+    site: Site
+    heard: int
+    said: set[str] = field(default_factory=set)
+    code: int | None = None
+    last_word: str = ""
+
+    @property
+    def finished(self) -> bool:
+        """Whether its program has come to an end of its own. After the end of MPI that may be `os._exit` or `os.exec`,
+        of which only the daemon knows the exit code."""
+        return self.code is not None or ("finalized" in self.said and self.last_word == "ended")
+
+
+class Verdict(NamedTuple):
+    """The exit code of `run`, and its line, if it has one to say."""
+
+    code: int
+    line: str = ""
+
+
+class Roll:
+    """The ranks of one job. `verdict` is set once the job has to be ended, whatever its launcher does."""
+
+    def __init__(self, expected: Expected):
+        self.expected = expected
+        self.launcher: Site | None = None  # the ranks of this site are children of the launcher itself
+        self.members: dict[int, Member] = {}
+        self.verdict: Verdict | None = None
+        self._now = 0
+        self._started = False
+        self._gone: list[Member] = []  # in the order of their last words
+        self._failed: list[Member] = []  # those of them that end the job
+
+    def join(self, rank: int, site: Site) -> None:
+        """Note a rank's hello. After the last one, check where all of them run."""
+        self.members[rank] = Member(rank, site, self._now)
+        if len(self.members) == self.expected.ranks and (fault := self._misplacement()):
+            self._decide(2, fault)
+
+    def hear(self, rank: int, line: str) -> None:
+        """Note a line of a rank or of its sentry."""
+        member = self.members[rank]
+        if member.last_word:
+            return
+        word, _, rest = line.partition(" ")
+        member.heard = self._now
+        member.said.add(word)
+        self._started |= word == "started"
+        if word == "exit":
+            member.code = int(rest)
+        elif word in ("ended", "orphaned", "swept", DROPPED):
+            member.last_word = word
+            self._note_end(member)
+
+    def _note_end(self, member: Member) -> None:
+        # SLURM kills all processes of a step that ends, so there a dropped connection may only be a consequence.
+        swept = self.expected.scheduler == "srun" or (self.expected.scheduler and self._failed)
+        if member.site != self.launcher:
+            if member.last_word == "orphaned":
+                self._lose(member.site, "the launcher's daemon there has ended")
+            elif member.last_word == DROPPED and not swept and self._is_wiped_out(member.site):
+                self._lose(member.site, "its processes were killed")
+        self._gone.append(member)
+        if not member.finished and not self.expected.survive:
+            self._failed.append(member)
+
+    def _is_wiped_out(self, site: Site) -> bool:
+        """Return whether no sentry of a site is left, and one has been killed in the midst of its rank's work."""
+        there = self._at(site)
+        killed = any(one.last_word == DROPPED and one.code is None for one in there)
+        return killed and all(one.last_word and (one.last_word == DROPPED or one.finished) for one in there)
+
+    def tick(self) -> None:
+        """Let a second pass."""
+        self._now += 1
+        limit = min(ENDING, self.expected.silence) if self._failed else self.expected.silence
+        heard: dict[Site, int] = {}
+        for member in self.members.values():
+            if not member.last_word:
+                heard[member.site] = max(member.heard, heard.get(member.site, 0))
+        for site in sorted(heard, key=heard.__getitem__):
+            if self._now - heard[site] > limit:
+                self._lose(site, f"it has not answered for {self._now - heard[site] - 1} s")
+        if heard and self._failed and self._now - self._failed[0].heard > 2 * ENDING:
+            first = self._failed[0]
+            if first.last_word != "ended":
+                self._lose(first.site, "its processes were killed")
+            self._decide(1, f"rank {first.rank} on host {self._name(first.site)} has died, so the job ends")
+        if self._lacks_hosts and self._now > max(SILENCE, self.expected.silence):
+            self._lose_unstarted(f" within {self._now - 1} s")
+
+    @property
+    def _lacks_hosts(self) -> bool:
+        """Whether the job of --hosts is still waiting for ranks to start."""
+        return bool(self.expected.hosts) and not self._started and len(self.members) < self.expected.ranks
+
+    @property
+    def is_over(self) -> bool:
+        """Whether all ranks have ended, so that the launcher has nothing left to do."""
+        return bool(self.members) and len(self._gone) == len(self.members) and (
+            len(self.members) == self.expected.ranks or not self._started or bool(self._failed)
+        )  # fmt: skip
+
+    def conclude(self, code: int | None) -> Verdict:
+        """Return the outcome of a job whose launcher has ended with `code`; None if it had to be ended."""
+        if self.verdict is not None:
+            return self.verdict
+        members = list(self.members.values())
+        own = next((one.code for one in (*self._gone, *members) if one.code), 0)
+        saved = any({"saved", "finalized"} <= one.said or ("saved" in one.said and one.finished) for one in members)
+        if saved and not own and code == 1:  # so Open MPI ends a job in which others wait for a rank that has saved
+            return Verdict(os.EX_TEMPFAIL)
+        if code and not own and self._lacks_hosts:  # the launcher has said why, which may be any mistake
+            return Verdict(code, f"the launcher has failed, and no rank has started on {', '.join(self._unstarted())}")
+        if code or own:
+            return Verdict(code or own, self._killed(code or 0))
+        if self._is_finished(trusted=code is not None):
+            return Verdict(os.EX_TEMPFAIL * saved)
+        if suspect := next((one for one in self._gone if one.last_word != "ended" and one.site != self.launcher), None):
+            self._lose(suspect.site, "its processes were killed")
+        elif self.expected.survive:
+            self._decide(1, "no rank has come to its end: all have died, or one while the job started")
+        elif self._lacks_hosts:
+            self._lose_unstarted("")
+        unfinished = sorted(set(range(self.expected.ranks)) - {one.rank for one in members if one.finished})
+        return self.verdict or Verdict(1, f"the launcher has ended before the end of {numbered(unfinished)}")
+
+    def _is_finished(self, trusted: bool) -> bool:
+        """Return whether the work is done. `trusted`: the launcher has heard the ranks' exit codes, and says 0."""
+        members = self.members.values()
+        if self.expected.survive:
+            return any(one.code is not None for one in members)
+        if not all(one.finished if trusted else one.code is not None for one in members):
+            return False
+        # Ranks that could not reach us have finished if another one has met them at the end of MPI.
+        vouched = trusted and (self.expected.scheduler == "srun" or any("finalized" in one.said for one in members))
+        return len(members) >= self.expected.ranks or vouched
+
+    def _killed(self, code: int) -> str:
+        """Say who was killed, if the launcher's exit code tells of that."""
+        if code == -9:
+            return "the launcher was killed"
+        several = len({one.site for one in self.members.values()}) > 1
+        where = f" on host {self._name(self._failed[0].site)}" if several and self._failed else ""
+        return f"a rank was killed{where}" if code == 128 + 9 else ""
+
+    def _decide(self, code: int, line: str) -> None:
+        """Set the verdict, unless there is one: what goes wrong later is a consequence."""
+        self.verdict = self.verdict or Verdict(code, line)
+
+    def _lose(self, site: Site, why: str) -> None:
+        ranks = numbered(sorted(one.rank for one in self._at(site)))
+        self._decide(HOST_LOST, f"host {self._name(site)} was lost, with {ranks}: {why}")
+
+    def _at(self, site: Site) -> list[Member]:
+        return [one for one in self.members.values() if one.site == site]
+
+    def _names(self, site: Site) -> list[str]:
+        """Return the hosts of --hosts that a site may be: by its hostname, or else by its first rank."""
+        named = [name for name, hostname in self.expected.hostnames.items() if hostname == site.hostname]
+        first = min(one.rank for one in self._at(site))
+        by_rank = [host.name for host in self.expected.hosts for _ in range(host.ranks)][first : first + 1]
+        return by_rank if not named or set(by_rank) <= set(named) else named
+
+    def _name(self, site: Site) -> str:
+        """Return a site's name as the user has typed it, and its own name if that is another."""
+        typed = next(iter(self._names(site)), site.hostname)
+        return typed if typed.split(".")[0] == site.hostname.split(".")[0] else f"{typed} ({site.hostname})"
+
+    def _unstarted(self) -> list[str]:
+        """Return the other hosts from which no rank has spoken. Open MPI starts none until all have answered."""
+        there = {name for site in {one.site for one in self.members.values()} for name in self._names(site)[:1]}
+        names = list(dict.fromkeys(host.name for host in self.expected.hosts))
+        missing = [name for name in names if name not in there] or names
+        own = None if self.launcher is None else self.launcher.hostname
+        return [name for name in missing if self.expected.hostnames.get(name) != own] or missing
+
+    def _lose_unstarted(self, when: str) -> None:
+        first, *others = missing = self._unstarted()
+        if others:
+            self._decide(HOST_LOST, f"one of the hosts {', '.join(missing)} was lost: no rank has started there{when}")
+        self._decide(HOST_LOST, f"host {first} was lost: no rank has started there{when}")
+
+    def _misplacement(self) -> str:
+        """Say how the ranks are placed, if that is not as they were asked for; else return ""."""
+        hosts, per_node = self.expected.hosts, self.expected.per_node
+        by_site = Counter(self.members[rank].site for rank in sorted(self.members))
+        found = Counter(one.site.hostname for one in self.members.values())
+        if hosts:
+            by_name = Counter(host.name for host in hosts for _ in range(host.ranks))
+            asked = Counter(self.expected.hostnames.get(name, name) for name in by_name.elements())
+            # A host may call itself otherwise in each login, as containers do: then only the numbers can be compared.
+            renamed = found.keys() != asked.keys() and sorted(by_site.values()) == sorted(by_name.values())
+            right = found == asked or renamed
+            option = "--hosts " + ",".join(f"{host.name}:{host.ranks}" for host in hosts)
+        else:
+            right = per_node is None or per_node in (self.expected.ranks, max(by_site.values()))
+            option = f"--ranks-per-node {per_node}"
+        if right:
+            return ""
+        placed = ", ".join(f"{count} on {site.hostname}" for site, count in by_site.items())
+        return (
+            f"{option}: the launcher has placed the ranks otherwise ({placed}); look for a rank file, a host file or "
+            f"a mapping in its variables and its files of settings"
+        )

@@ -1,0 +1,297 @@
+"""Run a launcher to its end: pass on signals and what is typed, listen to the ranks, and end the job if a host is lost.
+
+lifeline.py has what the ranks say, and roll.py what follows from it. Here are the sockets and the processes.
+"""
+
+import ctypes
+import os
+import resource
+import secrets
+import select
+import selectors
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import IO
+
+from mpitrain.errors import UsageError
+from mpitrain.launch.hosts import own_addresses
+from mpitrain.launch.launcher import Launch
+from mpitrain.launch.roll import DROPPED, LINGERING, Roll, Site, Verdict
+
+PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
+"""Of Linux's prctl: the signal that a process gets when its parent has ended; whether orphans become our children."""
+
+LOOK = 0.02
+"""Seconds between two looks while something is about to end."""
+
+GRACE = 3.0
+"""Seconds for each step of ending a job."""
+
+LONGEST = 1000
+"""Bytes of a line. Whoever sends more is no rank."""
+
+ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
+
+@dataclass
+class Caller:
+    """A connection: when it was made, its `rank` once that has given the key, and the start of the next line."""
+
+    since: float
+    rank: int | None = None
+    rest: bytes = b""
+
+
+class Switchboard:
+    """The end of all lifelines in `run`. It hands their lines to a `roll`; `variable` tells ranks how to connect.
+
+    Only with `other_hosts` does it listen beyond the loopback address.
+    """
+
+    def __init__(self, roll: Roll, other_hosts: bool):
+        self.roll, self._greeting, self._key = roll, secrets.token_hex(8), secrets.token_hex(16)
+        addresses = (own_addresses() if other_hosts else []) + ["127.0.0.1"]
+        both = any(":" in address for address in addresses) and socket.has_dualstack_ipv6()
+        try:
+            self._server = socket.create_server(
+                ("" if other_hosts else "127.0.0.1", 0), family=socket.AF_INET6 if both else socket.AF_INET,
+                backlog=socket.SOMAXCONN, dualstack_ipv6=both,
+            )  # fmt: skip
+        except OSError as error:
+            raise UsageError(f"cannot listen for the ranks on a TCP port: {error.strerror}") from error
+        self._server.setblocking(False)
+        port = self._server.getsockname()[1]
+        self.variable = ",".join(map(str, (self._greeting, self._key, roll.expected.silence, port, *addresses)))
+        self.callers: dict[socket.socket, Caller] = {}
+        self.selector = selectors.DefaultSelector()
+        self.selector.register(self._server, selectors.EVENT_READ, self._accept)
+
+    def listen(self, seconds: float) -> bool:
+        """Take in what arrives first within so many seconds. Return whether anything did."""
+        events = self.selector.select(seconds)
+        for key, _ in events:
+            key.data()
+        return bool(events)
+
+    def ask(self) -> None:
+        """Ask all sentries for a sign of life, and hang up on callers that have not given the key."""
+        for connection, caller in list(self.callers.items()):
+            if caller.rank is not None:
+                with suppress(OSError):  # reading tells what became of it
+                    connection.send(b"?")
+            elif time.monotonic() > caller.since + 60:
+                self._hang_up(connection)
+
+    def close(self) -> None:
+        """Hang up on all: each sentry then ends its rank."""
+        for connection in list(self.callers):
+            self._hang_up(connection)
+        self.selector.close()
+        self._server.close()
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            connection, _ = self._server.accept()
+            connection.setblocking(False)
+            self.callers[connection] = Caller(time.monotonic())
+            self.selector.register(connection, selectors.EVENT_READ, partial(self._read, connection))
+            connection.send(self._greeting.encode())
+
+    def _read(self, connection: socket.socket) -> None:
+        caller = self.callers[connection]
+        try:
+            arrived = connection.recv(4096)
+        except BlockingIOError:
+            return
+        except OSError:
+            arrived = b""
+        *lines, caller.rest = (caller.rest + arrived).split(b"\n")
+        try:
+            for line in lines:
+                self._take(caller, line.decode(errors="replace"))
+        except ValueError:
+            arrived = b""
+        if not arrived or len(caller.rest) > LONGEST:
+            if caller.rank is not None:
+                self.roll.hear(caller.rank, DROPPED)
+            self._hang_up(connection)
+
+    def _take(self, caller: Caller, line: str) -> None:
+        """Hand a line to the roll. `ValueError` if it is the first one, and not the hello of a rank of this job."""
+        if caller.rank is not None:
+            return self.roll.hear(caller.rank, line)
+        _, key, rank, hostname, daemon = line.split(" ")
+        if not secrets.compare_digest(key.encode(), self._key.encode()):
+            raise ValueError("wrong key")
+        self.roll.join(int(rank), Site(hostname, int(daemon)))
+        caller.rank = int(rank)
+
+    def _hang_up(self, connection: socket.socket) -> None:
+        self.selector.unregister(connection)
+        del self.callers[connection]
+        connection.close()
+
+
+def supervise(launch: Launch, environment: Mapping[str, str], board: Switchboard, reads: bool, saves: str) -> Verdict:
+    """Run a launcher where no signal reaches it but ours, and return the outcome of its job.
+
+    Args:
+        launch: its command.
+        environment: all its variables; one of them is that of the `board`.
+        board: where the ranks will call.
+        reads: whether the ranks' program may read what is typed.
+        saves: what the ranks do on SIGUSR1, such as "save the run and to end"; "" if they do not answer it. On Ctrl-C,
+            SIGTERM or SIGHUP, Open MPI's launcher would end them before they could; so there the first of these
+            becomes SIGUSR1.
+    """
+    prctl, roll = ctypes.CDLL(None).prctl, board.roll
+    prctl(PR_SET_CHILD_SUBREAPER, 1)
+    typed = reads and sys.stdin is not None and sys.stdin.isatty()
+    try:
+        launcher = subprocess.Popen(
+            launch.command, env=environment, stdin=subprocess.PIPE if typed else None if reads else subprocess.DEVNULL,
+            process_group=0, preexec_fn=partial(_prepare_launcher, prctl),
+        )  # fmt: skip
+    except OSError as error:
+        raise UsageError(f"cannot start {launch.command[0]}: {error.strerror}") from error
+    roll.launcher = Site(socket.gethostname(), launcher.pid)
+    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a connection for each rank
+    endings = _pass_on_signals(launcher, saves if launch.family == "openmpi" else "")
+    if typed:
+        threading.Thread(target=_pass_on_typed, args=(launcher.stdin,), daemon=True).start()
+    code = _follow(launcher, board)
+    verdict = roll.conclude(code)
+    if code is not None and code < 0:  # its daemons have ended because it has
+        verdict = Verdict(128 - code, "the launcher was killed" * (code == -signal.SIGKILL))
+    _end_job(launcher, board, by_force=code is None or roll.verdict is not None)
+    if verdict.code and endings:
+        return Verdict(128 + endings[0], verdict.line * (code is None))
+    return verdict
+
+
+def _prepare_launcher(prctl: Callable[[int, int], int]) -> None:
+    """Make the launcher end with `run`, and let it write to the terminal though it is in the background."""
+    prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+    signal.signal(signal.SIGTTOU, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])  # a mask outlives what this process becomes
+
+
+def _follow(launcher: subprocess.Popen[bytes], board: Switchboard) -> int | None:
+    """Listen to the ranks until the launcher ends, and return its exit code; None if the job has to be ended first."""
+    roll, lingered, next_tick = board.roll, 0, time.monotonic() + 1
+    woken, waker = socket.socketpair()
+    waker.setblocking(False)
+    board.selector.register(woken, selectors.EVENT_READ, partial(woken.recv, 4096))
+    signal.signal(signal.SIGCHLD, lambda number, frame: None)
+    signal.set_wakeup_fd(waker.fileno(), warn_on_full_buffer=False)
+    with woken, waker:
+        while launcher.poll() is None and roll.verdict is None and lingered < LINGERING:
+            board.listen(max(0.0, next_tick - time.monotonic()))
+            if time.monotonic() >= next_tick:
+                next_tick = time.monotonic() + 1
+                roll.tick()
+                board.ask()
+                _reap_orphans(launcher)
+                lingered = lingered + 1 if roll.is_over and not _is_output_blocked() else 0
+        signal.set_wakeup_fd(-1)
+        board.selector.unregister(woken)
+    # The last words may still be under way. And if the launcher was killed, they come before its exit code.
+    deadline = time.monotonic() + (GRACE if roll.verdict is None else 10 * LOOK)
+    while time.monotonic() < deadline and (launcher.poll() is None or board.callers):
+        board.listen(LOOK)
+    return launcher.poll()
+
+
+def _is_output_blocked() -> bool:
+    """Return whether the launcher may be waiting for whoever reads its output, such as a pager."""
+    poll = select.poll()
+    for descriptor in (1, 2):
+        poll.register(descriptor, select.POLLOUT)
+    return len(poll.poll(0)) < 2
+
+
+def _end_job(launcher: subprocess.Popen[bytes], board: Switchboard, by_force: bool) -> None:
+    """End the launcher, and through their sentries all ranks that are left.
+
+    `by_force`: also all else that the launcher has started on this host, such as an ssh that waits for a lost one.
+    """
+    if launcher.poll() is None:
+        launcher.terminate()  # it ends the ranks that it can reach, and removes their files
+        with suppress(subprocess.TimeoutExpired):
+            launcher.wait(GRACE)
+        launcher.kill()
+        launcher.wait()
+    board.close()
+    if not by_force:
+        return
+    deadline = time.monotonic() + GRACE
+    while (left := _children()) and time.monotonic() < deadline + GRACE:
+        if time.monotonic() > deadline:
+            for child in left:  # their own children then become ours
+                with suppress(OSError):
+                    os.kill(child, signal.SIGKILL)
+        time.sleep(LOOK)
+        _reap_orphans(launcher)
+
+
+def _children() -> list[int]:
+    """Return the numbers of this process's children."""
+    found = []
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with suppress(OSError, IndexError):
+            if int(stat.read_bytes().rpartition(b") ")[2].split()[1]) == os.getpid():
+                found.append(int(stat.parent.name))
+    return found
+
+
+def _reap_orphans(launcher: subprocess.Popen[bytes]) -> None:
+    """Take the exit codes of adopted processes that have ended, and leave that of the launcher to its owner."""
+    with suppress(ChildProcessError):
+        while (ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) and ended.si_pid != launcher.pid:
+            os.waitpid(ended.si_pid, 0)
+
+
+def _pass_on_signals(launcher: subprocess.Popen[bytes], saves: str) -> list[int]:
+    """Pass signals on to the launcher from now on. Return the list that gets those which ask for the end."""
+    endings: list[int] = []
+
+    def hear(number: int, frame: object) -> None:
+        if number in ENDINGS:
+            endings.append(number)
+            if saves and len(endings) == 1:
+                told = f"mpitrain: asked the ranks to {saves}; a second signal ends them at once"
+                with suppress(OSError):  # after SIGHUP the terminal may be gone
+                    print(told, file=sys.stderr, flush=True)
+                number = signal.SIGUSR1
+        launcher.send_signal(number)
+
+    for number in (*ENDINGS, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT):
+        if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:  # as `nohup` has it
+            signal.signal(number, hear)
+    signal.signal(signal.SIGTSTP, lambda number, _: _pause_with(launcher))
+    return endings
+
+
+def _pass_on_typed(target: IO[bytes]) -> None:
+    """Copy what is typed to the launcher, which may not read from the terminal, since it is in the background."""
+    with suppress(OSError), target:
+        while typed := os.read(sys.stdin.fileno(), 4096):
+            target.write(typed)
+            target.flush()
+
+
+def _pause_with(launcher: subprocess.Popen[bytes]) -> None:
+    """Stop with all ranks on Ctrl-Z, until the shell's `fg` or `bg`."""
+    launcher.send_signal(signal.SIGTSTP)
+    os.kill(os.getpid(), signal.SIGSTOP)
+    launcher.send_signal(signal.SIGCONT)
