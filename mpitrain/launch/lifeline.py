@@ -126,7 +126,10 @@ def _first_to_greet(addresses: Sequence[str], port: int, greeting: bytes) -> soc
 
 def _start_sentry(connection: socket.socket, daemon: int, silence: str) -> None:
     """Start the sentry in a session of its own, out of reach of the launcher's signals, and as no child of the rank,
-    whose program may wait for all its children."""
+    whose program may wait for all its children.
+
+    It keeps the rank's stderr open. The daemon waits for the end of that, so it cannot end before the sentry's report.
+    """
     script = str(Path(__file__).with_name("sentry.py"))
     command = (sys.executable, "-I", "-S", script, str(os.getpid()), str(daemon), silence)
     environment = {name: value for name, value in os.environ.items() if not name.startswith(OF_A_RANK)}
@@ -138,9 +141,7 @@ def _start_sentry(connection: socket.socket, daemon: int, silence: str) -> None:
         os.setsid()
         if os.fork() == 0:
             os.dup2(connection.fileno(), 0)
-            nowhere = os.open(os.devnull, os.O_WRONLY)  # the launcher would wait for whoever holds the rank's output
-            os.dup2(nowhere, 1)
-            os.dup2(nowhere, 2)
+            os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
             for descriptor in map(int, os.listdir("/proc/self/fd")):
                 if descriptor > 2:
                     with suppress(OSError):

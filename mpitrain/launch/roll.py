@@ -55,7 +55,7 @@ class Expected(NamedTuple):
     silence: int = SILENCE
 
 
-class Site(NamedTuple):
+class Node(NamedTuple):
     """Where a rank runs: the name that its host gives itself, and the process number of the launcher's daemon there."""
 
     hostname: str
@@ -67,7 +67,7 @@ class Member:
     """A rank: what it has `said`, its exit `code`, its sentry's last word, and the tick of the latest line."""
 
     rank: int
-    site: Site
+    node: Node
     heard: int
     said: set[str] = field(default_factory=set)
     code: int | None = None
@@ -92,7 +92,8 @@ class Roll:
 
     def __init__(self, expected: Expected):
         self.expected = expected
-        self.launcher: Site | None = None  # the ranks of this site are children of the launcher itself
+        self.launcher: Node | None = None  # the ranks of this node are children of the launcher itself
+        self.launcher_has_ended = False
         self.members: dict[int, Member] = {}
         self.verdict: Verdict | None = None
         self._now = 0
@@ -100,9 +101,9 @@ class Roll:
         self._gone: list[Member] = []  # in the order of their last words
         self._failed: list[Member] = []  # those of them that end the job
 
-    def join(self, rank: int, site: Site) -> None:
+    def join(self, rank: int, node: Node) -> None:
         """Note a rank's hello. After the last one, check where all of them run."""
-        self.members[rank] = Member(rank, site, self._now)
+        self.members[rank] = Member(rank, node, self._now)
         if len(self.members) == self.expected.ranks and (fault := self._misplacement()):
             self._decide(2, fault)
 
@@ -124,37 +125,39 @@ class Roll:
     def _note_end(self, member: Member) -> None:
         # SLURM kills all processes of a step that ends, so there a dropped connection may only be a consequence.
         swept = self.expected.scheduler == "srun" or (self.expected.scheduler and self._failed)
-        if member.site != self.launcher:
+        if member.node != self.launcher:
             if member.last_word == "orphaned":
-                self._lose(member.site, "the launcher's daemon there has ended")
-            elif member.last_word == DROPPED and not swept and self._is_wiped_out(member.site):
-                self._lose(member.site, "its processes were killed")
+                self._lose(member.node, "the launcher's daemon there has ended")
+            elif member.last_word == DROPPED and not swept and self._is_wiped_out(member.node):
+                self._lose(member.node, "its processes were killed")
         self._gone.append(member)
         if not member.finished and not self.expected.survive:
             self._failed.append(member)
 
-    def _is_wiped_out(self, site: Site) -> bool:
-        """Return whether no sentry of a site is left, and one has been killed in the midst of its rank's work."""
-        there = self._at(site)
+    def _is_wiped_out(self, node: Node) -> bool:
+        """Return whether no sentry of a node is left, and one has been killed in the midst of its rank's work."""
+        there = self._at(node)
         killed = any(one.last_word == DROPPED and one.code is None for one in there)
         return killed and all(one.last_word and (one.last_word == DROPPED or one.finished) for one in there)
 
     def tick(self) -> None:
         """Let a second pass."""
         self._now += 1
-        limit = min(ENDING, self.expected.silence) if self._failed else self.expected.silence
-        heard: dict[Site, int] = {}
+        limit = ENDING if self._failed or self.launcher_has_ended else self.expected.silence
+        heard: dict[Node, int] = {}
         for member in self.members.values():
             if not member.last_word:
-                heard[member.site] = max(member.heard, heard.get(member.site, 0))
-        for site in sorted(heard, key=heard.__getitem__):
-            if self._now - heard[site] > limit:
-                self._lose(site, f"it has not answered for {self._now - heard[site] - 1} s")
+                heard[member.node] = max(member.heard, heard.get(member.node, 0))
+        for node in sorted(heard, key=heard.__getitem__):
+            if self._now - heard[node] > limit:
+                self._lose(node, f"it has not answered for {self._now - heard[node] - 1} s")
+        if self.launcher_has_ended:
+            return
         if heard and self._failed and self._now - self._failed[0].heard > 2 * ENDING:
             first = self._failed[0]
             if first.last_word != "ended":
-                self._lose(first.site, "its processes were killed")
-            self._decide(1, f"rank {first.rank} on host {self._name(first.site)} has died, so the job ends")
+                self._lose(first.node, "its processes were killed")
+            self._decide(1, f"rank {first.rank} on host {self._name(first.node)} has died, so the job ends")
         if self._lacks_hosts and self._now > max(SILENCE, self.expected.silence):
             self._lose_unstarted(f" within {self._now - 1} s")
 
@@ -176,7 +179,7 @@ class Roll:
             return self.verdict
         members = list(self.members.values())
         own = next((one.code for one in (*self._gone, *members) if one.code), 0)
-        saved = any({"saved", "finalized"} <= one.said or ("saved" in one.said and one.finished) for one in members)
+        saved = any("saved" in one.said and ("finalized" in one.said or one.finished) for one in members)
         if saved and not own and code == 1:  # so Open MPI ends a job in which others wait for a rank that has saved
             return Verdict(os.EX_TEMPFAIL)
         if code and not own and self._lacks_hosts:  # the launcher has said why, which may be any mistake
@@ -185,8 +188,8 @@ class Roll:
             return Verdict(code or own, self._killed(code or 0))
         if self._is_finished(trusted=code is not None):
             return Verdict(os.EX_TEMPFAIL * saved)
-        if suspect := next((one for one in self._gone if one.last_word != "ended" and one.site != self.launcher), None):
-            self._lose(suspect.site, "its processes were killed")
+        if suspect := next((one for one in self._gone if one.last_word != "ended" and one.node != self.launcher), None):
+            self._lose(suspect.node, "its processes were killed")
         elif self.expected.survive:
             self._decide(1, "no rank has come to its end: all have died, or one while the job started")
         elif self._lacks_hosts:
@@ -199,46 +202,48 @@ class Roll:
         members = self.members.values()
         if self.expected.survive:
             return any(one.code is not None for one in members)
+        if trusted and self.expected.scheduler == "srun":  # it knows, and it may kill a sentry before its last word
+            return all(one.code is not None or "finalized" in one.said for one in members)
         if not all(one.finished if trusted else one.code is not None for one in members):
             return False
         # Ranks that could not reach us have finished if another one has met them at the end of MPI.
-        vouched = trusted and (self.expected.scheduler == "srun" or any("finalized" in one.said for one in members))
+        vouched = trusted and any("finalized" in one.said for one in members)
         return len(members) >= self.expected.ranks or vouched
 
     def _killed(self, code: int) -> str:
         """Say who was killed, if the launcher's exit code tells of that."""
         if code == -9:
             return "the launcher was killed"
-        several = len({one.site for one in self.members.values()}) > 1
-        where = f" on host {self._name(self._failed[0].site)}" if several and self._failed else ""
+        several = len({one.node for one in self.members.values()}) > 1
+        where = f" on host {self._name(self._failed[0].node)}" if several and self._failed else ""
         return f"a rank was killed{where}" if code == 128 + 9 else ""
 
     def _decide(self, code: int, line: str) -> None:
         """Set the verdict, unless there is one: what goes wrong later is a consequence."""
         self.verdict = self.verdict or Verdict(code, line)
 
-    def _lose(self, site: Site, why: str) -> None:
-        ranks = numbered(sorted(one.rank for one in self._at(site)))
-        self._decide(HOST_LOST, f"host {self._name(site)} was lost, with {ranks}: {why}")
+    def _lose(self, node: Node, why: str) -> None:
+        ranks = numbered(sorted(one.rank for one in self._at(node)))
+        self._decide(HOST_LOST, f"host {self._name(node)} was lost, with {ranks}: {why}")
 
-    def _at(self, site: Site) -> list[Member]:
-        return [one for one in self.members.values() if one.site == site]
+    def _at(self, node: Node) -> list[Member]:
+        return [one for one in self.members.values() if one.node == node]
 
-    def _names(self, site: Site) -> list[str]:
-        """Return the hosts of --hosts that a site may be: by its hostname, or else by its first rank."""
-        named = [name for name, hostname in self.expected.hostnames.items() if hostname == site.hostname]
-        first = min(one.rank for one in self._at(site))
+    def _names(self, node: Node) -> list[str]:
+        """Return the hosts of --hosts that a node may be: by its hostname, or else by its first rank."""
+        named = [name for name, hostname in self.expected.hostnames.items() if hostname == node.hostname]
+        first = min(one.rank for one in self._at(node))
         by_rank = [host.name for host in self.expected.hosts for _ in range(host.ranks)][first : first + 1]
         return by_rank if not named or set(by_rank) <= set(named) else named
 
-    def _name(self, site: Site) -> str:
-        """Return a site's name as the user has typed it, and its own name if that is another."""
-        typed = next(iter(self._names(site)), site.hostname)
-        return typed if typed.split(".")[0] == site.hostname.split(".")[0] else f"{typed} ({site.hostname})"
+    def _name(self, node: Node) -> str:
+        """Return a node's name as the user has typed it, and its own name if that is another."""
+        typed = next(iter(self._names(node)), node.hostname)
+        return typed if typed.split(".")[0] == node.hostname.split(".")[0] else f"{typed} ({node.hostname})"
 
     def _unstarted(self) -> list[str]:
         """Return the other hosts from which no rank has spoken. Open MPI starts none until all have answered."""
-        there = {name for site in {one.site for one in self.members.values()} for name in self._names(site)[:1]}
+        there = {name for node in {one.node for one in self.members.values()} for name in self._names(node)[:1]}
         names = list(dict.fromkeys(host.name for host in self.expected.hosts))
         missing = [name for name in names if name not in there] or names
         own = None if self.launcher is None else self.launcher.hostname
@@ -253,21 +258,21 @@ class Roll:
     def _misplacement(self) -> str:
         """Say how the ranks are placed, if that is not as they were asked for; else return ""."""
         hosts, per_node = self.expected.hosts, self.expected.per_node
-        by_site = Counter(self.members[rank].site for rank in sorted(self.members))
-        found = Counter(one.site.hostname for one in self.members.values())
+        by_node = Counter(self.members[rank].node for rank in sorted(self.members))
+        found = Counter(one.node.hostname for one in self.members.values())
         if hosts:
             by_name = Counter(host.name for host in hosts for _ in range(host.ranks))
             asked = Counter(self.expected.hostnames.get(name, name) for name in by_name.elements())
             # A host may call itself otherwise in each login, as containers do: then only the numbers can be compared.
-            renamed = found.keys() != asked.keys() and sorted(by_site.values()) == sorted(by_name.values())
+            renamed = found.keys() != asked.keys() and sorted(by_node.values()) == sorted(by_name.values())
             right = found == asked or renamed
             option = "--hosts " + ",".join(f"{host.name}:{host.ranks}" for host in hosts)
         else:
-            right = per_node is None or per_node in (self.expected.ranks, max(by_site.values()))
+            right = per_node is None or per_node in (self.expected.ranks, max(by_node.values()))
             option = f"--ranks-per-node {per_node}"
         if right:
             return ""
-        placed = ", ".join(f"{count} on {site.hostname}" for site, count in by_site.items())
+        placed = ", ".join(f"{count} on {node.hostname}" for node, count in by_node.items())
         return (
             f"{option}: the launcher has placed the ranks otherwise ({placed}); look for a rank file, a host file or "
             f"a mapping in its variables and its files of settings"

@@ -25,7 +25,7 @@ from typing import IO
 from mpitrain.errors import UsageError
 from mpitrain.launch.hosts import own_addresses
 from mpitrain.launch.launcher import Launch
-from mpitrain.launch.roll import DROPPED, LINGERING, Roll, Site, Verdict
+from mpitrain.launch.roll import DROPPED, ENDING, LINGERING, Node, Roll, Verdict
 
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
 """Of Linux's prctl: the signal that a process gets when its parent has ended; whether orphans become our children."""
@@ -72,17 +72,22 @@ class Switchboard:
         port = self._server.getsockname()[1]
         self.variable = ",".join(map(str, (self._greeting, self._key, roll.expected.silence, port, *addresses)))
         self.callers: dict[socket.socket, Caller] = {}
+        self._next_tick = time.monotonic() + 1
         self.selector = selectors.DefaultSelector()
         self.selector.register(self._server, selectors.EVENT_READ, self._accept)
 
-    def listen(self, seconds: float) -> bool:
-        """Take in what arrives first within so many seconds. Return whether anything did."""
-        events = self.selector.select(seconds)
-        for key, _ in events:
+    def listen(self) -> bool:
+        """Take in what arrives next, or let the roll's next second begin. Return True for the latter."""
+        for key, _ in self.selector.select(max(0.0, self._next_tick - time.monotonic())):
             key.data()
-        return bool(events)
+        if time.monotonic() < self._next_tick:
+            return False
+        self._next_tick = time.monotonic() + 1
+        self.roll.tick()
+        self._ask()
+        return True
 
-    def ask(self) -> None:
+    def _ask(self) -> None:
         """Ask all sentries for a sign of life, and hang up on callers that have not given the key."""
         for connection, caller in list(self.callers.items()):
             if caller.rank is not None:
@@ -132,7 +137,7 @@ class Switchboard:
         _, key, rank, hostname, daemon = line.split(" ")
         if not secrets.compare_digest(key.encode(), self._key.encode()):
             raise ValueError("wrong key")
-        self.roll.join(int(rank), Site(hostname, int(daemon)))
+        self.roll.join(int(rank), Node(hostname, int(daemon)))
         caller.rank = int(rank)
 
     def _hang_up(self, connection: socket.socket) -> None:
@@ -163,7 +168,7 @@ def supervise(launch: Launch, environment: Mapping[str, str], board: Switchboard
         )  # fmt: skip
     except OSError as error:
         raise UsageError(f"cannot start {launch.command[0]}: {error.strerror}") from error
-    roll.launcher = Site(socket.gethostname(), launcher.pid)
+    roll.launcher = Node(socket.gethostname(), launcher.pid)
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a connection for each rank
     endings = _pass_on_signals(launcher, saves if launch.family == "openmpi" else "")
@@ -188,7 +193,7 @@ def _prepare_launcher(prctl: Callable[[int, int], int]) -> None:
 
 def _follow(launcher: subprocess.Popen[bytes], board: Switchboard) -> int | None:
     """Listen to the ranks until the launcher ends, and return its exit code; None if the job has to be ended first."""
-    roll, lingered, next_tick = board.roll, 0, time.monotonic() + 1
+    roll, lingered = board.roll, 0
     woken, waker = socket.socketpair()
     waker.setblocking(False)
     board.selector.register(woken, selectors.EVENT_READ, partial(woken.recv, 4096))
@@ -196,20 +201,18 @@ def _follow(launcher: subprocess.Popen[bytes], board: Switchboard) -> int | None
     signal.set_wakeup_fd(waker.fileno(), warn_on_full_buffer=False)
     with woken, waker:
         while launcher.poll() is None and roll.verdict is None and lingered < LINGERING:
-            board.listen(max(0.0, next_tick - time.monotonic()))
-            if time.monotonic() >= next_tick:
-                next_tick = time.monotonic() + 1
-                roll.tick()
-                board.ask()
+            if board.listen():
                 _reap_orphans(launcher)
                 lingered = lingered + 1 if roll.is_over and not _is_output_blocked() else 0
         signal.set_wakeup_fd(-1)
         board.selector.unregister(woken)
-    # The last words may still be under way. And if the launcher was killed, they come before its exit code.
-    deadline = time.monotonic() + (GRACE if roll.verdict is None else 10 * LOOK)
-    while time.monotonic() < deadline and (launcher.poll() is None or board.callers):
-        board.listen(LOOK)
-    return launcher.poll()
+    with suppress(subprocess.TimeoutExpired):  # if it was killed, the sentries tell of that before its exit code does
+        launcher.wait(10 * LOOK)
+    # Last words may still be under way. And MPICH's launcher does not wait for a silent host: who stays silent is lost.
+    roll.launcher_has_ended, ticks = True, 0
+    while board.callers and roll.verdict is None and ticks <= ENDING + 1:
+        ticks += board.listen()
+    return launcher.returncode
 
 
 def _is_output_blocked() -> bool:

@@ -1,0 +1,114 @@
+"""What `mpitrain run` concludes from the lines of its ranks: every case as data, no launcher needed."""
+
+import os
+import socket
+
+import pytest
+
+from mpitrain.launch.hosts import hosts_of
+from mpitrain.launch.roll import Expected, Node, Roll
+from mpitrain.launch.supervisor import Switchboard
+
+THREE = Expected(3, hosts_of("a,b,c"), {"a": "a", "b": "b.site", "c": "c"})
+KILLED = "host b was lost, with rank 1: its processes were killed"
+
+
+def roll_of(expected, hostnames=("a", "b.site", "c")):
+    """Return a roll whose ranks have said hello from these hosts. The launcher runs on a."""
+    roll = Roll(expected)
+    roll.launcher = Node("a", 1)
+    for rank, hostname in enumerate(hostnames):
+        roll.join(rank, Node(hostname, 1))
+    return roll
+
+
+def play(roll, script):
+    """`01 exit 0` is a line of ranks 0 and 1; in `02 answer 9` they answer for 9 seconds."""
+    for ranks, _, line in (step.partition(" ") for step in script.split(", ")):
+        seconds = int(line.split()[1]) if line.startswith("answer") else 0
+        for _ in range(seconds or 1):
+            for rank in ranks:
+                roll.hear(int(rank), "here" if seconds else line)
+            if seconds:
+                roll.tick()
+
+
+@pytest.mark.parametrize(
+    ("options", "script", "launcher", "code", "line"),
+    [
+        ({}, "012 exit 0, 012 ended", 0, 0, ""),
+        ({}, "012 exit 0, 012 dropped", None, 0, ""),
+        ({}, "012 finalized, 012 ended", 0, 0, ""),
+        ({}, "012 finalized, 012 ended", None, 1, "the launcher has ended before the end of ranks 0-2"),
+        ({}, "012 finalized, 02 exit 0, 1 swept", 0, 69, KILLED),
+        ({}, "02 exit 0, 1 exit 3", 0, 3, ""),
+        ({}, "012 saved, 012 exit 0", 0, 75, ""),
+        ({}, "0 saved, 0 finalized, 0 exit 0, 012 ended", 1, 75, ""),
+        ({}, "0 saved, 102 ended", 1, 1, ""),
+        ({}, "102 ended", 137, 137, "a rank was killed on host b"),
+        ({}, "012 ended", 0, 1, "the launcher has ended before the end of ranks 0-2"),
+        ({}, "012 swept", 7, 7, ""),
+        ({}, "12 dropped, 0 ended", 0, 69, KILLED),
+        ({}, "12 orphaned", 0, 69, "host b was lost, with rank 1: the launcher's daemon there has ended"),
+        ({}, "02 answer 30, 012 answer 1, 012 exit 0", 0, 0, ""),
+        ({}, "02 answer 31", None, 69, "host b was lost, with rank 1: it has not answered for 30 s"),
+        ({}, "0 ended, 2 answer 6", None, 69, "host b was lost, with rank 1: it has not answered for 5 s"),
+        ({}, "0 ended, 12 answer 11", None, 1, "rank 0 on host a has died, so the job ends"),
+        ({"survive": True}, "1 ended, 02 answer 99, 02 exit 0", 0, 0, ""),
+        ({"scheduler": "srun"}, "120 dropped", 1, 1, ""),
+        ({"scheduler": "srun"}, "1 dropped, 02 answer 11", None, 69, KILLED),
+        ({"scheduler": "srun"}, "012 finalized, 012 dropped", 0, 0, ""),
+    ],
+)
+def test_outcome(options, script, launcher, code, line):
+    roll = roll_of(THREE._replace(**options))
+    play(roll, f"0 started, {script}")
+    assert roll.conclude(launcher) == (code, line)
+
+
+@pytest.mark.parametrize(
+    ("script", "verdict"),
+    [
+        ("0 started, 0 answer 99, 0 finalized, 0 exit 0", (0, "")),
+        ("0 answer 31", (69, "one of the hosts b, c was lost: no rank has started there within 30 s")),
+    ],
+)
+def test_ranks_that_never_call_count_only_if_another_has_met_them(script, verdict):
+    roll = roll_of(THREE, ["a"])
+    play(roll, script)
+    assert roll.conclude(0) == verdict
+
+
+@pytest.mark.parametrize(
+    ("hosts", "found", "placed"),
+    [
+        ("a:2,b:2", "aabb", ""),
+        ("b:1,a:3", "aaab", ""),
+        ("a:1,b:1,a:1", "aab", ""),
+        ("a:1,alias:1", "aa", ""),
+        ("a:2,b:1", "xxy", ""),
+        ("a:2,b:2", "aaaa", "4 on a"),
+        ("a:1,b:3", "aaab", "3 on a, 1 on b"),
+    ],
+)
+def test_placement(hosts, found, placed):
+    verdict = roll_of(Expected(len(found), hosts_of(hosts), {"a": "a", "alias": "a", "b": "b"}), found).verdict
+    start = f"--hosts {hosts}: the launcher has placed the ranks otherwise ({placed}); "
+    assert verdict.code == 2 and verdict.line.startswith(start) if placed else verdict is None
+
+
+def test_placement_of_so_many_ranks_on_each_node():
+    assert roll_of(Expected(4, per_node=2), "abab").verdict is None
+    assert roll_of(Expected(4, per_node=2), "aaab").verdict.line.startswith("--ranks-per-node 2: the launcher has ")
+
+
+@pytest.mark.parametrize("sent", [b"hello wrong 0 a 1\nexit 0\n", b"exit 0\n", b"\xff\n", b"x" * 2000])
+def test_a_caller_without_the_key_is_no_rank(sent):
+    board = Switchboard(roll := Roll(Expected(1)), other_hosts=False)
+    with socket.create_connection(("127.0.0.1", int(board.variable.split(",")[3]))) as caller:
+        caller.sendall(sent)
+        board.listen()
+        board.listen()
+        assert not board.callers and not roll.members
+    board.close()
+    assert roll.conclude(os.EX_OK).code == 1
