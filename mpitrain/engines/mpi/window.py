@@ -1,5 +1,8 @@
 """One-sided access to the memory of real ranks: MPI's windows, open to all as long as they live."""
 
+import os
+import shutil
+import socket
 from typing import Any
 
 import numpy as np
@@ -19,6 +22,31 @@ BY_NAME = {"sum": MPI.SUM, "prod": MPI.PROD, "min": MPI.MIN, "max": MPI.MAX}
 LINE = 64
 """Bytes of a cache line: one rank's memory begins where no other's ends."""
 
+MARGIN = 1.05
+"""Open MPI makes a shared file only if so many times its size are free."""
+
+
+def _check_room(comm: MPI.Intracomm, nbytes: int, one_node: bool) -> None:
+    """Raise `UsageError` on all ranks if a node has no room for a window with `nbytes` on each rank. Collective.
+
+    Where a node has several ranks, MPI libraries keep their window in a file in /dev/shm. If that is too small, they
+    report an internal error, or the first rank to touch the window dies.
+    """
+    node = comm.Split_type(MPI.COMM_TYPE_SHARED)
+    ranks, fault = node.size, ""
+    node.Free()
+    folder = os.environ.get(f"OMPI_MCA_osc_{'sm' if one_node else 'rdma'}_backing_directory", "/dev/shm")
+    if ranks > 1 and os.access(folder, os.W_OK):  # else the library takes another folder
+        needed, free = MARGIN * ranks * nbytes, shutil.disk_usage(folder).free
+        if needed > free:
+            fault = (
+                f"too little room in {folder} on {socket.gethostname()}: a window of MPI, which asynchronous "
+                f"strategies use, needs {needed / 2**20:,.0f} MiB there for {ranks} ranks, and {free >> 20:,} MiB are "
+                f"free; enlarge it (docker run --shm-size), or use fewer ranks on a node, or --strategy sync"
+            )
+    if fault := comm.allreduce(fault, MPI.MAX):
+        raise UsageError(fault, agreed=True)
+
 
 class MPIWindow(Window):
     """Collective to make and to free. Every rank has `count` elements."""
@@ -27,8 +55,10 @@ class MPIWindow(Window):
         """`one_node`: all ranks are on it, and can reach each other's memory."""
         self._dtype, self._comm, nbytes = dtype, comm, count * dtype.itemsize
         allocate = MPI.Win.Allocate_shared if one_node else MPI.Win.Allocate
+        allocated = -(-max(1, nbytes) // LINE) * LINE
+        _check_room(comm, allocated, one_node)
         try:
-            self._win = allocate(-(-max(1, nbytes) // LINE) * LINE, 1, comm=comm)
+            self._win = allocate(allocated, 1, comm=comm)
         except MPI.Exception as error:
             if one_node or error.Get_error_class() != MPI.ERR_WIN:
                 raise
