@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.allowance import cores
 from mpitrain.errors import UsageError
 
 VARIABLE = "MPITRAIN_KERNELS"
@@ -98,8 +99,8 @@ def _load() -> tuple[ModuleType | None, str]:
         return None, "the kernels are not compiled"
     except ImportError as error:  # built on a machine with another C library or processor
         return None, f"the kernels do not load here: {str(error).rpartition('.so: ')[2]}"
-    cores, asked = len(os.sched_getaffinity(0)), os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
-    module.set_threads(min(cores, int(asked)) if asked.isdecimal() and int(asked) else cores)
+    asked = os.environ.get("OMP_NUM_THREADS", "").partition(",")[0].strip()
+    module.set_threads(min(cores(), int(asked)) if asked.isdecimal() and int(asked) else cores())
     return module, ""
 
 

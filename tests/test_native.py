@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from mpitrain import nn
+from mpitrain.allowance import cores
 from mpitrain.errors import UsageError
-from mpitrain.launch.launcher import cores
 from mpitrain.native import compiled, extension, kernel_path
 from mpitrain.optim import SGD
 

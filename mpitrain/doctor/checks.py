@@ -77,8 +77,9 @@ def differences(ranks: Sequence[Facts], compared: Mapping[str, Callable[[Facts],
 # Is the machine and its Python environment fit? Each check is a pure function of the report.
 
 MIB = 1 << 20
-ROOM_NEEDED, ROOM_WISHED = 128 * MIB, 1024 * MIB
-"""Of /dev/shm, where MPI libraries keep messages and windows: containers often have 64 MiB."""
+ROOM_NEEDED, ROOM_WISHED = 16 * MIB, 1024 * MIB
+"""Of /dev/shm. MPI libraries need a little for their messages, for which the 64 MiB of a container suffice. Their
+windows, as of asynchronous strategies, take as much as they hold. Our own shared memory is not there."""
 
 
 def python(report: Report) -> Judgement:
@@ -106,17 +107,36 @@ def room(report: Report) -> Judgement:
     mend = "clear what old jobs left in /dev/shm, or enlarge it (docker run --shm-size=4g)"
     if least["free"] < ROOM_NEEDED:
         return FAIL, text, mend
-    return (NOTE, text, mend) if least["free"] < ROOM_WISHED else (OK, text)
+    if least["free"] < ROOM_WISHED:
+        return NOTE, f"{text}: enough to train, but asynchronous strategies keep each rank's network there", mend
+    return OK, text
+
+
+def memory(report: Report) -> Judgement | None:
+    limits = [facts["memory"] for facts in report.ranks if facts["memory"]]
+    least = min(limits, key=lambda limit: limit["free"], default=None)
+    return None if least is None else (OK, f"{_size(max(0, least['free']))} free {least['what']}")
 
 
 def cores(report: Report) -> Judgement:
     facts = report.here
     text = f"{facts['cores']} for this process, of {facts['machine_cores']} hardware threads"
     node = [other for other in report.ranks if other["host"] == facts["host"]]
+    allowed = {thread for other in node for thread in other["bound_to"] or ()}
+    quotas = [quota for quota in facts["quotas"] or () if quota["cpus"] < len(allowed)]
+    within = "".join(f", within {quota['what']}" for quota in quotas)
     if len(report.ranks) == 1:
-        return OK, text
-    allowed = {thread for other in node for thread in other["bound_to"]}
+        return OK, text + within
     text = f"{len(node)} ranks on {facts['host']} may use {len(allowed)} of {facts['machine_cores']} hardware threads"
+    text += within
+    for quota in quotas:
+        sharing = sum(quota in (other["quotas"] or ()) for other in node)
+        if quota["key"] and sharing > max(1, quota["cpus"]):
+            return (
+                NOTE,
+                text,
+                "the ranks wait for each other in turns: start fewer, or ask for more CPUs",
+            )
     if len(node) > len(allowed):
         bound = "to use the others too: mpirun --bind-to none, or SLURM's --cpus-per-task"
         few = "more ranks than cores: they share the cores, and none computes at full speed"
@@ -327,6 +347,7 @@ CHECKS: Mapping[str, Callable[[Report], Judgement | None]] = {
     "shared windows": windows,
     "/dev/shm": room,
     "cores": cores,
+    "memory": memory,
     "kernels": kernels,
     "BLAS": blas,
     "GPU": gpu,

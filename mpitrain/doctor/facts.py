@@ -15,9 +15,10 @@ from importlib import metadata
 from importlib.util import find_spec
 from typing import Any
 
+from mpitrain.allowance import cores, hardware_threads, least_memory, quotas
 from mpitrain.engines.devices import cuda_probe
 from mpitrain.launch.environment import environment_rank
-from mpitrain.launch.launcher import cores, survey
+from mpitrain.launch.launcher import survey
 
 Facts = dict[str, Any]
 """What one process knows, all of it fit for JSON."""
@@ -36,7 +37,8 @@ names = {runtime.getDeviceProperties(number)["name"].decode() for number in rang
 assert float(cupy.ones(3).sum()) == 3
 facts = {"count": count, "names": sorted(names), "version": cupy.__version__, "nccl": None, "nccl_fault": ""}
 try:
-    from mpitrain.engines.devices.nccl import bindings
+    from mpitrain.allowance import cores, hardware_threads, least_memory, quotas
+from mpitrain.engines.devices.nccl import bindings
     facts["nccl"] = bindings().get_version()
 except (ImportError, RuntimeError) as error:
     facts["nccl_fault"] = str(error)
@@ -144,7 +146,9 @@ PROBES: Mapping[str, Callable[[], Any]] = {
     "launcher": _launcher,
     "machine_cores": lambda: os.cpu_count(),
     "cores": cores,
-    "bound_to": lambda: sorted(os.sched_getaffinity(0)),
+    "bound_to": lambda: sorted(hardware_threads()),
+    "quotas": lambda: [quota._asdict() for quota in quotas()],
+    "memory": lambda: (limit := least_memory()) and limit._asdict(),
     "kernels": _kernels,
     "blas": _blas,
     "thread_variables": lambda: {name: os.environ[name] for name in THREAD_VARIABLES if name in os.environ},

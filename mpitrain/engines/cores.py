@@ -4,35 +4,41 @@ BLAS and the compiled kernels each have a pool of that size, but a step uses onl
 products of matrices in float32 and half types. The other pool sleeps.
 """
 
-import os
+import json
 import platform
+from collections import Counter
 from types import ModuleType
 from typing import Any
 
 import numpy as np
 
-from mpitrain.engines.agreement import distinct_texts
+from mpitrain.allowance import cores, hardware_threads, physical_cores, quotas
+from mpitrain.engines.agreement import distinct_texts, texts
 from mpitrain.errors import UsageError
-from mpitrain.launch.launcher import cores
 from mpitrain.native import kernel_path, kernel_threads, set_kernel_threads
 from mpitrain.world import World
 
 
 def cores_of_rank(world: World) -> int:
-    """Return this rank's cores, divided by the ranks of its host that may use them too; at least 1. Collective.
+    """Return this rank's share of its cores and of its quotas, which other ranks may have too; at least 1. Collective.
 
     The hardware threads of a core count as one: they share its arithmetic units.
     """
-    own = os.sched_getaffinity(0)
-    count = max(os.cpu_count() or 1, max(own) + 1)
-    most = int(world.allreduce(np.array([count]), "max")[0])
-    allowed = np.zeros((world.size, most + 1), np.int64)
-    allowed[world.rank, sorted(own)] = 1
-    allowed[world.rank, most] = world.node
-    world.allreduce(allowed)
-    neighbours = allowed[allowed[:, most] == world.node, :most]
-    sharing = int((neighbours[:, sorted(own)].sum(axis=1) > 0).sum())
-    return max(1, cores() // sharing)
+    threads, own = hardware_threads(), quotas()
+    mask = sum(1 << thread for thread in threads)
+    told = map(json.loads, texts(world, json.dumps([world.node, hex(mask), [quota.key for quota in own]])))
+    sharing, under = 0, Counter[str]()
+    for node, other, keys in told:
+        sharing += node == world.node and bool(mask & int(other, 16))
+        under.update(key for key in set(keys) if key)
+    shares = (quota.cpus / max(1, under[quota.key]) for quota in own)
+    return max(1, int(min([physical_cores() / sharing, *shares])))
+
+
+def limit_threads_of_process() -> None:
+    """Hold the threads of a process that has no other ranks to what it may use."""
+    if (allowed := cores()) < physical_cores():  # BLAS knows of the affinity by itself, and the kernels know all
+        limit_threads(allowed)
 
 
 def limit_threads(threads: int) -> None:

@@ -61,13 +61,12 @@ def init(
             agreed=True,
         )
     if engine == "solo" or (engine == "auto" and launched is None):
+        from mpitrain.engines.cores import limit_threads_of_process
         from mpitrain.engines.solo import SoloWorld
-        from mpitrain.launch.launcher import cores
-        from mpitrain.native import kernel_threads, set_kernel_threads
         from mpitrain.tuning.measured import read_tables
 
         read_tables(tuning)  # nothing to choose from it here, but what is wrong with it is said
-        set_kernel_threads(min(cores(), kernel_threads()))
+        limit_threads_of_process()
         solo = SoloWorld()
         atexit.register(_as_uncaught, solo.progress.works.raise_unheard)
         return solo

@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from importlib import metadata
 from pathlib import Path
 
+from mpitrain.allowance import cores_of_job, slurm_cpus_of_nodes
 from mpitrain.errors import UsageError
 from mpitrain.launch import library, slurm
 from mpitrain.launch.environment import SURVIVE, environment_rank, terminal_size
@@ -61,6 +62,7 @@ class Machine:
     library: str = ""  # its description; asked in a SLURM allocation only
     cpus_per_core: int = 1  # as SLURM counts them
     pbs_nodes: int = 1
+    quota: str = ""  # what leaves the job fewer `cores` than it can run on
 
 
 @dataclass(frozen=True)
@@ -88,8 +90,8 @@ def plan(
     """How to start `program` on `ranks` processes here, or on so many `per_node`; or on other `hosts`, by `ssh`. Raises
     UsageError where that is impossible.
 
-    Without any of them: as many as the SLURM allocation has tasks, else one for each core of its nodes, or of this
-    process.
+    Without any of them: as many as the SLURM allocation has tasks, else one for each core of its nodes, or for each
+    that this job may use.
     """
     launched = environment_rank(environment)
     if launched is not None and launched.size != 1:
@@ -126,7 +128,7 @@ def _counted(
     if per_node is None and "SLURM_JOB_ID" in environment:
         if "SLURM_NTASKS" in environment:
             return int(environment["SLURM_NTASKS"]), None
-        if cpus := slurm.cpus_of_nodes(environment):
+        if cpus := slurm_cpus_of_nodes(environment):
             per_node = max(1, min(cpus) // int(environment.get("SLURM_CPUS_PER_TASK", machine.cpus_per_core)))
     if per_node is None:
         return machine.cores, None
@@ -171,13 +173,14 @@ def _by_launcher(
     if not allocated:
         room, share = machine.cores, machine.cores // (per_node or ranks)
     elif per_node is not None:
-        cpus = min(slurm.cpus_of_nodes(environment), default=0)
+        cpus = min(slurm_cpus_of_nodes(environment), default=0)
         room, share = int(environment.get("SLURM_NTASKS", ranks)), cpus // per_node
     else:
         room = int(environment.get("SLURM_NTASKS", machine.cores))
         share = int(environment.get("SLURM_CPUS_PER_TASK", 1))
-    command += _unbound(environment, launcher) if share > 1 else ()
-    why = f"{os.path.basename(launcher.path)} {launcher.origin}"
+    # Under a quota other jobs run on the same cores, and the launcher would bind the ranks of all to the first ones.
+    command += _unbound(environment, launcher) if share > 1 or machine.quota else ()
+    why = f"{os.path.basename(launcher.path)} {launcher.origin}{machine.quota and f', within {machine.quota}'}"
     return Launch(command, _permissions(machine, launcher, crowded=ranks > room), why, launcher.family)
 
 
@@ -266,25 +269,15 @@ def _permissions(machine: Machine, launcher: Launcher, crowded: bool) -> dict[st
 def survey(environment: Mapping[str, str]) -> Machine:
     """Look at this machine. Raises UsageError if two MPI wheels share this Python environment."""
     launcher = _wheel_launcher() or _path_launcher(environment)
-    machine = Machine(cores(), os.geteuid() == 0, launcher, frozenset(), terminal_size(1))
+    cores, quota = cores_of_job()
+    machine = Machine(cores, os.geteuid() == 0, launcher, frozenset(), terminal_size(1), quota=quota)
     if "SLURM_JOB_ID" in environment:
-        per_core = slurm.cpus_per_core(environment) or len(os.sched_getaffinity(0)) // machine.cores
+        per_core = slurm.cpus_per_core(environment)
         return replace(machine, slurm_kinds=slurm.kinds(), library=library.description(), cpus_per_core=per_core)
     if launcher is not None and launcher.family == "pals":  # other launchers may have been built without PBS
         with suppress(KeyError, OSError):
             return replace(machine, pbs_nodes=len(set(Path(environment["PBS_NODEFILE"]).read_text().split())) or 1)
     return machine
-
-
-def cores() -> int:
-    """Physical cores that this process may use, which is what mpirun counts: hardware threads share one."""
-    cores = set()
-    for thread in os.sched_getaffinity(0):
-        try:
-            cores.add(Path(f"/sys/devices/system/cpu/cpu{thread}/topology/thread_siblings_list").read_text())
-        except OSError:  # no such file in some containers: count it by itself
-            cores.add(str(thread))
-    return len(cores)
 
 
 def _wheel_launcher() -> Launcher | None:

@@ -1,9 +1,10 @@
-"""What a SLURM job has been given, and how its srun starts the ranks of an MPI library. Needs nothing but Python."""
+"""How the srun of a SLURM job starts the ranks of an MPI library. Needs nothing but Python."""
 
 import re
 import shutil
 from collections.abc import Collection, Mapping
 
+from mpitrain.allowance import hardware_threads, physical_cores, slurm_cpus_of_nodes, slurm_cpus_per_core
 from mpitrain.launch.library import answer, name_of
 
 OF_A_TASK = ("PMI_RANK", "PMI_SIZE", "PMI_FD", "PMI_JOBID", "PMIX_RANK", "PALS_RANKID", "SLURM_CPU_BIND")
@@ -25,27 +26,20 @@ def kind_for(library: str, environment: Mapping[str, str]) -> str | None:
     return {"Cray MPICH": "cray_shasta", "MPICH": "pmi2", "MVAPICH": "pmi2", "Intel MPI": "pmi2"}.get(name)
 
 
-def cpus_of_nodes(environment: Mapping[str, str]) -> list[int]:
-    """Return the job's CPUs on each of its nodes. Most sites count each hardware thread as a CPU."""
-    told = environment.get("SLURM_JOB_CPUS_PER_NODE", "")  # such as 4(x2),3
-    found = [int(cpus) for cpus, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", told) for _ in range(int(times or 1))]
-    if not found and "SLURM_CPUS_ON_NODE" in environment:
-        return [int(environment["SLURM_CPUS_ON_NODE"])] * int(environment.get("SLURM_JOB_NUM_NODES", 1))
-    return found
-
-
-def cpus_per_core(environment: Mapping[str, str]) -> int | None:
-    """Return how many CPUs SLURM counts for a core of the job's nodes; None if it does not tell."""
-    if "SLURM_JOB_NODELIST" not in environment or not shutil.which("sinfo"):
-        return None
-    _, told = answer("sinfo", "--all", "-h", "-N", f"--nodes={environment['SLURM_JOB_NODELIST']}", "-o", "%c %X %Y")
-    nodes = re.findall(r"^(\d+) ([1-9]\d*) ([1-9]\d*)$", told, re.MULTILINE)
-    return max((max(1, int(cpus) // (int(sockets) * int(cores))) for cpus, sockets, cores in nodes), default=None)
+def cpus_per_core(environment: Mapping[str, str]) -> int:
+    """Return how many of the job's CPUs make a core. Without sinfo, its nodes are taken to be like this one."""
+    nodes = []
+    if "SLURM_JOB_NODELIST" in environment and shutil.which("sinfo"):
+        _, told = answer("sinfo", "--all", "-h", "-N", f"--nodes={environment['SLURM_JOB_NODELIST']}", "-o", "%c %X %Y")
+        found = re.findall(r"^(\d+) ([1-9]\d*) ([1-9]\d*)$", told, re.MULTILINE)
+        nodes = [(int(cpus), int(sockets) * int(cores)) for cpus, sockets, cores in found]
+    own = len(hardware_threads()), physical_cores()
+    return max(slurm_cpus_per_core(environment, cpus, cores) for cpus, cores in nodes or [own])
 
 
 def srun(environment: Mapping[str, str], kind: str | None, ranks: int, per_node: int | None) -> tuple[str, ...]:
     """Return the command that starts so many ranks in this job; without a `kind`, as the site has set it up."""
-    options, cpus = [f"--mpi={kind}"] * (kind is not None), cpus_of_nodes(environment)
+    options, cpus = [f"--mpi={kind}"] * (kind is not None), slurm_cpus_of_nodes(environment)
     if "SLURM_CPUS_PER_TASK" in environment:  # srun no longer takes it over from sbatch by itself
         each = int(environment["SLURM_CPUS_PER_TASK"])
         options.append(f"--cpus-per-task={max(1, min(each, sum(cpus) // ranks)) if cpus else each}")

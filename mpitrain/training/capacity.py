@@ -7,19 +7,16 @@ Activations are not counted, and neither is memory that the system can take back
 import gc
 import json
 import math
-import os
-import resource
 import shutil
 import socket
-import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.allowance import Limit, memory_limits
 from mpitrain.engines.agreement import texts
 from mpitrain.engines.shared import arena
 from mpitrain.errors import UsageError
@@ -37,22 +34,6 @@ CHECKED_FROM = 1 << 21
 HEADROOM = 1.25
 """A remedy is named only if so many times its vectors would fit."""
 
-PROC, CGROUPS = Path("/proc"), Path("/sys/fs/cgroup")
-_PROCESS = uuid.uuid4().hex  # in containers, ranks of one host may have the same process number
-
-
-class Limit(NamedTuple):
-    """A limit of memory with so many `free` bytes. Ranks that find the same `key` share it.
-
-    `what` names it in a message. It counts a rank's `private` memory, its `shared` memory, or both.
-    """
-
-    key: str
-    what: str
-    free: int
-    private: bool = True
-    shared: bool = True
-
 
 class Need(NamedTuple):
     """The bytes that a rank is about to allocate."""
@@ -66,50 +47,12 @@ class Need(NamedTuple):
 
 
 def limits() -> list[Limit]:
-    """Return the limits of this process, as far as the system shows them."""
-    host, node, status = socket.gethostname(), _numbers(PROC / "meminfo"), _numbers(PROC / "self/status")
-    swap, found = node.get("SwapFree", 0), []
-    if "MemAvailable" in node:
-        found.append(Limit(host, f"on {host}", node["MemAvailable"] + swap))
-    for group, free in _cgroups():
-        found.append(Limit(f"{host} {group}", f"under the job's limit (cgroup) on {host}", free + swap))
-    for kind, used, flag in (resource.RLIMIT_AS, "VmSize", "-v"), (resource.RLIMIT_DATA, "VmData", "-d"):
-        if (most := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
-            key, what = f"{_PROCESS} {os.getpid()} {flag}", f"under the limit of a process (ulimit {flag})"
-            found.append(Limit(key, what, most - status.get(used, 0), shared=kind == resource.RLIMIT_AS))
+    """Return the limits of this process, and that of the folder in which ranks share memory, if they need one."""
+    host, found = socket.gethostname(), memory_limits()
     if (folder := arena.backing_folder()) is not None:
         with suppress(OSError):
             found.append(Limit(f"{host} {folder}", f"in {folder} on {host}", shutil.disk_usage(folder).free, False))
     return found
-
-
-def _numbers(path: Path) -> dict[str, int]:
-    """Read the lines `name: 12 kB` or `name 12288` of a file as bytes by name; none if it cannot be read."""
-    try:
-        lines = [line.replace(":", " ").split() for line in path.read_text(errors="replace").splitlines()]
-    except OSError:
-        return {}
-    return {one[0]: int(one[1]) << 10 * (one[2:] == ["kB"]) for one in lines if len(one) > 1 and one[1].isdecimal()}
-
-
-def _cgroups() -> Iterator[tuple[int, int]]:
-    """Yield the inode and the free bytes of this process's control group and those above it, if they have a limit."""
-    try:
-        lines = [line.split(":", 2) for line in (PROC / "self/cgroup").read_text().splitlines()]
-    except OSError:
-        return
-    for _, controllers, name in lines:
-        if controllers == "":
-            root, file, taken = CGROUPS, "memory.max", ("anon", "shmem")
-        elif "memory" in controllers.split(","):  # version 1
-            root, file, taken = CGROUPS / "memory", "memory.limit_in_bytes", ("total_rss", "total_shmem")
-        else:
-            continue
-        own = Path(name.lstrip("/"))
-        for folder in (root / group for group in (own, *own.parents)):
-            with suppress(OSError, ValueError):  # "max" is no limit
-                most, used = int((folder / file).read_text()), _numbers(folder / "memory.stat")
-                yield folder.stat().st_ino, most - sum(used.get(kind, 0) for kind in taken)
 
 
 def free_for_each_rank(world: World) -> tuple[float, str]:

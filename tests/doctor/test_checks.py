@@ -31,6 +31,8 @@ HEALTHY = {
     "machine_cores": 8,
     "cores": 4,
     "bound_to": [0, 1, 2, 3, 4, 5, 6, 7],
+    "quotas": [],
+    "memory": {"what": "on n1", "free": 20 * GIB},
     "kernels": {"path": "avx2", "why": "", "threads": 8},
     "blas": [{"name": "openblas", "version": "0.3.31", "threads": 8}],
     "thread_variables": {},
@@ -151,8 +153,16 @@ FAULTS = [
         "shared windows", job(rank(0, 2), rank(1, 2, window=None, faults={"window": "Exception: MPI_ERR_WIN"})), FAIL,
         "rank 1: Exception: MPI_ERR_WIN", "check that /dev/shm exists, is writable, and has free space",
     ),
-    ("/dev/shm", alone(shared_room={"free": 64 << 20, "total": 64 << 20}), FAIL, "64 MiB free of 64 MiB", ENLARGE),
-    ("/dev/shm", alone(shared_room={"free": 512 << 20, "total": GIB}), NOTE, "512 MiB free of 1.0 GiB", ENLARGE),
+    ("/dev/shm", alone(shared_room={"free": 2 << 20, "total": 64 << 20}), FAIL, "2 MiB free of 64 MiB", ENLARGE),
+    (
+        "/dev/shm", alone(shared_room={"free": 64 << 20, "total": 64 << 20}), NOTE,
+        "64 MiB free of 64 MiB: enough to train, but asynchronous strategies keep each rank's network there", ENLARGE,
+    ),
+    (
+        "cores", job(*(rank(number, 3, quotas=[{"key": "n1", "what": "a quota", "cpus": 2}]) for number in range(3))),
+        NOTE, "3 ranks on n1 may use 8 of 8 hardware threads, within a quota",
+        "the ranks wait for each other in turns: start fewer, or ask for more CPUs",
+    ),
     (
         "/dev/shm", alone(shared_room=None, faults={"shared_room": "FileNotFoundError: no /dev/shm"}), FAIL,
         "not found: FileNotFoundError: no /dev/shm", "mount a tmpfs there",

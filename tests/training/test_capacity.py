@@ -1,7 +1,6 @@
 """Too little memory for a network: one line, before anything is allocated, with a remedy that fits."""
 
 import resource
-import socket
 import subprocess
 import sys
 
@@ -69,32 +68,6 @@ def test_without_a_remedy_on_these_nodes(monkeypatch):
         "; split the network over more nodes (--mesh pipeline=N or tensor=N), or use more memory, or fewer ranks on a "
         "node"
     )
-
-
-@pytest.mark.parametrize(
-    ("line", "root", "limit", "none", "stat"),
-    [
-        ("0::/job/step", "", "memory.max", "max", "anon 100\nfile 500\nshmem 20\n"),
-        ("4:memory:/job/step", "memory", "memory.limit_in_bytes", "", "total_rss 100\ntotal_cache 9\ntotal_shmem 20\n"),
-    ],
-)
-def test_limits_of_the_node_and_of_a_job(tmp_path, monkeypatch, line, root, limit, none, stat):
-    """A group above the process's own has the limit. Cached files do not count as used, and swap counts as free."""
-    files = {
-        "proc/meminfo": "MemFree: 1 kB\nMemAvailable: 8 kB\nSwapFree: 1 kB\n",
-        "proc/self/cgroup": f"3:cpu:/other\n{line}\n",
-        f"groups/{root}/job/{limit}": "1000\n",
-        f"groups/{root}/job/memory.stat": stat,
-        f"groups/{root}/job/step/{limit}": none,
-    }
-    for name, text in files.items():
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(text)
-    monkeypatch.setattr(capacity, "PROC", tmp_path / "proc")
-    monkeypatch.setattr(capacity, "CGROUPS", tmp_path / "groups")
-    host = socket.gethostname()
-    found = [(one.what, one.free) for one in capacity.limits()[:2]]
-    assert found == [(f"on {host}", 9 << 10), (f"under the job's limit (cgroup) on {host}", 880 + 1024)]
 
 
 @pytest.mark.parametrize(

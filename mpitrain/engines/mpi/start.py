@@ -15,23 +15,15 @@ from collections.abc import Callable
 
 import mpi4py
 
+from mpitrain.allowance import is_crowded
 from mpitrain.engines.watch.endings import unlink_startup_segments
 from mpitrain.engines.watch.starting import starting
 from mpitrain.launch.environment import SURVIVE, environment_rank, ranks_on_host
 from mpitrain.launch.library import loaded_file, settings_of_wheel
 from mpitrain.launch.wrong_launcher import WrongLauncher, wrong_launcher
 
-
-def _cores_of_host() -> int:
-    """The cores this job may use here: those of the process that started us, since we may be bound to one of them."""
-    try:
-        return len(os.sched_getaffinity(0) | os.sched_getaffinity(os.getppid()))
-    except PermissionError:  # the launcher's helper belongs to another user
-        return len(os.sched_getaffinity(0))
-
-
 launched = environment_rank(os.environ)
-CROWDED = ranks_on_host(os.environ) > _cores_of_host()
+CROWDED = is_crowded(ranks_on_host(os.environ))
 if CROWDED:
     os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")  # more ranks than cores: let the others run
 

@@ -1,0 +1,232 @@
+"""What this job may use: CPUs and memory. Whoever chooses a number of ranks or threads, or a size, asks here.
+
+                      CPUs                                memory
+    the process       its affinity                        ulimit -v, ulimit -d
+    the host                                              available memory, and free swap
+    control groups    cpu.max                             memory.max, memory.swap.max
+      of version 1    cpu.cfs_quota_us                    memory.limit_in_bytes, memory.memsw.limit_in_bytes
+    SLURM             the job's CPUs on the node,         --mem, --mem-per-cpu
+                      --cpus-per-task
+
+A control group is also limited by all groups above it. SLURM's variables count because many sites do not enforce them.
+Needs nothing but Python.
+"""
+
+import math
+import os
+import re
+import resource
+import socket
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+PROC, CGROUPS, CPUS = Path("/proc"), Path("/sys/fs/cgroup"), Path("/sys/devices/system/cpu")
+
+_PROCESS = os.urandom(16).hex()  # in containers, ranks of one host may have the same process number
+
+
+class Quota(NamedTuple):
+    """A limit of so many `cpus`, which `what` names in a message. Processes that find the same `key` share it; "" is
+    that of a limit for this process alone."""
+
+    key: str
+    what: str
+    cpus: float
+
+
+class Limit(NamedTuple):
+    """A limit of memory with so many `free` bytes. Ranks that find the same `key` share it.
+
+    `what` names it in a message. It counts a rank's `private` memory, its `shared` memory, or both.
+    """
+
+    key: str
+    what: str
+    free: int
+    private: bool = True
+    shared: bool = True
+
+
+# CPUs.
+
+
+def hardware_threads() -> set[int]:
+    """Return the numbers of the hardware threads on which this process may run."""
+    return os.sched_getaffinity(0)
+
+
+def physical_cores() -> int:
+    """Return on how many cores this process may run. The hardware threads of a core share its arithmetic units."""
+    return len({_text(CPUS / f"cpu{one}/topology/thread_siblings_list") or one for one in hardware_threads()})
+
+
+def cores() -> int:
+    """Return how many cores this process may keep busy, if no other one shares its limits; at least 1."""
+    return max(1, int(min([physical_cores(), *(quota.cpus for quota in quotas())])))
+
+
+def cores_of_job() -> tuple[int, str]:
+    """Return how many cores all ranks that start from this process may keep busy on this host, and the quota that says
+    so; "" if there is none below the cores."""
+    least = min((quota for quota in quotas() if quota.key), key=lambda quota: quota.cpus, default=None)
+    if least is None or least.cpus >= physical_cores():
+        return physical_cores(), ""
+    return max(1, int(least.cpus)), least.what
+
+
+def is_crowded(ranks: int) -> bool:
+    """Return whether so many ranks of this host cannot all run at the same time, so that none should spin."""
+    threads = hardware_threads()
+    with suppress(OSError):  # the launcher may have bound this rank to one of its own; it may belong to another user
+        threads |= os.sched_getaffinity(os.getppid())
+    return ranks > max(1, min([len(threads), *(quota.cpus for quota in quotas() if quota.key)]))
+
+
+def quotas() -> list[Quota]:
+    """Return the limits on this process's CPUs besides its affinity."""
+    host, found = socket.gethostname(), []
+    for group in _groups("cpu"):
+        told = _text(group / "cpu.max") or f"{_text(group / 'cpu.cfs_quota_us')} {_text(group / 'cpu.cfs_period_us')}"
+        if numbers := re.fullmatch(r"([1-9]\d*) ([1-9]\d*)", told):  # no quota is "max", or -1
+            cpus = int(numbers[1]) / int(numbers[2])
+            found.append(Quota(f"{host} {group.stat().st_ino}", f"a quota (cgroup) of {_cpus(cpus)}", cpus))
+    if on_node := _slurm_cpus_on_node(os.environ):
+        found.append(Quota(f"{host} SLURM", f"the SLURM job's {_cpus(on_node)} on this node", on_node))
+    if of_task := _of_slurm(os.environ, "CPUS_PER_TASK"):
+        found.append(Quota("", f"SLURM's {_cpus(of_task)} for a task", of_task))
+    return found
+
+
+def _cpus(count: float) -> str:
+    return f"{count:.3g} CPU{'s' * (count != 1)}"
+
+
+# What SLURM says.
+
+
+def _of_slurm(environment: Mapping[str, str], name: str) -> int:
+    """Return the number in the variable SLURM_`name`; 0 if there is none, or no job."""
+    told = environment.get(f"SLURM_{name}", "")
+    return int(told) if told.isdecimal() and "SLURM_JOB_ID" in environment else 0
+
+
+def slurm_cpus_of_nodes(environment: Mapping[str, str]) -> list[int]:
+    """Return the job's CPUs on each of its nodes. Most sites count each hardware thread as a CPU."""
+    told = environment.get("SLURM_JOB_CPUS_PER_NODE", "")  # such as 4(x2),3
+    found = [int(cpus) for cpus, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", told) for _ in range(int(times or 1))]
+    if not found and (on_node := _of_slurm(environment, "CPUS_ON_NODE")):
+        return [on_node] * (_of_slurm(environment, "JOB_NUM_NODES") or 1)
+    return found
+
+
+def slurm_cpus_per_core(environment: Mapping[str, str], cpus: int, cores: int) -> int:
+    """Return how many of the job's CPUs make a core, on a node where SLURM counts so many `cpus` and `cores`.
+
+    With --hint=nomultithread or --threads-per-core the job's CPUs do not include the threads that it leaves idle.
+    """
+    used = _of_slurm(environment, "THREADS_PER_CORE") or int("nomultithread" in environment.get("SLURM_HINT", ""))
+    counted = max(1, cpus // cores)
+    if used and min(slurm_cpus_of_nodes(environment), default=0) <= used * cores:  # else they are included after all
+        return min(used, counted)
+    return counted
+
+
+def _slurm_cpus_on_node(environment: Mapping[str, str]) -> int:
+    """Return the CPUs that SLURM has given to the ranks of this node; 0 if it does not say."""
+    on_node = _of_slurm(environment, "CPUS_ON_NODE")
+    if on_node and ("OMPI_COMM_WORLD_RANK" in environment or "MPI_LOCALNRANKS" in environment):
+        return max(on_node, min(slurm_cpus_of_nodes(environment)))  # it may be that of the step of mpirun's daemon
+    return on_node
+
+
+# Memory.
+
+
+def memory_limits() -> list[Limit]:
+    """Return the limits on this process's memory. Cached files do not count as used; swap that it may use is free."""
+    host, node, status = socket.gethostname(), _numbers(PROC / "meminfo"), _numbers(PROC / "self/status")
+    groups, found = list(_groups("memory")), []
+    swaps = (_number(group / "memory.swap.max") - _number(group / "memory.swap.current", 0) for group in groups)
+    swap = int(max(0, min([node.get("SwapFree", 0), *swaps])))
+    if "MemAvailable" in node:
+        found.append(Limit(host, f"on {host}", node["MemAvailable"] + swap))
+    for group in groups:
+        if (free := _free_in(group, swap)) < 1 << 60:  # version 1 writes a huge number for no limit
+            found.append(Limit(f"{host} {group.stat().st_ino}", f"under the job's limit (cgroup) on {host}", int(free)))
+    by_cpus = _of_slurm(os.environ, "MEM_PER_CPU") * _slurm_cpus_on_node(os.environ)
+    for option, mib in (("--mem", _of_slurm(os.environ, "MEM_PER_NODE")), ("--mem-per-cpu", by_cpus)):
+        if mib:  # --mem=0 asks for all
+            what = f"under the job's limit (SLURM's {option}) on {host}"
+            found.append(Limit(f"{host} {option}", what, (mib << 20) - status.get("RssAnon", 0)))
+    for kind, used, flag in (resource.RLIMIT_AS, "VmSize", "-v"), (resource.RLIMIT_DATA, "VmData", "-d"):
+        if (most := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
+            key, what = f"{_PROCESS} {os.getpid()} {flag}", f"under the limit of a process (ulimit {flag})"
+            found.append(Limit(key, what, most - status.get(used, 0), shared=kind == resource.RLIMIT_AS))
+    return found
+
+
+def least_memory() -> Limit | None:
+    """Return the limit that leaves this process the least memory; None if the system shows none."""
+    return min(memory_limits(), key=lambda limit: limit.free, default=None)
+
+
+def _free_in(group: Path, swap: int) -> float:
+    """Return the bytes that a control group has left, with so much `swap`; infinity if it has no limit."""
+    stat = _numbers(group / "memory.stat")
+    used = sum(stat.get(kind, 0) for kind in ("total_rss", "total_shmem")) or stat.get("anon", 0) + stat.get("shmem", 0)
+    most = min(_number(group / "memory.max"), _number(group / "memory.limit_in_bytes"))
+    if _text(group / "memory.swappiness") == "0":
+        swap = 0
+    with_swap = _number(group / "memory.memsw.limit_in_bytes") - stat.get("total_swap", 0)
+    return min(most + swap, with_swap) - used
+
+
+# The kernel's files.
+
+
+def _groups(controller: str) -> Iterator[Path]:
+    """Yield the folders of this process's control group and of those above it, in both versions."""
+    mounts = _mounts()
+    for line in _text(PROC / "self/cgroup").splitlines():
+        _, controllers, name = line.split(":", 2)
+        if controllers and controller not in controllers.split(","):
+            continue
+        kind = controller if controllers else ""
+        usual = {CGROUPS / controllers: "/", CGROUPS / kind: "/"}
+        seen = set()
+        for point, root in (usual | {point: root for kinds, root, point in mounts if kind in kinds}).items():
+            # A container may see only its own part of the tree, and still the whole name of its group.
+            own = Path(name).relative_to(root) if Path(name).is_relative_to(root) else Path()
+            for folder in (point / part for part in (own, *own.parents) if ".." not in part.parts):
+                with suppress(OSError):
+                    if (real := folder.resolve(strict=True)) not in seen:
+                        seen.add(real)
+                        yield real
+
+
+def _mounts() -> list[tuple[list[str], str, Path]]:
+    """Return each mount of control groups: its controllers ([""] in version 2), its topmost group, and its folder."""
+    pattern = r"^\S+ \S+ \S+ (\S+) (\S+) .* - cgroup(2?) \S+ (\S+)$"
+    found = re.findall(pattern, _text(PROC / "self/mountinfo"), re.MULTILINE)
+    return [([""] if second else options.split(","), root, Path(point)) for root, point, second, options in found]
+
+
+def _text(path: Path) -> str:
+    """Return a file's text without the space around it; "" if it cannot be read."""
+    try:
+        return path.read_text(errors="replace").strip()
+    except OSError:
+        return ""
+
+
+def _number(path: Path, default: float = math.inf) -> float:
+    """Return the number in a file, or `default` if it has none, such as "max"."""
+    return int(text) if (text := _text(path)).isdecimal() else default
+
+
+def _numbers(path: Path) -> dict[str, int]:
+    """Read the lines `name: 12 kB` or `name 12288` of a file as bytes by name; none if it cannot be read."""
+    lines = [line.replace(":", " ").split() for line in _text(path).splitlines()]
+    return {one[0]: int(one[1]) << 10 * (one[2:] == ["kB"]) for one in lines if len(one) > 1 and one[1].isdecimal()}
