@@ -1,6 +1,5 @@
 """`mpitrain price allreduce -n 65536 --nbytes 100M`: what each algorithm costs on a network, on any number of ranks."""
 
-import os
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
@@ -9,6 +8,7 @@ from multiprocessing import get_context
 
 from rich.table import Table
 
+from mpitrain import allowance
 from mpitrain.analysis.price import Bound, Curve, Estimate, Reign, best, bound, curve, nodes_of, reigns
 from mpitrain.analysis.prove import proved
 from mpitrain.cli.arguments import Ranks, Sizes, algorithms, check_ranks, nbytes_of, ring_of_sequence
@@ -217,7 +217,7 @@ def _priced(collective: str, ranks: int, network: Network, nodes: int | tuple[in
 
 def _in_parallel(price_one: Callable[[str], Curve | str], names: list[str], ranks: int) -> list[Curve | str]:
     """For all names, in their order; where that takes seconds, on as many cores as there are."""
-    cores = len(os.sched_getaffinity(0))
+    cores = allowance.cores()
     if ranks < MANY_RANKS or len(names) == 1 or cores == 1:
         return [price_one(name) for name in names]
     with ProcessPoolExecutor(min(cores, len(names)), get_context("fork")) as pool:

@@ -1,6 +1,5 @@
 """The catalogue as a site: a page for each algorithm, and for each collective which algorithm is best when."""
 
-import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
@@ -10,6 +9,7 @@ from math import log2
 from multiprocessing import get_context
 from typing import NamedTuple
 
+from mpitrain.allowance import cores
 from mpitrain.analysis.card import NAMES, claims
 from mpitrain.analysis.price import Curve, Reign, curves, reigns
 from mpitrain.collectives.algorithm import Algorithm
@@ -32,7 +32,7 @@ def gallery(ranks: int, network: Network, code: bool = True) -> Iterator[tuple[s
     """Yield the name and the text of each page; the pages hold the algorithms' `code`, or not."""
     priced = [collective for collective in CATALOGUE if collective != "gossip"]
     cases = [(collective, size) for size in reversed(RANKS) for collective in priced]
-    with ProcessPoolExecutor(len(os.sched_getaffinity(0)), get_context("fork")) as pool:
+    with ProcessPoolExecutor(cores(), get_context("fork")) as pool:
         best = dict(zip(cases, pool.map(partial(_reigns, network), cases), strict=True))
     yield "index.html", _index(network, code, {
         collective: {size: best[collective, size] for size in RANKS} for collective in priced

@@ -4,7 +4,6 @@ A student is a subfolder, or the first part of a file's name, as in `Ana_my_ring
 several students, such as sections or an unpacked download, are looked into.
 """
 
-import os
 import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
@@ -12,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mpitrain.allowance import cores
 from mpitrain.errors import UsageError
 from mpitrain.escaping import csv_text
 from mpitrain.teach.lessons import LESSONS, lesson_of
@@ -80,7 +80,7 @@ def grade_folder(folder: Path, ignored: Collection[Path] = ()) -> list[Graded]:
     def graded(student: str, path: Path, lesson: int) -> Graded:
         return Graded(student, str(path), lesson, mark(path, LESSONS[lesson].tasks))
 
-    with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
+    with ThreadPoolExecutor(cores()) as pool:
         found = list(pool.map(graded, *zip(*exercises, strict=True)))
     handed_in = {(one.student, one.lesson): None for one in found}
     ((usual, _),) = Counter(lesson for _, lesson in handed_in).most_common(1)
