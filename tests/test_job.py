@@ -230,6 +230,25 @@ def test_ctrl_z_stops_a_run_on_a_terminal_and_ctrl_c_saves_it(launch, tmp_path):
     assert process.returncode == 130
 
 
+IN_THE_BACKGROUND = """
+import os, pty, sys
+
+process, terminal = pty.fork()
+if process == 0:
+    if (job := os.fork()) == 0:
+        os.setpgid(0, 0)  # as a shell does for `&`
+        os.execv(sys.executable, [sys.executable, "-m", "mpitrain", "run", "-n", "1", "empty.py"])
+    status = os.waitpid(job, os.WUNTRACED)[1]
+    os._exit(99 if os.WIFSTOPPED(status) else os.waitstatus_to_exitcode(status))
+sys.exit(os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]))
+"""
+
+
+def test_a_job_in_the_background_of_a_terminal_is_not_stopped(launch, tmp_path):
+    (tmp_path / "empty.py").touch()
+    assert launch(0, "-c", IN_THE_BACKGROUND).wait(60) == 0
+
+
 OWN = f"""
 import runpy, time
 from mpitrain.training.trainer import Trainer

@@ -194,7 +194,7 @@ class Roll:
             self._decide(1, "no rank has come to its end: all have died, or one while the job started")
         elif self._lacks_hosts:
             self._lose_unstarted("")
-        unfinished = sorted(set(range(self.expected.ranks)) - {one.rank for one in members if one.finished})
+        unfinished = sorted(set(range(self.expected.ranks)) - {one.rank for one in members if one.code is not None})
         return self.verdict or Verdict(1, f"the launcher has ended before the end of {numbered(unfinished)}")
 
     def _is_finished(self, trusted: bool) -> bool:
@@ -212,8 +212,6 @@ class Roll:
 
     def _killed(self, code: int) -> str:
         """Say who was killed, if the launcher's exit code tells of that."""
-        if code == -9:
-            return "the launcher was killed"
         several = len({one.node for one in self.members.values()}) > 1
         where = f" on host {self._name(self._failed[0].node)}" if several and self._failed else ""
         return f"a rank was killed{where}" if code == 128 + 9 else ""

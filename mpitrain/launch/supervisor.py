@@ -176,11 +176,12 @@ def supervise(launch: Launch, environment: Mapping[str, str], board: Switchboard
         threading.Thread(target=_pass_on_typed, args=(launcher.stdin,), daemon=True).start()
     code = _follow(launcher, board)
     verdict = roll.conclude(code)
-    if code is not None and code < 0:  # its daemons have ended because it has
+    # If somebody has ended the launcher, no host is to blame. But it may crash over the loss of one.
+    if code is not None and code < 0 and (roll.verdict is None or -code in (*ENDINGS, signal.SIGKILL)):
         verdict = Verdict(128 - code, "the launcher was killed" * (code == -signal.SIGKILL))
     _end_job(launcher, board, by_force=code is None or roll.verdict is not None)
     if verdict.code and endings:
-        return Verdict(128 + endings[0], verdict.line * (code is None))
+        return Verdict(128 + endings[0], "" if code else verdict.line)
     return verdict
 
 
@@ -287,8 +288,16 @@ def _pass_on_signals(launcher: subprocess.Popen[bytes], saves: str) -> list[int]
 
 def _pass_on_typed(target: IO[bytes]) -> None:
     """Copy what is typed to the launcher, which may not read from the terminal, since it is in the background."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTIN])  # which would stop `run`, if that is there, too
     with suppress(OSError), target:
-        while typed := os.read(sys.stdin.fileno(), 4096):
+        while True:
+            try:
+                typed = os.read(sys.stdin.fileno(), 4096)
+            except OSError:  # until the shell's `fg`
+                time.sleep(10 * LOOK)
+                continue
+            if not typed:
+                return
             target.write(typed)
             target.flush()
 

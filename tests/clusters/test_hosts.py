@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from watching import wait_until
+from watching import alive, wait_until
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "benchmarks" / "hosts"))
 import hosts as emulated
@@ -87,6 +87,18 @@ def test_a_link_that_is_cut_is_named(run, hosts):
     out, _ = run("--hosts", "h1,h2,h3", "--preflight", *SHORT).communicate(timeout=120)
     assert "mpitrain: preflight: no messages pass between h2 and h3" in out, out
     assert "OMPI_MCA_btl_tcp_if_include" in out
+
+
+def test_a_host_whose_cable_is_pulled_is_named(run, hosts, tmp_path):
+    (tmp_path / "sleeps.py").write_text("import os, time\nopen(f'{os.getpid()}.pid', 'w')\ntime.sleep(600)\n")
+    process = run("--hosts", "h1,h2,h3", "sleeps.py")
+    assert wait_until(lambda: len([*tmp_path.glob("*.pid")]) == 3, 90)
+    space = f"mpitrain{os.getpid()}-h2"
+    subprocess.run(["ip", "-n", space, "link", "set", "eth0", "down"], check=True)
+    out, _ = process.communicate(timeout=120)
+    assert process.returncode == 69 and out.count("mpitrain: ") == 1, out
+    assert "mpitrain: host h2 was lost, with rank 1: it has not answered for 30 s" in out
+    assert wait_until(lambda: not any(alive(path.stem) for path in tmp_path.glob("*.pid")), 60)
 
 
 @pytest.mark.parametrize(

@@ -6,8 +6,11 @@ import pty
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import sys
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 from slurm_cluster import Cluster
@@ -139,6 +142,19 @@ def test_after_a_nodes_failure_a_job_goes_on_from_its_last_checkpoint(cluster, s
     step = int(re.search(r"continues at step (\d+) of 1000", log.read_text())[1])
     assert step >= 50  # the ranks that are left may save themselves once more
     assert (summary(run)["steps"], steps(run)) == (1000, 1000)
+
+
+def test_a_job_that_loses_the_processes_of_a_node_goes_on_though_slurm_sees_no_failure(cluster, submit):
+    job, run, log = submit("--nodes", "2", "--time", "9", "--no-preflight", *LONG)
+    cluster.wait(lambda: steps(run) > 100, 90, log)
+    marks = {f"SLURM_CONF={cluster.environment['SLURM_CONF']}", f"SLURM_JOB_ID={job}", "SLURM_NODEID=1"}
+    for entry in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if marks <= set((entry / "environ").read_text(errors="replace").split("\0")):
+                os.kill(int(entry.name), signal.SIGKILL)
+    cluster.wait(lambda: "continues at step" in log.read_text(), 120, log)
+    assert re.search(r"mpitrain: host n\d was lost, with ranks? ", log.read_text())
+    cluster("scancel", job)
 
 
 def test_a_job_that_makes_room_for_an_urgent_one_continues_later(cluster, submit):
