@@ -1,5 +1,6 @@
 """The kernels for CPUs, which setup.cfg has no way to declare. Everything else stands there."""
 
+import sysconfig
 from glob import glob
 
 from setuptools import Extension, setup
@@ -23,4 +24,7 @@ KERNELS = Extension(
 )
 
 if __name__ == "__main__":
-    setup(ext_modules=[KERNELS], options={"bdist_wheel": {"py_limited_api": "cp311"}})
+    if sysconfig.get_config_var("Py_GIL_DISABLED"):  # it has no limited API, and the kernels rely on the GIL
+        setup()
+    else:
+        setup(ext_modules=[KERNELS], options={"bdist_wheel": {"py_limited_api": "cp311"}})

@@ -109,6 +109,20 @@ def test_without_a_compiler_it_installs_and_trains_and_says_what_is_lost(tmp_pat
     assert "numpy (the kernels do not load here: " in done.stdout
 
 
+FREE_THREADED = """
+import runpy, sys, sysconfig
+sysconfig.get_config_vars()["Py_GIL_DISABLED"] = 1
+sys.argv[1:] = ["--quiet", "dist_info", "--output-dir", sys.argv[1]]
+runpy.run_path("setup.py", run_name="__main__")
+"""
+
+
+def test_a_free_threaded_python_is_not_asked_for_the_limited_api(tmp_path):
+    """It has none, and setuptools would refuse in the first step of `pip install`."""
+    python(ROOT, "-c", FREE_THREADED, tmp_path)
+    assert list(tmp_path.glob("mpitrain-*.dist-info/METADATA"))
+
+
 def test_editable_install_is_this_folder(tmp_path):
     where = python(tmp_path, "-c", WHERE).stdout.split()
     assert where == [f"{ROOT}/mpitrain/__init__.py", f"{ROOT}/kernels/__init__.py"]
