@@ -4,6 +4,7 @@
     argv, path, the standard streams, warnings: see STATE
     the random numbers of `random` and of `numpy.random`, drawn from a seed for each rank
     handlers of `atexit`, which run at the rank's end
+    the start method of `multiprocessing`, and its children; its threads: workers
     levels and handlers of `logging`: logging_by_rank; environment and current folder: system_by_rank
 
 Everything else is shared: the standard library, other packages, handlers of signals.
@@ -13,6 +14,7 @@ import atexit
 import builtins
 import io
 import logging
+import multiprocessing
 import random
 import sys
 import sysconfig
@@ -23,6 +25,7 @@ from contextlib import contextmanager
 from copy import copy
 from functools import partial
 from importlib.machinery import ExtensionFileLoader
+from itertools import count
 from types import ModuleType
 from typing import Any, NamedTuple, TextIO
 from weakref import WeakValueDictionary
@@ -45,6 +48,8 @@ STATE = (
     *((vars(warnings), name) for name in ("filters", "showwarning", "_showwarnmsg_impl", "onceregistry")),
     *((vars(logging), name) for name in ("_handlers", "_handlerList", "_logRecordFactory", "_warnings_showwarning")),
     (vars(logging.Logger.manager), "_disable"),
+    *((vars(multiprocessing.process), name) for name in ("_children", "_process_counter")),
+    (vars(multiprocessing.context._default_context), "_actual_context"),
 )
 """Where each rank finds something else: a dictionary, and a name in it."""
 
@@ -67,7 +72,7 @@ class Process:
     """Of one rank. `state`: what it left behind in the places of STATE."""
 
     def __init__(self, seed: Any, state: Sequence[Any], system: System):
-        self.modules: dict[str, ModuleType] = {"__main__": sys.modules["__main__"]}
+        self.modules: dict[str, ModuleType] = dict.fromkeys(("__main__", "__mp_main__"), sys.modules["__main__"])
         self.state, self.system = list(state), system
         self.logging: Settings | None = Settings()
         self.exits: list[Exit] = []
@@ -95,10 +100,12 @@ class Processes:
         self.lines = [Lines(sys.stdout, f"[{rank}] " if label else "") for rank in range(ranks)]
         self._systems, self._loggers = Systems(ranks), Loggers()
         now = {name: where[name] for where, name in STATE}
+        self._children: list[set[Any]] = [set() for _ in range(ranks)]
         self._all = []
         for rank, lines in enumerate(self.lines):
             state = {name: copy(thing) if isinstance(thing, (list, dict)) else thing for name, thing in now.items()}
             state.update(argv=list(arguments), stdout=lines, _handlers=WeakValueDictionary(), _handlerList=[])
+            state.update(_children=self._children[rank], _process_counter=count(1))
             if rank:
                 state["stdin"] = io.TextIOWrapper(io.BytesIO())
             self._all.append(Process([seed, rank], list(state.values()), self._systems.of_ranks[rank]))
@@ -175,6 +182,7 @@ class Processes:
                 yield
             finally:
                 self.entering(None)
+                vars(multiprocessing.process)["_children"].update(*self._children)  # Python ends them at its own end
                 for lines in self.lines:
                     lines.finish()
                 sys.meta_path.remove(NO_FUTURES)

@@ -25,10 +25,12 @@ from mpitrain.errors import UsageError
 from mpitrain.interconnect import Network
 from mpitrain.programs.mpi import place
 from mpitrain.programs.mpi.communicators import settle
-from mpitrain.programs.mpi.module import module
+from mpitrain.programs.mpi.module import module, processor_of
 from mpitrain.programs.mpi.report import Report
 from mpitrain.programs.process import Processes
+from mpitrain.programs.spawned import Parent
 from mpitrain.programs.starting import own_start
+from mpitrain.programs.workers import Workers
 from mpitrain.world import World
 
 
@@ -65,11 +67,16 @@ def run(
     """
     names = module()
     lasting = names.COMM_WORLD.handle, names.COMM_SELF.handle
+    jobs: list[Job] = []
 
     def begin(job: Job) -> None:
         found = Report() if report else None
-        place.begin(place.Running(job, eager, lasting=lasting, report=found, timed=timed))
-        job.kernel.entering = processes.entering
+        place.begin(place.Running(job, eager, lasting=lasting, report=found, timed=timed, entered=lambda: workers.rank))
+        job.kernel.entering = workers.entering
+        jobs.append(job)
+
+    def parent(rank: int) -> Parent:
+        return Parent(rank, ranks, processor_of(jobs[0], rank))
 
     def main(world: World) -> Any:
         assert isinstance(world, VirtualWorld)
@@ -86,9 +93,15 @@ def run(
         place.running().charge()
         return found
 
-    with standing_in(names), (processes := Processes(ranks, arguments, seed, label)).in_place(), own_start():
+    with (
+        standing_in(names),
+        (processes := Processes(ranks, arguments, seed, label)).in_place(),
+        (workers := Workers(processes, parent)).in_place(),
+        own_start(),
+    ):
         try:
             outcome = run_virtual(main, ranks, network, seed, trace, begin)
+            workers.finish()
             job = place.running()
             waiting = [float(rank.waiting) for rank in job.job.ranks]
             left_over = list(job.job.fabric.left_over())
@@ -192,6 +205,6 @@ def _run_module(name: str) -> None:
 
 
 def _run_as_main(code: CodeType, **names: Any) -> None:
-    module = sys.modules["__main__"] = ModuleType("__main__")
+    module = sys.modules["__main__"] = sys.modules["__mp_main__"] = ModuleType("__main__")  # multiprocessing's name
     vars(module).update(names)
     exec(code, vars(module))

@@ -11,6 +11,7 @@ from inspect import getattr_static
 from typing import Any, NoReturn
 
 from mpitrain.engines.mpi.start import MPI
+from mpitrain.engines.virtual.job import Job
 from mpitrain.programs.mpi.communicators import Intracomm, attach, detach, made
 from mpitrain.programs.mpi.groups import Group
 from mpitrain.programs.mpi.messages import NO_PROCESS_MESSAGE, Message
@@ -115,7 +116,12 @@ def Wtick() -> float:
 
 
 def Get_processor_name() -> str:
-    return f"node{running().job.network.node(here().number)}"
+    return processor_of(running().job, here().number)
+
+
+def processor_of(job: Job, rank: int) -> str:
+    """Return the name of the node on which a rank runs."""
+    return f"node{job.network.node(rank)}"
 
 
 def Init() -> None:

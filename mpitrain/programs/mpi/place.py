@@ -1,5 +1,6 @@
 """The job that runs, and where each of its ranks stands in its communicators."""
 
+import os
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -20,6 +21,7 @@ from mpitrain.engines.virtual.job import Job
 from mpitrain.engines.virtual.rank import Rank, Request
 from mpitrain.engines.virtual.world import VirtualWorld
 from mpitrain.programs.mpi.report import Report
+from mpitrain.programs.spawned import refuse
 
 
 def noted(error: Exception, text: str) -> Exception:
@@ -78,7 +80,8 @@ class Running:
 
     `places`: by the handle of a communicator and the rank; all ranks share the objects COMM_WORLD and COMM_SELF, which
     are `lasting`. `open`: receives that nobody has waited for. `timed`: computing takes the time that it really takes,
-    counted since `since`; `inside` are the ranks that are in a call.
+    counted since `since`; `inside` are the ranks that are in a call. `entered` returns the rank whose modules are in
+    place.
     """
 
     job: Job
@@ -96,6 +99,7 @@ class Running:
     started: set[int] = field(default_factory=set)  # ranks that have called MPI.Init
     finalized: set[int] = field(default_factory=set)
     thread: int = field(default_factory=get_ident)
+    entered: Callable[[], int | None] = lambda: None
 
     @property
     def fabric(self) -> Fabric:
@@ -134,6 +138,19 @@ def begin(running: Running) -> None:
 
 def end() -> None:
     _running.clear()
+
+
+def _after_fork() -> None:
+    """Let a forked child ask for its parent's rank, but not communicate: it would run its own copy of all ranks."""
+    for found in _running:
+        kernel, rank = found.job.kernel, found.entered()
+        if rank is not None:
+            found.thread, found.timed, found.report = get_ident(), False, None
+            kernel.current = found.job.ranks[rank].tasks[0]
+            vars(kernel).update(at=refuse, wait=refuse)
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 def is_running(any_thread: bool = False) -> bool:
