@@ -164,7 +164,8 @@ def test_a_signal_that_comes_while_python_starts_is_not_lost(launch):
     )
     process.send_signal(signal.SIGUSR1)
     _, err = process.communicate(timeout=30)
-    assert (process.returncode, err.partition(";")[0]) == (75, "mpitrain: saved at step 1")
+    assert process.returncode == 75
+    assert re.match("mpitrain: (saved at step 1;|interrupted while the run was prepared)", err)  # on a busy machine
 
 
 @pytest.mark.parametrize("ranks", [0, 2])

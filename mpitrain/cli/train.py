@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 from cyclopts import Group, Parameter
 
@@ -20,7 +20,7 @@ from mpitrain.launch.lifeline import for_launcher
 from mpitrain.training.command import train as train_all
 from mpitrain.training.config import Config
 from mpitrain.training.run_folder import RunFolder
-from mpitrain.training.signals import Signals
+from mpitrain.training.signals import EndedOutsideSteps, Signals
 from mpitrain.world import World
 
 if TYPE_CHECKING:
@@ -85,6 +85,8 @@ def train(
     ):
         try:
             ended = train_all(world, checked, resume, signals, folder) is not None
+        except EndedOutsideSteps as ending:
+            _end_unprepared(world, signals, ending)
         except KeyboardInterrupt as interruption:  # other ranks may sit in a message that will never come
             if world.rank == 0:
                 print(f"mpitrain: {str(interruption) or 'interrupted'}", file=sys.stderr, flush=True)
@@ -100,13 +102,37 @@ def train(
     return for_launcher(code)
 
 
+def _end_unprepared(world: World, signals: Signals, ending: EndedOutsideSteps) -> NoReturn:
+    """End the job with the signal's exit code, and without waiting for threads that still read or download."""
+    if not ending.agreed and world.size > 1:
+        signals.abort(world, f"mpitrain: {ending}")
+    if world.rank == 0:
+        signals.answer(f"mpitrain: {ending}")
+    if SURVIVE in os.environ:
+        from mpitrain.engines.mpi.survivors import leave
+
+        leave(signals.code)
+    world.close()
+    if "mpi4py.MPI" in sys.modules:
+        from mpitrain.engines.mpi.start import MPI, run_endings
+
+        run_endings()
+        MPI.Finalize()
+    sys.stdout.flush()
+    os._exit(for_launcher(signals.code))
+
+
 def train_virtual(config: Config, resumed: Path | None, folder: Path | None = None) -> int:
     """The same training on virtual ranks, in one process; says what their world cost. Gives the exit code."""
     if config.trace is not None:
         check_writable("--trace", config.trace)
     signals = Signals()
     with signals.heard():
-        outcome = on_virtual_ranks(config, lambda world: train_all(world, config, resumed, signals, folder))
+        try:
+            outcome = on_virtual_ranks(config, lambda world: train_all(world, config, resumed, signals, folder))
+        except EndedOutsideSteps as ending:
+            signals.answer(f"mpitrain: {ending}")
+            return signals.code
     print(outcome, flush=True)
     if config.trace is not None:
         from mpitrain.engines.perfetto import write_trace

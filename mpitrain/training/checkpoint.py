@@ -121,10 +121,13 @@ class Writer:
         self._told = True
 
     def begin(self, origin: Origin, state: Mapping[str, Any]) -> None:
-        """Start to write what this rank has. Afterwards all but frozen parameters may change. Collective."""
+        """Start to write what this rank has. Afterwards all but frozen parameters may change. Collective.
+
+        A checkpoint of the same step stays whole until the new manifest replaces its own.
+        """
         self.finish()
         path = self.folder / str(origin.step)
-        agreed(self.world, lambda: _make(path) if self.world.rank == 0 else None)
+        agreed(self.world, lambda: _make(path) if self.world.rank == 0 and origin.step not in self._good else None)
         frozen = {name: value for name, value in state.items() if vector_of(name) == FROZEN}
         frozen = frozen if _nbytes(frozen) >= LINKED else {}
         state = {name: value for name, value in state.items() if name not in frozen}
@@ -142,7 +145,9 @@ class Writer:
     ) -> list[str]:
         """Write this rank's files, and return their names. Call `taken` once `state` is no longer needed."""
         names = [_write(path, self.world.rank, state, taken)] if state else []
-        if frozen:
+        if frozen and self._frozen and self._frozen[-1].parent == path and self._frozen[-1].exists():
+            names.append(self._frozen[-1].name)
+        elif frozen:
             names.append(self._link(path, frozen) or _write(path, self.world.rank, frozen))
             self._frozen.append(path / names[-1])
         return names
@@ -176,15 +181,26 @@ class Writer:
         self._told = True
         return True
 
-    def finish(self) -> None:
-        """Wait until all have done their part: then it counts. `UsageError` if a rank could not. Collective."""
+    def finish(self, spare: int = 0) -> None:
+        """Wait until all have done their part: then it counts. `UsageError` if a rank could not. Collective.
+
+        `spare` more of the earlier checkpoints stay, for the case that this one is discarded.
+        """
         if self._writing is None:
             return
         (origin, writing), self._writing = self._writing, None
         names = " ".join(texts(self.world, " ".join(agreed(self.world, writing.result)))).split()
-        agreed(self.world, lambda: self._seal(origin, names) if self.world.rank == 0 else None)
+        agreed(self.world, lambda: self._seal(origin, names, self.keep + spare) if self.world.rank == 0 else None)
 
-    def _seal(self, origin: Origin, names: list[str]) -> None:
+    def discard(self, step: int) -> None:
+        """Remove the checkpoint of a `step`, if there is one."""
+        if self.world.rank == 0 and step in self._good:
+            self._good.remove(step)
+            with suppress(OSError):
+                (self.folder / str(step) / MANIFEST).unlink()  # first: without it, the rest is ignored
+            shutil.rmtree(self.folder / str(step), ignore_errors=True)
+
+    def _seal(self, origin: Origin, names: list[str], keep: int) -> None:
         path = self.folder / str(origin.step)
         for name in names:
             if not (path / name).exists():
@@ -198,7 +214,12 @@ class Writer:
         content = {"format": FORMAT} | origin._asdict() | {"samples": origin.samples and origin.samples._asdict()}
         content |= {"files": {name: (path / name).stat().st_size for name in names}}
         write_whole(path / MANIFEST, [json.dumps(content | {"checksum": _checksum(content)}, indent=1).encode(), b"\n"])
-        self._good = [*self._good, origin.step][-self.keep :]
+        if origin.step in self._good:
+            self._good.remove(origin.step)
+            for replaced in {file.name for file in path.iterdir()} - {*names, SCHEMA, MANIFEST}:
+                with suppress(OSError):
+                    (path / replaced).unlink()
+        self._good = [*self._good, origin.step][-keep:]
         for other in self.folder.glob("*"):
             if other.name.isdigit() and int(other.name) not in self._good:
                 shutil.rmtree(other, ignore_errors=True)

@@ -85,6 +85,7 @@ def _train_on(
             at_the_end.callback(folder.files.close)
             if folder.saved is None and into is None:
                 raise UsageError(f"--resume {resumed}: the run has not saved itself yet: start it again", agreed=True)
+            signals.stuck = folder.saved is None
         config, trainer = _built(world, device, config, resumed or into, folder.saved if folder else None, signals)
         if folder is None:
             if config.tensorboard:

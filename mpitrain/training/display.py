@@ -2,6 +2,7 @@
 
 import os
 import time
+from typing import NamedTuple
 
 from rich.console import Group, RenderableType
 from rich.progress import BarColumn, Progress, TextColumn
@@ -22,13 +23,21 @@ def _rate(samples_a_second: float) -> str:
     return f"{samples_a_second:,.{0 if samples_a_second >= 10 else 2}f} samples/s"
 
 
+class EpochEnd(NamedTuple):
+    """An epoch, its last step, and the time on the world's clock at which that step ended."""
+
+    epoch: int
+    step: int
+    time: float
+
+
 class Silent:
     """Every rank but 0."""
 
     def step(self, done: StepDone) -> None:
         """After every step."""
 
-    def epoch(self, done: StepDone, loss: float, held_out: Evaluation | None, rate: float, shares: Shares) -> None:
+    def epoch(self, end: EpochEnd, loss: float, held_out: Evaluation | None, rate: float, shares: Shares) -> None:
         """After every epoch: mean training loss, held-out results, samples a second, and where the time went."""
 
     def evaluation(self, step: int, held_out: Evaluation | None) -> None:
@@ -53,13 +62,13 @@ class Plain(Silent):
             line = f"{indent}step {done.step:{len(str(self.steps))}}  loss {done.loss:<#6.4g}  of {self.steps} steps"
             self.console.print(line, soft_wrap=True, highlight=False)
 
-    def epoch(self, done: StepDone, loss: float, held_out: Evaluation | None, rate: float, shares: Shares) -> None:
+    def epoch(self, end: EpochEnd, loss: float, held_out: Evaluation | None, rate: float, shares: Shares) -> None:
         self._printed = time.monotonic()
         self.console.print(
-            f"epoch {done.epoch:{len(str(self.epochs))}}/{self.epochs}  step {done.step:{len(str(self.steps))}}  "
+            f"epoch {end.epoch:{len(str(self.epochs))}}/{self.epochs}  step {end.step:{len(str(self.steps))}}  "
             f"loss {loss:<#6.4g}  {self._results(held_out)}{_rate(rate)}  "
             f"comm {shares.communication_share:.0%}"
-            f"{f'  predicted {done.ended:#.3g} s' if self.predicted else ''}",
+            f"{f'  predicted {end.time:#.3g} s' if self.predicted else ''}",
             soft_wrap=True,
             highlight=False,
         )

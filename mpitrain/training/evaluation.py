@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
@@ -23,7 +23,7 @@ from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.training.batches import sum_of_parts
 from mpitrain.training.replica import check_outputs
-from mpitrain.world import World
+from mpitrain.world import Work, World
 
 if TYPE_CHECKING:
     from mpitrain.training.trainer import Trainer
@@ -35,6 +35,13 @@ PREDICTED_AT_ONCE = 1024
 
 LARGE = 10_000_000
 """Parameters. A larger network takes no more samples at once than in training, so it needs no more memory."""
+
+Dealt = Iterator[tuple[int, Callable[[], Microbatch]]]
+"""For each microbatch of a rank: its part, and a function that makes it, which may read its samples."""
+
+
+class EvaluationCutShort(BaseException):
+    """Raised on all ranks when a signal ends an evaluation of `fit`. No `except Exception` of a callback stops it."""
 
 
 class _LossAndScore(NamedTuple):
@@ -80,10 +87,8 @@ def evaluate(trainer: "Trainer") -> Evaluation:
     def read(part: slice) -> Batch:
         return batches.checked(samples.test_batch(part))
 
-    with trainer.consensus():
-        for part, microbatch in _microbatches(trainer, samples.test_count, read, score, not batches.fixed, loads):
-            found = trainer.partition.stage.run([microbatch])
-            totals[part][:2] += list(map(float, found))
+    for part, found in _run(trainer, _microbatches(trainer, samples.test_count, read, score, not batches.fixed, loads)):
+        totals[part][:2] += found
     loss_sum, score_sum, count = sum_of_parts(trainer.world, totals, parts, 3).tolist()
     if not count:
         raise UsageError(f"{batches.name}: all held-out targets are ignored, expected some that count", agreed=True)
@@ -118,9 +123,7 @@ def predict(trainer: "Trainer", inputs: Any, mask: Any) -> np.ndarray:
         own.append(widened_copy(output) if call.positions is None else _joined(call.positions, widened_copy(output)))
         return Scored(0.0, 0.0, None)
 
-    with trainer.consensus():
-        for _, microbatch in _microbatches(trainer, count, read, keep, mask is not None):
-            trainer.partition.stage.run([microbatch])
+    _run(trainer, _microbatches(trainer, count, read, keep, mask is not None))
     outputs = np.concatenate(own) if own else None  # only last stages have any
     if outputs is not None and trainer.mesh.at["sequence"] > 0:
         outputs = outputs[:0]
@@ -133,6 +136,34 @@ def predict(trainer: "Trainer", inputs: Any, mask: Any) -> np.ndarray:
         every[sum(sizes[: world.rank]) :][: outputs.size] = outputs.ravel()
     world.allgather(every, sizes)
     return trainer.scaling.outputs(every.reshape(count, *shape))
+
+
+def _run(trainer: "Trainer", microbatches: Dealt) -> list[tuple[int, list[float]]]:
+    """Pass the microbatches through the network; return the part of each, and its sums of loss and score. Collective.
+
+    Between two of them the ranks compare their `trainer._asked_to_end()`, if `fit` has set it. If it is true on any
+    rank, all raise `EvaluationCutShort`, with the trainer as it was before.
+    """
+    world, asked_to_end = trainer.world, trainer._asked_to_end
+    statistics = trainer.replica.buffers.copy()
+    sums: list[tuple[int, list[float]]] = []
+    questions = deque[Work]()
+    cut_short = False
+    with trainer.consensus():
+        for part, make in microbatches:
+            if sums and asked_to_end is not None:
+                questions.append(world.start_allreduce(np.array([int(asked_to_end())]), "max"))
+                # A pipeline has a microbatch in each stage: to wait for a later answer would empty it.
+                if len(questions) == trainer.mesh.sides["pipeline"] and questions.popleft().wait()[0]:
+                    cut_short = True
+                    break
+            sums.append((part, list(map(float, trainer.partition.stage.run([make()])))))
+        for question in questions:
+            question.wait()
+    if cut_short:
+        trainer.replica.buffers[...] = statistics
+        raise EvaluationCutShort
+    return sums
 
 
 def _joined(positions: Positions, own: np.ndarray) -> np.ndarray:
@@ -156,7 +187,7 @@ def _microbatches(
     finish: Callable[[Callable[[], Batch], int, Call, Array], Scored],
     masked: bool,
     loads: dict[str, Array] | None = None,
-) -> Iterator[tuple[int, Microbatch]]:
+) -> Dealt:
     """Deal `count` samples to the ranks, and yield this rank's microbatches, as many on all ranks, each with its part.
 
     `finish` gets the output of each. Unless the batches are `masked`, only the stages that need one read it. `loads`
@@ -197,7 +228,7 @@ def _microbatches(
         part = 0 if trainer.parts is None else min(row[0], shares - 1)
         whole = [share(count, place, shares) if place < shares else range(0) for place in row]
         for done in range(0, max(1, math.ceil(count / shares)), at_once):
-            yield part, microbatch(part, [own[done : done + at_once] for own in whole])
+            yield part, partial(microbatch, part, [own[done : done + at_once] for own in whole])
     replica.check_bound()
 
 

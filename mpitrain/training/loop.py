@@ -1,8 +1,9 @@
 """`fit`: a run from its start to its summary. The command line calls it, too."""
 
+import signal
 import threading
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,14 +18,15 @@ from mpitrain.training.cleanup import close_when_unused
 from mpitrain.training.config import PERIOD, every
 from mpitrain.training.run import Run
 from mpitrain.training.run_folder import RunFolder, tensorboard_writer
-from mpitrain.training.signals import Signals
+from mpitrain.training.signals import EndedOutsideSteps, Signals
 from mpitrain.training.start import OpenFolder, open_folder, resume, stored_summary
 from mpitrain.training.steps import Periods, TrainingLoop
 from mpitrain.training.trainer import Trainer
+from mpitrain.world import World
 
 
 class Interrupted(SystemExit):
-    """A signal has ended the run before its last step. It is saved."""
+    """A signal has ended the run before it was finished. Its steps are saved."""
 
 
 def fit(
@@ -66,7 +68,13 @@ def fit(
         agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)
     with ExitStack() as at_the_end:
         at_the_end.enter_context(np.errstate(over="ignore", invalid="ignore"))  # NaN is found, and reported once
+        virtual = getattr(world, "engine", "") == "virtual"  # ranks of one process
+        given = path.signals if isinstance(path, OpenFolder) else None
+        signals = given or Signals()
+        if given is None and not virtual and threading.current_thread() is threading.main_thread():
+            at_the_end.enter_context(_listening(world, signals))
         folder = path if isinstance(path, OpenFolder) else open_folder(world, partial(RunFolder.at, Path(path)))
+        signals.stuck = folder.saved is None
         at_the_end.callback(folder.files.close)
         at_the_end.callback(lambda: trainer.batches.close())
         close_when_unused(world, trainer, trainer.resources.close, trainer.mesh)
@@ -74,16 +82,27 @@ def fit(
         run = TrainingLoop(trainer, folder, callbacks)
         if (summary := _ended_before(run, folder, changes)) is not None:
             return summary | {"folder": str(run.folder)}
-        agreed(world, lambda: _prepare(trainer, folder, changes, tensorboard) if world.rank == 0 else None)
-        virtual = getattr(world, "engine", "") == "virtual"  # ranks of one process
+        agreed(world, lambda: _prepare(run, folder, changes, tensorboard) if world.rank == 0 else None)
         folder.network = folder.network or ("as modelled" if virtual else None)
-        signals = folder.signals or Signals()
-        if folder.signals is None and not virtual and threading.current_thread() is threading.main_thread():
-            at_the_end.enter_context(signals.heard())
         summary = run.train(signals, periods, keep, progress)
     if summary is None:
         raise Interrupted(signals.code)
     return summary
+
+
+@contextmanager
+def _listening(world: World, signals: Signals) -> Iterator[None]:
+    """Listen to signals. One that ends the run outside its steps ends the program, with the same code as within."""
+    with signals.heard():
+        try:
+            yield
+        except EndedOutsideSteps as ending:
+            if signals.ending == signal.SIGINT:
+                raise  # as everywhere in a program
+            if world.size > 1:
+                signals.abort(world, f"mpitrain: {ending}")
+            signals.answer(f"mpitrain: {ending}")
+            raise Interrupted(signals.code) from None
 
 
 def _periods(eval_every: int | None, save_every: str, keep: int, progress: str) -> Periods:
@@ -122,15 +141,15 @@ def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str]) -> dict[
     return summary or {}
 
 
-def _prepare(trainer: Trainer, folder: OpenFolder, changes: Sequence[str], tensorboard: bool) -> None:
+def _prepare(run: TrainingLoop, folder: OpenFolder, changes: Sequence[str], tensorboard: bool) -> None:
     """Make the folder ready for the next step, at rank 0."""
-    files = folder.files
+    trainer, files = run.trainer, folder.files
     if folder.saved is not None:
         for change in changes:
             logger.warning("%s: %s; the run continues with that", folder.saved.path, change)
         logger.info("%s continues at step %d of %d", files.path, trainer.done, trainer.batches.last)
         files.keep_format1()
         files.summary.unlink(missing_ok=True)  # by which an ended run is known
-    files.forget_after(trainer.done)  # also of a run that died before it had saved itself
+    files.forget_after(trainer.done, run.evaluation_due)  # also of a run that died before it had saved itself
     if tensorboard:
         files.show_in_tensorboard()

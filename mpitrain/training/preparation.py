@@ -26,7 +26,7 @@ from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.launch.environment import stdout_terminal
 from mpitrain.training.display import WholeLines
-from mpitrain.training.signals import Signals
+from mpitrain.training.signals import END_TOGETHER, Signals
 from mpitrain.world import World
 
 MEETING = 0.1  # seconds between two
@@ -152,10 +152,10 @@ class Ranks(Team):
             if not isinstance(fault, UsageError):
                 raise fault
         agreed(self.world, lambda: None)  # a rank whose reader has failed outside of a task says so here
-        stop = self.signals is not None and self.signals.ending != 0 and time.monotonic() - bar.began > LINE_AFTER
+        stop = self.signals is not None and self.signals.is_overdue(END_TOGETHER)
         table = rows(self.world, np.array([ended, len(share.results), min([len(share.tasks), *share.faults]), stop]))
-        if table[:, 3].any():
-            raise KeyboardInterrupt(f"interrupted while {self.source} was prepared")
+        if self.signals is not None and table[:, 3].any():
+            self.signals.end_together(f"interrupted while {self.source} was prepared")
         share.last = min(share.last, int(table[:, 2].min()))
         bar.show(int(table[:, 1].sum()))
         return bool(table[:, 0].all())

@@ -187,14 +187,19 @@ class RunFolder:
         """Write the metrics from now on for TensorBoard, too."""
         self._scalars = tensorboard_writer()(str(self.path / "tensorboard"))
 
-    def forget_after(self, step: int) -> None:
-        """Drop the metrics of later steps, which a resumed run will write again, and a line that was cut short."""
+    def forget_after(self, step: int, evaluation_due: bool = False) -> None:
+        """Drop the metrics of later steps, which a resumed run will write again, and a line that was cut short.
+
+        If the `evaluation_due` after `step` is still to be done, drop its line, too.
+        """
         lines = self.metrics.read_text(errors="replace").splitlines() if self.metrics.exists() else []
         kept = [
             line
             for number, line in enumerate(lines, 1)
             if line.endswith("}") and _step(line, f"{self.metrics}: line {number}") <= step
         ]
+        while evaluation_due and kept and (last := json.loads(kept[-1]))["step"] == step and last.get("kind") != "step":
+            kept.pop()
         write_whole(self.metrics, [(line + "\n").encode() for line in kept])
 
     def lock(self) -> None:

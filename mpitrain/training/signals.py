@@ -4,18 +4,24 @@
     SIGINT, SIGTERM  from Ctrl-C, `kill`, `scancel`: the same with exit code 128 + its number; a second Ctrl-C: end now
     SIGCONT          from Open MPI's mpirun, which sends SIGTERM 0.25 s later, and SIGKILL soon after: save, go on
 
-A rank notes what it hears. The next exchange of gradients tells all ranks, so that they save and end at one step.
+A rank notes what it hears. The next exchange of gradients tells all ranks, so that they save and end at one step. In
+an evaluation they ask each other between microbatches.
+
+Before its first step a run has nothing to save. SIGINT and SIGTERM then end it at once. SIGUSR1 leaves it a moment to
+reach its steps; after that it ends, too: on all ranks together if they are reading data, else wherever it is.
 """
 
 import os
 import signal
+import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 import numpy as np
 
-from mpitrain.engines.watch.endings import listening, say
+from mpitrain.engines.watch.endings import listening, say, say_last
 from mpitrain.launch.environment import write_past_launcher
 from mpitrain.world import Work, World
 
@@ -23,6 +29,17 @@ OPEN_MPI = "OMPI_COMM_WORLD_RANK" in os.environ
 
 TRY_AGAIN = os.EX_TEMPFAIL
 """75: the run is not finished, and a batch script may start it again."""
+
+END_TOGETHER, END_ALONE = 2.0, 4.0
+"""Seconds from SIGUSR1 until a run that is still being prepared ends: where its ranks meet, and anywhere else."""
+
+
+class EndedOutsideSteps(KeyboardInterrupt):
+    """A signal has ended a run that has nothing to save. Unless it is `agreed`, other ranks may know nothing of it."""
+
+    def __init__(self, text: str, agreed: bool = False):
+        super().__init__(text)
+        self.agreed = agreed
 
 
 class Asked(NamedTuple):
@@ -73,21 +90,47 @@ class Questions:
 
 
 class Signals:
-    """What this process has heard; `ending` is the signal that asked the run to end, 0 if none has."""
+    """What this process has heard; `ending` is the signal that asked the run to end, 0 if none has.
+
+    The run is `stuck` while it has come no further than it was when it last ended.
+    """
 
     def __init__(self) -> None:
         self.ending = 0
-        self._continued = self._seen_to = False
+        self.stuck = False
+        self._continued = self._seen_to = self._prepared = self._raised = False
+        self._heard_at = 0.0
+        self._reminder: threading.Timer | None = None
 
     @property
     def code(self) -> int:
         """With which the process exits if the run has ended early."""
-        return TRY_AGAIN if self.ending in (0, signal.SIGUSR1) else 128 + self.ending
+        if self.ending not in (0, signal.SIGUSR1):
+            return 128 + self.ending
+        requeued = os.environ.get("SLURM_RESTART_COUNT", "0") != "0"
+        return 128 + signal.SIGUSR1 if self.stuck and requeued else TRY_AGAIN  # else it would be requeued for ever
 
     @property
     def in_a_hurry(self) -> bool:
         """Whether the launcher is about to kill its ranks."""
-        return OPEN_MPI and self.code != TRY_AGAIN
+        return OPEN_MPI and self.ending not in (0, signal.SIGUSR1)
+
+    def is_overdue(self, seconds: float) -> bool:
+        """Return True if the run is still being prepared, and was asked to end at least so many `seconds` ago."""
+        return not self._prepared and self.ending != 0 and time.monotonic() - self._heard_at >= seconds
+
+    def end_together(self, text: str) -> NoReturn:
+        """Raise `EndedOutsideSteps`, as all other ranks do at this point."""
+        self._raised = True
+        raise EndedOutsideSteps(text, agreed=True)
+
+    def abort(self, world: World, text: str) -> NoReturn:
+        """Say `text`, and end all ranks with `code`: the others may wait for a message that will never come."""
+        if world.rank != 0:
+            time.sleep(1)  # rank 0 speaks and ends the job, if it has the signal, too
+        if not (self.in_a_hurry and write_past_launcher(f"{text}\n")):
+            say_last(text)
+        world.abort(self.code)
 
     def answer(self, text: str) -> None:
         """Say it to whoever sent the signal."""
@@ -109,6 +152,7 @@ class Signals:
         with ExitStack() as stack:
             for number in numbers:
                 stack.enter_context(listening(number, self._hear))
+            stack.callback(self._end_preparation)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, numbers)
             yield
 
@@ -116,17 +160,35 @@ class Signals:
     def seen_to(self) -> Iterator[None]:
         """While the run takes its steps: before and after, Ctrl-C ends it at once."""
         self._seen_to = True
+        self._end_preparation()
+        self.stuck = False
         try:
             yield
         finally:
             self._seen_to = False
 
+    def _end_preparation(self) -> None:
+        self._prepared = True
+        if self._reminder is not None:
+            self._reminder.cancel()
+            self._reminder.join()
+
     def _hear(self, number: int) -> bool:
-        """Whether the run sees to it."""
+        """Return True if the run sees to it. Raise `EndedOutsideSteps` if it is to end here and now."""
         if number == signal.SIGCONT:
             self._continued = True
             return True
-        urgent = number == signal.SIGINT and self.ending != 0  # batch systems send SIGTERM several times
-        at_once = number != signal.SIGUSR1 and (urgent or not self._seen_to)
-        self.ending = self.ending or number
-        return not at_once
+        if number == signal.SIGINT and self.ending != 0:  # only Ctrl-C: batch systems send SIGTERM several times
+            return False
+        if self.ending == 0:
+            self.ending, self._heard_at = number, time.monotonic()
+        if self._seen_to or self._raised:
+            return True
+        if number != signal.SIGUSR1 or self.is_overdue(END_ALONE):
+            self._raised, self.ending = True, number
+            raise EndedOutsideSteps("interrupted" if self._prepared else "interrupted while the run was prepared")
+        if not self._prepared and self._reminder is None:
+            self._reminder = threading.Timer(END_ALONE, signal.pthread_kill, (threading.get_ident(), number))
+            self._reminder.daemon = True
+            self._reminder.start()
+        return True

@@ -1,10 +1,15 @@
-"""The steps of a run, and what happens between them: evaluations, callbacks, metrics, checkpoints."""
+"""The steps of a run, and what happens between them: evaluations, callbacks, metrics, checkpoints.
+
+A checkpoint of a step is written after that step's evaluation. But a signal must not wait for an evaluation, so there
+may be one before it, too, which notes that the evaluation is due. A run that continues from there begins with it.
+"""
 
 import json
 import math
 import os
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -20,11 +25,11 @@ from mpitrain.files import parsing
 from mpitrain.training.callbacks import Callback
 from mpitrain.training.checkpoint import Checkpoint, Origin, Weights, Writer, read, write_weights
 from mpitrain.training.config import Every
-from mpitrain.training.display import display, terminal
-from mpitrain.training.evaluation import Evaluation
+from mpitrain.training.display import EpochEnd, display, terminal
+from mpitrain.training.evaluation import Evaluation, EvaluationCutShort
 from mpitrain.training.formats import migrate_epoch
 from mpitrain.training.run import Run
-from mpitrain.training.signals import Asked, Questions, Signals
+from mpitrain.training.signals import Asked, EndedOutsideSteps, Questions, Signals
 from mpitrain.training.start import OpenFolder, fingerprint
 from mpitrain.training.state import state_of
 from mpitrain.training.summary import apart, show, summarise
@@ -35,6 +40,12 @@ from mpitrain.world import World
 
 JUST_NOW = 1.0
 """Seconds."""
+
+LONG_EVALUATION = 1.0
+"""Seconds, with its callbacks. After a longer evaluation, a run saves itself before the next one."""
+
+SAVING_FIRST = 0.1
+"""The largest share of an evaluation's time that the checkpoint before it may take."""
 
 
 @dataclass
@@ -89,6 +100,7 @@ class TrainingLoop(Run):
         super().__init__(trainer, folder.files, callbacks)
         self._opened, self._totals, self.new_data = folder, EpochTotals(), folder.new_data
         self._evaluated = -1  # the step of the last evaluation that callbacks have seen
+        self.evaluation_due = False  # after the last step, and it is not yet in the metrics
         if (saved := folder.saved) is not None:
             agreed(self.world, lambda: self._load(saved))
             self._hooks.agree()
@@ -104,6 +116,7 @@ class TrainingLoop(Run):
         theirs = not trainer.strategy.alike and trainer.mesh.at["data"] > 0  # the first replica has all
         self._totals = EpochTotals(seconds=totals.seconds) if theirs else totals
         self._evaluated = own.get("evaluated", -1)
+        self.evaluation_due = bool(own.get("due"))
         self._hooks.load_state(own, state)
 
     def checkpoint_state(self, alone: bool = False) -> dict[str, Any]:
@@ -112,7 +125,8 @@ class TrainingLoop(Run):
 
         def own() -> dict[str, Any]:
             plain, arrays = self._hooks.state()
-            text = json.dumps(plain | {"evaluated": self._evaluated}).encode()
+            due = {"due": True} if self.evaluation_due else {}
+            text = json.dumps(plain | {"evaluated": self._evaluated} | due).encode()
             return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}
 
         return state | (own() if alone else agreed(self.world, lambda: own() if self.world.rank == 0 else {}))
@@ -136,6 +150,8 @@ class TrainingLoop(Run):
             with signals.seen_to():
                 if not self._steps():
                     return None
+        except EndedOutsideSteps:
+            raise
         except KeyboardInterrupt:
             steps = files.saved_steps if world.rank == 0 else []
             saved = f", saved at step {steps[0]}; {self._opened.again}" if steps else ""
@@ -166,8 +182,11 @@ class TrainingLoop(Run):
         by_data = trainer.strategy.alike and trainer.mesh.sides["data"] == world.size
         self._shares = TimeShares(world, PARTS if by_data else TOGETHER, self._timeline)
         self._first = trainer.done
-        self._saved = -1 if self._opened.saved is None else trainer.done
-        self._saved_at = world.now()
+        on_disk = self._opened.saved is not None and self._opened.saved.path != files.path  # else survivors remember it
+        self._saved = trainer.done if on_disk else -1
+        self._saved_at = self._stepped_at = world.now()
+        self._saves_first = self._opened.network is None  # before the next evaluation
+        self._saving_seconds = 0.0  # that this took the last time
         self._seconds = 0.0  # of all steps of the epochs that have ended
         self._waiting = False  # for the save that this rank has asked for
         self._questions = Questions(world)
@@ -175,8 +194,25 @@ class TrainingLoop(Run):
 
     def _steps(self) -> bool:
         """Train to the last step or until a callback stops it, and evaluate. False if a signal ends it: it is saved."""
+        try:
+            if not self._steps_until_asked():
+                self._leave()
+                return False
+            self._evaluate_at_the_end()
+        except EvaluationCutShort:
+            self._signals.stuck = self.step == self._first
+            self._leave()
+            return False
+        self._writer.finish()
+        return True
+
+    def _steps_until_asked(self) -> bool:
+        """Take steps, with the evaluations and checkpoints that are due. Return False if a signal asks to end."""
         trainer, last, every = self.trainer, self.trainer.batches.last, self._every
+        to_end = self.evaluation_due and self._evaluate_and_save()
         while trainer.done < last and self.stopped is None:
+            if to_end:
+                return False
             before = trainer.done
             if before % trainer.steps_an_epoch == 0:
                 self._totals = EpochTotals()
@@ -194,19 +230,45 @@ class TrainingLoop(Run):
                 due = trainer.done > before and (
                     trainer.done % every.evaluation == 0 or trainer.done == trainer.batches.steps
                 )
-            if ended or due:
-                self._report(ended, due)
+            to_end = bool(asked.to_end) and self.stopped is None
+            self.evaluation_due = due
+            if due:
+                if to_end:
+                    return False
+                to_end = self._evaluate_and_save()
+            elif ended:
+                self._report(epoch_ended=True, evaluate=False)
                 self._save()
-            if trainer.done == last or self.stopped is not None:
-                break
-            if asked.to_end:
-                self._leave()
-                return False
-            if not (ended or due) and (asked.to_save or trainer.done % every.save.steps == 0):
+            elif trainer.done < last and not asked.to_end and (asked.to_save or trainer.done % every.save.steps == 0):
                 self._save()
-        self._evaluate_at_the_end()
-        self._writer.finish()
-        return True
+        return not to_end or self._held_out[0] == self.step
+
+    def _evaluate_and_save(self) -> bool:
+        """Do the evaluation that is due, report it, and save. Return True if a signal has come meanwhile. Collective.
+
+        Nothing can cut a microbatch or a callback short. So the run is saved before, too, if these may take long.
+        """
+        world = self.world
+        if self._saves_first and self._saved < self.step:
+            began = world.now()
+            self._save()
+            self._writer.finish(spare=1)
+            self._saving_seconds = world.now() - began
+        began = world.now()
+        try:
+            self._report(self.step % self.trainer.steps_an_epoch == 0, evaluate=True)
+        except Diverged as error:
+            if error.agreed:
+                self._writer.discard(self.step)
+            raise self._with_last_checkpoint(error) from None
+        was_long = world.now() - began > max(LONG_EVALUATION, self._saving_seconds / SAVING_FIRST)
+        self.evaluation_due = False
+        self._save()
+        if self._opened.network is not None:
+            return False
+        answers = world.allreduce(np.array([int(was_long), self._signals.ending]), "max")
+        self._saves_first = bool(answers[0])
+        return bool(answers[1])
 
     def _evaluate_at_the_end(self) -> None:
         """Evaluate the last weights, if no evaluation was due. The callbacks' state after it is in no checkpoint, so a
@@ -215,9 +277,13 @@ class TrainingLoop(Run):
             return
         if self._saved < self.step:
             self._save()  # first: to evaluate may average what ranks keep apart
+        self._writer.finish()
         self._shares.resolve()
         stopped = self._hooks.stopped
-        self._evaluate(self._all_totals(), with_callbacks=self._evaluated != self.step)
+        try:
+            self._evaluate(self._all_totals())
+        except Diverged as error:
+            raise self._with_last_checkpoint(error) from None
         self._hooks.stopped = stopped
 
     def _advance(self, end: int) -> Asked:
@@ -250,6 +316,7 @@ class TrainingLoop(Run):
         except Diverged as error:
             raise self._with_last_checkpoint(error) from None
         self._shares.add(done)
+        self._stepped_at = done.ended
         if done.met:
             return Asked(*done.exchanged.asked or ())
         self._totals.add(done)
@@ -275,9 +342,9 @@ class TrainingLoop(Run):
 
     def _report(self, epoch_ended: bool, evaluate: bool) -> None:
         """Evaluate, sum up an epoch, or both; write the line and show it. Collective."""
-        trainer, totals, done = self.trainer, self._all_totals(), self._last_done
+        trainer, totals = self.trainer, self._all_totals()
         distance = {"apart": apart(trainer)} if epoch_ended and not trainer.strategy.alike else {}
-        held_out = self._evaluate(totals, with_callbacks=True) if evaluate else None
+        held_out = self._evaluate(totals) if evaluate else None
         results = {f"test_{name}": value for name, value in held_out.metrics.items()} if held_out else {}
         if not epoch_ended:
             self._write("evaluation", self.step, self.epoch, results)
@@ -297,24 +364,34 @@ class TrainingLoop(Run):
             "slowest_rank": shares.slowest,
             "seconds": self._seconds,
         }
-        self._write("epoch", done.step, done.epoch, line | distance)
-        self._screen.epoch(done, totals.loss, held_out, rate, shares)
+        self._write("epoch", self.step, self.epoch, line | distance)
+        self._screen.epoch(EpochEnd(self.epoch, self.step, self._stepped_at), totals.loss, held_out, rate, shares)
 
-    def _evaluate(self, totals: EpochTotals, with_callbacks: bool) -> Evaluation | None:
-        """Evaluate, if anything is held out, and give the results to the callbacks. Collective."""
-        held_out = self.trainer.evaluate() if self.trainer.samples.test_count else None
+    def _evaluate(self, totals: EpochTotals) -> Evaluation | None:
+        """Evaluate, if anything is held out, and give the results to the callbacks, once for a step. Collective."""
+        with self._cut_short_by_signals(True):
+            held_out = self.trainer.evaluate() if self.trainer.samples.test_count else None
         if held_out is not None and not math.isfinite(held_out.loss):
-            error = Diverged(f"step {self.step}: held-out loss {held_out.loss}; try a smaller --lr")
-            raise self._with_last_checkpoint(error)
+            raise Diverged(f"step {self.step}: held-out loss {held_out.loss}; try a smaller --lr")
         self._held_out = self.step, held_out
-        if with_callbacks:
+        if self._evaluated != self.step:
             # Rank 0's numbers, since sums may differ in their last bit from rank to rank, and callbacks compare them.
             own = {**(held_out.metrics if held_out else {}), "train_loss": totals.loss}
             if self._hooks.has("after_evaluation"):
                 own = dict(zip(own, self.world.bcast(np.array(list(own.values())), root=0).tolist(), strict=True))
-            self._hooks.call("after_evaluation", lambda: (self, own | self._hooks.latest), agreeing=True)
+            with self._cut_short_by_signals(self._saved == self.step):  # else half of the callbacks would be saved
+                self._hooks.call("after_evaluation", lambda: (self, own | self._hooks.latest), agreeing=True)
             self._evaluated = self.step
         return held_out
+
+    @contextmanager
+    def _cut_short_by_signals(self, allowed: bool) -> Iterator[None]:
+        """Let a signal end the trainer's `evaluate` and `predict` by `EvaluationCutShort`, if that is `allowed`."""
+        self.trainer._asked_to_end = (lambda: self._signals.ending != 0) if allowed else None
+        try:
+            yield
+        finally:
+            self.trainer._asked_to_end = None
 
     def _with_last_checkpoint(self, error: Diverged) -> Diverged:
         """Return the same error, which also says where the last good values are."""

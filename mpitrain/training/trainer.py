@@ -176,6 +176,7 @@ class Trainer:
             prepare(self, making, samples)
         self.frozen = frozen_parameters(model, self.optimisation)
         self.pace: OwnPace | None = None
+        self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
         self._counted_length = 0
         start = agreed(world, lambda: start_of(model, initial, reinitialise))
         if initial is None and world.rank == 0:

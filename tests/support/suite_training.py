@@ -262,7 +262,7 @@ def test_a_state_of_another_network_is_refused(world, folder):
 class Asking:
     """Signals that are heard before a step."""
 
-    in_a_hurry, code = False, 75
+    in_a_hurry, code, ending = False, 75, 0
 
     def __init__(self, asked, at):
         self.asked, self.left, self.told = asked, at, []
@@ -309,6 +309,7 @@ def test_a_run_saves_itself_within_an_epoch(world, folder, every, steps, monkeyp
     monkeypatch.setattr(run_module, "write_weights", lambda path, arrays: None)
     monkeypatch.setattr(run_module, "read", lambda path: Checkpoint(path, None, ()))
     train(world, replace(config(progress="plain", epochs=1), run_dir=folder, global_batch=500))
+    steps = steps + [10] * (getattr(world, "engine", "") != "virtual")  # before the first evaluation, and after it
     assert [done for rank, done in SAVED if rank == world.rank] == (steps if world.rank == 0 else [None] * len(steps))
 
 
