@@ -98,7 +98,8 @@ def peer_after_chunk(schedule: Schedule) -> str:
 
 def _exchanged(schedule: Schedule, kinds: tuple[type, ...]) -> Schedule:
     def exchange(message: Any) -> Any:
-        if type(message) not in kinds:
+        swapped = isinstance(message, kinds)
+        if not swapped:
             return message
         if message.chunks != OUTPUT[message.chunks.start]:
             raise ScheduleError("no rank has such a number")

@@ -3,10 +3,11 @@
 Proving, pricing and counting are three readings of one walk. A reading says what a rank sends when a step begins and
 what becomes of what it receives when the step ends. The walk matches messages of each pair of ranks in order, and lets
 a step end only once each of its messages has been met by its partner: as if every send were synchronous, so that what
-walks through here cannot deadlock under any buffering.
+walks through here cannot deadlock under any buffering. A reading gets one payload for each range of a message, so both
+ends must list as many ranges.
 """
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
@@ -116,7 +117,7 @@ def replay(schedule: Schedule, reading: Reading) -> None:
     try:
         walk.run()
     except ScheduleError as error:
-        raise walk.astray or error from None
+        raise walk.fault or error from None
 
 
 class _Walk:
@@ -128,13 +129,15 @@ class _Walk:
         self.sent: Counter[tuple[int, int]] = Counter()  # (from, to): messages begun so far, by the sender
         self.awaited: Counter[tuple[int, int]] = Counter()  # and by the receiver
         self.wires: dict[tuple[int, int], deque[Any]] = {}
-        self.astray: ScheduleError | None = None  # the first message to a rank that is not there
+        self.fault: ScheduleError | None = None  # the first message to a rank that is not there, or of unlike ends
+        entries = (entry for program in self.programs for step in program for entry in (*step.send, *step.recv))
+        self.ends = _Ends() if any(entry.joined for entry in entries) else None
 
     def run(self) -> None:
         for rank in range(self.size):
             self._advance(rank)
-        if self.astray is not None:
-            raise self.astray
+        if self.fault is not None:
+            raise self.fault
         if waiting := self.waiting():
             raise explained(waiting, self.programs)
 
@@ -157,8 +160,10 @@ class _Walk:
         partners = {message.peer for message in (*step.send, *step.recv)}
         for peer in partners:
             if not 0 <= peer < self.size or peer == rank:
-                self.astray = self.astray or _astray(rank, number, step, peer, self.size)
+                self.fault = self.fault or _astray(rank, number, step, peer, self.size)
                 partners = partners - {peer}
+        if self.ends is not None:
+            self.fault = self.fault or self.ends.begin(rank, number, step)
         for send, payload in zip(step.send, self.reading.begin(rank, number, step), strict=True):
             self.wires.setdefault((rank, send.peer), deque()).append(payload)
             self.sent[rank, send.peer] += 1
@@ -202,6 +207,42 @@ class _Walk:
             [send for send in step.send if self.awaited[rank, send.peer] < self.sent[rank, send.peer]],
             [receive for receive in step.recv if self.sent[receive.peer, rank] < self.awaited[receive.peer, rank]],
         )
+
+
+class _End(NamedTuple):
+    """One end of a message: its step, and its entries there."""
+
+    step: int
+    entries: Sequence[Send | Copy | Reduce]
+
+    def __str__(self) -> str:
+        chunks = ", ".join(str(entry.chunks) for entry in self.entries)
+        return f"{len(self.entries)} range{'s' * (len(self.entries) > 1)} of chunks ({chunks})"
+
+
+class _Ends:
+    """Compares the two ends of each message, once both have begun."""
+
+    def __init__(self) -> None:
+        self._sent = defaultdict[tuple[int, int], deque[_End]](deque)
+        self._awaited = defaultdict[tuple[int, int], deque[_End]](deque)
+
+    def begin(self, rank: int, number: int, step: Step) -> ScheduleError | None:
+        """Return the error if a message of this step has another number of ranges at its other end."""
+        for sends in step.outgoing:
+            self._sent[rank, sends[0].peer].append(_End(number, sends))
+        for receives in step.incoming:
+            self._awaited[receives[0].peer, rank].append(_End(number, receives))
+        for source, target in [(rank, send.peer) for send in step.send] + [(recv.peer, rank) for recv in step.recv]:
+            while self._sent[source, target] and self._awaited[source, target]:
+                sent, awaited = self._sent[source, target].popleft(), self._awaited[source, target].popleft()
+                if len(sent.entries) != len(awaited.entries):
+                    return ScheduleError(
+                        f"rank {source} sends {sent} in one message, but rank {target} receives {awaited}. "
+                        "Both must list the same ranges.",
+                        rank=target, step=awaited.step,
+                    )  # fmt: skip
+        return None
 
 
 def _astray(rank: int, number: int, step: Step, peer: int, size: int) -> ScheduleError:

@@ -24,7 +24,7 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from mpitrain.collectives.algorithm import collective, per_segment
-from mpitrain.collectives.steps import LEFT, RIGHT, ChunksLike, Copy, Reduce, Send, Step, backwards
+from mpitrain.collectives.steps import LEFT, RIGHT, Chunks, Copy, Reduce, Send, Step, backwards
 
 
 @collective("bcast", chunks=per_segment, ordered=True, segments=4)
@@ -62,7 +62,7 @@ def reduce(rank: int, size: int, segments: int, root: int = 0) -> Iterator[Step]
     """
     me = (rank - root) % size
 
-    def receive(peer: int, chunks: ChunksLike) -> Reduce:
+    def receive(peer: int, chunks: list[Chunks]) -> Reduce:
         return Reduce(peer, chunks, LEFT if (peer - root) % size < me else RIGHT)
 
     yield from backwards(bcast(rank, size, segments=segments, root=root), receive)

@@ -103,6 +103,7 @@ def _check_step(schedule: Schedule, rank: int, number: int, step: object) -> Non
             several = " Write `yield Step(send=[Send(...)], recv=[...])`"
         raise told(schedule, f"rank {rank} yields {named(step)}: expected a Step.{several}".rstrip("."), rank, number)
     for part, kinds in PARTS.items():
+        before = None  # the peer of the entry before
         for item in getattr(step, part):
             if not isinstance(item, kinds):
                 names = " and ".join(kind.__name__ for kind in kinds)
@@ -113,6 +114,10 @@ def _check_step(schedule: Schedule, rank: int, number: int, step: object) -> Non
             if type(peer) is not int and not hasattr(peer, "__index__"):
                 fault = f"{type(item).__name__}({peer!r}, ...): expected a whole number for the peer. Divide by //."
                 raise told(schedule, fault, rank, number)
+            if not isinstance(item, (Move, Combine)) and item.joined and peer != before:
+                fault = f"chunks {item.chunks} are joined to no message of the same peer: keep its ranges together"
+                raise told(schedule, fault, rank, number)
+            before = peer
 
 
 PARTS_OF_A_STEP = (Step, *(kind for kinds in PARTS.values() for kind in kinds))

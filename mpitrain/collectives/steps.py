@@ -12,13 +12,17 @@ Data are cut into chunks, contiguous ranges of elements that need not be equally
 three spaces: what the caller gave (INPUT), what the caller gets (OUTPUT), and room for intermediate values (SCRATCH,
 whose chunk j is as long as output chunk j modulo their number). Most programs work in place: input *is* output, and a
 bare number or range names chunks of it. Messages from one rank to another match in order.
+
+A message may hold several ranges of chunks: `Send(right, [range(5, 7), range(0, 2)])`. Its receiver lists as many. The
+step keeps one entry for each range, and each entry but the first is `joined`: it travels with the entry before it. The
+effect is that of separate messages. So only code that counts or shows messages needs `Step.outgoing` and `incoming`.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import Enum
 from fractions import Fraction
 from functools import lru_cache
-from typing import NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 __all__ = [
     "INPUT", "LEFT", "OUTPUT", "RIGHT", "SCRATCH", "Chunks", "Combine", "Copy", "Move", "Reduce", "Send", "Side",
@@ -70,11 +74,22 @@ class Chunks(NamedTuple):
 ChunksLike = int | range | Chunks
 
 
-def _chunks(chunks: ChunksLike) -> Chunks:
+def _chunks(chunks: ChunksLike | list[Any]) -> Chunks | tuple[Chunks, ...]:
+    """Return the chunks of a message. Several ranges become a plain tuple, which `Step` takes apart."""
     if isinstance(chunks, int):
         return _output_chunk(chunks)
+    if not isinstance(chunks, list):
+        return _range(chunks)
+    if not chunks:
+        raise ValueError("chunks of one message: expected a list of one range or more, found []")
+    return tuple(map(_range, chunks)) if len(chunks) > 1 else _range(chunks[0])
+
+
+def _range(chunks: ChunksLike) -> Chunks:
     if isinstance(chunks, Chunks):
         return chunks
+    if isinstance(chunks, int):
+        return _output_chunk(chunks)
     if not isinstance(chunks, range):
         raise ValueError(
             f"chunks of one message: expected a whole number (divide by //), a range, or INPUT, OUTPUT, "
@@ -118,13 +133,14 @@ class Send(_Send):
 
     Args:
         peer: the rank that receives it.
-        chunks: a `Chunks` such as `SCRATCH[0:4]`, or a number or range of chunks of the output.
+        chunks: a `Chunks` such as `SCRATCH[0:4]`, or a number or range of chunks of the output; or a list of these.
         weight: a factor for the values that travel. None: they travel as they are.
     """
 
     __slots__ = ()
+    joined = False
 
-    def __new__(cls, peer: int, chunks: ChunksLike, weight: float | Fraction | None = None) -> "Send":
+    def __new__(cls, peer: int, chunks: ChunksLike | list[Any], weight: float | Fraction | None = None) -> "Send":
         return tuple.__new__(cls, (peer, _chunks(chunks), _exact(weight)))
 
 
@@ -138,12 +154,13 @@ class Copy(_Copy):
 
     Args:
         peer: the rank that sends it.
-        chunks: a `Chunks` such as `SCRATCH[0:4]`, or a number or range of chunks of the output.
+        chunks: a `Chunks` such as `SCRATCH[0:4]`, or a number or range of chunks of the output; or a list of these.
     """
 
     __slots__ = ()
+    joined = False
 
-    def __new__(cls, peer: int, chunks: ChunksLike) -> "Copy":
+    def __new__(cls, peer: int, chunks: ChunksLike | list[Any]) -> "Copy":
         return tuple.__new__(cls, (peer, _chunks(chunks)))
 
 
@@ -159,19 +176,90 @@ class Reduce(_Reduce):
 
     Args:
         peer: the rank that sends it.
-        chunks: a `Chunks` such as `SCRATCH[0:4]`, or a number or range of chunks of the output.
+        chunks: a `Chunks` such as `SCRATCH[0:4]`, or a number or range of chunks of the output; or a list of these.
         side: RIGHT computes own + incoming, LEFT incoming + own.
         weight: with a weight w the result is a mean: (1 - w) own + w incoming.
     """
 
     __slots__ = ()
+    joined = False
 
     def __new__(
-        cls, peer: int, chunks: ChunksLike, side: Side = RIGHT, weight: float | Fraction | None = None
+        cls, peer: int, chunks: ChunksLike | list[Any], side: Side = RIGHT, weight: float | Fraction | None = None
     ) -> "Reduce":
         if not isinstance(side, Side):
             raise ValueError(f"Reduce({peer}, ..., {side}): expected LEFT or RIGHT; for a weight write weight={side}")
         return tuple.__new__(cls, (peer, _chunks(chunks), side, _exact(weight)))
+
+
+class _Joined(tuple[Any, ...]):
+    """An entry of a step that travels in the same message as the entry before it.
+
+    The mark is a class and no field, so that entries unpack alike, and `_replace` keeps it.
+    """
+
+    __slots__ = ()
+    joined = True
+    __hash__ = tuple.__hash__
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Joined) and tuple.__eq__(self, other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+
+class JoinedSend(_Joined, Send):
+    """A further range of the `Send` before it."""
+
+    __slots__ = ()
+
+
+class JoinedCopy(_Joined, Copy):
+    """A further range of the `Copy` before it."""
+
+    __slots__ = ()
+
+
+class JoinedReduce(_Joined, Reduce):
+    """A further range of the `Reduce` before it."""
+
+    __slots__ = ()
+
+
+Entry = TypeVar("Entry", bound=Send | Copy | Reduce)
+
+
+def _one_range_each(messages: Iterable[Any]) -> tuple[Any, ...]:
+    """Return an entry for each range of these messages. What is no message stays, for the schedule to report."""
+    messages = tuple(messages)
+    for message in messages:
+        if type(getattr(message, "chunks", None)) is tuple:
+            return tuple(entry for message in messages for entry in _entries(message))
+    return messages
+
+
+def _entries(message: Any) -> list[Any]:
+    if type(getattr(message, "chunks", None)) is not tuple:
+        return [message]
+    peer, (first, *others), *rest = message
+    kind = JoinedSend if isinstance(message, Send) else JoinedCopy if isinstance(message, Copy) else JoinedReduce
+    return [message._replace(chunks=first), *(kind._make((peer, chunks, *rest)) for chunks in others)]
+
+
+def _by_message(entries: Sequence[Entry]) -> list[list[Entry]]:
+    messages: list[list[Entry]] = []
+    for entry in entries:
+        if entry.joined and messages:
+            messages[-1].append(entry)
+        else:
+            messages.append([entry])
+    return messages
+
+
+def chunk_count(entries: Iterable[Send | Copy | Reduce]) -> int:
+    """Return how many chunks these entries of a step hold together."""
+    return sum(entry.chunks.stop - entry.chunks.start for entry in entries)
 
 
 class Move(NamedTuple):
@@ -211,6 +299,8 @@ class _Step(NamedTuple):
 class Step(_Step):
     """One step of a rank: messages that travel at the same time, then local actions.
 
+    A message of several ranges becomes one entry of `send` or `recv` for each range. All but the first are `joined`.
+
     Args:
         send: the messages to send. They take the values from before the step.
         recv: the messages to receive, which are applied in this order.
@@ -222,7 +312,22 @@ class Step(_Step):
     def __new__(
         cls, send: Iterable[Send] = (), recv: Iterable[Copy | Reduce] = (), local: Iterable[Move | Combine] = ()
     ) -> "Step":
-        return tuple.__new__(cls, (tuple(send), tuple(recv), tuple(local)))
+        return tuple.__new__(cls, (_one_range_each(send), _one_range_each(recv), tuple(local)))
+
+    @classmethod
+    def _make(cls, parts: Iterable[Any]) -> "Step":  # type: ignore[override]
+        """Make a step for `_replace`, which would keep a message of several ranges in one entry."""
+        return cls(*parts)
+
+    @property
+    def outgoing(self) -> list[list[Send]]:
+        """Return the messages that the step sends, each as its entries of `send`."""
+        return _by_message(self.send)
+
+    @property
+    def incoming(self) -> list[list[Copy | Reduce]]:
+        """Return the messages that the step receives, each as its entries of `recv`."""
+        return _by_message(self.recv)
 
     @property
     def named(self) -> list[Chunks]:
@@ -249,12 +354,12 @@ Program = tuple[Step, ...]
 """One rank's steps."""
 
 
-def backwards(steps: Iterable[Step], receive: Callable[[int, Chunks], Copy | Reduce]) -> Iterator[Step]:
+def backwards(steps: Iterable[Step], receive: Callable[[int, list[Chunks]], Copy | Reduce]) -> Iterator[Step]:
     """The last step first, and each message the other way; `receive` says what becomes of it."""
     for step in reversed(tuple(steps)):
         yield Step(
-            send=[Send(message.peer, message.chunks) for message in step.recv],
-            recv=[receive(message.peer, message.chunks) for message in step.send],
+            send=[Send(message[0].peer, [entry.chunks for entry in message]) for message in step.incoming],
+            recv=[receive(message[0].peer, [entry.chunks for entry in message]) for message in step.outgoing],
         )
 
 
