@@ -7,6 +7,7 @@ A cell says what a rank sends and receives in one round:
     1/2·5→2: send half of chunk 5 to rank 2                   5~1/2←1 a mean: 1/2 of own, 1/2 of what came
     a:=b    local copy of b to a                     a+=b    local sum: a + b;  a=+b: b + a
     in.5    chunk 5 of the input                     scratch.5, of the scratch space; bare numbers are the output's
+    5,0→2   one message of several ranges: chunks 5 and 0
     ✗       the fault of a wrong program, or a step that waits for ever; what would follow is not drawn
 """
 
@@ -27,6 +28,9 @@ LEGEND = {
     "scratch.": "scratch.0: chunk 0 of the scratch space",
 }
 
+
+Message = Sequence[Send | Copy | Reduce]
+"""The entries of a step that travel together."""
 
 END = 1 << 60
 """Past every round."""
@@ -87,22 +91,29 @@ def drawn(schedule: Schedule) -> tuple[str, ScheduleError | None]:
 
 def _cell(step: Step) -> str:
     sends = [
-        f"{weight}{chunks}→{','.join(str(send.peer) for send in group)}"
-        for (chunks, weight), group in groupby(step.send, lambda send: (str(send.chunks), _weight(send)))
+        f"{weight}{chunks}→{','.join(str(message[0].peer) for message in group)}"
+        for (chunks, weight), group in groupby(step.outgoing, lambda message: (_ranges(message), _weight(message[0])))
     ]
-    return " ".join([*sends, *map(_received, step.recv), *map(_local, step.local)])
+    return " ".join([*sends, *map(_message, step.incoming), *map(_local, step.local)])
+
+
+def _ranges(message: Message) -> str:
+    return ",".join(str(entry.chunks) for entry in message)
 
 
 def _weight(action: Send | Move) -> str:
     return "" if action.weight is None else f"{action.weight}·"
 
 
-def _received(receive: Copy | Reduce) -> str:
-    if isinstance(receive, Copy):
-        return f"{receive.chunks}←{receive.peer}"
-    if receive.weight is not None:
-        return f"{receive.chunks}~{receive.weight}←{receive.peer}"
-    return f"←{receive.peer}+{receive.chunks}" if receive.side is LEFT else f"{receive.chunks}+←{receive.peer}"
+def _message(message: Message) -> str:
+    first, chunks = message[0], _ranges(message)
+    if isinstance(first, Send):
+        return f"{_weight(first)}{chunks}→{first.peer}"
+    if isinstance(first, Copy):
+        return f"{chunks}←{first.peer}"
+    if first.weight is not None:
+        return f"{chunks}~{first.weight}←{first.peer}"
+    return f"←{first.peer}+{chunks}" if first.side is LEFT else f"{chunks}+←{first.peer}"
 
 
 def _local(action: Move | Combine) -> str:
@@ -114,18 +125,19 @@ def _local(action: Move | Combine) -> str:
 def _legend(schedule: Schedule) -> list[str]:
     """The signs that this schedule uses: messages by the first of their kind that is drawn."""
     steps = [step for program in schedule.programs for step in program]
-    sends = [send for step in steps for send in step.send]
-    receives = [receive for step in steps for receive in step.recv]
+    sends = [message for step in steps for message in step.outgoing]
+    receives = [message for step in steps for message in step.incoming]
     local = [action for step in steps for action in step.local]
-    messages: Sequence[Sequence[Send | Copy | Reduce]] = [
-        [send for send in sends if send.weight is None],
-        [send for send in sends if send.weight is not None],
-        [receive for receive in receives if isinstance(receive, Copy)],
-        [receive for receive in receives if isinstance(receive, Reduce) and receive.weight is None],
-        [receive for receive in receives if isinstance(receive, Reduce) and receive.weight is not None],
+    kinds: Sequence[Sequence[Message]] = [
+        [message for message in sends if message[0].weight is None],
+        [message for message in sends if message[0].weight is not None],
+        [message for message in sends if len(message) > 1],
+        [message for message in receives if isinstance(message[0], Copy)],
+        [message for message in receives if isinstance(message[0], Reduce) and message[0].weight is None],
+        [message for message in receives if isinstance(message[0], Reduce) and message[0].weight is not None],
     ]
-    lines = [f"  {_message(found[0])}: {in_words(found[0])}" for found in messages if found]
-    if any(isinstance(r, Reduce) and r.side is LEFT for r in receives):
+    lines = list(dict.fromkeys(f"  {_message(found[0])}: {_message_in_words(found[0])}" for found in kinds if found))
+    if any(isinstance(first, Reduce) and first.side is LEFT for first, *_ in receives):
         lines.append("  ←1+0 and 0+←1: what rank 1 sent stands on the left, or on the right, of chunk 0")
     used = {
         ":=": any(isinstance(action, Move) for action in local),
@@ -136,30 +148,33 @@ def _legend(schedule: Schedule) -> list[str]:
     return [*lines, *(f"  {LEGEND[sign]}" for sign, is_used in used.items() if is_used)]
 
 
-def _message(message: Send | Copy | Reduce) -> str:
-    return f"{_weight(message)}{message.chunks}→{message.peer}" if isinstance(message, Send) else _received(message)
+def in_words(step: Step) -> list[str]:
+    """Describe each message and local action of a step, such as `send chunk 5 to rank 2`."""
+    messages: list[Message] = [*step.outgoing, *step.incoming]
+    return [*map(_message_in_words, messages), *map(_local_in_words, step.local)]
 
 
-def in_words(action: Send | Copy | Reduce | Move | Combine) -> str:
-    """Such as `send chunk 5 to rank 2`."""
-    match action:
-        case Send(peer, chunks, weight):
-            return f"send {_share(weight)}{_named(chunks)} to rank {peer}"
-        case Copy(peer, chunks):
-            return f"replace {_named(chunks)} by what rank {peer} sent"
-        case Reduce(peer, chunks, _, Fraction() as weight):
-            return f"{_named(chunks)} becomes {1 - weight} of itself and {weight} of what rank {peer} sent"
-        case Reduce(peer, chunks):
-            return f"add what rank {peer} sent to {_named(chunks)}"
-        case Move(source, target, weight):
-            return f"replace {_named(target)} by {_share(weight)}{_named(source)}"
-        case Combine(source, target):
-            return f"add {_named(source)} to {_named(target)}"
+def _message_in_words(message: Message) -> str:
+    first, chunks = message[0], _named(*(entry.chunks for entry in message))
+    if isinstance(first, Send):
+        return f"send {_share(first.weight)}{chunks} to rank {first.peer}{' in one message' * (len(message) > 1)}"
+    if isinstance(first, Copy):
+        return f"replace {chunks} by what rank {first.peer} sent"
+    if first.weight is not None:
+        return f"{chunks} becomes {1 - first.weight} of itself and {first.weight} of what rank {first.peer} sent"
+    return f"add what rank {first.peer} sent to {chunks}"
+
+
+def _local_in_words(action: Move | Combine) -> str:
+    if isinstance(action, Move):
+        return f"replace {_named(action.target)} by {_share(action.weight)}{_named(action.source)}"
+    return f"add {_named(action.source)} to {_named(action.target)}"
 
 
 def _share(weight: Fraction | None) -> str:
     return "" if weight is None else f"{weight} of "
 
 
-def _named(chunks: Chunks) -> str:
-    return f"chunk{'s' * (chunks.stop - chunks.start > 1)} {chunks}"
+def _named(*ranges: Chunks) -> str:
+    several = sum(chunks.stop - chunks.start for chunks in ranges) > 1
+    return f"chunk{'s' * several} {', '.join(map(str, ranges))}"

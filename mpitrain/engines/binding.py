@@ -7,6 +7,7 @@ empty, since they know the lengths.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -21,6 +22,8 @@ from mpitrain.collectives.steps import (
     Combine,
     Copy,
     Program,
+    Reduce,
+    Send,
     Space,
     Step,
     scratch_chunks,
@@ -43,13 +46,19 @@ def program_of(algorithm: Algorithm, rank: int, size: int, root: int) -> Program
 
 
 class Stage(NamedTuple):
-    """Do `before`, exchange the messages, then do `after`, which combines so many bytes. Messages are (peer, array)."""
+    """Do `before`, exchange the messages, then do `after`, which combines so many bytes.
+
+    `send` and `recv` have a (peer, array) for each range. `joined_send` and `joined_recv` are the indices of those that
+    belong to the same message as the one before. An engine may send each range by itself, or call `pack`.
+    """
 
     before: tuple[Action, ...]
     send: tuple[tuple[int, np.ndarray], ...]
     recv: tuple[tuple[int, np.ndarray], ...]
     after: tuple[Action, ...]
     combined: int
+    joined_send: frozenset[int] = frozenset()
+    joined_recv: frozenset[int] = frozenset()
 
 
 class Piece(NamedTuple):
@@ -80,6 +89,34 @@ def bind(
     binder = _Binder(pieces, op, arithmetic)
     staging = arithmetic.empty(max(map(binder.staged, steps()), default=0), dtype)
     return (binder.stage(step, staging) for step in steps())
+
+
+def pack(stage: Stage, arithmetic: Arithmetic = HOST) -> Stage:
+    """Return the stage with one array for each message: the ranges of a message are copied through a new buffer."""
+    if not (stage.joined_send or stage.joined_recv):
+        return stage
+    send, packed = _buffers(stage.send, stage.joined_send, arithmetic)
+    recv, unpacked = _buffers(stage.recv, stage.joined_recv, arithmetic)
+    before = (*stage.before, *(copying(array, part) for array, part in packed))
+    after = (*(copying(part, array) for array, part in unpacked), *stage.after)
+    return Stage(before, send, recv, after, stage.combined)
+
+
+def _buffers(
+    ranges: Sequence[tuple[int, np.ndarray]], joined: frozenset[int], arithmetic: Arithmetic
+) -> tuple[tuple[tuple[int, np.ndarray], ...], list[tuple[np.ndarray, np.ndarray]]]:
+    """Return (peer, array) of each message, and (array, its part of a buffer) of each range that needs a buffer."""
+    messages, parts = [], list[tuple[np.ndarray, np.ndarray]]()
+    firsts = [number for number in range(len(ranges)) if number not in joined]
+    for first, stop in pairwise((*firsts, len(ranges))):
+        peer, buffer = ranges[first]
+        if stop > first + 1:
+            arrays = [array for _, array in ranges[first:stop]]
+            cuts = [0, *accumulate(array.size for array in arrays)]
+            buffer = arithmetic.empty(cuts[-1], buffer.dtype)
+            parts += zip(arrays, (buffer[start:end] for start, end in pairwise(cuts)), strict=True)
+        messages.append((peer, buffer))
+    return tuple(messages), parts
 
 
 def check_weights(steps: Callable[[], Iterable[Step]], dtype: np.dtype) -> None:
@@ -155,4 +192,18 @@ class _Binder:
             tuple((peer, array) for peer, array in receives if array.size),
             tuple(after),
             combined,
+            _joined(step.send, sends),
+            _joined(step.recv, receives),
         )
+
+
+_NONE_JOINED = frozenset[int]()
+
+
+def _joined(entries: Sequence[Send | Copy | Reduce], ranges: Sequence[tuple[int, np.ndarray]]) -> frozenset[int]:
+    """Return the indices of the ranges that continue a message, once the empty ranges are left out."""
+    if len(entries) < 2:
+        return _NONE_JOINED
+    messages = accumulate(int(not entry.joined) for entry in entries)
+    kept = [message for message, (_, array) in zip(messages, ranges, strict=True) if array.size]
+    return frozenset(number for number in range(1, len(kept)) if kept[number] == kept[number - 1])

@@ -8,7 +8,8 @@ a + b n, for data of n bytes: so a page can show it at any size. `times` lists t
     start     for each rank, which value each of its rows holds at the beginning; -1: none
     programs  for each rank its steps: [round, time, line of the code, in words, [[row, value that it gets], ...]]
     messages  [from, to, number of the sender's step, first row there, first row here, rows,
-               round and time in which it leaves, round and time in which it has come]
+               round and time in which it leaves, round and time in which it has come, joined]
+              One for each range of a message. joined: 1 if it travels with the range before it, else 0
     fault     of a wrong schedule: what is wrong, at which rank and rows, and who waits for whom
 """
 
@@ -36,7 +37,7 @@ from mpitrain.analysis.values import Contribution, Memory, Payload, Sum, Value, 
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.source_lines import file_of, lines
-from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Chunks, Side, Space, Step, scratch_chunks
+from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Chunks, Send, Side, Space, Step, scratch_chunks
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.interconnect import Network, read
 from mpitrain.interconnect.topology import Flat
@@ -116,7 +117,7 @@ def _card(algorithm: Algorithm) -> list[tuple[str, str]]:
 
 
 def _told(step: Step) -> str:
-    return "; ".join(map(in_words, (*step.send, *step.recv, *step.local))) or "nothing"
+    return "; ".join(in_words(step)) or "nothing"
 
 
 def _lines(schedule: Schedule, rank: int, count: int) -> list[int | None]:
@@ -265,20 +266,31 @@ def _messages(
     schedule: Schedule, ended: Sequence[Sequence[int]], rows: _Rows, clock: _Clock
 ) -> Iterator[list[int | None]]:
     """All that are sent and received; those of a pair of ranks meet in their order."""
-    sent: dict[tuple[int, int], list[tuple[int, Chunks]]] = {}
+    sent: dict[tuple[int, int], list[tuple[int, Send]]] = {}
     received: dict[tuple[int, int], list[Chunks]] = {}
     for rank, program in enumerate(schedule.programs):
         for number, step in enumerate(program[: len(ended[rank])]):
             for send in step.send:
-                sent.setdefault((rank, send.peer), []).append((number, send.chunks))
+                sent.setdefault((rank, send.peer), []).append((number, send))
             for receive in step.recv:
                 received.setdefault((receive.peer, rank), []).append(receive.chunks)
     for wire in sent.keys() & received.keys():
-        flown = clock.flown.get(wire, [])
-        for place, ((number, out), into) in enumerate(zip(sent[wire], received[wire], strict=False)):
+        flown, place = clock.flown.get(wire, []), -1
+        for (number, send), into in zip(sent[wire], received[wire], strict=False):
+            place += not send.joined
             left = ended[wire[0]][number - 1] if number else 0
             first, came = flown[place] if flown else (None, None)
-            yield [*wire, number, rows.of(out)[0], *rows.of(into), left, first, left + 1, came]
+            yield [
+                *wire,
+                number,
+                rows.of(send.chunks)[0],
+                *rows.of(into),
+                left,
+                first,
+                left + 1,
+                came,
+                int(send.joined),
+            ]
 
 
 # The code that yields the steps.

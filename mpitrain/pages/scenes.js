@@ -9,7 +9,7 @@ class Scene {
     this.film = film;
     this.size = film.size;
     this.programs = film.programs.map((program) => program.map(([round, time, line, text, writes]) => ({ round, time, line, text, writes })));
-    this.messages = film.messages.map(([from, to, step, row, target, count, left, leftTime, came, cameTime]) => ({ from, to, step, row, target, count, left, leftTime, came, cameTime }));
+    this.messages = film.messages.map(([from, to, step, row, target, count, left, leftTime, came, cameTime, joined]) => ({ from, to, step, row, target, count, left, leftTime, came, cameTime, joined }));
     this.of(1 << 20);
   }
 
@@ -70,9 +70,9 @@ class Scene {
   /** Of each round: what the busiest rank sends, what that takes, and in how many messages. */
   table() {
     const rounds = this.stops("rounds").at(-1), sent = [], messages = [];
-    for (const { from, count, left } of this.messages) {
+    for (const { from, count, left, joined } of this.messages) {
       (sent[left + 1] ??= {})[from] = (sent[left + 1][from] ?? 0) + count;
-      messages[left + 1] = (messages[left + 1] ?? 0) + 1;
+      messages[left + 1] = (messages[left + 1] ?? 0) + (joined ? 0 : 1);
     }
     const ends = this.film.times.length ? this.roundEnds() : null;
     const rows = Array.from({ length: rounds }, (_, at) => {
@@ -244,7 +244,7 @@ class ChunksScene extends Scene {
     }
     if (flying.length > MOST_ARROWS) {
       const one = chosen ?? 0;
-      note = `${flying.length} messages: those of rank ${one} are drawn`;
+      note = `${flying.filter(({ joined }) => !joined).length} messages: those of rank ${one} are drawn`;
       flying = flying.filter(({ from, to }) => from === one || to === one);
     }
     const many = flying.length > 120;

@@ -182,7 +182,9 @@ def counted(number: int, what: str, several: str = "s") -> str:
 def _at_one_rank(schedule: Schedule) -> int:
     """The most that a rank sends, or receives: one after the other, even in one step."""
     return max(
-        sum(len(getattr(step, part)) for step in program) for program in schedule.programs for part in ("send", "recv")
+        sum(len(getattr(step, part)) for step in program)
+        for program in schedule.programs
+        for part in ("outgoing", "incoming")
     )
 
 
@@ -196,7 +198,7 @@ def _into_nodes(schedule: Schedule) -> int:
     into = [0] * (1 + (schedule.size - 1) // NODE)
     for rank, program in enumerate(schedule.programs):
         for step in program:
-            for send in step.send:
+            for send, *_ in step.outgoing:
                 into[send.peer // NODE] += send.peer // NODE != rank // NODE
     return max(into)
 

@@ -324,7 +324,8 @@ def encoded(item: Any) -> Any:
     return item if item is None else index(item)  # a rank may be a number of NumPy's
 
 
-PARTS = {kind.__name__: kind for kind in (Step, Send, Copy, Reduce, Move, Combine, Chunks)}
+JOINED = (steps.JoinedSend, steps.JoinedCopy, steps.JoinedReduce)
+PARTS = {kind.__name__: kind for kind in (Step, Send, Copy, Reduce, Move, Combine, Chunks, *JOINED)}
 WORDS = {word.value: word for word in (*Space, *Side)}
 
 

@@ -33,7 +33,7 @@ def test_every_algorithm_has_a_film(algorithm, size):
     made, fault = film(algorithm, size, FLAT)
     assert fault is None and made["fault"] is None
     sent = sum(text.count("send ") for program in made["programs"] for _, _, _, text, _ in program)
-    assert len(made["messages"]) == sent
+    assert sum(not joined for *_, joined in made["messages"]) == sent
     for program in made["programs"]:
         assert [round_ for round_, *_ in program] == sorted(round_ for round_, *_ in program)
     lit = dict(made["code"])

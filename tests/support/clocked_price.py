@@ -36,16 +36,17 @@ class _Ports:
 
     def begin(self, rank: int, number: int, step: Step) -> Sequence[tuple[Number, Number]]:
         out, messages = self.clock[rank], []
-        for send in step.send:
-            occupied = self.wire.alpha + self.wire.beta * self._bytes(send.chunks)
+        for message in step.outgoing:
+            occupied = self.wire.alpha + self.wire.beta * sum(self._bytes(send.chunks) for send in message)
             out += occupied
-            messages.append((out, occupied))
+            messages += [(out, occupied)] * len(message)
         self.sent_by[rank] = out
         return messages
 
     def end(self, rank: int, number: int, step: Step, arrived: Sequence[tuple[Number, Number]]) -> None:
         port = self.clock[rank]
-        for sent_by, occupied in sorted(arrived):
+        messages = [each for each, receive in zip(arrived, step.recv, strict=True) if not receive.joined]
+        for sent_by, occupied in sorted(messages):
             port = max(port + occupied, sent_by)
         combined = [receive.chunks for receive in step.recv if isinstance(receive, Reduce)]
         combined += [action.target for action in step.local if isinstance(action, Combine)]

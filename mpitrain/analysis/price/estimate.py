@@ -173,7 +173,7 @@ def _sources(program: list[Far], at: int) -> int:
 
 def _far(program: ProgramCost, near: range) -> list[Far]:
     found = []
-    for sends, receives, _ in program:
+    for sends, receives, _, _ in program:
         out = [message for message in sends if message[0] not in near]
         into = [message for message in receives if message[0] not in near]
         found.append(

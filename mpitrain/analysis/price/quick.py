@@ -13,14 +13,13 @@ Hockney, The communication challenge for MPP: Intel Paragon and Meiko CS-2, Para
 """
 
 from collections import defaultdict
-from collections.abc import Iterable
 from functools import lru_cache
 from typing import NamedTuple
 
 from mpitrain.analysis import card
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE
-from mpitrain.collectives.steps import Combine, Copy, Program, Reduce, Send
+from mpitrain.collectives.steps import Combine, Program, Reduce, chunk_count
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect.topology import Wire
 
@@ -93,7 +92,7 @@ def _terms(name: str, algorithm: Algorithm, ranks: int, node: int) -> Terms | No
         for number, step in enumerate(program)
         if any(message.peer >= node for message in (*step.send, *step.recv))
     }
-    counts = [max(len(step.send), len(step.recv)) for step in programs[0]]
+    counts = [max(len(step.outgoing), len(step.incoming)) for step in programs[0]]
     own, far = sum(counts), float(sum(count for number, count in enumerate(counts) if number in away))
     waits = max(0.0, steps - own)  # for messages of others
     between = (ranks - 1) // node / max(1, ranks - 1)  # of the hops from rank to rank
@@ -101,7 +100,7 @@ def _terms(name: str, algorithm: Algorithm, ranks: int, node: int) -> Terms | No
     ports = [_port(program, node, schedule.chunks) for program in programs]
     # The rank that sends most may be another one, and each step has a chunk at least: who sends little waits for it.
     scale = max(1.0, max(most, steps / schedule.chunks) / (max(port.far + port.near for port in ports) or 1))
-    if any(sum(receive.peer >= node for receive in step.recv) > 1 for program in programs for step in program):
+    if any(sum(first.peer >= node for first, *_ in step.incoming) > 1 for program in programs for step in program):
         scale *= MEETING
     # The first and the last rank of a node often send to others; those between them are many, and alike.
     weights = [1.0 if rank in (0, node - 1) else (node - 2) / (len(asked) - 2) for rank in asked]
@@ -136,23 +135,20 @@ def habits(
     schedule = CATALOGUE[collective][name].fitted(segments=segments, ranks_per_node=node_sizes).schedule(ranks)
     summed, hops = 0, defaultdict[tuple[int, bool], list[int]](list)
     for step in schedule.program(0):
-        summed += _chunks(receive for receive in step.recv if isinstance(receive, Reduce))
+        summed += chunk_count(receive for receive in step.recv if isinstance(receive, Reduce))
         summed += sum(one.target.stop - one.target.start for one in step.local if isinstance(one, Combine))
         answering = {receive.peer for receive in step.recv}
-        for send in step.send:
-            distance = 1 << min(send.peer, ranks - send.peer).bit_length() - 1
-            hops[distance, send.peer in answering].append(_chunks([send]))
+        for message in step.outgoing:
+            peer = message[0].peer
+            distance = 1 << min(peer, ranks - peer).bit_length() - 1
+            hops[distance, peer in answering].append(chunk_count(message))
     found = (Hop(*where, len(chunks), sum(chunks) / schedule.chunks) for where, chunks in hops.items())
     return summed / schedule.chunks, tuple(found)
 
 
 def _port(program: Program, node: int, chunks: int) -> Port:
     """What passes it: in each step one way, the busier one."""
-    ways = [max(step.send, step.recv, key=_chunks) for step in program]
-    far = sum(_chunks(message for message in messages if message.peer >= node) for messages in ways)
-    summed = sum(_chunks(receive for receive in step.recv if isinstance(receive, Reduce)) for step in program)
-    return Port(far / chunks, (sum(map(_chunks, ways)) - far) / chunks, summed / chunks)
-
-
-def _chunks(messages: Iterable[Send | Copy | Reduce]) -> int:
-    return sum(message.chunks.stop - message.chunks.start for message in messages)
+    ways = [max(step.send, step.recv, key=chunk_count) for step in program]
+    far = sum(chunk_count(message for message in messages if message.peer >= node) for messages in ways)
+    summed = sum(chunk_count(receive for receive in step.recv if isinstance(receive, Reduce)) for step in program)
+    return Port(far / chunks, (sum(map(chunk_count, ways)) - far) / chunks, summed / chunks)

@@ -91,6 +91,7 @@ class _Ranks:
         size = schedule.size
         self.programs = [schedule.algorithm(rank, size, **schedule.parameters) for rank in range(size)]
         self.steps: list[Step | None] = [None] * size
+        self.sources: list[Sequence[int]] = [()] * size  # of the messages that a rank's step receives
         self.clock: list[Envelope] = [ZERO] * size
         self.out: list[Envelope] = [ZERO] * size  # when all of a rank's step has been sent
         self.turn = [0] * size
@@ -124,8 +125,9 @@ class _Ranks:
                     self._send(rank, step, ready)
                 else:
                     self.out[rank] = self.clock[rank]
-            for receive in step.recv[len(arrived) :] if arrived else step.recv:
-                message = self._take((receive.peer, rank))
+                self.sources[rank] = [receive.peer for receive in step.recv if not receive.joined]
+            for source in self.sources[rank][len(arrived) :]:
+                message = self._take((source, rank))
                 if message is None:
                     self.steps[rank] = step
                     return
@@ -149,8 +151,8 @@ class _Ranks:
 
     def _send(self, rank: int, step: Step, ready: list[int]) -> None:
         out, turn = self.clock[rank], self.turn[rank] + 1
-        for peer, (_, start, stop), _ in step.send:
-            occupies = self.costs.message(rank, peer, stop - start, turn)
+        for peer, chunks in _messages(step.send):
+            occupies = self.costs.message(rank, peer, chunks, turn)
             out = plus(out, occupies)
             self._put((rank, peer), Message(out, occupies, turn))
             if (rank, peer) in self.awaited:
@@ -250,11 +252,12 @@ FEWEST, MOST, MOST_IF_LIGHT = 2, 4, 24
 
 
 class StepCost(NamedTuple):
-    """A step: (peer, chunks) of each message, and how many chunks it sums."""
+    """A step: (peer, chunks) of each message, how many chunks it sums, and how many ranges it sends."""
 
     sends: tuple[tuple[int, int], ...]
     receives: tuple[tuple[int, int], ...]
     sums: int
+    ranges: int
 
 
 ProgramCost = list[StepCost]
@@ -270,12 +273,17 @@ def program_cost(schedule: Schedule, rank: int) -> ProgramCost:
         send, recv, local = step
         sums = combined_chunks(step) if recv or local else 0
         if send or recv or sums:
-            found.append(StepCost(_messages(send), _messages(recv), sums))
+            found.append(StepCost(_messages(send), _messages(recv), sums, len(send)))
     return found
 
 
-def _messages(messages: tuple[Send, ...] | tuple[Copy | Reduce, ...]) -> tuple[tuple[int, int], ...]:
-    return tuple([(message[0], message[1][2] - message[1][1]) for message in messages])
+def _messages(entries: tuple[Send, ...] | tuple[Copy | Reduce, ...]) -> tuple[tuple[int, int], ...]:
+    """Return (peer, chunks) of each message. `Step.outgoing` would take too long for a million of them."""
+    found: list[tuple[int, int]] = []
+    for entry in entries:
+        _, start, stop = entry[1]
+        found.append((entry[0], stop - start + (found.pop()[1] if entry.joined else 0)))
+    return tuple(found)
 
 
 class Sample:
@@ -287,7 +295,7 @@ class Sample:
         self._ends: dict[tuple[int, bool], dict[int, list[tuple[int, int]]]] = {}
         self._between: dict[tuple[int, int], dict[tuple[bool, int | None], list[tuple[End, End]]]] = {}
         first = self.program(0)
-        self.weight = len(first) + sum(len(part.sends) + len(part.receives) for part in first)
+        self.weight = len(first) + sum(part.ranges + len(part.receives) for part in first)
         most = MOST_IF_LIGHT if self.weight <= LIGHT else MOST
         room = max(FEWEST, min(most, BUDGET // (self.weight + 1)))
         for rank in ranks_of(schedule.size, room):
@@ -320,8 +328,11 @@ class Sample:
 
     @cached_property
     def messages(self) -> int:
-        """Of all ranks, about: ranks at the ends are counted once, others stand for the rest."""
-        sent = {rank: sum(len(part.sends) for part in program) for rank, program in self.programs.items()}
+        """Estimate the work of a whole walk: the messages of all ranks, each counted once for each of its ranges.
+
+        Ranks at the ends are counted once, others stand for the rest.
+        """
+        sent = {rank: sum(part.ranges for part in program) for rank, program in self.programs.items()}
         inner = [count for rank, count in sent.items() if rank != self.schedule.root] or [0]
         return sent.get(self.schedule.root, 0) + self.schedule.size * max(1, -(-sum(inner) // len(inner)))
 

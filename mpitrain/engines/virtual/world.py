@@ -10,7 +10,7 @@ import numpy as np
 
 from mpitrain.collectives.algorithm import Algorithm, Opaque
 from mpitrain.collectives.steps import Step
-from mpitrain.engines.binding import Stage, schedule_of
+from mpitrain.engines.binding import Stage, pack, schedule_of
 from mpitrain.engines.buffers import flat
 from mpitrain.engines.call import Call
 from mpitrain.engines.execute import BoundStep
@@ -174,6 +174,12 @@ class VirtualWorld(ScheduledWorld):
         most = KEPT_STEPS // self.size
         steps = list(islice(bound(), most + 1))
         return steps if len(steps) <= most else BoundAnew(bound)
+
+    def _bound_steps(
+        self, prologue: Sequence[Action], stages: Callable[[], Iterator[Stage]], *rest: Any
+    ) -> Iterator[BoundStep]:
+        """Bind the steps so that the ranges of a message cross the network together, as its price assumes."""
+        return super()._bound_steps(prologue, lambda: map(pack, stages()), *rest)
 
     def _after(self, stage: Stage) -> Sequence[Action]:
         if not (stage.combined and self._rank.gamma):

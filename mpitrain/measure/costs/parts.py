@@ -10,7 +10,20 @@ from typing import NamedTuple
 
 from mpitrain.analysis.replay import replay
 from mpitrain.collectives.schedule import Schedule
-from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Chunks, Combine, Program, Reduce, Space, Step
+from mpitrain.collectives.steps import (
+    INPUT,
+    OUTPUT,
+    SCRATCH,
+    Chunks,
+    Combine,
+    Copy,
+    Program,
+    Reduce,
+    Send,
+    Space,
+    Step,
+    chunk_count,
+)
 from mpitrain.engines.shared.lowering import Location, lower
 
 Cell = Hashable
@@ -106,7 +119,7 @@ def _space(space: Space, in_place: bool) -> str:
 POST, RECEIVE, FINISH = range(3)
 
 Message = tuple[int, int, int]
-"""The rank that sends or receives it, the number of the step, and which of the step's it is."""
+"""The rank that sends or receives it, the number of the step, and which of the step's entries it is."""
 
 
 class Matching:
@@ -163,18 +176,20 @@ class _Stage:
                 for chunk in range(self.schedule.chunks):
                     own = self._cells(self.rank, OUTPUT[chunk])
                     touches.append(Touch("copy", ((self.rank, "the caller's", chunk),), own, self.chunk))
-        for send in step.send:
-            self._count(counts, "send", self._bytes(send.chunks))
+        for message in step.outgoing:
+            self._count(counts, "send", chunk_count(message) * self.chunk)
         return Part(self.rank, (), counts, tuple(touches))
 
     def _receive(self) -> Part:
         counts: dict[str, float] = {}
         after, touches = [], []
         arrivals = self._arrivals()
-        for at, receive in enumerate(self.step.recv):
+        for message in self.step.incoming:
+            self._count(counts, "receive", chunk_count(message) * self.chunk)
+        for at, is_long in enumerate(self._in_long_messages(self.step.incoming)):
             sender, number, which = self.matching.sent[self.rank, self.number, at]
             after.append((sender, 3 * number + POST))
-            if not self._count(counts, "receive", self._bytes(receive.chunks)):
+            if is_long:
                 source = self.schedule.programs[sender][number].send[which].chunks
                 private = source.space is SCRATCH or self._kept(sender)
                 how = "pull_private" if private else "pull"
@@ -196,19 +211,22 @@ class _Stage:
             source, target = self._cells(self.rank, action.source), self._cells(self.rank, action.target)
             touches.append(Touch("combine" if combines else "copy", source, target, self.chunk))
         after = []
-        for at, send in enumerate(self.step.send):
-            if self._bytes(send.chunks) >= self.eager:
+        for at, is_long in enumerate(self._in_long_messages(self.step.outgoing)):
+            if is_long:
                 receiver, number, _ = self.matching.received[self.rank, self.number, at]
                 after.append((receiver, 3 * number + RECEIVE))
         return Part(self.rank, tuple(after), counts, tuple(touches))
 
-    def _count(self, counts: dict[str, float], what: str, nbytes: float) -> bool:
-        """Count a message. Return True if it is short."""
+    def _in_long_messages(self, messages: Sequence[Sequence[Send | Copy | Reduce]]) -> list[bool]:
+        """Return for each range of these messages whether its message is long."""
+        return [chunk_count(message) * self.chunk >= self.eager for message in messages for _ in message]
+
+    def _count(self, counts: dict[str, float], what: str, nbytes: float) -> None:
+        """Count a message, as short or as long."""
         short = nbytes < self.eager
         counts[what if short else f"{what}_long"] = counts.get(what if short else f"{what}_long", 0) + 1
         if short:
             counts["short_bytes"] = counts.get("short_bytes", 0) + nbytes
-        return short
 
     def _arrivals(self) -> list[tuple[Cell, ...]]:
         """Return where each message arrives: in place, or in the staging memory."""
@@ -226,9 +244,6 @@ class _Stage:
     def _cells(self, rank: int, chunks: Chunks) -> tuple[Cell, ...]:
         space = OUTPUT if chunks.space is INPUT and self.schedule.algorithm.kind.in_place else chunks.space
         return tuple((rank, str(space), number) for number in range(chunks.start, chunks.stop))
-
-    def _bytes(self, chunks: Chunks) -> float:
-        return (chunks.stop - chunks.start) * self.chunk
 
     def _kept(self, rank: int) -> bool:
         """Whether the rank's program works on a copy, since MPI leaves its caller's memory as it is."""
