@@ -4,15 +4,15 @@ Rank r of the inner program is `ranks[r]` of the whole, and its chunk c is a lis
 
     ring.allreduce on ranks 1, 3, 5      its rank  0 1 2 -> 1 3 5       its chunk  0 1 2 -> 4-5, 6-7, 8-9
 
-A message is one contiguous piece of memory, so that one message of the inner program becomes as many as its chunks have
-gaps, and none if they are empty. Scratch goes along: as many chunks of it for each chunk that the inner program has.
+A message of the inner program stays one message, with a range for each contiguous piece of its chunks; it is left out
+if they are empty. Scratch goes along: as many chunks of it for each chunk that the inner program has.
 """
 
 from collections.abc import Iterator, Sequence
 from functools import cache
 
 from mpitrain.collectives.algorithm import Algorithm, in_family, near, written_for
-from mpitrain.collectives.steps import Chunks, Send, Step
+from mpitrain.collectives.steps import Chunks, Entry, Step
 from mpitrain.errors import ScheduleError
 
 Ranges = Sequence[range]
@@ -28,13 +28,15 @@ def embed(
         raise ScheduleError(f"{algorithm} needs equal blocks: it cannot work on part of the data")
     assert algorithm.chunks(size, **parameters) == len(chunks)
     at = cache(lambda part: whole(part, chunks, total))
+
+    def embedded(messages: Sequence[Sequence[Entry]]) -> Iterator[Entry]:
+        for message in messages:
+            if pieces := [piece for entry in message for piece in at(entry.chunks)]:
+                peer, _, *rest = first = message[0]
+                yield type(first)(ranks[peer], pieces, *rest)
+
     for step in algorithm(ranks.index(rank), size, **parameters):
-        send = [Send(ranks[peer], piece, weight) for peer, part, weight in step.send for piece in at(part)]
-        recv = [
-            receive._replace(peer=ranks[receive.peer], chunks=piece)
-            for receive in step.recv
-            for piece in at(receive.chunks)
-        ]
+        send, recv = list(embedded(step.outgoing)), list(embedded(step.incoming))
         local = [
             action._replace(source=source, target=target)
             for action in step.local

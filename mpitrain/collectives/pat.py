@@ -7,7 +7,7 @@ last, when they have most, and crowd the links between nodes and switches.
 
     p = 8, rank 0 sends    chunk 0 to rank 4    chunks 0, 4 to rank 2    chunks 0, 2, 4, 6 to rank 1
 
-These chunks do not lie side by side, so that each is a message of its own. NCCL (since 2.23) packs them into one, or
+These chunks do not lie side by side, and here each is a message of its own. NCCL (since 2.23) packs them into one, or
 into several if its buffers are too small.
 
     Jeaugey, PAT: a new algorithm for all-gather and reduce-scatter operations at scale, arXiv 2506.20252, 2025
