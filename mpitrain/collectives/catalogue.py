@@ -11,8 +11,9 @@ from mpitrain.errors import ScheduleError
 
 FIRST_OF_EQUALS = (
     "ring", "recursive_doubling", "halving_doubling", "recursive_halving", "dissemination", "binomial_tree",
-    "halving_gather", "scatter_allgather", "bruck", "neighbour_exchange", "bidirectional_ring", "segmented_ring",
-    "recursive_multiplying", "torus", "swing", "direct", "hierarchical", "linear", "chain", "double_tree", "pairwise",
+    "halving_gather", "scatter_allgather", "circulant", "bruck", "neighbour_exchange", "bidirectional_ring",
+    "segmented_ring", "recursive_multiplying", "torus", "swing", "direct", "linear", "chain", "double_tree", "pairwise",
+    "hierarchical",
 )  # fmt: skip
 """Of algorithms that cost the same, `auto` takes the one whose file comes first here; others come after these."""
 

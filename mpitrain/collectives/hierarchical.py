@@ -4,6 +4,9 @@ A node sums among its own ranks until each holds a slice; then every rank drives
 with the ranks of the same number; then a node's ranks hand each other their slices. Between nodes no more travels than
 if a node were one rank, and as many ports share it as a node has ranks.
 
+An all-to-all sums nothing, so its bytes between nodes are fixed. It saves messages there: one goes from each node to
+each other node, instead of one from each rank to each rank.
+
     Traeff and Hunold, Decomposing MPI collectives for exploiting multi-lane communication, CLUSTER 2020
 """
 
@@ -14,6 +17,7 @@ from math import isqrt, lcm
 
 from mpitrain.collectives.algorithm import Algorithm, collective, in_family
 from mpitrain.collectives.embedding import Ranges, cut, embed, part
+from mpitrain.collectives.node_pairs import exchange, shifts_by_turn
 from mpitrain.collectives.steps import Step
 from mpitrain.errors import ScheduleError
 
@@ -87,11 +91,14 @@ def parts(collective: str, inner: str, outer: str) -> tuple[tuple[Algorithm, ...
     return halves(inner) if collective == "allreduce" else (part(collective, inner),), part(collective, outer)
 
 
-def terms(collective: str, size: int, ranks_per_node: NodeSizes, inner: str, outer: str) -> Mapping[str, object]:
+def terms(collective: str, size: int, ranks_per_node: NodeSizes, **names: str) -> Mapping[str, object]:
     """What the cards' formulas are made of, besides what all cards know."""
     nodes = nodes_of(size, ranks_per_node)
     lanes, widths = lanes_of(nodes), [len(node) for node in nodes]
-    inside, between = parts(collective, inner, outer)
+    if collective == "alltoall":
+        forwarded = max(widths) * max((width - 1) * -(-(len(nodes) - 1) // width) for width in widths)
+        return {"q": max(widths), "m": len(nodes), "turns": len(shifts_by_turn(nodes)), "forwarded": forwarded}
+    inside, between = parts(collective, **names)
     driven = Fraction(len(nodes), size)  # at most so much of the data by a lane
     return {
         "inside": inside, "between": between, "q": widths, "m": len(nodes), "turns": turns(lanes),
@@ -107,7 +114,7 @@ def in_rank_order(algorithm: Algorithm) -> bool:
     return between.ordered and all(algorithm.ordered for algorithm in inside)
 
 
-def per_rank_of_nodes(size: int, ranks_per_node: NodeSizes, inner: str, outer: str) -> int:
+def per_rank_of_nodes(size: int, ranks_per_node: NodeSizes, **names: str) -> int:
     """One chunk per rank, if there are such nodes."""
     return sum(map(len, nodes_of(size, ranks_per_node)))
 
@@ -178,6 +185,19 @@ def allgather(
     nodes, ((inside,), between) = nodes_of(size, ranks_per_node), parts("allgather", inner, outer)
     yield from in_lanes(between, rank, nodes, blocks(nodes), size)
     yield from in_node(inside, rank, nodes, blocks(nodes), size)
+
+
+@collective("alltoall", chunks=per_rank_of_nodes, ordered=True, equal_blocks=True, ranks_per_node=())
+def alltoall(rank: int, size: int, ranks_per_node: NodeSizes = ()) -> Iterator[Step]:
+    """Gather a node's blocks for another node at one rank, send them in one message, and hand them out there.
+
+    steps      at most turns * (3 if q > 1 and m > 1 else 1) if p > 1 else 0
+    bytes      at most n / p * (p - 1 + 2 * forwarded)
+    roundings  0
+    where      m nodes of up to q ranks; turns = ceil((m - 1) / q); if all have q: forwarded = turns * q * (q - 1)
+    paper      none: the ranks of a node share the work, as in Traeff and Hunold, CLUSTER 2020
+    """
+    yield from exchange(rank, nodes_of(size, ranks_per_node))
 
 
 def blocks(nodes: Sequence[range]) -> list[list[Ranges]]:

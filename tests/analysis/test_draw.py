@@ -20,6 +20,7 @@ OTHERWISE = {
     "hierarchical.allreduce": (5, {"ranks_per_node": 3}),
     "hierarchical.reduce_scatter": (5, {"ranks_per_node": 3}),
     "hierarchical.allgather": (5, {"ranks_per_node": 3}),
+    "hierarchical.alltoall": (5, {"ranks_per_node": 2}),
     "torus.allreduce": (6, {}),
     "torus.gossip": (6, {}),
     "recursive_multiplying.allreduce": (7, {"radix": 3}),

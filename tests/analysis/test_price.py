@@ -10,6 +10,7 @@ R17  Ruefenacht, Bull and Booth, Generalisation of recursive doubling for AllRed
      Computing 69, 2017
 M18  Mikami et al., Massively distributed SGD: ImageNet/ResNet-50 training in a flash, arXiv:1811.05233, 2018
 T20  Traeff and Hunold, Decomposing MPI collectives for exploiting multi-lane communication, CLUSTER 2020
+T24  Traeff, Optimal, non-pipelined reduce-scatter and allreduce algorithms, arXiv 2410.14234, 2024
 D24  De Sensi et al., Swing: short-cutting rings for higher bandwidth allreduce, NSDI 2024
 B97  Bruck et al., Efficient algorithms for all-to-all communications in multiport message-passing systems, IEEE TPDS
      8(11), 1997
@@ -73,6 +74,10 @@ CLOSED_FORMS = [
         )
         for segments in (2, 3, 8, 40)
     ),
+    ("allreduce", "circulant", ANY, lambda p: (2 * log2(p), 2 * share(p), share(p)), "T24"),
+    ("reduce_scatter", "circulant", ANY, lambda p: (log2(p), share(p), share(p)), "T24"),
+    ("allgather", "circulant", ANY, lambda p: (log2(p), share(p), 0), "T24"),
+    ("alltoall", "hierarchical(ranks_per_node=1)", ANY, lambda p: (p - 1, share(p), 0), "T05 4.3, pairwise"),
     ("allreduce", "swing", POWERS, lambda p: (2 * log2(p), 2 * share(p), share(p)), "D24"),
     *(
         (

@@ -10,6 +10,8 @@ NAMES = [
     ("allreduce", "torus(rows={rows})"),
     ("allreduce", "hierarchical(ranks_per_node=2, inner=ring, outer=swing)"),
     ("allreduce", "hierarchical(ranks_per_node={halves}, outer=binomial_tree)"),
+    ("allreduce", "hierarchical(ranks_per_node=2, outer=circulant)"),
+    ("reduce_scatter", "hierarchical(ranks_per_node=2, outer=circulant)"),
     ("reduce_scatter", "hierarchical(ranks_per_node={halves})"),
     ("allgather", "hierarchical(ranks_per_node={halves}, inner=bruck)"),
     ("bcast", "chain(segments=5)"),
@@ -40,6 +42,14 @@ def test_against_numpy(world, collective, algorithm):
             if wanted is not None:
                 assert_same(got, wanted)
         plan.free()
+
+
+@pytest.mark.parametrize("nodes", ["2", "{halves}"])
+def test_an_alltoall_by_pairs_of_nodes(world, nodes):
+    algorithm = for_size(f"hierarchical(ranks_per_node={nodes})", world.size)
+    for length in (0, 1, 101):
+        blocks = contributions(world.size, world.size * length).reshape(world.size, world.size, length)
+        assert_same(world.alltoall(blocks[world.rank].flatten(), algorithm=algorithm), blocks[:, world.rank].ravel())
 
 
 @pytest.mark.parametrize("segments", [3, 7])

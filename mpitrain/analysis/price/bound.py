@@ -42,11 +42,12 @@ def _none(p: int) -> Fraction:
 
 FEWEST = "no algorithm reaches both: one that sends the fewest messages must put {} the data into each"
 WHOLE, HALF = FEWEST.format("all"), FEWEST.format("half of")
+ALWAYS = "circulant reaches both, for any number of ranks"
 MET = "some algorithms reach both if the number of ranks is a power of two"
 LEAST: Mapping[str, Least] = {
     "allreduce": Least(_twice, _share, "no algorithm has both the fewest messages and the fewest bytes"),
-    "reduce_scatter": Least(_share, _share, MET),
-    "allgather": Least(_share, _none, MET),
+    "reduce_scatter": Least(_share, _share, ALWAYS),
+    "allgather": Least(_share, _none, ALWAYS),
     "bcast": Least(_all, _none, WHOLE),
     "reduce": Least(_all, _share, WHOLE),
     "gather": Least(_share, _none, MET),
