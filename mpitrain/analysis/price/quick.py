@@ -18,12 +18,15 @@ from typing import NamedTuple
 
 from mpitrain.analysis import card
 from mpitrain.collectives.algorithm import Algorithm
-from mpitrain.collectives.catalogue import CATALOGUE
+from mpitrain.collectives.catalogue import CATALOGUE, find
 from mpitrain.collectives.steps import Combine, Program, Reduce, chunk_count
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect.topology import Wire
 
 MEETING = 1.03  # what arrives from several ranks at once takes so much longer: direct beside ring, docs/performance.md
+
+CIRCULANT_BETWEEN_NODES = "hierarchical(outer=circulant)"
+"""Priced beside the catalogue's algorithms, which have their default parameters."""
 
 
 class Links(NamedTuple):
@@ -67,12 +70,18 @@ def terms(
     collective: str, ranks: int, node_sizes: tuple[int, ...] | None = None, segments: int = 1
 ) -> tuple[Terms, ...]:
     """Of all algorithms that apply at this size. Kept: it follows from the arguments alone."""
-    node = node_sizes[0] if node_sizes else 1
-    found = [
-        _terms(name, algorithm.fitted(segments=segments, ranks_per_node=node_sizes or ()), ranks, node)
-        for name, algorithm in CATALOGUE[collective].items()
-    ]
+    node, names = node_sizes[0] if node_sizes else 1, list(CATALOGUE[collective])
+    # Up to 3 nodes a ring takes no more steps; without ranks that share a node it is the plain circulant.
+    if "circulant" in names and node_sizes and 3 < len(node_sizes) < ranks:
+        names.append(CIRCULANT_BETWEEN_NODES)
+    found = [_terms(name, _fitted(collective, name, node_sizes or (), segments), ranks, node) for name in names]
     return tuple(terms for terms in found if terms is not None)
+
+
+def _fitted(collective: str, name: str, node_sizes: tuple[int, ...], segments: int) -> Algorithm:
+    algorithm = find(collective, name)
+    assert isinstance(algorithm, Algorithm)
+    return algorithm.fitted(segments=segments, ranks_per_node=node_sizes)
 
 
 @lru_cache(maxsize=1024)
@@ -105,6 +114,8 @@ def _terms(name: str, algorithm: Algorithm, ranks: int, node: int) -> Terms | No
     # The first and the last rank of a node often send to others; those between them are many, and alike.
     weights = [1.0 if rank in (0, node - 1) else (node - 2) / (len(asked) - 2) for rank in asked]
     shared = sum(weight * port.far for weight, port in zip(weights, ports, strict=True))
+    if algorithm.collective == "alltoall":  # a few ranks may send for the whole node, and may not be among those asked
+        shared = max(shared, node * (ranks - node) / ranks / scale)
     return Terms(
         name,
         steps,
@@ -132,7 +143,7 @@ def habits(
     collective: str, name: str, ranks: int, node_sizes: tuple[int, ...], segments: int
 ) -> tuple[float, tuple[Hop, ...]]:
     """Return the share of the data that rank 0 sums in an algorithm, also in its scratch, and where it sends."""
-    schedule = CATALOGUE[collective][name].fitted(segments=segments, ranks_per_node=node_sizes).schedule(ranks)
+    schedule = _fitted(collective, name, node_sizes, segments).schedule(ranks)
     summed, hops = 0, defaultdict[tuple[int, bool], list[int]](list)
     for step in schedule.program(0):
         summed += chunk_count(receive for receive in step.recv if isinstance(receive, Reduce))
