@@ -11,7 +11,7 @@ EXACT = ["-O3", "-fno-fast-math", "-fno-unsafe-math-optimizations", "-pthread"]
 KERNELS = Extension(
     "mpitrain.kernels._native",
     sources=[
-        *(f"kernels/native/{name}.c" for name in ("module", "threads", "executor", "calls")),
+        *(f"kernels/native/{name}.c" for name in ("module", "threads", "executor", "wire", "calls")),
         *sorted(glob("kernels/native/path_*.c")),
     ],
     depends=sorted(glob("kernels/native/*.[ch]")),

@@ -8,7 +8,7 @@
 
 #include <time.h>
 
-#include "executor.h"
+#include "wire.h"
 
 #define ITEM PyTuple_GetItem
 
@@ -123,7 +123,8 @@ static int run(Channel *channel, PyObject *table, PyObject *announcement, PyObje
     if (call.table->in_slot) status = execute(channel, &call, -patience); /* a few bytes take less than the GIL does */
     if (status != WAITING || (call.table->in_slot && !patience)) return status;
     PyThreadState *state = PyEval_SaveThread();
-    status = execute(channel, &call, patience);
+    status =
+        channel->by_messages ? execute_messages((Wire *)channel, &call, patience) : execute(channel, &call, patience);
     PyEval_RestoreThread(state);
     return status;
 }
@@ -150,6 +151,25 @@ static PyObject *settled(PyObject *bound, PyObject *nothing) {
     return PyBool_FromLong(!PyList_Size(ITEM(bound, 1)) && is_settled(PyLong_AsVoidPtr(ITEM(bound, 0))));
 }
 
+/* The driver. Its state is a bytearray, and each function waits for its lock without the GIL. */
+
+enum { NEW_DRIVER, DRIVE, HAND_OVER, TAKE_BACK, END_DRIVER };
+
+static PyObject *tell_driver(PyObject *bound, PyObject *argument) {
+    long verb = PyLong_AsLong(ITEM(bound, 1));
+    Word value = PyLong_AsLongLong(argument);
+    if (PyErr_Occurred() || (verb == NEW_DRIVER && PyByteArray_Resize(ITEM(bound, 0), sizeof(Driver)))) return NULL;
+    Driver *driver = (Driver *)PyByteArray_AsString(ITEM(bound, 0));
+    PyThreadState *state = PyEval_SaveThread();
+    if (verb == NEW_DRIVER) *driver = (Driver){.lock = PTHREAD_MUTEX_INITIALIZER, .woken = PTHREAD_COND_INITIALIZER};
+    if (verb == DRIVE) drive(driver, value);
+    if (verb == HAND_OVER) hand_over(driver, (Wire *)(intptr_t)value);
+    if (verb == TAKE_BACK) take_back(driver, (Wire *)(intptr_t)value);
+    if (verb == END_DRIVER) end_driver(driver);
+    PyEval_RestoreThread(state);
+    return Py_NewRef(Py_None);
+}
+
 /* The cache */
 
 enum { CACHE_RECENT, CACHE_MISSED, CACHE_NDARRAY, CACHE_UNDER_WAY, CACHE_OBSERVERS };
@@ -161,7 +181,7 @@ typedef struct {
     Channel *channel;
     Note *note;
     Word patience, source, target, result;
-    PyObject *queue, *errors, *table, *announcement, *addresses, *resume, *arena, *allocate, *part, *then;
+    PyObject *queue, *errors, *table, *announcement, *addresses, *given_up, *resume, *arena, *allocate, *part, *then;
 } Shortcut;
 
 /* A call's arguments: the buffers among them, and words that tell it from every other kind of call. */
@@ -297,6 +317,11 @@ static PyObject *result_of(const Shortcut *s, const Arguments *a) {
     return part;
 }
 
+/* Keep the arrays of a call that an exception has left under way. */
+static void keep_arrays(PyObject *list, const Arguments *a) {
+    for (int i = 0; i < a->arrays; i++) PyList_Append(list, a->buffers[i].obj);
+}
+
 static PyObject *take(const Shortcut *s, Arguments *a) {
     if (s->allocate != Py_None && !allocate(s->allocate, a)) return NULL;
     PyObject *site = site_of_caller(s->note);
@@ -309,6 +334,7 @@ static PyObject *take(const Shortcut *s, Arguments *a) {
         PyObject *none =
             PyObject_CallFunctionObjArgs(s->resume, array_of(input), array_of(output), ITEM(site, 1), NULL);
         status = none ? DONE : -1;
+        if (!none && s->channel->entered) keep_arrays(s->given_up, a);
         Py_XDECREF(none);
     }
     PyObject *result = status == DONE ? result_of(s, a) : NULL;
@@ -367,6 +393,7 @@ PyObject *bind_function(PyObject *module, PyObject *arguments) {
         {"is_settled", settled, METH_NOARGS, NULL},
         {"run", run_plan, METH_NOARGS, NULL},
         {"execute", execute_table, METH_VARARGS, NULL},
+        {"driver", tell_driver, METH_O, NULL},
         {"call", (PyCFunction)(void (*)(void))call, METH_FASTCALL | METH_KEYWORDS, NULL},
     };
     const char *name;

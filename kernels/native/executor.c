@@ -4,7 +4,6 @@
 #include <sched.h>
 #include <stdatomic.h>
 #include <sys/uio.h>
-#include <time.h>
 
 #include "executor.h"
 
@@ -205,20 +204,6 @@ static int do_row(Channel *c, const Call *call, const Row *row) {
     default:
         return act(c, call, row);
     }
-}
-
-static Word nanoseconds(void) {
-    struct timespec now;
-    clock_gettime(CLOCK_MONOTONIC, &now);
-    return now.tv_sec * INT64_C(1000000000) + now.tv_nsec;
-}
-
-INLINE void spin(void) {
-#if defined(__x86_64__)
-    __builtin_ia32_pause();
-#elif defined(__aarch64__)
-    __asm__ volatile("yield");
-#endif
 }
 
 int execute(Channel *c, const Call *call, Word patience) {

@@ -1,14 +1,22 @@
 /* The executor of collectives in shared memory: its tables, and the state of a channel.
 
-   mpitrain/engines/shared/protocol.py has the same structures, the protocol's invariants, and the definition of
-   `execute` in Python. Nothing here knows a Python object. */
+   mpitrain/engines/executor/ has the same structures, and mpitrain/engines/shared/protocol.py the protocol's
+   invariants and the definition of `execute` in Python. Nothing here knows a Python object. */
 #pragma once
+
+#include <time.h>
 
 #include "kernel.h"
 
 typedef int64_t Word;
 
 enum {
+    SEND = -6,
+    RECV,
+    SEND_FRAME,
+    RECV_FRAME,
+    AWAIT,
+    AFTER,
     POST,
     WAIT,
     MEET,
@@ -46,6 +54,7 @@ typedef struct {
     Word posts;   /* by how much flags grow in one segment */
     Word in_slot; /* where in the slot data are staged; 0: in the buffers */
     Word type, op, input_bytes, output_bytes, shifts[2];
+    Word strands, body, staged; /* of a table of messages */
     Row rows[];
 } Table;
 
@@ -70,6 +79,7 @@ typedef struct {
     Word rank, size, depth, slots, slot_bytes, details, buffers, buffer_bytes, spins;
     Arithmetic *arithmetic;
     const Word *regions; /* the address of each rank's; then each rank's process number */
+    Word by_messages;    /* it is the beginning of a Wire */
     Word call, entered, met, all_retired, row, segment, used[BUFFERS], offer[2];
 } Channel;
 
@@ -81,6 +91,20 @@ typedef struct {
     char *input, *output;
     const Word *addresses; /* of every rank's input and output, if the table works in place; else NULL */
 } Call;
+
+INLINE Word nanoseconds(void) {
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return now.tv_sec * INT64_C(1000000000) + now.tv_nsec;
+}
+
+INLINE void spin(void) {
+#if defined(__x86_64__)
+    __builtin_ia32_pause();
+#elif defined(__aarch64__)
+    __asm__ volatile("yield");
+#endif
+}
 
 /* Compare the calls that this rank has left; return true if all ranks have made the same. */
 bool is_settled(Channel *channel);

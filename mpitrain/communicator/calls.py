@@ -66,11 +66,6 @@ class Calls:
         if world.progress.mode != NONE:
             world.progress.mode = THREAD  # MPI's own waiting functions know nothing of our engine
 
-    @property
-    def checked(self) -> bool:
-        """Whether every call is compared."""
-        return self.world.check is not None and self.world.check.every
-
     def described(self, name: str, describe: Describe, args: Any, named: Any) -> Description:
         """An error that is MPI's goes to the communicator's error handler first."""
         try:
@@ -104,9 +99,14 @@ class Calls:
             way = self._where_own_counts_suffice(description, way)
             counts = self._own_counts(description, bound.buffer if bound.received is None else bound.received)
         arguments = self._arguments(description, way, bound, counts)
-        return self.world._bound(
-            *arguments, started=True, engine=way.engine, own_counts=description.nbytes is None
-        ), bound
+        plan = self.world._bound(
+            *arguments,
+            started=True,
+            engine=way.engine,
+            own_counts=description.nbytes is None,
+            element=description.element,
+        )
+        return plan, bound
 
     def keep(self, description: Description) -> CollectivePrequest:
         return CollectivePrequest(self.world.progress, *self.kept(description))
@@ -114,7 +114,8 @@ class Calls:
     def kept(self, description: Description) -> tuple[Plan, Bound]:
         """For a call that is made again and again. Collective."""
         way, bound = self._way(description, kept=True), description.bind()
-        return self.world._bound(*self._arguments(description, way, bound, self._told(description)), kept=True), bound
+        arguments = self._arguments(description, way, bound, self._told(description))
+        return self.world._bound(*arguments, kept=True, element=description.element), bound
 
     def empty(self, count: int, dtype: Any) -> np.ndarray:
         self.choices.lend()

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from mpitrain.collectives.algorithm import KINDS, Algorithm
 from mpitrain.collectives.catalogue import LIBRARY, find
 from mpitrain.engines.mpi.start import MPI
-from mpitrain.engines.scheduled_world import ScheduledWorld
+from mpitrain.engines.scheduled_world import SHARED, ScheduledWorld
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Choice
 from mpitrain.tuning.candidates import KIB, size_in_words
@@ -85,7 +85,7 @@ class Choices:
     def __init__(self, world: ScheduledWorld, algorithms: Mapping[str, AlgorithmLike]):
         self._world, self.algorithms = world, algorithms
         self.lent = False
-        self._one_node = world.node_size == world.size
+        self._shares = SHARED in world.engines or world.size == 1
         self.way = lru_cache(maxsize=1024)(self._way)  # most calls of a program are alike
 
     def lend(self) -> None:
@@ -107,7 +107,7 @@ class Choices:
         # Our requests need a thread wherever the program waits in MPI's own functions, and Startall refuses ours.
         small_plan = kept and not (self.lent and (nbytes or 0) > SMALLEST_PLAN)
         slower = len(self._world.engines) > 1 and (small_plan or not our_op)
-        if library and (nbytes is None or slower or (started and self._one_node)):
+        if library and (nbytes is None or slower or (started and self._shares)):
             return BY_LIBRARY
         engine = "mpi" if started and "mpi" in self._world.engines else AUTO
         choice = self.choice(collective, nbytes or 0, commutative, library, not kept, engine)

@@ -1,5 +1,5 @@
 """The calls of a communicator of real ranks: each kind is described once, given to an engine or to the MPI library, and
-remembered in the cache. Where the ranks share memory, they compare the library's calls there first."""
+remembered in the cache. The ranks compare the library's calls first."""
 
 from collections.abc import Mapping
 from contextlib import suppress
@@ -14,16 +14,14 @@ from mpitrain.communicator.calls import Calls
 from mpitrain.communicator.choice import AUTO, BY_LIBRARY
 from mpitrain.communicator.describe import COLLECTIVES, Bound, Description, begun
 from mpitrain.communicator.memory import Region
-from mpitrain.communicator.requests import AnnouncedRequest
-from mpitrain.engines.binding import program_of
+from mpitrain.communicator.requests import AnnouncedRequest, CollectiveRequest, Run
 from mpitrain.engines.buffers import address
 from mpitrain.engines.cache import Again, CallCache, Entry, Outcome
+from mpitrain.engines.executor.routines import Announcer, Collective, Routine
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.engines.progress import NONE
-from mpitrain.engines.shared.engine import Announcer, SharedCollective, SharedRoutine
-from mpitrain.engines.shared.protocol import TRANSFER
 from mpitrain.engines.watch.recorder import RECORDER, Note, Notes
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import CollectiveFailed, CollectiveMismatch
@@ -54,10 +52,9 @@ class Dispatch(Calls):
         self.notes = Notes(world.progress.tally)
         self.cache = CallCache(self._first_call, world.progress)
         self.call = self.cache.call
-        self._library_starts = world.progress.mode == NONE  # nobody would move our nonblocking calls on
+        self._library_starts = world.progress.mode == NONE or WORKS.mover is None  # nobody would move ours on
         self._library_in_step, self._revoked = True, False
-        if world.shared is not None:
-            world.shared.in_long_waits = self._raise_if_revoked
+        world.executor.in_long_waits = world.wire.in_long_waits = self._raise_if_revoked
 
     def note_revocation(self) -> bool:
         """Return True if a rank has revoked the communicator. Then the library gets all calls, to refuse them."""
@@ -73,13 +70,13 @@ class Dispatch(Calls):
 
     def close(self) -> None:
         self.cache.clear()
-        if self.world.shared is not None:
-            self.world.shared.in_long_waits = None  # the communicator may be freed already
+        if self.world.closed:
+            return None
+        self.world.executor.in_long_waits = self.world.wire.in_long_waits = None  # the communicator may be freed
         with suppress(CollectiveFailed):  # another rank has left, for it knew of a revocation
             if not self._revoked:
                 return super().close()
-        if self.world.shared is not None:
-            self.world.shared.channel.leave(failed=True)
+        self.world.executor.channel.leave(failed=True)
         if not self.world.leave():
             _LEFT.append(self.world)
         return None
@@ -92,13 +89,13 @@ class Dispatch(Calls):
         return nobody_moves or self._way(description, kept, started) is BY_LIBRARY
 
     def compare_plan(self, description: Description) -> None:
-        """Compare a persistent call of the library, if the ranks compare its calls. Collective."""
-        if self.world.check is not None and (self.world.shared is not None or self.checked):
+        """Compare a persistent call of the library. Collective."""
+        if self.world.check is not None:
             self.world.check.agree(self._signature(description, "plan of "))
 
     def announce(self, name: str, root: Any = None) -> None:
-        """Compare the name and the root of a call of the library, without waiting for other ranks."""
-        if self.world.shared is not None and not self._revoked:
+        """Compare the name and the root of a call of the library. On one node this waits for no other rank."""
+        if self.world.check is not None and not self._revoked:
             self.call(ANNOUNCE, name, root if root is None or type(root) is int else str(root))
 
     def _first_call(self, key: Any, arrays: list[np.ndarray], given: Arguments, named: Mapping[str, Any]) -> Any:
@@ -118,7 +115,7 @@ class Dispatch(Calls):
             return self.start(description)
         bound = description.bind()
         arguments = self._arguments(description, self._way(description), bound, self._told(description))
-        routine = None if self.world.shared is None else self.world.routine(*arguments)
+        routine = self.world.routine(*arguments)
         if routine is None:
             return self._run(bound, arguments)
         if (places := _places(description, routine)) is None:
@@ -129,11 +126,11 @@ class Dispatch(Calls):
             outcome = Outcome(_number_of(source, arrays), _number_of(target, arrays))
             self.cache.remember(key, Entry(outcome.again(routine.run), routine.shortcut(outcome)))
         routine.run(source, target)
-        return routine.linger()
+        return routine.engine.linger()
 
     def _told(self, description: Description) -> list[int] | None:
         world = self.world
-        if description.exchanged and description.received_counts is None and world.shared and world.check:
+        if description.exchanged and description.received_counts is None and world.check:
             world.check.agree(self._signature(description))  # before the root's counts go through the library
         return super()._told(description)
 
@@ -146,7 +143,7 @@ class Dispatch(Calls):
         return entry.again
 
     def _with_copies(
-        self, name: str, description: Description, bound: Bound, routine: SharedCollective,
+        self, name: str, description: Description, bound: Bound, routine: Collective,
         given: tuple[Arguments, Mapping[str, Any]],
     ) -> None:  # fmt: skip
         """Make a call whose data must be packed or fetched from a device. If all ranks' must, the library does it."""
@@ -164,7 +161,7 @@ class Dispatch(Calls):
             prepare()
             routine.run(*arrays)
         _do(bound.after)
-        return routine.linger()
+        return routine.engine.linger()
 
     def _by_library(self, name: str, args: Arguments, named: Mapping[str, Any]) -> Any:
         method = getattr(self._place.comm, name)
@@ -189,44 +186,46 @@ class Dispatch(Calls):
     def _blocking(self, name: str, description: Description) -> Entry:
         """Return how the library makes a blocking call, once the ranks have compared it."""
         world, note, signature = self.world, self.notes[name], self._signature(description)
-        routine = None if world.shared is None else SharedRoutine(world.shared, signature, note, name)
+        routine = Routine(world.executor, signature, note, name)
 
         def again(arrays: object, args: Arguments, named: Mapping[str, Any]) -> None:
-            if routine is None and world.check is not None and world.check.every:
-                world.check.agree(signature)
             noted = note.begin()
             try:
-                if routine is not None:
-                    routine.finish(routine.staged_run(None, None, RECORDER.site_of(noted)))
+                routine.finish(routine.staged_run(None, None, RECORDER.site_of(noted)))
                 self._by_library(name, args[1:], named)
             finally:
                 note.end(noted)
-            if routine is not None:
-                routine.engine.channel.raise_earlier()
+            routine.engine.channel.raise_earlier()
 
-        return Entry(
-            again, None if routine is None else routine.shortcut(Outcome(then=getattr(self._place.comm, name)))
-        )
+        return Entry(again, routine.shortcut(Outcome(then=getattr(self._place.comm, name))))
 
     def _starting(self, name: str, description: Description) -> Entry:
         """Return how the library starts a nonblocking call, unless a rank is known to make another."""
-        engine, note, method = self.world.shared, self.notes[name], getattr(self._place.comm, name)
+        shared, note, method = self.world.shared, self.notes[name], getattr(self._place.comm, name)
         signature = self._signature(description, "start_")
-        routine = None if engine is None else _Starter(engine, signature, note, self._out_of_step)
+        if shared is None and self.world.check is not None and not self._library_starts:
+            return Entry(lambda arrays, args, named: self._start_once_compared(name, args[1:], named, signature))
+        routine = _Starter(self.world.executor, signature, note, self._out_of_step)
 
         def library(*args: Any, **named: Any) -> Any:
             request = method(*args, **named)
-            if engine is None or engine.channel.is_settled():
+            if shared is None or shared.channel.is_settled():
                 return request
-            return AnnouncedRequest(request, engine.channel, self._out_of_step)
+            return AnnouncedRequest(request, shared.channel, self._out_of_step)
 
         def again(arrays: object, args: Arguments, named: Mapping[str, Any]) -> Any:
             note.end(noted := note.begin())
-            if routine is not None:
-                routine.finish(routine.staged_run(None, None, RECORDER.site_of(noted)))
+            routine.finish(routine.staged_run(None, None, RECORDER.site_of(noted)))
             return library(*args[1:], **named)
 
-        return Entry(again, None if routine is None else routine.shortcut(Outcome(then=library)))
+        return Entry(again, routine.shortcut(Outcome(then=library)))
+
+    def _start_once_compared(
+        self, name: str, args: Arguments, named: Mapping[str, Any], signature: Signature
+    ) -> CollectiveRequest:
+        """Compare a nonblocking call by messages in the background, and then let the library start it."""
+        plan = self.world.plan_of_method(name, args, named, signature)
+        return CollectiveRequest(Run(plan.start(), (), self.world.progress))
 
     def _out_of_step(self) -> None:
         """Some rank may have started a call of the library that others have not: it would meet their next one."""
@@ -234,10 +233,8 @@ class Dispatch(Calls):
         self.cache.clear()
 
     def _announcing(self, name: str, root: Any) -> Entry:
-        assert self.world.shared is not None
-        routine = Announcer(
-            self.world.shared, Signature.of(name, {"root": root}), Note.silent(self.world.progress.tally)
-        )
+        kind = Routine if self.world.shared is None else Announcer  # by messages, nobody sees a call that has left
+        routine = kind(self.world.executor, Signature.of(name, {"root": root}), Note.silent(self.world.progress.tally))
 
         def again(*_: object) -> None:
             routine.finish(routine.staged_run(None, None, RECORDER.caller()))
@@ -287,14 +284,12 @@ def _is_constant(value: Any) -> bool:
     )
 
 
-def _places(description: Description, routine: SharedCollective) -> tuple[list[Any], tuple[int, int]] | None:
+def _places(description: Description, routine: Collective) -> tuple[list[Any], tuple[int, int]] | None:
     """Return the caller's memory for input and output, and the shifts in it; None unless the data can stay there."""
-    shape, combination = routine.shape, description.combination
-    if description.overwritten:  # right if a rank sends all before it receives, and the blocks lie on each other
-        steps = program_of(shape.algorithm, shape.rank, shape.size, description.root)
-        at_once = len(steps) == 1 and all(row.does != TRANSFER for row in routine.table.rows)
-        if not at_once or len(set(description.counts or ())) > 1 or description.nbytes is None:
-            return None
+    combination = description.combination
+    blocks_coincide = len(set(description.counts or ())) <= 1 and description.nbytes is not None
+    if description.overwritten and not (blocks_coincide and routine.reads_all_first()):
+        return None
     memories: list[Any] = [None, None]
     shifts = [0, 0]
     for at, region in enumerate(description.regions):

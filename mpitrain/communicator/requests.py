@@ -14,7 +14,8 @@ from mpitrain.communicator.describe import Bound
 from mpitrain.engines.mpi.start import HOGGING, MPI
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.reductions import Action
-from mpitrain.engines.shared.channel import Channel
+from mpitrain.engines.shared.channel import SharedChannel
+from mpitrain.engines.watch.endings import say
 from mpitrain.world import Plan
 
 
@@ -27,6 +28,7 @@ class Run:
     def __init__(self, work: Any, after: Sequence[Action], progress: Progress):
         self._work, self._after, self.progress = work, after, progress
         self.busy = False
+        self.raised = False  # whether the request's own method asks, which raises the error itself
         self.error: BaseException | None = None
         self.request = MPI.Grequest.Start(self._query)
         with progress.lock:
@@ -54,8 +56,9 @@ class Run:
         self.progress.works.move_on()
 
     def _query(self, status: MPI.Status) -> None:
-        """MPI asks how it went."""
-        if self.error is not None:
+        """Tell MPI how it went. Its own waiting functions can raise a code only, so the error's text is printed."""
+        if self.error is not None and not self.raised:
+            say(f"mpitrain: {self.error}")
             status.Set_error(MPI.ERR_OTHER)
 
 
@@ -73,17 +76,12 @@ class _Moving:
     def Wait(self: Any, status: MPI.Status | None = None) -> Literal[True]:
         if self.run is not None:
             self.run.wait()
-        MPI.Request.Wait(self, status)
-        self._raise_error()
-        return True
+        return self._ask(MPI.Request.Wait, status)
 
     def Test(self: Any, status: MPI.Status | None = None) -> bool:
         if self.run is not None:
             self.run.progress.works.poll()
-        done = MPI.Request.Test(self, status)
-        if done:
-            self._raise_error()
-        return done
+        return self._ask(MPI.Request.Test, status)
 
     def Get_status(self: Any, status: MPI.Status | None = None) -> bool:
         if self.run is not None:
@@ -103,10 +101,20 @@ class _Moving:
     def cancel(self) -> NoReturn:
         self.Cancel()
 
-    def _raise_error(self) -> None:
-        run, self.run = self.run, None
-        if run is not None and run.error is not None:
-            raise run.error
+    def _ask(self, method: Callable[..., Any], status: MPI.Status | None) -> Any:
+        """Return what MPI's Wait or Test returns, and raise the error of a run that it finds complete."""
+        if (run := self.run) is None:
+            return method(self, status)
+        run.raised = True
+        try:
+            done = method(self, status)
+        finally:
+            run.raised = False
+        if done:
+            self.run = None
+            if run.error is not None:
+                raise run.error
+        return done
 
 
 class CollectiveRequest(_Moving, MPI.Grequest):
@@ -129,10 +137,10 @@ class AnnouncedRequest(MPI.Request):
     Then `Wait` and `Test` call `refused`, and raise the error.
     """
 
-    def __new__(cls, request: MPI.Request, channel: Channel, refused: Callable[[], None]) -> "AnnouncedRequest":
+    def __new__(cls, request: MPI.Request, channel: SharedChannel, refused: Callable[[], None]) -> "AnnouncedRequest":
         return super().__new__(cls, request)
 
-    def __init__(self, request: MPI.Request, channel: Channel, refused: Callable[[], None]):
+    def __init__(self, request: MPI.Request, channel: SharedChannel, refused: Callable[[], None]):
         self._channel, self._call, self._refused = channel, channel.state.call - 1, refused
 
     def Wait(self, status: MPI.Status | None = None) -> Literal[True]:

@@ -57,16 +57,17 @@ class Outcome(NamedTuple):
 
 
 class Shortcut(ctypes.Structure):
-    """All that compiled code needs to make a call in shared memory, with the fields of an `Outcome`.
+    """All that compiled code needs to make a call by an executor, with the fields of an `Outcome`.
 
     It is taken while no work is under way, nobody observes, the `channel` has no `queue` and no `errors`, and no array
-    lies in a range of the `arena`. If the executor returns before the call is done, `resume` does the rest.
+    lies in a range of the `arena`. If the executor returns before the call is done, `resume` does the rest. If
+    that raises before it can end the call, the arrays go into the list `given_up`: a message may still arrive in them.
     """
 
     _fields_ = (
         *((name, ctypes.c_int64) for name in ("channel", "note", "patience", "source", "target", "result")),
         *((name, ctypes.py_object) for name in ("queue", "errors", "table", "announcement", "addresses")),
-        *((name, ctypes.py_object) for name in ("resume", "arena", "allocate", "part", "then")),
+        *((name, ctypes.py_object) for name in ("given_up", "resume", "arena", "allocate", "part", "then")),
     )
 
 

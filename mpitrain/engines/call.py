@@ -52,17 +52,12 @@ class Call:
         self.count = 0 if self.exchanged else sum(self.counts) if self.counts else self.array.size
         self.nbytes = self.count * self.dtype.itemsize
         self.called: Signature | None = None  # what the ranks compare
+        self.own_counts = False  # whether this rank knows no counts but its own
         self.known: Sequence[tuple[Sequence[int], Sequence[int]]] | None = None
 
     @property
     def reduces(self) -> bool:
         return self.kind.reduces
-
-    def part(self, part: slice) -> "Call":
-        """The same call on some of its elements."""
-        piece = Call(self.collective, self.rank, self.size, self.array[part], self.op, self.root)
-        piece.called = self.called
-        return piece
 
     def layout(self, chunks: int) -> ChunkLengths:
         """How long the chunks are, if the data are cut into so many (by blocks: as many as there are ranks).
@@ -70,7 +65,7 @@ class Call:
         Of an alltoall to which counts were given, other ranks' chunks are `known` once the ranks have told each other.
         """
         if self.exchanged is None:
-            return ChunkLengths(self.collective, self.root, self.counts or even_lengths(self.array.size, chunks))
+            return ChunkLengths(self.collective, self.root, tuple(self.counts) or even_lengths(self.array.size, chunks))
         nothing = [0] * self.size
         known = self.known or [self.exchanged if r == self.rank else (nothing, nothing) for r in range(self.size)]
         return ChunkLengths(self.collective, self.root, self.counts, known)

@@ -1,8 +1,8 @@
 """The ranks compare what they are about to call, so that calls that differ never meet.
 
-On one node every call is compared, in shared memory (`shared.engine`). By messages (`mpi.check`) plans are compared
-when they are made, and the MPI library's own calls above 64 KiB: of different lengths they would write beyond their
-buffers. Our own messages are told apart by their tags. In checked mode, MPITRAIN_CHECK=1, every call is compared first.
+Our algorithms carry their signature themselves: in shared memory, or with their first messages. A `Check` compares what
+cannot: a plan when it is made, and each call of the MPI library. In checked mode, MPITRAIN_CHECK=1, it also compares
+each run of a plan.
 
 A call that only starts compares in the background, and begins once that is over. In checked mode a rank that raises
 before its call (for a bad argument) takes part with the error. One that has ended the watch reports.
@@ -37,9 +37,6 @@ def wanted(environment: Mapping[str, str]) -> bool:
 class Check:
     """The comparisons of one world, one after the other. `every`: of all calls, in checked mode."""
 
-    counts_mistakes = False
-    """Whether a call in which ranks differ counts as one of their collectives."""
-
     def __init__(self, messenger: Messenger, every: bool):
         self.messenger, self.every = messenger, every
         self.latest: Compared | None = None  # the last that was started
@@ -60,7 +57,7 @@ class Check:
     def failed(self, call: str, error: Exception) -> None:
         """This rank raises `error` in the place of its call: the others, which may not, hear of it."""
         if self.every:
-            self.messenger.progress.tally.collectives += self.counts_mistakes
+            self.messenger.progress.tally.collectives += 1  # other ranks count the call that they are in
             Compared(self, Signature(call, {}, f"{type(error).__name__}: {error}", call_site()), None)
 
     def plan(self, plan: EnginePlan, called: Signature, number: int | None) -> "ComparedPlan":
@@ -143,12 +140,11 @@ class Compared(Work):
     def _end(self, error: Exception | None) -> None:
         """Begin; those that were started later do so after that."""
         if self._plan is not None:
-            if error is None or not self._check.counts_mistakes:
-                self._plan.progress.tally.collectives -= 1  # it is counted again if it begins
             if error is not None:
                 self._error = error
                 self.progress.unheard[self] = self.progress
             else:
+                self._plan.progress.tally.collectives -= 1  # it is counted again as it begins
                 self._begun = self._plan.start()
         self.progress.under_way.remove(self)
         self.compared, self._earlier = True, None

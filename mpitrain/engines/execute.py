@@ -1,7 +1,10 @@
-"""Execute a schedule by messages: step by step, post them, wait for them, and combine what has arrived."""
+"""Execute a schedule by messages: step by step, post them, wait for them, and combine what has arrived.
 
-from collections.abc import Callable, Iterable, Sequence
-from functools import partial
+This defines what a schedule computes. It serves virtual ranks, devices and calls of the MPI library. Real ranks get the
+same bits from tables (`wire`, `shared`).
+"""
+
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from mpitrain.engines.binding import Stage
@@ -17,7 +20,6 @@ class Messages:
     """The messages of one stage."""
 
     __slots__ = ()
-    tag: Any  # of those that may be posted for another call
 
     def post(self) -> Requests:
         """Begin to send and receive them."""
@@ -25,9 +27,6 @@ class Messages:
 
     def free(self) -> None:
         """They will not be posted again."""
-
-    def give_up(self) -> None:
-        """Their call has failed: nobody will post them, or wait for them."""
 
 
 class Messenger(Protocol):
@@ -82,28 +81,16 @@ class BoundStep(NamedTuple):
 class StagedPlan(ReplayedPlan):
     """A collective bound to memory; `why` says why its algorithm was taken."""
 
-    def __init__(
-        self, messenger: Messenger, strands: Sequence[Iterable[BoundStep]], operation: Operation, why: str, result: Any
-    ):
+    def __init__(self, messenger: Messenger, steps: Iterable[BoundStep], operation: Operation, why: str, result: Any):
         super().__init__(messenger.progress, operation, why, result)
-        self.messenger, self.strands, self.ready = messenger, strands, len(strands) == 1
+        self.messenger, self.steps = messenger, steps
 
     def replay(self) -> None:
-        for before, messages, after in self.strands[0]:
-            for action in before:
-                action()
+        for before, messages, after in self.steps:
+            _do(before)
             if messages is not None:
                 self.messenger.wait(messages.post())
-            for action in after:
-                action()
-
-    def renew(self, tag: Callable[[], Any]) -> None:
-        """For another run of messages that were made for one: their tags are new."""
-        for steps in self.strands:
-            new = tag()
-            for step in steps:
-                if step.messages is not None:
-                    step.messages.tag = new
+            _do(after)
 
     def begin(self) -> "StagedWork":
         self.check_may_start()
@@ -112,89 +99,52 @@ class StagedPlan(ReplayedPlan):
 
     def fail(self) -> None:
         super().fail()
-        for steps in self.strands:
-            for step in steps if isinstance(steps, list) else ():  # others are bound as they go
-                if step.messages is not None:
-                    step.messages.give_up()
-        self.strands = []
+        self.steps = []
 
     def free(self) -> None:
         self.check_idle("it is freed")
-        for steps in self.strands:
-            for step in steps:
-                if step.messages is not None:
-                    step.messages.free()
-        self.strands, self.ready, self.freed, self.result = [], False, True, None
+        for step in self.steps:
+            if step.messages is not None:
+                step.messages.free()
+        self.steps, self.ready, self.freed, self.result = [], False, True, None
 
 
-class Strand:
-    """A part of the data on its way through the stages."""
-
-    __slots__ = ("_after", "_steps", "requests")
-
-    def __init__(self, steps: Iterable[BoundStep]):
-        self._steps = iter(steps)
-        self._after: Sequence[Action] = ()
-        self.requests: Requests = []
-
-    def advance(self) -> bool:
-        """The current stage's messages are done: do what follows, up to the next stage that has messages; whether
-        there is none."""
-        self._run(self._after)
-        for before, messages, after in self._steps:
-            self._run(before)
-            if messages is not None:
-                self._after, self.requests = after, messages.post()
-                return False
-            self._run(after)
-        return True
-
-    @staticmethod
-    def _run(actions: Sequence[Action]) -> None:
-        for action in actions:
-            action()
+def _do(actions: Sequence[Action]) -> None:
+    for action in actions:
+        action()
 
 
 class StagedWork(EngineWork):
-    """A plan under way."""
+    """A plan under way. It waits for its `requests`."""
 
     def __init__(self, plan: StagedPlan):
         super().__init__(plan)
-        self._plan = plan
-        self._messenger, self._strands = plan.messenger, [Strand(steps) for steps in plan.strands]
-        self.guarded(self._begin)
-
-    @property
-    def requests(self) -> Requests:
-        """That it waits for now."""
-        return [request for strand in self._strands for request in strand.requests]
+        self._plan, self._messenger, self._steps = plan, plan.messenger, iter(plan.steps)
+        self._after: Sequence[Action] = ()
+        self.requests: Requests = []
+        self.guarded(self._advance)
 
     def wait_and_move(self) -> None:
-        strands = self._strands
         try:
-            if len(strands) == 1:
-                self._messenger.wait(strands[0].requests)
-            else:
-                self._messenger.pause()
+            self._messenger.wait(self.requests)
         except self._messenger.failures as error:
             self._failed(error)
         else:
             self.move_on()
 
     def move_on(self) -> None:
-        for strand in tuple(self._strands):
-            while not self.done and strand in self._strands and self._arrived(strand):
-                self.guarded(partial(self._advance, strand))
+        while not self.done and self._arrived():
+            self.guarded(self._advance)
 
-    def _arrived(self, strand: Strand) -> bool:
+    def _arrived(self) -> bool:
         try:
-            return self._messenger.test(strand.requests)
+            return self._messenger.test(self.requests)
         except self._messenger.failures as error:
             self._failed(error)
             return False
 
     def _failed(self, error: Exception) -> None:
-        """A message will never come: the work is over, and nobody else need hear of it."""
+        """End the work, since a message will never come. Nobody else need hear of it."""
         self._error = error
         self.end()
 
@@ -203,17 +153,14 @@ class StagedWork(EngineWork):
             self._plan.fail()
         super().end()
 
-    def _begin(self) -> None:
-        for strand in tuple(self._strands):
-            self._advance(strand)
-
-    def _advance(self, strand: Strand) -> None:
-        """A strand that fails is over; the others have messages under way, which must come to their end."""
-        try:
-            over = strand.advance()
-        except Exception as error:
-            self._error, over = error, True
-        if over:
-            self._strands.remove(strand)
-            if not self._strands:
-                self.end()
+    def _advance(self) -> None:
+        """Do what follows the messages that are done, up to the next stage that has messages, or to the end."""
+        _do(self._after)
+        for before, messages, after in self._steps:
+            _do(before)
+            if messages is not None:
+                self._after, self.requests = after, messages.post()
+                return
+            _do(after)
+        self.requests = []
+        self.end()

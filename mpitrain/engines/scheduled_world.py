@@ -4,7 +4,6 @@ A subclass brings a `Messenger`, tags for its messages, and what to do for algor
 """
 
 import itertools
-import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -17,9 +16,9 @@ import numpy as np
 from mpitrain.analysis.price.quick import Links
 from mpitrain.analysis.prove import proved
 from mpitrain.collectives.algorithm import KINDS, Algorithm, Opaque, segments_of
-from mpitrain.collectives.catalogue import LIBRARY, find
+from mpitrain.collectives.catalogue import find
 from mpitrain.collectives.load import how
-from mpitrain.collectives.steps import INPUT, OUTPUT, Program, Step
+from mpitrain.collectives.steps import INPUT, OUTPUT, Step
 from mpitrain.engines.binding import Piece, Stage, bind, check_weights, program_of, schedule_of
 from mpitrain.engines.call import Call
 from mpitrain.engines.check import Check, ComparedPlan
@@ -33,7 +32,6 @@ from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Choice
 from mpitrain.tuning.candidates import Allowed
 from mpitrain.tuning.choose import priced
-from mpitrain.tuning.defaults import UNCOMPARED_BYTES
 from mpitrain.world import AlgorithmLike, Array, Operation, Work, World
 
 
@@ -58,7 +56,6 @@ class ScheduledWorld(World):
     """A world whose collectives run the catalogue's schedules."""
 
     node_sizes: tuple[int, ...] | None = (1,)
-    strands_from = math.inf  # bytes from which data go in two strands; alike on all ranks
     crowded = False
     check: Check | None = None  # None where no rank could differ, or messages tell
     has_library = False  # an MPI library that can make calls, too
@@ -118,9 +115,13 @@ class ScheduledWorld(World):
         started: bool = False,
         engine: str = "auto",
         own_counts: bool = False,
+        element: str | None = None,
         **named: Any,
     ) -> EnginePlan | ComparedPlan:
-        """`own_counts`: this rank knows no counts but its own, so that counts are not compared."""
+        """Return the plan of a call.
+
+        With `own_counts` this rank knows no counts but its own. `element` is the type of data that are given as bytes.
+        """
         with self._telling(f"plan of {collective}" if kept else collective):
             self._check_open()
             if engine not in ("auto", "mpi", SHARED):
@@ -133,7 +134,8 @@ class ScheduledWorld(World):
             collective, choice.algorithm, choice.engine, call.op.name if call.reduces else None,
             call.dtype.name, call.count, call.nbytes, call.root if call.kind.rooted else None,
         )  # fmt: skip
-        call.called = _called(call, operation, own_counts, started)
+        call.own_counts = own_counts
+        call.called = replace(_called(call, operation, started), element=element)
         if kept:
             if self.check is not None:
                 self.check.agree(replace(call.called, call=f"plan of {collective}"))
@@ -154,9 +156,7 @@ class ScheduledWorld(World):
     def _compares_first(self, call: Call, operation: Operation, kept: bool) -> bool:
         """Return True if the ranks compare this call before they make it, or each run of this plan."""
         assert self.check is not None
-        large = operation.algorithm == LIBRARY and call.nbytes > UNCOMPARED_BYTES
-        unknown = call.exchanged is not None  # no rank knows the whole
-        return self.check.every or (operation.engine == "mpi" and (large or unknown))
+        return self.check.every
 
     @contextmanager
     def _telling(self, call: str) -> Iterator[None]:
@@ -219,18 +219,11 @@ class ScheduledWorld(World):
             raise ValueError(f"{call}: tag {tag}: expected 0 or more")
 
     def _plan(self, call: Call, algorithm: Algorithm, operation: Operation, choice: Choice, kept: bool) -> EnginePlan:
-        """An algorithm of ours, by messages; long data in two strands, if they go far."""
-        halves = call.kind.by_element and call.nbytes >= self.strands_from
-        middle = call.array.size // 2
-        parts = [call.part(slice(middle)), call.part(slice(middle, None))] if halves else [call]
-        strands = [self._steps(part, algorithm, kept) for part in parts]
-        return StagedPlan(self.messenger, strands, operation, choice.reason, call.result)
+        """Return the plan of an algorithm of ours, whose messages Python posts."""
+        return StagedPlan(self.messenger, self._steps(call, algorithm, kept), operation, choice.reason, call.result)
 
     def _steps(self, call: Call, algorithm: Algorithm, kept: bool) -> Iterable[BoundStep]:
-        steps: Callable[[], Iterable[Step]] = partial(self._program, algorithm, call.root)
-        ends: Sequence[BoundStep] = ()
-        if (around := self._around(call, algorithm, kept)) is not None:
-            steps, ends = partial(iter, around[1]), around[::2]
+        steps = partial(self._program, algorithm, call.root)
         layout = call.layout(schedule_of(algorithm, self.size, call.root).chunks)
         output, prologue = call.received, list[Action]()
         if call.collective == "reduce" and self.rank != call.root and any(step.recv for step in steps()):
@@ -242,11 +235,7 @@ class ScheduledWorld(World):
         )
         stages = partial(bind, steps, read, written, layout.lengths, call.op, self.arithmetic)
         tag, epilogue = self._tag(call.called, kept), call.epilogue(self.arithmetic)
-        return self._replayed(partial(self._bound_steps, prologue, stages, epilogue, tag, kept, ends), kept)
-
-    def _around(self, call: Call, algorithm: Algorithm, kept: bool) -> tuple[BoundStep, Program, BoundStep] | None:
-        """Return a first and a last step that need no messages, and the program between them, if there are such."""
-        return None
+        return self._replayed(partial(self._bound_steps, prologue, stages, epilogue, tag, kept), kept)
 
     def _program(self, algorithm: Algorithm, root: int) -> Iterable[Step]:
         """This rank's steps."""
@@ -263,15 +252,12 @@ class ScheduledWorld(World):
         epilogue: Sequence[Action],
         tag: Any,
         kept: bool,
-        ends: Sequence[BoundStep],
     ) -> Iterator[BoundStep]:
         if prologue:
             yield BoundStep(prologue, None, ())
-        yield from ends[:1]
         for stage in stages():
             messages = self.messenger.prepare(stage, tag, kept) if stage.send or stage.recv else None
             yield BoundStep(stage.before, messages, self._after(stage))
-        yield from ends[1:]
         if epilogue:
             yield BoundStep(epilogue, None, ())
 
@@ -314,14 +300,14 @@ class ScheduledWorld(World):
 _priced = lru_cache(maxsize=4096)(priced)  # calls without a plan ask each time
 
 
-def _called(call: Call, operation: Operation, own_counts: bool, started: bool) -> Signature:
+def _called(call: Call, operation: Operation, started: bool) -> Signature:
     """What must be alike on all ranks."""
     called = Signature.of_operation(operation)
     if call.dtype.names is not None or not call.dtype.isnative:  # which the type's name does not tell
         called = replace(called, arguments={**called.arguments, "dtype": str(call.dtype)})
     if started:  # as in MPI, it does not meet a call that waits
         called = replace(called, call=f"start_{called.call}")
-    if own_counts:
+    if call.own_counts:
         called = replace(called, arguments={k: v for k, v in called.arguments.items() if k != "count"})
     elif call.given_counts is not None and call.exchanged is None:
         called = replace(called, arguments={**called.arguments, "counts": str([*map(int, call.given_counts)])})

@@ -101,11 +101,11 @@ def _measured(
 
 
 CLUSTER = Links(far=Wire(1.5e-6, 1 / 12.5e9), near=Wire(5e-7, 1 / 10e9), gamma=1 / 20e9, step=4e-6)
-"""Where nothing was measured: the network `cluster` of `mpitrain price`, and what a step costs in Python."""
+"""Where nothing was measured: the network `cluster` of `mpitrain price`, and what a step costs besides."""
 
 BLIND = 1.05
-"""How many times longer the MPI library takes than the best algorithm would in its compiled loop: its rules do not know
-the network."""
+"""How many times longer the MPI library takes than the best algorithm would: its rules do not know the network.
+Besides, the ranks must compare its call first."""
 
 
 def priced(
@@ -118,14 +118,14 @@ def priced(
 ) -> Choice:
     """The cheapest by messages. `ScheduleError` where nothing can do it."""
     costs: dict[Candidate, float] = {}
-    compiled = []
+    every = []
     for found in terms(collective, place.ranks, node_sizes, segments_of(nbytes)):
-        network = found.seconds(nbytes, links)
-        compiled.append(network)
+        every.append(found.seconds(nbytes, links) + found.steps * links.step)
         if allowed.allows(collective, way := Candidate("mpi", found.algorithm)):
-            costs[way] = network + found.steps * links.step
-    if compiled and allowed.allows(collective, THE_LIBRARY):
-        costs[THE_LIBRARY] = min(compiled) * BLIND
+            costs[way] = every[-1]
+    if every and allowed.allows(collective, THE_LIBRARY):
+        comparison = (place.ranks - 1).bit_length() * (float(links.far.alpha) + links.step)
+        costs[THE_LIBRARY] = min(every) * BLIND + comparison
     if not costs:
         raise ScheduleError(
             f"no algorithm of {collective} runs on {place.ranks} ranks with what this call needs: choose one by name"

@@ -30,66 +30,64 @@ ONE_ROUND = "shared recursive_multiplying(radix=8)"
 
 A_CORE_EACH: Table = {
     "allreduce": (
-        row(2 * KIB, ONE_ROUND, "library", "mpi recursive_doubling", "mpi halving_doubling"),
-        row(16 * KIB, "shared direct", "library", "mpi recursive_doubling", "mpi halving_doubling"),
-        row(MIB, "shared direct", "library", "mpi halving_doubling", "mpi ring"),
+        row(2 * KIB, ONE_ROUND, "mpi recursive_doubling", "library", "mpi halving_doubling"),
+        row(16 * KIB, "shared direct", "mpi recursive_doubling", "library", "mpi halving_doubling"),
+        row(MIB, "shared direct", "mpi halving_doubling", "library", "mpi ring"),
         row(None, "shared direct", "mpi ring", "library"),
     ),
     "reduce_scatter": (
-        row(16 * KIB, "shared direct", "library", "mpi recursive_halving"),
+        row(16 * KIB, "shared direct", "mpi recursive_halving", "library"),
         row(MIB, "shared direct", "mpi recursive_halving", "mpi ring"),
         row(None, "shared direct", "mpi ring", "mpi direct"),
     ),
     "allgather": (
-        row(16 * KIB, "shared direct", "library", "mpi recursive_doubling"),
+        row(16 * KIB, "shared direct", "mpi recursive_doubling", "library"),
         row(None, "shared direct", "mpi ring", "library"),
     ),
     "bcast": (
-        row(32 * KIB, "shared linear", "library", "mpi binomial_tree"),
+        row(32 * KIB, "shared linear", "mpi binomial_tree", "library"),
         row(None, "shared direct", "mpi scatter_allgather", "library"),
     ),
     "reduce": (
-        row(16 * KIB, "shared linear", "library", "mpi binomial_tree"),
+        row(16 * KIB, "shared linear", "mpi binomial_tree", "library"),
         row(None, "shared direct", "mpi halving_gather", "library"),
     ),
-    "gather": (row(None, "shared linear", "library", "mpi linear"),),
-    "scatter": (row(None, "shared linear", "library", "mpi linear"),),
+    "gather": (row(None, "shared linear", "mpi linear", "library"),),
+    "scatter": (row(None, "shared linear", "mpi linear", "library"),),
     "alltoall": (
-        row(8 * KIB, "shared linear", "library", "mpi linear"),
-        row(None, "shared linear", "library", "mpi pairwise"),
+        row(8 * KIB, "shared linear", "mpi linear", "library"),
+        row(None, "shared linear", "mpi pairwise", "library"),
     ),
-    "scan": (row(None, "shared linear", "library", "mpi linear"),),
-    "exscan": (row(None, "shared linear", "library", "mpi linear"),),
-    "barrier": (row(None, "shared direct", "library", "mpi dissemination"),),
+    "scan": (row(None, "shared linear", "mpi linear", "library"),),
+    "exscan": (row(None, "shared linear", "mpi linear", "library"),),
+    "barrier": (row(None, "shared direct", "mpi dissemination", "library"),),
 }
 
 MORE_RANKS_THAN_CORES: Table = A_CORE_EACH | {
     "allreduce": (
-        row(4 * KIB, ONE_ROUND, "library", "mpi binomial_tree", "mpi direct"),
-        row(64 * KIB, "shared direct", "library", "mpi binomial_tree", "mpi direct"),
+        row(4 * KIB, ONE_ROUND, "mpi binomial_tree", "library", "mpi direct"),
+        row(64 * KIB, "shared direct", "mpi binomial_tree", "library", "mpi direct"),
         row(None, "shared direct", "mpi direct", "library"),
     ),
     "reduce_scatter": (
-        row(16 * KIB, "shared direct", "library", "mpi direct"),
+        row(16 * KIB, "shared direct", "mpi direct", "library"),
         row(None, "shared direct", "mpi direct", "mpi recursive_halving"),
     ),
     "allgather": (
-        row(16 * KIB, "shared direct", "library", "mpi direct"),
+        row(16 * KIB, "shared direct", "mpi direct", "library"),
         row(None, "shared direct", "mpi direct", "library"),
     ),
     "bcast": (
-        row(MIB, "shared linear", "library", "mpi binomial_tree"),
+        row(MIB, "shared linear", "mpi binomial_tree", "library"),
         row(None, "shared direct", "mpi direct", "library"),
     ),
     "reduce": (
-        row(16 * KIB, "shared linear", "library", "mpi binomial_tree"),
+        row(16 * KIB, "shared linear", "mpi binomial_tree", "library"),
         row(256 * KIB, "shared linear", "mpi binomial_tree", "mpi direct"),
         row(None, "shared direct", "mpi binomial_tree", "mpi direct"),
     ),
 }
 
-UNCOMPARED_BYTES = 64 * KIB
-"""Up to it the MPI library's own calls between nodes are compared in checked mode only: that takes a second call."""
 
 IN_RANK_ORDER = {"allreduce": "recursive_doubling", "reduce_scatter": "direct", "reduce": "direct"}
 """For operations that do not commute."""

@@ -17,9 +17,9 @@ from mpitrain.collectives import direct
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.engines.buffers import address
 from mpitrain.engines.call import Call
+from mpitrain.engines.executor.channel import Channel, Run, announcement_of
+from mpitrain.engines.executor.instructions import shape_of
 from mpitrain.engines.shared import tables
-from mpitrain.engines.shared.channel import Channel, Run, announcement_of
-from mpitrain.engines.shared.engine import shape_of
 from mpitrain.engines.watch.signature import Signature
 
 pytestmark = pytest.mark.kernels

@@ -42,7 +42,7 @@ static Blob read_blob(void) {
 static void *run_rank(void *number) {
     Word rank = (intptr_t)number;
     Channel channel = {rank,      size,      layout[0], layout[1],  layout[2], layout[3],
-                       layout[4], layout[5], 0,         arithmetic, regions,   1};
+                       layout[4], layout[5], 0,         arithmetic, regions,   false,     1};
     for (Word at = 0; at < calls; at++) {
         const Part *part = &parts[at * size + rank];
         const Word *places = (const Word *)part->places.data;

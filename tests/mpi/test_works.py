@@ -11,8 +11,8 @@ import pytest
 from mpi4py import MPI
 from suite_works import *  # noqa: F403
 
-from mpitrain.engines.mpi.tags import Tags
 from mpitrain.engines.mpi.world import MPIWorld
+from mpitrain.engines.wire.engine import DEPTH
 
 pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 
@@ -30,16 +30,13 @@ def world(engine, request, monkeypatch):
     world.close()
 
 
-def test_more_calls_may_be_under_way_than_there_are_tags():
-    """Here as few as MPI grants to everyone."""
+def test_more_calls_may_be_under_way_than_a_rank_remembers():
     world = MPIWorld(MPI.COMM_WORLD, engine="mpi")
-    assert next(world.split(0).tags._plans) == next(world.tags._plans)  # as many in every world
-    world.tags = Tags(32767, world.progress)
-    arrays = [np.full(3, float(number)) for number in range(200)]
+    arrays = [np.full(3, float(number)) for number in range(DEPTH + 44)]
     for work in [world.start_allreduce(array, algorithm="ring") for array in arrays]:
         work.wait()
     world.close()
-    np.testing.assert_array_equal(arrays, [[number * world.size] * 3 for number in range(200)])
+    np.testing.assert_array_equal(arrays, [[number * world.size] * 3 for number in range(DEPTH + 44)])
 
 
 def test_what_is_done_keeps_no_array(world):

@@ -11,8 +11,9 @@ from mpitrain.analysis.consensus import mixed
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.engines.buffers import address
 from mpitrain.engines.call import Call
-from mpitrain.engines.shared.channel import Channel, Run, announcement_of
-from mpitrain.engines.shared.engine import shape_of
+from mpitrain.engines.executor.channel import Run, announcement_of
+from mpitrain.engines.executor.instructions import shape_of
+from mpitrain.engines.shared.channel import SharedChannel
 from mpitrain.engines.shared.protocol import Layout
 from mpitrain.engines.shared.tables import Limits, in_place_table, ordinary_table
 from mpitrain.engines.watch.signature import Signature, mismatch_of
@@ -32,7 +33,10 @@ def channels(size, depth=2):
     layout = layout_of(size, depth)
     regions = [np.zeros(layout.nbytes, np.uint8) for _ in range(size)]
     mismatches = [partial(mismatch_of, rank, range(size)) for rank in range(size)]
-    return [Channel(rank, regions, layout, True, tuple, mismatches[rank], [os.getpid()] * size) for rank in range(size)]
+    return [
+        SharedChannel(rank, regions, layout, True, tuple, mismatches[rank], [os.getpid()] * size)
+        for rank in range(size)
+    ]
 
 
 class Part(NamedTuple):

@@ -13,7 +13,7 @@ from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.engines.binding import Stage
 from mpitrain.engines.call import Call
 from mpitrain.engines.devices.streams import DeviceQueue, Mark, StreamWorld
-from mpitrain.engines.execute import BoundStep, Messages, Messenger, Requests, StagedPlan, StagedWork, Strand
+from mpitrain.engines.execute import BoundStep, Messages, Messenger, Requests, StagedPlan, StagedWork
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.engines.plan import EnginePlan
 from mpitrain.engines.watch.signature import Signature
@@ -81,7 +81,7 @@ class AwarePlan(StagedPlan):
     """A program that the host leads from step to step."""
 
     def __init__(self, messenger: AwareMessenger, queue: DeviceQueue, steps: Iterable[BoundStep], *rest: Any):
-        super().__init__(messenger, [steps], *rest)
+        super().__init__(messenger, steps, *rest)
         self.queue = queue
 
     def run(self) -> Any:
@@ -106,9 +106,9 @@ class AwareWork(StagedWork):
         self._queue.device.use()
         super().move_on()
 
-    def _advance(self, strand: Strand) -> None:
+    def _advance(self) -> None:
         with self._queue.stream:
-            super()._advance(strand)
+            super()._advance()
 
     def end(self) -> None:
         self._last = self._queue.mark()

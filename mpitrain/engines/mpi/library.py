@@ -92,7 +92,7 @@ class LibraryPlan(StagedPlan):
         self._array, self._given = call.array, self.routine.shows(call.array)
         after = [partial(self.routine.finish, call.array)] if self.routine.finish else []
         starting = partial(self.routine.method.of(comm, blocking=False), self._given)
-        super().__init__(messenger, [[BoundStep((), LibraryCall(starting), after)]], operation, why, call.result)
+        super().__init__(messenger, [BoundStep((), LibraryCall(starting), after)], operation, why, call.result)
 
     def begin(self) -> StagedWork:
         work = super().begin()

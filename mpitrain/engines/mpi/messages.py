@@ -1,19 +1,9 @@
-"""Messages on one communicator: ad hoc, or persistent requests that are made once and freed at the end.
+"""Messages that Python posts: the caller's own, and those of schedules on arrays of a device.
 
 Messages travel as bytes, so that every type of number can; what is reduced is reduced on our side.
-
-To ranks of other nodes long messages go in segments, all posted at once. MPI libraries send a short message at once and
-ask before they send a long one; over TCP the answer then queues up behind whatever goes the other way, and two ranks
-that exchange long messages take turns instead of sending at the same time.
-
-On 4 hosts at 200 Mb/s, whole messages bring halving-doubling to 48 % of the links' rate and segments of 63 KiB to 87 %.
-Segments of 256 KiB or more gain nothing, and neither do larger socket buffers. Between two steps a link is idle until
-the ranks have added what came, so long data go in two strands that each run the whole algorithm; more gain nothing.
 """
 
-import math
 import os
-from collections.abc import Iterator, Sequence
 from functools import cache
 from math import gcd
 from typing import Any, NamedTuple
@@ -24,19 +14,12 @@ from mpitrain.array import namespace
 from mpitrain.engines.binding import Stage
 from mpitrain.engines.buffers import address
 from mpitrain.engines.execute import Messages, Requests
-from mpitrain.engines.mpi.start import HOGGING, MANY_THREADS, MPI
-from mpitrain.engines.progress import Progress, mode_of
+from mpitrain.engines.mpi.start import HOGGING, MPI
+from mpitrain.engines.progress import Progress
 from mpitrain.engines.reductions import MPI_TYPES
-from mpitrain.errors import CollectiveFailed, CollectiveMismatch, UsageError
+from mpitrain.errors import CollectiveFailed, CollectiveMismatch
 from mpitrain.rank_names import named
 from mpitrain.world import Array, Envelope, Work
-
-MESSAGE_BYTES = 63 << 10
-"""Bytes. With its header a message of this length is what Open MPI still sends over TCP without asking."""
-
-STRANDS_FROM = 16
-"""Segments from which data go in two strands between nodes."""
-
 
 LENGTHS = 251
 """The length of a message, modulo this, is part of its tag: a prime, so that lengths a little apart always differ."""
@@ -84,30 +67,10 @@ class MPIMessenger:
 
     def __init__(self, comm: MPI.Intracomm, progress: Progress):
         self._comm, self.progress = comm, progress
-        self._segment, self._distant = MESSAGE_BYTES, frozenset[int]()
-        self.strands_from = math.inf  # bytes of a call's data
         self._left: list[Requests] = []  # that nobody waits for any more: MPI still knows their memory
 
-    def know_nodes(self, nodes: Sequence[int]) -> None:
-        """On which node every rank is. Collective. Rank 0's environment counts: launchers may keep it from others."""
-        own, several = nodes[self._comm.Get_rank()], len(set(nodes)) > 1
-        self._distant = frozenset(rank for rank, node in enumerate(nodes) if node != own)
-        self._segment = segment_of(self._comm.bcast(os.environ.get("MPITRAIN_SEGMENT_BYTES")))
-        if self._segment and several:
-            self.strands_from = STRANDS_FROM * self._segment
-        self.progress.mode = mode_of(os.environ, several, MANY_THREADS)
-
     def prepare(self, stage: Stage, tag: int, kept: bool) -> Messages:
-        if self._segment and self._distant:
-            stage = stage._replace(send=tuple(self._cut(stage.send)), recv=tuple(self._cut(stage.recv)))
         return (PersistentMessages if kept else AdHocMessages)(self._comm, stage, tag)
-
-    def _cut(self, messages: Sequence[tuple[int, np.ndarray]]) -> Iterator[tuple[int, np.ndarray]]:
-        """The same in segments where they go to another node, or come from one: both sides know where."""
-        for peer, array in messages:
-            count = max(1, self._segment // array.itemsize) if peer in self._distant else array.size
-            for start in range(0, array.size, count):
-                yield peer, array[start : start + count]
 
     def test(self, requests: Requests) -> bool:
         """One is asked by itself: that is quicker, and MPICH 5's Testall fails for a persistent collective."""
@@ -216,15 +179,6 @@ class MessageWork(Work):
     def envelope(self) -> Envelope | None:
         arrived = self.message.call == "recv" and self._request == MPI.REQUEST_NULL
         return envelope(self._status) if arrived else None
-
-
-def segment_of(asked: str | None) -> int:
-    """Bytes of a segment, from the environment; 0: messages to other nodes go in one piece, too."""
-    if asked is None:
-        return MESSAGE_BYTES
-    if not asked.isdigit():
-        raise UsageError(f"MPITRAIN_SEGMENT_BYTES={asked}: expected bytes, or 0 for whole messages", agreed=True)
-    return int(asked)
 
 
 MOST_BYTES = (1 << 31) - 1

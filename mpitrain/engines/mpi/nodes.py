@@ -1,21 +1,28 @@
-"""Where the ranks are: on which hosts, what was measured there, and the memory that those of one host share."""
+"""Where the ranks are: on which hosts, what was measured there, and the engines that reach them."""
 
 import os
 import platform
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
 from mpitrain.engines.mpi.library import library_version
-from mpitrain.engines.mpi.progress_thread import WORKS
+from mpitrain.engines.mpi.link import link_of
+from mpitrain.engines.mpi.progress_thread import DRIVER, WORKS
 from mpitrain.engines.mpi.start import MPI
+from mpitrain.engines.mpi.transport import MPITransport
 from mpitrain.engines.placement import Placement, placement
 from mpitrain.engines.progress import Progress
+from mpitrain.engines.shared.arena import Arena
 from mpitrain.engines.shared.engine import SharedEngine
 from mpitrain.engines.watch.signature import Mismatch, mismatch_of
+from mpitrain.engines.wire.engine import Neighbours, WireEngine
+from mpitrain.engines.wire.tables import Geometry
 from mpitrain.errors import UsageError
+from mpitrain.rank_names import grouped
 from mpitrain.tuning.choose import Tuning
 from mpitrain.tuning.measured import JobShape, PlaceTable, read_tables
 
@@ -39,12 +46,31 @@ def place(comm: MPI.Intracomm) -> Placement:
 
 def shared_engine(comm: MPI.Intracomm, progress: Progress, crowded: bool) -> SharedEngine:
     """Return the engine of ranks that share a node. Collective; `OSError` on all if they cannot share memory."""
+    return SharedEngine(comm.Get_rank(), partial(_allgather, comm), progress, crowded, _fence(), mismatch_among(comm))
 
-    def allgather(value: Any) -> list[Any]:
-        with WORKS.blocked():
-            return comm.allgather(value)
 
-    return SharedEngine(comm.Get_rank(), allgather, progress, crowded, _fence(), mismatch_among(comm))
+def wire_engine(
+    comm: MPI.Intracomm, transport: MPITransport, node: MPI.Intracomm | None, ranks: Placement, progress: Progress,
+    crowded: bool,
+) -> WireEngine:  # fmt: skip
+    """Return the engine for messages between the ranks of `comm`. Collective.
+
+    Those of this rank's `node` share memory if they can; else they send messages, as to other nodes.
+    """
+    geometry, neighbours = Geometry(link_of(comm, ranks.nodes)), None
+    if node is not None:
+        with suppress(OSError):
+            allgather = partial(_allgather, node)
+            if ranks.node_size > 1:
+                neighbours = Neighbours(ranks.node_rank, Arena.of_ranks(ranks.node_rank, allgather), allgather)
+        nodes = tuple(tuple(members) for members in grouped(ranks.nodes).values() if len(members) > 1)
+        geometry = geometry._replace(nodes=nodes, shares=neighbours is not None)
+    return WireEngine(transport, geometry, neighbours, progress, crowded, _fence(), mismatch_among(comm), DRIVER)
+
+
+def _allgather(comm: MPI.Intracomm, value: Any) -> list[Any]:
+    with WORKS.blocked():
+        return comm.allgather(value)
 
 
 def mismatch_among(comm: MPI.Intracomm) -> Mismatch:

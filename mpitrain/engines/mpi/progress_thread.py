@@ -11,6 +11,7 @@ import time
 
 from mpitrain.engines.mpi.start import MANY_THREADS, MPI, before_finalize
 from mpitrain.engines.progress import Works
+from mpitrain.engines.wire.driver import Driver
 
 PAUSE = 0.0002
 """Seconds between two looks. A link of 10 Gb/s brings 250 kB in that time, which its socket holds."""
@@ -61,6 +62,10 @@ class ProcessWorks(Works):
 
 WORKS = ProcessWorks()
 
-if MANY_THREADS:
+DRIVER = Driver() if MANY_THREADS else None
+"""Moves the messages of started calls on. The mover then only has to notice that they have ended."""
+
+if DRIVER is not None:
+    before_finalize(DRIVER.end)
     WORKS.mover = mover = ThreadMover(WORKS)
     before_finalize(mover.end)

@@ -3,7 +3,7 @@
 import os
 import time
 from collections.abc import Hashable
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, NoReturn
@@ -12,31 +12,38 @@ import numpy as np
 
 from mpitrain.collectives.algorithm import KINDS, Algorithm, Opaque
 from mpitrain.collectives.catalogue import LIBRARY
-from mpitrain.collectives.steps import Program
 from mpitrain.engines.agreement import rows
 from mpitrain.engines.arguments import outcome_of, spelled_out, with_plain_arrays
 from mpitrain.engines.buffers import flat
 from mpitrain.engines.cache import CallCache, Entry, key_of
 from mpitrain.engines.call import Call
 from mpitrain.engines.check import wanted
-from mpitrain.engines.execute import BoundStep
-from mpitrain.engines.mpi.buffered import COPIED_BYTES, BufferedRoutine
-from mpitrain.engines.mpi.check import MessageCheck
+from mpitrain.engines.execute import BoundStep, StagedPlan
+from mpitrain.engines.executor.instructions import shape_of
+from mpitrain.engines.executor.routines import Collective, Engine, TableCheck, TablePlan
 from mpitrain.engines.mpi.clock import clock_offset
-from mpitrain.engines.mpi.library import LibraryPlan, library_can
+from mpitrain.engines.mpi.library import LibraryCall, LibraryPlan, library_can
 from mpitrain.engines.mpi.messages import Message, MessageWork, MPIMessenger, as_bytes, envelope, wildcards
-from mpitrain.engines.mpi.nodes import File, Tables, agreed_tables, mismatch_among, place, shared_engine, tuning_of
+from mpitrain.engines.mpi.nodes import (
+    File,
+    Tables,
+    agreed_tables,
+    place,
+    shared_engine,
+    tuning_of,
+    wire_engine,
+)
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import CROWDED, MANY_THREADS, MPI
 from mpitrain.engines.mpi.survivors import survivors_of
 from mpitrain.engines.mpi.tags import Tags
+from mpitrain.engines.mpi.transport import MPITransport
 from mpitrain.engines.mpi.window import MPIWindow
 from mpitrain.engines.plan import EnginePlan
-from mpitrain.engines.progress import Progress
+from mpitrain.engines.progress import Progress, mode_of
 from mpitrain.engines.scheduled_world import SHARED, ScheduledWorld
 from mpitrain.engines.shared import arena
-from mpitrain.engines.shared.engine import SharedCheck, SharedCollective, SharedEngine, SharedPlan, shape_of
-from mpitrain.engines.shared.nodes import Node
+from mpitrain.engines.shared.engine import SharedEngine
 from mpitrain.engines.watch.endings import BEFORE_ABORT, say
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.tally import new_name
@@ -44,12 +51,11 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.environment import SURVIVE
 from mpitrain.launch.wrong_launcher import WrongLauncher, wrong_launcher
 from mpitrain.tuning import Choice, choose
-from mpitrain.tuning.defaults import UNCOMPARED_BYTES
-from mpitrain.world import AlgorithmLike, Array, Envelope, Operation, Window, Work, World
+from mpitrain.world import Array, Envelope, Operation, Plan, Window, Work, World
 
 CACHED = (
-    "_run", "_start", "start_barrier",
-    *(verb + name for name in KINDS if name not in ("barrier", "gossip") for verb in ("", "start_")),
+    "_run", "_start",
+    *(verb + name for name in KINDS if name != "gossip" for verb in ("", "start_")),
 )  # fmt: skip
 """The methods that go straight to the cache of calls."""
 
@@ -66,34 +72,32 @@ class MPIWorld(ScheduledWorld):
         self._clock_offset, self._engine_asked = clock_offset, engine
         self.messenger: MPIMessenger
         with WORKS.blocked():
-            self._comm = comm.Dup()  # of the schedules' messages, and the library's own collectives
+            self._comm = comm.Dup()  # of the library's own collectives, and of messages from devices
             self._talk = comm.Dup()  # of the caller's messages, and what the ranks tell each other
-            self._large = comm.Dup()  # of the library's large collectives, which are compared and begin later
+            self._tables = comm.Dup()  # of the messages of our algorithms
             super().__init__(MPIMessenger(self._comm, Progress(self.now if clock_offset else time.perf_counter, WORKS)))
             ranks = place(self._comm)
-            self.node, self.node_rank, self.node_size, self.node_sizes, nodes = ranks
-            self.messenger.know_nodes(nodes)
+            self.node, self.node_rank, self.node_size, self.node_sizes, _ = ranks
+            self.progress.mode = mode_of(os.environ, self.node_size < self.size, MANY_THREADS)
             own = CROWDED, MANY_THREADS, wanted(os.environ), new_name(MPI.COMM_WORLD.Get_rank())
             crowded, threads, checked, names = zip(*self._comm.allgather(own), strict=True)
             self.crowded, self.messenger.may_block = any(crowded), all(threads)
             self.tuning = tuning_of(self._talk, ranks, self.crowded, tables)
             self.shared = self._shared_engine(engine)
-            self._node: Node | None = None
-            self._node_comm = MPI.COMM_NULL
-            if self.shared is not None:
-                self.check = SharedCheck(self.shared, self.messenger, any(checked))
-            elif self.size > 1:
-                self.check = MessageCheck(self._talk, self.messenger, any(checked), mismatch_among(self._talk))
-                if engine != "mpi" and 1 < len(self.node_sizes or ()) < self.size:
-                    self._share_node()
-        self.strands_from = self.messenger.strands_from
+            self._node_comm = None
+            if engine != "mpi" and 1 < len(set(ranks.nodes)) < self.size:
+                self._node_comm = MPI.Intracomm(self._talk.Split(self.node, self.rank))
+            self._transport = MPITransport(self._tables)
+            self.wire = wire_engine(self._comm, self._transport, self._node_comm, ranks, self.progress, self.crowded)
+            self.executor: Engine = self.shared or self.wire  # in whose channel all calls are compared
+            if self.size > 1:
+                self.check = TableCheck(self.executor, self.messenger, any(checked))
         self.engines = ("mpi",) if self.shared is None else (SHARED,) if engine == SHARED else (SHARED, "mpi")
         self.engine = self.engines[0]
         self.cache, self._closing = CallCache(self._first_call, self.progress), False
-        self.cache.serve(self, MPIWorld, CACHED if self.shared is None else (*CACHED, "barrier"))
-        self.tags = Tags(MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767, self.progress)  # others may not say
+        self.cache.serve(self, MPIWorld, CACHED)
+        self.tags = Tags(self._transport.most_tag, self.progress)
         self.progress.tally.open(names[0], self.rank)
-        self._barrier = self.progress.tally.note(Operation("barrier", "library", "mpi", None, "", 0, 0))
 
     @classmethod
     def of_job(cls, engine: str = "auto", tuning: File = None) -> "MPIWorld":
@@ -123,15 +127,6 @@ class MPIWorld(ScheduledWorld):
             )
         return None
 
-    def _share_node(self) -> None:
-        """Let the ranks of this node share memory for the steps of hierarchical algorithms, if they can. Collective."""
-        self._node_comm = MPI.Intracomm(self._talk.Split(self.node, self.rank))
-        first = self.rank - self.node_rank
-        if self.node_size > 1:
-            with suppress(OSError):  # then they send messages, as to other nodes
-                engine = shared_engine(self._node_comm, self.progress, self.crowded)
-                self._node = Node(engine, range(first, first + self.node_size))
-
     def empty(self, count: int, dtype: Any = "float32") -> np.ndarray:
         """Aligned to 64 bytes, a cache line; on one node, in memory that all ranks share."""
         return super().empty(count, dtype) if self.shared is None else arena.empty(count, dtype)
@@ -155,23 +150,6 @@ class MPIWorld(ScheduledWorld):
             buffer if rank == self.rank else view(rank, place, count, dtype)
             for rank, (place, count) in enumerate(places)
         ]
-
-    def barrier(self, *, algorithm: AlgorithmLike = "auto") -> None:
-        if self.shared is not None or algorithm != "auto":
-            return super().barrier(algorithm=algorithm)
-        self._check_open()
-        if self.check is not None and self.check.every:
-            self.check.agree(Signature("barrier", {}))
-        noted = self._barrier.begin()
-        if not self.messenger.may_block:
-            self.messenger.wait([self._comm.Ibarrier()])
-        elif WORKS.under_way:
-            with WORKS.blocked():
-                self._comm.Barrier()
-        else:
-            self._comm.Barrier()
-        self._barrier.end(noted)
-        return None
 
     def _agree(self, call: str, **arguments: Any) -> None:
         """All ranks are about to make this call, which is none of the catalogue's."""
@@ -222,12 +200,14 @@ class MPIWorld(ScheduledWorld):
 
     def close(self) -> None:
         if not self.closed:
-            if not self._closing:  # else a work's error has ended the first try, and the others wait below
+            if not (self._closing or self.wire.channel.broken):  # else an error has ended the first try
                 self._agree("close")
                 self._closing = True
-            if self.shared is not None:
-                self.shared.channel.raise_earlier()
+            self.executor.channel.raise_earlier()
             super().close()
+            while not self.wire.leave():
+                self.wire.pause()
+                os.sched_yield()
             with WORKS.blocked():
                 self._talk.Barrier()  # until now others may look at our flags
             self._release()
@@ -237,24 +217,25 @@ class MPIWorld(ScheduledWorld):
 
         If not, others may still read this rank's memory: keep the world, and call this again later.
         """
-        engine = self.shared if self._node is None else self._node.engine
-        if not self.closed and (engine is None or engine.leave()):
+        if not self.closed and all([self.shared is None or self.shared.leave(), self.wire.leave()]):
             super().close()
             self._release()
         return self.closed
 
     def _release(self) -> None:
         with WORKS.blocked():
-            for comm in filter(None, (self._comm, self._talk, self._large, self._node_comm)):
+            self._transport.free()
+            for comm in filter(None, (self._comm, self._talk, self._node_comm)):
                 comm.Free()
         if self.check is not None:
             self.check.every = False  # its plans may still be asked
         self.cache.clear()
-        self.check = self.shared = self._node = None
+        self.check = self.shared = None
+        del self.executor, self.wire  # with their memory
         self.progress.tally.close()
 
     def survivors(self, error: Exception) -> World | None:
-        comms = (self._comm, self._talk, self._large)  # all that others may wait in
+        comms = (self._comm, self._talk, self._tables)  # all that others may wait in
         left = survivors_of(error, comms) if SURVIVE in os.environ else None
         if left is None:
             return None
@@ -276,50 +257,42 @@ class MPIWorld(ScheduledWorld):
         if (plain := with_plain_arrays(arguments)) is not arguments:
             return (self._start if started else self._run)(collective, *plain)
         plan = self._bound(collective, *arguments, started=started)
-        try:
-            result = plan.start() if started else plan.run()
-        except MPI.Exception as error:
-            if self.shared is None and self.check is not None and not self.check.every:
-                error.add_note("Do all ranks make the same call? With MPITRAIN_CHECK=1 those that differ are named.")
-            raise
+        result = plan.start() if started else plan.run()
         self._remember(key, arrays, arguments, plan, started)
         return result
 
-    def routine(self, collective: str, *arguments: Any) -> SharedCollective | None:
-        """Return a blocking call, prepared for any arrays like these; None unless it runs in shared memory."""
+    def routine(self, collective: str, *arguments: Any) -> Collective | None:
+        """Return a blocking call, prepared for any arrays like these; None unless the world's `executor` runs it."""
         key, arrays = key_of(("_run", collective, *arguments), {})
         if (entry := self.cache.entries.get(key)) is not None:
             return entry.routine
-        plan = self._bound(collective, *arguments) if self._is_shared(collective, arguments) else None
-        if not isinstance(plan, SharedPlan):
+        plan = self._bound(collective, *arguments) if self._is_executors(collective, arguments) else None
+        if not isinstance(plan, TablePlan):
             return None
         self._remember(key, arrays, arguments, plan, started=False)
         return plan.routine
 
-    def _is_shared(self, collective: str, arguments: tuple[Any, ...]) -> bool:
+    def _is_executors(self, collective: str, arguments: tuple[Any, ...]) -> bool:
         with self._telling(collective):
             call = Call(collective, self.rank, self.size, arguments[0], *arguments[2:])
-            return self._chosen(call, arguments[1], "auto", once=True)[1].engine == SHARED
+            found, choice = self._chosen(call, arguments[1], "auto", once=True)
+            return isinstance(found, Algorithm) and choice.engine == self.engine
 
     def _remember(
         self, key: Hashable, arrays: list[np.ndarray], arguments: tuple[Any, ...], plan: Any, started: bool
     ) -> None:
-        collective = plan.operation.collective
         outcome = None if key is None or self.closed else outcome_of(self, plan.operation, arrays, arguments)
         if outcome is None:
             return
-        if isinstance(plan, SharedPlan):
+        if isinstance(plan, TablePlan):
             routine = plan.routine
             again = outcome.again(routine.start if started else routine.run)
             self.cache.remember(key, Entry(again, None if started else routine.shortcut(outcome), routine))
         elif (repeat := plan.again(started)) is not None:
             self.cache.remember(key, Entry(lambda arrays, *_: repeat(arrays[0] if arrays else np.zeros(1, np.uint8))))
-        elif not started and arrays and KINDS[collective].in_place and arrays[0].nbytes <= COPIED_BYTES:
-            rest, tag = arguments[1:], partial(self._tag, kept=False)
-            buffered = BufferedRoutine(arrays[0], lambda own: self._bound(collective, own, *rest), tag)
-            self.cache.remember(key, Entry(outcome.again(buffered.run), nbytes=arrays[0].nbytes))
 
     def _tag(self, called: Signature | None, kept: bool) -> int:
+        """Return the tag of a call on arrays of a device, whose messages Python posts."""
         if kept:
             return self.tags.of_plan()
         assert called is not None
@@ -347,28 +320,30 @@ class MPIWorld(ScheduledWorld):
         return library_can(call)
 
     def _compares_first(self, call: Call, operation: Operation, kept: bool) -> bool:
-        if self.shared is None:
-            return super()._compares_first(call, operation, kept)
         assert self.check is not None
-        if kept:  # our plans have channels or tags of their own
-            return self.check.every or operation.algorithm == LIBRARY
-        return operation.engine != SHARED
+        if operation.algorithm == LIBRARY:
+            return True
+        return self.check.every if kept else operation.engine != self.engine  # else its own table compares it
 
     def _plan(self, call: Call, algorithm: Algorithm, operation: Operation, choice: Choice, kept: bool) -> EnginePlan:
-        if operation.engine != SHARED:
-            return super()._plan(call, algorithm, operation, choice, kept)
-        assert self.shared is not None and self.check is not None and call.called is not None
-        meets = not kept and (self.check.every or call.called.call.startswith("start_"))
+        assert call.called is not None
+        engine = self.executor if operation.engine == self.engine else self.wire
+        started = engine is self.shared and call.called.call.startswith("start_")
+        meets = not kept and (started or (self.check is not None and self.check.every))
         with nullcontext() if kept else self._telling(call.collective):
-            routine = SharedCollective(self.shared, shape_of(call, algorithm, meets), operation, call.called)
-        return (SharedPlan.kept if kept else SharedPlan.once)(routine, call, choice.reason)
-
-    def _around(self, call: Call, algorithm: Algorithm, kept: bool) -> tuple[BoundStep, Program, BoundStep] | None:
-        return None if self._node is None else self._node.around(call, algorithm, kept)
+            routine = engine.collective(shape_of(call, algorithm, meets), operation, call.called)
+        return (TablePlan.kept if kept else TablePlan.once)(routine, call, choice.reason)
 
     def _opaque(self, call: Call, operation: Operation, why: str) -> LibraryPlan:
-        comm = self._large if call.nbytes > UNCOMPARED_BYTES or call.exchanged is not None else self._comm
-        return LibraryPlan(self.messenger, comm, call, operation, why)
+        return LibraryPlan(self.messenger, self._comm, call, operation, why)
+
+    def plan_of_method(self, name: str, arguments: tuple[Any, ...], named: Any, called: Signature) -> Plan:
+        """Return a plan that starts a nonblocking method of mpi4py's, once the ranks have compared the call."""
+        operation = Operation(called.call.removeprefix("start_"), LIBRARY, "mpi", None, "uint8", 0, 0)
+        step = BoundStep((), LibraryCall(partial(getattr(self._comm, name), *arguments, **named)), ())
+        plan = StagedPlan(self.messenger, [step], operation, "requested", None)
+        plan.called = called
+        return plan if self.check is None else self.check.plan(plan, called, None)
 
 
 _SAID: set[str] = set()

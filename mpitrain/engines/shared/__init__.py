@@ -3,6 +3,5 @@
 staging, lowering   a schedule as waits, copies, reductions and posts: for ordinary arrays, and for those of the arena
 tables              these as a table for one size and type
 protocol            how ranks synchronise, and the interpreter that defines the executor
-channel, engine     calls in order, with their errors; blocking calls, works and plans
-nodes               the steps of a hierarchical algorithm that stay within a node
+channel, engine     calls in order, with their errors; how a collective gets its table
 """

@@ -16,7 +16,7 @@ import mmap
 import os
 import stat
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cache
 from tempfile import TemporaryFile
@@ -197,17 +197,29 @@ class Arena:
     """The memory of several ranks, given by their `processes`, as this one sees it. `OSError` if one is not found."""
 
     def __init__(self, processes: Sequence[Process]):
-        self._processes = processes
+        self.processes = processes
         for rank, process in enumerate(processes):
             prove(process)
             self.view(rank, process.position, len(process.token))  # reading may be allowed where mapping is not
+
+    @classmethod
+    def of_ranks(cls, rank: int, allgather: Callable[[Any], list[Any]]) -> "Arena":
+        """Return the arena of the ranks that `allgather` joins. Collective; so is its `OSError`."""
+        processes, fault = allgather(this_process()), ""
+        try:
+            found = cls(processes)
+        except OSError as error:
+            fault = f"rank {rank}: {error}"
+        if faults := [*filter(None, allgather(fault))]:
+            raise OSError(faults[0])
+        return found
 
     def view(self, rank: int, position: int, count: int, dtype: Any = BYTE) -> np.ndarray:
         """`count` elements of `rank`'s memory. `OSError` if the system does not let us."""
         if not count:
             return np.empty(0, dtype)
         descriptor, offset = position >> OFFSET, position & (1 << OFFSET) - 1
-        process = self._processes[rank]
+        process = self.processes[rank]
         memory = _mapped.get((process.token, descriptor))
         if memory is None:
             memory = _mapped[process.token, descriptor] = _map(process, descriptor)

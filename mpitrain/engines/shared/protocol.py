@@ -24,22 +24,34 @@ Invariants:
 is a hash of the counts that a rank sends, less that of the counts that it expects.
 """
 
-import ctypes
 import os
 import time
 from collections.abc import Callable, Sequence
-from enum import IntEnum
 from struct import Struct
 from typing import NamedTuple
 
 import numpy as np
 
-POST, WAIT, MEET, RESERVE, LOOP, PAUSE, LEAVE, TRANSFER, COPY, STREAM, COMBINE, SCALE, MIX, DIVIDE = range(14)
-"""What a row does. Those from TRANSFER on work on data. That is a copy by the operating system, to or from another
-process; STREAM is one whose target need not stay in the cache."""
-
-DONE, WAITING, PAUSED, DIFFERS, FAILED, UNKNOWN = range(6)
-"""Why the executor returns. UNKNOWN: Python must do this row."""
+from mpitrain.engines.executor.channel import ANNOUNCED, BUFFERS, NO_OFFER, SITE_BYTES, Offer, State, text_bytes
+from mpitrain.engines.executor.rows import (
+    DIFFERS,
+    DONE,
+    FAILED,
+    LEAVE,
+    LINE,
+    LOOP,
+    MEET,
+    PAUSE,
+    PAUSED,
+    POST,
+    RESERVE,
+    UNKNOWN,
+    WAIT,
+    WAITING,
+    Row,
+    Table,
+    rounded,
+)
 
 EQUAL, MISSING, ODD, ALL_BUT_ODD = range(4)
 """What the headers of a call say: whether all ranks have entered, and whether one is odd."""
@@ -47,75 +59,13 @@ EQUAL, MISSING, ODD, ALL_BUT_ODD = range(4)
 CALL, FLAG, SIGNATURE, ELEMENT, BALANCE = range(5)
 """The words of a header."""
 
-LINE = 64
-"""Bytes of a cache line."""
 
 HEADER_BYTES = 48
 SLOT_DATA = 4 << 10
-BUFFERS = 2
-SITE_BYTES = 256
 
-ANNOUNCED = Struct("4q")
-"""How an announcement begins: signature, element, balance, and the length of the text that follows."""
 
 DETAILS = Struct("6q")
 """How the details begin: the offer, the addresses of input and output, and the lengths of the text and of the site."""
-
-Offer = tuple[int, int]
-"""Positions of a rank's input and output in the arena, or another proposal that holds if all ranks make one."""
-
-NO_OFFER: Offer = (0, 0)
-
-
-class Memory(IntEnum):
-    """Which of a rank's memories an operand is in."""
-
-    STAGING = 0
-    INPUT = 1
-    OUTPUT = 2
-
-
-class Operand(NamedTuple):
-    """Bytes from `offset` on. In an input or output they move on by the table's step with every segment."""
-
-    rank: int
-    memory: Memory
-    offset: int
-
-
-class Row(NamedTuple):
-    """One instruction of a table.
-
-    POST and WAIT have a flag as their `value`. LOOP goes back to row `peer` until `value` bytes are done. Rows that
-    work on data compute `value` bytes, a segment's share at a time, from `left`, `right` and `weight`, and store them
-    in `target` and in `also`.
-    """
-
-    does: int
-    peer: int = 0
-    value: int = 0
-    target: Operand | None = None
-    also: Operand | None = None
-    left: Operand | None = None
-    right: Operand | None = None
-    weight: float = 0.0
-
-
-class Table(NamedTuple):
-    """What one rank does in a call; `packed` is the same for the compiled executor.
-
-    `step`: bytes of each chunk in one segment. `posts`: by how much flags grow in one segment. `in_slot`: where in the
-    slot data are staged; 0 for the buffers, of which it takes `staged` bytes. Its offsets in the own input and
-    output include the `shifts`.
-    """
-
-    rows: Sequence[Row]
-    step: int
-    posts: int
-    in_slot: int
-    staged: int = 0
-    shifts: tuple[int, int] = 0, 0
-    packed: bytes = b""
 
 
 class Details(NamedTuple):
@@ -150,31 +100,6 @@ class Layout(NamedTuple):
 
     def slot(self, call: int) -> int:
         return self.slots + call % self.depth * self.slot_bytes
-
-
-def rounded(nbytes: int, multiple: int) -> int:
-    """Round up to a multiple."""
-    return -(-nbytes // multiple) * multiple
-
-
-def text_bytes(size: int) -> int:
-    """Return the most bytes of a call in words: it may list two counts for each rank."""
-    return 1024 + 44 * size
-
-
-class State(ctypes.Structure):
-    """A channel as one rank sees it: `Channel` in executor.h.
-
-    It is at `row` and `segment` of `call`, and last `met` the others in that call. All ranks are known to have retired
-    `all_retired`. `used` are the calls that last took each buffer.
-    """
-
-    _fields_ = (
-        *((name, ctypes.c_int64) for name in ("rank", "size", *Layout._fields, "spins", "arithmetic", "regions")),
-        *((name, ctypes.c_int64) for name in ("call", "entered", "met", "all_retired", "row", "segment")),
-        ("used", ctypes.c_int64 * BUFFERS),
-        ("offer", ctypes.c_int64 * 2),
-    )
 
 
 class Interpreter:

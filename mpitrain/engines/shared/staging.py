@@ -23,34 +23,10 @@ from typing import NamedTuple
 from mpitrain.analysis.replay import replay
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.schedule import Schedule
-from mpitrain.collectives.steps import INPUT, LEFT, OUTPUT, Chunks, Combine, Copy, Move, Reduce, Space, Step
+from mpitrain.collectives.steps import INPUT, OUTPUT, Combine, Copy, Move, Reduce, Space, Step
 from mpitrain.engines.binding import schedule_of
-from mpitrain.engines.shared.protocol import COMBINE, COPY, MIX, POST, SCALE, WAIT, Memory
-
-
-class Place(NamedTuple):
-    """A chunk of a rank's input or output, or a cell of its staging memory."""
-
-    rank: int
-    memory: Memory
-    number: int
-
-
-Chunk = tuple[int, Space, int]
-"""A chunk as a program names it: rank, space and number."""
-
-
-class Instruction(NamedTuple):
-    """A row of a table, for any size of data: it works on as many bytes as the shortest of its `chunks` has."""
-
-    does: int
-    peer: int = 0
-    flag: int = 0
-    chunks: tuple[Chunk, ...] = ()
-    target: Place | None = None
-    left: Place | None = None
-    right: Place | None = None
-    weight: float = 0.0
+from mpitrain.engines.executor.instructions import Chunk, Instruction, Place, instruction_of, pairs_of, result_of
+from mpitrain.engines.executor.rows import COPY, POST, WAIT, Memory
 
 
 class Listing(NamedTuple):
@@ -59,33 +35,6 @@ class Listing(NamedTuple):
     instructions: Sequence[Instruction]
     cells: int
     flags: int
-
-
-def result_of(schedule: Schedule, rank: int) -> range:
-    """Return the output chunks whose values the collective gives to this rank."""
-    collective, is_root = schedule.algorithm.collective, rank == schedule.root
-    if collective in ("reduce_scatter", "scatter"):
-        return range(rank, rank + 1)
-    nothing = {"reduce": not is_root, "gather": not is_root, "bcast": is_root, "exscan": rank == 0}
-    return range(0 if nothing.get(collective) else schedule.chunks)
-
-
-def instruction_of(
-    how: Copy | Reduce | Move | Combine, weight: Fraction | None, chunks: tuple[Chunk, ...], target: Place, own: Place,
-    source: Place,
-) -> Instruction:  # fmt: skip
-    """Return what gives `target` the value of `source`, or that combined with `own`, as `how` and `weight` say."""
-    if isinstance(how, Copy | Move):
-        return Instruction(COPY if weight is None else SCALE, 0, 0, chunks, target, source, None, float(weight or 0))
-    if weight is not None:
-        return Instruction(MIX, 0, 0, chunks, target, own, source, float(weight))
-    return Instruction(COMBINE, 0, 0, chunks, target, *((source, own) if how.side is LEFT else (own, source)))
-
-
-def pairs_of(source: Chunks, target: Chunks) -> Iterator[tuple[int, int]]:
-    """Yield the numbers of chunks that belong together, in an order that is right if the two ranges overlap."""
-    pairs = list(zip(range(source.start, source.stop), range(target.start, target.stop), strict=True))
-    return reversed(pairs) if source.start < target.start and source.overlaps(target) else iter(pairs)
 
 
 @dataclass(eq=False)

@@ -6,22 +6,16 @@ segment, staging memory is bounded for every collective, and no sum's order depe
 
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
-from struct import Struct
 from typing import Any, NamedTuple
-
-import numpy as np
 
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Space
 from mpitrain.engines.binding import schedule_of
-from mpitrain.engines.chunks import ChunkLengths
-from mpitrain.engines.reductions import OPS, Op
-from mpitrain.engines.shared.lowering import Location, lowered_of
-from mpitrain.engines.shared.protocol import (
+from mpitrain.engines.executor.instructions import Instruction, Place, Shape, instruction_of, pairs_of, result_of
+from mpitrain.engines.executor.rows import (
     COMBINE,
     COPY,
     DIVIDE,
-    HEADER_BYTES,
     LEAVE,
     LINE,
     LOOP,
@@ -29,7 +23,6 @@ from mpitrain.engines.shared.protocol import (
     PAUSE,
     POST,
     RESERVE,
-    SLOT_DATA,
     STREAM,
     TRANSFER,
     WAIT,
@@ -37,17 +30,12 @@ from mpitrain.engines.shared.protocol import (
     Operand,
     Row,
     Table,
+    packed,
     rounded,
 )
-from mpitrain.engines.shared.staging import (
-    Instruction,
-    Listing,
-    Place,
-    instruction_of,
-    pairs_of,
-    result_of,
-    staged_listing,
-)
+from mpitrain.engines.shared.lowering import Location, lowered_of
+from mpitrain.engines.shared.protocol import HEADER_BYTES, SLOT_DATA
+from mpitrain.engines.shared.staging import Listing, staged_listing
 from mpitrain.errors import ScheduleError
 
 TILE = 256 << 10
@@ -59,32 +47,6 @@ STREAMED_FROM = 8 << 20
 TRANSFERRED_FROM = 32 << 10
 """Bytes of a chunk from which one copy by the operating system takes less than two of ours; four times as many where
 ranks outnumber cores. Between cores that share a cache ours are a little faster; between others, half as fast."""
-
-TYPES = (
-    "", "int8", "uint8", "int16", "uint16", "int32", "uint32", "int64", "uint64", "float16", "bfloat16", "float32",
-    "float64",
-)  # fmt: skip
-"""The types of numbers that the compiled executor combines, in the order of their numbers in executor.h."""
-
-OP_NUMBERS = {"sum": 1, "mean": 1, "prod": 2, "min": 3, "max": 4}
-
-_HEAD, _ROW = Struct("9q"), Struct("11qd")
-
-
-class Shape(NamedTuple):
-    """All that a table depends on. `lengths` count elements; `op` is None where nothing is combined.
-
-    This rank divides its result by `divisor` unless that is 0. If it `meets`, it does so even if it only sends.
-    """
-
-    algorithm: Algorithm
-    rank: int
-    size: int
-    lengths: ChunkLengths
-    dtype: np.dtype
-    op: Op | None
-    divisor: int = 0
-    meets: bool = False
 
 
 class Limits(NamedTuple):
@@ -177,7 +139,7 @@ class _Builder:
         self.longest = itemsize * max(exchanged or shape.lengths.lengths)
         self._streams = shape.op is None and itemsize * sum(shape.lengths.lengths) >= STREAMED_FROM
         tile = 32 * TILE if transfers else TILE  # nothing of a transfer stays in the cache
-        unit = LINE if shape.op is None or LINE % itemsize == 0 else itemsize
+        unit = shape.unit
         self._step, self._in_slot = (buffer_bytes // cells if cells else tile) // unit * unit or unit, 0
         self._stride = rounded(min(self._step, self.longest), LINE if self.longest > LINE else 16)
         if cells and cells * rounded(self.longest, 16) <= SLOT_DATA:
@@ -268,40 +230,13 @@ class _Builder:
         shape = self._shape
         rows += [Row(MEET), Row(LEAVE)] if shape.meets else [Row(LEAVE)]
         staged = 0 if self._in_slot else self._cells * self._stride
-        return _packed(
+        return packed(
             Table(rows, self._step, posts, self._in_slot, staged, self._shifts), shape.rank, shape.dtype, shape.op
         )
 
 
-def _packed(table: Table, rank: int = 0, dtype: np.dtype | None = None, op: Op | None = None) -> Table:
-    needed = dict.fromkeys(Memory, 0)
-    rows = []
-    for does, peer, value, *operands, weight in table.rows:
-        words: list[int] = []
-        for operand in operands:
-            words += (-1, 0) if operand is None else (len(Memory) * operand.rank + operand.memory, operand.offset)
-            if operand is not None and operand.rank == rank:
-                needed[operand.memory] = max(needed[operand.memory], operand.offset + value)
-        rows.append(_ROW.pack(does, peer, value, *words, weight))
-    numbers = (0, 0) if dtype is None else numbers_of(dtype, op)
-    sizes = needed[Memory.INPUT], needed[Memory.OUTPUT]
-    head = _HEAD.pack(table.step, table.posts, table.in_slot, *numbers, *sizes, *table.shifts)
-    return table._replace(packed=head + b"".join(rows))
-
-
-def numbers_of(dtype: np.dtype, op: Op | None) -> tuple[int, int]:
-    """Return the numbers of a type and an operation for the compiled executor; 0 for what only Python knows."""
-    ours = op is not None and op is OPS.get(op.name)
-    name = dtype.name if dtype.isnative else ""
-    if dtype.kind == "b":
-        name = "uint8"
-    if dtype.kind == "c" and op is OPS["sum"]:
-        name = name and f"float{4 * dtype.itemsize}"
-    return TYPES.index(name) if name in TYPES else 0, OP_NUMBERS[op.name] if op is not None and ours else 0
-
-
 def _without_data(*does: int) -> Table:
-    return _packed(Table([Row(each) for each in does], 1, 0, LINE))
+    return packed(Table([Row(each) for each in does], 1, 0, LINE))
 
 
 MEETING = _without_data(MEET, LEAVE)

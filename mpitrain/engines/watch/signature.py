@@ -110,31 +110,24 @@ def _hash(text: str) -> int:
     return 1 + int.from_bytes(blake2b(text.encode(errors="replace"), digest_size=7).digest(), "little")
 
 
-Mismatch = Callable[[list[Signature]], CollectiveMismatch]
-"""Makes the error of what every rank calls."""
+Mismatch = Callable[[Sequence[Signature | None]], CollectiveMismatch]
+"""Makes the error of what every rank calls; None stands for a rank that has not said it."""
 
 
-def mismatch_of(rank: int, job_ranks: Sequence[int], calls: Sequence[Signature]) -> CollectiveMismatch:
+def mismatch_of(rank: int, job_ranks: Sequence[int], calls: Sequence[Signature | None]) -> CollectiveMismatch:
     """Return this rank's error for what every rank calls. `job_ranks` are the ranks' numbers in the whole job."""
-    if len({call.text for call in calls}) == 1 and all(call.exchanged for call in calls):
-        given = zip(*(call.exchanged[0] for call in calls if call.exchanged), strict=True)
-        calls = [call.once_told(counts) for call, counts in zip(calls, given, strict=True)]
-    if all(call.element for call in calls) or len({call.element for call in calls} - {None}) > 1:
-        calls = [call.in_elements() for call in calls]
-    first = next((number for number, call in enumerate(calls) if call.error is None), 0)
-    return CollectiveMismatch(mismatch_text(calls, job_ranks), rank == first)
-
-
-def mismatch_text(calls: Sequence[Signature], job_ranks: Sequence[int]) -> str:
-    """For ranks that differ: one line that names the odd ones, and a line for each call with its ranks.
-
-    `job_ranks` are the ranks' numbers in the whole job.
-    """
-    by_rank = dict(enumerate(calls))
-    lines = [headline(by_rank, len(calls)), *listed(by_rank)]
+    known = [call for call in calls if call is not None]
+    if len(known) == len(calls) and len({call.text for call in known}) == 1 and all(call.exchanged for call in known):
+        given = zip(*(call.exchanged[0] for call in known if call.exchanged), strict=True)
+        known = [call.once_told(counts) for call, counts in zip(known, given, strict=True)]
+    if all(call.element for call in known) or len({call.element for call in known} - {None}) > 1:
+        known = [call.in_elements() for call in known]
+    by_rank = dict(zip((number for number, call in enumerate(calls) if call is not None), known, strict=True))
+    first = next((number for number, call in by_rank.items() if call.error is None), 0)
+    lines = [headline(by_rank, len(calls)), *listed({r: by_rank.get(r, "no answer") for r in range(len(calls))})]
     if list(job_ranks) != list(range(len(calls))):
         lines.append(f"  (this world consists of the job's {numbered(job_ranks)})")
-    return "\n".join(lines)
+    return CollectiveMismatch("\n".join(lines), rank == first)
 
 
 def headline(calls: Mapping[int, Signature], size: int) -> str:
@@ -146,6 +139,8 @@ def _who_differs(calls: Mapping[int, Signature], size: int) -> str:
     groups: dict[tuple[str, int], list[int]] = {}
     for rank, call in calls.items():
         groups.setdefault((call.text, call.earlier), []).append(rank)
+    if len(groups) == 1:
+        return f"a message among the {size} ranks is of another call, or has another count"
     usual = next((ranks for ranks in groups.values() if 2 * len(ranks) > len(calls)), None)
     names = _differences([calls[ranks[0]] for ranks in groups.values()])
     if usual is None:

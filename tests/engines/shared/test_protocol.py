@@ -9,8 +9,8 @@ from kernel_paths import forced
 from one_node import BUFFER_BYTES, WAYS, channels, parts
 
 from mpitrain import native
+from mpitrain.engines.executor.channel import Run, announcement_of
 from mpitrain.engines.shared import protocol, tables
-from mpitrain.engines.shared.channel import Run, announcement_of
 from mpitrain.engines.shared.tables import ANNOUNCING, MEETING
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import CollectiveFailed, CollectiveMismatch

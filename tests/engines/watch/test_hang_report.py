@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from mpitrain.engines.watch.hang_report import State, report
-from mpitrain.engines.watch.signature import Signature, mismatch_text
+from mpitrain.engines.watch.signature import Signature, mismatch_of
 from mpitrain.engines.watch.whereabouts import Waiting
 from mpitrain.rank_names import numbered
 
@@ -21,21 +21,21 @@ def call(count, **others):
 
 
 def test_a_minority_is_odd_and_a_half_is_not():
-    text = mismatch_text([call(3), call(4), call(3), call(4), call(3)], range(5))
+    text = str(mismatch_of(0, range(5), [call(3), call(4), call(3), call(4), call(3)]))
     assert text.startswith(f"ranks 1, 3 of 5 differ from the others in count{IN_STEP}")
     assert text.splitlines()[1:] == [
         "  ranks 0, 2, 4: allreduce(count=3, op=sum) at a.py:1",
         "  ranks 1, 3: allreduce(count=4, op=sum) at a.py:1",
     ]
-    text = mismatch_text([call(3), call(4, op="max"), call(3), call(4, op="max")], [1, 3, 5, 7])
+    text = str(mismatch_of(0, [1, 3, 5, 7], [call(3), call(4, op="max"), call(3), call(4, op="max")]))
     assert text.startswith(f"the 4 ranks differ in count, op{IN_STEP}")
     assert text.endswith("\n  (this world consists of the job's ranks 1, 3, 5, 7)")
-    text = mismatch_text([call(3), *[Signature("close", {})] * 2, call(3), call(3)], range(5))
+    text = str(mismatch_of(0, range(5), [call(3), *[Signature("close", {})] * 2, call(3), call(3)]))
     assert text.startswith(f"ranks 1, 2 of 5 make other calls than the others{IN_STEP}")
 
 
 def test_calls_that_are_alike_but_stand_apart_are_no_fault_and_both_named():
-    text = mismatch_text([call(3), replace(call(3), site="b.py:2"), call(4)], range(3))
+    text = str(mismatch_of(0, range(3), [call(3), replace(call(3), site="b.py:2"), call(4)]))
     assert text.splitlines() == [
         f"rank 2 of 3 differs from the others in count{IN_STEP.rstrip()}",
         "  rank 0: allreduce(count=3, op=sum) at a.py:1",

@@ -1,0 +1,101 @@
+"""Instructions: the rows of a table before the size of the data is known. And the shape of a call, which gives it."""
+
+from collections.abc import Iterator
+from fractions import Fraction
+from typing import NamedTuple
+
+import numpy as np
+
+from mpitrain.collectives.algorithm import Algorithm
+from mpitrain.collectives.schedule import Schedule
+from mpitrain.collectives.steps import LEFT, Chunks, Combine, Copy, Move, Reduce, Space
+from mpitrain.engines.binding import schedule_of
+from mpitrain.engines.call import Call
+from mpitrain.engines.chunks import ChunkLengths
+from mpitrain.engines.executor.rows import COMBINE, COPY, LINE, MIX, SCALE, Memory
+from mpitrain.engines.reductions import Op
+
+
+class Place(NamedTuple):
+    """A chunk of a rank's input or output, or a cell of its staging memory."""
+
+    rank: int
+    memory: Memory
+    number: int
+
+
+Chunk = tuple[int, Space, int]
+"""A chunk as a program names it: rank, space and number."""
+
+
+class Instruction(NamedTuple):
+    """A row of a table, for any size of data: it works on as many bytes as the shortest of its `chunks` has."""
+
+    does: int
+    peer: int = 0
+    flag: int = 0
+    chunks: tuple[Chunk, ...] = ()
+    target: Place | None = None
+    left: Place | None = None
+    right: Place | None = None
+    weight: float = 0.0
+
+
+class Shape(NamedTuple):
+    """All that a table depends on. `lengths` count elements; `op` is None where nothing is combined.
+
+    This rank divides its result by `divisor` unless that is 0. If it `meets`, it does so even if it only sends.
+    In a `pairwise` call a rank knows the lengths of its own messages only.
+    """
+
+    algorithm: Algorithm
+    rank: int
+    size: int
+    lengths: ChunkLengths
+    dtype: np.dtype
+    op: Op | None
+    divisor: int = 0
+    meets: bool = False
+    pairwise: bool = False
+
+    @property
+    def unit(self) -> int:
+        """Return the bytes of which a segment is a multiple: a cache line, unless that would cut an element."""
+        return LINE if self.op is None or LINE % self.dtype.itemsize == 0 else self.dtype.itemsize
+
+
+def shape_of(call: Call, algorithm: Algorithm, meets: bool) -> Shape:
+    """Return what the table of a call depends on."""
+    lengths = call.layout(schedule_of(algorithm, call.size, call.root).chunks)
+    if call.collective == "barrier":  # the flags say all that its token would
+        lengths = lengths._replace(lengths=(0,) * len(lengths.lengths))
+    computes = call.reduces or call.collective == "gossip"
+    op, pairwise = call.op if computes else None, call.own_counts or call.exchanged is not None
+    return Shape(algorithm, call.rank, call.size, lengths, call.dtype, op, call.divisor, meets, pairwise)
+
+
+def result_of(schedule: Schedule, rank: int) -> range:
+    """Return the output chunks whose values the collective gives to this rank."""
+    collective, is_root = schedule.algorithm.collective, rank == schedule.root
+    if collective in ("reduce_scatter", "scatter"):
+        return range(rank, rank + 1)
+    nothing = {"reduce": not is_root, "gather": not is_root, "bcast": is_root, "exscan": rank == 0}
+    return range(0 if nothing.get(collective) else schedule.chunks)
+
+
+def instruction_of(
+    how: Copy | Reduce | Move | Combine, weight: Fraction | None, chunks: tuple[Chunk, ...], target: Place, own: Place,
+    source: Place,
+) -> Instruction:  # fmt: skip
+    """Return what gives `target` the value of `source`, or that combined with `own`, as `how` and `weight` say."""
+    if isinstance(how, Copy | Move):
+        return Instruction(COPY if weight is None else SCALE, 0, 0, chunks, target, source, None, float(weight or 0))
+    if weight is not None:
+        return Instruction(MIX, 0, 0, chunks, target, own, source, float(weight))
+    return Instruction(COMBINE, 0, 0, chunks, target, *((source, own) if how.side is LEFT else (own, source)))
+
+
+def pairs_of(source: Chunks, target: Chunks) -> Iterator[tuple[int, int]]:
+    """Yield the numbers of chunks that belong together, in an order that is right if the two ranges overlap."""
+    pairs = list(zip(range(source.start, source.stop), range(target.start, target.stop), strict=True))
+    return reversed(pairs) if source.start < target.start and source.overlaps(target) else iter(pairs)

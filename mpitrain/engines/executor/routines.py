@@ -1,0 +1,376 @@
+"""Blocking calls, works, plans and comparisons of real ranks. All are tables that a channel runs.
+
+The calls of a world share one channel. Each plan has its own, so that plans may start in any order.
+"""
+
+import ctypes
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from mpitrain import native
+from mpitrain.engines.cache import Outcome, Shortcut
+from mpitrain.engines.call import Call
+from mpitrain.engines.check import Check, Comparison
+from mpitrain.engines.execute import Messenger
+from mpitrain.engines.executor.channel import Channel, Run, announcement_of
+from mpitrain.engines.executor.instructions import Shape
+from mpitrain.engines.executor.rows import Table
+from mpitrain.engines.plan import EngineWork, ReplayedPlan
+from mpitrain.engines.progress import Progress
+from mpitrain.engines.watch.recorder import RECORDER, Note
+from mpitrain.engines.watch.signature import Signature
+from mpitrain.engines.watch.sites import call_site
+from mpitrain.errors import CollectiveMismatch
+from mpitrain.world import Operation
+
+BRIEF = 20_000
+"""Nanoseconds that an executor waits in one place if other works need moving on."""
+
+VARIANTS = 16
+"""How many variants of one call are kept."""
+
+Array = np.ndarray | None
+
+
+class Engine:
+    """The channels of a world's ranks. A subclass makes the channels and their tables."""
+
+    patience: int
+    """Nanoseconds that the executor waits in one place before Python gets a turn."""
+
+    channel: Channel
+    """The channel of the world's calls."""
+
+    def __init__(self, rank: int, size: int, progress: Progress):
+        self.rank, self.size, self.progress = rank, size, progress
+        self.channels: list[Channel] = []  # all that some rank may still use
+        self._freed: list[Channel] = []
+        self.in_long_waits: Callable[[], None] | None = None  # may raise why the other ranks will never come
+
+    def meeting(self, called: Signature) -> Table:
+        """Return the table that compares this call with all ranks."""
+        raise NotImplementedError
+
+    def announcing(self, called: Signature) -> Table:
+        """Return the table for `announce`."""
+        raise NotImplementedError
+
+    def announce(self, run: Run) -> None:
+        """Queue a comparison, and move it on as far as it goes without waiting for other ranks."""
+        raise NotImplementedError
+
+    def collective(
+        self, shape: Shape, operation: Operation, called: Signature, shifts: tuple[int, int] = (0, 0)
+    ) -> "Collective":
+        """Return a collective, prepared for any arrays. `shifts` are added to all offsets in input and output."""
+        raise NotImplementedError
+
+    def look(self, channel: Any, run: Run) -> bool:
+        """Move a run on without a long wait. Return True if it is done."""
+        raise NotImplementedError
+
+    def linger(self) -> None:
+        """Raise what is wrong with the last call, which was the first of its kind. May wait a moment for that."""
+        self.channel.raise_earlier()
+
+    def free(self, channel: Channel, failed: bool = False) -> None:
+        """Leave a channel. Its memory is given back once all ranks have left."""
+        channel.leave(failed)
+        if channel not in self._freed:
+            self._freed.append(channel)
+
+    def forget_freed(self) -> None:
+        """Give back the memory of the channels that all ranks have left."""
+        for channel in [each for each in self._freed if each.leave()]:
+            self._freed.remove(channel)
+            self.channels.remove(channel)
+
+    def leave(self) -> bool:
+        """Leave all channels; return whether all ranks have."""
+        return all([channel.leave() for channel in self.channels])
+
+    def finish(self, channel: Channel, run: Run) -> None:
+        """Queue a run, wait until it is done, and raise its error."""
+        try:
+            channel.queue.append(run)
+            self.wait(channel, run)
+        except BaseException:
+            channel.give_up(run)
+            raise
+        if run.error is not None:
+            raise run.error
+
+    def wait(self, channel: Channel, run: Run) -> None:
+        """Return once a run of the queue is done."""
+        while not channel.advance(run, self.patience if self.progress.works.all_busy else BRIEF):
+            self.pause()
+
+    def pause(self) -> None:
+        """Let other works and MPI's messages move on: other ranks may wait for them."""
+        works = self.progress.works
+        works.raise_if_stopped()
+        if works.under_way:
+            works.move_on()
+        works.polled()
+        if self.in_long_waits is not None:
+            self.in_long_waits()
+
+
+class Routine:
+    """A kind of call of the world's channel, prepared for any arrays. Without a `table` it only compares the call.
+
+    `method` is the name that reports give it, if the program calls it by one of mpi4py's. Compiled code leaves a call
+    to Python if one of its arrays lies in the `declined_ranges` of addresses.
+    """
+
+    declined_ranges: list[tuple[int, int]] | None = None
+
+    def __init__(
+        self, engine: Engine, called: Signature, note: Note, method: str | None = None, table: Table | None = None
+    ):
+        self.method, self.table, self.patience = method, table or engine.meeting(called), engine.patience
+        self.engine, self.progress, self.called, self.note = engine, engine.progress, called, note
+        self.announcement = announcement_of(called, engine.size)
+
+    def staged_run(self, source: Array, target: Array, site: bytes) -> Run:
+        """Return a run of the table that compiled code takes, too."""
+        return Run(self.table, self.announcement, site)
+
+    def finish(self, run: Run) -> None:
+        self.engine.finish(self.engine.channel, run)
+
+    def resume(self, source: Array, target: Array, site: bytes) -> None:
+        """Finish a call that the shortcut has begun."""
+        run = self.staged_run(source, target, site)
+        run.number = self.engine.channel.state.call
+        self.finish(run)
+
+    def shortcut(self, outcome: Outcome) -> Shortcut | None:
+        """Return how the cache makes this call without Python."""
+        run = self.staged_run(None, None, b"")
+        return self.engine.channel.shortcut(run, self.note, self.patience, self.resume, outcome, self.declined_ranges)
+
+
+class Announcer(Routine):
+    """Compares a call that may not wait for other ranks. What is not known at once is raised by a later call."""
+
+    def __init__(self, engine: Engine, called: Signature, note: Note):
+        super().__init__(engine, called, note, table=engine.announcing(called))
+        self.patience = 0
+
+    def finish(self, run: Run) -> None:
+        self.engine.announce(run)
+        run.watched = False  # it goes on with a later call
+        if run.error is not None:
+            raise run.error
+
+
+class Collective(Routine):
+    """A collective of one shape, prepared for any arrays."""
+
+    def __init__(self, engine: Engine, table: Table, shape: Shape, operation: Operation, called: Signature):
+        note: Any = engine.progress.tally.note(operation)
+        super().__init__(engine, called, note, table=table)
+        self.shape, self.operation, self.reduction = shape, operation, (shape.dtype, shape.op)
+        self._variants: dict[object, Collective] = {}
+
+    def new_run(self, source: Array, target: Array, site: bytes) -> Run:
+        """Return a run on these arrays, with the table that suits them best."""
+        return self.staged_run(source, target, site)
+
+    def first_of_kind(self, run: Run) -> Run:
+        """Return a run that is about to join the world's queue, with another table if it is the first of its kind."""
+        return run
+
+    def own_channel(self, run: Run, call: Call) -> Channel:
+        """Return a channel for a plan that is kept, and give its `run` the table for it. Collective."""
+        raise NotImplementedError
+
+    def reads_all_first(self) -> bool:
+        """Return True if each segment of the input is read before that of the output is written."""
+        return False
+
+    def run_unless_all_decline(self, source: Array, target: Array, site: bytes, prepare: Callable[[], Any]) -> bool:
+        """Call `prepare`, make the call, and return True. If all ranks call this, it may only compare the call."""
+        prepare()
+        self.finish(self.first_of_kind(self.new_run(source, target, site)))
+        return True
+
+    def variant(self, element: str | None, shifts: tuple[int, int], method: str | None) -> "Collective":
+        """Return the same call on bytes that hold such elements, and on other parts of arrays."""
+        if len(self._variants) >= VARIANTS:
+            self._variants.clear()
+        if (key := (element, shifts, method)) not in self._variants:
+            signature = replace(self.called, element=element)
+            self._variants[key] = self.engine.collective(self.shape, self.operation, signature, shifts)
+            self._variants[key].method = method
+        return self._variants[key]
+
+    def resume(self, source: Array, target: Array, site: bytes) -> None:
+        super().resume(source, target, site)
+        self.engine.channel.raise_earlier()
+
+    def run(self, source: Array, target: Array, result: Any = None, site: bytes = b"") -> Any:
+        """Make the call, wait until it is done, and return `result`."""
+        engine, progress = self.engine, self.progress
+        noted = self.note.begin()
+        begun = progress.now() if progress.observers else None
+        try:
+            run = self.new_run(source, target, site or RECORDER.site_of(noted))
+            engine.finish(engine.channel, self.first_of_kind(run))
+        finally:
+            self.note.end(noted)
+        if begun is not None:
+            progress.tell_of(self.operation, begun)
+        engine.channel.raise_earlier()
+        return result
+
+    def start(self, source: Array, target: Array, result: Any) -> EngineWork:
+        """Start the call; its work returns `result`."""
+        return TablePlan(self, self.engine.channel, self.new_run(source, target, b""), "", result).start()
+
+
+class TablePlan(ReplayedPlan):
+    """A collective bound to its arrays. `run` is the pattern of its runs; a plan that is kept has its own channel."""
+
+    def __init__(self, routine: Collective, channel: Channel, run: Run, why: str, result: Any):
+        super().__init__(routine.progress, routine.operation, why, result, routine.note)
+        self.routine, self.executor, self.channel, self.called = routine, routine.engine, channel, routine.called
+        self._pattern, self._kept = run, channel is not routine.engine.channel
+
+    @classmethod
+    def once(cls, routine: Collective, call: Call, why: str) -> "TablePlan":
+        """Return the plan of one call without a plan."""
+        run = routine.new_run(call.array, call.received, call_site().encode(errors="replace"))
+        return cls(routine, routine.engine.channel, run, why, call.result)
+
+    @classmethod
+    def kept(cls, routine: Collective, call: Call, why: str) -> "TablePlan":
+        """Return a plan to run many times, whose call the ranks have compared. Collective."""
+        engine, run = routine.engine, routine.new_run(call.array, call.received, b"")
+        run.announcement = announcement_of(Signature("plan", {}), engine.size)
+        plan = cls(routine, routine.own_channel(run, call), run, why, call.result)
+        shortcut = plan.channel.shortcut(run, routine.note, engine.patience, plan._resume, Outcome(0, 1))
+        if shortcut is not None:
+            progress = plan.progress
+            state = plan.run, plan.result, progress.under_way, progress.observers, run.input, run.output, shortcut
+            vars(plan)["run"] = native.bound("run", ctypes.addressof(shortcut), *state)
+        return plan
+
+    def _resume(self, *_: object) -> None:
+        """Finish a run that the shortcut has begun."""
+        run = self.new_run()
+        run.number = self.channel.state.call
+        try:
+            self.executor.finish(self.channel, run)
+        except BaseException:
+            self.fail()
+            raise
+
+    def new_run(self) -> Run:
+        run = self._pattern
+        run = Run(
+            run.table, run.announcement, run.site, run.input, run.output, run.reduction, run.offer, run.choose,
+            run.peers, run.addresses,
+        )  # fmt: skip
+        return run if self._kept else self.routine.first_of_kind(run)
+
+    def run(self) -> Any:
+        if self._kept:
+            return super().run()
+        self.routine.run(self._pattern.input, self._pattern.output, None, self._pattern.site)
+        self.executor.linger()
+        return self.result
+
+    def replay(self) -> None:
+        self.executor.finish(self.channel, self.new_run())
+
+    def begin(self) -> "TableWork":
+        self.check_may_start()
+        work = TableWork(self)
+        self.work = work if self._kept else None
+        return work
+
+    def fail(self) -> None:
+        super().fail()
+        self._leave()
+
+    def _leave(self) -> None:
+        if self._kept and not self.channel.errors:
+            self.channel.errors.append(ValueError())  # which keeps a shortcut that somebody still holds from running
+            vars(self).pop("run", None)
+            self.executor.free(self.channel, self.failed)
+
+    def free(self) -> None:
+        self.check_idle("it is freed")
+        self._leave()
+        self._pattern, self.work, self.result = Run(self._pattern.table, b"", b""), None, None
+        self.freed, self.ready = True, False
+
+
+class TableWork(EngineWork):
+    """A plan under way."""
+
+    def __init__(self, plan: TablePlan):
+        super().__init__(plan)
+        self._plan, self._engine, self._channel, self._run = plan, plan.executor, plan.channel, plan.new_run()
+        self._run.site = self._run.site or RECORDER.site_of(self._noted)
+        self._channel.queue.append(self._run)
+        self.move_on()
+
+    def wait_and_move(self) -> None:
+        self._engine.wait(self._channel, self._run)
+        self.move_on()
+
+    def move_on(self) -> None:
+        if not self.done and self._engine.look(self._channel, self._run):
+            self._error = self._run.error
+            if self._error is not None:
+                self._plan.fail()
+            self.end()
+
+
+class TableCheck(Check):
+    """Comparisons in the channel of the world's calls, so that any two calls that differ meet there."""
+
+    def __init__(self, engine: Engine, messenger: Messenger, every: bool):
+        super().__init__(messenger, every)
+        self._engine = engine
+
+    def _run(self, called: Signature) -> Run:
+        site = RECORDER.caller() if called.site is None else called.site.encode(errors="replace")
+        return Run(self._engine.meeting(called), announcement_of(called, self._engine.size), site)
+
+    def agree(self, called: Signature) -> None:
+        self.settle()
+        try:
+            self._engine.finish(self._engine.channel, self._run(called))
+        except CollectiveMismatch:
+            self._engine.progress.tally.collectives += 1
+            raise
+
+    def comparison(self, called: Signature) -> Comparison:
+        request = RunRequest(self._engine, self._run(called))
+        self._engine.channel.queue.append(request.run)  # now, in the order of the calls
+
+        def compared() -> Comparison:
+            yield [request]
+            assert request.run.error is None or isinstance(request.run.error, Exception)
+            return request.run.error
+
+        return compared()
+
+
+class RunRequest:
+    """A run of the world's channel that is asked for as MPI's requests are."""
+
+    def __init__(self, engine: Engine, run: Run):
+        self.engine, self.run = engine, run
+
+    def Test(self) -> bool:
+        if not self.engine.look(self.engine.channel, self.run):
+            self.engine.progress.works.polled()
+        return self.run.done

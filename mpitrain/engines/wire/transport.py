@@ -1,0 +1,62 @@
+"""What the engine needs of an MPI library, and what it knows of the links. `engines/mpi/transport.py` provides both."""
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple, Protocol
+
+import numpy as np
+
+
+class Link(NamedTuple):
+    """How messages are cut. It is alike on all ranks, and changes no result.
+
+    A message has at most `segment` bytes, and `strands` segments are under way at a time. Up to `frame` bytes are
+    copied behind a stamp, which takes less time than a message of the stamp's own.
+    """
+
+    segment: int
+    strands: int
+    frame: int
+
+
+class Request(Protocol):
+    """A message under way, as mpi4py has it."""
+
+    def Test(self) -> bool: ...
+
+    def Cancel(self) -> None: ...
+
+
+class Transport(Protocol):
+    """The messages of one communicator, which nobody else uses.
+
+    `functions` are for compiled code: the addresses of MPI_Isend, MPI_Irecv, MPI_Test and MPI_Iprobe, and the handles
+    of the communicator and of MPI_BYTE. They are None if they cannot be had. Tags go from 1 to `most_tag`. An error of
+    the class `failure` says that messages will never come.
+    """
+
+    rank: int
+    size: int
+    most_tag: int
+    functions: tuple[int, ...] | None
+    failure: type[Exception]
+
+    def send(self, data: np.ndarray, peer: int, tag: int) -> Request:
+        """Start to send these bytes."""
+
+    def receive(self, data: np.ndarray, peer: int, tag: int) -> Request:
+        """Start to receive at most these bytes."""
+
+    def request_of(self, handle: int) -> Request:
+        """Return the request that compiled code has got this handle for."""
+
+    def error_of(self, code: int) -> Exception:
+        """Return the exception for a code that the library has returned to compiled code."""
+
+    def notify(self, peer: int, topic: int, notice: object) -> None:
+        """Send an object to a rank, without waiting for it."""
+
+    def notices(self, topic: int) -> Mapping[int, Any]:
+        """Return the latest notice on a topic from each rank that has sent one."""
+
+    def fall_silent(self) -> bool:
+        """Send no more notices. Return True once all ranks have said so, and all notices have arrived."""

@@ -1,0 +1,147 @@
+"""Between nodes every call is compared, without checked mode: ranks that differ get an error, and no result."""
+
+import time
+
+import numpy as np
+import pytest
+from mpi4py import MPI
+
+import mpitrain
+from mpitrain.engines.mpi.world import MPIWorld
+from mpitrain.engines.wire import inquiry
+from mpitrain.errors import CollectiveFailed, CollectiveMismatch
+
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.gate,
+    pytest.mark.skipif(MPI.COMM_WORLD.size == 1, reason="one rank agrees with itself"),
+]
+
+SIZE = MPI.COMM_WORLD.size
+ODD = MPI.COMM_WORLD.rank == SIZE - 1
+
+
+@pytest.fixture(autouse=True, params=sorted({1, min(2, SIZE - 1)}), ids="{} a node".format)
+def nodes(request, monkeypatch):
+    monkeypatch.setenv("MPITRAIN_CHECK", "0")
+    monkeypatch.setenv("MPITRAIN_RANKS_PER_NODE", str(request.param))
+    monkeypatch.setattr(inquiry, "SUSPICION", 0.01)
+    monkeypatch.setattr(inquiry, "PATIENCE", 20)
+
+
+@pytest.fixture
+def world():
+    world = MPIWorld(MPI.COMM_WORLD)
+    yield world
+    world.close()
+
+
+def guarded(count, dtype=np.float32):
+    """Return ones with more of them behind, which no message may reach."""
+    return np.ones(count + 100_000, dtype)[:count]
+
+
+def refused(call, difference):
+    """Return the lines of the error that every rank must get."""
+    with pytest.raises(CollectiveMismatch) as mismatch:
+        call()
+    headline, *calls = str(mismatch.value).splitlines()
+    assert difference in headline
+    assert len(calls) == 2 and calls[1].startswith(f"  rank {SIZE - 1}: ") and __file__.rpartition("/")[2] in calls[1]
+    return calls
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "ring", "library"])
+@pytest.mark.parametrize(("usual", "odd"), [(0, 1), (16, 15), (3, 15_000), (70_001, 70_002), (7, 300_007)])
+def test_counts_that_differ(world, algorithm, usual, odd):
+    """Both calls are known to the cache. With `auto`, the last two pairs take other algorithms."""
+    for count in (usual, odd):
+        world.allreduce(np.ones(count, np.float32), algorithm=algorithm)
+    data = guarded(odd if ODD else usual)
+    calls = refused(lambda: world.allreduce(data, algorithm=algorithm), "in count")
+    assert f"count={usual}," in calls[0] and f"count={odd}," in calls[1]
+    assert (data.base[data.size :] == 1).all()
+    for count in (usual, odd):
+        assert (world.allreduce(np.ones(count, np.float32), algorithm=algorithm) == SIZE).all()
+
+
+DIFFERENCES = {
+    "in dtype": lambda world: world.allreduce(np.ones(16, np.int32 if ODD else np.float32)),
+    "in op": lambda world: world.allreduce(np.ones(16), "max" if ODD else "sum"),
+    "in root": lambda world: world.bcast(np.ones(16), SIZE - 1 if ODD else 0),
+    "in count": lambda world: world.start_reduce(np.ones(16 + ODD)).wait(),
+    "call": lambda world: world.barrier() if ODD else world.allgather(np.ones(SIZE)),
+}
+
+
+@pytest.mark.parametrize("difference", DIFFERENCES)
+def test_other_differences(world, difference):
+    refused(lambda: DIFFERENCES[difference](world), difference)
+    assert (world.allreduce(np.ones(3)) == SIZE).all()
+
+
+def test_a_rank_that_comes_late_is_named(world):
+    time.sleep(0.1 * ODD)
+    refused(lambda: world.allreduce(np.ones(3 + ODD)), "in count")
+
+
+def test_calls_in_another_order(world):
+    works = [world.start_allreduce(np.ones(count)) for count in ((5, 3, 4, 6) if ODD else (5, 4, 3, 6))]
+    for work in works[1:3]:
+        refused(work.wait, "in count")
+    assert (works[0].wait() == SIZE).all() and (works[3].wait() == SIZE).all()
+
+
+def test_roots_that_hear_of_nobody_get_the_error_in_a_later_call(world):
+    for root in (0, SIZE - 1):
+        world.bcast(np.ones(3), root, algorithm="linear")
+
+    def program():
+        world.bcast(np.ones(3), SIZE - 1 if ODD else 0, algorithm="linear")
+        world.allreduce(np.ones(3))
+
+    calls = refused(program, "in root")
+    assert "root=0" in calls[0] and f"root={SIZE - 1}" in calls[1]
+
+
+def test_ranks_that_an_error_has_left_in_different_calls_make_no_more(world):
+    for count in (3, 4):
+        world.bcast(np.ones(count), algorithm="linear")
+
+    def program():
+        world.bcast(np.ones(3 + ODD), algorithm="linear")  # the root leaves this call, and the last rank does not
+        world.allreduce(np.ones(3))
+
+    refused(program, "in count")
+    with pytest.raises(CollectiveFailed, match="an earlier error has left its ranks in different calls"):
+        world.allreduce(np.ones(3))
+
+
+@pytest.mark.parametrize("algorithm", ["linear", "library"])
+@pytest.mark.parametrize("count", [0, 3])
+def test_counts_of_an_alltoall_that_do_not_fit(world, algorithm, count):
+    given, wanted = [2] * SIZE, [count if ODD else 2] + [2] * (SIZE - 1)
+    with pytest.raises(CollectiveMismatch, match=f"received_counts={count} from rank 0, which gives 2"):
+        world.alltoall(np.ones(sum(given)), None, given, wanted, algorithm=algorithm)
+
+
+def test_plans_of_the_library_in_another_order(world):
+    plans = [world.plan("allreduce", np.ones(3), algorithm="library") for _ in range(2)]
+    refused(plans[ODD].run, "call")
+
+
+@pytest.mark.parametrize("algorithm", ["auto", "library"])
+@pytest.mark.parametrize("started", [False, True])
+def test_a_communicators_calls(algorithm, started):
+    comm, odd = mpitrain.Communicator(MPI.COMM_WORLD, algorithm), np.ones(4, np.int32 if ODD else np.float32)
+
+    def call(name, *arguments):
+        return getattr(comm, f"I{name.lower()}")(*arguments).Wait() if started else getattr(comm, name)(*arguments)
+
+    refused(lambda: call("Allreduce", MPI.IN_PLACE, odd), "in dtype")
+    refused(lambda: call("Bcast", odd), "in dtype")
+    with pytest.raises(CollectiveMismatch):
+        call("Gatherv", np.ones(2 + ODD), [np.empty(2 * SIZE), [2] * SIZE])
+    call("Allreduce", np.ones(3), sums := np.empty(3))
+    assert (sums == SIZE).all()
+    comm.free()
