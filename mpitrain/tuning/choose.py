@@ -100,8 +100,12 @@ def _measured(
     return told(collective, costs, f"measured {sizes}, {place}")
 
 
-CLUSTER = Links(far=Wire(1.5e-6, 1 / 12.5e9), near=Wire(5e-7, 1 / 10e9), gamma=1 / 20e9, step=4e-6)
-"""Where nothing was measured: the network `cluster` of `mpitrain price`, and what a step costs besides."""
+CLUSTER = Links(far=Wire(1.5e-6, 1 / 12.5e9), near=Wire(5e-7, 1 / 10e9), gamma=1 / 20e9)
+"""The network `cluster` of `mpitrain price`."""
+
+UNKNOWN = Links(far=Wire(10e-6, 1 / 1.25e9), near=Wire(3e-7, 1 / 10e9), gamma=1 / 20e9, step=1e-6, local=1 / 20e9)
+"""What `auto` assumes where no table was measured: TCP at 10 Gb/s. It never assumes what this job has measured,
+since the choice fixes the order of a sum."""
 
 BLIND = 1.05
 """How many times longer the MPI library takes than the best algorithm would: its rules do not know the network.
@@ -114,7 +118,7 @@ def priced(
     place: JobShape,
     node_sizes: tuple[int, ...] | None,
     allowed: Allowed,
-    links: Links = CLUSTER,
+    links: Links = UNKNOWN,
 ) -> Choice:
     """The cheapest by messages. `ScheduleError` where nothing can do it."""
     costs: dict[Candidate, float] = {}

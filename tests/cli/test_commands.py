@@ -155,7 +155,7 @@ def test_what_is_wrong_in_a_run_is_said_of_its_file(here, tmp_path):
     ("arguments", "told", "times"),
     [
         (("--algorithm", "torus(rows=2)", "-n", "5"), "torus(rows=2).allreduce            proved at sizes 2, 4 (", 1),
-        (("--algorithm", "hierarchical(ranks_per_node=3+1)", "-n", "6"), " proved at sizes 4 (", 3),
+        (("--algorithm", "hierarchical(ranks_per_node=3+1)", "-n", "6"), " proved at sizes 4 (", 4),
         (
             ("allreduce", "--algorithm", "torus(rows=7)", "-n", "6"),
             "mpitrain: torus: rows=7 at size 6: expected a divisor of 6\n", 1,

@@ -87,7 +87,7 @@ def test_all_numbers_are_written(scale, tmp_path):
 def test_the_cheapest_algorithm_is_named(scale):
     out = scale("--model", "resnet50", "--network", "flat", "--ranks", 4096, "--algorithm", "auto")[1]
     (line,) = [line for line in out.splitlines() if line.startswith("  4096")]
-    assert line.split()[-1] == "halving_doubling"
+    assert line.split()[-1] in ("halving_doubling", "circulant")  # equal rounds and bytes at a power of two
 
 
 def test_a_bound_is_marked_as_one(scale):

@@ -16,6 +16,7 @@ from mpi4py import MPI
 
 import mpitrain
 from mpitrain import CollectiveMismatch, native
+from mpitrain.engines.executor.rows import SEND, SEND_FRAME
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.engines.shared import arena, engine
 from mpitrain.engines.watch.autopsy import Flight
@@ -400,12 +401,11 @@ def test_other_threads_and_signals_have_their_turn_during_a_wait(world):
 def test_hierarchical_algorithms_send_no_message_within_a_node(executor, monkeypatch, collective):
     monkeypatch.setenv("MPITRAIN_RANKS_PER_NODE", "2")
     with MPIWorld(MPI.COMM_WORLD) as world:
-        peers, prepare = set(), world.messenger.prepare
-        monkeypatch.setattr(
-            world.messenger, "prepare", lambda stage, *rest: (peers.update(dict(stage.send)), prepare(stage, *rest))[1]
-        )
+        tables, table_of = [], world.wire.table_of
+        monkeypatch.setattr(world.wire, "table_of", lambda *call: (tables.append(table_of(*call)), tables[-1])[1])
         for count in (0, 1, 1003, 200_003):
             check_calls(world, collective, "hierarchical", count)
         works = [world.start_allreduce(np.full(999, n + 0.0), "mean", algorithm="hierarchical") for n in range(9)]
         assert [work.wait()[0] for work in works[:: 1 if RANK % 2 else -1]] == [*range(9)][:: 1 if RANK % 2 else -1]
+    peers = {row.peer for table, _ in tables for row in table.rows[table.body :] if row.does in (SEND, SEND_FRAME)}
     assert peers and all(peer // 2 != RANK // 2 for peer in peers)

@@ -2,12 +2,14 @@
 
 import signal
 import weakref
+from contextlib import suppress
 
 import numpy as np
 import pytest
 from mpi4py import MPI
 
 from mpitrain.engines.mpi.world import MPIWorld
+from mpitrain.errors import CollectiveFailed
 
 pytestmark = [pytest.mark.mpi, pytest.mark.gate]
 
@@ -79,6 +81,7 @@ def test_a_call_that_was_given_up_writes_to_no_other_memory(count):
     if MPI.COMM_WORLD.size == 1:
         pytest.skip("takes a message")
     world, others = MPIWorld(MPI.COMM_WORLD, engine="mpi"), []
+    world.bcast(np.zeros(count), root=1, algorithm="linear")  # in the first one, the root would wait for rank 0
     if world.rank == 0:
         before = signal.signal(signal.SIGALRM, late)
         signal.setitimer(signal.ITIMER_REAL, 0.1)
@@ -88,7 +91,8 @@ def test_a_call_that_was_given_up_writes_to_no_other_memory(count):
         others = [np.zeros(count) for _ in range(4)]
     MPI.COMM_WORLD.Barrier()
     if world.rank > 0:
-        world.bcast(np.full(count, 7.0), root=1, algorithm="linear")
+        with suppress(CollectiveFailed):  # those that need rank 0 hear that it has given up
+            world.bcast(np.full(count, 7.0), root=1, algorithm="linear")
     MPI.COMM_WORLD.Barrier()
     assert not any(other.any() for other in others)
 

@@ -10,7 +10,7 @@ from mpitrain.collectives.catalogue import CATALOGUE, find
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Candidate, JobShape, Measured, Tuning, choose
 from mpitrain.tuning.candidates import size_in_words
-from mpitrain.tuning.choose import CLUSTER
+from mpitrain.tuning.choose import UNKNOWN
 from mpitrain.tuning.defaults import A_CORE_EACH, IN_RANK_ORDER, MORE_RANKS_THAN_CORES
 
 QUIET = JobShape("Some MPI 1", ranks=4, nodes=1, ranks_per_node=4, crowded=False)
@@ -61,7 +61,7 @@ def test_operations_that_do_not_commute_get_an_ordered_algorithm(engines):
 @pytest.mark.parametrize(
     ("nbytes", "place", "engines", "way", "reason", "runner_up"),
     [
-        (9, QUIET, ("mpi",), "library", "up to 2 KiB, a core for each rank", "mpi recursive_doubling"),
+        (9, QUIET, ("mpi",), "mpi recursive_doubling", "up to 2 KiB, a core for each rank", "library"),
         (1 << 30, QUIET, ("shared", "mpi"), "shared direct", "above 1 MiB, a core for each rank", "mpi ring"),
         (1 << 30, QUIET, ("mpi",), "mpi ring", "above 1 MiB, a core for each rank", "library"),
         (1 << 20, CROWDED, ("mpi",), "mpi direct", "above 64 KiB, more ranks than cores", "library"),
@@ -141,10 +141,10 @@ def test_small_calls_without_a_plan_take_shared_memory_whatever_was_measured():
 
 def test_several_nodes_are_priced():
     choice = choose("allreduce", 1 << 26, Tuning(APART, node_sizes=(2, 2)), engines=("mpi",), library=False)
-    network = "1.5 us a message, 12.5 GB/s between nodes"
+    network = "10 us a message, 1.25 GB/s between nodes"
     assert choice.reason == f"cost model: 4 ranks on 2 nodes, {network}, nothing measured here"
     found = terms("allreduce", 4, (2, 2))
-    assert choice.seconds == pytest.approx(min(of.steps * 4e-6 + of.seconds(1 << 26, CLUSTER) for of in found))
+    assert choice.seconds == pytest.approx(min(of.steps * 1e-6 + of.seconds(1 << 26, UNKNOWN) for of in found))
 
 
 def test_algorithms_of_nodes_are_for_ranks_that_follow_each_other():
@@ -162,7 +162,14 @@ def test_the_model_takes_few_steps_for_small_data_and_few_bytes_for_large():
     by_name = {of.algorithm: of for of in terms("allreduce", 64)}
     assert by_name[small.algorithm].steps <= 6  # log2 of the ranks
     assert max(port.far for port in by_name[large.algorithm].ports) <= 2 * 63 / 64  # Patarasuk and Yuan's bound
-    assert choose("allreduce", 8, sixty_four, engines=("mpi",)).algorithm == "library"
+    assert choose("allreduce", 8, sixty_four, engines=("mpi",)) == small  # the library would need a comparison first
+
+
+@pytest.mark.parametrize("nodes", [3, 6, 12])
+def test_the_model_moves_no_large_data_within_a_rank_for_nothing(nodes):
+    """Bruck's alltoall rotates its blocks twice. On 3 ranks that saves no message."""
+    tuning = Tuning(JobShape("Some MPI 1", nodes, nodes, 1, crowded=False), node_sizes=(1,) * nodes)
+    assert choose("alltoall", 16 << 20, tuning, engines=("mpi",)).algorithm == "pairwise"
 
 
 def test_the_model_serves_thousands_of_ranks():

@@ -7,7 +7,8 @@ other is added up:
                of the wires between nodes if some rank sends there in this step, since the others wait for it
     bytes      those that pass the busiest rank's port, and those that it sums. What it exchanges with other nodes
                shares the node's port with what the others of its node do
-    steps      what each costs besides, such as our loop in Python
+    local      the bytes that a rank copies or combines between its steps
+    steps      what each costs besides, such as the wait for its slowest message
 
 Hockney, The communication challenge for MPP: Intel Paragon and Meiko CS-2, Parallel Computing 20(3), 1994
 """
@@ -25,18 +26,23 @@ from mpitrain.interconnect.topology import Wire
 
 MEETING = 1.03  # what arrives from several ranks at once takes so much longer: direct beside ring, docs/performance.md
 
-CIRCULANT_BETWEEN_NODES = "hierarchical(outer=circulant)"
-"""Priced beside the catalogue's algorithms, which have their default parameters."""
+BETWEEN_NODES = {
+    "allreduce": ("recursive_doubling", "circulant"),
+    "reduce_scatter": ("circulant",),
+    "allgather": ("circulant",),
+}
+"""What is priced as the outer algorithm of `hierarchical`, besides the ring that the catalogue's has."""
 
 
 class Links(NamedTuple):
-    """The wires between nodes (far) and within one (near), the seconds to sum a byte, and those that a step costs
-    besides."""
+    """The wires between nodes (far) and within one (near), the seconds to sum a byte, those that a step costs
+    besides, and those for a byte of a local action."""
 
     far: Wire
     near: Wire
     gamma: float = 0.0
     step: float = 0.0
+    local: float = 0.0
 
 
 class Port(NamedTuple):
@@ -56,13 +62,14 @@ class Terms(NamedTuple):
     near: float
     ports: tuple[Port, ...]  # of some ranks
     sent: float  # bytes of the rank that sends most, for each byte of data
+    local: float  # bytes of local actions, for each byte of data
 
     def seconds(self, nbytes: int, links: Links) -> float:
         """Without what steps cost besides."""
         alphas, betas = zip(*(map(float, wire) for wire in links[:2]), strict=True)
         rates = (*betas, links.gamma)
         busiest = max(sum(rate * share for rate, share in zip(rates, port, strict=True)) for port in self.ports)
-        return self.far * alphas[0] + self.near * alphas[1] + nbytes * busiest
+        return self.far * alphas[0] + self.near * alphas[1] + nbytes * (busiest + self.local * links.local)
 
 
 @lru_cache(maxsize=256)
@@ -71,9 +78,8 @@ def terms(
 ) -> tuple[Terms, ...]:
     """Of all algorithms that apply at this size. Kept: it follows from the arguments alone."""
     node, names = node_sizes[0] if node_sizes else 1, list(CATALOGUE[collective])
-    # Up to 3 nodes a ring takes no more steps; without ranks that share a node it is the plain circulant.
-    if "circulant" in names and node_sizes and 3 < len(node_sizes) < ranks:
-        names.append(CIRCULANT_BETWEEN_NODES)
+    if node_sizes and 1 < len(node_sizes) < ranks:  # else it would be the outer algorithm alone
+        names += (f"hierarchical(outer={outer})" for outer in BETWEEN_NODES.get(collective, ()))
     found = [_terms(name, _fitted(collective, name, node_sizes or (), segments), ranks, node) for name in names]
     return tuple(terms for terms in found if terms is not None)
 
@@ -123,6 +129,7 @@ def _terms(name: str, algorithm: Algorithm, ranks: int, node: int) -> Terms | No
         max(steps, own) - far,
         tuple(Port(scale * shared * (port.far > 0), scale * port.near, scale * port.summed) for port in ports),
         most,
+        max(map(_local_chunks, programs)) / schedule.chunks,
     )
 
 
@@ -155,6 +162,10 @@ def habits(
             hops[distance, peer in answering].append(chunk_count(message))
     found = (Hop(*where, len(chunks), sum(chunks) / schedule.chunks) for where, chunks in hops.items())
     return summed / schedule.chunks, tuple(found)
+
+
+def _local_chunks(program: Program) -> int:
+    return sum(action.target.stop - action.target.start for step in program for action in step.local)
 
 
 def _port(program: Program, node: int, chunks: int) -> Port:

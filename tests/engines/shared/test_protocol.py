@@ -10,6 +10,7 @@ from one_node import BUFFER_BYTES, WAYS, channels, parts
 
 from mpitrain import native
 from mpitrain.engines.executor.channel import Run, announcement_of
+from mpitrain.engines.executor.rows import COPY
 from mpitrain.engines.shared import protocol, tables
 from mpitrain.engines.shared.tables import ANNOUNCING, MEETING
 from mpitrain.engines.watch.signature import Signature
@@ -88,7 +89,7 @@ def test_staging_memory_and_tables_do_not_grow_with_the_data(collective, algorit
 def test_a_sum_goes_back_into_the_cell_that_it_came_from():
     """So every number is staged once, and the sum is fused with its copy."""
     rows = parts("allreduce", "direct", 2, 1000, "staged")[0].run.table.rows
-    copy_in, combine, copy_out = (row for row in rows if row.does >= protocol.COPY)
+    copy_in, combine, copy_out = (row for row in rows if row.does >= COPY)
     assert (combine.also, copy_out.left) == (combine.right, copy_in.target)
 
 
