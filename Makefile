@@ -67,6 +67,8 @@ test-kernels: PROGRAM = clang
 test-kernels: DEBIAN = clang
 test-pages: PROGRAM = chromium
 test-pages: DEBIAN = chromium fonts-dejavu-core
+bench: PROGRAM = tc
+bench: DEBIAN = iproute2
 test-slurm: PROGRAM = slurmd
 test-slurm: DEBIAN = slurm-wlm munge libpmix-dev iproute2
 
@@ -131,6 +133,8 @@ docs: $(VENV)/installed-lint  ## the manual as a site with search and reference:
 	$(BIN)/python docs/site/build.py
 
 bench: $(VENV)/installed  ## measure anew what docs/performance.md tells: about an hour on a quiet machine
+	$(INSTALL_PROGRAM)
+	$(if $(ROOT),@$(MAKE) --silent MPI=mpich VENV=.venv-mpich .venv-mpich/installed)
 	$(BIN)/python benchmarks/performance.py $(ARGS)
 
 gpu-check:  ## all that only a GPU can tell, with PYTHON=python3 as it is; writes docs/gpu-results.md

@@ -29,11 +29,23 @@ COLLECTIVES = ("allreduce", "reduce_scatter", "allgather", "bcast", "reduce", "a
 FEW = "--rounds 9"  # there are several jobs
 
 
+SIZES = "8,64,256,1K,4K,16K,64K,256K,1M,4M,16M,32M"  # of the tables of messages
+MPICH = ".venv-mpich/bin/python"
+
+
 class Command(NamedTuple):
+    """A program on so many `ranks` of this machine, or on each of so many make-believe `hosts`."""
+
     ranks: int
     program: str
+    hosts: int = 0
+    rate: str = "none"
+    python: str = "python"
 
     def __str__(self) -> str:
+        if self.hosts:
+            where = f"--hosts {self.hosts} --ranks-per-host {self.ranks} --rate {self.rate} --mtu 9000"
+            return f"{self.python} benchmarks/hosts/hosts.py {where} -- {self.program}"
         return f"mpirun -n {self.ranks} python {self.program}" if self.ranks > 1 else f"python {self.program}"
 
 
@@ -71,8 +83,6 @@ def sections() -> dict[str, Section]:
     ):
         every = {(name, ranks): Command(ranks, f"{bench} {name} {FEW}") for name in names for ranks in RANKS}
         found[title] = Section(f"mpirun -n N python {bench} COLLECTIVE {FEW}", every, table)
-    messages = f"--engine mpi --algorithm all --memory foreign --nbytes 1K,64K,1M,16M {FEW}"
-    found["messages"] = by_ranks(f"{bench} allreduce {messages}", tables.algorithms)
     types = ("float16", "bfloat16", "float32")
     found["dtypes"] = on_two(
         f"{bench} allreduce --call adhoc --memory foreign --nbytes 1M --dtype {{}}", types, tables.dtypes
@@ -88,6 +98,34 @@ def sections() -> dict[str, Section]:
         found["versus_torch"] = on_two(f"{versus} --compile", models, tables.versus, ranks=1)
         found["versus_threads"] = on_two(f"{versus} --threads 2", models, tables.versus, ranks=1)
         found["versus_ddp"] = on_two(versus, ("mlp", "cnn", "gpt"), tables.versus)
+    return found | (sections_of_hosts() if os.geteuid() == 0 else {})
+
+
+def sections_of_hosts() -> dict[str, Section]:
+    """Return the sections that need root, for the network namespaces."""
+
+    def bench(collective: str) -> str:
+        return f"-m mpitrain bench {collective} --call adhoc --memory foreign --nbytes {SIZES} {FEW}"
+
+    allreduce, two = bench("allreduce"), Command(1, bench("allreduce"), hosts=2)
+    rows = {
+        "allreduce, 2 hosts": two,
+        "allreduce, 4 hosts": Command(1, allreduce, hosts=4),
+        "allreduce, 2 hosts of 2 ranks": Command(2, allreduce, hosts=2),
+        "allreduce, 4 hosts at 1 Gb/s": Command(1, allreduce, hosts=4, rate="1gbit"),
+        "allreduce, `--engine mpi` on 2 ranks of one node": Command(2, f"{allreduce} --engine mpi"),
+    }
+    for name in ("reduce_scatter", "allgather", "bcast", "alltoall"):
+        rows[f"{name}, 3 hosts"] = Command(1, bench(name), hosts=3)
+    shown = "python benchmarks/hosts/hosts.py --hosts H --ranks-per-host N --rate none|1gbit --mtu 9000 --"
+    found = {"hosts": Section(f"{shown} {bench('COLLECTIVE')}", rows, tables.hosts)}
+    if importlib.util.find_spec("torch") is not None:
+        steps = {name: Command(1, f"benchmarks/versus_torch.py --model {name}", hosts=2) for name in ("mlp", "cnn")}
+        found["hosts_ddp"] = Section(f"{steps['mlp']}|cnn", steps, tables.versus)
+        if (HERE.parent / MPICH).exists():
+            gloo = two._replace(program=f"benchmarks/versus_gloo.py --nbytes {SIZES} {FEW}")
+            peers = {"Open MPI": two, "MPICH": two._replace(python=MPICH), "gloo": gloo}
+            found["hosts_peers"] = Section(str(two), peers, tables.peers)
     return found
 
 
@@ -98,16 +136,16 @@ def rewrite(written: Mapping[str, str]) -> None:
 
 def run(command: Command, file: Path) -> Result:
     """One job, and what it wrote. Ends the program, with what the job said, if it fails."""
-    program = (sys.executable, *command.program.split(), "--json", str(file))
-    launch = plan(os.environ, survey(os.environ), command.ranks, program)
-    environment = os.environ | dict(launch.environment)
-    job = subprocess.run(
-        launch.command if command.ranks > 1 else program,
-        cwd=HERE.parent,
-        env=environment,
-        capture_output=True,
-        text=True,
-    )
+    words, environment = [*command.program.split(), "--json", str(file)], dict(os.environ)
+    if command.hosts:
+        python, *hosts = str(command._replace(program="")).split()
+        words = [sys.executable if python == "python" else str(HERE.parent / python), *hosts, *words]
+    elif command.ranks > 1:
+        launch = plan(os.environ, survey(os.environ), command.ranks, (sys.executable, *words))
+        words, environment = [*launch.command], environment | dict(launch.environment)
+    else:
+        words = [sys.executable, *words]
+    job = subprocess.run(words, cwd=HERE.parent, env=environment, capture_output=True, text=True)
     if job.returncode != 0:
         sys.exit(f"{command} ended with {job.returncode}:\n{job.stdout}{job.stderr}")
     return json.loads(file.read_text())

@@ -35,7 +35,7 @@ def markdown(titles: Sequence[str], rows: Iterable[Sequence[str]], words: int = 
 def medians(jobs: Sequence[Result]) -> list[Record]:
     """The records of several jobs of one command, each number the median of the jobs'."""
     return [
-        alike[0] | {key: _median(alike, key) for key in MEASURED if alike[0][key] is not None}
+        alike[0] | {key: _median(alike, key) for key in MEASURED if alike[0].get(key) is not None}
         for alike in zip(*(job["records"] for job in jobs), strict=True)
     ]
 
@@ -82,15 +82,26 @@ def collective(by_ranks: Mapping[int, Sequence[Result]]) -> str:
     return markdown(titles, rows)
 
 
-def algorithms(by_ranks: Mapping[int, Sequence[Result]]) -> str:
-    """A line a size; for each number of ranks the best of our algorithms, and its ratio."""
-    rows: dict[int, list[str]] = {}
-    for jobs in by_ranks.values():
-        ours = [record for record in medians(jobs) if record["algorithm"] != "library"]
-        for nbytes in dict.fromkeys(record["nbytes"] for record in ours):
-            best = max((record for record in ours if record["nbytes"] == nbytes), key=lambda record: record["ratio"])
-            rows.setdefault(nbytes, [_bytes(best)]).append(f"{best['algorithm']} {best['ratio']:.2f}")
-    return markdown(["bytes", *(f"{ranks} ranks" for ranks in by_ranks)], rows.values())
+def hosts(by_title: Mapping[str, Sequence[Result]]) -> str:
+    """Return a line for each job: the mean ratio over all sizes, and the smallest with its size."""
+    rows = []
+    for title, jobs in by_title.items():
+        records = medians(jobs)
+        mean = statistics.geometric_mean(record["ratio"] for record in records)
+        worst = min(records, key=lambda record: record["ratio"])
+        rows.append([title, f"{mean:.2f}", f"{worst['ratio']:.2f}", _bytes(worst)])
+    return markdown(("", "geometric mean", "smallest ratio", "at bytes"), rows, words=1)
+
+
+def peers(by_peer: Mapping[str, Sequence[Result]]) -> str:
+    """Return a line for each size: our time beside the first peer, and each peer's time over ours in its own job."""
+    columns = [medians(jobs) for jobs in by_peer.values()]
+    rows = [
+        [_bytes(alike[0]), f"{alike[0]['median_us']:,.1f}", *(f"{one['ratio']:.2f}" for one in alike)]
+        for alike in zip(*columns, strict=True)
+    ]
+    means = (statistics.geometric_mean(record["ratio"] for record in column) for column in columns)
+    return markdown(("bytes", "ours, us", *by_peer), [*rows, ["geometric mean", "", *(f"{m:.2f}" for m in means)]])
 
 
 def dtypes(by_dtype: Mapping[str, Sequence[Result]]) -> str:

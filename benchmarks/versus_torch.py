@@ -32,6 +32,7 @@ from typing import Any, NamedTuple
 import cyclopts
 import numpy as np
 import torch
+from gloo_group import join
 from rich.console import Console
 from rich.table import Table
 from step_jobs import JOBS, JobName
@@ -164,16 +165,6 @@ def optimiser(network: nn.Module, ours: Trainer, config: Config) -> torch.optim.
     weights, others = ([p for p in network.parameters() if (p.ndim > 1) == decays] for decays in (True, False))
     groups = [{"params": weights, "weight_decay": recipe.weight_decay}, {"params": others, "weight_decay": 0.0}]
     return torch.optim.AdamW(groups, fused=True)
-
-
-def join(world: World) -> None:
-    """Make the ranks of this host known to each other as PyTorch's, too."""
-    os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
-    here, first = "127.0.0.1", world.rank == 0
-    store = distributed.TCPStore(here, 0, world.size, is_master=True, wait_for_workers=False) if first else None
-    port = int(world.bcast(np.array([store.port if store else 0]))[0])
-    store = store or distributed.TCPStore(here, port, world.size, is_master=False)
-    distributed.init_process_group("gloo", store=store, rank=world.rank, world_size=world.size)
 
 
 def check(world: World, ours: Trainer, theirs: dict[str, Twin]) -> None:

@@ -35,6 +35,7 @@ def test_a_page_without_its_markers_is_refused(page):
 
 def test_the_pages_have_a_place_for_every_section():
     names = {*performance.sections(), "machine", "step", "versus_ddp", "versus_torch", "versus_threads"}
+    names |= {"hosts", "hosts_ddp", "hosts_peers"}
     page = performance.PAGE.read_text()
     tables.rewritten(page, dict.fromkeys(names, ""))
     assert page.count("<!-- make bench: ") == len(names)
@@ -89,8 +90,11 @@ def test_a_choice_beside_the_best():
 
 
 def test_the_other_tables():
-    found = [record(8, 2.0, 4.0, "mpi ring"), record(8, 5.0, 5.0, "mpi direct"), record(8, 9.0, 9.0, "mpi library")]
-    assert tables.algorithms({2: [{"records": found}]}).endswith("\n| 8 | ring 2.00 |")
+    jobs = [{"records": [record(8, 1.0, 8.0), record(2048, 4.0, 2.0)]}]
+    assert tables.hosts({"two": jobs}).endswith("\n| two | 2.00 | 0.50 | 2,048 |")
+    assert tables.peers({"A": jobs, "B": jobs}).endswith(
+        "\n| 2,048 | 4.0 | 0.50 | 0.50 |\n| geometric mean |  | 2.00 | 2.00 |"
+    )
     jobs = [{"step_seconds": s, "step_seconds_alone": 0.004, "ratio": s / 0.004} for s in (0.005, 0.009, 0.006)]
     assert tables.steps({"mlp": jobs}).endswith("\n| mlp | 1.50 |")
 
