@@ -110,8 +110,8 @@ world.barrier()
 """,
         "mpitrain: rank 0 of 3 makes another call than the others; expected the same calls in the same order on every "
         "rank\n"
-        "  rank 0: waiting in close, collective 1, called at program.py:7\n"
-        "  ranks 1, 2: waiting in barrier, collective 1, called at program.py:8\n",
+        "  rank 0: close() at program.py:7\n"
+        "  ranks 1, 2: barrier(algorithm=dissemination, engine=mpi) at program.py:8\n",
     ),
 }
 
