@@ -37,8 +37,7 @@ names = {runtime.getDeviceProperties(number)["name"].decode() for number in rang
 assert float(cupy.ones(3).sum()) == 3
 facts = {"count": count, "names": sorted(names), "version": cupy.__version__, "nccl": None, "nccl_fault": ""}
 try:
-    from mpitrain.allowance import cores, hardware_threads, least_memory, quotas
-from mpitrain.engines.devices.nccl import bindings
+    from mpitrain.engines.devices.nccl import bindings
     facts["nccl"] = bindings().get_version()
 except (ImportError, RuntimeError) as error:
     facts["nccl_fault"] = str(error)
