@@ -78,8 +78,10 @@ def differences(ranks: Sequence[Facts], compared: Mapping[str, Callable[[Facts],
 
 MIB = 1 << 20
 ROOM_NEEDED, ROOM_WISHED = 16 * MIB, 1024 * MIB
-"""Of /dev/shm. MPI libraries need a little for their messages, for which the 64 MiB of a container suffice. Their
-windows, as of asynchronous strategies, take as much as they hold. Our own shared memory is not there."""
+"""Free bytes of /dev/shm below which the check fails, and below which it gives a note.
+
+MPI libraries need a little for their messages: the 64 MiB of a container suffice. Their windows, which asynchronous
+strategies use, take as much as they hold. Our own shared memory is not there."""
 
 
 def python(report: Report) -> Judgement:

@@ -20,11 +20,14 @@ SILENCE = 30
 """Seconds without an answer after which a host is lost."""
 
 SILENCE_UNDER_SRUN = 330
-"""The same where SLURM watches the nodes. It should notice first, since it then requeues the job: by default it takes
-300 seconds."""
+"""Seconds without an answer after which a host is lost, where SLURM watches the nodes.
+
+SLURM should notice first, since it then requeues the job. By default it takes 300 seconds."""
 
 ENDING = 5
-"""The same once a rank has failed. The launcher gets twice as long to end the other ranks."""
+"""Seconds without an answer after which a host is lost, once a rank has failed.
+
+The launcher gets twice as long to end the other ranks."""
 
 LINGERING = 15
 """Seconds that the launcher may go on after its last rank."""

@@ -28,7 +28,7 @@ from mpitrain.launch.launcher import Launch
 from mpitrain.launch.roll import DROPPED, ENDING, LINGERING, Node, Roll, Verdict
 
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
-"""Of Linux's prctl: the signal that a process gets when its parent has ended; whether orphans become our children."""
+"""Options of Linux's prctl: get a signal when the parent has ended; adopt the orphans of descendants."""
 
 LOOK = 0.02
 """Seconds between two looks while something is about to end."""
@@ -37,7 +37,7 @@ GRACE = 3.0
 """Seconds for each step of ending a job."""
 
 LONGEST = 1000
-"""Bytes of a line. Whoever sends more is no rank."""
+"""The most bytes of one line on a lifeline. A caller that sends more is no rank, and is disconnected."""
 
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 

@@ -1,8 +1,10 @@
 """Tables of messages and shared memory, on make-believe nodes: their results, their bits, and what they cost."""
 
 import ctypes
+import itertools
 import sys
 import time
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,7 +14,7 @@ from mpi4py import MPI
 import mpitrain
 from mpitrain import native, virtual
 from mpitrain.engines.executor.rows import POST, SEND, SEND_FRAME
-from mpitrain.engines.mpi import transport
+from mpitrain.engines.mpi import link, transport
 from mpitrain.engines.mpi.start import MANY_THREADS
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.errors import CollectiveFailed, UsageError
@@ -79,6 +81,19 @@ def test_segments_change_no_bit(world_of, name):
         ranks = virtual.run(lambda each: each.allreduce(noise(each.rank), "mean", algorithm=name), worlds[0].size)
         found.append(ranks.results[worlds[0].rank].tobytes())
     assert len(set(found)) == 1
+
+
+def test_the_rate_that_rank_0_measures_chooses_the_segments_of_all_ranks_and_no_bit(world_of, monkeypatch):
+    sums = set()
+    for rate, expected in ((1e9 / 8, 63 << 10), (1e10 / 8, 1 << 20)):
+        seconds = link.PROBES * link.EAGER / rate if MPI.COMM_WORLD.rank == 0 else 1e9
+        clock = SimpleNamespace(perf_counter=itertools.count(0, seconds).__next__, sleep=time.sleep)
+        monkeypatch.setattr(link, "time", clock)
+        monkeypatch.setattr(link, "_known", [])
+        world = world_of(1)
+        assert world.wire.geometry.link.segment == expected
+        sums.add(world.allreduce(noise(world.rank, 300_007)).tobytes())
+    assert len(sums) == 1
 
 
 def test_segments_keep_rank_order(world_of):

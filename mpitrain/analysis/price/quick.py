@@ -24,7 +24,8 @@ from mpitrain.collectives.steps import Combine, Program, Reduce, chunk_count
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect.topology import Wire
 
-MEETING = 1.03  # what arrives from several ranks at once takes so much longer: direct beside ring, docs/performance.md
+MEETING = 1.03
+"""How much longer data take that arrive from several nodes at once: `direct` measured beside `ring` on slow links."""
 
 BETWEEN_NODES = {
     "allreduce": ("recursive_doubling", "circulant"),
@@ -169,7 +170,7 @@ def _local_chunks(program: Program) -> int:
 
 
 def _port(program: Program, node: int, chunks: int) -> Port:
-    """What passes it: in each step one way, the busier one."""
+    """Return the data that pass the port of a rank. In each step only the busier direction counts."""
     ways = [max(step.send, step.recv, key=chunk_count) for step in program]
     far = sum(chunk_count(message for message in messages if message.peer >= node) for messages in ways)
     summed = sum(chunk_count(receive for receive in step.recv if isinstance(receive, Reduce)) for step in program)

@@ -27,7 +27,7 @@ FAST_FROM = 300e6
 """Bytes a second from which a link counts as fast."""
 
 PROBES, TRIES = 4, 5
-"""A measurement sends so many messages of `EAGER` bytes. The best of so many counts."""
+"""The messages of `EAGER` bytes in one measurement, and the most measurements. One fast measurement decides."""
 
 _known: list[Link] = []  # what an earlier world of this process has found between nodes
 

@@ -29,7 +29,7 @@ HEARING_ALL = ("allreduce", "reduce_scatter", "allgather", "alltoall", "barrier"
 """Collectives that no rank leaves before it has heard of every other. So their stamps compare the call with all."""
 
 KINDS_MET = 4096
-"""For so many kinds of other calls, the ranks meet in the first one."""
+"""The most signatures of rooted calls that a rank remembers. The ranks meet in the first call of each of these."""
 
 
 class Neighbours(NamedTuple):

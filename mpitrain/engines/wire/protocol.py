@@ -66,7 +66,7 @@ STAMP = Struct("2q")
 STAMP_BYTES = STAMP.size
 
 REQUEST = Struct("4q")
-"""What compiled code keeps of a message under way: its handle, whether it is received, its frame, and that's chain."""
+"""What compiled code keeps of a message under way: its handle, whether it is received, its frame, and the chain."""
 
 REQUEST_BYTES = REQUEST.size
 
