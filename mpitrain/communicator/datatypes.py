@@ -13,13 +13,14 @@ class Form(NamedTuple):
     """`size` bytes of data to an element, `extent` bytes from one to the next.
 
     `dtype`: NumPy's type over the whole extent, None for derived types, whose parts may lie anywhere. `dense`: bytes of
-    memory are bytes of data, in order.
+    memory are bytes of data, in order. `made_of`: the one type of all parts of a derived type, if they have one.
     """
 
     size: int
     extent: int
     dtype: np.dtype | None
     dense: bool
+    made_of: np.dtype | None = None
 
 
 NO_FORM = Form(0, 0, None, dense=False)
@@ -38,10 +39,20 @@ def form_of(datatype: MPI.Datatype) -> Form:
         predefined = datatype.is_predefined
         size, extent = datatype.Get_size(), datatype.Get_extent()[1]
         dtype = _dtype(datatype, extent) if predefined else None
-        form = Form(size, extent, dtype, predefined and size == extent)
+        form = Form(size, extent, dtype, predefined and size == extent, None if predefined else _made_of(datatype))
         if predefined:
             _FORMS[handle] = form
     return form
+
+
+def _made_of(derived: MPI.Datatype) -> np.dtype | None:
+    """Return the type of all parts of a derived type; None if they have several."""
+    parts = derived.Get_contents()[-1]
+    found = {form.made_of if form.dtype is None else form.dtype for form in map(form_of, parts)}
+    for part in parts:
+        if not part.is_predefined:
+            MPI.Datatype.Free(part)  # MPI has made a copy
+    return found.pop() if len(found) == 1 else None
 
 
 def _dtype(datatype: MPI.Datatype, extent: int) -> np.dtype:

@@ -66,9 +66,11 @@ class Description:
 
     @property
     def element(self) -> str | None:
-        """The type of numbers that are moved as bytes; None for no data, bytes and derived types: they match any."""
+        """The type of numbers that are moved as bytes; None for no data, bytes and mixed types: they match any."""
         region = self.regions[1] or self.regions[0]
-        dtype = None if region is None or not region.nbytes or self.combination is not None else region.form.dtype
+        if region is None or not region.nbytes or self.combination is not None:
+            return None
+        dtype = region.form.made_of if region.form.dtype is None else region.form.dtype
         return dtype.name if dtype is not None and dtype.kind in "iufc" and dtype.itemsize > 1 else None
 
     @property

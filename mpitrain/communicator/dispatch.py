@@ -14,6 +14,7 @@ from mpitrain.communicator.calls import Calls
 from mpitrain.communicator.choice import AUTO, BY_LIBRARY
 from mpitrain.communicator.describe import COLLECTIVES, Bound, Description, begun
 from mpitrain.communicator.memory import Region
+from mpitrain.communicator.operations import name_of
 from mpitrain.communicator.requests import AnnouncedRequest, CollectiveRequest, Run
 from mpitrain.engines.buffers import address
 from mpitrain.engines.cache import Again, CallCache, Entry, Outcome
@@ -34,7 +35,7 @@ CONSTANTS = frozenset(id(each) for each in vars(MPI).values() if isinstance(each
 """The identities of MPI's own operations and datatypes. Others may be freed."""
 
 ANNOUNCE = "announce"
-"""In the place of a method's name: only compare the name and the root that follow."""
+"""In the place of a method's name: only compare the name, root and operation that follow."""
 
 _LEFT: list[MPIWorld] = []
 """The worlds of revoked communicators, whose memory other ranks may still read."""
@@ -93,10 +94,11 @@ class Dispatch(Calls):
         if self.world.check is not None:
             self.world.check.agree(self._signature(description, "plan of "))
 
-    def announce(self, name: str, root: Any = None) -> None:
-        """Compare the name and the root of a call of the library. On one node this waits for no other rank."""
+    def announce(self, name: str, root: Any = None, op: Any = None) -> None:
+        """Compare the name, root and operation of a call of the library. On one node this waits for no other rank."""
         if self.world.check is not None and not self._revoked:
-            self.call(ANNOUNCE, name, root if root is None or type(root) is int else str(root))
+            root = root if root is None or type(root) is int else str(root)
+            self.call(ANNOUNCE, name, root, None if op is None else name_of(op))
 
     def _first_call(self, key: Any, arrays: list[np.ndarray], given: Arguments, named: Mapping[str, Any]) -> Any:
         name, args = cast(str, given[0]), given[1:]
@@ -203,7 +205,8 @@ class Dispatch(Calls):
         """Return how the library starts a nonblocking call, unless a rank is known to make another."""
         shared, note, method = self.world.shared, self.notes[name], getattr(self._place.comm, name)
         signature = self._signature(description, "start_")
-        if shared is None and self.world.check is not None and not self._library_starts:
+        check = self.world.check
+        if shared is None and check is not None and (check.every or not self._library_starts):
             return Entry(lambda arrays, args, named: self._start_once_compared(name, args[1:], named, signature))
         routine = _Starter(self.world.executor, signature, note, self._out_of_step)
 
@@ -232,9 +235,10 @@ class Dispatch(Calls):
         self._library_in_step = False
         self.cache.clear()
 
-    def _announcing(self, name: str, root: Any) -> Entry:
+    def _announcing(self, name: str, root: Any, op: str | None) -> Entry:
         kind = Routine if self.world.shared is None else Announcer  # by messages, nobody sees a call that has left
-        routine = kind(self.world.executor, Signature.of(name, {"root": root}), Note.silent(self.world.progress.tally))
+        signature = Signature.of(name, {"op": op, "root": root})
+        routine = kind(self.world.executor, signature, Note.silent(self.world.progress.tally))
 
         def again(*_: object) -> None:
             routine.finish(routine.staged_run(None, None, RECORDER.caller()))

@@ -3,8 +3,9 @@
 So every operation works on every type on which it works in MPI: those of the user, MINLOC on pairs, XOR on integers.
 """
 
+from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -19,6 +20,16 @@ NAMES = {
     getattr(MPI, name).handle: name.lower()
     for name in ("SUM", "PROD", "MIN", "MAX", "LAND", "LOR", "LXOR", "BAND", "BOR", "BXOR", "MINLOC", "MAXLOC")
 }
+
+
+def name_of(op: Any) -> str:
+    """Return the name by which ranks compare an operation: MPI's own, or that of the user's function."""
+    if isinstance(op, MPI.Op):
+        if op.handle in NAMES:
+            return NAMES[op.handle]
+        with suppress(ValueError, IndexError):  # else it was made outside mpi4py, or does not reduce
+            op = op.__reduce__()[1][0]
+    return f"user {getattr(op, '__name__', type(op).__name__)}"
 
 
 class Combination(NamedTuple):
@@ -53,7 +64,7 @@ def _combination(op: MPI.Op, datatype: MPI.Datatype, form: Form) -> Combination:
         elements = [np.zeros(max(form.extent, 1), np.uint8) for _ in range(2)]
         op.Reduce_local(*([element, 1, datatype] for element in elements))  # raises what the library has to say
     commutative = op.Is_commutative()
-    name = NAMES.get(op.handle, "user")
+    name = name_of(op)
     if form.dtype is None:
         packed = partial(_combine_packed, op, datatype, form)
         return Combination(Op(name, packed, commutative), np.dtype((np.void, max(form.size, 1))), commutative)

@@ -56,7 +56,7 @@ def as_op(op: str | Op | Callable[[Any, Any], Any]) -> Op:
     if isinstance(op, Op):
         return op
     if callable(op):
-        name = getattr(op, "__name__", repr(op))
+        name = getattr(op, "__name__", type(op).__name__)  # a repr may hold an address, which differs between ranks
         return Op(name, lambda left, right, out: np.copyto(out, op(left, right)), commutative=False)
     if op in OPS:
         return OPS[op]

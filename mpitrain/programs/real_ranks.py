@@ -105,6 +105,12 @@ def _root_of(name: str, args: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
     return None if place is None else args[place] if len(args) > place else named.get("root", 0)
 
 
+def _op_of(name: str, args: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
+    if name not in ("reduce", "allreduce", "scan", "exscan"):
+        return None
+    return args[1] if len(args) > 1 else named.get("op", MPI.SUM)
+
+
 def collective(name: str) -> Any:
     library = getattr(MPI.Intracomm, name)
 
@@ -114,7 +120,7 @@ def collective(name: str) -> Any:
         note = self.notes[name]
         noted = note.begin()
         try:
-            self.calls.announce(name, _root_of(name, args, named))
+            self.calls.announce(name, _root_of(name, args, named), _op_of(name, args, named))
             return library(self, *args, **named)
         finally:
             note.end(noted)
