@@ -492,3 +492,28 @@ def test_an_error_that_nobody_has_waited_for_ends_a_job_whose_world_stays_open(l
     process = launch(*how, "script.py")
     assert "ZeroDivisionError" in process.communicate(timeout=30)[1]
     assert process.returncode != 0
+
+
+LAST_CALL = """
+import sys
+import numpy as np
+import mpitrain
+from mpi4py import MPI
+
+world = mpitrain.init()
+for root in range(world.size):
+    world.bcast(np.ones(3), root)
+if sys.argv[1] == "objects":
+    MPI.COMM_WORLD.allreduce(3, MPI.MAX if world.rank else MPI.SUM)
+world.bcast(np.ones(3), world.rank if sys.argv[1] == "roots" else 0)
+"""
+
+
+@pytest.mark.parametrize(("how", "difference"), [("alike", None), ("roots", "root"), ("objects", "op")])
+def test_a_difference_in_the_last_call_between_nodes_fails_the_job(launch, tmp_path, how, difference):
+    """Two roots hear of nobody, and the world is never closed."""
+    (tmp_path / "script.py").write_text(LAST_CALL)
+    process = launch(2, "-m", "mpitrain", "exec", "script.py", how, MPITRAIN_RANKS_PER_NODE="1", MPITRAIN_CHECK="0")
+    errors = process.communicate(timeout=60)[1]
+    assert re.findall(r"the 2 ranks differ in (\w+)", errors)[:1] == [difference] * bool(difference)
+    assert (process.returncode != 0) == bool(difference)

@@ -190,4 +190,4 @@ def test_segments_are_bytes(monkeypatch):
     monkeypatch.setenv("MPITRAIN_SEGMENT_BYTES", "64K")
     with pytest.raises(UsageError) as refusal:
         MPIWorld(MPI.COMM_WORLD)
-    assert str(refusal.value) == "MPITRAIN_SEGMENT_BYTES=64K: expected bytes, or 0 for whole messages"
+    assert str(refusal.value) == "MPITRAIN_SEGMENT_BYTES=64K: expected bytes, or 0 for the longest"

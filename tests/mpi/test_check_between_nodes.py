@@ -1,6 +1,7 @@
 """Between nodes every call is compared, without checked mode: ranks that differ get an error, and no result."""
 
 import time
+from functools import partial
 
 import numpy as np
 import pytest
@@ -80,6 +81,42 @@ def test_other_differences(world, difference):
     assert (world.allreduce(np.ones(3)) == SIZE).all()
 
 
+@pytest.mark.parametrize("started", [False, True])
+def test_a_rooted_call_that_was_refused_can_be_corrected(world, started):
+    """Each of its two forms is known to some ranks only."""
+    for root in (0, SIZE - 1):
+        bcast = (lambda *given: world.start_bcast(*given).wait()) if started else world.bcast
+        refused(partial(bcast, np.ones(3 + ODD), root), "in count")
+        for count in (3, 4, 3):
+            assert bcast(np.full(count, world.rank), root).tolist() == [root] * count
+
+
+def test_messages_of_a_refused_call_reach_no_later_world():
+    """MPICH gives the next communicator the number of one that was freed, and with it the messages that are left."""
+    for _ in range(3):
+        world = MPIWorld(MPI.COMM_WORLD)
+        assert (world.allreduce(np.ones(9), algorithm="ring") == SIZE).all()
+        refused(partial(world.allreduce, np.full(9, 5.0), algorithm="linear" if ODD else "ring"), "in algorithm")
+        world.close()
+
+
+def test_a_world_that_has_raised_in_close_closes_at_the_next_try(world):
+    for op in ("sum", "max"):
+        world.reduce(np.ones(3), op, SIZE - 1, algorithm="linear")
+
+    def program():
+        world.reduce(np.ones(3), "max" if ODD else "sum", SIZE - 1, algorithm="linear")
+        world.close()
+
+    refused(program, "in op")
+    world.close()
+    assert world.closed
+
+
+def test_a_function_without_a_name_is_the_same_on_all_ranks(world):
+    assert (world.allreduce(np.ones(3), partial(lambda left, right: left + right)) == SIZE).all()
+
+
 def test_a_rank_that_comes_late_is_named(world):
     time.sleep(0.1 * ODD)
     refused(lambda: world.allreduce(np.ones(3 + ODD)), "in count")
@@ -144,4 +181,29 @@ def test_a_communicators_calls(algorithm, started):
         call("Gatherv", np.ones(2 + ODD), [np.empty(2 * SIZE), [2] * SIZE])
     call("Allreduce", np.ones(3), sums := np.empty(3))
     assert (sums == SIZE).all()
+    comm.free()
+
+
+def test_operations_of_the_user_and_derived_types():
+    def add(left, right, datatype):
+        np.frombuffer(right)[:] += np.frombuffer(left)
+
+    def multiply(left, right, datatype):
+        np.frombuffer(right)[:] *= np.frombuffer(left)
+
+    comm, op = mpitrain.Communicator(MPI.COMM_WORLD), MPI.Op.Create(multiply if ODD else add, commute=True)
+    calls = refused(lambda: comm.Allreduce(MPI.IN_PLACE, np.ones(4), op), "in op")
+    assert "op=user add" in calls[0] and "op=user multiply" in calls[1]
+    pair = (MPI.INT64_T if ODD else MPI.DOUBLE).Create_contiguous(2)
+    pairs = pair.Create_vector(2, 1, 2).Commit()
+    refused(lambda: comm.Bcast([np.ones(6), 1, pairs]), "in dtype")
+    for each in (pairs, pair, op, comm):
+        each.free()
+
+
+def test_checked_mode_compares_started_calls_of_the_library_without_a_thread(monkeypatch):
+    monkeypatch.setenv("MPITRAIN_CHECK", "1")
+    monkeypatch.setenv("MPITRAIN_PROGRESS", "none")
+    comm = mpitrain.Communicator(MPI.COMM_WORLD)
+    refused(lambda: comm.Iallreduce(MPI.IN_PLACE, np.ones(4, np.int32 if ODD else np.float32)).Wait(), "in dtype")
     comm.free()

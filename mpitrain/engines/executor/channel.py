@@ -73,8 +73,8 @@ class State(ctypes.Structure):
 class Run:
     """One call on its way through a channel. `input` and `output` are contiguous arrays, or None.
 
-    `choose` gives it another table where its first one pauses; `peers` are then all ranks' inputs and outputs, if it
-    works in them. Unless it is `watched`, nobody asks for its `error`.
+    `choose` gives it its final table: on one node where the first one pauses, by messages once it has its `number`.
+    `peers` are all ranks' inputs and outputs, if it works in them. Unless it is `watched`, nobody asks for its `error`.
     """
 
     table: Table

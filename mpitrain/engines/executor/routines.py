@@ -181,10 +181,6 @@ class Collective(Routine):
         """Return a run on these arrays, with the table that suits them best."""
         return self.staged_run(source, target, site)
 
-    def first_of_kind(self, run: Run) -> Run:
-        """Return a run that is about to join the world's queue, with another table if it is the first of its kind."""
-        return run
-
     def own_channel(self, run: Run, call: Call) -> Channel:
         """Return a channel for a plan that is kept, and give its `run` the table for it. Collective."""
         raise NotImplementedError
@@ -196,7 +192,7 @@ class Collective(Routine):
     def run_unless_all_decline(self, source: Array, target: Array, site: bytes, prepare: Callable[[], Any]) -> bool:
         """Call `prepare`, make the call, and return True. If all ranks call this, it may only compare the call."""
         prepare()
-        self.finish(self.first_of_kind(self.new_run(source, target, site)))
+        self.finish(self.new_run(source, target, site))
         return True
 
     def variant(self, element: str | None, shifts: tuple[int, int], method: str | None) -> "Collective":
@@ -219,8 +215,7 @@ class Collective(Routine):
         noted = self.note.begin()
         begun = progress.now() if progress.observers else None
         try:
-            run = self.new_run(source, target, site or RECORDER.site_of(noted))
-            engine.finish(engine.channel, self.first_of_kind(run))
+            engine.finish(engine.channel, self.new_run(source, target, site or RECORDER.site_of(noted)))
         finally:
             self.note.end(noted)
         if begun is not None:
@@ -243,7 +238,7 @@ class TablePlan(ReplayedPlan):
 
     @classmethod
     def once(cls, routine: Collective, call: Call, why: str) -> "TablePlan":
-        """Return the plan of one call without a plan."""
+        """Return a plan that makes a plain call once, in the world's channel."""
         run = routine.new_run(call.array, call.received, call_site().encode(errors="replace"))
         return cls(routine, routine.engine.channel, run, why, call.result)
 
@@ -272,11 +267,10 @@ class TablePlan(ReplayedPlan):
 
     def new_run(self) -> Run:
         run = self._pattern
-        run = Run(
+        return Run(
             run.table, run.announcement, run.site, run.input, run.output, run.reduction, run.offer, run.choose,
             run.peers, run.addresses,
         )  # fmt: skip
-        return run if self._kept else self.routine.first_of_kind(run)
 
     def run(self) -> Any:
         if self._kept:

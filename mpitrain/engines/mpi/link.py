@@ -52,7 +52,7 @@ def _segment_of(asked: str | None) -> int | None:
     if asked is None:
         return None
     if not asked.isdigit():
-        raise UsageError(f"MPITRAIN_SEGMENT_BYTES={asked}: expected bytes, or 0 for whole messages", agreed=True)
+        raise UsageError(f"MPITRAIN_SEGMENT_BYTES={asked}: expected bytes, or 0 for the longest", agreed=True)
     return min(int(asked) or 1 << 30, 1 << 30)
 
 

@@ -56,6 +56,7 @@ class MPITransport:
         self._arriving: deque[tuple[int, MPI.Request]] = deque()
         self._notices: defaultdict[int, dict[int, Any]] = defaultdict(dict)
         self._silence: MPI.Request | None = None
+        self._has_stray_messages = False
         _OPEN.add(self)
 
     def send(self, data: np.ndarray, peer: int, tag: int) -> MPI.Request:
@@ -69,6 +70,10 @@ class MPITransport:
 
     def error_of(self, code: int) -> Exception:
         return MPI.Exception(code)
+
+    def abandon(self, memory: list[object]) -> None:
+        self._has_stray_messages = True
+        _ABANDONED.extend(memory)
 
     def notify(self, peer: int, topic: int, notice: object) -> None:
         self._sent.append(self._comm.issend((topic, notice), peer, NOTICE))
@@ -100,10 +105,14 @@ class MPITransport:
         return True
 
     def free(self) -> None:
-        """Free the communicator."""
+        """Free the communicator, unless it has stray messages: MPICH would deliver them to the next one."""
         _OPEN.discard(self)
-        self._comm.Free()
+        if not self._has_stray_messages:
+            self._comm.Free()
 
+
+_ABANDONED: list[object] = []
+"""The memory of messages that never ended. The library may use it until the process ends."""
 
 _OPEN: weakref.WeakSet[MPITransport] = weakref.WeakSet()
 

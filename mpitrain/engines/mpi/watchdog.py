@@ -39,10 +39,12 @@ from mpitrain.engines.watch.hang_report import (
     report_of_ended,
 )
 from mpitrain.engines.watch.recorder import RECORDER
+from mpitrain.engines.watch.signature import Signature, headline
 from mpitrain.engines.watch.starting import Limits
 from mpitrain.engines.watch.tally import CLOSED, OPEN, Name, stamp
 from mpitrain.engines.watch.whereabouts import Waiting, place_of, waiting_of
 from mpitrain.errors import CollectiveMismatch
+from mpitrain.rank_names import listed
 
 QUESTION, ANSWER, ENDED, IN_VAIN, MISMATCH = 1, 2, 3, 4, 5
 """Tags: the number of a question, and whether calls are wanted; (that number, State); what ranks that have ended have
@@ -131,6 +133,23 @@ class Watch:
         self._over = True
         self._woken.set()
         self._thread.join()
+        if not LEAVING.is_set():
+            self._compare_last_calls()
+
+    def _compare_last_calls(self) -> None:
+        """End the job if ranks differ in the last calls of an open world: senders may have heard of nobody there."""
+        own = {}
+        for name, tally in OPEN.items():
+            if (last_call := tally.last_call and tally.last_call()) and (last := last_call()):
+                own[name, last[0]] = last[1]
+        by_call: dict[object, dict[int, Signature]] = {}
+        for rank, calls in enumerate(self._comm.gather(own) or ()):
+            for key, call in calls.items():
+                by_call.setdefault(key, {})[rank] = call
+        for calls in by_call.values():
+            if len({call.earlier for call in calls.values()}) > 1:
+                _say_last("\n".join((f"mpitrain: {headline(calls, self._size)}", *listed(calls))))
+                self._abort()
 
     def _run(self) -> None:
         in_vain: tuple[int, ...] = ()

@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, NoReturn
+from weakref import WeakMethod
 
 import numpy as np
 
@@ -98,6 +99,7 @@ class MPIWorld(ScheduledWorld):
         self.cache.serve(self, MPIWorld, CACHED)
         self.tags = Tags(self._transport.most_tag, self.progress)
         self.progress.tally.open(names[0], self.rank)
+        self.progress.tally.last_call = WeakMethod(self.wire.channel.last_call)
 
     @classmethod
     def of_job(cls, engine: str = "auto", tuning: File = None) -> "MPIWorld":
@@ -199,8 +201,12 @@ class MPIWorld(ScheduledWorld):
         return world
 
     def close(self) -> None:
-        if not self.closed:
-            if not (self._closing or self.wire.channel.broken):  # else an error has ended the first try
+        if not self.closed and self.wire.channel.broken:  # other ranks may not know yet, and may never come
+            super().close()
+            _OUT_OF_STEP.append(self.wire)
+            self._end()
+        elif not self.closed:
+            if not self._closing:  # else an error has ended the first try
                 self._agree("close")
                 self._closing = True
             self.executor.channel.raise_earlier()
@@ -227,6 +233,9 @@ class MPIWorld(ScheduledWorld):
             self._transport.free()
             for comm in filter(None, (self._comm, self._talk, self._node_comm)):
                 comm.Free()
+        self._end()
+
+    def _end(self) -> None:
         if self.check is not None:
             self.check.every = False  # its plans may still be asked
         self.cache.clear()
@@ -345,6 +354,9 @@ class MPIWorld(ScheduledWorld):
         plan.called = called
         return plan if self.check is None else self.check.plan(plan, called, None)
 
+
+_OUT_OF_STEP: list[Engine] = []
+"""The engines of worlds that were closed with their ranks in different calls. Others may still read their memory."""
 
 _SAID: set[str] = set()
 

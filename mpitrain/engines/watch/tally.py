@@ -5,8 +5,11 @@ off the stack of its main thread, once it has waited for long.
 """
 
 from array import array
+from collections.abc import Callable
+from weakref import WeakMethod
 
 from mpitrain.engines.watch.recorder import RECORDER, Note
+from mpitrain.engines.watch.signature import Signature
 from mpitrain.world import Operation
 
 Name = tuple[int, int]
@@ -21,15 +24,16 @@ class Tally:
 
     `collectives` were called, alike on ranks in step; works have `begun` and `ended`.
     `rank` is this process's in that world. `uncompared`: the sum of the signatures of calls that nobody has compared: a
-    root's may be over before.
+    root's may be over before. `last_call` refers to what returns the number of the last call by messages, and the call.
     """
 
-    __slots__ = ("_notes", "begun", "counted", "ended", "name", "rank", "uncompared")
+    __slots__ = ("_notes", "begun", "counted", "ended", "last_call", "name", "rank", "uncompared")
 
     def __init__(self) -> None:
         self.counted = array("q", [0])  # the collectives, where compiled code counts them, too
         self.begun = self.ended = self.rank = self.uncompared = 0
         self.name: Name | None = None
+        self.last_call: WeakMethod[Callable[[], tuple[int, Signature] | None]] | None = None
         self._notes: dict[tuple[str, int | None], Note] = {}
 
     @property

@@ -2,7 +2,7 @@
 
 import mmap
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -11,7 +11,7 @@ import numpy as np
 from mpitrain.engines.buffers import address
 from mpitrain.engines.executor.channel import BUFFERS, SITE_BYTES, Channel, Run, text_bytes
 from mpitrain.engines.executor.rows import DIFFERS, DONE, LINE, UNKNOWN, WAITING, Table, rounded
-from mpitrain.engines.watch.signature import Mismatch
+from mpitrain.engines.watch.signature import Mismatch, Signature
 from mpitrain.engines.wire.driver import Driver
 from mpitrain.engines.wire.inquiry import Inquiry, PastCall, StopReport
 from mpitrain.engines.wire.lowering import OWN
@@ -30,6 +30,9 @@ from mpitrain.engines.wire.transport import Transport
 from mpitrain.errors import CollectiveFailed
 
 OUT_OF_STEP = "this world cannot be used any more: an earlier error has left its ranks in different calls"
+
+KINDS_MET = 4096
+"""The most signatures of rooted calls that a rank remembers. The ranks meet in the first call of each of these."""
 
 
 class Ends(NamedTuple):
@@ -62,6 +65,12 @@ def _pages(nbytes: int) -> np.ndarray:
     return np.frombuffer(mmap.mmap(-1, nbytes, mmap.MAP_PRIVATE), np.uint8)
 
 
+def _give_number(run: Run, number: int) -> None:
+    run.number = number
+    if run.choose is not None:
+        run.choose(run)
+
+
 class WireChannel(Channel):
     """This rank's end of a channel, which remembers its last `depth` calls.
 
@@ -89,11 +98,12 @@ class WireChannel(Channel):
             state.send, state.receive, state.test, state.probe, state.comm, state.byte = transport.functions
         self._interpreter = Interpreter(state, transport, self._history, self.regions, ends.fence, self._bytes_of)
         self._driver: Driver | None = None  # who has the channel now
-        self._begin_anew()
+        self._begin_anew(())
 
-    def _begin_anew(self) -> None:
-        """Take tags that no earlier message has, and start a chain."""
+    def _begin_anew(self, kinds_met: Iterable[int]) -> None:
+        """Take tags that no earlier message has, and start a chain. `kinds_met` must be identical on all ranks."""
         state = self.state
+        self._first_calls = dict.fromkeys(kinds_met, 0)  # for each signature, the call in which the ranks meet
         state.tag = state.chain = self._ends.new_tags()
         self._first, state.row = state.call, 0
         self._inquiry = Inquiry(self._ends.transport, state.tag, self._record, self._ends.mismatch)
@@ -108,6 +118,18 @@ class WireChannel(Channel):
                 self._stagings.append(_pages(1 << (needed - 1).bit_length()))
                 self.state.next_staging = address(self._stagings[-1])
 
+    def is_first_of_kind(self, signature: int, call: int) -> bool:
+        """Return True if this is the first call with that signature, so that all ranks are to meet in it."""
+        if len(self._first_calls) < KINDS_MET:
+            self._first_calls.setdefault(signature, call)
+        return self._first_calls.get(signature) == call
+
+    def last_call(self) -> tuple[int, Signature] | None:
+        """Return the number of the last call, and the call; None if there is none, or if an error has stopped it."""
+        call = self.state.call - 1
+        record = None if self.state.row or call < self._first else self._record(call)
+        return record and (call, record.signature())
+
     # The driver
 
     def hand_over(self, driver: Driver) -> None:
@@ -117,7 +139,7 @@ class WireChannel(Channel):
                 return
             runs = [run for run in self.queue if not 0 < run.number < self.state.call]  # it has done the others
             for number, run in enumerate(runs, self.state.call):
-                run.number = number
+                _give_number(run, number)
             if runs:
                 self._driver = driver
                 driver.hand_over(self.state, runs)
@@ -163,7 +185,7 @@ class WireChannel(Channel):
                 if state.row and not self._recover():
                     run.error = CollectiveFailed(OUT_OF_STEP) if self.broken else None
                     return self.broken
-                run.number = state.call
+                _give_number(run, state.call)
             while state.call == run.number and run.error is None:
                 if not (self._conclude(run) if state.row else self._execute(run, patience)):
                     return False
@@ -226,23 +248,28 @@ class WireChannel(Channel):
         self._cancel()
         calls = range(max(self._first, state.call - state.depth + 1), state.call + 1)
         history = {call: record for call in calls if (record := self._record(call)) is not None}
-        self._inquiry.stop(StopReport(state.call, max(strand.turn for strand in state.strands), gave_up, history))
+        turn = max(strand.turn for strand in state.strands)
+        self._inquiry.stop(StopReport(state.call, turn, gave_up, history, tuple(self._first_calls)))
 
     def _cancel(self) -> None:
         """Cancel the receives under way. Messages may still use the staging memory, so later calls get another."""
-        state, posted = self.state, [*self._posted()]
-        for request, receives, *_ in posted:
-            with suppress(self._ends.transport.failure):
-                if receives:
-                    request.Cancel()
-                request.Test()
-        self._given_up += *self._stagings, *posted
-        ABANDONED.append(self._given_up)
+        state = self.state
+        unfinished = [each for each in self._posted() if not self._try_to_end(each)]
+        self._ends.transport.abandon([*unfinished, *self._stagings, *self._given_up] if unfinished else [])
+        self._given_up.clear()
         self._stagings = [_pages(max(self._stagings[-1].size, 1))]
         state.next_staging, state.entered, state.fault = address(self._stagings[-1]), False, 0
         for strand, own in zip(state.strands, self._interpreter.posted, strict=True):
             strand.posted = strand.done = 0
             own.clear()
+
+    def _try_to_end(self, message: Posted) -> bool:
+        """Cancel a message if it is received. Return True if the library no longer uses its memory."""
+        with suppress(self._ends.transport.failure):
+            if message.receives:
+                message.request.Cancel()
+            return message.request.Test()
+        return False
 
     def _posted(self) -> Iterator[Posted]:
         """Yield the messages under way, whichever executor has posted them."""
@@ -256,6 +283,7 @@ class WireChannel(Channel):
         """Give the run that has stopped its error. Return False while that is not known."""
         run.error = self._inquiry.verdict()
         self.state.call += run.error is not None
+        self.broken = self._inquiry.has_found_different_calls()
         return run.error is not None
 
     def _recover(self) -> bool:
@@ -263,7 +291,7 @@ class WireChannel(Channel):
         if self.broken:
             return False
         state, reports = self.state, self._inquiry.reports().values()
-        self.broken = len({report.call for report in reports}) > 1
+        self.broken = self._inquiry.has_found_different_calls()
         if self.broken or len(reports) < self._ends.transport.size:
             return False
         turn = max(report.turn for report in reports) + 1
@@ -271,7 +299,7 @@ class WireChannel(Channel):
             strand.turn = turn
             if self.regions:
                 shown(state, self.regions[state.rank], number)[0] = turn << STEP_BITS
-        self._begin_anew()
+        self._begin_anew(kind for report in reports for kind in report.kinds_met)
         return True
 
     def _record(self, call: int) -> PastCall | None:
@@ -280,7 +308,3 @@ class WireChannel(Channel):
         number, chain, text, site = RECORD.unpack_from(slot)
         words = bytes(slot[RECORD.size :][: text + site])
         return PastCall(chain, words[:text], words[text:]) if number == call else None
-
-
-ABANDONED: list[object] = []
-"""The memory of calls that have stopped. It outlives their channels: the library may use it until the process ends."""

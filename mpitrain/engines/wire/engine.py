@@ -23,13 +23,10 @@ from mpitrain.errors import ScheduleError
 from mpitrain.world import Operation
 
 DEPTH = 256
-"""How many of its last calls a rank can report. One that only sends may be so far ahead of another."""
+"""How many of its last calls a rank can report. One that only sends may be further ahead, and then cannot."""
 
 HEARING_ALL = ("allreduce", "reduce_scatter", "allgather", "alltoall", "barrier")
 """Collectives that no rank leaves before it has heard of every other. So their stamps compare the call with all."""
-
-KINDS_MET = 4096
-"""The most signatures of rooted calls that a rank remembers. The ranks meet in the first call of each of these."""
 
 
 class Neighbours(NamedTuple):
@@ -41,7 +38,10 @@ class Neighbours(NamedTuple):
 
 
 class WireEngine(Engine):
-    """The channels of a world's ranks, by messages. Collective to make. A `driver` needs MPI's threads."""
+    """The channels of a world's ranks, by messages. Collective to make.
+
+    Without a `driver`, Python moves started calls on.
+    """
 
     patience = 20_000_000
     channel: WireChannel
@@ -54,7 +54,6 @@ class WireEngine(Engine):
         self.geometry, self._transport, self._neighbours, self._driver = geometry, transport, neighbours, driver
         self._ends = Ends(transport, self._new_tags, geometry.link.frame, crowded, fence, mismatch)
         self._next_tag = 1
-        self._met: set[int] = set()  # the signatures of calls in which the ranks have met
         self._meeting: Table | None = None
         self.used = False  # alike on all ranks
         self._tables = lru_cache(256)(table_of)
@@ -111,13 +110,6 @@ class WireEngine(Engine):
         """Return what `tables.table_of` returns here. Recent tables are kept, but for those of changing counts."""
         return (table_of if shape.pairwise else self._tables)(shape, self.geometry, shifts)
 
-    def is_new(self, called: Signature) -> bool:
-        """Return True if the ranks have not met in a call like this. From now on they count as having done so."""
-        new = called.number not in self._met and len(self._met) < KINDS_MET
-        if new:
-            self._met.add(called.number)
-        return new
-
     def look(self, channel: WireChannel, run: Run) -> bool:
         if channel.is_driven(run):
             return False
@@ -149,15 +141,17 @@ class WireCollective(Collective):
 
     def staged_run(self, source: Array, target: Array, site: bytes) -> Run:
         self.engine.channel.make_room(self.table)
-        return Run(self.table, self.announcement, site, source, target, self.reduction)
+        choose = None if self._hears_all else self._choose_table
+        return Run(self.table, self.announcement, site, source, target, self.reduction, choose=choose)
 
-    def first_of_kind(self, run: Run) -> Run:
-        if not self._hears_all and self.engine.is_new(self.called):
+    def _choose_table(self, run: Run) -> None:
+        run.table = self.table
+        if self.engine.channel.is_first_of_kind(self.called.number, run.number):
             run.table, _ = self.engine.table_of(self.shape._replace(meets=True), self._shifts)
             self.engine.channel.make_room(run.table)
-        return run
 
     def own_channel(self, run: Run, call: Call) -> Channel:
         channel = self.engine.new_channel(1, self._shared_bytes, self.table.strands)
         channel.make_room(self.table)
+        run.choose = None
         return channel

@@ -34,6 +34,9 @@ class PastCall(NamedTuple):
     text: bytes
     site: bytes
 
+    def signature(self) -> Signature:
+        return replace(Signature.decoded(self.text), site=self.site.decode(errors="replace"), earlier=self.chain)
+
 
 class ChainNote(NamedTuple):
     """The call in which a rank waits."""
@@ -43,12 +46,16 @@ class ChainNote(NamedTuple):
 
 
 class StopReport(NamedTuple):
-    """A rank has stopped in this `call` and `turn`. It `gave_up` if an error of its own was the reason."""
+    """A rank has stopped in this `call` and `turn`. It `gave_up` if an error of its own was the reason.
+
+    `kinds_met` are the signatures of the rooted calls in which it would not meet the others again.
+    """
 
     call: int
     turn: int
     gave_up: bool
     history: Mapping[int, PastCall]
+    kinds_met: tuple[int, ...]
 
 
 class Inquiry:
@@ -90,6 +97,10 @@ class Inquiry:
         notices = {**self._transport.notices(self._topic), self._transport.rank: self.own}
         return {rank: notice for rank, notice in sorted(notices.items()) if isinstance(notice, StopReport)}
 
+    def has_found_different_calls(self) -> bool:
+        """Return True if some ranks have stopped in different calls."""
+        return len({report.call for report in self.reports().values()}) > 1
+
     def verdict(self) -> Exception | None:
         """Return the error of the call in which this rank has stopped; None while it is worth waiting for reports."""
         reports = self.reports()
@@ -102,12 +113,8 @@ class Inquiry:
             return CollectiveFailed(f"an error on {numbered(failed)} ended this call: there is no result")
         odd = odd or min(report.call for report in reports.values())  # the counts or the elements differ
         records = (reports[r].history.get(odd) if r in reports else None for r in range(self._transport.size))
-        return self._mismatch([record and _signature(record) for record in records])
+        return self._mismatch([record and record.signature() for record in records])
 
 
 def _chains(reports: Mapping[int, StopReport], call: int) -> set[int]:
     return {report.history[call].chain for report in reports.values() if call in report.history}
-
-
-def _signature(record: PastCall) -> Signature:
-    return replace(Signature.decoded(record.text), site=record.site.decode(errors="replace"), earlier=record.chain)

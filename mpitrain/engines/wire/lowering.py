@@ -81,7 +81,7 @@ def outbox_of(algorithm: Algorithm, size: int, root: int, rank: int, node: tuple
 
 @lru_cache(maxsize=256)
 def lowered_of(algorithm: Algorithm, size: int, root: int, rank: int, node: tuple[int, ...] = ()) -> Lowered:
-    """Return a rank's steps. It shares memory with the ranks of `node`, which is empty or includes it."""
+    """Lower the steps of one rank. `node` are the ranks that share memory, this one among them, or none."""
     outboxes = {each: outbox_of(algorithm, size, root, each, node) for each in node}
     program = program_of(algorithm, rank, size, root)
     return _Lowering(schedule_of(algorithm, size, root), rank, outboxes).lowered(program)

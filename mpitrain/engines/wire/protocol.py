@@ -80,7 +80,7 @@ _MIXER = 0x9E3779B97F4A7C15
 
 
 class Strand(ctypes.Structure):
-    """A strand is at `row` of `segment`, and in its `turn` on the node. Of `posted` messages, some are `done`."""
+    """How far one strand has come: its place in the table, its count of messages, and its turn in shared memory."""
 
     _fields_ = tuple((name, ctypes.c_int64) for name in ("row", "segment", "posted", "done", "turn"))
 

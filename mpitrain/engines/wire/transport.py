@@ -52,6 +52,9 @@ class Transport(Protocol):
     def error_of(self, code: int) -> Exception:
         """Return the exception for a code that the library has returned to compiled code."""
 
+    def abandon(self, memory: list[object]) -> None:
+        """Note that a call has stopped, so that some messages are never received. Keep `memory`, which they may use."""
+
     def notify(self, peer: int, topic: int, notice: object) -> None:
         """Send an object to a rank, without waiting for it."""
 
