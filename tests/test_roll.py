@@ -1,10 +1,14 @@
 """What `mpitrain run` concludes from the lines of its ranks: every case as data, no launcher needed."""
 
 import os
+import signal
 import socket
+from signal import SIGHUP, SIGINT, SIGTERM, SIGUSR1
+from types import SimpleNamespace
 
 import pytest
 
+from mpitrain.launch import supervisor
 from mpitrain.launch.hosts import hosts_of
 from mpitrain.launch.roll import Expected, Node, Roll
 from mpitrain.launch.supervisor import Switchboard
@@ -112,3 +116,25 @@ def test_a_caller_without_the_key_is_no_rank(sent):
         assert not board.callers and not roll.members
     board.close()
     assert roll.conclude(os.EX_OK).code == 1
+
+
+@pytest.mark.parametrize(
+    ("arrivals", "passed_on"),
+    [
+        ({0: SIGTERM, 0.05: SIGTERM, 4: SIGHUP}, [SIGUSR1]),
+        ({0: SIGHUP, 4: SIGTERM, 6: SIGTERM}, [SIGUSR1, SIGTERM]),
+        ({0: SIGINT, 0.3: SIGINT}, [SIGUSR1, SIGINT]),
+        ({0: SIGTERM, 0.3: SIGINT}, [SIGUSR1, SIGINT]),
+    ],
+)
+def test_a_signal_that_is_repeated_soon_lets_the_ranks_save(monkeypatch, capsys, arrivals, passed_on):
+    handlers, sent = {}, []
+    monkeypatch.setattr(signal, "signal", handlers.__setitem__)
+    monkeypatch.setattr(signal, "getsignal", lambda _: signal.SIG_DFL)
+    supervisor._pass_on_signals(SimpleNamespace(send_signal=sent.append), "save")
+    for second, number in arrivals.items():
+        monkeypatch.setattr(supervisor, "time", SimpleNamespace(monotonic=lambda now=second: now))
+        handlers[number](number, None)
+    monkeypatch.undo()
+    told = "mpitrain: asked the ranks to save; Ctrl-C, or a signal after 5 s, ends them at once\n"
+    assert (sent, capsys.readouterr().err) == (passed_on, told)

@@ -41,6 +41,11 @@ LONGEST = 1000
 
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
+ECHO = 5.0
+"""Seconds after the first of the `ENDINGS` in which SIGTERM and SIGHUP only repeat it, as they do for the ranks.
+
+`timeout` signals its child and then the whole process group; batch systems and shells repeat signals, too."""
+
 
 @dataclass
 class Caller:
@@ -268,12 +273,17 @@ def _reap_orphans(launcher: subprocess.Popen[bytes]) -> None:
 def _pass_on_signals(launcher: subprocess.Popen[bytes], saves: str) -> list[int]:
     """Pass signals on to the launcher from now on. Return the list that gets those which ask for the end."""
     endings: list[int] = []
+    times: list[float] = []
 
     def hear(number: int, frame: object) -> None:
         if number in ENDINGS:
+            is_first = not endings
+            times.append(time.monotonic())
             endings.append(number)
-            if saves and len(endings) == 1:
-                told = f"mpitrain: asked the ranks to {saves}; a second signal ends them at once"
+            if not is_first and number != signal.SIGINT and times[-1] < times[0] + ECHO:
+                return
+            if saves and is_first:
+                told = f"mpitrain: asked the ranks to {saves}; Ctrl-C, or a signal after {ECHO:g} s, ends them at once"
                 with suppress(OSError):  # after SIGHUP the terminal may be gone
                     print(told, file=sys.stderr, flush=True)
                 number = signal.SIGUSR1
