@@ -94,7 +94,7 @@ def quotas() -> list[Quota]:
             found.append(Quota(f"{host} {group.stat().st_ino}", f"a quota (cgroup) of {_cpus(cpus)}", cpus))
     if on_node := _slurm_cpus_on_node(os.environ):
         found.append(Quota(f"{host} SLURM", f"the SLURM job's {_cpus(on_node)} on this node", on_node))
-    if of_task := _of_slurm(os.environ, "CPUS_PER_TASK"):
+    if of_task := slurm_cpus_per_task(os.environ):
         found.append(Quota("", f"SLURM's {_cpus(of_task)} for a task", of_task))
     return found
 
@@ -110,6 +110,11 @@ def _of_slurm(environment: Mapping[str, str], name: str) -> int:
     """Return the number in the variable SLURM_`name`; 0 if there is none, or no job."""
     told = environment.get(f"SLURM_{name}", "")
     return int(told) if told.isdecimal() and "SLURM_JOB_ID" in environment else 0
+
+
+def slurm_cpus_per_task(environment: Mapping[str, str]) -> int:
+    """Return the job's --cpus-per-task; 0 if it has none."""
+    return _of_slurm(environment, "CPUS_PER_TASK")
 
 
 def slurm_cpus_of_nodes(environment: Mapping[str, str]) -> list[int]:

@@ -169,6 +169,14 @@ def test_more_ranks_than_tasks_share_their_cpus():
     assert "--cpus-per-task=1" in plan(job, machine(MPICH, slurm_kinds=["pmi2"]), 12, PROGRAM).command
 
 
+@pytest.mark.parametrize("value", ["", "0", "many"])
+@pytest.mark.parametrize("kinds", [["pmix"], []], ids=["srun", "mpirun"])
+@pytest.mark.parametrize("ranks", [None, 2])
+def test_cpus_per_task_that_are_no_count_are_ignored(value, kinds, ranks):
+    job, where = NODES | {"SLURM_JOB_CPUS_PER_NODE": "4(x3)"}, machine(OPENMPI, slurm_kinds=kinds)
+    assert plan(job | {"SLURM_CPUS_PER_TASK": value}, where, ranks, PROGRAM) == plan(job, where, ranks, PROGRAM)
+
+
 def test_warnings_are_not_taken_for_the_library(monkeypatch):
     quiet = description()
     monkeypatch.setenv("LD_PRELOAD", "/no/such.so")

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from importlib import metadata
 from pathlib import Path
 
-from mpitrain.allowance import cores_of_job, slurm_cpus_of_nodes
+from mpitrain.allowance import cores_of_job, slurm_cpus_of_nodes, slurm_cpus_per_task
 from mpitrain.errors import UsageError
 from mpitrain.launch import library, slurm
 from mpitrain.launch.environment import SURVIVE, environment_rank, terminal_size
@@ -129,7 +129,7 @@ def _counted(
         if "SLURM_NTASKS" in environment:
             return int(environment["SLURM_NTASKS"]), None
         if cpus := slurm_cpus_of_nodes(environment):
-            per_node = max(1, min(cpus) // int(environment.get("SLURM_CPUS_PER_TASK", machine.cpus_per_core)))
+            per_node = max(1, min(cpus) // (slurm_cpus_per_task(environment) or machine.cpus_per_core))
     if per_node is None:
         return machine.cores, None
     return per_node * int(environment.get("SLURM_JOB_NUM_NODES", machine.pbs_nodes)), per_node
@@ -177,7 +177,7 @@ def _by_launcher(
         room, share = int(environment.get("SLURM_NTASKS", ranks)), cpus // per_node
     else:
         room = int(environment.get("SLURM_NTASKS", machine.cores))
-        share = int(environment.get("SLURM_CPUS_PER_TASK", 1))
+        share = slurm_cpus_per_task(environment) or 1
     # Under a quota other jobs run on the same cores, and the launcher would bind the ranks of all to the first ones.
     command += _unbound(environment, launcher) if share > 1 or machine.quota else ()
     why = f"{os.path.basename(launcher.path)} {launcher.origin}{machine.quota and f', within {machine.quota}'}"

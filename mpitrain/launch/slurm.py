@@ -4,7 +4,13 @@ import re
 import shutil
 from collections.abc import Collection, Mapping
 
-from mpitrain.allowance import hardware_threads, physical_cores, slurm_cpus_of_nodes, slurm_cpus_per_core
+from mpitrain.allowance import (
+    hardware_threads,
+    physical_cores,
+    slurm_cpus_of_nodes,
+    slurm_cpus_per_core,
+    slurm_cpus_per_task,
+)
 from mpitrain.launch.library import answer, name_of
 
 OF_A_TASK = ("PMI_RANK", "PMI_SIZE", "PMI_FD", "PMI_JOBID", "PMIX_RANK", "PALS_RANKID", "SLURM_CPU_BIND")
@@ -40,8 +46,7 @@ def cpus_per_core(environment: Mapping[str, str]) -> int:
 def srun(environment: Mapping[str, str], kind: str | None, ranks: int, per_node: int | None) -> tuple[str, ...]:
     """Return the command that starts so many ranks in this job; without a `kind`, as the site has set it up."""
     options, cpus = [f"--mpi={kind}"] * (kind is not None), slurm_cpus_of_nodes(environment)
-    if "SLURM_CPUS_PER_TASK" in environment:  # srun no longer takes it over from sbatch by itself
-        each = int(environment["SLURM_CPUS_PER_TASK"])
+    if each := slurm_cpus_per_task(environment):  # srun no longer takes it over from sbatch by itself
         options.append(f"--cpus-per-task={max(1, min(each, sum(cpus) // ranks)) if cpus else each}")
     elif per_node is not None and cpus:  # the ranks of a node share its CPUs
         options.append(f"--cpus-per-task={max(1, min(cpus) // per_node)}")
