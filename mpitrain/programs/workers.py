@@ -55,6 +55,10 @@ SHARED = (
     "virtual ranks {} and {} use the same multiprocessing pool or queue, whose workers know only the first one's "
     "modules: make one on each rank"
 )
+MISSING = (
+    "this Python has no {}, so a multiprocessing pool or queue may see the modules, random numbers and environment of "
+    "another virtual rank: run the program with mpirun"
+)
 
 
 class Workers:
@@ -75,6 +79,7 @@ class Workers:
         self._slow: set[Thread] = set()
         self._next_turn = 0.0
         self._said: set[str] = set()
+        self._missing: list[str] = []  # functions that `in_place` has not found
 
     def entering(self, rank: int) -> None:
         """Put the things of a rank in place. Before that, waiting threads get up to half of the real time."""
@@ -186,6 +191,8 @@ class Workers:
         """Note the rank of a thread, unless another package starts it: that one may serve all ranks."""
         starter = sys._getframe(2).f_globals.get("__name__")
         owner = self._current_owner()
+        if self._missing and starter in POOL_MODULES:
+            self._say(MISSING, ", ".join(self._missing))
         if owner is not None and (starter in POOL_MODULES or starter in self._processes.now.modules):
             with self._changed:
                 self._owners[thread] = owner
@@ -200,7 +207,10 @@ class Workers:
 
     @contextmanager
     def in_place(self) -> Iterator[None]:
-        """Replace the functions of the standard library, while this lasts."""
+        """Replace the functions of the standard library, while this lasts.
+
+        Some are private, and this Python may lack them. Only a program with a pool or a queue is then warned.
+        """
         replacements: list[tuple[Any, str, Callable[..., Any]]] = [
             *((owner, name, self._library_work) for owner, name in LIBRARY_WORK),
             *((owner, name, self._callback) for owner, name in CALLBACKS),
@@ -213,6 +223,9 @@ class Workers:
         ]
         with ExitStack() as at_the_end:
             for owner, name, replacement in replacements:
+                if name not in vars(owner):
+                    self._missing.append(f"{owner.__name__}.{name}")
+                    continue
                 at_the_end.callback(setattr, owner, name, vars(owner)[name])
                 setattr(owner, name, _replaced(vars(owner)[name], replacement))
             try:

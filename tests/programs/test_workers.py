@@ -187,3 +187,19 @@ def test_ranks_that_share_a_pool_are_told(capsys):
 
         assert on_ranks(program, 3) == [0, 1, 2]
     assert "use the same multiprocessing pool or queue" in capsys.readouterr().err
+
+
+def test_a_name_that_python_lacks_concerns_only_programs_with_a_pool(monkeypatch, capsys):
+    monkeypatch.setattr(workers, "USES", (*workers.USES, (ProcessPoolExecutor, "_renamed")))
+
+    def program(comm):
+        with multiprocessing.get_context("fork").Pool(1) as pool:
+            return pool.apply(abs, [-comm.rank])
+
+    assert on_ranks(lambda comm: comm.allreduce(1), 2) == [2, 2]
+    assert capsys.readouterr().err == ""
+    assert on_ranks(program, 2) == [0, 1]
+    assert capsys.readouterr().err == (
+        "mpitrain: this Python has no ProcessPoolExecutor._renamed, so a multiprocessing pool or queue may see the "
+        "modules, random numbers and environment of another virtual rank: run the program with mpirun\n"
+    )
