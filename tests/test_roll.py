@@ -61,6 +61,10 @@ def play(roll, script):
         ({"survive": True}, "1 ended, 02 answer 99, 02 exit 0", 0, 0, ""),
         ({"scheduler": "srun"}, "120 dropped", 1, 1, ""),
         ({"scheduler": "srun"}, "1 dropped, 02 answer 11", None, 69, KILLED),
+        ({"scheduler": "srun"}, "1 dropped, 02 ended", 14, 69, KILLED),
+        ({"scheduler": "srun"}, "1 dropped, 0 exit 3, 02 ended", 3, 69, KILLED),
+        ({"scheduler": "srun"}, "1 dropped, 0 ended, 2 dropped", 14, 14, ""),
+        ({"scheduler": "srun"}, "02 ended, 1 dropped", 14, 14, ""),
         ({"scheduler": "srun"}, "012 finalized, 012 dropped", 0, 0, ""),
     ],
 )

@@ -143,6 +143,14 @@ class Roll:
         killed = any(one.last_word == DROPPED and one.code is None for one in there)
         return killed and all(one.last_word and (one.last_word == DROPPED or one.finished) for one in there)
 
+    def _first_victim(self) -> Node | None:
+        """Return the node that was wiped out before any other rank failed, if all other sentries have outlived their
+        ranks. That was not the end of a step, at which SLURM kills the processes of all nodes."""
+        if not self._failed or (node := self._failed[0].node) == self.launcher or not self._is_wiped_out(node):
+            return None
+        others = [one for one in self.members.values() if one.node != node]
+        return node if others and all(one.last_word == "ended" for one in others) else None
+
     def tick(self) -> None:
         """Let a second pass."""
         self._now += 1
@@ -178,6 +186,8 @@ class Roll:
 
     def conclude(self, code: int | None) -> Verdict:
         """Return the outcome of a job whose launcher has ended with `code`; None if it had to be ended."""
+        if victim := self._first_victim():  # the others may have failed over its loss, with any exit code
+            self._lose(victim, "its processes were killed")
         if self.verdict is not None:
             return self.verdict
         members = list(self.members.values())

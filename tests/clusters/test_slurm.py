@@ -148,10 +148,11 @@ def test_a_job_that_loses_the_processes_of_a_node_goes_on_though_slurm_sees_no_f
     job, run, log = submit("--nodes", "2", "--time", "9", "--no-preflight", *LONG)
     cluster.wait(lambda: steps(run) > 100, 90, log)
     marks = {f"SLURM_CONF={cluster.environment['SLURM_CONF']}", f"SLURM_JOB_ID={job}", "SLURM_NODEID=1"}
-    for entry in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            if marks <= set((entry / "environ").read_text(errors="replace").split("\0")):
-                os.kill(int(entry.name), signal.SIGKILL)
+    for number in (signal.SIGSTOP, signal.SIGKILL):  # all at once: a sentry that outlives its rank shows a living host
+        for entry in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if marks <= set((entry / "environ").read_text(errors="replace").split("\0")):
+                    os.kill(int(entry.name), number)
     cluster.wait(lambda: "continues at step" in log.read_text(), 120, log)
     assert re.search(r"mpitrain: host n\d was lost, with ranks? ", log.read_text())
     cluster("scancel", job)
