@@ -45,6 +45,11 @@ class Process:
         except OSError:
             return []
 
+    def forked_from(self) -> "Process | None":
+        """Return its parent if that runs the same program, else None."""
+        parents = map(Process, map(int, self._fields()[1:2]))
+        return next((parent for parent in parents if parent.name == self.name), None)
+
     def has_ended(self) -> bool:
         return self._fields()[:1] in ([], [b"Z"], [b"X"])
 
@@ -75,14 +80,20 @@ def watch(connection: socket.socket, rank: Process, daemon: Process | None) -> N
     """Answer until the rank or its daemon has ended, and say which. Return, or raise OSError, if `run` is gone."""
     poll, timeout = select.poll(), None
     poll.register(connection, select.POLLIN)
-    for process in filter(None, (rank, daemon)):
+    # Open MPI's daemon is two processes. SIGTERM ends the first at once; the second outlives the ranks that it kills.
+    first = daemon.forked_from() if daemon is not None and daemon.name in DAEMONS else None
+    for process in filter(None, (rank, daemon, first)):
         try:
             poll.register(os.pidfd_open(process.number), select.POLLIN)
         except (AttributeError, OSError):  # before Linux 5.3, or in a Python that was built for one
             timeout = 1000 * LOOK
     while True:
+        is_halved = first is not None and first.is_ending()  # asked first, since it also follows the daemon's end
         if daemon is not None and daemon.is_ending():
             connection.sendall(b"swept\n" if rank.is_ending() else b"orphaned\n")
+            return
+        if is_halved:
+            connection.sendall(b"orphaned\n")
             return
         if rank.has_ended():
             connection.sendall(b"ended\n")
