@@ -171,8 +171,9 @@ def test_stall_abort_ends_a_job_with_a_silent_host(start):
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP], ids=["killed", "ended", "stopped"])
 @pytest.mark.parametrize("victims", ["processes", "daemon"])
 def test_the_middle_one_of_three_hosts_is_named(start, victims, number):
-    """The program makes no call in which a stall could be seen."""
-    job = start(THREE, "program.py", "sleep", MPITRAIN_STALL_ABORT="5")
+    """The program makes no call in which a stall could be seen. A short limit for stalls would also be one for the
+    start of MPI, which a busy machine exceeds."""
+    job = start(THREE, "program.py", "sleep")
     job.await_ranks(4)
     send(getattr(job, victims)("host2"), number)
     code, lines = job.outcome()
