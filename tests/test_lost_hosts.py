@@ -5,6 +5,7 @@ its processes by a variable.
 """
 
 import os
+import re
 import signal
 import subprocess
 from contextlib import suppress
@@ -238,6 +239,32 @@ def test_ranks_run_where_they_were_asked_to(start, tmp_path, variables):
     assert start("127.0.0.3:1,127.0.0.1:1,127.0.0.2:3", "program.py", "end", **variables).outcome() == (0, [])
     hosts = [(tmp_path / f"on{rank}").read_text() for rank in range(5)]
     assert (hosts.count("host3"), hosts.count("host2")) == (1, 3)
+
+
+FIREWALL = """
+import socket
+
+if socket.gethostname() in ("host2", "host3"):  # MPI's own connections are not made by Python
+    socket.socket.connect_ex = lambda *_: 0
+"""
+
+
+@pytest.mark.parametrize(
+    ("hosts", "how", "code", "names"),
+    [
+        ("127.0.0.2:1,127.0.0.3:1", "end", 0, "127.0.0.2, 127.0.0.3"),
+        ("127.0.0.2:1,127.0.0.3:1", "abort", 7, "127.0.0.2, 127.0.0.3"),
+        ("127.0.0.2:1,127.0.0.4:1", "end", 0, "127.0.0.2"),
+    ],
+)
+def test_hosts_behind_a_firewall_run_unwatched(start, tmp_path, hosts, how, code, names):
+    (tmp_path / "sitecustomize.py").write_text(FIREWALL)
+    path = os.pathsep.join(filter(None, (str(tmp_path), os.environ.get("PYTHONPATH"))))
+    found, (line,) = start(hosts, "program.py", how, PYTHONPATH=path).outcome()
+    assert found == code and re.sub(r"port \d+", "port N", line) == (
+        f"{names} cannot reach this host at TCP port N, as behind a firewall; the job goes on, but only the launcher "
+        f"can notice a loss there"
+    )
 
 
 MISPLACING = """

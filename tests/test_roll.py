@@ -87,6 +87,36 @@ def test_ranks_that_never_call_count_only_if_another_has_met_them(script, verdic
     assert roll.conclude(0) == verdict
 
 
+@pytest.mark.parametrize("survive", [False, True])
+@pytest.mark.parametrize("launcher", [0, 3, 75])
+def test_hosts_that_cannot_call_are_left_to_the_launcher(launcher, survive):
+    roll = roll_of(THREE._replace(unwatched=["a", "b", "c"], survive=survive), [])
+    play(roll, " answer 99")
+    assert roll.conclude(launcher) == (launcher, "")
+
+
+def test_ranks_that_cannot_call_may_work_longer_than_the_others():
+    roll = roll_of(THREE._replace(unwatched=["b", "c"]), ["a"])
+    play(roll, "0 answer 99, 0 exit 0, 0 ended")
+    assert not roll.is_over and roll.conclude(0) == (0, "")
+
+
+def test_a_host_that_can_call_has_to():
+    assert roll_of(THREE._replace(unwatched=["b", "c"]), []).conclude(0).code == 69
+
+
+@pytest.mark.parametrize(
+    ("scheduler", "outside", "code"),
+    [("srun", True, 0), ("slurm", True, 0), ("srun", False, 0), ("slurm", False, 1), ("", False, 1)],
+)
+def test_a_job_without_any_call_is_finished_only_if_its_ranks_may_have_run(scheduler, outside, code):
+    lines = (
+        "no rank has reached `mpitrain run`, so exit code 0 is only the word of the launcher",
+        "the launcher has ended, but no rank has reported its start",
+    )
+    assert Roll(Expected(4, scheduler=scheduler, outside=outside)).conclude(0) == (code, lines[code])
+
+
 @pytest.mark.parametrize(
     ("hosts", "found", "placed"),
     [
@@ -113,7 +143,7 @@ def test_placement_of_so_many_ranks_on_each_node():
 @pytest.mark.parametrize("sent", [b"hello wrong 0 a 1\nexit 0\n", b"exit 0\n", b"\xff\n", b"x" * 2000])
 def test_a_caller_without_the_key_is_no_rank(sent):
     board = Switchboard(roll := Roll(Expected(1)), other_hosts=False)
-    with socket.create_connection(("127.0.0.1", int(board.variable.split(",")[3]))) as caller:
+    with socket.create_connection(("127.0.0.1", board.port)) as caller:
         caller.sendall(sent)
         board.listen()
         board.listen()

@@ -104,9 +104,11 @@ def run(
         return 0
     scheduler = "srun" if launch.family == "srun" else "slurm" * ("SLURM_JOB_ID" in os.environ)
     silence = _silence(asked.config.stall_abort if training else None, scheduler)
-    hostnames = check_alike(others, ssh) if others else {}
-    roll = Roll(Expected(launch.ranks, others, hostnames, launch.per_node, survive, scheduler, silence))
+    outside = bool(scheduler) and "SLURMD_NODENAME" not in os.environ
+    roll = Roll(Expected(launch.ranks, others, {}, launch.per_node, survive, scheduler, silence, outside=outside))
     board = Switchboard(roll, other_hosts=bool(others) or any(name in os.environ for name in OF_BATCH_JOBS))
+    if others:
+        _check_hosts(board, ssh)
     environment = os.environ | {LIFELINE: board.variable}
     launch = launch_in(environment)  # which hands the variable to other hosts
     sys.stdout.flush()
@@ -118,6 +120,20 @@ def run(
         remedy = "; --resume with the run's folder continues from its last checkpoint" * resumable
         print(f"mpitrain: {visible(line)}{remedy}", file=sys.stderr, flush=True)
     return code
+
+
+def _check_hosts(board: Switchboard, ssh: str) -> None:
+    """Log in to the hosts of the job, and note in its roll their hostnames, and which of them cannot reach `board`."""
+    with board.answering_probes() as way_back:
+        logins = check_alike(board.roll.expected.hosts, ssh, way_back)
+    hostnames = {name: login.hostname for name, login in logins.items()}
+    unwatched = [name for name, login in logins.items() if not login.reaches_run]
+    board.roll.expected = board.roll.expected._replace(hostnames=hostnames, unwatched=unwatched)
+    if unwatched:
+        print(
+            f"mpitrain: {', '.join(unwatched)} cannot reach this host at TCP port {board.port}, as behind a firewall; "
+            f"the job goes on, but only the launcher can notice a loss there", file=sys.stderr, flush=True,
+        )  # fmt: skip
 
 
 def _silence(stall_abort: float | None, scheduler: str) -> int:

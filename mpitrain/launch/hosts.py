@@ -1,7 +1,7 @@
 """Several machines without a batch system: a list of hosts that this one reaches by ssh.
 
 A job on them needs the same Python, MPI and mpitrain under the same paths everywhere. To find out takes one ssh to each
-host, all at the same time, before any rank starts.
+host, all at the same time, before any rank starts. The same login tests whether the host can reach `mpitrain run`.
 """
 
 import fcntl
@@ -29,6 +29,13 @@ class Host(NamedTuple):
     ranks: int
 
 
+class Login(NamedTuple):
+    """What a login has shown: the name that the host gives itself, and whether it can connect to `run`."""
+
+    hostname: str
+    reaches_run: bool
+
+
 def hosts_of(text: str) -> tuple[Host, ...]:
     """From `a:8,b:8`; without a number a host gets one rank."""
     found = []
@@ -45,17 +52,27 @@ import json, os, socket, sys
 from mpitrain.launch.installation import installation
 from mpitrain.launch.launcher import survey
 launcher = survey(os.environ).launcher
+try:
+    from mpitrain.launch.lifeline import first_to_greet
+    greeting, port, *addresses = sys.argv[2:]
+    reaches_run = first_to_greet(addresses, int(port), greeting.encode()) is not None
+except ImportError:  # another version, which the comparison names
+    reaches_run = False
 print(json.dumps(installation() | {
     "MPI": launcher and f"{launcher.family} ({launcher.path})",
     "the working directory": os.path.isdir(sys.argv[1]) and sys.argv[1],
     "hostname": socket.gethostname(),
+    "reaches run": reaches_run,
 }))
 """
 
 
-def check_alike(hosts: Sequence[Host], ssh: str) -> dict[str, str]:
-    """Return what each host calls itself. `UsageError` names the first that does not answer, or is unlike this one."""
-    probe = (sys.executable, "-c", PROBE, os.getcwd())
+def check_alike(hosts: Sequence[Host], ssh: str, way_back: Sequence[str]) -> dict[str, Login]:
+    """Log in to each host, and return the results by its name. `way_back`: a greeting, a port and addresses of `run`.
+
+    `UsageError` names the first host that does not answer, or is unlike this one.
+    """
+    probe = (sys.executable, "-c", PROBE, os.getcwd(), *way_back)
     names = [host.name for host in hosts]
     asked = [_start(probe), *(_start((*shlex.split(ssh), name, shlex.join(probe))) for name in names)]
     try:
@@ -63,6 +80,7 @@ def check_alike(hosts: Sequence[Host], ssh: str) -> dict[str, str]:
     finally:
         for process in asked:
             process.kill()
+    del here["reaches run"]
     own = {"localhost", "127.0.0.1", here.pop("hostname"), *own_addresses()}  # launchers do not log in to these
     for name, there in zip(names, others, strict=True):
         for what, expected in here.items():
@@ -72,7 +90,9 @@ def check_alike(hosts: Sequence[Host], ssh: str) -> dict[str, str]:
                     f"install the same there, or put it on a disk that all hosts share"
                 )
     return {
-        name: socket.gethostname() if name in own else str(there["hostname"])
+        name: Login(socket.gethostname(), True)
+        if name in own
+        else Login(str(there["hostname"]), bool(there["reaches run"]))
         for name, there in zip(names, others, strict=True)
     }
 
@@ -105,7 +125,7 @@ def _start(command: Sequence[str]) -> subprocess.Popen[str]:
         raise UsageError(f"cannot start {command[0]}: {error.strerror}; --ssh names what logs in to hosts") from error
 
 
-def _answer(process: subprocess.Popen[str], name: str) -> dict[str, str | None]:
+def _answer(process: subprocess.Popen[str], name: str) -> dict[str, str | bool | None]:
     try:
         out, err = process.communicate(timeout=PATIENCE)
     except subprocess.TimeoutExpired:

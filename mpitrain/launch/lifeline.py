@@ -31,7 +31,7 @@ from mpitrain.launch.environment import environment_rank, launcher_on_host
 
 LIFELINE = "MPITRAIN_LIFELINE"
 """Holds, with commas between them: the greeting of `run`, the key that ranks answer with, the seconds for which a host
-may be silent, the port of `run`, and its addresses."""
+may be silent, the port of `run`, and its addresses. Then, each after a slash, the hostnames that cannot reach it."""
 
 PATIENCE = 10.0
 """Seconds in which `run` must greet a rank."""
@@ -76,9 +76,12 @@ def _connect() -> None:
     told, launched = os.environ.pop(LIFELINE, ""), environment_rank(os.environ)  # what this rank starts is no rank
     if not told or launched is None:
         return
-    greeting, key, silence, port, *addresses = told.split(",")
+    way, *unwatched = told.split("/")
+    greeting, key, silence, port, *addresses = way.split(",")
     host, daemon = socket.gethostname(), launcher_on_host()
-    connection = _first_to_greet(addresses, int(port), greeting.encode())
+    if host in unwatched:  # `run` has said so
+        return
+    connection = first_to_greet(addresses, int(port), greeting.encode())
     if connection is None:
         sys.stderr.write(
             f"mpitrain: rank {launched.rank} on {host} cannot reach `mpitrain run` at port {port} of "
@@ -98,7 +101,7 @@ def _forget() -> None:
         _connections.pop().close()
 
 
-def _first_to_greet(addresses: Sequence[str], port: int, greeting: bytes) -> socket.socket | None:
+def first_to_greet(addresses: Sequence[str], port: int, greeting: bytes) -> socket.socket | None:
     """Try all addresses at once, and return the first connection on which the greeting arrives.
 
     Some lead nowhere from this host, and some to another machine. Nothing is sent to those.

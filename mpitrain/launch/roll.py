@@ -47,6 +47,8 @@ class Expected(NamedTuple):
         survive: Whether the job goes on when a rank dies.
         scheduler: "srun" if that is the launcher, "slurm" for another one in a SLURM job, else "".
         silence: Seconds without an answer after which a host is lost.
+        unwatched: The names of those `hosts` that cannot reach `run`, so that their ranks will not call.
+        outside: Whether `run` is on no node of its SLURM job, as after `salloc` on a login node.
     """
 
     ranks: int
@@ -56,6 +58,13 @@ class Expected(NamedTuple):
     survive: bool = False
     scheduler: str = ""
     silence: int = SILENCE
+    unwatched: Sequence[str] = ()
+    outside: bool = False
+
+    @property
+    def callers(self) -> int:
+        """Return the number of ranks that are expected to call."""
+        return self.ranks - sum(host.ranks for host in self.hosts if host.name in self.unwatched)
 
 
 class Node(NamedTuple):
@@ -175,14 +184,13 @@ class Roll:
     @property
     def _lacks_hosts(self) -> bool:
         """Whether the job of --hosts is still waiting for ranks to start."""
-        return bool(self.expected.hosts) and not self._started and len(self.members) < self.expected.ranks
+        return bool(self.expected.hosts) and not self._started and len(self.members) < self.expected.callers
 
     @property
     def is_over(self) -> bool:
         """Whether all ranks have ended, so that the launcher has nothing left to do."""
-        return bool(self.members) and len(self._gone) == len(self.members) and (
-            len(self.members) == self.expected.ranks or not self._started or bool(self._failed)
-        )  # fmt: skip
+        others_work = len(self.members) < self.expected.ranks and (self._started or bool(self.expected.unwatched))
+        return bool(self.members) and len(self._gone) == len(self.members) and (not others_work or bool(self._failed))
 
     def conclude(self, code: int | None) -> Verdict:
         """Return the outcome of a job whose launcher has ended with `code`; None if it had to be ended."""
@@ -199,6 +207,8 @@ class Roll:
             return Verdict(code, f"the launcher has failed, and no rank has started on {', '.join(self._unstarted())}")
         if code or own:
             return Verdict(code or own, self._killed(code or 0))
+        if code == 0 and not members and not self.expected.hosts:
+            return self._conclude_unheard()
         if self._is_finished(trusted=code is not None):
             return Verdict(os.EX_TEMPFAIL * saved)
         if suspect := next((one for one in self._gone if one.last_word != "ended" and one.node != self.launcher), None):
@@ -210,9 +220,20 @@ class Roll:
         unfinished = sorted(set(range(self.expected.ranks)) - {one.rank for one in members if one.code is not None})
         return self.verdict or Verdict(1, f"the launcher has ended before the end of {numbered(unfinished)}")
 
+    def _conclude_unheard(self) -> Verdict:
+        """Return the outcome of a job without --hosts whose launcher says 0, though no rank has called.
+
+        No firewall stops a rank on the host of `run`, so where that has ranks, none has started. But srun knows.
+        """
+        if self.expected.outside or self.expected.scheduler == "srun":
+            return Verdict(0, "no rank has reached `mpitrain run`, so exit code 0 is only the word of the launcher")
+        return Verdict(1, "the launcher has ended, but no rank has reported its start")
+
     def _is_finished(self, trusted: bool) -> bool:
         """Return whether the work is done. `trusted`: the launcher has heard the ranks' exit codes, and says 0."""
         members = self.members.values()
+        if not members:
+            return trusted and self.expected.callers == 0
         if self.expected.survive:
             return any(one.code is not None for one in members)
         if trusted and self.expected.scheduler == "srun":  # it knows, and it may kill a sentry before its last word
@@ -221,7 +242,7 @@ class Roll:
             return False
         # Ranks that could not reach us have finished if another one has met them at the end of MPI.
         vouched = trusted and any("finalized" in one.said for one in members)
-        return len(members) >= self.expected.ranks or vouched
+        return len(members) >= (self.expected.callers if trusted else self.expected.ranks) or vouched
 
     def _killed(self, code: int) -> str:
         """Say who was killed, if the launcher's exit code tells of that."""

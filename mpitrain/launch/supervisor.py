@@ -15,8 +15,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -64,8 +64,8 @@ class Switchboard:
 
     def __init__(self, roll: Roll, other_hosts: bool):
         self.roll, self._greeting, self._key = roll, secrets.token_hex(8), secrets.token_hex(16)
-        addresses = (own_addresses() if other_hosts else []) + ["127.0.0.1"]
-        both = any(":" in address for address in addresses) and socket.has_dualstack_ipv6()
+        self._addresses = (own_addresses() if other_hosts else []) + ["127.0.0.1"]
+        both = any(":" in address for address in self._addresses) and socket.has_dualstack_ipv6()
         try:
             self._server = socket.create_server(
                 ("" if other_hosts else "127.0.0.1", 0), family=socket.AF_INET6 if both else socket.AF_INET,
@@ -74,12 +74,41 @@ class Switchboard:
         except OSError as error:
             raise UsageError(f"cannot listen for the ranks on a TCP port: {error.strerror}") from error
         self._server.setblocking(False)
-        port = self._server.getsockname()[1]
-        self.variable = ",".join(map(str, (self._greeting, self._key, roll.expected.silence, port, *addresses)))
+        self.port: int = self._server.getsockname()[1]
         self.callers: dict[socket.socket, Caller] = {}
         self._next_tick = time.monotonic() + 1
         self.selector = selectors.DefaultSelector()
         self.selector.register(self._server, selectors.EVENT_READ, self._accept)
+
+    @property
+    def variable(self) -> str:
+        """Return the value of lifeline.py's `LIFELINE` for the ranks."""
+        expected = self.roll.expected
+        way = ",".join(map(str, (self._greeting, self._key, expected.silence, self.port, *self._addresses)))
+        watched = {hostname for name, hostname in expected.hostnames.items() if name not in expected.unwatched}
+        return "/".join((way, *sorted(set(expected.hostnames.values()) - watched)))
+
+    @contextmanager
+    def answering_probes(self) -> Iterator[tuple[str, ...]]:
+        """Greet all callers and hang up, while this lasts. Yield the greeting, the port and the addresses.
+
+        The greeting is not that for the ranks, since it will stand on command lines.
+        """
+        greeting, done = secrets.token_hex(8), threading.Event()
+
+        def answer() -> None:
+            while not done.is_set():
+                if self.selector.select(LOOK):
+                    with suppress(OSError), self._server.accept()[0] as connection:
+                        connection.send(greeting.encode())
+
+        thread = threading.Thread(target=answer, daemon=True)
+        thread.start()
+        try:
+            yield (greeting, str(self.port), *self._addresses)
+        finally:
+            done.set()
+            thread.join()
 
     def listen(self) -> bool:
         """Take in what arrives next, or let the roll's next second begin. Return True for the latter."""
