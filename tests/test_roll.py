@@ -157,8 +157,8 @@ def test_a_caller_without_the_key_is_no_rank(sent):
     [
         ({0: SIGTERM, 0.05: SIGTERM, 4: SIGHUP}, [SIGUSR1]),
         ({0: SIGHUP, 4: SIGTERM, 6: SIGTERM}, [SIGUSR1, SIGTERM]),
-        ({0: SIGINT, 0.3: SIGINT}, [SIGUSR1, SIGINT]),
-        ({0: SIGTERM, 0.3: SIGINT}, [SIGUSR1, SIGINT]),
+        ({0: SIGINT, 0.3: SIGINT}, [SIGUSR1, SIGTERM]),
+        ({0: SIGTERM, 0.3: SIGINT}, [SIGUSR1, SIGTERM]),
     ],
 )
 def test_a_signal_that_is_repeated_soon_lets_the_ranks_save(monkeypatch, capsys, arrivals, passed_on):

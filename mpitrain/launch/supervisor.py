@@ -189,8 +189,8 @@ def supervise(launch: Launch, environment: Mapping[str, str], board: Switchboard
         board: where the ranks will call.
         reads: whether the ranks' program may read what is typed.
         saves: what the ranks do on SIGUSR1, such as "save the run and to end"; "" if they do not answer it. On Ctrl-C,
-            SIGTERM or SIGHUP, Open MPI's launcher would end them before they could; so there the first of these
-            becomes SIGUSR1.
+            SIGTERM or SIGHUP, Open MPI's launcher and srun would end them before they could; so there the first of
+            these becomes SIGUSR1.
     """
     prctl, roll = ctypes.CDLL(None).prctl, board.roll
     prctl(PR_SET_CHILD_SUBREAPER, 1)
@@ -205,7 +205,7 @@ def supervise(launch: Launch, environment: Mapping[str, str], board: Switchboard
     roll.launcher = Node(socket.gethostname(), launcher.pid)
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a connection for each rank
-    endings = _pass_on_signals(launcher, saves if launch.family == "openmpi" else "")
+    endings = _pass_on_signals(launcher, saves if launch.family in ("openmpi", "srun") else "")
     if typed:
         threading.Thread(target=_pass_on_typed, args=(launcher.stdin,), daemon=True).start()
     code = _follow(launcher, board)
@@ -316,6 +316,8 @@ def _pass_on_signals(launcher: subprocess.Popen[bytes], saves: str) -> list[int]
                 with suppress(OSError):  # after SIGHUP the terminal may be gone
                     print(told, file=sys.stderr, flush=True)
                 number = signal.SIGUSR1
+            elif saves:
+                number = signal.SIGTERM  # on a single SIGINT srun only lists its tasks
         launcher.send_signal(number)
 
     for number in (*ENDINGS, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT):

@@ -297,6 +297,15 @@ def test_in_an_interactive_shell_of_two_tasks(cluster, tmp_path, kind):
     assert [summary(tmp_path / name)["ranks"] for name in ways] == [1, 2, 3]
 
 
+def test_a_run_under_srun_is_saved_when_timeout_ends_it(cluster, tmp_path):
+    """SIGALRM brings the time limit forward. SIGTERM would make srun kill its ranks."""
+    cluster.wait(cluster.idle, 60)
+    training = shlex.join(["timeout", "90", *PROGRAM, "run", "--folder", "run", *LONG, "--save-every", "9999"])
+    script = f"{training} & until [ -s run/metrics.jsonl ] || ! kill -0 $!; do sleep 0.1; done; kill -ALRM $!; wait $!"
+    told = cluster("salloc", "-N2", "-n2", "bash", "-c", script, code=124, PWD=str(tmp_path))
+    assert "mpitrain: saved at step" in told and any(tmp_path.glob("run/checkpoints/*/manifest.json")), told
+
+
 def test_the_default_is_a_rank_for_each_core_not_each_thread(tmp_path):
     cluster = Cluster(tmp_path / "slurm", nodes=2, cores=3, threads=2)
     try:
