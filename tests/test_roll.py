@@ -1,10 +1,14 @@
 """What `mpitrain run` concludes from the lines of its ranks: every case as data, no launcher needed."""
 
 import os
+import signal
 import socket
+from signal import SIGHUP, SIGINT, SIGTERM, SIGUSR1
+from types import SimpleNamespace
 
 import pytest
 
+from mpitrain.launch import supervisor
 from mpitrain.launch.hosts import hosts_of
 from mpitrain.launch.roll import Expected, Node, Roll
 from mpitrain.launch.supervisor import Switchboard
@@ -57,6 +61,10 @@ def play(roll, script):
         ({"survive": True}, "1 ended, 02 answer 99, 02 exit 0", 0, 0, ""),
         ({"scheduler": "srun"}, "120 dropped", 1, 1, ""),
         ({"scheduler": "srun"}, "1 dropped, 02 answer 11", None, 69, KILLED),
+        ({"scheduler": "srun"}, "1 dropped, 02 ended", 14, 69, KILLED),
+        ({"scheduler": "srun"}, "1 dropped, 0 exit 3, 02 ended", 3, 69, KILLED),
+        ({"scheduler": "srun"}, "1 dropped, 0 ended, 2 dropped", 14, 14, ""),
+        ({"scheduler": "srun"}, "02 ended, 1 dropped", 14, 14, ""),
         ({"scheduler": "srun"}, "012 finalized, 012 dropped", 0, 0, ""),
     ],
 )
@@ -77,6 +85,36 @@ def test_ranks_that_never_call_count_only_if_another_has_met_them(script, verdic
     roll = roll_of(THREE, ["a"])
     play(roll, script)
     assert roll.conclude(0) == verdict
+
+
+@pytest.mark.parametrize("survive", [False, True])
+@pytest.mark.parametrize("launcher", [0, 3, 75])
+def test_hosts_that_cannot_call_are_left_to_the_launcher(launcher, survive):
+    roll = roll_of(THREE._replace(unwatched=["a", "b", "c"], survive=survive), [])
+    play(roll, " answer 99")
+    assert roll.conclude(launcher) == (launcher, "")
+
+
+def test_ranks_that_cannot_call_may_work_longer_than_the_others():
+    roll = roll_of(THREE._replace(unwatched=["b", "c"]), ["a"])
+    play(roll, "0 answer 99, 0 exit 0, 0 ended")
+    assert not roll.is_over and roll.conclude(0) == (0, "")
+
+
+def test_a_host_that_can_call_has_to():
+    assert roll_of(THREE._replace(unwatched=["b", "c"]), []).conclude(0).code == 69
+
+
+@pytest.mark.parametrize(
+    ("scheduler", "outside", "code"),
+    [("srun", True, 0), ("slurm", True, 0), ("srun", False, 0), ("slurm", False, 1), ("", False, 1)],
+)
+def test_a_job_without_any_call_is_finished_only_if_its_ranks_may_have_run(scheduler, outside, code):
+    lines = (
+        "no rank has reached `mpitrain run`, so exit code 0 is only the word of the launcher",
+        "the launcher has ended, but no rank has reported its start",
+    )
+    assert Roll(Expected(4, scheduler=scheduler, outside=outside)).conclude(0) == (code, lines[code])
 
 
 @pytest.mark.parametrize(
@@ -105,10 +143,32 @@ def test_placement_of_so_many_ranks_on_each_node():
 @pytest.mark.parametrize("sent", [b"hello wrong 0 a 1\nexit 0\n", b"exit 0\n", b"\xff\n", b"x" * 2000])
 def test_a_caller_without_the_key_is_no_rank(sent):
     board = Switchboard(roll := Roll(Expected(1)), other_hosts=False)
-    with socket.create_connection(("127.0.0.1", int(board.variable.split(",")[3]))) as caller:
+    with socket.create_connection(("127.0.0.1", board.port)) as caller:
         caller.sendall(sent)
         board.listen()
         board.listen()
         assert not board.callers and not roll.members
     board.close()
     assert roll.conclude(os.EX_OK).code == 1
+
+
+@pytest.mark.parametrize(
+    ("arrivals", "passed_on"),
+    [
+        ({0: SIGTERM, 0.05: SIGTERM, 4: SIGHUP}, [SIGUSR1]),
+        ({0: SIGHUP, 4: SIGTERM, 6: SIGTERM}, [SIGUSR1, SIGTERM]),
+        ({0: SIGINT, 0.3: SIGINT}, [SIGUSR1, SIGTERM]),
+        ({0: SIGTERM, 0.3: SIGINT}, [SIGUSR1, SIGTERM]),
+    ],
+)
+def test_a_signal_that_is_repeated_soon_lets_the_ranks_save(monkeypatch, capsys, arrivals, passed_on):
+    handlers, sent = {}, []
+    monkeypatch.setattr(signal, "signal", handlers.__setitem__)
+    monkeypatch.setattr(signal, "getsignal", lambda _: signal.SIG_DFL)
+    supervisor._pass_on_signals(SimpleNamespace(send_signal=sent.append), "save")
+    for second, number in arrivals.items():
+        monkeypatch.setattr(supervisor, "time", SimpleNamespace(monotonic=lambda now=second: now))
+        handlers[number](number, None)
+    monkeypatch.undo()
+    told = "mpitrain: asked the ranks to save; Ctrl-C, or a signal after 5 s, ends them at once\n"
+    assert (sent, capsys.readouterr().err) == (passed_on, told)

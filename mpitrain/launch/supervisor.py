@@ -15,8 +15,8 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -41,6 +41,11 @@ LONGEST = 1000
 
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
+ECHO = 5.0
+"""Seconds after the first of the `ENDINGS` in which SIGTERM and SIGHUP only repeat it, as they do for the ranks.
+
+`timeout` signals its child and then the whole process group; batch systems and shells repeat signals, too."""
+
 
 @dataclass
 class Caller:
@@ -59,8 +64,8 @@ class Switchboard:
 
     def __init__(self, roll: Roll, other_hosts: bool):
         self.roll, self._greeting, self._key = roll, secrets.token_hex(8), secrets.token_hex(16)
-        addresses = (own_addresses() if other_hosts else []) + ["127.0.0.1"]
-        both = any(":" in address for address in addresses) and socket.has_dualstack_ipv6()
+        self._addresses = (own_addresses() if other_hosts else []) + ["127.0.0.1"]
+        both = any(":" in address for address in self._addresses) and socket.has_dualstack_ipv6()
         try:
             self._server = socket.create_server(
                 ("" if other_hosts else "127.0.0.1", 0), family=socket.AF_INET6 if both else socket.AF_INET,
@@ -69,12 +74,41 @@ class Switchboard:
         except OSError as error:
             raise UsageError(f"cannot listen for the ranks on a TCP port: {error.strerror}") from error
         self._server.setblocking(False)
-        port = self._server.getsockname()[1]
-        self.variable = ",".join(map(str, (self._greeting, self._key, roll.expected.silence, port, *addresses)))
+        self.port: int = self._server.getsockname()[1]
         self.callers: dict[socket.socket, Caller] = {}
         self._next_tick = time.monotonic() + 1
         self.selector = selectors.DefaultSelector()
         self.selector.register(self._server, selectors.EVENT_READ, self._accept)
+
+    @property
+    def variable(self) -> str:
+        """Return the value of lifeline.py's `LIFELINE` for the ranks."""
+        expected = self.roll.expected
+        way = ",".join(map(str, (self._greeting, self._key, expected.silence, self.port, *self._addresses)))
+        watched = {hostname for name, hostname in expected.hostnames.items() if name not in expected.unwatched}
+        return "/".join((way, *sorted(set(expected.hostnames.values()) - watched)))
+
+    @contextmanager
+    def answering_probes(self) -> Iterator[tuple[str, ...]]:
+        """Greet all callers and hang up, while this lasts. Yield the greeting, the port and the addresses.
+
+        The greeting is not that for the ranks, since it will stand on command lines.
+        """
+        greeting, done = secrets.token_hex(8), threading.Event()
+
+        def answer() -> None:
+            while not done.is_set():
+                if self.selector.select(LOOK):
+                    with suppress(OSError), self._server.accept()[0] as connection:
+                        connection.send(greeting.encode())
+
+        thread = threading.Thread(target=answer, daemon=True)
+        thread.start()
+        try:
+            yield (greeting, str(self.port), *self._addresses)
+        finally:
+            done.set()
+            thread.join()
 
     def listen(self) -> bool:
         """Take in what arrives next, or let the roll's next second begin. Return True for the latter."""
@@ -155,8 +189,8 @@ def supervise(launch: Launch, environment: Mapping[str, str], board: Switchboard
         board: where the ranks will call.
         reads: whether the ranks' program may read what is typed.
         saves: what the ranks do on SIGUSR1, such as "save the run and to end"; "" if they do not answer it. On Ctrl-C,
-            SIGTERM or SIGHUP, Open MPI's launcher would end them before they could; so there the first of these
-            becomes SIGUSR1.
+            SIGTERM or SIGHUP, Open MPI's launcher and srun would end them before they could; so there the first of
+            these becomes SIGUSR1.
     """
     prctl, roll = ctypes.CDLL(None).prctl, board.roll
     prctl(PR_SET_CHILD_SUBREAPER, 1)
@@ -171,7 +205,7 @@ def supervise(launch: Launch, environment: Mapping[str, str], board: Switchboard
     roll.launcher = Node(socket.gethostname(), launcher.pid)
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a connection for each rank
-    endings = _pass_on_signals(launcher, saves if launch.family == "openmpi" else "")
+    endings = _pass_on_signals(launcher, saves if launch.family in ("openmpi", "srun") else "")
     if typed:
         threading.Thread(target=_pass_on_typed, args=(launcher.stdin,), daemon=True).start()
     code = _follow(launcher, board)
@@ -268,15 +302,22 @@ def _reap_orphans(launcher: subprocess.Popen[bytes]) -> None:
 def _pass_on_signals(launcher: subprocess.Popen[bytes], saves: str) -> list[int]:
     """Pass signals on to the launcher from now on. Return the list that gets those which ask for the end."""
     endings: list[int] = []
+    times: list[float] = []
 
     def hear(number: int, frame: object) -> None:
         if number in ENDINGS:
+            is_first = not endings
+            times.append(time.monotonic())
             endings.append(number)
-            if saves and len(endings) == 1:
-                told = f"mpitrain: asked the ranks to {saves}; a second signal ends them at once"
+            if not is_first and number != signal.SIGINT and times[-1] < times[0] + ECHO:
+                return
+            if saves and is_first:
+                told = f"mpitrain: asked the ranks to {saves}; Ctrl-C, or a signal after {ECHO:g} s, ends them at once"
                 with suppress(OSError):  # after SIGHUP the terminal may be gone
                     print(told, file=sys.stderr, flush=True)
                 number = signal.SIGUSR1
+            elif saves:
+                number = signal.SIGTERM  # on a single SIGINT srun only lists its tasks
         launcher.send_signal(number)
 
     for number in (*ENDINGS, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT):

@@ -148,10 +148,11 @@ def test_a_job_that_loses_the_processes_of_a_node_goes_on_though_slurm_sees_no_f
     job, run, log = submit("--nodes", "2", "--time", "9", "--no-preflight", *LONG)
     cluster.wait(lambda: steps(run) > 100, 90, log)
     marks = {f"SLURM_CONF={cluster.environment['SLURM_CONF']}", f"SLURM_JOB_ID={job}", "SLURM_NODEID=1"}
-    for entry in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            if marks <= set((entry / "environ").read_text(errors="replace").split("\0")):
-                os.kill(int(entry.name), signal.SIGKILL)
+    for number in (signal.SIGSTOP, signal.SIGKILL):  # all at once: a sentry that outlives its rank shows a living host
+        for entry in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if marks <= set((entry / "environ").read_text(errors="replace").split("\0")):
+                    os.kill(int(entry.name), number)
     cluster.wait(lambda: "continues at step" in log.read_text(), 120, log)
     assert re.search(r"mpitrain: host n\d was lost, with ranks? ", log.read_text())
     cluster("scancel", job)
@@ -294,6 +295,15 @@ def test_in_an_interactive_shell_of_two_tasks(cluster, tmp_path, kind):
     os.close(theirs)
     cluster.wait(lambda: (tmp_path / "job/summary.json").exists(), 40, tmp_path / "log")
     assert [summary(tmp_path / name)["ranks"] for name in ways] == [1, 2, 3]
+
+
+def test_a_run_under_srun_is_saved_when_timeout_ends_it(cluster, tmp_path):
+    """SIGALRM brings the time limit forward. SIGTERM would make srun kill its ranks."""
+    cluster.wait(cluster.idle, 60)
+    training = shlex.join(["timeout", "90", *PROGRAM, "run", "--folder", "run", *LONG, "--save-every", "9999"])
+    script = f"{training} & until [ -s run/metrics.jsonl ] || ! kill -0 $!; do sleep 0.1; done; kill -ALRM $!; wait $!"
+    told = cluster("salloc", "-N2", "-n2", "bash", "-c", script, code=124, PWD=str(tmp_path))
+    assert "mpitrain: saved at step" in told and any(tmp_path.glob("run/checkpoints/*/manifest.json")), told
 
 
 def test_the_default_is_a_rank_for_each_core_not_each_thread(tmp_path):
