@@ -59,6 +59,7 @@ EXCEPT = {
     "testImportFutures": "threads",
     "testImportUtil": "threads",
     "testRecvObjArg": "recv(buf) warns there that this is of no use",
+    "test_cffi.TestCFFI.testHandleAddress": HANDLES,
     "test_ctypes.TestCTYPES.testHandleAdress": HANDLES,
     "test_errhandler.TestErrhandlerComm.testCreate": SHARED,
     "test_errhandler.TestErrhandlerWin.testCreate": SHARED,
