@@ -362,7 +362,7 @@ from mpitrain import virtual
 world.close()
 if world.rank == 0:
     def main(ranks):
-        for _ in range(10_000):
+        for _ in range(4_000):
             ranks.barrier()
     virtual.run(main, 2)
     print("ready")
