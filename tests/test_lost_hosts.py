@@ -210,6 +210,8 @@ def test_a_rank_that_is_killed_is_no_lost_host(start, victim):
 
 @pytest.mark.parametrize(("how", "code"), [("end", 0), ("_exit", 0), ("exec", 0), ("abort", 7), ("save", 75)])
 def test_the_exit_code_of_a_program_is_that_of_the_job(start, how, code):
+    if how == "exec" and survey(os.environ).launcher.family != "openmpi":
+        pytest.skip("MPICH's own mpiexec kills a job whose rank becomes another program")
     assert start(THREE, "program.py", how).outcome() == (code, [])
 
 
