@@ -65,7 +65,7 @@ def get_default_memory_pool() -> MemoryPool:
 
 def bytes_at(address: int, nbytes: int) -> np.ndarray[Any, Any]:
     """The memory of the device there, for what is told an address. ValueError where no array holds all of it."""
-    for owner in map(weakref.ref.__call__, tuple(_owners.values())):
+    for owner in map(weakref.ref.__call__, _owners.copy().values()):  # the garbage collector may remove some meanwhile
         if owner is not None and owner.flags.c_contiguous:
             start = address - owner.ctypes.data
             if start >= 0 and start + nbytes <= owner.nbytes:

@@ -48,3 +48,20 @@ def test_beyond_the_end_of_an_array(nccl, comm):
     array = xp.zeros(4)
     with pytest.raises(NcclError, match="are not in the device's memory"):
         comm.allReduce(array.data.ptr, array.data.ptr, 5, nccl.NCCL_FLOAT64, nccl.NCCL_SUM, 0)
+
+
+def test_memory_is_found_while_the_garbage_collector_frees_other_arrays():
+    """The collector runs at each of the search's first allocations in turn."""
+    kept, before = [emulated.ones(1) for _ in range(50)], gc.get_threshold()
+    address = kept[0].data.ptr
+    try:
+        for allocations in range(12):
+            gc.set_threshold(10**6)
+            gc.collect(0)
+            cycle = [emulated.ones(1)]
+            cycle.append(cycle)
+            del cycle
+            gc.set_threshold(gc.get_count()[0] + allocations or 1)
+            assert bytes_at(address, 8).view(np.float64)[0] == 1
+    finally:
+        gc.set_threshold(*before)
