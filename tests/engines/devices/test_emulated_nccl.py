@@ -1,5 +1,7 @@
 """NCCL's stand-in refuses what NCCL would hang in, or what would compute nonsense."""
 
+import gc
+
 import pytest
 
 import mpitrain.emulated as xp
@@ -52,16 +54,16 @@ def test_beyond_the_end_of_an_array(nccl, comm):
 
 def test_memory_is_found_while_the_garbage_collector_frees_other_arrays():
     """The collector runs at each of the search's first allocations in turn."""
-    kept, before = [emulated.ones(1) for _ in range(50)], gc.get_threshold()
+    kept, before = [xp.ones(1) for _ in range(50)], gc.get_threshold()
     address = kept[0].data.ptr
     try:
         for allocations in range(12):
             gc.set_threshold(10**6)
             gc.collect(0)
-            cycle = [emulated.ones(1)]
+            cycle = [xp.ones(1)]
             cycle.append(cycle)
             del cycle
             gc.set_threshold(gc.get_count()[0] + allocations or 1)
-            assert bytes_at(address, 8).view(np.float64)[0] == 1
+            assert bytes_at(address, 8).view(float)[0] == 1
     finally:
         gc.set_threshold(*before)
