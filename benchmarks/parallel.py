@@ -22,8 +22,8 @@ from mpitrain.parallel import SharedWeights
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.sharded import ShardedOptimiser, ShardedParameters
-from mpitrain.training.build import build
-from mpitrain.training.config import Config
+from mpitrain.training.command.build import build
+from mpitrain.training.command.config import Config
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
 

@@ -29,9 +29,9 @@ from mpitrain.memory import give_back
 from mpitrain.planning.job import Arrangement
 from mpitrain.planning.machine import Machine
 from mpitrain.planning.search import Planner
-from mpitrain.training.auto_mesh import applied, planner_for
-from mpitrain.training.build import build
-from mpitrain.training.config import Config
+from mpitrain.training.command.auto_mesh import applied, planner_for
+from mpitrain.training.command.build import build
+from mpitrain.training.command.config import Config
 from mpitrain.world import World
 
 

@@ -90,7 +90,7 @@ def ready_seconds(world, config) -> dict:
 
     import mpitrain.data.recognise
     import mpitrain.data.tables.read  # noqa: F401
-    from mpitrain.training.reading import samples_for
+    from mpitrain.training.command.reading import samples_for
 
     found = {}
     for name in ("seconds", "again"):
@@ -103,8 +103,8 @@ def ready_seconds(world, config) -> dict:
 
 def peak_memory(world, config) -> dict:
     """Prepare and train 300 steps. Return the most memory that a rank had of its own, without mapped files, in MiB."""
-    from mpitrain.training.build import build
-    from mpitrain.training.reading import samples_for
+    from mpitrain.training.command.build import build
+    from mpitrain.training.command.reading import samples_for
 
     peak = [0]
 
@@ -125,8 +125,8 @@ def peak_memory(world, config) -> dict:
 def epoch_seconds(world, config) -> dict:
     """Train an epoch on the folder and one on the same arrays in memory, in turns of 20 steps."""
     from mpitrain.data import Images
-    from mpitrain.training.build import build
-    from mpitrain.training.reading import samples_for
+    from mpitrain.training.command.build import build
+    from mpitrain.training.command.reading import samples_for
 
     began = time.perf_counter()
     mapped = samples_for(world, config)

@@ -11,8 +11,8 @@ import statistics
 import numpy as np
 
 import mpitrain
-from mpitrain.training.build import build
-from mpitrain.training.config import Config
+from mpitrain.training.command.build import build
+from mpitrain.training.command.config import Config
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
 

@@ -16,7 +16,7 @@ from mpitrain.data import Form
 from mpitrain.engines.agreement import texts
 from mpitrain.engines.perfetto import as_text, events_of
 from mpitrain.engines.watch.tally import Tally
-from mpitrain.training.checkpoint import Origin, Writer
+from mpitrain.training.store.checkpoint import Origin, Writer
 from mpitrain.world import Activity, Event, Operation
 
 CALLS, BLOCKS = 20_000, 40

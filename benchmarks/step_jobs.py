@@ -3,7 +3,7 @@
 from typing import Literal, NamedTuple
 
 from mpitrain.cli.bench_step import MEASURED
-from mpitrain.training.config import Config
+from mpitrain.training.command.config import Config
 
 
 class Job(NamedTuple):

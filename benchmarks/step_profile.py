@@ -20,8 +20,8 @@ from step_jobs import JOBS, JobName
 import mpitrain
 from mpitrain.cli.bench_step import lasting
 from mpitrain.training import trainer as training
-from mpitrain.training.build import build
-from mpitrain.training.option_types import Engine, Whole
+from mpitrain.training.command.build import build
+from mpitrain.training.command.option_types import Engine, Whole
 
 LAYER = {"forward": "forward", "backward": "backward"}
 UNCOUNTED_STEPS = 10

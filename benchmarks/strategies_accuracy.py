@@ -17,8 +17,8 @@ from mpitrain import virtual
 from mpitrain.cli.compare import configured, size
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.interconnect import Network
-from mpitrain.training.command import train
-from mpitrain.training.config import Config
+from mpitrain.training.command.config import Config
+from mpitrain.training.command.train import train
 
 RANKS, EPOCHS, SEEDS = 8, 40, 3
 STRATEGIES = (

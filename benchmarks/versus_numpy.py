@@ -18,8 +18,8 @@ from mpitrain.engines.cores import limit_threads
 from mpitrain.files import write_json
 from mpitrain.measure.alternating import take_turns
 from mpitrain.native import VARIABLE, kernel_path
-from mpitrain.training.build import build
-from mpitrain.training.config import Config
+from mpitrain.training.command.build import build
+from mpitrain.training.command.config import Config
 from mpitrain.training.trainer import Trainer
 
 JOBS = {

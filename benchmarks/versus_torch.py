@@ -47,9 +47,9 @@ from mpitrain.files import write_json
 from mpitrain.measure.alternating import take_turns
 from mpitrain.native import kernel_path
 from mpitrain.nn import Conv2d, Flatten, Linear, MaxPool2d, ReLU, in_torch
-from mpitrain.training.build import build
-from mpitrain.training.config import Config
-from mpitrain.training.option_types import Engine, Whole
+from mpitrain.training.command.build import build
+from mpitrain.training.command.config import Config
+from mpitrain.training.command.option_types import Engine, Whole
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
 

@@ -24,10 +24,10 @@ if TYPE_CHECKING:
     from mpitrain.interconnect import Network
     from mpitrain.pages.film import play
     from mpitrain.programs.run import on_ranks
+    from mpitrain.training.command.trained import load
     from mpitrain.training.loop import fit
-    from mpitrain.training.options import Computation, Optimisation, Parallelism
-    from mpitrain.training.trained import load
     from mpitrain.training.trainer import Trainer
+    from mpitrain.training.trainer.options import Computation, Optimisation, Parallelism
     from mpitrain.world import Event, Plan, Work, World
 
 __version__ = "0.3.0"
@@ -36,13 +36,13 @@ _HOMES = {
     "Algorithm": "collectives.algorithm",
     "CollectiveMismatch": "errors",
     "Communicator": "communicator",
-    "Computation": "training.options",
+    "Computation": "training.trainer.options",
     "Diverged": "errors",
     "Event": "world",
     "Network": "interconnect",
     "Op": "engines.reductions",
-    "Optimisation": "training.options",
-    "Parallelism": "training.options",
+    "Optimisation": "training.trainer.options",
+    "Parallelism": "training.trainer.options",
     "Plan": "world",
     "Proof": "analysis.prove",
     "Schedule": "collectives.schedule",
@@ -54,7 +54,7 @@ _HOMES = {
     "draw": "analysis.draw",
     "fit": "training.loop",
     "init": "engines.init",
-    "load": "training.trained",
+    "load": "training.command.trained",
     "on_ranks": "programs.run",
     "play": "pages.film",
     "price": "analysis.price",

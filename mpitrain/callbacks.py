@@ -1,8 +1,8 @@
 """Callbacks for `mpitrain.fit`: code of your own after steps and evaluations, early stopping, and the best weights."""
 
-from mpitrain.training.callbacks import Callback, EarlyStopping, KeepBest
-from mpitrain.training.evaluation import Evaluation
-from mpitrain.training.run import Run
+from mpitrain.training.loop.callbacks import Callback, EarlyStopping, KeepBest
+from mpitrain.training.loop.run import Run
 from mpitrain.training.trainer import StepDone
+from mpitrain.training.trainer.evaluation import Evaluation
 
 __all__ = ["Callback", "EarlyStopping", "Evaluation", "KeepBest", "Run", "StepDone"]

@@ -45,7 +45,7 @@ NAMES = {
 }
 """By module: names that it had."""
 
-STATE = "mpitrain.training.state"
+STATE = "mpitrain.training.trainer.state"
 
 REPLICATED = "replicated"
 """The only `Slot.group` that there was."""

@@ -14,8 +14,8 @@ from mpitrain import memory
 from mpitrain.data import load
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.memory import Pool, empty
-from mpitrain.training.build import build
-from mpitrain.training.config import Config
+from mpitrain.training.command.build import build
+from mpitrain.training.command.config import Config
 
 LARGE = (300, 1000)
 

@@ -42,8 +42,8 @@ class Skipped(Exception):
 @contextmanager
 def trainer_of(model: str = "mlp", on_cpu: bool = False, way: str = "auto", **options: Any) -> Iterator[Any]:
     """Yield the trainer of a small network, whose ranks reach each other by the transport `way`."""
-    from mpitrain.training.build import build
-    from mpitrain.training.config import Config
+    from mpitrain.training.command.build import build
+    from mpitrain.training.command.config import Config
 
     device = "cpu" if on_cpu else DEVICE.name
     config = Config(model=model, device=device, **{"global_batch": 8} | SMALL[model] | options).completed()
@@ -72,7 +72,7 @@ def as_on_cpu(*trainings: dict[str, Any], **common: Any) -> str:
 def resumes(*trainings: dict[str, Any]) -> str:
     """Check that a trainer which has loaded another's state takes the same step."""
     from mpitrain.engines.agreement import rows
-    from mpitrain.training.state import load_state, state_of
+    from mpitrain.training.trainer.state import load_state, state_of
 
     for options in trainings:
         with trainer_of(**options) as first, trainer_of(**options) as second:

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from mpitrain.engines.watch.autopsy import read, report
-from mpitrain.training.run_folder import RunFolder
+from mpitrain.training.store.run_folder import RunFolder
 
 
 def autopsy(run: Path) -> int:

@@ -19,9 +19,9 @@ from mpitrain.files import write_json
 from mpitrain.memory import Loan, give_back, pool
 from mpitrain.nn.cost import counting, owned
 from mpitrain.parallel.strategies.sharded import BucketBuffers
-from mpitrain.training.build import build
-from mpitrain.training.config import Config
-from mpitrain.training.option_types import Whole
+from mpitrain.training.command.build import build
+from mpitrain.training.command.config import Config
+from mpitrain.training.command.option_types import Whole
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
 
@@ -138,8 +138,8 @@ def memory(
         raise UsageError(f"bench memory --device {config.device}: expected none: the summary of a run has the device's")
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
-    from mpitrain.training.published import with_model
-    from mpitrain.training.reading import samples_for
+    from mpitrain.training.command.published import with_model
+    from mpitrain.training.command.reading import samples_for
 
     with init(config.engine, tuning=config.tuning) as world:
         config = with_model(world, config)

@@ -13,8 +13,8 @@ from rich.table import Table
 from mpitrain.console import Console
 from mpitrain.files import write_json
 from mpitrain.measure.alternating import take_turns
-from mpitrain.training.config import Config
-from mpitrain.training.option_types import Engine, Whole
+from mpitrain.training.command.config import Config
+from mpitrain.training.command.option_types import Engine, Whole
 from mpitrain.world import World
 
 MEASURED = {
@@ -71,7 +71,7 @@ def measure(world: World, options: Config, steps: int) -> dict[str, Any]:
     """The step with its exchange and alone, in seconds, and what was measured. Collective."""
     from mpitrain.data import load
     from mpitrain.engines.solo import SoloWorld
-    from mpitrain.training.build import build
+    from mpitrain.training.command.build import build
 
     dataset = load(options.recipe.data)
     together = build(world, options, dataset)

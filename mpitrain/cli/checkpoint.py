@@ -11,9 +11,9 @@ from mpitrain.errors import UsageError
 from mpitrain.files import check_writable, write_asked
 from mpitrain.models import Pretrained, save_pretrained
 from mpitrain.tensor_files import safetensors
-from mpitrain.training.checkpoint import newest_in, read_schema, verify
-from mpitrain.training.run_folder import RunFolder
-from mpitrain.training.trained import saved_run, trained, weights_of
+from mpitrain.training.command.trained import saved_run, trained, weights_of
+from mpitrain.training.store.checkpoint import newest_in, read_schema, verify
+from mpitrain.training.store.run_folder import RunFolder
 
 Layout = Literal["torch", "mpitrain", "transformers"]
 

@@ -8,8 +8,8 @@ from cyclopts import Parameter
 
 from mpitrain.collectives.catalogue import listed
 from mpitrain.errors import UsageError
-from mpitrain.training.config import Config
-from mpitrain.training.display import terminal
+from mpitrain.training.command.config import Config
+from mpitrain.training.loop.display import terminal
 from mpitrain.world import World
 
 DEFAULTS = Config()
@@ -62,7 +62,7 @@ def configured(options: Config, name: str) -> Config:
 
 def trained(config: Config, world: World) -> dict[str, Any]:
     """The summary of a run. Collective."""
-    from mpitrain.training.command import train
+    from mpitrain.training.command.train import train
 
     summary = train(world, config)
     assert summary is not None

@@ -11,8 +11,8 @@ from mpitrain.data.catalogue import notes_of
 from mpitrain.data.schema import Column, Schema
 from mpitrain.data.wording import counted, listed
 from mpitrain.escaping import one_line
-from mpitrain.training.config import Config
-from mpitrain.training.data_options import DataOptions
+from mpitrain.training.command.config import Config
+from mpitrain.training.command.data_options import DataOptions
 
 DEFAULTS = DataOptions()
 MOST_COLUMNS = 40
@@ -43,8 +43,8 @@ def data(
         Folder for all runs. The cache is in it.
     """
     from mpitrain.engines.init import init
-    from mpitrain.training.published import with_model
-    from mpitrain.training.reading import samples_for
+    from mpitrain.training.command.published import with_model
+    from mpitrain.training.command.reading import samples_for
 
     config = Config(data=path, data_dir=data_dir, model=model, run_dir=run_dir, **vars(options)).completed()
     with init() as world:

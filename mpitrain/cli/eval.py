@@ -10,9 +10,9 @@ from cyclopts import Parameter
 from mpitrain.cli.options import with_other_data
 from mpitrain.data.catalogue import NAMES, notes_of
 from mpitrain.errors import UsageError
-from mpitrain.training.config_file import configuration, options_of
-from mpitrain.training.data_options import DataOptions, FileOptions
-from mpitrain.training.run_folder import RunFolder
+from mpitrain.training.command.config_file import configuration, options_of
+from mpitrain.training.command.data_options import DataOptions, FileOptions
+from mpitrain.training.store.run_folder import RunFolder
 
 DEFAULTS = FileOptions()
 
@@ -41,11 +41,11 @@ def eval(
     """
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
-    from mpitrain.training.build import build
-    from mpitrain.training.checkpoint import newest
-    from mpitrain.training.published import with_model
-    from mpitrain.training.reading import samples_for, schema_of
-    from mpitrain.training.trained import weights_of
+    from mpitrain.training.command.build import build
+    from mpitrain.training.command.published import with_model
+    from mpitrain.training.command.reading import samples_for, schema_of
+    from mpitrain.training.command.trained import weights_of
+    from mpitrain.training.store.checkpoint import newest
 
     folder = RunFolder(run)
     stored = options_of(run)

@@ -22,8 +22,8 @@ from mpitrain.errors import CollectiveMismatch, Deadlock, RankFailed, UsageError
 from mpitrain.files import check_writable, write_json
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.lifeline import for_launcher
-from mpitrain.training.config import Config
-from mpitrain.training.signals import TRY_AGAIN
+from mpitrain.training.command.config import Config
+from mpitrain.training.loop.signals import TRY_AGAIN
 
 FLAGS = ("--label", "--report", "--timed", "--torch", "--help", "-h")
 """Options without a value."""
@@ -311,7 +311,7 @@ def show(told: dict[str, Any]) -> None:
     """As tables."""
     from rich.table import Table
 
-    from mpitrain.training.display import terminal
+    from mpitrain.training.loop.display import terminal
 
     console = terminal("auto")
     for title, rows in (("by rank", told["by_rank"]), ("by line, all ranks", told["by_line"])):

@@ -35,13 +35,13 @@ from mpitrain.parallel.pipeline_schedules import SCHEDULES
 from mpitrain.planning.job import Arrangement, Sides
 from mpitrain.planning.search import Forecast, Planner
 from mpitrain.planning.wording import MOST_RANKS, size_of, time_of
-from mpitrain.training.auto_mesh import choices, global_batch_of, machine_of, planner_for
-from mpitrain.training.build import check_suited
-from mpitrain.training.config import AUTO, Config, as_typed, memory_bytes, option
-from mpitrain.training.data_options import Names
-from mpitrain.training.option_types import Several, Whole
-from mpitrain.training.precision import PRECISIONS
-from mpitrain.training.published import PublishedConfig
+from mpitrain.training.command.auto_mesh import choices, global_batch_of, machine_of, planner_for
+from mpitrain.training.command.build import check_suited
+from mpitrain.training.command.config import AUTO, Config, as_typed, memory_bytes, option
+from mpitrain.training.command.data_options import Names
+from mpitrain.training.command.option_types import Several, Whole
+from mpitrain.training.command.published import PublishedConfig
+from mpitrain.training.description.precision import PRECISIONS
 
 Flag = Annotated[bool, Parameter(negative="")]
 

@@ -9,7 +9,7 @@ from mpitrain.console import Console
 from mpitrain.models.published.hub import TESTED
 from mpitrain.models.published.model import FAMILIES
 from mpitrain.models.recipe import Recipe
-from mpitrain.training.config import option
+from mpitrain.training.command.config import option
 
 INNER = ("data", "base_batch", "scaling", "decays")
 """Parts of a recipe that its column does not list: the data have another column, the others scale the learning rate."""

@@ -16,11 +16,11 @@ from mpitrain.data.folders import walk
 from mpitrain.data.tokenizer import definition_of
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import environment_rank
-from mpitrain.training.config import AUTO, CHANGEABLE, Config, Conflict, as_typed, option, unused_options
-from mpitrain.training.config_file import options_of, read_options
-from mpitrain.training.data_options import DataOptions, FileOptions
-from mpitrain.training.published import fetched
-from mpitrain.training.run_folder import RunFolder
+from mpitrain.training.command.config import AUTO, CHANGEABLE, Config, Conflict, as_typed, option, unused_options
+from mpitrain.training.command.config_file import options_of, read_options
+from mpitrain.training.command.data_options import DataOptions, FileOptions
+from mpitrain.training.command.published import fetched
+from mpitrain.training.store.run_folder import RunFolder
 
 ASKED_ANEW = ("steps", "trace")
 """What a resumed run does not take from its file: where it stopped, and which file to write over."""

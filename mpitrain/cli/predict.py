@@ -19,7 +19,7 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.escaping import csv_text, one_line
 from mpitrain.files import check_writable, write_asked
-from mpitrain.training.data_options import FileOptions
+from mpitrain.training.command.data_options import FileOptions
 
 DEFAULTS = FileOptions()
 
@@ -49,8 +49,8 @@ def predict(
     best
         Use the weights of the run's best evaluation, not its last ones.
     """
-    from mpitrain.training.reading import samples_for, schema_of
-    from mpitrain.training.trained import trained
+    from mpitrain.training.command.reading import samples_for, schema_of
+    from mpitrain.training.command.trained import trained
 
     if output is not None:
         check_writable("--output", output)

@@ -9,8 +9,8 @@ from mpitrain.cli.draw import write_page
 from mpitrain.cli.runs import by_age, look
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable
-from mpitrain.training.config_file import read_options
-from mpitrain.training.run_folder import RunFolder
+from mpitrain.training.command.config_file import read_options
+from mpitrain.training.store.run_folder import RunFolder
 
 
 def report(

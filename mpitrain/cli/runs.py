@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.files import FAULTS, read_json
-from mpitrain.training.config_file import read_options
-from mpitrain.training.folder_lock import LOCK, is_locked
-from mpitrain.training.formats import migrate_summary
-from mpitrain.training.run_folder import RunFolder
+from mpitrain.training.command.config_file import read_options
+from mpitrain.training.store.folder_lock import LOCK, is_locked
+from mpitrain.training.store.formats import migrate_summary
+from mpitrain.training.store.run_folder import RunFolder
 
 LAST_LINE = 1 << 12
 """Bytes; no line of the metrics is longer."""

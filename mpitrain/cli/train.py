@@ -17,10 +17,10 @@ from mpitrain.files import check_writable
 from mpitrain.interconnect import Network, Straggler, read
 from mpitrain.launch.environment import SURVIVE, environment_rank
 from mpitrain.launch.lifeline import for_launcher
-from mpitrain.training.command import train as train_all
-from mpitrain.training.config import Config
-from mpitrain.training.run_folder import RunFolder
-from mpitrain.training.signals import EndedOutsideSteps, Signals
+from mpitrain.training.command.config import Config
+from mpitrain.training.command.train import train as train_all
+from mpitrain.training.loop.signals import EndedOutsideSteps, Signals
+from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.world import World
 
 if TYPE_CHECKING:

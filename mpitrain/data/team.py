@@ -1,6 +1,6 @@
 """Who prepares data. Readers hand their work to a team, and know nothing of ranks.
 
-The team here is one process. `mpitrain.training.preparation` has the one that is all ranks of a world.
+The team here is one process. `mpitrain.training.command.preparation` has the one that is all ranks of a world.
 """
 
 import json

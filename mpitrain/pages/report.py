@@ -11,9 +11,9 @@ from mpitrain.interconnect import Network, read
 from mpitrain.pages.page import Figure, Page, page
 from mpitrain.pages.run_data import Line, Part, RunData, slowest
 from mpitrain.rank_names import numbered
-from mpitrain.training.run_folder import is_built_in
-from mpitrain.training.summary import describe_loads, describe_parts
-from mpitrain.training.time_shares import PARTS
+from mpitrain.training.loop.summary import describe_loads, describe_parts
+from mpitrain.training.loop.time_shares import PARTS
+from mpitrain.training.store.run_folder import is_built_in
 
 MOST_SLICES = 60_000
 """Of a timeline, in one page."""

@@ -27,10 +27,10 @@ from mpitrain.engines.watch.autopsy import read as read_flights
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.files import parsing, read_json
 from mpitrain.interconnect import Network
-from mpitrain.training.formats import migrate_summary
-from mpitrain.training.run_folder import RunFolder
-from mpitrain.training.time_shares import TOGETHER
-from mpitrain.training.timeline import A_STEP, MEMORY
+from mpitrain.training.loop.time_shares import TOGETHER
+from mpitrain.training.loop.timeline import A_STEP, MEMORY
+from mpitrain.training.store.formats import migrate_summary
+from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.world import Activity
 
 Line = dict[str, Any]

@@ -37,7 +37,7 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.lifeline import for_launcher
 from mpitrain.torch import outside
 from mpitrain.torch.engine import WORLD
-from mpitrain.training.signals import TRY_AGAIN
+from mpitrain.training.loop.signals import TRY_AGAIN
 
 PAUSE = 0.01
 """Seconds between two looks of a rank that waits for the parent, or of the parent that waits for a rank."""

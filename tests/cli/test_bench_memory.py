@@ -7,7 +7,7 @@ import pytest
 from mpitrain.cli.bench_memory import footprint, table
 from mpitrain.data import load
 from mpitrain.engines.solo import SoloWorld
-from mpitrain.training.config import Config
+from mpitrain.training.command.config import Config
 
 PARAMETERS = 785 * 128 + 129 * 10
 MLP = {

@@ -11,7 +11,7 @@ import pytest
 
 from mpitrain.cli import main
 from mpitrain.collectives.catalogue import CATALOGUE
-from mpitrain.training.config import Config, option
+from mpitrain.training.command.config import Config, option
 
 
 @pytest.mark.parametrize(
@@ -209,7 +209,7 @@ def test_import_starts_no_mpi_and_loads_little():
 
 
 def test_training_in_float32_does_not_load_what_half_types_need(launch):
-    code = "import sys; from mpitrain.cli.train import train; from mpitrain.training.config import Config"
+    code = "import sys; from mpitrain.cli.train import train; from mpitrain.training.command.config import Config"
     code += "; train(options=Config(steps=1)); print('ml_dtypes' in sys.modules)"
     assert launch(0, "-c", code).communicate()[0].endswith("False\n")
 

@@ -6,7 +6,7 @@ import pytest
 
 from mpitrain.cli.compare import compare, size
 from mpitrain.errors import UsageError
-from mpitrain.training.config import Config
+from mpitrain.training.command.config import Config
 
 
 def test_a_row_for_each_strategy(tmp_path, capsys):

@@ -189,9 +189,9 @@ PIECES = """
 import mpitrain, os, sys, time
 from pathlib import Path
 from mpitrain.data.tables import delimited
-from mpitrain.training.config import Config
-from mpitrain.training.preparation import Ranks
-from mpitrain.training.reading import samples_for
+from mpitrain.training.command.config import Config
+from mpitrain.training.command.preparation import Ranks
+from mpitrain.training.command.reading import samples_for
 
 delimited.PIECE = 503
 with mpitrain.init(stall_abort=2) as world:

@@ -4,7 +4,7 @@ import os
 import re
 import shutil
 
-from mpitrain.training.run_folder import RunFolder
+from mpitrain.training.store.run_folder import RunFolder
 
 
 def test_each_run_in_a_line(tmp_path, here):

@@ -10,7 +10,7 @@ from refusals import refused
 from mpitrain.data import NAMES, load
 from mpitrain.data.catalogue import EMBEDDED, EMBEDDED_FOLDER, READERS, read
 from mpitrain.data.request import Options
-from mpitrain.training.config import Config
+from mpitrain.training.command.config import Config
 
 
 def test_names():

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from mpitrain.parallel.strategies.catalogue import STRATEGIES
-from mpitrain.training.command import train
-from mpitrain.training.config import Config
+from mpitrain.training.command.config import Config
+from mpitrain.training.command.train import train
 
 pytestmark = pytest.mark.mpi
 
@@ -31,7 +31,7 @@ def test_each_trains_and_continues(world, settings, name):
 def test_nobody_waits_for_a_slow_rank(world):
     """Rank 1 takes a while for each of its steps; the others have all the rest of the epoch meanwhile."""
     from mpitrain.data import load
-    from mpitrain.training.build import build
+    from mpitrain.training.command.build import build
 
     slow = "1:50" if world.size > 1 else None
     settings = Config(hidden=(8,), batch=10, epochs=1, strategy="adpsgd", slow=slow).completed()

@@ -11,8 +11,8 @@ from mpitrain.errors import UsageError
 from mpitrain.interconnect import Network
 from mpitrain.pages.report import report_page
 from mpitrain.pages.run_data import Part, RunData, Times, slowest
-from mpitrain.training.time_shares import PARTS
-from mpitrain.training.timeline import A_STEP
+from mpitrain.training.loop.time_shares import PARTS
+from mpitrain.training.loop.timeline import A_STEP
 from mpitrain.world import Activity
 
 

@@ -19,8 +19,8 @@ from mpitrain.parallel import SHARDED, DataParallel, SharedWeights
 from mpitrain.parallel.fixed_tree import homes_of, loans
 from mpitrain.parallel.mesh import sides_of
 from mpitrain.testing import assert_equals_serial
-from mpitrain.training.state import load_state, state_of
-from mpitrain.training.summary import digest
+from mpitrain.training.loop.summary import digest
+from mpitrain.training.trainer.state import load_state, state_of
 
 
 def with_batch_norm():

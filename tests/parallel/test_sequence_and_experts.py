@@ -22,9 +22,9 @@ from mpitrain.parallel import SHARDED
 from mpitrain.parallel.mesh import meshes, shown, sides_of
 from mpitrain.parallel.sequence import blocks, pieces_of
 from mpitrain.testing import assert_equals_serial
-from mpitrain.training.config import Config
-from mpitrain.training.published import PublishedConfig
-from mpitrain.training.state import load_state, state_of
+from mpitrain.training.command.config import Config
+from mpitrain.training.command.published import PublishedConfig
+from mpitrain.training.trainer.state import load_state, state_of
 
 NEW = [shown(sides) for ranks in range(2, 9) for sides in meshes(ranks) if sides["expert"] * sides["sequence"] > 1]
 MIXED = [mesh for mesh in NEW if sum(size > 1 for size in sides_of(mesh).values()) == 3]

@@ -27,10 +27,10 @@ from mpitrain.planning.job import Arrangement, Job
 from mpitrain.planning.machine import Machine
 from mpitrain.planning.search import Planner
 from mpitrain.planning.survey import survey
-from mpitrain.training.auto_mesh import applied
-from mpitrain.training.options import Optimisation, frozen_parameters
-from mpitrain.training.precision import PRECISIONS
+from mpitrain.training.command.auto_mesh import applied
+from mpitrain.training.description.precision import PRECISIONS
 from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.options import Optimisation, frozen_parameters
 
 LLAMA = {
     "model_type": "llama", "hidden_size": 64, "intermediate_size": 160, "num_hidden_layers": 4, "vocab_size": 256,

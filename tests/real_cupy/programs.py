@@ -18,8 +18,8 @@ from mpitrain.cli.options import train_options
 from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.models.recipe import SIZES, Size
-from mpitrain.training.build import build
-from mpitrain.training.command import train
+from mpitrain.training.command.build import build
+from mpitrain.training.command.train import train
 from mpitrain.training.trainer import Trainer
 
 _, LIBRARIES, FUNCTION, *ARGUMENTS = sys.argv

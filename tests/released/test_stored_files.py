@@ -11,7 +11,7 @@ from stored_runs import files_in, final_metrics, parse_eval, weights_digest
 from mpitrain.collectives import ring
 from mpitrain.interconnect import read
 from mpitrain.measure.costs.file import read_calibrations
-from mpitrain.training.formats import FORMAT
+from mpitrain.training.store.formats import FORMAT
 from mpitrain.tuning import Tuning, choose
 from mpitrain.tuning.measured import read_tables
 

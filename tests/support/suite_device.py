@@ -18,10 +18,10 @@ from mpitrain.nn import Attention, Dropout, Embedding, Linear, Sequential
 from mpitrain.nn.initialise import normal
 from mpitrain.parallel.compressors import COMPRESSORS
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
-from mpitrain.training.build import build
-from mpitrain.training.config import Config
-from mpitrain.training.state import load_state, state_of
-from mpitrain.training.summary import replicas_alike
+from mpitrain.training.command.build import build
+from mpitrain.training.command.config import Config
+from mpitrain.training.loop.summary import replicas_alike
+from mpitrain.training.trainer.state import load_state, state_of
 
 STEPS = 3
 SMALL = {

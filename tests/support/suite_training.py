@@ -18,14 +18,14 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.training import loop
-from mpitrain.training import steps as run_module
-from mpitrain.training.build import build
-from mpitrain.training.checkpoint import Checkpoint, Writer, newest
-from mpitrain.training.command import train
-from mpitrain.training.config import Config, Every
-from mpitrain.training.run_folder import RunFolder
-from mpitrain.training.signals import Asked
-from mpitrain.training.summary import replicas_alike
+from mpitrain.training.command.build import build
+from mpitrain.training.command.config import Config, Every
+from mpitrain.training.command.train import train
+from mpitrain.training.loop import steps as run_module
+from mpitrain.training.loop.signals import Asked
+from mpitrain.training.loop.summary import replicas_alike
+from mpitrain.training.store.checkpoint import Checkpoint, Writer, newest
+from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.trainer import Diverged
 
 STEPS = 10

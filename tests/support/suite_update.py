@@ -8,8 +8,8 @@ from suite_training import config
 
 from mpitrain.data import load
 from mpitrain.engines.solo import SoloWorld
-from mpitrain.training.build import build
-from mpitrain.training.summary import replicas_alike
+from mpitrain.training.command.build import build
+from mpitrain.training.loop.summary import replicas_alike
 
 
 @pytest.fixture(scope="module")

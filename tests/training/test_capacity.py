@@ -12,8 +12,8 @@ from mpitrain.data import Features
 from mpitrain.models import CLASSES, mlp
 from mpitrain.optim import AdamW
 from mpitrain.parallel import SHARDED
-from mpitrain.training import capacity
-from mpitrain.training.capacity import Limit
+from mpitrain.training.trainer import capacity
+from mpitrain.training.trainer.capacity import Limit
 
 MIB = 1 << 20
 POINTS = np.zeros((10, 255), np.float32)

@@ -17,10 +17,10 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import Piece
-from mpitrain.training.checkpoint import Origin, Weights, Writer, newest, newest_in
-from mpitrain.training.command import train
-from mpitrain.training.config import Config
-from mpitrain.training.run_folder import RunFolder
+from mpitrain.training.command.config import Config
+from mpitrain.training.command.train import train
+from mpitrain.training.store.checkpoint import Origin, Weights, Writer, newest, newest_in
+from mpitrain.training.store.run_folder import RunFolder
 
 ORIGIN = Origin(7, 3, 2, "lr = 0.1\nseed = 3\n", Form("images", (2, 2, 1), 10, mean=(0.5,), deviation=(2.0,)))
 KILLS = int(os.environ.get("KILLS", "20"))

@@ -13,10 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mpitrain.errors import UsageError
-from mpitrain.training import run_folder
-from mpitrain.training.config import Config
-from mpitrain.training.folder_lock import is_locked
-from mpitrain.training.run_folder import RunFolder, write_whole
+from mpitrain.training.command.config import Config
+from mpitrain.training.store import run_folder
+from mpitrain.training.store.folder_lock import is_locked
+from mpitrain.training.store.run_folder import RunFolder, write_whole
 
 
 def test_a_crash_while_writing_leaves_the_old_file(tmp_path, monkeypatch):

@@ -10,7 +10,7 @@ from stored_runs import files_in, parse_eval, weights_digest
 from mpitrain.data import Form, load
 from mpitrain.models import MODELS
 from mpitrain.nn import Layout
-from mpitrain.training.formats import FORMAT
+from mpitrain.training.store.formats import FORMAT
 
 RELEASED = Path(__file__).parents[1] / "released"
 REFUSAL = (

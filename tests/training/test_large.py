@@ -20,10 +20,11 @@ from mpitrain.parallel.footprint import footprint
 from mpitrain.parallel.strategies import strategy
 from mpitrain.parallel.strategies.sharded import BucketBuffers
 from mpitrain.testing import assert_equals_serial
-from mpitrain.training import checkpoint, evaluation
-from mpitrain.training.checkpoint import Origin, Weights, Writer, newest_in
-from mpitrain.training.state import load_state, state_of
-from mpitrain.training.summary import digest
+from mpitrain.training.loop.summary import digest
+from mpitrain.training.store import checkpoint
+from mpitrain.training.store.checkpoint import Origin, Weights, Writer, newest_in
+from mpitrain.training.trainer import evaluation
+from mpitrain.training.trainer.state import load_state, state_of
 
 POINTS = np.random.default_rng(0).normal(size=(20, 600)).astype(np.float32)
 SAMPLES = Features("points", 3, POINTS[:10], np.arange(10) % 3, POINTS[10:], np.arange(10) % 3)

@@ -17,7 +17,7 @@ from mpitrain.nn.layer import Cut, Parameter
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.pieces import Joined, Piece
 from mpitrain.parallel.strategies.sharded import ShardedParameters
-from mpitrain.training.checkpoint import Weights, newest_in
+from mpitrain.training.store.checkpoint import Weights, newest_in
 
 POINTS = np.random.default_rng(0).normal(size=(60, 7)).astype(np.float32)
 SAMPLES = Features("points", 3, POINTS, np.arange(60) % 3, POINTS[:9], np.arange(9) % 3)

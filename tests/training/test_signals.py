@@ -18,12 +18,11 @@ from mpitrain.models import CLASSES
 from mpitrain.nn import BatchNorm, Linear, ReLU, Sequential
 from mpitrain.optim import AdamW
 from mpitrain.parallel import ShardedParameters
-from mpitrain.training import steps
-from mpitrain.training.checkpoint import Writer, newest_in
-from mpitrain.training.loop import Interrupted
-from mpitrain.training.run_folder import RunFolder
-from mpitrain.training.signals import Signals
-from mpitrain.training.start import open_folder
+from mpitrain.training.loop import Interrupted, steps
+from mpitrain.training.loop.signals import Signals
+from mpitrain.training.loop.start import open_folder
+from mpitrain.training.store.checkpoint import Writer, newest_in
+from mpitrain.training.store.run_folder import RunFolder
 
 HELD_OUT = 64 * 3 * 8
 POINTS = np.random.default_rng(0).standard_normal((HELD_OUT + 120, 2)).astype(np.float32)
@@ -248,7 +247,7 @@ with mpitrain.init() as world:
 COMMAND = f"""{SIGNALLED}
 from mpitrain.cli import main
 from mpitrain.data.cache import Draft
-from mpitrain.training import command
+from mpitrain.training.command import train as command
 
 if where == "data":
     Draft.write = lambda *arguments: dawdle(100)

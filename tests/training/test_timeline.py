@@ -8,8 +8,8 @@ import pytest
 from mpitrain import virtual
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.parallel.strategies.strategy import Exchanged
-from mpitrain.training.time_shares import TOGETHER, TimeShares, divide_time
-from mpitrain.training.timeline import Timeline, place
+from mpitrain.training.loop.time_shares import TOGETHER, TimeShares, divide_time
+from mpitrain.training.loop.timeline import Timeline, place
 from mpitrain.training.trainer import StepDone
 
 
@@ -55,7 +55,7 @@ def test_where_nobody_can_tell_them_apart_they_are_one_number():
 
 def traced(path, monkeypatch, *, steps=50, epochs=4, each=1.0, most=10**9, ranks=3):
     """So many steps an epoch, each with an allreduce; gives the events in the file, and its size."""
-    monkeypatch.setattr("mpitrain.training.timeline.MOST_BYTES", most)
+    monkeypatch.setattr("mpitrain.training.loop.timeline.MOST_BYTES", most)
 
     def main(world):
         written = Timeline((world,), path if world.rank == 0 else None, epochs)

@@ -12,9 +12,9 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.models import CLASSES
 from mpitrain.nn import Flatten, Linear, Sequential
-from mpitrain.training.build import build
-from mpitrain.training.command import train
-from mpitrain.training.config import Config
+from mpitrain.training.command.build import build
+from mpitrain.training.command.config import Config
+from mpitrain.training.command.train import train
 from mpitrain.training.trainer import Trainer
 
 
@@ -81,7 +81,7 @@ class Slow:
 )
 def test_nothing_is_being_read_after_a_run_that_fails(monkeypatch, tmp_path, failing, reads, error):
     data, before = Slow(load("fashion"), failing), threading.active_count()
-    monkeypatch.setattr("mpitrain.training.config.read", lambda *arguments, **options: data)
+    monkeypatch.setattr("mpitrain.training.command.config.read", lambda *arguments, **options: data)
     with pytest.raises((UsageError, Diverged), match=error):
         train(SoloWorld(), Config(hidden=(4,), progress="plain", run_dir=tmp_path).completed())
     assert data.reads == reads and threading.active_count() == before

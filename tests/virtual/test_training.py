@@ -9,8 +9,8 @@ from suite_training import config
 
 from mpitrain import virtual
 from mpitrain.engines.solo import SoloWorld
-from mpitrain.training.build import build
-from mpitrain.training.summary import digest
+from mpitrain.training.command.build import build
+from mpitrain.training.loop.summary import digest
 from mpitrain.virtual import Fault, Network, RankFailed, Straggler
 
 pytestmark = pytest.mark.thorough

@@ -6,8 +6,8 @@ from mpitrain import virtual
 from mpitrain.data import load
 from mpitrain.parallel.compressors import COMPRESSORS
 from mpitrain.parallel.strategies.catalogue import COMPRESSED, STRATEGIES
-from mpitrain.training.build import build
-from mpitrain.training.config import Config
+from mpitrain.training.command.build import build
+from mpitrain.training.command.config import Config
 
 pytestmark = pytest.mark.thorough
 

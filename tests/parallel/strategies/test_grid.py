@@ -7,8 +7,8 @@ import pytest
 from mpitrain import virtual
 from mpitrain.parallel.compressors import COMPRESSORS
 from mpitrain.parallel.strategies.catalogue import COMPRESSED, STRATEGIES
-from mpitrain.training.command import train
-from mpitrain.training.config import Config
+from mpitrain.training.command.config import Config
+from mpitrain.training.command.train import train
 
 pytestmark = [pytest.mark.thorough, pytest.mark.gate]
 

@@ -14,12 +14,12 @@ from mpitrain.data import load
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.interconnect import Network, Straggler
 from mpitrain.parallel.strategies.catalogue import strategy_named
-from mpitrain.training.build import build
-from mpitrain.training.checkpoint import newest_in
-from mpitrain.training.command import train
-from mpitrain.training.config import Config
-from mpitrain.training.run_folder import RunFolder
-from mpitrain.training.state import load_state
+from mpitrain.training.command.build import build
+from mpitrain.training.command.config import Config
+from mpitrain.training.command.train import train
+from mpitrain.training.store.checkpoint import newest_in
+from mpitrain.training.store.run_folder import RunFolder
+from mpitrain.training.trainer.state import load_state
 
 pytestmark = pytest.mark.thorough
 

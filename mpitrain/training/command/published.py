@@ -21,10 +21,10 @@ from mpitrain.models.published.files import CONFIG
 from mpitrain.models.published.model import Pretrained, Published
 from mpitrain.nn.layer import Layer
 from mpitrain.parallel.mesh import sides_of
-from mpitrain.training.config import AUTO, Config
-from mpitrain.training.preparation import Ranks
-from mpitrain.training.run_folder import RunFolder
-from mpitrain.training.signals import Signals
+from mpitrain.training.command.config import AUTO, Config
+from mpitrain.training.command.preparation import Ranks
+from mpitrain.training.loop.signals import Signals
+from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.world import World
 
 TOKENS_AT_ONCE = 2048

@@ -22,7 +22,7 @@ from mpitrain.nn.predict import checked_inputs, rows_of, widened_copy
 from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.training.batches import sum_of_parts
-from mpitrain.training.replica import check_outputs
+from mpitrain.training.trainer.replica import check_outputs
 from mpitrain.world import Work, World
 
 if TYPE_CHECKING:

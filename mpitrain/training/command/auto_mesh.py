@@ -27,10 +27,10 @@ from mpitrain.planning.job import Arrangement, Job, Sides
 from mpitrain.planning.machine import Machine
 from mpitrain.planning.search import Forecast, Freedom, Planner
 from mpitrain.planning.wording import nothing_fits, reason
-from mpitrain.training.capacity import free_for_each_rank
-from mpitrain.training.config import Config, memory_bytes
-from mpitrain.training.options import Optimisation, frozen_parameters
-from mpitrain.training.precision import PRECISIONS
+from mpitrain.training.command.config import Config, memory_bytes
+from mpitrain.training.description.precision import PRECISIONS
+from mpitrain.training.trainer.capacity import free_for_each_rank
+from mpitrain.training.trainer.options import Optimisation, frozen_parameters
 from mpitrain.world import World
 
 USABLE = 0.85

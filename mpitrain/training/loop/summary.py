@@ -15,9 +15,9 @@ from mpitrain.console import Console
 from mpitrain.engines.agreement import distinct_texts, rows
 from mpitrain.models.task import Score, Task
 from mpitrain.native import LOSS, kernel_path, kernel_threads
-from mpitrain.training.evaluation import Evaluation
-from mpitrain.training.time_shares import PARTS, TOGETHER, TimeShares
+from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.evaluation import Evaluation
 
 
 def digest(trainer: Trainer) -> str:

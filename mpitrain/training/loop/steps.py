@@ -22,20 +22,20 @@ from mpitrain.engines.watch.autopsy import read as read_flights
 from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.files import parsing
-from mpitrain.training.callbacks import Callback
-from mpitrain.training.checkpoint import Checkpoint, Origin, Weights, Writer, read, write_weights
-from mpitrain.training.config import Every
-from mpitrain.training.display import EpochEnd, display, terminal
-from mpitrain.training.evaluation import Evaluation, EvaluationCutShort
-from mpitrain.training.formats import migrate_epoch
-from mpitrain.training.run import Run
-from mpitrain.training.signals import Asked, EndedOutsideSteps, Questions, Signals
-from mpitrain.training.start import OpenFolder, fingerprint
-from mpitrain.training.state import state_of
-from mpitrain.training.summary import apart, show, summarise
-from mpitrain.training.time_shares import PARTS, TOGETHER, TimeShares
-from mpitrain.training.timeline import Timeline
+from mpitrain.training.command.config import Every
+from mpitrain.training.loop.callbacks import Callback
+from mpitrain.training.loop.display import EpochEnd, display, terminal
+from mpitrain.training.loop.run import Run
+from mpitrain.training.loop.signals import Asked, EndedOutsideSteps, Questions, Signals
+from mpitrain.training.loop.start import OpenFolder, fingerprint
+from mpitrain.training.loop.summary import apart, show, summarise
+from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
+from mpitrain.training.loop.timeline import Timeline
+from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, Writer, read, write_weights
+from mpitrain.training.store.formats import migrate_epoch
 from mpitrain.training.trainer import StepDone, Trainer
+from mpitrain.training.trainer.evaluation import Evaluation, EvaluationCutShort
+from mpitrain.training.trainer.state import state_of
 from mpitrain.world import World
 
 JUST_NOW = 1.0

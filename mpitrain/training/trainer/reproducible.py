@@ -33,7 +33,7 @@ from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.buckets import cut_buckets
 from mpitrain.parallel.tree_gradients import ShardedTreeAccumulator, TreeAccumulator
 from mpitrain.training.batches import sum_of_parts
-from mpitrain.training.replica import Replica
+from mpitrain.training.trainer.replica import Replica
 from mpitrain.tuning.choose import CLUSTER
 from mpitrain.world import World
 

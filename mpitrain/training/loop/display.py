@@ -10,9 +10,9 @@ from rich.progress import BarColumn, Progress, TextColumn
 from mpitrain.console import Console
 from mpitrain.launch.environment import stdout_terminal
 from mpitrain.models.task import Score
-from mpitrain.training.evaluation import Evaluation
-from mpitrain.training.time_shares import Shares
+from mpitrain.training.loop.time_shares import Shares
 from mpitrain.training.trainer import StepDone
+from mpitrain.training.trainer.evaluation import Evaluation
 
 REFRESH_SECONDS = 0.1
 LONGEST_SILENCE = 60.0

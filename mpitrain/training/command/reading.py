@@ -9,10 +9,10 @@ from mpitrain.data.samples import DescribedSamples
 from mpitrain.data.schema import Schema
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.training.checkpoint import Checkpoint, read_schema
-from mpitrain.training.config import Config
-from mpitrain.training.preparation import read_together
-from mpitrain.training.signals import Signals
+from mpitrain.training.command.config import Config
+from mpitrain.training.command.preparation import read_together
+from mpitrain.training.loop.signals import Signals
+from mpitrain.training.store.checkpoint import Checkpoint, read_schema
 from mpitrain.world import World
 
 

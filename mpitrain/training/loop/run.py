@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from mpitrain.training.callbacks import Callback
-from mpitrain.training.hooks import Hooks
-from mpitrain.training.run_folder import RunFolder
+from mpitrain.training.loop.callbacks import Callback
+from mpitrain.training.loop.hooks import Hooks
+from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.trainer import Trainer
 
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import numpy as np
 
 from mpitrain.engines.agreement import rows
-from mpitrain.training.timeline import Timeline
+from mpitrain.training.loop.timeline import Timeline
 from mpitrain.training.trainer import StepDone
 from mpitrain.world import World
 

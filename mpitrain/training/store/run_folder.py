@@ -30,9 +30,9 @@ from safetensors import safe_open
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing, read, write_at_once
 from mpitrain.models.published.files import COMPANIONS, CONFIG, TYPES
-from mpitrain.training.config import Config
-from mpitrain.training.folder_lock import LOCK, FolderLock
-from mpitrain.training.formats import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step, refuse_newer
+from mpitrain.training.command.config import Config
+from mpitrain.training.store.folder_lock import LOCK, FolderLock
+from mpitrain.training.store.formats import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step, refuse_newer
 
 MANIFEST = "manifest.json"
 """In the folder of a checkpoint once all else is there."""

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, Literal
 from mpitrain.engines.agreement import agreed, texts
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
-from mpitrain.training.checkpoint import write_best
-from mpitrain.training.run_folder import about_best, cannot_write
+from mpitrain.training.store.checkpoint import write_best
+from mpitrain.training.store.run_folder import about_best, cannot_write
 from mpitrain.training.trainer import StepDone
 
 if TYPE_CHECKING:
-    from mpitrain.training.run import Run
+    from mpitrain.training.loop.run import Run
 
 
 class Callback:

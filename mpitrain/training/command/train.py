@@ -18,20 +18,20 @@ from mpitrain.launch.environment import SURVIVE
 from mpitrain.log import logger
 from mpitrain.models import Pretrained
 from mpitrain.optim import SCALINGS
-from mpitrain.training.auto_mesh import with_choice
-from mpitrain.training.build import build, check_suited
-from mpitrain.training.callbacks import Callback, EarlyStopping, KeepBest
-from mpitrain.training.checkpoint import Checkpoint, Origin, Weights, read_schema
-from mpitrain.training.config import AUTO, Config
+from mpitrain.training.command.auto_mesh import with_choice
+from mpitrain.training.command.build import build, check_suited
+from mpitrain.training.command.config import AUTO, Config
+from mpitrain.training.command.published import PublishedConfig, with_model
+from mpitrain.training.command.reading import samples_for
 from mpitrain.training.loop import Interrupted, fit
-from mpitrain.training.published import PublishedConfig, with_model
-from mpitrain.training.reading import samples_for
-from mpitrain.training.run import Run
-from mpitrain.training.run_folder import RunFolder, cannot_write, tensorboard_writer
-from mpitrain.training.signals import Signals
-from mpitrain.training.start import Identity, open_folder
-from mpitrain.training.steps import TrainingLoop
-from mpitrain.training.summary import ranks_as
+from mpitrain.training.loop.callbacks import Callback, EarlyStopping, KeepBest
+from mpitrain.training.loop.run import Run
+from mpitrain.training.loop.signals import Signals
+from mpitrain.training.loop.start import Identity, open_folder
+from mpitrain.training.loop.steps import TrainingLoop
+from mpitrain.training.loop.summary import ranks_as
+from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, read_schema
+from mpitrain.training.store.run_folder import RunFolder, cannot_write, tensorboard_writer
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
 

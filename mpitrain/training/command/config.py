@@ -35,10 +35,9 @@ from mpitrain.parallel import SHARDED, SharedWeights, Strategy
 from mpitrain.parallel.mesh import sides_of
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
 from mpitrain.parallel.strategies.catalogue import strategy_named
-from mpitrain.training.data_options import DataOptions, Names
-from mpitrain.training.option_types import Engine, Seed, Several, Whole
-from mpitrain.training.options import Parallelism
-from mpitrain.training.precision import PRECISIONS
+from mpitrain.training.command.data_options import DataOptions, Names
+from mpitrain.training.command.option_types import Engine, Seed, Several, Whole
+from mpitrain.training.description.precision import PRECISIONS
 
 AUTO = "auto"
 """The value of --mesh that leaves it to the planner. See auto_mesh.py."""
@@ -531,7 +530,7 @@ class Config(DataOptions):
     @property
     def parts(self) -> int | None:
         """Into how many parts a reproducible run cuts its global batch. None for another run."""
-        return (self.reproducible_parts or Parallelism.reproducible_parts) if self.reproducible else None
+        return (self.reproducible_parts or 8) if self.reproducible else None
 
     def completed(self) -> "Config":
         """Return the options with the model's recipe filled in, and without those that the optimiser does not take.

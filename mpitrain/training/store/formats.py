@@ -26,7 +26,7 @@ from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NUMBERS, Recipe
 from mpitrain.nn.layout import Layout
-from mpitrain.training.config import RECIPE_OPTIONS, unused_options
+from mpitrain.training.command.config import RECIPE_OPTIONS, unused_options
 
 Manifest = dict[str, Any]
 

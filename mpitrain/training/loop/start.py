@@ -27,11 +27,11 @@ from mpitrain.errors import UsageError
 from mpitrain.files import read_json
 from mpitrain.log import logger
 from mpitrain.nn.layer import Layer, described
-from mpitrain.training.checkpoint import Checkpoint, Origin, newest, read_schema
-from mpitrain.training.run_folder import RunFolder
-from mpitrain.training.signals import Signals
-from mpitrain.training.state import load_state
+from mpitrain.training.loop.signals import Signals
+from mpitrain.training.store.checkpoint import Checkpoint, Origin, newest, read_schema
+from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.state import load_state
 from mpitrain.world import World
 
 

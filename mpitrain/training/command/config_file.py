@@ -7,8 +7,8 @@ from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 from mpitrain.errors import UsageError
 from mpitrain.files import toml
-from mpitrain.training.config import Config, option
-from mpitrain.training.run_folder import RunFolder
+from mpitrain.training.command.config import Config, option
+from mpitrain.training.store.run_folder import RunFolder
 
 
 def read_options(path: Path, what: str) -> dict[str, Any]:

@@ -40,12 +40,13 @@ from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy
 from mpitrain.parallel.update import Update
 from mpitrain.rank_names import numbered
 from mpitrain.training.batches import Batches, PartBatches, StreamBatches, name_of
-from mpitrain.training.capacity import check_memory
-from mpitrain.training.cleanup import Resources, close_unused
-from mpitrain.training.cuda_graph import GraphedPass
-from mpitrain.training.evaluation import Evaluation, evaluate, predict
-from mpitrain.training.initial import Initial, describe_start, normalised_as_before, start_of
-from mpitrain.training.options import (
+from mpitrain.training.description.precision import PRECISIONS
+from mpitrain.training.trainer.capacity import check_memory
+from mpitrain.training.trainer.cleanup import Resources, close_unused
+from mpitrain.training.trainer.cuda_graph import GraphedPass
+from mpitrain.training.trainer.evaluation import Evaluation, evaluate, predict
+from mpitrain.training.trainer.initial import Initial, describe_start, normalised_as_before, start_of
+from mpitrain.training.trainer.options import (
     Computation,
     Optimisation,
     Parallelism,
@@ -53,10 +54,9 @@ from mpitrain.training.options import (
     group_settings,
     with_keywords,
 )
-from mpitrain.training.own_pace import OwnPace
-from mpitrain.training.precision import PRECISIONS
-from mpitrain.training.replica import Replica, own_part, placed
-from mpitrain.training.reproducible import Parts, algorithm_for, prepare
+from mpitrain.training.trainer.own_pace import OwnPace
+from mpitrain.training.trainer.replica import Replica, own_part, placed
+from mpitrain.training.trainer.reproducible import Parts, algorithm_for, prepare
 from mpitrain.world import World
 
 UPDATE_FLOPS = 6

@@ -19,8 +19,8 @@ from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.selection import select
-from mpitrain.training.checkpoint import Weights, newest_in
-from mpitrain.training.run_folder import RunFolder
+from mpitrain.training.store.checkpoint import Weights, newest_in
+from mpitrain.training.store.run_folder import RunFolder
 
 Initial = Mapping[str, Array] | str | PathLike[str] | None
 

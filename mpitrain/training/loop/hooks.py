@@ -14,9 +14,9 @@ from mpitrain.engines.agreement import texts
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.nn.layer import described
-from mpitrain.training.callbacks import Callback
-from mpitrain.training.run_folder import is_built_in
-from mpitrain.training.state import CALLBACKS
+from mpitrain.training.loop.callbacks import Callback
+from mpitrain.training.store.checkpoint import CALLBACKS
+from mpitrain.training.store.run_folder import is_built_in
 from mpitrain.world import World
 
 

@@ -19,11 +19,11 @@ from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Pre
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
 from mpitrain.parallel.mesh import Mesh, sides_of
 from mpitrain.planning.job import Arrangement
-from mpitrain.training.auto_mesh import applied, global_batch_of, with_choice
-from mpitrain.training.config import AUTO, Config, algorithm_faults
-from mpitrain.training.initial import start_of
-from mpitrain.training.options import Parallelism
+from mpitrain.training.command.auto_mesh import applied, global_batch_of, with_choice
+from mpitrain.training.command.config import AUTO, Config, algorithm_faults
 from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.initial import start_of
+from mpitrain.training.trainer.options import Parallelism
 from mpitrain.world import World
 
 

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Literal
 from cyclopts import Group, Parameter
 
 from mpitrain.data.request import Options
-from mpitrain.training.option_types import Several, Whole
+from mpitrain.training.command.option_types import Several, Whole
 
 Names = Annotated[tuple[str, ...] | None, Parameter(consume_multiple=(1, None), negative="")]
 """An option that takes the names of columns or arrays."""

@@ -13,15 +13,15 @@ import numpy as np
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
-from mpitrain.training.callbacks import Callback
-from mpitrain.training.cleanup import close_when_unused
-from mpitrain.training.config import PERIOD, every
-from mpitrain.training.run import Run
-from mpitrain.training.run_folder import RunFolder, tensorboard_writer
-from mpitrain.training.signals import EndedOutsideSteps, Signals
-from mpitrain.training.start import OpenFolder, open_folder, resume, stored_summary
-from mpitrain.training.steps import Periods, TrainingLoop
+from mpitrain.training.command.config import PERIOD, every
+from mpitrain.training.loop.callbacks import Callback
+from mpitrain.training.loop.run import Run
+from mpitrain.training.loop.signals import EndedOutsideSteps, Signals
+from mpitrain.training.loop.start import OpenFolder, open_folder, resume, stored_summary
+from mpitrain.training.loop.steps import Periods, TrainingLoop
+from mpitrain.training.store.run_folder import RunFolder, tensorboard_writer
 from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.cleanup import close_when_unused
 from mpitrain.world import World
 
 

@@ -25,8 +25,8 @@ from mpitrain.engines.cores import blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.launch.environment import stdout_terminal
-from mpitrain.training.display import WholeLines
-from mpitrain.training.signals import END_TOGETHER, Signals
+from mpitrain.training.loop.display import WholeLines
+from mpitrain.training.loop.signals import END_TOGETHER, Signals
 from mpitrain.world import World
 
 MEETING = 0.1  # seconds between two

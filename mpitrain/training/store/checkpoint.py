@@ -44,10 +44,9 @@ from mpitrain.nn.boxes import BLOCK, boxes, copy_block
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import LazyArray, Mean, Piece, saved_parameter
 from mpitrain.tensor_files import safetensors
-from mpitrain.training.config import lasting
-from mpitrain.training.formats import FORMAT, FORMAT1_FOLDER, Manifest, from_format1, migrate, refuse_newer
-from mpitrain.training.run_folder import BEST, MANIFEST, SCHEMA, RunFolder, cannot_write, write_whole
-from mpitrain.training.state import CALLBACKS, FROZEN, STATISTICS, vector_of
+from mpitrain.training.command.config import lasting
+from mpitrain.training.store.formats import FORMAT, FORMAT1_FOLDER, Manifest, from_format1, migrate, refuse_newer
+from mpitrain.training.store.run_folder import BEST, MANIFEST, SCHEMA, RunFolder, cannot_write, write_whole
 from mpitrain.world import World
 
 FILE = re.compile(r"\d+-([0-9a-f]{8})\.safetensors")
@@ -61,6 +60,13 @@ COPIED = 128 << 20
 
 LINKED = 16 << 20
 """A rank's frozen parameters get a file of their own if they have this many bytes; later checkpoints link it."""
+
+STATISTICS, FROZEN, CALLBACKS = "statistics", "frozen", "callbacks"
+
+
+def vector_of(key: str) -> str:
+    """Return the name of the vector that a key belongs to, without its replica and its parameter."""
+    return key.partition("/")[0].rpartition(":")[2]
 
 
 class Origin(NamedTuple):

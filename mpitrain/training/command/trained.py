@@ -16,13 +16,13 @@ from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import Layout, load_weights
-from mpitrain.training.checkpoint import Checkpoint, Weights, newest_in, read_schema
-from mpitrain.training.config import Config
-from mpitrain.training.config_file import configuration, options_of
-from mpitrain.training.initial import mark_loaded
-from mpitrain.training.published import with_model_of
-from mpitrain.training.run_folder import RunFolder, about_best
-from mpitrain.training.start import describe_network
+from mpitrain.training.command.config import Config
+from mpitrain.training.command.config_file import configuration, options_of
+from mpitrain.training.command.published import with_model_of
+from mpitrain.training.loop.start import describe_network
+from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, read_schema
+from mpitrain.training.store.run_folder import RunFolder, about_best
+from mpitrain.training.trainer.initial import mark_loaded
 
 AT_ONCE = 64
 """Samples."""

@@ -22,11 +22,11 @@ from mpitrain.nn.boxes import read_part
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS
 from mpitrain.parallel.pieces import Mean, Shard, pieces, saved_parameter
+from mpitrain.training.store.checkpoint import CALLBACKS, FROZEN, STATISTICS, vector_of
 
 if TYPE_CHECKING:
     from mpitrain.training.trainer import Trainer
 
-STATISTICS, FROZEN, CALLBACKS = "statistics", "frozen", "callbacks"
 
 BESIDES = ("done", "last_loss", "epoch", "run", STATISTICS, FROZEN, CALLBACKS)
 """What a state has besides that of the strategy."""
@@ -38,11 +38,6 @@ State = Mapping[str, Any]
 
 Reader = Callable[[Array], Array]
 """Fills a vector with saved values, block by block, and returns it."""
-
-
-def vector_of(key: str) -> str:
-    """Return the name of the vector that a key belongs to, without its replica and its parameter."""
-    return key.partition("/")[0].rpartition(":")[2]
 
 
 def state_of(trainer: "Trainer", alone: bool = False) -> dict[str, Any]:

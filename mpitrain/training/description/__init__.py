@@ -1,0 +1,1 @@
+"""What a run is, in plain values: its options, what goes together, and what a resume may change."""
