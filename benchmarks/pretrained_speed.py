@@ -36,7 +36,7 @@ from mpitrain.memory import give_back
 from mpitrain.models import CLASSES, NEXT_TOKEN, pretrained
 from mpitrain.native import kernel_path
 from mpitrain.optim import AdamW
-from mpitrain.training.command.option_types import Whole
+from mpitrain.training.command.flags import Whole
 from mpitrain.world import World
 
 LR = 1e-5

@@ -21,7 +21,8 @@ import mpitrain
 from mpitrain.cli.bench_step import lasting
 from mpitrain.training import trainer as training
 from mpitrain.training.command.build import build
-from mpitrain.training.command.option_types import Engine, Whole
+from mpitrain.training.command.flags import Whole
+from mpitrain.training.description.options import Engine
 
 LAYER = {"forward": "forward", "backward": "backward"}
 UNCOUNTED_STEPS = 10

@@ -49,7 +49,8 @@ from mpitrain.native import kernel_path
 from mpitrain.nn import Conv2d, Flatten, Linear, MaxPool2d, ReLU, in_torch
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.option_types import Engine, Whole
+from mpitrain.training.command.flags import Whole
+from mpitrain.training.description.options import Engine
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
 

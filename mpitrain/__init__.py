@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from mpitrain.training.command.trained import load
     from mpitrain.training.loop import fit
     from mpitrain.training.trainer import Trainer
-    from mpitrain.training.trainer.options import Computation, Optimisation, Parallelism
+    from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism
     from mpitrain.world import Event, Plan, Work, World
 
 __version__ = "0.3.0"
@@ -36,13 +36,13 @@ _HOMES = {
     "Algorithm": "collectives.algorithm",
     "CollectiveMismatch": "errors",
     "Communicator": "communicator",
-    "Computation": "training.trainer.options",
+    "Computation": "training.trainer.keywords",
     "Diverged": "errors",
     "Event": "world",
     "Network": "interconnect",
     "Op": "engines.reductions",
-    "Optimisation": "training.trainer.options",
-    "Parallelism": "training.trainer.options",
+    "Optimisation": "training.trainer.keywords",
+    "Parallelism": "training.trainer.keywords",
     "Plan": "world",
     "Proof": "analysis.prove",
     "Schedule": "collectives.schedule",

@@ -90,6 +90,10 @@ MEMBERS: Mapping[str, Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
         "Slot.group": ("Slot.cut", lambda slot: REPLICATED),
     },
     "training.trainer": {
+        "Trainer.collected": ("Trainer.passes.gradients", lambda trainer: trainer.passes.gradients),
+        "Trainer.graphed": ("Trainer.computation.graphs", lambda trainer: getattr(trainer.passes, "graphs", None)),
+        "Trainer.portion": ("Trainer.partition", lambda trainer: trainer.partition),
+        "Trainer.state_of_one": ("fit", lambda trainer: partial(import_module(STATE).state_of, trainer, True)),
         "Trainer.state": ("fit", lambda trainer: partial(import_module(STATE).state_of, trainer)),
         "Trainer.load_state": ("fit", lambda trainer: partial(import_module(STATE).load_state, trainer)),
     },

@@ -75,8 +75,9 @@ app = App(
     suppress_keyboard_interrupt=False,
     default_parameter=Parameter(allow_repeating=True),  # the last one counts, as scripts with "$@" at the end expect
 )
-for title, names in COMMANDS.items():
-    group = Group.create_ordered(title)
+app["--help"].group = app["--version"].group = Group("Help", sort_key=(2,))
+for place, (title, names) in enumerate(COMMANDS.items()):
+    group = Group(title, sort_key=(0, place))
     for name in names:
         app.command(f"mpitrain.cli.{name}:{name}", group=group)
 

@@ -13,7 +13,7 @@ from mpitrain.collectives.algorithm import Algorithm, Opaque
 from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, find, listed
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable
-from mpitrain.training.command.option_types import Whole
+from mpitrain.training.command.flags import Whole
 
 Ranks = Annotated[Whole, Parameter(name=["-n", "--ranks"], alias="-np")]
 

@@ -32,7 +32,7 @@ from mpitrain.measure.contenders import (
     named,
     our_contenders,
 )
-from mpitrain.training.command.option_types import Whole
+from mpitrain.training.command.flags import Whole
 from mpitrain.world import World
 
 # The options of `bench` for a collective, and whether they can be had.

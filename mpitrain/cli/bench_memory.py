@@ -21,7 +21,7 @@ from mpitrain.nn.cost import counting, owned
 from mpitrain.parallel.strategies.sharded import BucketBuffers
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.option_types import Whole
+from mpitrain.training.command.flags import Whole
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
 
@@ -82,7 +82,7 @@ def _kept(trainer: Trainer) -> tuple[dict[str, int], Mapping[str, int]]:
         "parameters": strategy.masters.nbytes,
         "working copy of the parameters": sum(a.nbytes for a in values if owned(a) != owned(strategy.masters)),
         "gradients": sum(array.nbytes for array in gradients),
-        "sums of the microbatches": 0 if trainer.collected.sums is None else trainer.collected.sums.nbytes,
+        "sums of the microbatches": 0 if (sums := trainer.passes.gradients.sums) is None else sums.nbytes,
         "state of the optimiser": sum(owned(state).values()),
         "buffers": replica.buffers.nbytes,
         "order of the samples": np.dtype(np.int64).itemsize * trainer.samples.count,

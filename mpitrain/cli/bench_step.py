@@ -14,7 +14,8 @@ from mpitrain.console import Console
 from mpitrain.files import write_json
 from mpitrain.measure.alternating import take_turns
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.option_types import Engine, Whole
+from mpitrain.training.command.flags import Whole
+from mpitrain.training.description.options import Engine
 from mpitrain.world import World
 
 MEASURED = {

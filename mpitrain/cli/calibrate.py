@@ -16,7 +16,7 @@ from mpitrain.measure.calibration import MEASURED, flat_network, measure
 from mpitrain.measure.costs.file import Calibration, as_text, read_calibrations, with_another
 from mpitrain.measure.costs.model import CostModel, Sample, fit
 from mpitrain.measure.costs.terms import COUNTED, KIB, MIB
-from mpitrain.training.command.option_types import Whole
+from mpitrain.training.command.flags import Whole
 from mpitrain.tuning.candidates import size_in_words
 from mpitrain.world import World
 

@@ -12,9 +12,9 @@ from mpitrain.data.schema import Column, Schema
 from mpitrain.data.wording import counted, listed
 from mpitrain.escaping import one_line
 from mpitrain.training.command.config import Config
-from mpitrain.training.command.data_options import DataOptions
+from mpitrain.training.command.flags import DataFlags
 
-DEFAULTS = DataOptions()
+DEFAULTS = DataFlags()
 MOST_COLUMNS = 40
 
 
@@ -24,7 +24,7 @@ def data(
     data_dir: Path | None = None,
     model: str = "auto",
     run_dir: Path = Path("runs"),
-    options: Annotated[DataOptions, Parameter(name="*")] = DEFAULTS,
+    options: Annotated[DataFlags, Parameter(name="*")] = DEFAULTS,
 ) -> int:
     """Show what training would read from a file or folder, and how: mpitrain data plants.csv --target species
 

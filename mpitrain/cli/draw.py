@@ -9,7 +9,7 @@ from mpitrain.cli.arguments import Ranks, algorithms, check_ranks, ring_of_seque
 from mpitrain.collectives.algorithm import Algorithm, Opaque
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.files import check_writable, write_asked
-from mpitrain.training.command.option_types import Whole
+from mpitrain.training.command.flags import Whole
 
 
 def draw(

@@ -11,10 +11,11 @@ from mpitrain.cli.options import with_other_data
 from mpitrain.data.catalogue import NAMES, notes_of
 from mpitrain.errors import UsageError
 from mpitrain.training.command.config_file import configuration, options_of
-from mpitrain.training.command.data_options import DataOptions, FileOptions
+from mpitrain.training.command.flags import FileFlags
+from mpitrain.training.description.options import DataOptions
 from mpitrain.training.store.run_folder import RunFolder
 
-DEFAULTS = FileOptions()
+DEFAULTS = FileFlags()
 
 
 def eval(
@@ -23,7 +24,7 @@ def eval(
     data: str | None = None,
     data_dir: Path | None = None,
     best: Annotated[bool, Parameter(negative="")] = False,
-    options: Annotated[FileOptions, Parameter(name="*")] = DEFAULTS,
+    options: Annotated[FileFlags, Parameter(name="*")] = DEFAULTS,
 ) -> int:
     """Evaluate the newest checkpoint of a run, on all ranks: mpitrain run -n 8 eval RUN --data next_year.csv
 

@@ -17,7 +17,7 @@ from mpitrain.errors import UsageError
 from mpitrain.models import Pretrained
 from mpitrain.models import generate as draw_tokens
 from mpitrain.nn import Sequential
-from mpitrain.training.command.option_types import Whole
+from mpitrain.training.command.flags import Whole
 from mpitrain.training.command.trained import trained
 from mpitrain.training.store.checkpoint import read_schema
 

@@ -4,10 +4,10 @@ import math
 import re
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import fields, replace
+from dataclasses import dataclass, field, replace
 from itertools import product
 from types import SimpleNamespace
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 import numpy as np
 from cyclopts import Parameter
@@ -24,26 +24,21 @@ from mpitrain.errors import UsageError
 from mpitrain.models import Pretrained
 from mpitrain.models.published.hub import config_folder
 from mpitrain.models.published.model import Published
-from mpitrain.models.recipe import SIZES
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
-from mpitrain.optim import OPTIMISERS
-from mpitrain.parallel import SHARDED
 from mpitrain.parallel.mesh import REPLICAS, sides_of
 from mpitrain.parallel.partition import cut
-from mpitrain.parallel.pipeline_schedules import SCHEDULES
 from mpitrain.planning.job import Arrangement, Sides
 from mpitrain.planning.search import Forecast, Planner
 from mpitrain.planning.wording import MOST_RANKS, size_of, time_of
+from mpitrain.sizes import parse_size
 from mpitrain.training.command.auto_mesh import choices, global_batch_of, machine_of, planner_for
 from mpitrain.training.command.build import check_suited
-from mpitrain.training.command.config import AUTO, Config, as_typed, memory_bytes, option
-from mpitrain.training.command.data_options import Names
-from mpitrain.training.command.option_types import Several, Whole
+from mpitrain.training.command.config import Config, as_typed
+from mpitrain.training.command.flags import GROUPS, Whole, with_flags
 from mpitrain.training.command.published import PublishedConfig
-from mpitrain.training.description.precision import PRECISIONS
-
-Flag = Annotated[bool, Parameter(negative="")]
+from mpitrain.training.description.fields import flag
+from mpitrain.training.description.options import AUTO, FIRST, OPTIONS, Options
 
 IMAGE_SIDE = 224
 """Pixels of a published model's images, unless its files say otherwise."""
@@ -55,33 +50,45 @@ ARRANGING = ("mesh", "shard", "microbatches", "recompute", "pipeline", "network"
 """The options that a choice replaces."""
 
 
+PLANNED = (
+    "model", "size", "hidden", "experts", "experts_per_token", "lora", "data", "target", "inputs", "sequence",
+    "global_batch", "optimiser", "precision", "device", "reproducible", "reproducible_parts", *ARRANGING,
+)  # fmt: skip
+"""The options of a training that this command takes."""
+
+HELPS = {
+    "model": "Network: one that `mpitrain models` lists, or a published model by its folder or its name on the hub.",
+    "data": "Take the shape of the samples from these data. Default: the model's own, or the usual shape.",
+    "network": "A TOML file, or the name of a network that is included, such as cluster. Times are those of virtual "
+    "ranks on it. Default: real ranks on one node.",
+    "memory": "Memory of a rank, such as 16G. Choices that need more are left out.",
+    "mesh": "One mesh, such as data=2,tensor=2: show which part of each layer is on which rank. With --network, "
+    "--memory or --global-batch, list its choices instead.",
+    "shard": "Only choices with this sharding.",
+    "microbatches": "Only choices with this many microbatches.",
+    "pipeline": "Only this schedule for pipelines.",
+    "recompute": "Only choices that recompute.",
+    "reproducible": "Only choices that give the same bits on any number of ranks.",
+}
+"""What these options mean here."""
+
+
+@with_flags(PLANNED, HELPS)
+@dataclass(frozen=True, kw_only=True)
+class Planned(Options):
+    """The options of the training that is planned."""
+
+    model: str = field(default="gpt", metadata={"declaration": OPTIONS["model"]})
+
+
+DEFAULTS = Planned()
+
+
 def mesh(
     *,
-    model: str = "gpt",
-    ranks: Annotated[Whole | None, Parameter(name=["-n", "--ranks"], alias="-np")] = None,
-    network: str | None = None,
-    memory: str | None = None,
-    global_batch: Whole | None = None,
-    top: Whole = 10,
-    size: Annotated[str | None, Parameter(choices=tuple(SIZES))] = None,
-    hidden: Annotated[tuple[int, ...] | None, Several] = None,
-    experts: Whole | None = None,
-    experts_per_token: Whole | None = None,
-    lora: Whole | None = None,
-    data: str | None = None,
-    target: str | None = None,
-    inputs: Names = None,
-    sequence: Whole | None = None,
-    optimiser: Annotated[str | None, Parameter(choices=tuple(OPTIMISERS), alias="--optimizer")] = None,
-    precision: Annotated[str, Parameter(choices=tuple(PRECISIONS))] = "fp32",
-    device: Literal["cpu", "cuda"] = "cpu",
-    mesh: str | None = None,
-    shard: Annotated[str | None, Parameter(choices=("none", *filter(None, SHARDED)))] = None,
-    microbatches: Whole | None = None,
-    pipeline: Annotated[str | None, Parameter(choices=tuple(SCHEDULES))] = None,
-    recompute: Flag = False,
-    reproducible: Flag = False,
-    reproducible_parts: Whole | None = None,
+    ranks: Annotated[Whole | None, Parameter(name=["-n", "--ranks"], alias="-np", group=GROUPS[FIRST])] = None,
+    top: Annotated[Whole, Parameter(group=GROUPS[FIRST])] = 10,
+    options: Annotated[Planned, Parameter(name="*")] = DEFAULTS,
 ) -> None:
     """List how ranks can share a training, the fastest way first: memory, time of a step, and the options for it.
 
@@ -89,62 +96,14 @@ def mesh(
 
     Parameters
     ----------
-    model
-        Network: one that `mpitrain models` lists, or a published model by its folder or its name on the hub.
     ranks
         Number of ranks. Default: those of --mesh, or 8.
-    network
-        A TOML file, or the name of a network that is included, such as cluster. Times are those of virtual ranks on
-        it. Default: real ranks on one node.
-    memory
-        Memory of a rank, such as 16G. Choices that need more are left out.
-    global_batch
-        Samples of all ranks together in each step. Default: as in train.
     top
         List at most this many choices.
-    size
-        Size of gpt.
-    hidden
-        Widths of the hidden linear layers (mlp, cnn).
-    experts
-        Experts in each block of gpt.
-    experts_per_token
-        Experts that each token goes to.
-    lora
-        Train only adapters of this rank.
-    data
-        Take the shape of the samples from these data. Default: the model's own; for a published model, the usual shape.
-    target
-        The column of a table to predict.
-    inputs
-        The columns of a table to predict it from.
-    sequence
-        Tokens of a text, or samples of a sound.
-    optimiser
-        Optimiser.
-    precision
-        Type in which the network computes.
-    device
-        Whether the ranks compute on CPUs or GPUs.
-    mesh
-        One mesh, such as data=2,tensor=2: show which part of each layer is on which rank. With --network, --memory or
-        --global-batch, list its choices instead.
-    shard
-        Only choices with this sharding.
-    microbatches
-        Only choices with this many microbatches.
-    pipeline
-        Only this schedule for pipelines.
-    recompute
-        Only choices that recompute.
-    reproducible
-        Only choices that give the same bits on any number of ranks.
-    reproducible_parts
-        The parts of such a run: the most data parallel ranks. Default: 8.
     """
-    given = {name: value for name, value in locals().items() if name in {field.name for field in fields(Config)}}
+    mesh, network, memory, shard = options.mesh, options.network, options.memory, options.shard
     sides = None if mesh in (None, AUTO) else Sides(**sides_of(str(mesh)))
-    drawing = (network, memory, global_batch) == (None, None, None)
+    drawing = (network, memory, options.global_batch) == (None, None, None)
     if sides is not None and ranks is not None and not drawing:
         if "data" not in sides_of(str(mesh)):  # it gets the ranks that are left, as in training
             sides = sides._replace(data=max(1, ranks // sides.size()))
@@ -153,11 +112,11 @@ def mesh(
     check_ranks(ranks := (8 if ranks is None else ranks) if sides is None else sides.size(), MOST_RANKS)
     if top < 1:
         raise UsageError(f"--top {top}: expected 1 or more")
-    typed = replace(Config(**given), mesh=AUTO, reproducible=reproducible or None)
+    typed = replace(Config(**options.values()), mesh=AUTO)
     config, layers, sample, count = described(typed)
     batch = global_batch_of(config, ranks, count)
     planner = planner_for(config, layers, sample, batch, machine_of(config, ranks, ranks, real=network is None))
-    title, console = f"{model}{f' {size}' if size else ''}", Console(highlight=False)
+    title, console = " ".join(filter(None, (options.model, options.size))), Console(highlight=False)
     if sides is not None:
         if drawing:
             console.print(picture(title, planner, sides, None if shard == "none" else shard))
@@ -165,7 +124,7 @@ def mesh(
         _held(planner, sides, 0, 0)  # says why, if the network cannot be cut so
         allows = planner.freedom.allows
         planner.freedom = replace(planner.freedom, allows=lambda other: other == sides and allows(other))
-    limit = math.inf if memory is None else memory_bytes(memory)
+    limit = math.inf if memory is None else parse_size(memory) or 0
     found = choices(config, planner, ranks, limit, top, f"--memory {memory}")
     for line in (
         *heading(title, config, planner, ranks),
@@ -254,11 +213,9 @@ def first_choice(typed: Config, first: Forecast, batch: int) -> list[str]:
     names = ("parameters", "gradients", "optimiser's state", "activations")
     parts = ", ".join(f"{name} {size_of(nbytes)}" for name, nbytes in zip(names, first.memory, strict=True))
     typed, words = replace(typed, global_batch=batch), []
-    for name in (field.name for field in fields(Config) if field.name not in ARRANGING):
-        if (value := getattr(typed, name)) is True:
-            words.append(option(name))
-        elif value != getattr(Config, name):
-            words.append(f"{option(name)} {shlex.quote(value)}" if isinstance(value, str) else as_typed(typed, name))
+    for name, value in typed.values().items():
+        if name not in ARRANGING and value != getattr(Config, name):
+            words.append(f"{flag(name)} {shlex.quote(value)}" if isinstance(value, str) else as_typed(typed, name))
     words += [f"--data {NO_DATA}"] * (typed.is_published and typed.data is None)
     command = f"mpitrain run -n {first.arrangement.sides.size()} {' '.join(words)} {pasted(first.arrangement, typed)}"
     return [f"The first choice holds: {parts}", f"Train with it: {command}"]

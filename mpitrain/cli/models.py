@@ -9,7 +9,7 @@ from mpitrain.console import Console
 from mpitrain.models.published.hub import TESTED
 from mpitrain.models.published.model import FAMILIES
 from mpitrain.models.recipe import Recipe
-from mpitrain.training.command.config import option
+from mpitrain.training.description.fields import flag
 
 INNER = ("data", "base_batch", "scaling", "decays")
 """Parts of a recipe that its column does not list: the data have another column, the others scale the learning rate."""
@@ -43,6 +43,6 @@ def models() -> None:
 
 def _shown(options: dict[str, Any]) -> str:
     return "  ".join(
-        f"{option(name)} {' '.join(map(str, value)) if isinstance(value, tuple) else value}"
+        f"{flag(name)} {' '.join(map(str, value)) if isinstance(value, tuple) else value}"
         for name, value in options.items()
     )

@@ -1,35 +1,50 @@
 """Options from files: `--config run.toml`, and the configuration of a run that is continued or used."""
 
 import os
+import re
 from collections.abc import Sequence
 from dataclasses import fields, replace
 from itertools import islice
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from cyclopts import App, ArgumentCollection
 from cyclopts.config import Dict
 
-from mpitrain.data import NAMES
+from mpitrain.data import NAMES, Form
 from mpitrain.data.catalogue import locate
 from mpitrain.data.folders import walk
+from mpitrain.data.schema import schema_in
 from mpitrain.data.tokenizer import definition_of
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import environment_rank
-from mpitrain.training.command.config import AUTO, CHANGEABLE, Config, Conflict, as_typed, option, unused_options
+from mpitrain.nn.layer import Layer
+from mpitrain.parallel.partition import cut
+from mpitrain.parallel.pipeline_schedules import named
+from mpitrain.training.command.build import check_suited
+from mpitrain.training.command.config import Config, as_typed
 from mpitrain.training.command.config_file import options_of, read_options
-from mpitrain.training.command.data_options import DataOptions, FileOptions
 from mpitrain.training.command.published import fetched
+from mpitrain.training.command.resuming import without_obsolete
+from mpitrain.training.description.fields import OnResume, flag
+from mpitrain.training.description.options import AUTO, OPTIONS, DataOptions, FileOptions, unused_options
+from mpitrain.training.description.rules import MISSING_RANKS, OTHER_RANKS, Conflict
+from mpitrain.training.description.run import Ranks
 from mpitrain.training.store.run_folder import RunFolder
 
-ASKED_ANEW = ("steps", "trace")
+ASKED_ANEW = tuple(flag(name)[2:] for name, one in OPTIONS.items() if one.resume is OnResume.ASKED_ANEW)
 """What a resumed run does not take from its file: where it stopped, and which file to write over."""
+
+NOT_WITH_RESUME = {"--config", "--folder", "--run-dir", "--name"} | {
+    flag(name) for name, one in OPTIONS.items() if one.resume is OnResume.FIXED
+}
+"""The flags that would make it another run, or put it into another folder."""
+
+MOST_RANKS_PER_NODE = 512
 
 SMALL_FILES, SMALL_BYTES = 200, 1 << 23
 """Data up to this size are read by one process before a job starts."""
-
-DROPPABLE = ("pipeline", "shard", "weights", "algorithm", "engine", "network")
-"""Options that say how a run computes, not what. A resumed run drops them if the new options do not allow them."""
 
 
 def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection) -> None:
@@ -39,7 +54,7 @@ def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection
     if resume is not None:
         for argument in arguments:
             moved = argument.name == "--data" and _given(arguments, "--data") not in NAMES
-            if argument.tokens and not moved and argument.name[2:] not in ("resume", "preflight", *CHANGEABLE):
+            if argument.tokens and not moved and argument.name in NOT_WITH_RESUME:
                 raise UsageError(
                     f"{argument.name} cannot change when a run is resumed: it continues as its config.toml says; "
                     f"omit it, or start a new run"
@@ -99,6 +114,33 @@ def train_options(arguments: Sequence[str]) -> Asked:
     return Asked(checked_options(given.get("options", Config()), resume or folder)[0], resume, folder)
 
 
+def check_ranks_of_job(asked: Asked, nodes: str, ranks_per_node: int | None) -> None:
+    """Raise `UsageError` unless the training can run on every number of `nodes` that SLURM may give to its job.
+
+    If `ranks_per_node` is left to the nodes, some number of them must do.
+    """
+    counts, faults = _node_counts(nodes), []
+    for per_node in range(1, MOST_RANKS_PER_NODE + 1) if ranks_per_node is None else [ranks_per_node]:
+        try:
+            for count in counts:
+                without_obsolete(asked.config, asked.resume or asked.folder, Ranks(count * per_node, count > 1))
+            return
+        except UsageError as error:
+            faults.append(
+                f"--nodes {nodes}: on {count} of them with {per_node} rank{'s' * (per_node > 1)} each, {error}"
+            )
+            if not isinstance(error, Conflict) or error.rule.other not in (MISSING_RANKS, OTHER_RANKS):
+                break  # more ranks cannot help
+    raise UsageError(faults[0])
+
+
+def _node_counts(nodes: str) -> list[int]:
+    """Return the numbers that sbatch's --nodes allows, such as 2, 2-4, 2-8:2 or 2,4,8. None of any other text."""
+    if found := re.fullmatch(r"(\d{1,6})-(\d{1,6})(?::([1-9]\d{0,5}))?", nodes):
+        return list(range(max(1, int(found[1])), int(found[2]) + 1, int(found[3] or 1)))
+    return list(map(int, nodes.split(","))) if re.fullmatch(r"[1-9]\d{0,5}(,[1-9]\d{0,5})*", nodes) else []
+
+
 def check_data(asked: Asked) -> None:
     """Raise `UsageError` for what is wrong with small data, before any rank starts or waits in a queue.
 
@@ -115,7 +157,16 @@ def check_data(asked: Asked) -> None:
         definition_of(config.tokenizer)
     if source is None or not source.exists() or (not continues and _is_small(source)):
         samples = config.load(runs=None if run is None else run.absolute().parent)
-        config.suited(samples)
+        config = config.suited(samples)
+        check_suited(config, samples)
+        if config.sides.keys() - {"data"}:
+            _check_cut(config, config.build_network(Form.of(samples), schema_in(samples)))
+
+
+def _check_cut(config: Config, network: Layer) -> None:
+    """Raise `UsageError` if the mesh cannot share the network, on however many ranks."""
+    groups = {side: SimpleNamespace(rank=0, size=size) for side, size in config.sides.items()}
+    cut(network, {}, groups, config.stages, named(config.pipeline or "1f1b").parts if config.stages > 1 else 1)
 
 
 def _is_small(source: Path) -> bool:
@@ -137,21 +188,13 @@ def checked_options(given: Config, run: Path | None) -> tuple[Config, list[str]]
     if given.virtual is not None and stored.get("virtual") == given.virtual and launched and launched.size != 1:
         notes.append(f"{as_typed(given, 'virtual')} of the run is dropped: it continues on real ranks")
         given = replace(given, virtual=None, network=None)
-    while True:
-        try:
-            config = given.completed()
-            break
-        except Conflict as conflict:
-            name = conflict.name
-            if name not in DROPPABLE or stored.get(name) != getattr(given, name):
-                raise
-            notes.append(f"{as_typed(given, name)} of the run is dropped: the new options do not go with it")
-            given = replace(given, **{name: getattr(Config, name)})
+    config, dropped = without_obsolete(given, run)
+    notes += dropped
     if not stored and not given.is_published and Path(given.model, "config.json").exists():
         notes.append(f"--model {given.model} is the built-in model; for the folder of that name, write ./{given.model}")
     optimiser = config.recipe.optimiser
     unused = [name for name in unused_options(optimiser) if getattr(given, name) and not stored.get(name)]
-    return config, notes + [f"{option(name)} is ignored: {optimiser} does not take it" for name in unused]
+    return config, notes + [f"{flag(name)} is ignored: {optimiser} does not take it" for name in unused]
 
 
 def with_other_data(config: Config, data: str | None, data_dir: Path | None, options: FileOptions) -> Config:

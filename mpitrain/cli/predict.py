@@ -19,9 +19,9 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.escaping import csv_text, one_line
 from mpitrain.files import check_writable, write_asked
-from mpitrain.training.command.data_options import FileOptions
+from mpitrain.training.command.flags import FileFlags
 
-DEFAULTS = FileOptions()
+DEFAULTS = FileFlags()
 
 
 def predict(
@@ -30,7 +30,7 @@ def predict(
     *,
     output: Annotated[Path | None, Parameter(name=["--output", "-o"], negative="")] = None,
     best: Annotated[bool, Parameter(negative="")] = False,
-    options: Annotated[FileOptions, Parameter(name="*")] = DEFAULTS,
+    options: Annotated[FileFlags, Parameter(name="*")] = DEFAULTS,
 ) -> int:
     """Print a line for each sample: the name of its class, or the predicted numbers in their own unit.
 

@@ -22,7 +22,7 @@ from mpitrain.interconnect import read
 from mpitrain.scaling import assumptions
 from mpitrain.scaling.assumptions import Assumption
 from mpitrain.scaling.step import Load, Point, Priced, cheapest, load, sweep
-from mpitrain.training.command.option_types import Whole
+from mpitrain.training.command.flags import Whole
 
 # The options of `scale`, and whether they can be had.
 

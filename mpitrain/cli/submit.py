@@ -14,7 +14,7 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 
 from mpitrain.cli.exec import with_delimiter as with_delimiter_of_exec
-from mpitrain.cli.options import Asked, check_data, train_options
+from mpitrain.cli.options import Asked, check_data, check_ranks_of_job, train_options
 from mpitrain.cli.run import as_command, with_delimiter
 from mpitrain.errors import UsageError
 from mpitrain.files import toml
@@ -107,6 +107,8 @@ def submit(
         if any(argument.partition("=")[0] == "--name" for argument in arguments):
             typed.setdefault("job-name", name)
     job = _job(name, typed, arguments, folder, ranks_per_node or gpus_per_node, swept)
+    if training is not None:
+        check_ranks_of_job(training, str(job.options["nodes"]), job.ranks_per_node)
     text = job.script()
     if dry_run:
         print(text, end="")
@@ -139,7 +141,8 @@ def _training(
     given = list(arguments)
     if on_gpus and not any(argument.startswith("--device") for argument in arguments):
         given += ["--device", "cuda"]
-    options = train_options([*given, *([] if swept is None else [f"--{swept.option}", swept.first])])
+    tasks = [[]] if swept is None else [[f"--{swept.option}", value] for value in swept.checked]
+    options, *_ = [train_options([*given, *own]) for own in tasks]
     config = options.config
     folder = Folder("--folder", shlex.quote(f"{config.run_dir}/{config.name}-") + (JOB if swept is None else TASK))
     for name, path in (("--folder", options.folder), ("--resume", options.resume)):

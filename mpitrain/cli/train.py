@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
-from cyclopts import Group, Parameter
+from cyclopts import Parameter
 
 from mpitrain.cli.options import checked_options
 from mpitrain.engines.cores import limit_blas_threads
@@ -18,7 +18,9 @@ from mpitrain.interconnect import Network, Straggler, read
 from mpitrain.launch.environment import SURVIVE, environment_rank
 from mpitrain.launch.lifeline import for_launcher
 from mpitrain.training.command.config import Config
+from mpitrain.training.command.flags import GROUPS
 from mpitrain.training.command.train import train as train_all
+from mpitrain.training.description.options import FROM_FILES
 from mpitrain.training.loop.signals import EndedOutsideSteps, Signals
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.world import World
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
 
 DEFAULTS = Config()
 
-FILES = Group.create_ordered("Options from files")
+FILES = GROUPS[FROM_FILES]
 
 
 def train(
@@ -162,11 +164,8 @@ def network_of(config: Config) -> Network:
             f"virtual ranks run in one process",
             agreed=True,
         )
-    for rank in config.slowdowns:
-        if rank >= config.virtual:
-            raise UsageError(f"--slow {config.slow}: expected ranks below {config.virtual}, found {rank}")
     network = read(config.network or "flat")
-    slow = [Straggler(factor, ranks=(rank,)) for rank, factor in config.slowdowns.items()]
+    slow = [Straggler(factor, ranks=(rank,)) for rank, factor in config.slowdowns.items() if rank < config.virtual]
     network = replace(network, stragglers=(*network.stragglers, *slow))
     try:
         network.check_ranks(config.virtual)

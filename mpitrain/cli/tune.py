@@ -15,7 +15,7 @@ from mpitrain.errors import UsageError
 from mpitrain.files import check_writable, write_asked
 from mpitrain.measure.alternating import environment
 from mpitrain.measure.search import measure
-from mpitrain.training.command.option_types import Whole
+from mpitrain.training.command.flags import Whole
 from mpitrain.tuning.candidates import Candidate
 from mpitrain.tuning.measured import Measured, PlaceTable, as_text, merged, read_tables
 from mpitrain.tuning.openmpi_rules import rules

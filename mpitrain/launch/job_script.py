@@ -18,12 +18,15 @@ Options = Mapping[str, str | int | bool]
 
 
 class Swept(NamedTuple):
-    """An option that differs from run to run: the numbers of the tasks, and in bash what they stand for."""
+    """An option that differs from run to run: the numbers of the tasks, and in bash what they stand for.
+
+    `checked` are the values with which the options are checked: all of a list, and both ends of a range.
+    """
 
     option: str
     tasks: str
     values: str
-    first: str
+    checked: Sequence[str]
 
 
 class Folder(NamedTuple):
@@ -108,9 +111,9 @@ def swept_by(array: str) -> Swept:
         first, last = map(int, bounds.groups())
         if first > last:
             raise UsageError(f"--array {array}: expected the smaller number first")
-        return Swept(option, f"0-{last - first}{at_once}", f"{{{first}..{last}}}", str(first))
+        return Swept(option, f"0-{last - first}{at_once}", f"{{{first}..{last}}}", (str(first), str(last)))
     several = values.split(",")
-    return Swept(option, f"0-{len(several) - 1}{at_once}", " ".join(map(shlex.quote, several)), several[0])
+    return Swept(option, f"0-{len(several) - 1}{at_once}", " ".join(map(shlex.quote, several)), several)
 
 
 SCRIPT = """\

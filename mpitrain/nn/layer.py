@@ -182,14 +182,13 @@ class Guarded(Mapping[str, Array]):
 def described(thing: object) -> str:
     """Its class and those of its settings that are plain values: `ReLU(in_place=True)`."""
     settings = {name: value for name, value in vars(thing).items() if name[0] != "_" and name != "path"}
-    shown = (f"{name}={value!r}" for name, value in settings.items() if _is_plain(value))
+    shown = (f"{name}={value!r}" for name, value in settings.items() if is_plain(value))
     return f"{type(thing).__name__}({', '.join(shown)})"
 
 
-def _is_plain(value: object) -> bool:
-    return (
-        all(map(_is_plain, value)) if isinstance(value, tuple) else isinstance(value, bool | int | float | str | None)
-    )
+def is_plain(value: object) -> bool:
+    """Return whether a value is a number, a text, None, or a tuple of such values."""
+    return all(map(is_plain, value)) if isinstance(value, tuple) else isinstance(value, bool | int | float | str | None)
 
 
 class Layer:

@@ -81,6 +81,21 @@ def shown(sides: Mapping[str, int]) -> str:
     return ",".join(f"{side}={size}" for side, size in sides.items() if size > 1 or side == "data")
 
 
+def _filled(sides: Mapping[str, int], ranks: int) -> dict[str, int]:
+    """Return the sizes of all sides. If `data` is omitted, it gets the ranks that are left."""
+    others = prod(size for side, size in sides.items() if side != "data")
+    return {side: sides.get(side, max(1, ranks // others) if side == "data" else 1) for side in SIDES}
+
+
+def misfit(sides: Mapping[str, int], ranks: int) -> str:
+    """Return which ranks a mesh expects, and the remedy, if it does not fit so many. Else return ""."""
+    filled = _filled(sides, ranks)
+    if (needed := prod(filled.values())) == ranks:
+        return ""
+    other = nearest(filled, meshes(ranks))
+    return f"{needed} ranks, found {ranks}; start {needed} (mpitrain run -n {needed}), or use mesh {other}"
+
+
 class Mesh:
     """The ranks of a world as a grid, with one side for each kind of parallelism.
 
@@ -98,15 +113,9 @@ class Mesh:
 
     def __init__(self, world: World, **sides: int):
         self.world = world
-        others = prod(size for side, size in sides.items() if side != "data")
-        data = sides.get("data", max(1, world.size // others))
-        self.sides: Mapping[str, int] = {side: data if side == "data" else sides.get(side, 1) for side in SIDES}
-        if (ranks := prod(self.sides.values())) != world.size:
-            raise UsageError(
-                f"mesh {self}: expected {ranks} ranks, found {world.size}; start {ranks} (mpitrain run -n {ranks}), or "
-                f"use mesh {nearest(self.sides, meshes(world.size))}",
-                agreed=True,
-            )
+        if fault := misfit(sides, world.size):
+            raise UsageError(f"mesh {shown(_filled(sides, world.size))}: expected {fault}", agreed=True)
+        self.sides: Mapping[str, int] = _filled(sides, world.size)
         self._worlds: dict[tuple[str, ...], World] = {}
 
     def __str__(self) -> str:

@@ -72,6 +72,7 @@ class ModelPartition:
             model, parts = cutting.stage(stages.rank)
         self.model, held = model, Layout.of(model)
         self.layout, self.frozen = held.only(held.parameters.keys() - frozen), held.only(frozen)
+        self.unpadded = self.layout  # the trainer pads `layout` for a device
         self.stage = PipelineStage(stages, entry.schedule, parts, empty)
         # Whose gradients of a parameter are summed, by whether it is cut, and whether it is an expert's.
         summing = {(False, False): mesh["expert", "tensor"], (True, False): mesh["expert"], (False, True): self.group}

@@ -1,1 +1,4 @@
-"""The training loop and what surrounds it: configuration, checkpoints, metrics, progress."""
+"""Training, in the order of its imports: command, loop, trainer, batches and store, description.
+
+docs/architecture.md follows one run through them.
+"""

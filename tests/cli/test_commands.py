@@ -11,7 +11,8 @@ import pytest
 
 from mpitrain.cli import main
 from mpitrain.collectives.catalogue import CATALOGUE
-from mpitrain.training.command.config import Config, option
+from mpitrain.training.command.config import Config
+from mpitrain.training.description.fields import flag as option
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ from mpitrain.planning.survey import survey
 from mpitrain.training.command.auto_mesh import applied
 from mpitrain.training.description.precision import PRECISIONS
 from mpitrain.training.trainer import Trainer
-from mpitrain.training.trainer.options import Optimisation, frozen_parameters
+from mpitrain.training.trainer.assembly import frozen_parameters
 
 LLAMA = {
     "model_type": "llama", "hidden_size": 64, "intermediate_size": 160, "num_hidden_layers": 4, "vocab_size": 256,
@@ -63,7 +63,7 @@ def forecast_of(network, samples, arrangement, machine, batch, precision="fp32")
         inputs=samples.test_batch(slice(0, 1))[0],
         global_batch=batch,
         dtype=PRECISIONS[precision].dtype,
-        frozen=frozen_parameters(network, Optimisation()),
+        frozen=frozen_parameters(network, ()),
         bucket_bytes=BUCKET,
     )
     return Planner(job, machine).forecast(arrangement)

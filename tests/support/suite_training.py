@@ -19,8 +19,9 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.training import loop
 from mpitrain.training.command.build import build
-from mpitrain.training.command.config import Config, Every
+from mpitrain.training.command.config import Config
 from mpitrain.training.command.train import train
+from mpitrain.training.description.options import Every
 from mpitrain.training.loop import steps as run_module
 from mpitrain.training.loop.signals import Asked
 from mpitrain.training.loop.summary import replicas_alike

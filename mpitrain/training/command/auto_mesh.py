@@ -27,10 +27,13 @@ from mpitrain.planning.job import Arrangement, Job, Sides
 from mpitrain.planning.machine import Machine
 from mpitrain.planning.search import Forecast, Freedom, Planner
 from mpitrain.planning.wording import nothing_fits, reason
-from mpitrain.training.command.config import Config, memory_bytes
+from mpitrain.sizes import parse_size
+from mpitrain.training.command.config import Config
+from mpitrain.training.description import rules
 from mpitrain.training.description.precision import PRECISIONS
+from mpitrain.training.description.run import Ranks
+from mpitrain.training.trainer.assembly import frozen_parameters
 from mpitrain.training.trainer.capacity import free_for_each_rank
-from mpitrain.training.trainer.options import Optimisation, frozen_parameters
 from mpitrain.world import World
 
 USABLE = 0.85
@@ -62,7 +65,7 @@ def planner_for(config: Config, network: Layer, inputs: Any, global_batch: int, 
         global_batch=global_batch,
         dtype=PRECISIONS[config.precision].dtype,
         state=state_numbers(optimiser) + (config.average > 0),
-        frozen=frozen_parameters(network, Optimisation(freeze=config.freeze or ())),
+        frozen=frozen_parameters(network, config.freeze or ()),
         on_host=config.device == "cpu",
         bucket_bytes=config.bucket_bytes,
         algorithm=config.algorithm,
@@ -78,16 +81,13 @@ def planner_for(config: Config, network: Layer, inputs: Any, global_batch: int, 
 
 def freedom_of(config: Config) -> Freedom:
     """Return what the options leave open."""
-    kind, parts, usual = config.strategy_kind, config.parts, Freedom()
+    run, parts, usual = config.described(), config.parts, Freedom()
 
     def allows(sides: Sides) -> bool:
-        if parts is not None and (sides.data > parts or sides.data * sides.pipeline < sides.size()):
-            return False
-        return not (
-            (kind.own_pace and sides.data < sides.size())
-            or (sides.sequence > 1 and (kind.of_own_samples or not kind.alike))
-            or (sides.tensor > 1 and config.recipe.optimiser == "muon")
-        )
+        """Ask the rules about the mesh alone: the planner chooses a sharding and a schedule that go with it."""
+        options = replace(run.options, mesh=str(sides))
+        found = rules.broken(replace(run, options=options, ranks=Ranks(sides.size())))
+        return not any(rule.head in rules.OF_SIDES or rule.other in rules.OF_SIDES for rule in found)
 
     def microbatches(sides: Sides) -> int | None:
         return config.microbatches if parts is None else math.ceil(parts / sides.data)
@@ -189,7 +189,7 @@ def _say(config: Config, text: str) -> None:
 def _limit(world: World, config: Config, device: Device | None) -> tuple[float, str]:
     """Return the bytes that a rank may use, and what says so. Collective."""
     if config.memory is not None:
-        return memory_bytes(config.memory), f"--memory {config.memory}"
+        return parse_size(config.memory) or 0, f"--memory {config.memory}"
     if config.virtual is not None:
         return math.inf, "--mesh auto"
     if device is None or device.on_host:

@@ -1,15 +1,12 @@
 """From a configuration to the trainer that it describes: names become networks, data, optimisers and schedules."""
 
 import inspect
-import math
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from mpitrain.analysis.prove import proved
 from mpitrain.array import Array
-from mpitrain.collectives.algorithm import Algorithm
-from mpitrain.collectives.catalogue import find
 from mpitrain.data.samples import DescribedSamples, Form
 from mpitrain.data.schema import schema_in
 from mpitrain.device import Device
@@ -17,13 +14,13 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Pretrained, Task
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
-from mpitrain.parallel.mesh import Mesh, sides_of
 from mpitrain.planning.job import Arrangement
 from mpitrain.training.command.auto_mesh import applied, global_batch_of, with_choice
-from mpitrain.training.command.config import AUTO, Config, algorithm_faults
+from mpitrain.training.command.config import Config
+from mpitrain.training.description.options import AUTO
 from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.assembly import Ingredients, ranks_of
 from mpitrain.training.trainer.initial import start_of
-from mpitrain.training.trainer.options import Parallelism
 from mpitrain.world import World
 
 
@@ -41,7 +38,8 @@ def build(
         config = applied(
             config, Arrangement.of(config.chosen or str(with_choice(world, config, samples, device).chosen))
         )
-    agreed(world, lambda: _check(config, samples, world))
+    agreed(world, lambda: check_suited(config, samples))
+    agreed(world, lambda: config.check(ranks_of(world)))
     recipe = config.recipe
     model, task = (
         agreed(world, lambda: config.build_network(Form.of(samples), schema_in(samples))),
@@ -59,17 +57,20 @@ def build(
     def lr(step: int, steps: int) -> float:
         return schedule(highest, step, steps, min(recipe.warmup_steps, steps // 2))
 
-    return Trainer(
-        world, model, task, samples, _optimiser(config),
+    given = Ingredients(
+        model,
+        task,
+        samples,
+        _optimiser(config),
         fitting(config.making, algorithm=config.algorithm, bucket_bytes=config.bucket_bytes),
-        lr=lr, global_batch=global_batch, epochs=recipe.epochs, steps=config.steps,
-        microbatches=config.microbatches or 1, decays=recipe.decays, clip=recipe.clip or math.inf,
-        average=config.average, precision=config.precision, graphs=config.graphs, seed=config.seed, device=device,
-        mesh=None if config.mesh is None else Mesh(world, **sides_of(config.mesh)), pipeline=config.pipeline or "1f1b",
-        recompute=config.recompute, slowdown=1.0 if config.virtual else config.slowdowns.get(world.rank, 1.0),
-        initial=initial, reinitialise=fresh, freeze=config.freeze or (),
-        reproducible=bool(config.parts), reproducible_parts=config.parts or Parallelism.reproducible_parts,
-    )  # fmt: skip
+        lr,
+        device=device,
+        initial=initial,
+        reinitialise=fresh,
+        decays=recipe.decays,
+        slowdown=1.0 if config.virtual else config.slowdowns.get(world.rank, 1.0),
+    )
+    return Trainer._of(world, replace(config, global_batch=global_batch).described(), given)
 
 
 def fitting(kind: Callable[..., Any], **options: Any) -> Callable[..., Any]:
@@ -107,23 +108,3 @@ def check_suited(config: Config, samples: DescribedSamples) -> None:
             f"--data {samples.name}: classes to predict, expected numbers for model {config.model}; "
             f"`mpitrain models` lists what each model takes"
         )
-
-
-def _check(config: Config, samples: DescribedSamples, world: World) -> None:
-    """`UsageError` where the data are not for the model, or the algorithm, with its parameters, for so many ranks."""
-    check_suited(config, samples)
-    model = config.entry
-    summing = config.graphs and world.size > 1 and config.recipe.batch_norm == "sync"
-    if summing and model.build(Form.of(samples), config.recipe).buffers():
-        raise UsageError(
-            "--batch-norm sync: expected local with --graphs: a graph cannot sum over ranks between its layers"
-        )
-    for rank in config.slowdowns:
-        if rank >= world.size:
-            raise UsageError(f"--slow {config.slow}: expected ranks below {world.size}, found {rank}")
-    for collective in () if config.algorithm == "auto" else config.strategy_kind.collectives:
-        algorithm = find(collective, config.algorithm)
-        if isinstance(algorithm, Algorithm):
-            with algorithm_faults(config.algorithm):
-                proved(algorithm, world.size)
-                algorithm.schedule(world.size).program(world.rank)

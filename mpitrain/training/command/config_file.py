@@ -3,11 +3,13 @@
 from collections.abc import Callable
 from pathlib import Path
 from types import NoneType, UnionType
-from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from mpitrain.errors import UsageError
 from mpitrain.files import toml
-from mpitrain.training.command.config import Config, option
+from mpitrain.training.command.config import Config
+from mpitrain.training.description.fields import flag
+from mpitrain.training.description.options import OPTIONS
 from mpitrain.training.store.run_folder import RunFolder
 
 
@@ -25,8 +27,7 @@ def read_options(path: Path, what: str) -> dict[str, Any]:
             raise UsageError(f"{what}, found one of its checkpoints: give {run}, which takes the newest") from None
         raise UsageError(f"{what}: cannot read {path}: {error.strerror}") from None
     content = toml(text, f"{what}: {path} is not TOML", "expected a configuration")
-    noted = get_type_hints(Config, include_extras=True)
-    hints = {option(name)[2:]: (hint, noted[name]) for name, hint in get_type_hints(Config).items()}
+    hints = {flag(name)[2:]: (hint, OPTIONS[name].choices) for name, hint in get_type_hints(Config).items()}
     for key, value in content.items():
         if key not in hints:
             raise UsageError(f"{path}: unknown key {key!r}: expected some of {', '.join(sorted(hints))}")
@@ -47,7 +48,7 @@ def options_of(run: Path) -> dict[str, Any]:
 def configuration(options: dict[str, Any], path: Path) -> Config:
     """That of a run, from what `read_options` found in its file."""
     kinds = get_type_hints(Config)
-    given: dict[str, Any] = {name: options[key] for name in kinds if (key := option(name)[2:]) in options}
+    given: dict[str, Any] = {name: options[key] for name in kinds if (key := flag(name)[2:]) in options}
     given = {name: tuple(value) if isinstance(value, list) else value for name, value in given.items()}
     given |= {name: Path(value) for name, value in given.items() if Path in (kinds[name], *get_args(kinds[name]))}
     return completed(Config(**given), path)
@@ -82,14 +83,10 @@ TOML_TYPES: dict[Any, tuple[str, Holds]] = {
 """What a field of this type looks like in TOML; all others are text."""
 
 
-def _kind(hint: Any, noted: Any) -> tuple[str, Holds]:
-    """What a field holds, in words and as a test. `noted`: the hint with what is said of the option."""
-    notes: Any = getattr(noted, "__metadata__", ())
-    choices = next((note.choices for note in notes if getattr(note, "choices", None)), None)
+def _kind(hint: Any, choices: tuple[str, ...]) -> tuple[str, Holds]:
+    """Return what a field holds, in words and as a test."""
     if choices:
         return f"one of {', '.join(choices)}", lambda value: value in choices
     options = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
     kind = next(option for option in options if option is not NoneType)
-    if get_origin(kind) is Literal:
-        return f"one of {', '.join(get_args(kind))}", lambda value: value in get_args(kind)
     return TOML_TYPES.get(kind, ("text", lambda value: isinstance(value, str) and "\0" not in value))

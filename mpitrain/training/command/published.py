@@ -6,7 +6,7 @@ that it continues, predicts and exports without the original.
 
 import math
 import os
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,9 +20,9 @@ from mpitrain.models import CLASSES, Model
 from mpitrain.models.published.files import CONFIG
 from mpitrain.models.published.model import Pretrained, Published
 from mpitrain.nn.layer import Layer
-from mpitrain.parallel.mesh import sides_of
-from mpitrain.training.command.config import AUTO, Config
+from mpitrain.training.command.config import Config
 from mpitrain.training.command.preparation import Ranks
+from mpitrain.training.description.options import AUTO
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.world import World
@@ -44,8 +44,7 @@ class PublishedConfig(Config):
     @classmethod
     def of(cls, config: Config, published: Published, ranks: int = 1) -> "PublishedConfig":
         """Return these options with their model."""
-        options = {field.name: getattr(config, field.name) for field in fields(Config)}
-        return cls(**options, published=published, ranks=ranks)
+        return cls(**config.values(), published=published, ranks=ranks)
 
     @property
     def entry(self) -> Model:
@@ -78,8 +77,8 @@ class PublishedConfig(Config):
             and samples.kind in ("text", "texts")
             and not (self.graphs or self.parts or self.mesh == AUTO)
         ):
-            cuts = 1 if self.mesh is None else sides_of(self.mesh).get("sequence", 1)
-            sharing = self.ranks // (self._stages * cuts)  # the ranks with samples of their own
+            cuts = self.sides.get("sequence", 1)
+            sharing = self.ranks // (self.stages * cuts)  # the ranks with samples of their own
             at_once = max(1, TOKENS_AT_ONCE * cuts // samples.shape[0])
             needed = math.ceil(math.ceil(batch / max(1, sharing)) / at_once)
             config = replace(config, microbatches=max(config.microbatches or 1, needed))

@@ -20,19 +20,23 @@ from mpitrain.models import Pretrained
 from mpitrain.optim import SCALINGS
 from mpitrain.training.command.auto_mesh import with_choice
 from mpitrain.training.command.build import build, check_suited
-from mpitrain.training.command.config import AUTO, Config
+from mpitrain.training.command.config import Config
 from mpitrain.training.command.published import PublishedConfig, with_model
 from mpitrain.training.command.reading import samples_for
+from mpitrain.training.command.resuming import without_obsolete
+from mpitrain.training.description.changes import changes
+from mpitrain.training.description.options import AUTO
 from mpitrain.training.loop import Interrupted, fit
 from mpitrain.training.loop.callbacks import Callback, EarlyStopping, KeepBest
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import Signals
-from mpitrain.training.loop.start import Identity, open_folder
+from mpitrain.training.loop.start import allowed_changes, open_folder
 from mpitrain.training.loop.steps import TrainingLoop
 from mpitrain.training.loop.summary import ranks_as
-from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, read_schema
+from mpitrain.training.store.checkpoint import Checkpoint, Weights, read_schema
 from mpitrain.training.store.run_folder import RunFolder, cannot_write, tensorboard_writer
 from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.assembly import ranks_of
 from mpitrain.world import World
 
 
@@ -56,16 +60,9 @@ def train(
             return _train_on(world, find("cpu"), config, resumed, signals, into)
         from mpitrain.engines.devices.transport import reach_devices
 
-        device = agreed(world, lambda: _device(config, world.node_rank))
+        device = agreed(world, lambda: find(config.device, world.node_rank))
         with reach_devices(world, device) as reaching:
             return _train_on(reaching, device, config, resumed, signals, into)
-
-
-def _device(config: Config, local_rank: int) -> Device:
-    device = find(config.device, local_rank)
-    if config.precision == "tf32":
-        device.allow_tf32()
-    return device
 
 
 def _train_on(
@@ -91,7 +88,6 @@ def _train_on(
             if config.tensorboard:
                 agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)  # before there is a folder
             folder = open_folder(world, partial(RunFolder.create, config))
-        folder.identity = Identity(config.mathematics, partial(_same_options, config))
         folder.signals, folder.began, folder.again = signals, began, f"continue with --resume {folder.files.path}"
         folder.network = None if config.virtual is None else config.network or "flat"
         announcer, score = Announcer(config, new=folder.saved is None), trainer.task.score.key
@@ -135,18 +131,18 @@ def _locked(resumed: Path | None, into: Path | None) -> RunFolder:
     return folder
 
 
-def _same_options(config: Config, origin: Origin) -> list[str]:
-    origin.check(config.mathematics)
-    return []
-
-
 def _built(
     world: World, device: Device, config: Config, run: Path | None, saved: Checkpoint | None, signals: Signals
 ) -> tuple[Config, Trainer]:
     """Read the data and make the trainer, as the checkpoint `saved` needs them. Return the completed options, too."""
     if saved is not None:
         config = replace(config, global_batch=config.global_batch or saved.origin.global_batch)
-        saved.origin.check(config.mathematics)  # before a changed one could ask for anything
+        config, notes = agreed(world, lambda: without_obsolete(config, run, ranks_of(world)))
+        for note in notes if world.rank == 0 else ():
+            logger.info("%s", note)
+        # Before a changed option could ask for anything.
+        found = changes(saved.origin.description, config.described())
+        agreed(world, lambda: allowed_changes(found, run or saved.path))
     config = with_model(world, config, None if saved is None else run, signals)
     schema = None if saved is None else agreed(world, lambda: read_schema(saved))
     samples = samples_for(world, config, run, schema, old_rules=saved is not None and schema is None, signals=signals)

@@ -19,8 +19,10 @@ from mpitrain.nn.layout import Layout, load_weights
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.published import with_model_of
-from mpitrain.training.loop.start import describe_network
+from mpitrain.training.description.changes import network_changes, stored_network
+from mpitrain.training.description.network import describe_network
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, read_schema
+from mpitrain.training.store.old_texts import is_network_of
 from mpitrain.training.store.run_folder import RunFolder, about_best
 from mpitrain.training.trainer.initial import mark_loaded
 
@@ -57,13 +59,24 @@ def load(path: str | Path, model: Layer | None = None, *, best: bool = False) ->
         checkpoint = newest_in(path)
         form = checkpoint.origin.samples
         _bind(model, weights_of(path, checkpoint, best)[0], path)
-        if f"({describe_network(model)})" not in checkpoint.origin.configuration:
-            logger.warning(
-                "%s: the weights fit, but the network's layers or their settings differ from the run's", path
-            )
+        _warn_of_other_layers(model, checkpoint, path)
     model._scaling = Scaling.of(form, read_schema(checkpoint))
     mark_loaded(model, model._scaling.of_inputs)
     return model
+
+
+def _warn_of_other_layers(model: Layer, checkpoint: Checkpoint, run: Path) -> None:
+    """Say so if the network, whose weights fit, differs from the one that the run has trained."""
+    stored, how = checkpoint.origin.description, None
+    if "text" in stored and not is_network_of(stored["text"], model):
+        how = ""
+    for learner in stored.get("learners", ())[:1]:
+        found = network_changes(learner["network"], stored_network(describe_network(model)))
+        how = next((f": it was saved with {was}, found {now}" for was, now, _ in found), None)
+    if how is not None:
+        logger.warning(
+            "%s: the weights fit, but the network's layers or their settings differ from the run's%s", run, how
+        )
 
 
 def weights_of(run: Path, checkpoint: Checkpoint, best: bool) -> tuple[Mapping[str, np.ndarray], int]:

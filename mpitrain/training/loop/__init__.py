@@ -13,7 +13,9 @@ import numpy as np
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
-from mpitrain.training.command.config import PERIOD, every
+from mpitrain.training.description.options import Options, every
+from mpitrain.training.description.rules import check_ranges
+from mpitrain.training.description.run import Description
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import EndedOutsideSteps, Signals
@@ -63,7 +65,9 @@ def fit(
         UsageError: The folder holds another run, or an argument is wrong.
     """
     world, callbacks = trainer.world, list(callbacks)
-    periods = _periods(eval_every, str(save_every), keep, progress)
+    options = Options(eval_every=eval_every, save_every=str(save_every), keep=keep, progress=progress)
+    agreed(world, lambda: check_ranges(Description(caller="program", options=options)))
+    periods = Periods(eval_every, every(options.save_every))
     if tensorboard:
         agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)
     with ExitStack() as at_the_end:
@@ -103,20 +107,6 @@ def _listening(world: World, signals: Signals) -> Iterator[None]:
                 signals.abort(world, f"mpitrain: {ending}")
             signals.answer(f"mpitrain: {ending}")
             raise Interrupted(signals.code) from None
-
-
-def _periods(eval_every: int | None, save_every: str, keep: int, progress: str) -> Periods:
-    """Check the arguments of `fit`, and return how often it evaluates and saves."""
-    steps = eval_every is None or (isinstance(eval_every, int | np.integer) and eval_every >= 1)
-    for right, fault in (
-        (steps, f"eval_every {eval_every!r}: expected a number of steps, 1 or more"),
-        (PERIOD.fullmatch(save_every), f"save_every {save_every}: expected steps such as 500, or a time such as 10m"),
-        (keep >= 1, f"keep {keep}: expected 1 or more"),
-        (progress in ("auto", "live", "plain", "none"), f"progress {progress!r}: expected auto, live, plain or none"),
-    ):
-        if not right:
-            raise UsageError(f"fit: {fault}", agreed=True)
-    return Periods(eval_every, every(save_every))
 
 
 def _ended_before(run: Run, folder: OpenFolder, changes: Sequence[str]) -> dict[str, Any] | None:

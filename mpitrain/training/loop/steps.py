@@ -22,7 +22,8 @@ from mpitrain.engines.watch.autopsy import read as read_flights
 from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.files import parsing
-from mpitrain.training.command.config import Every
+from mpitrain.training.description.changes import stored
+from mpitrain.training.description.options import Every
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.display import EpochEnd, display, terminal
 from mpitrain.training.loop.run import Run
@@ -133,8 +134,7 @@ class TrainingLoop(Run):
 
     def origin(self, step: int, ranks: int) -> Origin:
         """Return the description of a checkpoint of this run after `step` on so many `ranks`."""
-        assert self._opened.identity is not None
-        origin = Origin(step, ranks, blas_threads(), self._opened.identity.text, self.trainer.form, self._data)
+        origin = Origin(step, ranks, blas_threads(), self._description, self.trainer.form, self._data)
         return origin._replace(instruction_set="" if self.trainer.parts is None else self.trainer.parts.instruction_set)
 
     def train(self, signals: Signals, every: Periods, keep: int, progress: str) -> dict[str, Any] | None:
@@ -175,6 +175,7 @@ class TrainingLoop(Run):
         if self._opened.network is None and world.size > 1 and "MPITRAIN_RECORD" not in os.environ:
             agreed(world, lambda: RECORDER.keep(files.calls, world.rank, world.size))
         self._writer = Writer(world, files.checkpoints, keep, since=trainer.done, schema=schema_in(trainer.samples))
+        self._description = stored(trainer.description)
         self._data = fingerprint(trainer) if world.rank == 0 else ""  # which writes the manifests
         self._written = 0.0  # by so many ranks
         epochs = trainer.batches.epochs - trainer.done // trainer.steps_an_epoch

@@ -44,7 +44,7 @@ from mpitrain.nn.boxes import BLOCK, boxes, copy_block
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import LazyArray, Mean, Piece, saved_parameter
 from mpitrain.tensor_files import safetensors
-from mpitrain.training.command.config import lasting
+from mpitrain.training.description.changes import StoredRun
 from mpitrain.training.store.formats import FORMAT, FORMAT1_FOLDER, Manifest, from_format1, migrate, refuse_newer
 from mpitrain.training.store.run_folder import BEST, MANIFEST, SCHEMA, RunFolder, cannot_write, write_whole
 from mpitrain.world import World
@@ -76,7 +76,7 @@ class Origin(NamedTuple):
     step: int
     ranks: int
     blas_threads: int
-    configuration: str  # `Config.mathematics`
+    description: StoredRun
     samples: Form | None  # None: not stored, as in format 1
     data: str = ""  # a checksum of some samples
     schema: str = ""  # the checksum of schema.json; none if there is no such file
@@ -84,22 +84,9 @@ class Origin(NamedTuple):
 
     @property
     def global_batch(self) -> int | None:
-        found = re.search(r"^global-batch = ([1-9]\d{0,8})$", self.configuration, re.MULTILINE)
-        return int(found[1]) if found else None
-
-    def check(self, configuration: str) -> None:
-        """`UsageError` if the run's configuration is another one now."""
-        was, now = lasting(self.configuration), lasting(configuration)
-        if set(was) != set(now):
-            expected, found = (
-                ", ".join(line for line in one if line not in other) or "nothing"
-                for one, other in ((was, now), (now, was))
-            )
-            raise UsageError(
-                f"the run was saved with other options: expected {expected}, found {found}; omit what "
-                f"differs, or start a new run in another folder",
-                agreed=True,
-            )
+        """The samples of a step, if the description has them."""
+        found = self.description.get("options", {}).get("global_batch")
+        return found if isinstance(found, int) and found > 0 else None
 
 
 class Checkpoint(NamedTuple):

@@ -7,11 +7,13 @@
     5    the same, with frozen parameters, the state of callbacks, and the number of targets in an epoch's sums
     6    the same, with the files of a published model in pretrained/, and its preprocessing in the schema
     7    the same, with the instruction set of a reproducible run in the manifest, and with experts
+    8    the same, with the description of the run in the manifest, in the place of a text
 
 Migrations work in memory: to open a run never changes its files. Each format has stored samples in tests/released/.
 """
 
 import math
+import re
 import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -21,16 +23,16 @@ from typing import Any
 import numpy as np
 from safetensors import SafetensorError, safe_open
 
-from mpitrain.data import Form, load
+from mpitrain.data import NAMES, Form, load
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NUMBERS, Recipe
 from mpitrain.nn.layout import Layout
-from mpitrain.training.command.config import RECIPE_OPTIONS, unused_options
+from mpitrain.training.description.options import RECIPE_OPTIONS, unused_options
 
 Manifest = dict[str, Any]
 
-FORMAT = 7
+FORMAT = 8
 """The format that this version writes, and the newest that it reads."""
 
 UNNUMBERED = 2
@@ -61,6 +63,22 @@ def _add_instruction_set(manifest: Manifest) -> Manifest:
     return manifest | {"format": 7, "instruction_set": ""}
 
 
+def _add_description(manifest: Manifest) -> Manifest:
+    """Replace the text by which a run was known. That of the command line has its options.
+
+    That of a program has only a checksum of its network. So it stays, as "text", and `old_texts.py` compares it.
+    """
+    rest = {name: value for name, value in manifest.items() if name != "configuration"} | {"format": 8}
+    text = manifest["configuration"]
+    if "\na network of " not in text:
+        options = {key.replace("-", "_"): value for key, value in tomllib.loads(text).items()}
+        if options.get("data") not in NAMES:
+            options.pop("data", None)  # a path, which may change
+        return rest | {"description": {"caller": "command", "options": options}}
+    checksum = manifest.get("data") or "".join(re.findall(r"\(checksum (\w+)\)", text)[-1:])
+    return rest | {"description": {"caller": "program", "text": text}, "data": checksum}
+
+
 def migrate_epoch(sums: np.ndarray, predictions: int) -> np.ndarray:
     """Return an epoch's sums as format 5 has them. Before, the losses were weighted by samples, not by targets."""
     if sums.shape != (4,):
@@ -75,6 +93,7 @@ MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     4: _add_callbacks,
     5: _add_published,
     6: _add_instruction_set,
+    7: _add_description,
 }
 """For each older format, the function that turns its manifest into one of the next format."""
 

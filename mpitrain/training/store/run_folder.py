@@ -30,7 +30,7 @@ from safetensors import safe_open
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing, read, write_at_once
 from mpitrain.models.published.files import COMPANIONS, CONFIG, TYPES
-from mpitrain.training.command.config import Config
+from mpitrain.training.description.options import Options
 from mpitrain.training.store.folder_lock import LOCK, FolderLock
 from mpitrain.training.store.formats import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step, refuse_newer
 
@@ -86,7 +86,7 @@ class RunFolder:
         self._lock: FolderLock | None = None
 
     @classmethod
-    def create(cls, config: Config) -> "RunFolder":
+    def create(cls, config: Options) -> "RunFolder":
         """A new folder named by time and name. `UsageError` if it cannot be made."""
         stem = f"{time.strftime('%Y%m%d-%H%M%S')}-{config.name}"
         number = 1
@@ -214,7 +214,7 @@ class RunFolder:
                 f"{self.path / LOCK}"
             ) from None
 
-    def write_config(self, config: Config) -> None:
+    def write_config(self, config: Options) -> None:
         write_whole(self.config, [config.toml().encode()])
 
     def close(self) -> None:

@@ -1,69 +1,50 @@
 """One rank's training: model, data, optimiser and strategy, moved on one step at a time."""
 
 import math
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
-from functools import cache, partial
+from dataclasses import replace
+from functools import cached_property, partial
 from typing import Any, NamedTuple, NoReturn, Self
 
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data import Form, Samples, Stream
-from mpitrain.data.batch import Batch, as_batch
-from mpitrain.data.labelled import Labelled
 from mpitrain.data.scaling import Scaling
 from mpitrain.data.schema import schema_in
-from mpitrain.device import find
 from mpitrain.engines.agreement import agreed, rows
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.models.task import Task
-from mpitrain.native import kernel_path
 from mpitrain.nn.batch_norm import BatchNorm
 from mpitrain.nn.container import leaves
-from mpitrain.nn.cost import InputMismatch
-from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layout import ON_DEVICES
-from mpitrain.nn.predict import checked_inputs, rows_of
+from mpitrain.nn.layer import Layer
 from mpitrain.old_names import add_old_names
 from mpitrain.optim import SGD, Optimiser
-from mpitrain.parallel.expert import mixtures
-from mpitrain.parallel.fixed_tree import Turns
-from mpitrain.parallel.footprint import unwrapped
-from mpitrain.parallel.gradients import GradientAccumulator
-from mpitrain.parallel.mesh import OWN_PARAMETERS, OWN_SAMPLES, REPLICAS, Mesh, sides_of
-from mpitrain.parallel.partition import ModelPartition
-from mpitrain.parallel.pipeline import Microbatch
+from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy
-from mpitrain.parallel.update import Update
 from mpitrain.rank_names import numbered
-from mpitrain.training.batches import Batches, PartBatches, StreamBatches, name_of
-from mpitrain.training.description.precision import PRECISIONS
-from mpitrain.training.trainer.capacity import check_memory
-from mpitrain.training.trainer.cleanup import Resources, close_unused
-from mpitrain.training.trainer.cuda_graph import GraphedPass
+from mpitrain.training.batches import Totals
+from mpitrain.training.description.run import Description
+from mpitrain.training.trainer.assembly import Ingredients, assemble, task_for
+from mpitrain.training.trainer.cleanup import Resources
 from mpitrain.training.trainer.evaluation import Evaluation, evaluate, predict
-from mpitrain.training.trainer.initial import Initial, describe_start, normalised_as_before, start_of
-from mpitrain.training.trainer.options import (
-    Computation,
-    Optimisation,
-    Parallelism,
-    frozen_parameters,
-    group_settings,
-    with_keywords,
-)
+from mpitrain.training.trainer.initial import Initial
+from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, grouped, translated
 from mpitrain.training.trainer.own_pace import OwnPace
-from mpitrain.training.trainer.replica import Replica, own_part, placed
-from mpitrain.training.trainer.reproducible import Parts, algorithm_for, prepare
+from mpitrain.training.trainer.passes import Meeting
+from mpitrain.training.trainer.reproducible import ReproduciblePasses
+from mpitrain.training.trainer.same_data import known_by
 from mpitrain.world import World
 
 UPDATE_FLOPS = 6
 """Operations for each parameter: in SGD weight decay, momentum and the step, each a product and a sum."""
 
 
-SAMPLES_HAVE = ("test_count", "count", "batch", "test_batch")
+SCHEDULE_POINTS = 9
+"""At so many steps a description has the learning rate that a program's function gives."""
 
 Blocks = Iterator[tuple[str, np.ndarray]]
 """Arrays in flat blocks of some megabytes on the host, each with the name of its array, and valid until the next."""
@@ -156,213 +137,61 @@ class Trainer:
         computation: Computation | None = None,
         **options: Any,
     ):
-        groups = optimisation or Optimisation(), parallelism or Parallelism(), computation or Computation()
-        self.optimisation: Optimisation
-        self.parallelism: Parallelism
-        self.computation: Computation
-        self.optimisation, self.parallelism, self.computation = with_keywords(groups, options)
-        self.world, self.seed, self.precision = world, seed, self.computation.precision
-        self.model = model  # all of it, of which the replica may have a part
-        self._task, self._lr, self._length = task, lr, (global_batch, epochs, steps)
-        self._check_arguments(samples)
-        agreed(world, kernel_path)
-        close_unused(world)
-        self.device = self.computation.device or find("cpu")
-        mesh = self.parallelism.mesh or Mesh(world)
-        self.mesh = Mesh(world, **sides_of(mesh)) if isinstance(mesh, str) else mesh
         making = strategy_named(strategy) if isinstance(strategy, str) else strategy
-        self.parts: Parts | None = None
-        if self.parallelism.reproducible:
-            prepare(self, making, samples)
-        self.frozen = frozen_parameters(model, self.optimisation)
-        self.pace: OwnPace | None = None
-        self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
-        self._counted_length = 0
-        start = agreed(world, lambda: start_of(model, initial, reinitialise))
-        if initial is None and world.rank == 0:
-            describe_start(model, start)
-        self.use(normalised_as_before(samples, start, world.rank == 0))
-        try:
-            self._build(optimiser, making, start.weights)
-        except InputMismatch as error:
-            raise UsageError(f"the network does not take {self.batches.name}: {error}", agreed=True) from error
-        self._check_strategy()
-        if self.strategy.own_pace:
-            self.pace = OwnPace(world, self.strategy, self.batches)
-        # The ranks whose samples make one gradient.
-        self.together = self.mesh[OWN_PARAMETERS] if self.strategy.of_own_samples else world
-        self.update = self.strategy.update
-        self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
-        graphs = self.computation.graphs
-        self.graphed = GraphedPass(self.device, self._whole_pass, self.replica.buffers) if graphs else None
-        self.collected: GradientAccumulator
-        if self.parts is None:
-            self.collected = GradientAccumulator(self.partition, self.strategy, self.parallelism.microbatches)
-        else:
-            self.collected = self.parts.gradients
-            self.use(self.samples)  # now that the strategy's algorithm says which parts this rank has
+        given = Ingredients(model, task, samples, optimiser, making, lr, initial=initial, reinitialise=reinitialise)
+        keywords = {"global_batch": global_batch, "epochs": epochs, "steps": steps, "seed": seed}
+        for group in (optimisation or Optimisation(), parallelism or Parallelism(), computation or Computation()):
+            keywords |= vars(group)
+        self._set_up(world, *agreed(world, lambda: translated(given, keywords | options)))
+
+    @classmethod
+    def _of(cls, world: World, run: Description, given: Ingredients) -> Self:
+        """Make the trainer of a run that another front end has described."""
+        trainer = cls.__new__(cls)
+        trainer._set_up(world, run, given)
+        return trainer
+
+    def _set_up(self, world: World, run: Description, given: Ingredients) -> None:
+        self._run, self.passes, samples, shown, self.positions = assemble(world, run, given)
+        self._given = given._replace(samples=None, initial=None)  # which may be large
+        self.world, self.model, self.options = world, given.model, run.options
+        self.seed, self.precision, self.slowdown = run.options.seed, run.options.precision, given.slowdown
+        self.mesh, self.together = self.passes.mesh, self.passes.together
+        self.replica, self.strategy = self.passes.replica, self.passes.strategy
+        self.partition, self.device, self.update = self.replica.partition, self.replica.device, self.strategy.update
+        self.frozen = frozenset(self._run.learners[0].frozen)
+        self.layout = self.partition.unpadded
+        self.resources = Resources(self.strategy.close, self.partition.close)
         self.done = 0
         self.last_loss = math.nan
-        self.flops = 0.0  # that this rank has done in its steps, as `nn/cost.py` counts them
-        self.resources = Resources(self.strategy.close, self.partition.close)
-
-    def _check_arguments(self, samples: Any) -> None:
-        task, (global_batch, epochs, _) = self._task, self._length
-        if not isinstance(task, Task):
-            raise TypeError(f"task {task!r}: expected a Task, such as mpitrain.models.CLASSES, before the samples")
-        stream, name, microbatches = isinstance(samples, Stream), name_of(samples), self.parallelism.microbatches
-        missing = [] if stream else [one for one in SAMPLES_HAVE if not hasattr(samples, one)]
-        if missing:
-            raise TypeError(
-                f"samples: {type(samples).__name__} has no {missing[0]}, expected Samples or a Stream; for a list or a "
-                f"data set, use mpitrain.data.from_dataset"
-            )
-        if global_batch is None and not stream:
-            raise TypeError("Trainer() needs the argument global_batch: the samples of all ranks in one step")
-        names = ["loss", "train_loss", *{task.score.key} - {"loss"}, *(metric.name for metric in task.metrics)]
-        twice = next((name for name in names if names.count(name) > 1), None)
-        reproducible, parts = self.parallelism.reproducible, self.parallelism.reproducible_parts
-        size = math.inf if global_batch is None else global_batch
-        for wrong, told in (
-            (stream and global_batch is not None, f"global_batch {size}: expected none: a Stream has its own batches"),
-            (size < 1, f"global_batch {size}: expected 1 or more"),
-            (epochs < 1, f"epochs {epochs}: expected 1 or more"),
-            (not stream and samples.count < 1, f"{name}: no samples to train on, expected some"),
-            (not stream and samples.test_count < 1, f"{name}: no samples are held out, expected some to evaluate with"),
-            (microbatches < 1, f"microbatches {microbatches}: expected 1 or more"),
-            (
-                microbatches > size and not reproducible,
-                f"microbatches {microbatches}: expected at most the {size} of a step",
-            ),
-            (
-                self.computation.graphs and microbatches > 1,
-                f"graphs: expected 1 microbatch with them, found {microbatches}",
-            ),
-            (
-                self.computation.graphs and mixtures(self.model),
-                "graphs: expected a network without experts, whose tokens are routed on the host; omit graphs",
-            ),
-            (
-                parts != Parallelism.reproducible_parts and not reproducible,
-                f"reproducible_parts {parts}: expected reproducible=True with it",
-            ),
-            (self.precision not in PRECISIONS, f"precision {self.precision}: expected one of {', '.join(PRECISIONS)}"),
-            (twice, f"metric {twice}: the task has another result of that name, expected a name of its own"),
-        ):
-            if wrong:
-                raise UsageError(told, agreed=True)
+        self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
+        self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
+        self._take(samples, shown)
 
     def use(self, samples: Any) -> None:
         """Train and evaluate on these `samples` from now on. They must have the shapes of the earlier ones."""
-        (global_batch, epochs, steps), schema = self._length, schema_in(samples)
-        self.samples = samples
-        self.task = self._task if schema is None else self._task.in_unit(schema.target_deviation)
-        self.shown = _alike(self.world, samples)
-        kind: Callable[..., Batches] = StreamBatches if isinstance(samples, Stream) else Batches
-        if self.parallelism.reproducible:
-            turns = Turns(self.parallelism.reproducible_parts, [None]) if self.parts is None else self.parts.turns
-            kind = partial(PartBatches, turns=turns)
-        self.batches = kind(
-            self.world,
-            samples,
-            global_batch or 0,
-            epochs,
-            steps,
-            microbatches=self.parallelism.microbatches,
-            seed=self.seed,
-            mesh=self.mesh,
-            ignored=self._task.ignored_label,
-        )
+        self._take(samples, known_by(self.world, samples))
+
+    def _take(self, samples: Any, shown: tuple[float, ...]) -> None:
+        self.samples, self.shown, self.task = samples, shown, task_for(self._given.task, samples)
+        self.batches = self.passes.deal(samples, self.task.ignored_label)
         self.global_batch, self.steps_an_epoch = self.batches.global_batch, self.batches.steps_an_epoch
         described = all(hasattr(samples, name) for name in ("kind", "shape", "classes"))
         self.form = Form.of(samples) if described else None
-        self.model._scaling = self.scaling = Scaling.of(self.form, schema)
-        if self.pace is not None:
-            self.pace.batches = self.batches
+        self.model._scaling = self.scaling = Scaling.of(self.form, schema_in(samples))
+        vars(self).pop("description", None)
 
-    def _build(
-        self,
-        optimiser: Callable[..., Optimiser],
-        strategy: Callable[..., Strategy],
-        initial: Mapping[str, Array] | None,
-    ) -> None:
-        """Cut the network for this rank, let the strategy make its vectors, and bind the layers to them."""
-        model, kind, others = self.model, PRECISIONS[self.precision], self.mesh[REPLICAS]
-        if self.samples.test_count:
-            first = self.batches.checked(self.samples.test_batch(slice(0, 1)))
-            sample = first.inputs
-            self._counted_length = 0 if first.mask is None else first.mask.shape[1]
-            self.positions = self.batches.predictions or (1 if first.mask is None else first.mask.shape[1])
-        else:
-            sample, self.positions = rows_of(checked_inputs(self.samples.example, None)[0], slice(0, 1)), 1
-        inputs = placed(find("cpu"), own_part(sample, self.mesh, first=True), np.dtype(np.float32))
-        self.partition = partition = ModelPartition(
-            model, self.mesh, self.parallelism.pipeline, inputs, self.device.xp.empty, self.frozen
-        )
-        if initial:
-            partition.layout, partition.frozen = partition.layout.starting(initial), partition.frozen.starting(initial)
-        self.layout = partition.layout
-        if not self.device.on_host:
-            partition.frozen = partition.frozen.aligned(ON_DEVICES)
-            if _is_built_in(strategy):  # a program's own expects vectors without padding
-                partition.layout = self.layout.aligned(ON_DEVICES)
-        updating = partial(
-            Update,
-            world=others,
-            partition=partition,
-            optimiser=optimiser,
-            decays=self.optimisation.decays,
-            clip=self.optimisation.clip,
-            average=self.optimisation.average,
-            scaled=kind.scaled,
-            settings=group_settings(model, self.optimisation),
-            reproducible=self.parallelism.reproducible,
-        )
-        if self.parallelism.reproducible:
-            learning = partition.whole.only(partition.whole.parameters.keys() - self.frozen)
-            summing = algorithm_for(strategy, self.mesh, learning)
-            strategy = partial(strategy, **summing)
-        if self.device.on_host:
-            check_memory(self.mesh, partition, strategy, optimiser, kind.dtype, self.optimisation.average > 0)
-        self.strategy = strategy(others, partition.layout, updating, seed=self.seed, dtype=kind.dtype)
-        self.replica = Replica(partition, self.task, self.strategy.values, self.device, self.seed)
-        self.replica.bind(self.strategy.gradients, own_part(sample, self.mesh))
-        if self.parallelism.recompute:
-            self.replica.recompute()
-        self.replica.forget_below_lowest()
-        partition.stage.parts = [self.strategy.asking(part) for part in partition.stage.parts]
-        if self.parallelism.reproducible:
-            parts = self.parallelism.reproducible_parts
-            self.parts = Parts(self.strategy, self.replica, self.mesh, parts, summing["algorithm"])
-        self.replica.own(model)
-
-    def _check_strategy(self) -> None:
-        if not self.strategy.keeps_gradients and self.mesh.sides["pipeline"] > 1:
-            raise UsageError(
-                "--shard gradients or parameters: expected no pipeline, whose microbatches would each send all "
-                "gradients; use --shard optimiser",
-                agreed=True,
-            )
-        if self.strategy.own_pace and self.mesh.sides["data"] < self.world.size:
-            raise UsageError(
-                f"mesh {self.mesh}: expected data parallel ranks alone, each of which goes at its own pace", agreed=True
-            )
-        if self.mesh.sides["sequence"] > 1 and (self.strategy.of_own_samples or not self.strategy.alike):
-            raise UsageError(
-                f"mesh {self.mesh}: expected --strategy sync, since the parts of a sequence need one model; or no "
-                f"sequence ranks",
-                agreed=True,
-            )
-        if self.mesh.sides["sequence"] > 1 and not (self._task.positionwise or _is_built_in(self._task.loss)):
-            raise UsageError(
-                f"mesh {self.mesh}: a loss of your own would get only a part of each sequence; if it is a sum over "
-                f"single positions, say so by Task(..., positionwise=True); else use no sequence ranks",
-                agreed=True,
-            )
-        if self.strategy.own_pace and isinstance(self.samples, Stream):
-            raise UsageError(
-                f"{type(self.strategy).__name__}: expected a synchronous strategy for a Stream, or Samples", agreed=True
-            )
+    @cached_property
+    def description(self) -> Description:
+        """The run in plain values, as its checkpoints store it."""
+        run, steps = self._run, self.batches.steps
+        options, learner = replace(run.options, global_batch=self.global_batch or None), run.learners[0]
+        if options.lr is None:
+            highest, shares = _sampled(self.lr, steps)
+            options, learner = replace(options, lr=highest), learner._replace(schedule=shares)
+        if run.caller == "program":
+            options = replace(options, data=self.batches.name)
+        return replace(run, options=options, learners=(learner,), steps=steps)
 
     def step(self, asked: tuple[float, ...] = NOTHING) -> StepDone:
         """Train on one global batch: forward, backward, exchange and update.
@@ -377,52 +206,68 @@ class Trainer:
         Raises:
             Diverged: The loss or the gradient is not finite.
         """
-        begun, _ = self.world.now(), self.partition.waits()
+        begun = self.world.now()
+        step = self.passes.next_step(self.done, asked)
+        if isinstance(step, Meeting):
+            return self._record_meeting(step, begun)
+        counted, reported = self._begin_batch(step, asked)
+        self.passes.forward_and_backward(self.batches, step, counted)
+        self._end_computing(begun)
+        lr = self.lr(step)
+        exchanged, updated = self.strategy.step(lr)  # exchange and update, in the strategy's order
+        return self._record(self.passes.summed(exchanged), updated, reported, lr, begun)
+
+    def _begin_batch(self, step: int, asked: tuple[float, ...]) -> tuple[Totals, Totals]:
+        """Begin a step. Return the samples and targets that make its gradient, and those that make its loss."""
         strategy, batches = self.strategy, self.batches
-        if self.pace is not None:
-            step = self.pace.next_step(asked)
-            if step is None:
-                return self._meet(self.pace, begun)
-            self.done = step
+        self.done = step
+        self.partition.waits()  # forget those of an evaluation
         strategy.asked = asked
-        strategy.begin(self.done)
+        strategy.begin(step)
         self.replica.resume()
-        batches.begin(self.done)  # a stream may use the network to make its batch
-        counted = reported = batches.totals(self.done, of_replica=strategy.of_own_samples)
+        batches.begin(step)  # a stream may use the network to make its batch
+        counted = batches.totals(step, of_replica=strategy.of_own_samples)
         if strategy.of_own_samples == strategy.alike:
-            reported = batches.totals(self.done, of_replica=not strategy.alike)
-        scale = self.update.scale / (counted.targets or 1)
-        own_loss_sum = (
-            self._pass(scale, counted.samples) if self.graphed is None else self._pass_by_graph(self.graphed, scale)
-        )
+            return counted, batches.totals(step, of_replica=not strategy.alike)
+        return counted, counted
+
+    def _end_computing(self, begun: float) -> None:
+        """Wait until the device has done the passes, and longer if this rank is to be slow."""
         self.replica.check_bound()
-        self.world.wait_for_compute()  # what comes after this is the exchange
-        if self.parallelism.slowdown > 1:
-            self.world.sleep((self.parallelism.slowdown - 1) * (self.world.now() - begun))
-        lr, skipping = self.lr(self.done), self.update.loss_scale is not None
-        exchanged, moved = strategy.step(lr)
+        self.world.wait_for_compute()
+        if self.slowdown > 1:
+            self.world.sleep((self.slowdown - 1) * (self.world.now() - begun))
+
+    def _record(self, exchanged: Exchanged, updated: bool, batch: Totals, lr: float, begun: float) -> StepDone:
+        """Count the step, and return what it did. Raise `Diverged` if its loss or its gradient was not finite."""
         self._check_vectors()
-        exchanged, waits = self._of_all(exchanged, asked), tuple(self.partition.waits())
-        if self.parts is not None:
-            loss_sum, score_sum = self.parts.end()
-            exchanged = exchanged._replace(loss_sum=loss_sum, score_sum=score_sum)
-        exchanged = exchanged._replace(overlapped=exchanged.overlapped + sum(ended - begun for begun, ended in waits))
-        loss = exchanged.loss_sum / (reported.targets or 1)
-        if not (math.isfinite(loss) and (moved or skipping)):
-            self._report_divergence(loss, own_loss_sum)
-        self._computed(UPDATE_FLOPS * self.layout.count)
-        epoch = self.done // self.steps_an_epoch + 1
+        loss = exchanged.loss_sum / (batch.targets or 1)
+        if not (math.isfinite(loss) and (updated or self.update.loss_scale is not None)):
+            self._report_divergence(loss)
+        self.passes.computed(UPDATE_FLOPS * self.layout.count)
         self.done += 1
         self.last_loss = loss
-        score = self.task.score.of(loss, exchanged.score_sum / (reported.targets or 1))
-        ended = self.world.now()
+        waits = tuple(self.partition.waits())
         return StepDone(
-            self.done, epoch, loss, score, reported.samples, lr, begun, ended, exchanged, False, waits, reported.targets
+            step=self.done,
+            epoch=(self.done - 1) // self.steps_an_epoch + 1,
+            loss=loss,
+            score=self.task.score.of(loss, exchanged.score_sum / (batch.targets or 1)),
+            samples=batch.samples,
+            lr=lr,
+            begun=begun,
+            ended=self.world.now(),
+            exchanged=exchanged._replace(overlapped=exchanged.overlapped + sum(end - start for start, end in waits)),
+            waits=waits,
+            targets=batch.targets,
         )
 
-    def _computed(self, flops: float) -> None:
-        self.flops += flops
-        self.world.compute(flops=flops)
+    def _record_meeting(self, meeting: Meeting, begun: float) -> StepDone:
+        """Take note that all ranks are at one step from here on."""
+        self.done, ended = meeting.done, self.world.now()
+        exchanged = Exchanged(0.0, 0.0, 0.0, begun, ended, meeting.asked)
+        epoch = self.done // self.steps_an_epoch
+        return StepDone(self.done, epoch, 0.0, 0.0, 0, 0.0, begun, ended, exchanged, met=True)
 
     def _check_vectors(self) -> None:
         """Network and optimiser are bound to the strategy's vectors: they would never hear of new ones."""
@@ -433,14 +278,35 @@ class Trainer:
                     f"place, as in self.{name}[...] = new"
                 )
 
-    def _meet(self, pace: OwnPace, begun: float) -> StepDone:
-        """Wait for all others: from here on they are at one step."""
-        self.done, asked = pace.meet()
-        ended = self.world.now()
-        exchanged = Exchanged(0.0, 0.0, 0.0, begun, ended, asked)
-        return StepDone(
-            self.done, self.done // self.steps_an_epoch, 0.0, 0.0, 0, 0.0, begun, ended, exchanged, met=True
-        )
+    @property
+    def flops(self) -> float:
+        """The operations that this rank has done in its steps."""
+        return self.passes.flops
+
+    @property
+    def pace(self) -> OwnPace | None:
+        """The passes, if each rank goes at its own pace: set their `until` to the step at which ranks are to meet."""
+        return self.passes if isinstance(self.passes, OwnPace) else None
+
+    @property
+    def parts(self) -> ReproduciblePasses | None:
+        """The passes, if the run is reproducible."""
+        return self.passes if isinstance(self.passes, ReproduciblePasses) else None
+
+    @property
+    def optimisation(self) -> Optimisation:
+        """The trainer's options of this group."""
+        return grouped(Optimisation, self.options, self._given)
+
+    @property
+    def parallelism(self) -> Parallelism:
+        """The trainer's options of this group."""
+        return grouped(Parallelism, self.options, self._given)
+
+    @property
+    def computation(self) -> Computation:
+        """The trainer's options of this group."""
+        return grouped(Computation, self.options, self._given)
 
     @property
     def values(self) -> Array:
@@ -479,73 +345,8 @@ class Trainer:
 
     def lr(self, step: int) -> float:
         """Return the learning rate of a `step`, from 0."""
-        return self._lr(step, self.batches.steps) if callable(self._lr) else self._lr
-
-    def _pass(self, scale: float, count: int) -> Any:
-        """Pass all microbatches; buckets go out while the last backward runs. Return the sum of the losses.
-
-        The gradient is the mean over `count` samples, and `scale` is the factor of each target's loss.
-        """
-        weight = self.update.scale / (count or 1)
-        microbatches = [self._microbatch(number, scale, weight) for number in range(self.batches.microbatches)]
-        if self.parts is not None:
-            microbatches = self.parts.watched(microbatches, count)
-        self.collected.begin()
-        self._own_sums = self.partition.stage.run(microbatches, self._forward_done)
-        self.collected.end()
-        return self._own_sums[0]
-
-    def _microbatch(self, number: int, scale: float, weight: float) -> Microbatch:
-        """Return a microbatch of this step. Unless it may have a mask, it is read when a stage asks for it."""
-        samples, counts = self.batches.dealt(self.done, number)
-        taken: Callable[[], Batch] = cache(partial(self.batches.take, self.done, number))
-        # The ranks that have the same layers.
-        alike = self.mesh[OWN_SAMPLES[1:] if self.strategy.of_own_samples else OWN_SAMPLES]
-        replica, reduce = self.replica, alike.allreduce if alike.size > 1 and self.parts is None else None
-        mask = None if self.batches.fixed else replica.place_mask(taken().mask, len(samples))
-        # Operations were counted for one sample; a batch without its spare padding has another length.
-        work = len(samples) * (1 if mask is None else mask.shape[1] / (self._counted_length or mask.shape[1]))
-        positions, taken = replica.own_positions(taken, self._computed)
-        call = Call(True, self.seed, self.done, samples, reduce, mask=mask, counts=counts)
-        return Microbatch(
-            len(samples),
-            lambda: replica.place(taken().inputs),
-            call._replace(positions=positions, sample_weight=weight),
-            lambda output: replica.loss(output, taken(), scale),
-            lambda part, back: self._computed(replica.flops(part, back) * work),
-            partial(self._finished, work, number),
-            accumulate=self.collected.accumulate(number),
-        )
-
-    def _forward_done(self, loss_sum: Any, score_sum: Any) -> None:
-        """Of a network in parts no rank knows the loss alone: it is summed at the end."""
-        self.strategy.scored(*((loss_sum, score_sum) if self.partition.complete else (0.0, 0.0)))
-
-    def _of_all(self, exchanged: Exchanged, asked: tuple[float, ...]) -> Exchanged:
-        """With the sums over all ranks, or over the replica's if replicas are not alike: the strategy only knows those
-        of ranks with the same part."""
-        if self.partition.complete:
-            return exchanged
-        summing = self.world if self.strategy.alike else self.together
-        loss, score, *answered = map(float, summing.allreduce(np.array([*map(float, self._own_sums), *asked])))
-        exchanged = exchanged._replace(loss_sum=loss, score_sum=score)
-        return exchanged._replace(asked=tuple(answered)) if self.strategy.alike else exchanged
-
-    def _pass_by_graph(self, graphed: GraphedPass, scale: float) -> Any:
-        """The same, of one microbatch, as one launch; buckets go out after it."""
-        batch = self.batches.take(self.done, 0)
-        if batch.mask is not None or batch.target_mask is not None:
-            raise UsageError("graphs: expected batches without masks or ignored labels; omit graphs")
-        sums = graphed(batch.inputs, batch.targets, scale)
-        self.strategy.scored(*sums)
-        for unit in self.layout.units:
-            self._finished(len(batch.targets), 0, unit)
-        return sums[0]
-
-    def _whole_pass(self, inputs: Any, targets: Any, scale: float) -> tuple[Any, Any]:
-        """What a graph is made of: all that happens on the device between a batch and its gradients."""
-        scored = self.replica.pass_placed(inputs, targets, scale, Call(True, self.seed))
-        return scored.loss_sum, scored.score_sum
+        lr = self._given.lr
+        return lr(step, self.batches.steps) if callable(lr) else lr
 
     def evaluate(self) -> Evaluation:
         """Return the loss, the score and the metrics on the held-out samples, which are dealt to all ranks.
@@ -625,18 +426,13 @@ class Trainer:
         if kind is None:  # after an error, other ranks may never come
             self.close()
 
-    def _finished(self, samples: float, number: int, unit: str) -> None:
-        """A microbatch's backward is past a unit."""
-        self._computed(self.replica.unit_flops.get(unit, 0.0) * samples)
-        self.collected.finished(number, unit)
-
-    def _report_divergence(self, loss: float, own_loss_sum: Any) -> NoReturn:
+    def _report_divergence(self, loss: float) -> NoReturn:
         if not self.strategy.alike:
             raise Diverged(
                 f"rank {self.world.rank}, step {self.done + 1}: the loss is {loss}, or the gradient is not finite; try "
                 f"a smaller learning rate (--lr), or a warm-up (--warmup-steps)", agreed=False,
             )  # fmt: skip
-        finite = rows(self.world, np.array([math.isfinite(float(own_loss_sum))]))
+        finite = rows(self.world, np.array([math.isfinite(float(self.passes.own_sums[0]))]))
         culprits = [rank for rank in range(self.world.size) if not finite[rank]]
         where = f"the loss is {loss}, on {numbered(culprits)}" if culprits else "the gradient is not finite"
         last = f"the last finite step is {self.done}, loss {self.last_loss:.6g}" if self.done else "no step was finite"
@@ -645,41 +441,14 @@ class Trainer:
         )
 
 
-def _is_built_in(function: Callable[..., Any]) -> bool:
-    """Return whether a strategy or a loss is one of mpitrain's."""
-    return str(getattr(unwrapped(function)[0], "__module__", "")).startswith("mpitrain.")
-
-
-def _sums(batch: Any, name: str, by_place: bool = False) -> list[float]:
-    """Return the sum of the absolute values of each array of a batch; `by_place`, later samples weigh more."""
-    inputs, targets, *_ = as_batch(batch, name)
-    arrays = [np.abs(array) for array in (*(inputs if isinstance(inputs, tuple) else (inputs,)), targets)]
-    return [float((array.T * np.arange(1.0, len(array) + 1) if by_place else array).sum()) for array in arrays]
-
-
-def _alike(world: World, samples: Any) -> tuple[float, ...]:
-    """Return some numbers by which the data are known. Raise `UsageError` if they differ between ranks, which would
-    train on what others hold out.
-
-    Held-out samples are normalised by all of those to train on, so that they tell of both.
-    """
-    sums = []
-    if samples.test_count:
-        sums = _sums(samples.test_batch(slice(0, min(8, samples.test_count))), name_of(samples))
-    own = np.array([samples.steps if isinstance(samples, Stream) else samples.count, samples.test_count, *sums], float)
-    first = []
-    if isinstance(samples, Labelled) and not samples.streamed:  # rows in another order have the same statistics
-        first = _sums(samples.batch(np.arange(min(16, samples.count))), name_of(samples), by_place=True)
-    table = rows(world, np.array([*own, *first]))
-    others = [rank for rank in range(world.size) if not np.allclose(table[rank], table[0], rtol=1e-4, equal_nan=True)]
-    if others:
-        raise UsageError(
-            f"{name_of(samples)}: {numbered(others)} {'has' if len(others) == 1 else 'have'} other samples than rank "
-            f"0, "
-            f"expected the same arrays on all ranks; if they are drawn or shuffled, give the generator a seed",
-            agreed=True,
-        )
-    return tuple(own.tolist())
+def _sampled(lr: Callable[[int], float], steps: int) -> tuple[float | None, tuple[float, ...]]:
+    """Return the highest learning rate at some steps of a run, and each as a share of it, unless all are equal."""
+    try:
+        rates = [float(lr(int(step))) for step in np.linspace(0, steps - 1, SCHEDULE_POINTS).round()]
+    except (LookupError, ValueError, ArithmeticError):  # it may be made for the steps that are taken, not for all
+        return None, ()
+    highest = max(rates)
+    return highest, () if highest == min(rates) or not highest else tuple(round(one / highest, 4) for one in rates)
 
 
 add_old_names(__name__)

@@ -15,6 +15,10 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.device import Device
+from mpitrain.errors import UsageError
+from mpitrain.nn.layer import Call
+from mpitrain.training.batches import Batches, Totals
+from mpitrain.training.trainer.passes import Passes
 
 Batch = tuple[Any, Any]
 Compute = Callable[[Any, Any, float], tuple[Array, Array]]
@@ -23,7 +27,29 @@ KEPT = 4
 """Graphs at most: the usual batch, an epoch's last one, and a scale before."""
 
 
-class GraphedPass:
+class GraphedPasses(Passes):
+    """Passes of one microbatch, each as one launch. Buckets go out after it."""
+
+    def __init__(self, *arguments: Any):
+        super().__init__(*arguments)
+        self.graphs = Graphs(self.replica.device, self._whole_pass, self.replica.buffers)
+
+    def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
+        batch = batches.take(step, 0)
+        if batch.mask is not None or batch.target_mask is not None:
+            raise UsageError("graphs: expected batches without masks or ignored labels; omit graphs")
+        self.own_sums = self.graphs(batch.inputs, batch.targets, self.strategy.update.scale / (counted.targets or 1))
+        self.strategy.scored(*self.own_sums)
+        for unit in self.partition.layout.units:
+            self._finished(len(batch.targets), 0, unit)
+
+    def _whole_pass(self, inputs: Any, targets: Any, scale: float) -> tuple[Any, Any]:
+        """Do all that happens on the device between a batch and its gradients."""
+        scored = self.replica.pass_placed(inputs, targets, scale, Call(True, self.options.seed))
+        return scored.loss_sum, scored.score_sum
+
+
+class Graphs:
     """`compute(inputs, targets, scale)` reads a batch on the device, writes gradients, and gives the two sums of the
     loss on the device; it may not look at any number. `moved` is memory that it moves on, rather than overwrites.
 

@@ -1,44 +1,46 @@
 """Ranks that go at their own pace: each takes the next batch when it is ready, until all meet."""
 
-from typing import NamedTuple
+from typing import Any
 
 import numpy as np
 
-from mpitrain.parallel.strategies.strategy import NOTHING, Strategy
+from mpitrain.parallel.strategies.strategy import NOTHING
 from mpitrain.parallel.tickets import WorkQueue
 from mpitrain.training.batches import Batches
-from mpitrain.world import World
+from mpitrain.training.trainer.passes import Meeting, Passes
 
 
-class Meeting(NamedTuple):
-    """Where all ranks are, in steps, and the sums of what they have asked since the last one."""
+class OwnPace(Passes):
+    """Passes over the batches that a rank draws from a queue. `until` is the step at which the ranks meet next."""
 
-    done: int
-    asked: tuple[float, ...]
+    until: int
 
+    def __init__(self, *arguments: Any):
+        super().__init__(*arguments)
+        self._queue, self._asked = WorkQueue(self.world), np.zeros(len(NOTHING))
 
-class OwnPace:
-    """`until`: the step at which ranks meet next."""
+    def deal(self, samples: Any, ignored: int | None) -> Batches:
+        self._batches = super().deal(samples, ignored)
+        self.until = self._batches.last
+        return self._batches
 
-    def __init__(self, world: World, strategy: Strategy, batches: Batches):
-        self.world, self.strategy, self.batches = world, strategy, batches
-        self.until = batches.last
-        self._queue, self._asked = WorkQueue(world), np.zeros(len(NOTHING))
+    def continue_at(self, done: int) -> None:
+        self._queue.begin(done * self.world.size)
 
-    def next_step(self, asked: tuple[float, ...]) -> int | None:
-        """Which one the next batch is of, whose samples this rank then has; None if there is none left, or any rank has
-        `asked` for something: then all `meet`."""
+    def next_step(self, done: int, asked: tuple[float, ...]) -> int | Meeting:
+        """Draw the next batch, whose samples this rank then has. If none is left, or any rank has `asked` for
+        something, meet the others instead."""
         self._asked += asked
         if any(asked):
             self._queue.shut()
         ticket = self._queue.take(self.until * self.world.size)
         if ticket is None:
-            return None
+            return self._meet()
         step, place = divmod(ticket, self.world.size)
-        self.batches.stand_in(place)
+        self._batches.stand_in(place)
         return step
 
-    def meet(self) -> Meeting:
+    def _meet(self) -> Meeting:
         """Wait for all others. Collective."""
         self.strategy.rest()
         taken = self._queue.meet(self.until * self.world.size)
@@ -46,7 +48,3 @@ class OwnPace:
         asked = tuple(map(float, self.world.allreduce(self._asked)))
         self._asked = np.zeros(len(NOTHING))
         return Meeting(taken // self.world.size, asked)
-
-    def begin(self, done: int) -> None:
-        """All ranks are at this step. Collective."""
-        self._queue.begin(done * self.world.size)

@@ -9,7 +9,8 @@ bits wherever it is computed. What remains is to give every sum over the parts o
 """
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import Any
 
 import numpy as np
 
@@ -17,61 +18,45 @@ from mpitrain.analysis.price.quick import terms
 from mpitrain.analysis.sum_tree import Tree, sum_tree
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, find
-from mpitrain.data import Stream
 from mpitrain.engines.agreement import distinct_texts, texts
 from mpitrain.engines.cores import instruction_set, limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
-from mpitrain.nn.batch_norm import SyncBatchNorm
-from mpitrain.nn.container import leaves
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.loss import Scored
-from mpitrain.parallel import SHARDED, ShardedGradients, Strategy
+from mpitrain.parallel import ShardedGradients, Strategy
 from mpitrain.parallel.footprint import unwrapped
-from mpitrain.parallel.mesh import Mesh, shown
+from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.buckets import cut_buckets
+from mpitrain.parallel.strategies.strategy import Exchanged
 from mpitrain.parallel.tree_gradients import ShardedTreeAccumulator, TreeAccumulator
-from mpitrain.training.batches import sum_of_parts
-from mpitrain.training.trainer.replica import Replica
+from mpitrain.training.batches import Batches, PartBatches, Totals, sum_of_parts
+from mpitrain.training.description.run import Description
+from mpitrain.training.trainer.passes import Passes, batches_of
 from mpitrain.tuning.choose import CLUSTER
 from mpitrain.world import World
 
-if TYPE_CHECKING:
-    from mpitrain.training.trainer import Trainer
 
-
-def prepare(trainer: "Trainer", strategy: Callable[..., Strategy], samples: Any) -> None:
-    """Refuse what cannot have the same bits on other ranks, and say what is replaced. Collective."""
-    parts, sides, kind = trainer.parallelism.reproducible_parts, trainer.mesh.sides, unwrapped(strategy)[0]
-    others = {side: size for side, size in sides.items() if side not in ("data", "pipeline") and size > 1}
-    found = distinct_texts(trainer.world, instruction_set(trainer.precision == "fp64"))
-    for wrong, told in (
-        (parts < 1, f"{parts} parts, expected 1 or more"),
-        (others, f"--mesh {shown(others)} splits the sums of a sample, expected only data and pipeline ranks"),
-        (
-            sides["data"] > parts,
-            f"{sides['data']} data parallel ranks for {parts} parts, expected a part for each; start a run with "
-            f"--reproducible-parts {1 << (sides['data'] - 1).bit_length()}, or use fewer ranks",
-        ),
-        (
-            kind not in SHARDED.values(),
-            f"the results of {getattr(kind, '__name__', 'this strategy')} depend on the ranks, expected --strategy "
-            f"sync, with or without --shard, and no --compress or --weights shared",
-        ),
-        (not trainer.device.on_host, "expected --device cpu: no order of the sums is fixed on GPUs"),
-        (trainer.computation.graphs, "expected no --graphs"),
-        (isinstance(samples, Stream), "each rank has a Stream of its own, expected Samples"),
-        (len(found) > 1, f"the ranks compute in different ways ({'; '.join(found)}), expected nodes of one kind"),
-    ):
-        if wrong:
-            raise UsageError(f"--reproducible: {told}", agreed=True)
+def prepare(world: World, run: Description) -> None:
+    """Refuse ranks of different kinds, and say what is replaced. Collective."""
+    options = run.options
+    found = distinct_texts(world, instruction_set(options.precision == "fp64"))
+    if len(found) > 1:
+        raise UsageError(
+            f"{run.given('reproducible')}: the ranks compute in different ways ({'; '.join(found)}), expected nodes "
+            f"of one kind",
+            agreed=True,
+        )
     limit_blas_threads(1)  # its bits change with its threads
-    if trainer.world.rank == 0:
-        if trainer.parallelism.microbatches > 1:
-            logger.warning("--reproducible: --microbatches is not used: each of the %d parts is a microbatch", parts)
-        if any(isinstance(layer, SyncBatchNorm) for _, layer in leaves(trainer.model)):
-            logger.warning("--reproducible: batch norm takes the statistics of each of the %d parts alone", parts)
+    if world.rank == 0:
+        given, parts = run.given("reproducible"), options.parts
+        if (options.microbatches or 1) > 1:
+            logger.warning(
+                "%s: %s is not used: each of the %d parts is a microbatch", given, run.given("microbatches"), parts
+            )
+        if any(learner.network.sums_statistics for learner in run.learners):
+            logger.warning("%s: batch norm takes the statistics of each of the %d parts alone", given, parts)
 
 
 def algorithm_for(strategy: Callable[..., Strategy], mesh: Mesh, layout: Layout) -> dict[str, Any]:
@@ -118,33 +103,48 @@ def tree_of(algorithms: list[Any], world: World, kind: Any, name: object) -> Tre
     return trees.pop()
 
 
-class Parts:
-    """The parts of a trainer's steps: their gradients, their losses, and what they add to the running statistics."""
+class ReproduciblePasses(Passes):
+    """Passes over the parts of each step: their gradients, their losses, and what they add to the running statistics.
 
-    def __init__(self, strategy: Strategy, replica: Replica, mesh: Mesh, parts: int, algorithm: str):
-        partition = replica.partition
-        found = [plan.found for plan in strategy.plans]  # type: ignore[attr-defined]
-        # A stage on which nothing learns has no plans, but it must have the same parts as the others.
-        found = found or [_found(strategy.collectives[0], algorithm)]
-        tree = tree_of(found, strategy.world, type(strategy), strategy.algorithms)
-        self.gradients: TreeAccumulator | ShardedTreeAccumulator
-        if isinstance(strategy, ShardedGradients):
-            self.gradients = ShardedTreeAccumulator(partition, strategy, tree, parts)
-        else:
-            multiple = partition.stage.world.size if len(partition.stage.parts) > 1 else 1
-            self.gradients = TreeAccumulator(partition, strategy, tree, parts, multiple)
-        self.turns, self._mesh, self._buffers = self.gradients.turns, mesh, replica.buffers
-        self.instruction_set = instruction_set(replica.values.dtype == np.float64)
+    The strategy sums by this `algorithm`. `turns` say which parts this rank has.
+    """
+
+    gradients: TreeAccumulator | ShardedTreeAccumulator
+
+    def __init__(self, *arguments: Any, algorithm: str):
+        self._algorithm = algorithm
+        super().__init__(*arguments)
+        self.turns, self._buffers = self.gradients.turns, self.replica.buffers
+        self.instruction_set = instruction_set(self.replica.values.dtype == np.float64)
         self._before = self._buffers.copy()
         self._sums: dict[int, Any] = {}
         self._moves: dict[int, Any] = {}
 
-    def watched(self, microbatches: list[Microbatch], samples: int) -> list[Microbatch]:
-        """Return the microbatches of a new step of so many `samples`, so that their results are noted."""
+    def _accumulator(self) -> TreeAccumulator | ShardedTreeAccumulator:
+        strategy, partition, parts = self.strategy, self.partition, self.options.parts or 1
+        found = [plan.found for plan in strategy.plans]  # type: ignore[attr-defined]
+        # A stage on which nothing learns has no plans, but it must have the same parts as the others.
+        found = found or [_found(strategy.collectives[0], self._algorithm)]
+        tree = tree_of(found, strategy.world, type(strategy), strategy.algorithms)
+        if isinstance(strategy, ShardedGradients):
+            return ShardedTreeAccumulator(partition, strategy, tree, parts)
+        multiple = partition.stage.world.size if len(partition.stage.parts) > 1 else 1
+        return TreeAccumulator(partition, strategy, tree, parts, multiple)
+
+    def deal(self, samples: Any, ignored: int | None) -> Batches:
+        return batches_of(partial(PartBatches, turns=self.turns), samples, self.options, self.mesh, ignored)
+
+    def _sum_over_samples(self) -> None:
+        """Let batch norm see each part alone."""
+
+    def _run(self, microbatches: list[Microbatch], counted: Totals) -> None:
         self._sums, self._moves, self._before[...] = {}, {}, self._buffers
-        return [self._watched(one, part, samples) for one, part in zip(microbatches, self.turns.own, strict=True)]
+        turns = zip(microbatches, self.turns.own, strict=True)
+        super()._run([self._watched(one, part, counted.samples) for one, part in turns], counted)
 
     def _watched(self, microbatch: Microbatch, part: int | None, samples: int) -> Microbatch:
+        """Return a microbatch of a step of so many `samples`, so that its results are noted."""
+
         def loss(output: Any) -> Scored:
             scored = microbatch.loss(output)
             if part is not None:
@@ -161,9 +161,10 @@ class Parts:
 
         return microbatch._replace(loss=loss, passed=passed)
 
-    def end(self) -> tuple[float, float]:
-        """Move the running statistics by the mean of all parts, and return the sums of loss and score. Collective."""
+    def summed(self, exchanged: Exchanged) -> Exchanged:
+        """Move the running statistics by the mean of all parts, and sum their losses and scores. Collective."""
+        exchanged = super().summed(exchanged)
         if self._buffers.size:
-            self._buffers += sum_of_parts(self._mesh["data"], self._moves, self.turns.parts, self._buffers.size)
-        loss_sum, score_sum = sum_of_parts(self._mesh.world, self._sums, self.turns.parts, 2).tolist()
-        return loss_sum, score_sum
+            self._buffers += sum_of_parts(self.mesh["data"], self._moves, self.turns.parts, self._buffers.size)
+        loss_sum, score_sum = sum_of_parts(self.world, self._sums, self.turns.parts, 2).tolist()
+        return exchanged._replace(loss_sum=loss_sum, score_sum=score_sum)

@@ -114,8 +114,7 @@ def load_state(trainer: "Trainer", state: State, *others: State) -> list[str]:
     read_frozen(replica.frozen)
     replica.publish_frozen()
     trainer.done, trainer.last_loss = state["done"].item(), state["last_loss"].item()
-    if trainer.pace is not None:
-        trainer.pace.begin(trainer.done)
+    trainer.passes.continue_at(trainer.done)
     replica.buffers[...] = trainer.device.xp.asarray(trainer.partition.taken_buffers(buffers))
     others_kept = {name: np.array(to_host(array)) for name, array in kept.items() if name not in found}
     copies = [name for name, array in others_kept.items() if _is_copy(array, strategy.masters)]

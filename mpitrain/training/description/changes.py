@@ -1,0 +1,133 @@
+"""The description of a run as a checkpoint stores it, and what differs between that and a run that is to continue it.
+
+Whatever only one of the two knows is not compared: a later version may add an option or a setting.
+"""
+
+import json
+import math
+from collections.abc import Iterator, Mapping
+from itertools import zip_longest
+from typing import Any, NamedTuple
+
+from mpitrain.training.description.fields import OnResume
+from mpitrain.training.description.network import Component, Network
+from mpitrain.training.description.options import OPTIONS, Options
+from mpitrain.training.description.run import Description, Learner
+
+StoredRun = Mapping[str, Any]
+"""A description in JSON, or a part of one."""
+
+CALLERS = {"command": "the command line", "program": "a program"}
+
+
+class Change(NamedTuple):
+    """One thing in which two runs differ: as it `was` and as it is `now`, each with its name.
+
+    If it is `allowed`, the run may continue all the same.
+    """
+
+    was: str
+    now: str
+    allowed: bool = False
+
+
+def stored(run: Description) -> dict[str, Any]:
+    """Return what a checkpoint stores of a run."""
+    options = {
+        name: value
+        for name, value in run.options.values().items()
+        if value not in (None, ()) and OPTIONS[name].resume not in (OnResume.LOCAL, OnResume.ASKED_ANEW)
+    }
+    if run.caller == "command" and run.options.has_path:
+        del options["data"]  # they may move
+    content = {"caller": run.caller, "options": options, "strategy": run.exchange.kind, "steps": run.steps}
+    content |= {"ranks": run.ranks and run.ranks.size, "learners": [_stored_learner(one) for one in run.learners]}
+    return dict(_in_json(content))
+
+
+def _stored_learner(learner: Learner) -> dict[str, Any]:
+    return learner._asdict() | {"network": stored_network(learner.network), "optimiser": _stored(learner.optimiser)}
+
+
+def stored_network(network: Network) -> dict[str, Any]:
+    """Return what a checkpoint stores of a network: each layer by its path."""
+    return dict(_in_json({path: _stored(layer) for path, layer in network.layers.items()}))
+
+
+def _stored(component: Component) -> dict[str, Any]:
+    return {name: value for name, value in component._asdict().items() if value}
+
+
+def _in_json(value: Any) -> Any:
+    """Return the value as JSON reads it back. Paths and numbers that are not finite become text."""
+    return json.loads(json.dumps(value, default=str), parse_constant=lambda name: str(float(name)))
+
+
+def changes(old: StoredRun, run: Description) -> Iterator[Change]:
+    """Yield what differs between a stored description and a run, except for what may change without a word."""
+    new = stored(run)
+    if old["caller"] != new["caller"]:
+        yield Change(*(f"the options of {CALLERS[one['caller']]}" for one in (old, new)))
+        return
+    defaults = _in_json(Options().values())
+    for name, declaration in OPTIONS.items():
+        was, now = (one["options"].get(name, defaults[name]) for one in (old, new))
+        noted = declaration.resume is OnResume.NOTED and was is not None and now is not None
+        if (noted or declaration.resume is OnResume.FIXED) and not _is_same(name, was, now):
+            yield Change(run.spelled(name, _from_json(was)), run.spelled(name, _from_json(now)), allowed=noted)
+    if old.get("learners") and new["learners"]:
+        # A function of the learning rate may well depend on these.
+        elsewhere = (old["steps"], old["ranks"]) != (new["steps"], new["ranks"])
+        if len(old["learners"]) != len(new["learners"]):
+            yield Change(*(f"{len(one['learners'])} networks" for one in (old, new)))
+        for was, now in zip(old["learners"], new["learners"], strict=False):
+            yield from _learner_changes(was, now, elsewhere)
+
+
+def _is_same(name: str, was: object, now: object) -> bool:
+    """Return whether two values of an option mean the same."""
+    return was == now or (name == "clip" and {was, now} <= {None, 0, "inf"})
+
+
+def _from_json(value: Any) -> Any:
+    return tuple(map(_from_json, value)) if isinstance(value, list) else value
+
+
+def _learner_changes(old: StoredRun, new: StoredRun, other_schedule_allowed: bool) -> Iterator[Change]:
+    yield from network_changes(old["network"], new["network"])
+    yield from _component_changes("the optimiser", old["optimiser"], new["optimiser"])
+    for name in sorted({*old["frozen"]} ^ {*new["frozen"]})[:1]:
+        yield Change(*(f"{name} {'frozen' if name in one['frozen'] else 'learning'}" for one in (old, new)))
+    for name in ("groups", "decays"):
+        if old[name] != new[name]:
+            yield Change(*(f"{name}={one[name]!r}" for one in (old, new)))
+    pairs = zip_longest(old["schedule"], new["schedule"], fillvalue=1.0)
+    if not all(math.isclose(was, now, abs_tol=0.01) for was, now in pairs):
+        yield Change(_schedule(old["schedule"]), _schedule(new["schedule"]), other_schedule_allowed)
+
+
+def _schedule(shares: list[float]) -> str:
+    if not shares:
+        return "a constant lr"
+    return f"a schedule of lr that goes through {', '.join(f'{share:.2g}' for share in shares)} times its highest"
+
+
+def network_changes(old: StoredRun, new: StoredRun) -> Iterator[Change]:
+    """Yield what differs between two stored networks. A missing layer shows in the `layers` of its container."""
+    for path in filter(new.__contains__, old):
+        yield from _component_changes(f"layer {path}" if path else "the network", old[path], new[path])
+
+
+def _component_changes(what: str, old: StoredRun, new: StoredRun) -> Iterator[Change]:
+    if old["kind"] != new["kind"]:
+        yield Change(*(f"{one['kind']} as {what}" for one in (old, new)))
+        return
+    was, now = old.get("settings", {}), new.get("settings", {})
+    for name in was:
+        if name in now and was[name] != now[name]:
+            yield Change(*(f"{name}={_from_json(one[name])!r} in {what}" for one in (was, now)))
+    was, now = old.get("shapes", {}), new.get("shapes", {})
+    for name in was | now:
+        if was.get(name) != now.get(name):
+            shown = [f"{name} of shape {tuple(one[name])}" if name in one else f"no {name}" for one in (was, now)]
+            yield Change(*(f"{one} in {what}" for one in shown))

@@ -1,0 +1,95 @@
+"""A network in plain values: the path, class, shapes and declared settings of each layer.
+
+A setting is declared if the layer's constructor has a parameter of its name. So a layer may gain other attributes, and
+its stored runs still know it.
+"""
+
+import inspect
+from collections.abc import Iterator, Mapping
+from functools import cache
+from typing import Any, NamedTuple
+
+from mpitrain.nn.batch_norm import SyncBatchNorm
+from mpitrain.nn.container import descendants, joined
+from mpitrain.nn.dropout import Dropout
+from mpitrain.nn.layer import Layer, is_plain
+from mpitrain.parallel.expert import mixtures
+
+
+class Component(NamedTuple):
+    """A layer or an optimiser: the name of its class, its declared settings, and the shapes of its own arrays."""
+
+    kind: str
+    settings: Mapping[str, Any] = {}
+    shapes: Mapping[str, tuple[int, ...]] = {}
+
+
+class Network(NamedTuple):
+    """The `layers` of a network by their paths, and what the rules must know of it.
+
+    Attributes:
+        layers: Each layer, containers too. The whole network has the path "".
+        dropout: The highest probability of a `Dropout`.
+        experts: The most experts that a layer has; 0 without any.
+        sums_statistics: Whether a batch norm sums its statistics over the ranks.
+    """
+
+    layers: Mapping[str, Component]
+    dropout: float = 0.0
+    experts: int = 0
+    sums_statistics: bool = False
+
+
+def describe_network(model: Layer) -> Network:
+    """Return the description of a network, which need not be bound to weights."""
+    layers = dict(descendants(model))
+    return Network(
+        {path: _describe_layer(layer) for path, layer in layers.items()},
+        dropout=max((layer.p for layer in layers.values() if isinstance(layer, Dropout)), default=0.0),
+        experts=max((layer.experts for layer in mixtures(model).values()), default=0),
+        sums_statistics=any(isinstance(layer, SyncBatchNorm) for layer in layers.values()),
+    )
+
+
+def _describe_layer(layer: Layer) -> Component:
+    settings = settings_of(layer)
+    if not layer.children():
+        shapes = {one.name: one.shape for one in layer.parameters()} | {one.name: one.shape for one in layer.buffers()}
+        return Component(type(layer).__name__, settings, shapes)
+    ties = tuple(f"{user} is {owner}" for user, owner in getattr(layer, "ties", {}).items())
+    return Component(type(layer).__name__, settings | {"layers": tuple(layer.children()), "ties": ties})
+
+
+def settings_of(thing: object) -> dict[str, Any]:
+    """Return the plain attributes of a layer or an optimiser that are named like parameters of its constructors.
+
+    A program's own class may keep an argument under another name. Then all its public attributes count.
+    """
+    attributes = {name: value for name, value in getattr(thing, "__dict__", {}).items() if name != "path"}
+    found = {}
+    for name, is_ours in _parameters(type(thing)):  # type: ignore[arg-type]
+        kept_as = next((one for one in (name, f"_{name}") if one in attributes), None)
+        if kept_as is not None:
+            found[name] = attributes[kept_as]
+        elif not is_ours:
+            found |= {other: value for other, value in attributes.items() if other[0] != "_"}
+    settings = {}
+    for name, value in found.items():
+        if is_plain(value):  # a record, such as a convolution's window, may gain fields, too
+            fields = value._asdict() if hasattr(value, "_asdict") else {"": value}
+            settings |= {joined(name, field): own for field, own in fields.items()}
+    return settings
+
+
+@cache
+def _parameters(kind: type) -> tuple[tuple[str, bool], ...]:
+    """Return the parameters of a class's constructor and those of its bases, each with whether mpitrain defines it."""
+
+    def of_base(base: type) -> Iterator[tuple[str, bool]]:
+        constructor = vars(base).get("__init__")
+        if inspect.isfunction(constructor):
+            for one in list(inspect.signature(constructor).parameters.values())[1:]:
+                if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD):
+                    yield one.name, base.__module__.startswith("mpitrain.")
+
+    return tuple(found for base in kind.__mro__ for found in of_base(base))

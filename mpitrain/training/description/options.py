@@ -1,0 +1,665 @@
+"""Every option of a run, declared once. A new option is a field here, and its use.
+
+The values are plain, and None stands for a default that depends on other options, on the model or on the data.
+"""
+
+import inspect
+import json
+import math
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal, NamedTuple, get_args
+
+from mpitrain.data import request
+from mpitrain.data.catalogue import NAMES
+from mpitrain.errors import UsageError
+from mpitrain.models import MODELS, Recipe
+from mpitrain.models.recipe import SIZES
+from mpitrain.nn.batch_norm import NORMALISATIONS
+from mpitrain.optim import OPTIMISERS
+from mpitrain.optim import SCHEDULES as RATES
+from mpitrain.parallel import SHARDED
+from mpitrain.parallel.mesh import SIDES, sides_of
+from mpitrain.parallel.pipeline_schedules import SCHEDULES
+from mpitrain.sizes import parse_size
+from mpitrain.training.description.fields import (
+    FINITE,
+    NOT_NEGATIVE,
+    POSITIVE,
+    SECONDS,
+    SHARE,
+    UTF8,
+    WHOLE,
+    WIDTHS,
+    OnResume,
+    Range,
+    between,
+    declarations,
+    flag,
+    option,
+)
+from mpitrain.training.description.precision import PRECISIONS
+
+AUTO = "auto"
+"""The value of `mesh` that leaves it to the planner."""
+
+PARTS = 8
+"""The parts of a reproducible run that names no number."""
+
+Engine = Literal["auto", "mpi", "shared", "solo"]
+"""The engine of a world."""
+
+HEADINGS = (
+    FIRST := "Model and data",
+    FROM_FILES := "Options from files",
+    NETWORK := "Network",
+    DATA := "Batches",
+    OPTIMISATION := "Optimisation",
+    COMPUTATION := "Computation",
+    PARALLELISM := "Parallelism",
+    STRATEGY := "Strategy",
+    COMMUNICATION := "Communication",
+    VIRTUAL := "Virtual ranks",
+    OUTPUT := "Output",
+    COLUMNS := "What to read from the data",
+    FILES := "How a file is written (found by itself, if it is not ambiguous)",
+)
+"""The groups of options, in the order of --help."""
+
+NOTED, FREE, DROPPED = OnResume.NOTED, OnResume.FREE, OnResume.DROPPED
+ASKED_ANEW, LOCAL = OnResume.ASKED_ANEW, OnResume.LOCAL
+
+
+def _is_mesh(text: str) -> bool:
+    try:
+        return text == AUTO or bool(sides_of(text))
+    except UsageError:
+        return False
+
+
+FACTOR = r"\d{1,9}:0*[1-9]\d*(\.\d+)?"
+
+MESH = Range(f"sizes such as data=2,tensor=2, of the sides {', '.join(SIDES)}", _is_mesh)
+SLOW = Range("a rank and a factor of 1 or more, such as 1:4.0", re.compile(f"{FACTOR}(,{FACTOR})*").fullmatch)
+PERIOD = Range("steps such as 500, or a time such as 30s, 10m or 2h", re.compile(r"0*[1-9]\d{0,8}[smh]?").fullmatch)
+FOLDER_NAME = Range("a name without /", lambda name: name not in ("", ".", "..") and "/" not in name)
+IMAGE_SIZE = Range(
+    "a side, or height and width, of 1 to 16384",
+    lambda sides: len(sides) <= 2 and all(1 <= side <= 16384 for side in sides),
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class FileOptions:
+    """The options that differ from file to file, and so are not part of a run's schema."""
+
+    target: str | None = option(
+        FIRST,
+        None,
+        "Column of a table, or array, that is to be predicted. Several columns of numbers: a,b. For a folder with a "
+        "folder of text files for each class: folder. For a published model that continues text: the answers.",
+        UTF8,
+    )
+    inputs: tuple[str, ...] | None = option(
+        COLUMNS,
+        None,
+        "Columns or arrays to learn from. Default: all other columns; the array with a usual name, such as images or "
+        "x.",
+        UTF8,
+    )
+    separator: str | None = option(
+        FILES, None, 'What stands between the cells of a CSV file, such as ";", tab or space.'
+    )
+    decimal: str | None = option(FILES, None, "Decimal mark of the numbers in a table.", choices=(".", ","))
+    encoding: str | None = option(
+        FILES, None, "Encoding of a text file that is not UTF-8, such as cp1251 or shift_jis."
+    )
+    header: int | None = option(
+        FILES,
+        None,
+        "Number of the line that has the names of the columns; 0 if there is none.",
+        Range("the number of a line, or 0 for no header", NOT_NEGATIVE.holds),
+    )
+    dates: str | None = option(
+        FILES,
+        None,
+        "Whether the day (dmy) or the month (mdy) comes first in dates such as 01/02/2024.",
+        choices=("dmy", "mdy"),
+    )
+    sheet: str | None = option(FILES, None, "Sheet of an xlsx file.", UTF8)
+
+    def for_reader(self, **more: Any) -> request.Options:
+        """Return the options that are given here, and `more`, as a reader takes them."""
+        given = {name: getattr(self, name, None) for name in request.Options.__dataclass_fields__ if name in OPTIONS}
+        given |= {"target": None if self.target is None else (self.target,)} | more
+        return request.Options(**{name: value for name, value in given.items() if value is not None})
+
+
+@dataclass(frozen=True, kw_only=True)
+class DataOptions(FileOptions):
+    """The options that decide the schema of a run, besides the data."""
+
+    ignore: tuple[str, ...] | None = option(COLUMNS, None, "Columns of a table that are left out.", UTF8)
+    categories: tuple[str, ...] | None = option(
+        COLUMNS,
+        None,
+        "Columns whose cells are categories, though they look like numbers; for the target: classes.",
+        UTF8,
+    )
+    numbers: tuple[str, ...] | None = option(
+        COLUMNS,
+        None,
+        "Columns whose cells are numbers, though they look like classes or like the numbers of the rows.",
+        UTF8,
+    )
+    image_size: tuple[int, ...] | None = option(
+        COLUMNS,
+        None,
+        "Side, or height and width, to which image files are scaled. Default: their own, up to 64, or that of a "
+        "published model.",
+        IMAGE_SIZE,
+    )
+    tokenizer: str | None = option(
+        COLUMNS,
+        None,
+        "Turn text into tokens: a tokenizer.json, or a model's name on the Hugging Face hub. Default: bytes, or the "
+        "tokenizer of a published model.",
+        UTF8,
+    )
+    sequence: int | None = option(
+        COLUMNS,
+        None,
+        "Bytes or tokens in a sample of text, or samples in a sound. Default: depends on --size, or on the data.",
+        POSITIVE,
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Subject:
+    """What is trained, and on what. As the last base of `Options`, these come first in --help and config.toml."""
+
+    model: str = option(
+        FIRST,
+        "auto",
+        "Network to train: mlp, cnn, resnet20, resnet56, gpt, wav, textcnn, dlrm, drive; auto: one that suits the "
+        "data; or a published model, by its folder or its name on the Hugging Face hub, such as "
+        "distilbert/distilgpt2. Each has a recipe: defaults for the options that show none here. `mpitrain models` "
+        "lists them.",
+        UTF8,
+    )
+    data: str | None = option(
+        FIRST,
+        None,
+        "A file or folder: a table, images, arrays, text, sounds, series or ratings; `mpitrain data PATH` shows how "
+        "it is read. Or a name. Included: fashion, topics, vowels, lectures and road. Read from --data-dir: mnist, "
+        "idx, cifar10, cifar100, arrays, safetensors, drive, wav, text, series and ratings. Default: the model's own.",
+        UTF8,
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options(DataOptions, Subject):
+    """All options of a run."""
+
+    from_scratch: bool | None = option(
+        NETWORK, None, "Take only the architecture of a published model, and start from random weights."
+    )
+    lora: int | None = option(
+        NETWORK,
+        None,
+        "Train only low-rank adapters (LoRA) of this rank, such as 8, beside the frozen weights of a published model.",
+        POSITIVE,
+    )
+    hidden: tuple[int, ...] | None = option(
+        NETWORK, None, "Widths of the hidden linear layers, such as 1024 1024 (mlp, cnn).", WIDTHS
+    )
+    channels: tuple[int, ...] | None = option(NETWORK, None, "Channels of the one or two convolutions (cnn).", WIDTHS)
+    size: str | None = option(
+        NETWORK,
+        None,
+        "Size of gpt: nano (4 blocks of width 128), small (12 of 768) or medium (24 of 1024).",
+        choices=SIZES,
+    )
+    experts: int | None = option(
+        NETWORK,
+        None,
+        "Put a mixture of this many experts in the place of each mlp of gpt. --mesh expert=2 deals them to 2 ranks.",
+        between(1, 1024),
+    )
+    experts_per_token: int | None = option(
+        NETWORK, None, "How many of the experts each token goes to. Default: 2.", between(1, 1024)
+    )
+    dropout: float | None = option(
+        NETWORK,
+        None,
+        "Share of numbers that are set to 0 at the end of each branch (gpt). For a published model it replaces every "
+        "dropout; 0 switches them off.",
+        SHARE,
+    )
+    batch_norm: str | None = option(
+        NETWORK,
+        None,
+        "Normalise over the samples of all ranks (sync), or of each rank alone (local) (resnet20, resnet56, wav).",
+        choices=NORMALISATIONS,
+    )
+    data_dir: Path | None = option(DATA, None, "Folder or file, if the data are given by a name.", UTF8, resume=LOCAL)
+    augment: bool | None = option(DATA, None, "Shift and mirror the images at random in training.")
+    batch: int | None = option(DATA, None, "Samples for each rank in each step.", POSITIVE, alias="--batch-size")
+    global_batch: int | None = option(
+        DATA, None, "Samples of all ranks together in each step, instead of --batch.", POSITIVE, keyword=True
+    )
+    microbatches: int | None = option(
+        DATA,
+        None,
+        "Cut each rank's samples into this many parts, which go through the network one after the other; their "
+        "gradients are added (gradient accumulation). This needs less memory. Batch normalisation sees one part at a "
+        "time. Default: 1, and 4 for each stage of a pipeline if there are enough samples; for a published model, "
+        "enough to have at most 2,048 tokens in each.",
+        POSITIVE,
+        resume=FREE,
+        keyword=True,
+    )
+    epochs: int | None = option(
+        OPTIMISATION,
+        None,
+        "Passes over the training data. The schedule of the learning rate ends with the last one.",
+        POSITIVE,
+        resume=FREE,
+        keyword=True,
+    )
+    steps: int | None = option(
+        OPTIMISATION,
+        None,
+        "Stop after this many steps. The schedule of the learning rate stays the same, and --resume continues from "
+        "there.",
+        POSITIVE,
+        resume=ASKED_ANEW,
+        keyword=True,
+    )
+    eval_every: int | None = option(
+        OPTIMISATION,
+        None,
+        "Evaluate on the held-out (validation) data every this many steps, and at the end. Default: after each epoch.",
+        POSITIVE,
+        WHOLE,
+        resume=FREE,
+    )
+    patience: int | None = option(
+        OPTIMISATION,
+        None,
+        "Stop when the held-out score has not improved in this many evaluations in a row. The weights of the best "
+        "evaluation are always kept, in best.safetensors.",
+        POSITIVE,
+        resume=FREE,
+    )
+    freeze: tuple[str, ...] | None = option(
+        OPTIMISATION,
+        None,
+        "Parameters that do not learn: layers such as conv1, or patterns such as 'block[12]' or '*.bias'. A pattern "
+        "that begins with ! makes an exception: '!fc2' freezes all but fc2.",
+        UTF8,
+        keyword=True,
+    )
+    optimiser: str | None = option(OPTIMISATION, None, "Optimiser.", choices=OPTIMISERS, alias="--optimizer")
+    lr: float | None = option(
+        OPTIMISATION,
+        None,
+        "Learning rate for the batch size that the recipe names. It is scaled to the actual batch size, except for a "
+        "published model.",
+        NOT_NEGATIVE,
+        FINITE,
+        resume=NOTED,
+        keyword=True,
+        alias="--learning-rate",
+    )
+    schedule: str | None = option(OPTIMISATION, None, "How the learning rate changes after the warm-up.", choices=RATES)
+    momentum: float | None = option(OPTIMISATION, None, "Momentum of SGD and LARS. Default: 0.9.", SHARE)
+    nesterov: bool = option(OPTIMISATION, False, "Nesterov's momentum, for SGD.")
+    weight_decay: float | None = option(
+        OPTIMISATION, None, "Weight decay: an L2 penalty, or decoupled (adamw, lamb, lion).", NOT_NEGATIVE, FINITE
+    )
+    warmup_steps: int | None = option(
+        OPTIMISATION,
+        None,
+        "Steps in which the learning rate rises to its full value; at most half of all steps.",
+        NOT_NEGATIVE,
+    )
+    clip: float | None = option(
+        OPTIMISATION,
+        None,
+        "Limit for the norm of the gradient; a larger one is scaled down to it. 0: no limit.",
+        Range("a number above 0, or 0 for no limit", NOT_NEGATIVE.holds),
+        keyword=True,
+    )
+    average: float = option(
+        OPTIMISATION,
+        0.0,
+        "Decay of a moving average of the weights, such as 0.999. The average is what is evaluated and saved.",
+        SHARE,
+        keyword=True,
+    )
+    init_weights: Path | None = option(
+        NETWORK,
+        None,
+        "Start from the weights in this .safetensors file, or in the folder of another run, instead of random ones.",
+        UTF8,
+    )
+    reinitialise: tuple[str, ...] | None = option(
+        NETWORK,
+        None,
+        "Layers that start from random weights despite --init-weights or a published model, such as a last layer for "
+        "other classes. Patterns as for --freeze.",
+        UTF8,
+    )
+    seed: int = option(
+        DATA,
+        0,
+        "Seed of the initial values and of the order of samples. `--seed array`: the job's number in its SLURM array.",
+        NOT_NEGATIVE,
+        keyword=True,
+    )
+    device: str = option(
+        COMPUTATION,
+        "cpu",
+        "cpu; cuda (or gpu): one GPU for each rank, through CuPy; emulated: the code for GPUs, run on the CPU for "
+        "tests.",
+        choices=("cpu", "cuda", "gpu", "emulated"),
+        resume=FREE,
+        keyword=True,
+    )
+    precision: str = option(
+        COMPUTATION,
+        "fp32",
+        "Type of the numbers in the network: fp32, tf32 (products on tensor cores, with cuda), bf16 or fp16. "
+        "Parameters are kept in float32.",
+        choices=PRECISIONS,
+        keyword=True,
+    )
+    graphs: bool = option(
+        COMPUTATION,
+        False,
+        "Record the pass over a batch as a CUDA graph, and launch it as a whole. Faster for small networks on one "
+        "GPU; gradients are exchanged after it, not during it.",
+        resume=FREE,
+        keyword=True,
+    )
+    mesh: str | None = option(
+        PARALLELISM,
+        None,
+        "How the ranks share the work, such as data=2,pipeline=2,tensor=2. data: samples. pipeline: the network, "
+        "stage by stage. tensor: the large layers. sequence: the positions of each sequence (context parallel, by "
+        "ring attention). expert: the experts. `mpitrain mesh` lists what is possible. auto: the fastest that fits "
+        "into memory, with its --shard, --microbatches, --pipeline and --recompute, unless those are given. Default: "
+        "data only.",
+        MESH,
+        resume=DROPPED,
+        keyword=True,
+    )
+    memory: str | None = option(
+        PARALLELISM,
+        None,
+        "Memory of a rank for --mesh auto, such as 16G. Default: 85 % of what is free; no limit for virtual ranks.",
+        Range("the memory of a rank, such as 512M or 16G", parse_size),
+        resume=FREE,
+    )
+    chosen: str | None = option(
+        PARALLELISM,
+        None,
+        "What --mesh auto has chosen. A run stores it, and keeps it as long as it suits the ranks and the options.",
+        resume=FREE,
+    )
+    pipeline: str | None = option(
+        PARALLELISM,
+        None,
+        "Schedule of the stages, with --mesh pipeline=2 or more: `mpitrain draw pipeline` shows them. Cut the batch "
+        "into several --microbatches, so that the stages can work at the same time. Default: 1f1b.",
+        choices=SCHEDULES,
+        resume=DROPPED,
+        keyword=True,
+    )
+    shard: str | None = option(
+        PARALLELISM,
+        None,
+        "What the ranks divide among them. optimiser: its state. gradients: its state and the gradients. parameters: "
+        "all three; they are gathered layer by layer when they are needed. Default: every rank keeps all.",
+        choices=("none", *filter(None, SHARDED)),
+        resume=DROPPED,
+    )
+    strategy: str = option(
+        STRATEGY,
+        "sync",
+        "How replicas learn from each other: sync, local, diloco, dpsgd, sgp, adpsgd, server, median, trimmed_mean, "
+        'or a file with your own. Parameters follow the name, such as "local(every=4)". docs/strategies.md says when '
+        "to take which.",
+        resume=FREE,
+    )
+    compress: str | None = option(
+        STRATEGY,
+        None,
+        "Send less: bf16, fp16, topk(share=0.01), qsgd, sign or powersgd(rank=4). With sync, local, diloco and dpsgd. "
+        "Default: none.",
+        resume=FREE,
+    )
+    slow: str | None = option(
+        STRATEGY,
+        None,
+        "Make ranks slower, to try what the others do then: 1:4.0 makes rank 1 take four times as long.",
+        SLOW,
+        resume=DROPPED,
+    )
+    weights: str = option(
+        PARALLELISM,
+        "own",
+        "own: every rank has a copy of the parameters. shared: the ranks of one node have one copy in memory that all "
+        "of them reach, and each updates a part of it; no messages carry gradients.",
+        choices=("own", "shared"),
+        resume=DROPPED,
+    )
+    recompute: bool = option(
+        PARALLELISM,
+        False,
+        "Keep only the input of each block for the backward pass, and compute the rest again (activation "
+        "checkpointing). This needs less memory, and a third more time.",
+        resume=FREE,
+        keyword=True,
+    )
+    reproducible: bool | None = option(
+        PARALLELISM,
+        None,
+        "Compute the same bits on any number of ranks: every loss, and the final weights. The global batch is cut "
+        "into a fixed number of parts, which are the microbatches; --batch is the size of one.",
+        keyword=True,
+    )
+    reproducible_parts: int | None = option(
+        PARALLELISM,
+        None,
+        "The number of these parts: the most data parallel ranks that the run can use. Default: 8.",
+        between(1, 65536),
+        keyword=True,
+    )
+    algorithm: str = option(
+        COMMUNICATION,
+        "auto",
+        "Allreduce algorithm for the gradients: auto; library (the MPI library's own); one that `mpitrain prove "
+        "allreduce` lists, such as ring; or a file with your own, such as my_ring.py or my_ring.py:my_allreduce.",
+        resume=DROPPED,
+    )
+    engine: Engine = option(
+        COMMUNICATION,
+        "auto",
+        "How data move: mpi (messages), shared (memory that the ranks of one node share), solo (one process without "
+        "MPI), or auto.",
+        choices=get_args(Engine),
+        resume=DROPPED,
+    )
+    tuning: Path | None = option(
+        COMMUNICATION,
+        None,
+        "File from `mpitrain tune`, for --algorithm auto. Default: the one that MPITRAIN_TUNING names, if any.",
+        UTF8,
+        resume=LOCAL,
+    )
+    explain: bool = option(
+        COMMUNICATION,
+        False,
+        "Print first which algorithm runs for each bucket of gradients, why, and what is next best.",
+        resume=FREE,
+    )
+    bucket_bytes: int = option(
+        COMMUNICATION,
+        1 << 20,
+        "Exchange gradients in buckets of at least this many bytes, while the others are still computed.",
+        POSITIVE,
+        resume=FREE,
+    )
+    virtual: int | None = option(
+        VIRTUAL,
+        None,
+        "Train on this many virtual ranks in one process, without MPI, on a modelled network.",
+        POSITIVE,
+        resume=FREE,
+    )
+    network: str | None = option(
+        VIRTUAL,
+        None,
+        "Network of the virtual ranks: a TOML file, or the name of one that is included, such as cluster or ethernet. "
+        "Default: flat. For real ranks, the network that --mesh auto plans for.",
+        resume=DROPPED,
+    )
+    trace: Path | None = option(
+        VIRTUAL,
+        None,
+        "Write what every virtual rank did, and when, to this file. Open it in ui.perfetto.dev.",
+        UTF8,
+        resume=ASKED_ANEW,
+    )
+    run_dir: Path = option(
+        OUTPUT, Path("runs"), "Folder for all runs; each run gets its own folder in it.", UTF8, resume=LOCAL
+    )
+    name: str | None = option(
+        OUTPUT, None, "Name of the run. Default: the name of the model.", UTF8, FOLDER_NAME, resume=LOCAL
+    )
+    save_every: str = option(
+        OUTPUT,
+        "10m",
+        "How often to save the run: steps, such as 500, or time, such as 30s, 10m or 2h. It is also saved after each "
+        "epoch, and when a signal ends it.",
+        PERIOD,
+        resume=FREE,
+    )
+    keep: int = option(
+        OUTPUT,
+        2,
+        "Keep this many checkpoints, the newest. If one is damaged, --resume takes the one before.",
+        POSITIVE,
+        resume=FREE,
+    )
+    tensorboard: bool = option(
+        OUTPUT,
+        False,
+        "Write the metrics for TensorBoard, too, into the run's folder. Needs the extra [tensorboard].",
+        resume=FREE,
+    )
+    stall_warn: float = option(
+        COMMUNICATION,
+        30.0,
+        "Report ranks that wait in one call for more than this many seconds: who is missing, and where every rank is.",
+        SECONDS,
+        resume=FREE,
+    )
+    stall_abort: float | None = option(
+        COMMUNICATION,
+        None,
+        "End the job if a rank waits in one call for this many seconds. Default: never.",
+        SECONDS,
+        resume=FREE,
+    )
+    progress: str = option(
+        OUTPUT,
+        "auto",
+        "live: a progress bar; plain: one line for each epoch; auto: live on a terminal; none.",
+        choices=("auto", "live", "plain", "none"),
+        resume=FREE,
+    )
+
+    @property
+    def is_published(self) -> bool:
+        """Whether the model is none of ours, but a folder or a name on the hub."""
+        return self.model != "auto" and self.model not in MODELS
+
+    @property
+    def has_path(self) -> bool:
+        """Whether the data are given as a path, not by a name."""
+        return bool(self.data) and self.data not in NAMES
+
+    @property
+    def parts(self) -> int | None:
+        """Into how many parts a reproducible run cuts its global batch. None for another run."""
+        return (self.reproducible_parts or PARTS) if self.reproducible else None
+
+    @property
+    def sides(self) -> dict[str, int]:
+        """The sizes of the sides that the mesh names; none if the planner is to choose them."""
+        return {} if self.mesh is None or self.mesh == AUTO else sides_of(self.mesh)
+
+    @property
+    def stages(self) -> int:
+        """The number of stages of the pipeline."""
+        return self.sides.get("pipeline", 1)
+
+    @property
+    def slowdowns(self) -> dict[int, float]:
+        """The factor of each rank that `slow` names."""
+        pairs = [part.partition(":") for part in (self.slow or "").split(",") if part]
+        return {int(rank): float(factor) for rank, _, factor in pairs}
+
+    def values(self) -> dict[str, Any]:
+        """Return the value of each option by its name, without the fields that a subclass adds."""
+        return {name: getattr(self, name) for name in OPTIONS}
+
+    def toml(self) -> str:
+        """Return every option that has a value, one a line, as --config reads them."""
+        names = sorted(OPTIONS, key=lambda name: name in declarations(DataOptions))
+        lines = [(flag(name)[2:], _in_toml(getattr(self, name))) for name in names]
+        return "".join(f"{key} = {value}\n" for key, value in lines if value)
+
+
+OPTIONS = declarations(Options)
+
+RECIPE_OPTIONS = OPTIONS.keys() & Recipe.__dataclass_fields__.keys()
+"""The options whose defaults a model's recipe has."""
+
+
+def _in_toml(value: object) -> str:
+    if value is None or value == ():
+        return ""
+    if isinstance(value, Path):
+        value = value.absolute()  # to run again from anywhere
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, int | float):
+        return repr(value)
+    if isinstance(value, tuple):
+        return f"[{', '.join(map(_in_toml, value))}]"
+    return json.dumps(str(value), ensure_ascii=False).replace("\x7f", "\\u007f")  # else JSON's strings are TOML's
+
+
+def unused_options(optimiser: str) -> list[str]:
+    """Return the options of optimisers that this one does not take."""
+    taken = inspect.signature(OPTIMISERS[optimiser]).parameters
+    return [name for name in ("momentum", "nesterov") if name not in taken]
+
+
+class Every(NamedTuple):
+    """How often something happens: after so many steps, or so many seconds; the other is infinite."""
+
+    steps: float
+    seconds: float
+
+
+def every(text: str) -> Every:
+    """Return the period that a text such as 500, 30s, 10m or 2h names."""
+    if text[-1].isdigit():
+        return Every(int(text), math.inf)
+    return Every(math.inf, int(text[:-1]) * {"s": 1, "m": 60, "h": 3600}[text[-1]])

@@ -1,0 +1,406 @@
+"""What goes together: one table for the command line, `Trainer`, the planner, `submit` and docs/limits.md.
+
+A `Trait` is something that a run may have, such as CUDA graphs or a pipeline. A `Rule` names two that clash. Which
+values one option takes is part of its declaration, in options.py.
+"""
+
+from collections.abc import Callable, Iterator
+from math import prod
+from typing import Any, NamedTuple
+
+from mpitrain.analysis.sum_tree import sum_tree
+from mpitrain.collectives.algorithm import Algorithm
+from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find
+from mpitrain.errors import UsageError
+from mpitrain.models import Recipe
+from mpitrain.models.published.hub import TESTED
+from mpitrain.parallel import SHARDED
+from mpitrain.parallel.mesh import misfit, shown
+from mpitrain.training.description.options import AUTO, OPTIONS
+from mpitrain.training.description.run import Description
+
+Test = Callable[[Description], object]
+Words = Callable[[Description], str]
+
+
+class Trait(NamedTuple):
+    """Something that a run may have.
+
+    Attributes:
+        label: Its name in the docs' table.
+        option: The option that gives it; None if none does.
+        holds: Whether a run is known to have it.
+        words: How a message names it, if not by that option and its value.
+    """
+
+    label: str
+    option: str | None
+    holds: Test
+    words: Words | None = None
+
+    def named_in(self, run: Description) -> str:
+        """Return what a message about this run calls it."""
+        return self.words(run) if self.words else self.label if self.option is None else run.given(self.option)
+
+
+class Rule(NamedTuple):
+    """Two traits that no run may have both.
+
+    Attributes:
+        head: The one in whose row the docs show the rule.
+        other: The one that clashes with it.
+        blamed: The one of these with which the message begins, and which a resume may drop.
+        expected: The rest of the message. `{it}` stands for the trait that is not blamed, and `{--name}` for an option.
+        tolerated: A release has trained programs with both. So a program gets the message as a warning.
+        instead: The value that a resume takes in the place of the blamed one, if not the option's default.
+    """
+
+    head: Trait
+    other: Trait
+    blamed: Trait
+    expected: str | Words
+    tolerated: bool = False
+    instead: Callable[[Description], Any] | None = None
+
+    def message(self, run: Description) -> str:
+        """Return the line that tells the caller what is wrong."""
+        text = self.expected if isinstance(self.expected, str) else self.expected(run)
+        for name in OPTIONS:
+            text = text.replace(f"{{--{name}}}", run.spelled(name, True) if name in SWITCHES else run.named(name))
+        cause = self.other if self.blamed is self.head else self.head
+        return f"{self.blamed.named_in(run)}: expected {text.replace('{it}', cause.named_in(run))}"
+
+
+SWITCHES = ("reproducible",)
+
+
+class Conflict(UsageError):
+    """A run breaks a `rule`."""
+
+    rule: Rule
+
+
+def excludes(head: Trait, other: Trait, expected: str | Words, **more: Any) -> Rule:
+    """Return the rule that, with `head`, the `other` trait is wrong."""
+    return Rule(head, other, other, expected, **more)
+
+
+def needs(head: Trait, lack: Trait, expected: str | Words, **more: Any) -> Rule:
+    """Return the rule that `head` is wrong where a run has this `lack`."""
+    return Rule(head, lack, head, expected, **more)
+
+
+# The traits.
+
+
+def given(option: str, label: str = "", usual: object = None) -> Trait:
+    """Return the trait that an option is given: it has another value than None, False or the `usual` one."""
+    label = label or f"`--{option.replace('_', '-')}`"
+    return Trait(label, option, lambda run: getattr(run.options, option) not in (None, False, usual))
+
+
+def omitted(option: str) -> Trait:
+    """Return the trait that an option is not given."""
+    return Trait(f"no `--{option.replace('_', '-')}`", option, lambda run: not getattr(run.options, option))
+
+
+def among(option: str, label: str, *values: object) -> Trait:
+    """Return the trait that an option has one of these values."""
+    return Trait(label, option, lambda run: getattr(run.options, option) in values)
+
+
+def with_sides(label: str, *sides: str) -> Trait:
+    """Return the trait that the mesh has more than one rank along one of these sides."""
+    return Trait(label, "mesh", lambda run: any(run.options.sides.get(side, 1) > 1 for side in sides))
+
+
+def _dropout(run: Description) -> float:
+    """Return the highest probability of dropout. Until a published model is built, it is taken to have some."""
+    if run.learners:
+        return max(learner.network.dropout for learner in run.learners)
+    return run.options.is_published if run.options.dropout is None else run.options.dropout
+
+
+def _of_the_network(option: str, words: str) -> Words:
+    """Return how a message names what a network has: by the `option` if that has given it, else in `words`."""
+    return lambda run: run.given(option) if getattr(run.options, option) else words
+
+
+def _data_ranks(run: Description) -> int:
+    """Return the size of the mesh's data side; 1 as long as that is not known."""
+    sides = run.options.sides
+    if run.ranks is None or "data" in sides or run.options.mesh == AUTO:
+        return sides.get("data", 1)
+    return max(1, run.ranks.size // prod(sides.values()))
+
+
+def _summing_in_tree(run: Description, names: list[str]) -> list[str]:
+    """Return those of some algorithms that are proved to add the gradients in the fixed tree."""
+    collectives = SHARDED.get(run.options.shard, SHARDED[None]).collectives
+    found = {name: find(collectives[0], name) for name in names}
+    return [name for name, one in found.items() if isinstance(one, Algorithm) and sum_tree(one, _data_ranks(run))]
+
+
+def _in_tree_instead(run: Description) -> str:
+    collectives = SHARDED.get(run.options.shard, SHARDED[None]).collectives
+    common = [name for name in CATALOGUE[collectives[0]] if all(name in CATALOGUE[one] for one in collectives)]
+    plain = [name for name in common if not getattr(find(collectives[0], name), "parameters", None)]
+    names = " or ".join(["auto", *sorted(_summing_in_tree(run, plain))])
+    return f"{names} with {{it}}: others are not proved to sum in the fixed tree on {_data_ranks(run)} ranks"
+
+
+def _without_data_side(run: Description) -> str | None:
+    """Return the mesh in which the data side takes the ranks that are left, if that fits. Else the mesh as it is."""
+    others = {side: size for side, size in run.options.sides.items() if side != "data"}
+    assert run.ranks is not None
+    return run.options.mesh if misfit(others, run.ranks.size) else shown(others) or None
+
+
+def _slow_ranks_left(run: Description) -> str | None:
+    size = run.ranks.size if run.ranks else 0
+    return ",".join(f"{rank}:{factor}" for rank, factor in run.options.slowdowns.items() if rank < size) or None
+
+
+PUBLISHED = Trait("a published model", "model", lambda run: run.options.is_published)
+BUILT_IN = Trait("a built-in model", "model", lambda run: not run.options.is_published)
+NO_GPT = Trait("another model than gpt", "model", lambda run: run.options.model != "gpt")
+CNN = among("model", "`--model cnn`", "cnn")
+MANY_CHANNELS = Trait(
+    "more than two `--channels`", "channels", lambda run: len(run.options.channels or ()) not in (1, 2)
+)
+HIDDEN, CHANNELS, SIZE = given("hidden", usual=()), given("channels", usual=()), given("size", usual=Recipe.size)
+LORA, FROM_SCRATCH, INIT_WEIGHTS = given("lora"), given("from_scratch"), given("init_weights")
+REINITIALISE = given("reinitialise")
+RANDOM_START = Trait(
+    "a built-in model without `--init-weights`",
+    None,
+    lambda run: run.options.init_weights is None and not run.options.is_published,
+)
+EXPERTS_OPTION, PER_TOKEN = given("experts"), given("experts_per_token")
+NO_EXPERTS = omitted("experts")
+FEWER_EXPERTS = Trait(
+    "fewer `--experts`", "experts", lambda run: 0 < (run.options.experts or 0) < (run.options.experts_per_token or 0)
+)
+DROPOUT = Trait("dropout", "dropout", _dropout, _of_the_network("dropout", "the network's dropout"))
+EXPERTS = Trait(
+    "experts",
+    "experts",
+    lambda run: run.options.experts or any(learner.network.experts for learner in run.learners),
+    _of_the_network("experts", "the network's experts"),
+)
+SUMMED_STATISTICS = Trait(
+    "`--batch-norm sync` on several ranks",
+    "batch_norm",
+    lambda run: run.ranks and run.ranks.size > 1 and any(one.network.sums_statistics for one in run.learners),
+    _of_the_network("batch_norm", "SyncBatchNorm"),
+)
+
+NESTEROV, NO_MOMENTUM = given("nesterov"), among("momentum", "`--momentum 0`", 0)
+MUON = Trait(
+    "`--optimiser muon`",
+    "optimiser",
+    lambda run: run.options.optimiser == "muon" or any(one.optimiser.kind == "Muon" for one in run.learners),
+    _of_the_network("optimiser", "optimiser=Muon"),
+)
+STREAM = Trait("a `Stream`", None, lambda run: run.stream, lambda run: "a Stream")
+LOSS_OF_WHOLE_SEQUENCES = Trait(
+    "a loss of your own that is not `positionwise`", None, lambda run: not run.positionwise, lambda run: "the task"
+)
+GLOBAL_BATCH = given("global_batch")
+MICROBATCHES = given("microbatches", usual=1)
+SMALLER_BATCH = Trait(
+    "a smaller global batch",
+    "global_batch",
+    lambda run: 0 < (run.options.global_batch or 0) < (run.options.microbatches or 1) and not run.options.reproducible,
+)
+
+CPU = among("device", "`--device cpu`", "cpu")
+GPU = given("device", "a GPU", usual="cpu")
+NO_CUDA = given("device", "another device than `cuda`", usual="cuda")
+TF32 = among("precision", "`--precision tf32`", "tf32")
+HALF = among("precision", "`--precision bf16` or `fp16`", "bf16", "fp16")
+FP64 = among("precision", "`--precision fp64`", "fp64")
+GRAPHS, RECOMPUTE = given("graphs"), given("recompute")
+
+MESH, MEMORY = given("mesh", usual=AUTO), given("memory")
+PLANNED = among("mesh", "`--mesh auto`", AUTO)
+NOT_PLANNED = Trait("no `--mesh auto`", "mesh", lambda run: run.options.mesh != AUTO)
+PIPELINE = with_sides("a pipeline", "pipeline")
+NO_PIPELINE = Trait(
+    "a mesh without a pipeline", "mesh", lambda run: run.options.stages == 1 and run.options.mesh != AUTO
+)
+TENSOR, SEQUENCE = with_sides("tensor ranks", "tensor"), with_sides("sequence ranks", "sequence")
+INNER_SIDES = with_sides("tensor, sequence or expert ranks", "tensor", "sequence", "expert")
+MODEL_SIDES = with_sides("a mesh with other sides than `data`", "pipeline", "tensor", "sequence", "expert")
+SCHEDULE = given("pipeline", "another `--pipeline` than `1f1b`", usual="1f1b")
+SHARD = given("shard", usual="none")
+SHARDED_GRADIENTS = Trait("`--shard gradients` or `parameters`", "shard", lambda run: not run.exchange.keeps_gradients)
+SHARED = among("weights", "`--weights shared`", "shared")
+
+STRATEGY = given("strategy", "another `--strategy` than `sync`", usual="sync")
+OWN_MODELS = Trait("a `--strategy` with a model for each replica", "strategy", lambda run: not run.exchange.one_model)
+OWN_PACE = Trait("an asynchronous `--strategy`", "strategy", lambda run: run.exchange.own_pace)
+COMPRESS = given("compress")
+TOP_K = Trait("`--compress topk`", "compress", lambda run: (run.options.compress or "").lower().startswith("topk"))
+ALGORITHM = given("algorithm", "a named `--algorithm`", usual="auto")
+UNUSED_ALGORITHM = ALGORITHM._replace(
+    label="a named `--algorithm`, where it chooses its own",
+    holds=lambda run: ALGORITHM.holds(run) and not run.exchange.takes_algorithm,
+)
+MPI_LIBRARY = among("algorithm", "`--algorithm library`", LIBRARY)
+UNORDERED_ALGORITHM = Trait(
+    "algorithms that do not sum in its tree, such as `library`, or `ring` on more than 2 ranks",
+    "algorithm",
+    lambda run: run.ranks and ALGORITHM.holds(run) and not _summing_in_tree(run, [run.options.algorithm]),
+)
+REPRODUCIBLE, NOT_REPRODUCIBLE, PARTS = given("reproducible"), omitted("reproducible"), given("reproducible_parts")
+
+VIRTUAL, REAL = given("virtual"), Trait("real ranks", "virtual", lambda run: run.options.virtual is None)
+UNPLANNED_REAL = REAL._replace(
+    label="real ranks, unless `--mesh auto` plans for it", holds=lambda run: REAL.holds(run) and NOT_PLANNED.holds(run)
+)
+ENGINE, TRACE, NETWORK, SLOW = given("engine", usual="auto"), given("trace"), given("network"), given("slow")
+SEVERAL_NODES = Trait("several nodes", None, lambda run: run.ranks and run.ranks.several_nodes)
+OTHER_RANKS = Trait(
+    "a number of ranks that its sides do not give",
+    None,
+    lambda run: run.ranks and misfit(run.options.sides, run.ranks.size),
+)
+MISSING_RANKS = Trait(
+    "fewer ranks than it names", None, lambda run: run.ranks and max(run.options.slowdowns, default=0) >= run.ranks.size
+)
+MORE_RANKS_THAN_PARTS = Trait(
+    "more data parallel ranks than parts", None, lambda run: _data_ranks(run) > (run.options.parts or _data_ranks(run))
+)
+
+OF_SIDES = (TENSOR, SEQUENCE, INNER_SIDES, MODEL_SIDES, MORE_RANKS_THAN_PARTS, UNORDERED_ALGORITHM)
+"""The traits by which the planner leaves out a mesh."""
+
+A_PUBLISHED_MODEL = f"a published {{--model}} with it, such as {TESTED[0]}"
+ITS_OWN_SIZES = "none for a published model: its config.json has its sizes"
+VIRTUAL_RANKS = "{--virtual} and a number of ranks with it"
+
+RULES = (
+    needs(EXPERTS_OPTION, NO_GPT, "{--model} gpt with it"),
+    needs(PER_TOKEN, NO_EXPERTS, "{--experts} with it"),
+    needs(PER_TOKEN, FEWER_EXPERTS, lambda run: f"at most the {run.options.experts} of {{--experts}}"),
+    needs(LORA, BUILT_IN, A_PUBLISHED_MODEL),
+    needs(FROM_SCRATCH, BUILT_IN, A_PUBLISHED_MODEL),
+    excludes(FROM_SCRATCH, LORA, "none with {it}, which starts from random weights"),
+    excludes(FROM_SCRATCH, INIT_WEIGHTS, "none with {it}, which starts from random weights"),
+    excludes(PUBLISHED, HIDDEN, ITS_OWN_SIZES),
+    excludes(PUBLISHED, CHANNELS, ITS_OWN_SIZES),
+    excludes(PUBLISHED, SIZE, ITS_OWN_SIZES),
+    excludes(CNN, MANY_CHANNELS, "one or two convolutions"),
+    needs(REINITIALISE, RANDOM_START, "{--init_weights} with it"),
+    needs(NESTEROV, NO_MOMENTUM, "a {--momentum} above 0 with it, found 0"),
+    excludes(STREAM, GLOBAL_BATCH, "none with {it}, which has its own batches"),
+    needs(MICROBATCHES, SMALLER_BATCH, lambda run: f"at most the {run.options.global_batch} samples of a step"),
+    excludes(TF32, NO_CUDA, "cuda with {it}, a mode of its tensor cores", tolerated=True),
+    excludes(GRAPHS, CPU, "cuda with {it}"),
+    excludes(GRAPHS, MICROBATCHES, "1 with {it}"),
+    excludes(GRAPHS, DROPOUT, "0 with {it}: each launch would drop the same numbers"),
+    excludes(GRAPHS, EXPERTS, "none with {it}: their tokens are routed on the host"),
+    excludes(GRAPHS, MODEL_SIDES, "data parallel ranks alone with {it}"),
+    excludes(GRAPHS, PLANNED, "none with {it}"),
+    excludes(GRAPHS, RECOMPUTE, "none with {it}, which records the plain pass", tolerated=True),
+    excludes(GRAPHS, SHARDED_GRADIENTS, "none or optimiser with {it}"),
+    excludes(GRAPHS, SUMMED_STATISTICS, "local with {it}: a graph cannot sum over ranks between its layers"),
+    excludes(SHARED, GPU, "cpu with {it}"),
+    excludes(SHARED, ALGORITHM, "auto with {it}, which sends no gradients"),
+    excludes(SHARED, SHARD, "none with {it}, which divides the same"),
+    needs(SHARED, SEVERAL_NODES, "ranks of one node, which share their memory; found {it}"),
+    excludes(COMPRESS, SHARED, "own with {it}"),
+    excludes(COMPRESS, SHARD, "none with {it}"),
+    excludes(COMPRESS, UNUSED_ALGORITHM, "auto with {it}, which chooses its own"),
+    excludes(COMPRESS, HALF, "fp32 with {it}: the error that it keeps would be rounded, too", tolerated=True),
+    excludes(TOP_K, FP64, "fp32 with {it}"),
+    excludes(STRATEGY, SHARED, "own with {it}"),
+    excludes(STRATEGY, SHARD, "none with {it}"),
+    excludes(STRATEGY, UNUSED_ALGORITHM, "auto with {it}, which chooses its own"),
+    excludes(OWN_PACE, GPU, "cpu with {it}"),
+    excludes(OWN_PACE, MODEL_SIDES, "data parallel ranks alone with {it}, each of which goes at its own pace"),
+    needs(OWN_PACE, STREAM, "a synchronous strategy for {it}, or Samples"),
+    needs(MEMORY, NOT_PLANNED, "{--mesh} auto with it"),
+    needs(SCHEDULE, NO_PIPELINE, "{--mesh} pipeline=2 or more with it", tolerated=True),
+    excludes(
+        PIPELINE, SHARDED_GRADIENTS, "none or optimiser with {it}, whose microbatches would each send all gradients"
+    ),
+    excludes(TENSOR, MUON, "another optimiser with {it}, since it needs whole matrices; or a mesh without tensor"),
+    excludes(SEQUENCE, OWN_MODELS, "sync with {it}, since the parts of a sequence need one model"),
+    excludes(
+        SEQUENCE,
+        LOSS_OF_WHOLE_SEQUENCES,
+        "a loss that is a sum over single positions with {it}, since a rank has only a part of each sequence; if yours "
+        "is, say so by Task(..., positionwise=True)",
+    ),
+    needs(
+        MESH,
+        OTHER_RANKS,
+        lambda run: misfit(run.options.sides, run.ranks.size if run.ranks else 0),
+        instead=_without_data_side,
+    ),
+    excludes(REPRODUCIBLE, COMPRESS, "no compression with {it}: each rank would round its own gradient"),
+    excludes(REPRODUCIBLE, STRATEGY, "sync with {it}: the results of others depend on the ranks"),
+    excludes(REPRODUCIBLE, SHARED, "own with {it}"),
+    excludes(REPRODUCIBLE, GPU, "cpu with {it}: no order of the sums is fixed on GPUs"),
+    excludes(REPRODUCIBLE, INNER_SIDES, "only data and pipeline ranks with {it}: others split the sums of a sample"),
+    needs(REPRODUCIBLE, STREAM, "Samples with it, found {it}, which is another on each rank"),
+    needs(
+        REPRODUCIBLE,
+        MORE_RANKS_THAN_PARTS,
+        lambda run: (
+            f"a part for each data parallel rank, found {_data_ranks(run)} ranks for {run.options.parts} parts; start "
+            f"a run with {run.spelled('reproducible_parts', 1 << (_data_ranks(run) - 1).bit_length())}, or use fewer "
+            f"ranks"
+        ),
+    ),
+    excludes(REPRODUCIBLE, UNORDERED_ALGORITHM, _in_tree_instead),
+    needs(PARTS, NOT_REPRODUCIBLE, "{--reproducible} with it"),
+    needs(
+        SLOW,
+        MISSING_RANKS,
+        lambda run: f"ranks below {run.ranks and run.ranks.size}, found {max(run.options.slowdowns)}",
+        instead=_slow_ranks_left,
+    ),
+    needs(NETWORK, UNPLANNED_REAL, VIRTUAL_RANKS),
+    needs(TRACE, REAL, VIRTUAL_RANKS),
+    excludes(VIRTUAL, ENGINE, "none with {it}"),
+    excludes(VIRTUAL, GPU, "cpu with {it}"),
+    excludes(VIRTUAL, MPI_LIBRARY, "one of our algorithms with {it}: the MPI library cannot run on virtual ranks"),
+)
+
+
+def check_ranges(run: Description) -> None:
+    """Raise `UsageError` for the first option whose value is outside its range."""
+    for name, declaration in OPTIONS.items():
+        value = getattr(run.options, name)
+        for allowed in () if value is None else declaration.ranges:
+            if not allowed.has(value):
+                raise UsageError(f"{run.spelled(name, value)}: expected {allowed.expected}")
+
+
+def broken(run: Description) -> Iterator[Rule]:
+    """Yield the rules that a run is known to break."""
+    return (rule for rule in RULES if rule.head.holds(run) and rule.other.holds(run))
+
+
+def check(run: Description) -> list[str]:
+    """Raise `Conflict` for the first rule that a run breaks. Return a warning for each one that is tolerated."""
+    warnings = []
+    for rule in broken(run):
+        if not (rule.tolerated and run.caller == "program"):
+            conflict = Conflict(rule.message(run))
+            conflict.rule = rule
+            raise conflict
+        warnings.append(rule.message(run))
+    return warnings
+
+
+def table() -> str:
+    """Return the rules as the table of docs/limits.md, in Markdown."""
+    rows: dict[str, list[str]] = {}
+    for rule in RULES:
+        rows.setdefault(rule.head.label, []).append(rule.other.label + " (*)" * rule.tolerated)
+    lines = [f"| {head} | {'; '.join(others)} |" for head, others in rows.items()]
+    return "\n".join(["| option | does not work with |", "| --- | --- |", *lines])

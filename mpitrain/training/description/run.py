@@ -1,0 +1,121 @@
+"""The description of a run: its options, and what is known of its networks, its data and its ranks.
+
+    command line, config.toml --+                      +--> rules.py     what goes together
+                                +--> `Description` ----+--> Trainer      is built from it
+    Trainer(...) ---------------+                      +--> changes.py   what a checkpoint stores and compares
+
+A description grows as more becomes known: before a job starts it has only options. Rules about the rest wait for it.
+"""
+
+import inspect
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Literal, NamedTuple
+
+from mpitrain.parallel.footprint import unwrapped
+from mpitrain.training.description.fields import flag
+from mpitrain.training.description.network import Component, Network
+from mpitrain.training.description.options import Options
+
+Caller = Literal["command", "program"]
+
+OF_THE_STRATEGY = ("strategy", "shard", "weights", "compress")
+"""The options that a program gives as one argument, `strategy`."""
+
+FOLLOWING_THE_MESH = ("weights", "reduce", "gathered", "matrices")
+"""The arguments that `Update` gives to an optimiser."""
+
+
+class Learner(NamedTuple):
+    """One network with its optimiser. Today a run has one; the stored form and the rules take any number.
+
+    Attributes:
+        network: Its layers.
+        optimiser: The optimiser's class and settings.
+        frozen: The names of the parameters that do not learn, sorted.
+        groups: For each group of parameters: its patterns, the factor of its learning rate, and its weight decay.
+        decays: Which parameters decay: "all", or "weights".
+        schedule: Where a program's function gives the learning rate: that rate at even distances from the first step
+            to the last, as a share of the highest. Empty for a constant rate, and for a schedule that has a name.
+    """
+
+    network: Network
+    optimiser: Component
+    frozen: tuple[str, ...] = ()
+    groups: tuple[tuple[Any, ...], ...] = ()
+    decays: str = "all"
+    schedule: tuple[float, ...] = ()
+
+
+class Exchange(NamedTuple):
+    """What the rules must know of a strategy. `Strategy` explains the attributes that have the same names there."""
+
+    kind: str = "DataParallel"
+    one_model: bool = True  # it is `alike`, and not `of_own_samples`
+    own_pace: bool = False
+    keeps_gradients: bool = True
+    takes_algorithm: bool = True
+
+    @classmethod
+    def of(cls, making: Callable[..., Any], made: object = None) -> "Exchange":
+        """Describe the strategy that `making` makes. Once it is `made`, its own attributes count."""
+        kind = unwrapped(making)[0]
+        known = kind if made is None else made
+        return cls(
+            getattr(kind if made is None else type(made), "__name__", type(kind).__name__),
+            getattr(known, "alike", True) and not getattr(known, "of_own_samples", False),
+            bool(getattr(known, "own_pace", False)),
+            bool(getattr(known, "keeps_gradients", True)),
+            "algorithm" in inspect.signature(making).parameters,
+        )
+
+
+class Ranks(NamedTuple):
+    """How many ranks train, and whether they are on more than one node."""
+
+    size: int
+    several_nodes: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Description:
+    """A run in plain values.
+
+    Attributes:
+        caller: Who has described it: the command line, or a program. Messages spell the options as this one does.
+        options: Its options.
+        exchange: Its strategy.
+        learners: Its networks; none until they are built.
+        ranks: Its ranks; None until they are known.
+        steps: The steps of all its epochs; None until its data are read.
+        stream: Whether each rank brings batches of its own.
+        positionwise: Whether its loss is a sum over the positions of a sequence.
+    """
+
+    caller: Caller
+    options: Options
+    exchange: Exchange = field(default_factory=Exchange)
+    learners: tuple[Learner, ...] = ()
+    ranks: Ranks | None = None
+    steps: int | None = None
+    stream: bool = False
+    positionwise: bool = True
+
+    def named(self, name: str) -> str:
+        """Return the name of an option as the caller writes it: `--clip` or `clip=`."""
+        return flag(name) if self.caller == "command" else f"{name}="
+
+    def spelled(self, name: str, value: object) -> str:
+        """Return an option with a value as the caller writes it: `--clip 1.5` or `clip=1.5`."""
+        if self.caller == "program":
+            return f"{name}={list(value) if isinstance(value, tuple) else value!r}"
+        if value is None or value is False:
+            return f"no {flag(name)}"
+        words = value if isinstance(value, tuple) else () if value is True else (value,)
+        return " ".join([flag(name), *map(str, words)])
+
+    def given(self, name: str) -> str:
+        """Return an option with the value that it has here, as the caller has written it."""
+        if self.caller == "program" and name in OF_THE_STRATEGY:
+            return f"strategy={self.exchange.kind}"
+        return self.spelled(name, getattr(self.options, name))

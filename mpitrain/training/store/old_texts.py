@@ -1,0 +1,155 @@
+"""The text by which formats 2 to 7 know the run of a program, and how it is compared with a run of today.
+
+    data disc (checksum 43620794)
+    a network of 106 parameters (d1596797)
+    AdamW(betas=(0.9, 0.999), eps=1e-08, weight_decay=0.05), lr 0.03, clip inf
+    global batch 100, seed 0, fp32
+
+The network's checksum is that of a text with all plain attributes of its layers. To get it again, we must leave out
+those that the layers have gained since. Of ours we know which these are; of a program's own we try.
+"""
+
+import hashlib
+import math
+import re
+from collections.abc import Collection, Iterator, Sequence
+from itertools import combinations, islice
+from typing import Any, NamedTuple
+
+from mpitrain.nn.container import Container, descendants
+from mpitrain.nn.layer import Layer, described, is_plain
+from mpitrain.training.description.changes import Change
+from mpitrain.training.description.run import FOLLOWING_THE_MESH, Description
+
+ATTRIBUTES = {
+    "Activation": "in_place",
+    "Attention": "adapter each biased scale queries_a_key width heads causal rotary with_bias",
+    "AveragePool2d": "window",
+    "BatchNorm": "channels epsilon momentum",
+    "Branches": "join",
+    "ConvTranspose2d": "output_padding",
+    "Convolution": "window inputs outputs groups bias",
+    "DLRM": "tables",
+    "Dropout": "p level",
+    "Embedding": "count width padding",
+    "GroupNorm": "groups channels eps",
+    "LayerNorm": "with_bias width eps",
+    "LearnedPositions": "longest width",
+    "Linear": "adapter inputs outputs bias transposed activation",
+    "MaxPool2d": "window",
+    "MixtureOfExperts": "width hidden experts per_token balance activation",
+    "Pretrained": "always_frozen notes",
+    "Recurrent": "inputs hidden last",
+    "Subsample": "outputs",
+    "WeightNormConv1d": "channels kernel groups",
+}
+"""The attributes that each of our layers had in format 7, besides those of its bases. This table never changes."""
+
+MOST_TRIES = 2000
+"""How many sets of gained attributes are tried, the smallest first."""
+
+
+class Built(NamedTuple):
+    """What such a text says of a run, and its description does not."""
+
+    model: Layer
+    optimiser: object
+    groups: Sequence[Sequence[Any]]
+    first_lr: float
+
+
+def text_changes(text: str, run: Description, built: Built) -> Iterator[Change]:
+    """Yield what differs between the run of a stored text and this one."""
+    was, now = _statements(text), _statements(_text_of(run, built))
+    if is_network_of(text, built.model):
+        del was["a network"], now["a network"]
+    for name in was | now:
+        old, new = was.get(name), now.get(name)
+        if old != new and not (name.startswith("setting") and None in (old, new)):
+            yield Change(old or f"no {name}", new or f"no {name}", allowed=name == "lr")
+
+
+def _text_of(run: Description, built: Built) -> str:
+    options, frozen = run.options, run.learners[0].frozen
+    count = sum(math.prod(parameter.shape) for parameter in built.model.parameters())
+    lines = [
+        f"data {options.data} (checksum 0)",
+        f"a network of {count} parameters ({_digest(_as_text(built.model, ()))})",
+        f"{described(built.optimiser)}, lr {built.first_lr:g}, clip {options.clip or math.inf:g}",
+        f"global batch {options.global_batch or 0}, seed {options.seed}, {options.precision}",
+    ]
+    lines += [f"{len(frozen)} frozen parameters ({_digest(repr(list(frozen)))})"] * bool(frozen)
+    lines += [f"reproducible in {options.parts} parts"] * bool(options.parts)
+    lines += [f"groups {[tuple(group) for group in built.groups]}"] * bool(built.groups)
+    return "".join(f"{line}\n" for line in lines)
+
+
+STATEMENTS = {
+    "data": r"\A(?s:(data .*)) \(checksum \w+\)$",
+    "a network": r"^(a network of .*)$",
+    "optimiser": r"^(\w+)\(.*\), lr ",
+    "lr": r"\), (lr \S+), clip",
+    "clip": r", (clip (?!0$|inf$)\S+)$",
+    "global batch": r"^(global batch \d+)",
+    "seed": r"^global batch \d+, (seed \S+),",
+    "precision": r"^global batch .*, (\w+)$",
+    "frozen parameters": r"^(\d+ frozen parameters .*)$",
+    "reproducible parts": r"^(reproducible in .*)$",
+    "groups": r"^(groups .*)$",
+}
+
+
+def _statements(text: str) -> dict[str, str]:
+    """Return the things that a text says, by name. Each setting of the optimiser is one of them."""
+    found = {name: said[1] for name, pattern in STATEMENTS.items() if (said := re.search(pattern, text, re.MULTILINE))}
+    settings = "".join(re.findall(r"^\w+\((.*)\), lr ", text, re.MULTILINE))
+    for setting in re.split(r", (?=\w+=)", settings):
+        if (name := setting.partition("=")[0]) not in FOLLOWING_THE_MESH:
+            found[f"setting {name}"] = setting
+    return found
+
+
+def is_network_of(text: str, model: Layer) -> bool:
+    """Return whether a stored text has the checksum of this network, or of it without some gained attributes."""
+    own = [layer for _, layer in descendants(model) if not _is_ours(type(layer))]
+    doubtful = {(type(layer), name) for layer in own for name in _attributes(layer) if not _is_old(layer, name)}
+    names = sorted({name for _, name in doubtful})
+    # An attribute comes to one class, or through a base to all that have it.
+    gains = [{pair for pair in doubtful if pair[1] == name} for name in names]
+    gains += [{pair} for pair in sorted(doubtful, key=repr) if {pair} not in gains]
+    tries = (set().union(*some) for count in range(len(gains) + 1) for some in combinations(gains, count))
+    return any(f"parameters ({_digest(_as_text(model, gained))})" in text for gained in islice(tries, MOST_TRIES))
+
+
+def _as_text(layer: Layer, gained: Collection[tuple[type, str]]) -> str:
+    """Return the `repr` that a layer had in format 7, without the attributes that some classes have `gained`."""
+    kind = type(layer)
+    if not _is_ours(kind.__repr__):
+        return repr(layer)
+    kept = [
+        f"{name}={value!r}"
+        for name, value in _attributes(layer).items()
+        if (_is_old(layer, name) if _is_ours(kind) else (kind, name) not in gained)
+    ]
+    lines = [f"{kind.__name__}({', '.join(kept)})"]
+    if isinstance(layer, Container):
+        lines += [f"{name}: {_as_text(one, gained)}".replace("\n", "\n    ") for name, one in layer.layers.items()]
+        lines += [f"{user} is {owner}" for user, owner in layer.ties.items()]
+    return "\n    ".join(lines)
+
+
+def _attributes(layer: Layer) -> dict[str, Any]:
+    return {name: value for name, value in vars(layer).items() if name[0] != "_" and name != "path" and is_plain(value)}
+
+
+def _is_old(layer: Layer, name: str) -> bool:
+    """Return whether one of our classes has given a layer this attribute in format 7."""
+    return any(name in ATTRIBUTES.get(base.__name__, "").split() for base in type(layer).__mro__ if _is_ours(base))
+
+
+def _is_ours(thing: Any) -> bool:
+    return str(getattr(thing, "__module__", "")).startswith("mpitrain.")
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:8]

@@ -1,0 +1,282 @@
+"""From the description of a run to the parts of a trainer: rules, partition, strategy, replica, passes."""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.array import Array
+from mpitrain.data import Stream
+from mpitrain.data.samples import Inputs
+from mpitrain.data.schema import schema_in
+from mpitrain.device import Device, find
+from mpitrain.engines.agreement import agreed
+from mpitrain.errors import UsageError
+from mpitrain.log import logger
+from mpitrain.models.task import Task
+from mpitrain.native import kernel_path
+from mpitrain.nn.cost import InputMismatch
+from mpitrain.nn.layer import Layer
+from mpitrain.nn.layout import ON_DEVICES
+from mpitrain.nn.predict import checked_inputs, rows_of
+from mpitrain.nn.selection import select
+from mpitrain.optim import Optimiser
+from mpitrain.optim.groups import ParameterGroup
+from mpitrain.parallel.fixed_tree import Turns
+from mpitrain.parallel.footprint import unwrapped
+from mpitrain.parallel.mesh import REPLICAS, Mesh
+from mpitrain.parallel.partition import ModelPartition
+from mpitrain.parallel.strategies.strategy import Strategy
+from mpitrain.parallel.update import GroupSettings, Update
+from mpitrain.training.batches import Batches, PartBatches, StreamBatches, name_of
+from mpitrain.training.description import rules
+from mpitrain.training.description.network import Component, describe_network, settings_of
+from mpitrain.training.description.options import Options
+from mpitrain.training.description.precision import PRECISIONS
+from mpitrain.training.description.run import FOLLOWING_THE_MESH, Description, Exchange, Learner, Ranks
+from mpitrain.training.trainer.capacity import check_memory
+from mpitrain.training.trainer.cleanup import close_unused
+from mpitrain.training.trainer.cuda_graph import GraphedPasses
+from mpitrain.training.trainer.initial import Initial, describe_start, normalised_as_before, start_of
+from mpitrain.training.trainer.own_pace import OwnPace
+from mpitrain.training.trainer.passes import Passes, batches_of
+from mpitrain.training.trainer.replica import Replica, own_part, placed
+from mpitrain.training.trainer.reproducible import ReproduciblePasses, algorithm_for, prepare
+from mpitrain.training.trainer.same_data import known_by
+from mpitrain.world import World
+
+
+class Ingredients(NamedTuple):
+    """What a trainer needs besides the plain values of its description. `Trainer` explains these.
+
+    If there is no `mesh`, it is made from the options. `slowdown` is this rank's own.
+    """
+
+    model: Layer
+    task: Task
+    samples: Any
+    optimiser: Callable[..., Optimiser]
+    strategy: Callable[..., Strategy]
+    lr: float | Callable[[int, int], float]
+    device: Device | None = None
+    mesh: Mesh | None = None
+    initial: Initial = None
+    reinitialise: str | Sequence[str] = ()
+    groups: Sequence[ParameterGroup] = ()
+    decays: str = "all"
+    slowdown: float = 1.0
+
+
+class Assembly(NamedTuple):
+    """The parts of a trainer.
+
+    Attributes:
+        run: The description, with the network, the optimiser, the strategy and the ranks.
+        passes: They have the mesh, the replica and the strategy.
+        samples: The samples, normalised as the starting weights expect it.
+        shown: Some numbers by which they are known.
+        positions: The number of predictions that a sample has.
+    """
+
+    run: Description
+    passes: Passes
+    samples: Any
+    shown: tuple[float, ...]
+    positions: int
+
+
+class FirstSample(NamedTuple):
+    """The `inputs` of one sample, its number of predictions, and its length if it is padded (else 0)."""
+
+    inputs: Inputs
+    positions: int
+    padded_length: int
+
+
+def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
+    """Build the parts of a trainer. Raise `UsageError` on all ranks if they do not fit together. Collective."""
+    model, device = given.model, given.device or find("cpu")
+    _check_counts(given.samples)
+    run = _with_facts(world, run, given)
+    warnings = agreed(world, lambda: rules.check(run))
+    agreed(world, kernel_path)
+    close_unused(world)
+    options = run.options
+    mesh = given.mesh or Mesh(world, **options.sides)
+    for warning in warnings if world.rank == 0 else ():
+        logger.warning("%s; the training goes on", warning)
+    if options.precision == "tf32" and device.name == "cuda":
+        agreed(world, device.allow_tf32)
+    if options.reproducible:
+        prepare(world, run)
+    start = agreed(world, lambda: start_of(model, given.initial, given.reinitialise))
+    if given.initial is None and world.rank == 0:
+        describe_start(model, start)
+    samples = normalised_as_before(given.samples, start, world.rank == 0)
+    shown = known_by(world, samples)
+    try:
+        first = _first_sample(samples, options, mesh, given.task)
+        partition = _partition(run, given, mesh, device, first.inputs, start.weights)
+        making = given.strategy
+        if options.reproducible:
+            learning = partition.whole.only(partition.whole.parameters.keys() - set(run.learners[0].frozen))
+            making = partial(making, **algorithm_for(making, mesh, learning))
+        strategy = _strategy(options, given._replace(strategy=making), mesh, device, partition)
+        run = _with_made(run, making, strategy)
+        agreed(world, lambda: rules.check(run))  # a function may have hidden their classes
+        replica = Replica(partition, task_for(given.task, samples), strategy.values, device, options.seed)
+        _bind(replica, strategy, own_part(first.inputs, mesh), options.recompute)
+    except InputMismatch as error:
+        raise UsageError(f"the network does not take {name_of(samples)}: {error}", agreed=True) from error
+    kind: Callable[..., Passes] = GraphedPasses if options.graphs else OwnPace if strategy.own_pace else Passes
+    if options.reproducible:
+        kind = partial(ReproduciblePasses, algorithm=unwrapped(making)[1]["algorithm"])
+    passes = kind(options, mesh, replica, strategy, first.padded_length)
+    replica.own(model)
+    return Assembly(run, passes, samples, shown, first.positions)
+
+
+def _check_counts(samples: Any) -> None:
+    if not isinstance(samples, Stream) and samples.count < 1:
+        raise UsageError(f"{name_of(samples)}: no samples to train on, expected some", agreed=True)
+    if not isinstance(samples, Stream) and samples.test_count < 1:
+        raise UsageError(f"{name_of(samples)}: no samples are held out, expected some to evaluate with", agreed=True)
+
+
+def _with_facts(world: World, run: Description, given: Ingredients) -> Description:
+    """Return the description with what the rules must know of network, data and ranks."""
+    optimiser = unwrapped(given.optimiser)[0]
+    learner = Learner(
+        describe_network(given.model),
+        Component(getattr(optimiser, "__name__", type(optimiser).__name__)),
+        frozen=tuple(sorted(frozen_parameters(given.model, run.options.freeze or ()))),
+        groups=tuple(_checked(group) for group in given.groups),
+        decays=given.decays,
+    )
+    return replace(
+        run,
+        learners=(learner,),
+        ranks=ranks_of(world),
+        stream=isinstance(given.samples, Stream),
+        positionwise=given.task.positionwise or _is_built_in(given.task.loss),
+    )
+
+
+def ranks_of(world: World) -> Ranks:
+    """Return what the rules must know of a world."""
+    return Ranks(world.size, several_nodes=world.node_size < world.size)
+
+
+def _with_made(run: Description, making: Callable[..., Strategy], strategy: Strategy) -> Description:
+    """Return the description with the strategy and the optimiser as they were made."""
+    made = strategy.update.plain
+    settings = {name: value for name, value in settings_of(made).items() if name not in FOLLOWING_THE_MESH}
+    learner = run.learners[0]._replace(optimiser=Component(type(made).__name__, settings))
+    return replace(run, learners=(learner,), exchange=Exchange.of(making, strategy))
+
+
+def task_for(task: Task, samples: Any) -> Task:
+    """Return the task with its score in the unit of the samples' targets."""
+    schema = schema_in(samples)
+    return task if schema is None else task.in_unit(schema.target_deviation)
+
+
+def _first_sample(samples: Any, options: Options, mesh: Mesh, task: Task) -> FirstSample:
+    if not samples.test_count:
+        return FirstSample(rows_of(checked_inputs(samples.example, None)[0], slice(0, 1)), 1, 0)
+    kind: Callable[..., Batches] = StreamBatches if isinstance(samples, Stream) else Batches
+    if options.parts:  # which parts this rank has does not matter here
+        kind = partial(PartBatches, turns=Turns(options.parts, [None]))
+    batches = batches_of(kind, samples, options, mesh, task.ignored_label)
+    first = batches.checked(samples.test_batch(slice(0, 1)))
+    length = 0 if first.mask is None else first.mask.shape[1]
+    return FirstSample(first.inputs, batches.predictions or length or 1, length)
+
+
+def _partition(
+    run: Description, given: Ingredients, mesh: Mesh, device: Device, sample: Inputs, initial: Mapping[str, Array]
+) -> ModelPartition:
+    """Cut the network for this rank, and lay its parameters out for the device."""
+    inputs = placed(find("cpu"), own_part(sample, mesh, first=True), np.dtype(np.float32))
+    schedule, frozen = run.options.pipeline or "1f1b", frozenset(run.learners[0].frozen)
+    partition = ModelPartition(given.model, mesh, schedule, inputs, device.xp.empty, frozen)
+    if initial:
+        partition.layout, partition.frozen = partition.layout.starting(initial), partition.frozen.starting(initial)
+    if not device.on_host:
+        partition.frozen = partition.frozen.aligned(ON_DEVICES)
+        if _is_built_in(given.strategy):  # a program's own expects vectors without padding
+            partition.layout = partition.layout.aligned(ON_DEVICES)
+    return partition
+
+
+def _strategy(options: Options, given: Ingredients, mesh: Mesh, device: Device, partition: ModelPartition) -> Strategy:
+    """Make the strategy, which makes the vectors and the optimiser."""
+    precision = PRECISIONS[options.precision]
+    updating = partial(
+        Update,
+        world=mesh[REPLICAS],
+        partition=partition,
+        optimiser=given.optimiser,
+        decays=given.decays,
+        clip=options.clip or math.inf,
+        average=options.average,
+        scaled=precision.scaled,
+        settings=group_settings(given.model, given.groups),
+        reproducible=bool(options.reproducible),
+    )
+    if device.on_host:
+        check_memory(mesh, partition, given.strategy, given.optimiser, precision.dtype, options.average > 0)
+    return given.strategy(mesh[REPLICAS], partition.layout, updating, seed=options.seed, dtype=precision.dtype)
+
+
+def _bind(replica: Replica, strategy: Strategy, sample: Inputs, recompute: bool) -> None:
+    """Bind the layers to the strategy's vectors, and wrap them as the options and the strategy need it."""
+    replica.bind(strategy.gradients, sample)
+    if recompute:
+        replica.recompute()
+    replica.forget_below_lowest()
+    stage = replica.partition.stage
+    stage.parts = [strategy.asking(part) for part in stage.parts]
+
+
+def frozen_parameters(model: Layer, freeze: Sequence[str]) -> frozenset[str]:
+    """Return the names of the frozen parameters. Raise `UsageError` if nothing is left to learn."""
+    if not (patterns := [*model.always_frozen, *freeze]):
+        return frozenset()
+    frozen = select(model, patterns, "freeze")
+    if len(frozen) == len(model.parameters()):
+        last = model.parameters()[-1].name.partition(".")[0]
+        raise UsageError(
+            f"freeze: all parameters are frozen, expected some that learn; add an exception, such as '!{last}'",
+            agreed=True,
+        )
+    return frozen
+
+
+def _checked(group: ParameterGroup) -> tuple[Any, ...]:
+    """Return a group as plain values. Raise if it is none, or has a wrong number."""
+    if not isinstance(group, ParameterGroup):
+        raise TypeError(f"groups: found {group!r}, expected a list of mpitrain.optim.ParameterGroup")
+    for name in GroupSettings._fields:
+        if (value := getattr(group, name)) is not None and not 0 <= value < math.inf:
+            raise UsageError(f"groups {group.patterns}: {name} {value}: expected 0 or more", agreed=True)
+    patterns = (group.patterns,) if isinstance(group.patterns, str) else tuple(group.patterns)
+    return patterns, *(None if value is None else float(value) for value in group[1:])
+
+
+def group_settings(model: Layer, groups: Sequence[ParameterGroup]) -> dict[str, GroupSettings]:
+    """Return the settings of each parameter that belongs to a group."""
+    settings: dict[str, GroupSettings] = {}
+    for group in groups:
+        given = {name: value for name in GroupSettings._fields if (value := getattr(group, name)) is not None}
+        for name in select(model, group.patterns, "groups"):
+            settings[name] = settings.get(name, GroupSettings())._replace(**given)
+    return settings
+
+
+def _is_built_in(function: Callable[..., Any]) -> bool:
+    """Return whether a strategy or a loss is one of mpitrain's."""
+    return str(getattr(unwrapped(function)[0], "__module__", "")).startswith("mpitrain.")

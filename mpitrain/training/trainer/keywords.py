@@ -1,0 +1,176 @@
+"""A program's front end: the arguments of `Trainer` become a description of the run, and its ingredients."""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from difflib import get_close_matches
+from typing import Any, TypeVar
+
+import numpy as np
+
+from mpitrain.data import Stream
+from mpitrain.device import Device
+from mpitrain.errors import UsageError
+from mpitrain.models.task import Task
+from mpitrain.optim.groups import ParameterGroup
+from mpitrain.parallel import SHARDED, SharedWeights
+from mpitrain.parallel.footprint import unwrapped
+from mpitrain.parallel.mesh import Mesh
+from mpitrain.training.batches import name_of
+from mpitrain.training.description.options import AUTO, OPTIONS, PARTS, Options
+from mpitrain.training.description.rules import check_ranges
+from mpitrain.training.description.run import Description, Exchange
+from mpitrain.training.trainer.assembly import Ingredients
+
+Group = TypeVar("Group")
+
+SAMPLES_HAVE = ("test_count", "count", "batch", "test_batch")
+
+OBJECTS = ("device", "mesh", "groups", "decays", "slowdown")
+"""The keywords that are `Ingredients`."""
+
+KEYWORDS = {*OBJECTS, *(name for name, declaration in OPTIONS.items() if declaration.keyword)}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Optimisation:
+    """The options of a `Trainer` that say which parameters learn, and how gradients move them.
+
+    Attributes:
+        freeze: Patterns of the parameters that do not learn: a layer's path such as "encoder", or wildcards such as
+            "*.bias". A pattern that begins with "!" makes an exception. Frozen parameters get no gradient, have no
+            state in the optimiser, and are never sent.
+        groups: Parameters with a learning rate or a weight decay of their own.
+        clip: The limit for the norm of the gradient; a larger one is scaled down to it. 0 means no limit, too.
+        average: The decay of a moving average of the weights, which is what is evaluated and saved; 0 for none.
+        decays: "all", or "weights" to leave parameters of one dimension, such as biases, out of the weight decay.
+    """
+
+    freeze: str | Sequence[str] = ()
+    groups: Sequence[ParameterGroup] = ()
+    clip: float = math.inf
+    average: float = 0.0
+    decays: str = "all"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Parallelism:
+    """The options of a `Trainer` that say how the ranks share the work.
+
+    Attributes:
+        mesh: A `Mesh`, or its sides such as "pipeline=2,tensor=2". Default: all ranks are data parallel.
+        pipeline: The schedule of the pipeline's stages, such as "1f1b" or "gpipe".
+        microbatches: Into how many parts each rank's samples are cut; their gradients are added.
+        recompute: Keep only the input of each block for the backward, and compute the rest again.
+        slowdown: Make this rank take so many times as long, to try what the others do then.
+        reproducible: Compute the same bits on any number of ranks. It limits BLAS to one thread in this process.
+        reproducible_parts: Into how many parts such a run cuts its global batch: the most data parallel ranks that it
+            can use. Each part is a microbatch.
+    """
+
+    mesh: Mesh | str | None = None
+    pipeline: str = "1f1b"
+    microbatches: int = 1
+    recompute: bool = False
+    slowdown: float = 1.0
+    reproducible: bool = False
+    reproducible_parts: int = PARTS
+
+
+@dataclass(frozen=True, kw_only=True)
+class Computation:
+    """The options of a `Trainer` that say where it computes, and with which numbers.
+
+    Attributes:
+        device: The CPU by default. For another device, the trainer's world must give memory of that device.
+        precision: The type of the network's numbers: "fp32", "tf32", "bf16", "fp16" or "fp64".
+        graphs: Record the pass over a batch as one CUDA graph.
+    """
+
+    device: Device | None = None
+    precision: str = "fp32"
+    graphs: bool = False
+
+
+def translated(given: Ingredients, keywords: Mapping[str, Any]) -> tuple[Description, Ingredients]:
+    """Return the description of a program's run, and the ingredients with those that are among the `keywords`.
+
+    Raises:
+        TypeError: An argument is unknown, missing, or of the wrong kind.
+        UsageError: A value is outside its range.
+    """
+    for name in keywords.keys() - KEYWORDS:
+        meant = "".join(f"; did you mean {near!r}?" for near in get_close_matches(name, KEYWORDS, 1))
+        raise TypeError(f"Trainer() got an unexpected keyword argument {name!r}{meant}")
+    _check_task_and_samples(given.task, given.samples, keywords["global_batch"])
+    mesh, freeze = keywords["mesh"], keywords["freeze"] or ()
+    given = given._replace(**{name: keywords[name] for name in OBJECTS})
+    given = given._replace(mesh=mesh if isinstance(mesh, Mesh) else None)
+    values = {name: _plain(value) for name, value in keywords.items() if name not in OBJECTS}
+    values |= _of_strategy(given.strategy) | {
+        "data": name_of(given.samples),
+        "lr": None if callable(given.lr) else _plain(given.lr),
+        "steps": values["steps"] or None,
+        "freeze": (freeze,) if isinstance(freeze, str) else tuple(freeze) or None,
+        "clip": None if values["clip"] == math.inf else values["clip"],
+        "device": getattr(given.device or "cpu", "name", given.device or "cpu"),
+        "mesh": str(mesh) if mesh else None,
+        "reproducible": bool(values["reproducible"]) or None,
+    }
+    if not values["reproducible"] and values["reproducible_parts"] == PARTS:
+        values["reproducible_parts"] = None
+    run = Description(caller="program", options=Options(**values), exchange=Exchange.of(given.strategy))
+    check_ranges(run)
+    if mesh == AUTO:
+        raise UsageError("mesh='auto': expected sizes such as 'data=2,tensor=2'; `mpitrain mesh` lists the fastest")
+    if isinstance(given.device, str):
+        raise UsageError(f"device={given.device!r}: expected a Device, such as mpitrain.device.find({given.device!r})")
+    if given.decays not in ("all", "weights"):
+        raise UsageError(f"decays={given.decays!r}: expected 'all' or 'weights'")
+    return run, given
+
+
+def _plain(value: Any) -> Any:
+    """Return a NumPy number as one of Python's."""
+    return value.item() if isinstance(value, np.generic | np.ndarray) and not value.ndim else value
+
+
+def _of_strategy(making: Callable[..., Any]) -> dict[str, Any]:
+    """Return the options of the command line that stand for a strategy."""
+    kind, arguments = unwrapped(making)
+    found: dict[str, Any] = {"shard": next((shard for shard, one in SHARDED.items() if one is kind), None)}
+    if kind is SharedWeights:
+        found["weights"] = "shared"
+    elif kind not in SHARDED.values():
+        found["strategy"] = getattr(kind, "__name__", type(kind).__name__)
+    if (compressor := unwrapped(arguments.get("compress"))[0]) is not None:  # type: ignore[arg-type]
+        found["compress"] = getattr(compressor, "__name__", type(compressor).__name__)
+    if isinstance(arguments.get("algorithm"), str):
+        found["algorithm"] = arguments["algorithm"]
+    return found
+
+
+def _check_task_and_samples(task: Any, samples: Any, global_batch: int | None) -> None:
+    if not isinstance(task, Task):
+        raise TypeError(f"task {task!r}: expected a Task, such as mpitrain.models.CLASSES, before the samples")
+    names = ["loss", "train_loss", *{task.score.key} - {"loss"}, *(metric.name for metric in task.metrics)]
+    for name in names:
+        if names.count(name) > 1:
+            raise UsageError(f"metric {name}: the task has another result of that name, expected a name of its own")
+    if isinstance(samples, Stream):
+        return
+    for name in SAMPLES_HAVE:
+        if not hasattr(samples, name):
+            raise TypeError(
+                f"samples: {type(samples).__name__} has no {name}, expected Samples or a Stream; for a list or a data "
+                f"set, use mpitrain.data.from_dataset"
+            )
+    if global_batch is None:
+        raise TypeError("Trainer() needs the argument global_batch: the samples of all ranks in one step")
+
+
+def grouped(kind: Callable[..., Group], options: Options, given: Ingredients) -> Group:
+    """Return one of the three groups, with the values that a trainer has."""
+    values = options.values() | given._asdict() | {"mesh": given.mesh or options.mesh}
+    names = kind.__dataclass_fields__  # type: ignore[attr-defined]
+    return kind(**{name: values[name] for name in names if values[name] is not None})

@@ -1,0 +1,160 @@
+"""How a step gets its gradients: the forward and backward of this rank's microbatches.
+
+`Passes` is the plain way, and the interface of the others:
+
+    cuda_graph.py      records the pass once, and launches it as a whole
+    reproducible.py    sums a fixed number of parts in a fixed order
+    own_pace.py        each rank takes the next batch when it is ready
+"""
+
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.data import Stream
+from mpitrain.data.batch import Batch
+from mpitrain.nn.layer import Call
+from mpitrain.parallel.gradients import GradientAccumulator
+from mpitrain.parallel.mesh import OWN_PARAMETERS, OWN_SAMPLES, Mesh
+from mpitrain.parallel.pipeline import Microbatch
+from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
+from mpitrain.training.batches import Batches, StreamBatches, Totals
+from mpitrain.training.description.options import Options
+from mpitrain.training.trainer.replica import Replica
+
+
+class Meeting(NamedTuple):
+    """Ranks at their own pace have waited for each other: the steps that are done, and the sums of what they asked."""
+
+    done: int
+    asked: tuple[float, ...]
+
+
+class Passes:
+    """The passes of one rank through its `replica`, whose gradients go to the `strategy`.
+
+    `counted_length` is the length of the padded sample on which the replica has counted its operations; 0 for none.
+
+    Attributes:
+        gradients: Adds up those of the microbatches.
+        own_sums: The sums of loss and score of this rank's last pass.
+        flops: The operations that this rank has done in its steps, as nn/cost.py counts them.
+        together: The ranks whose samples make one gradient.
+    """
+
+    def __init__(self, options: Options, mesh: Mesh, replica: Replica, strategy: Strategy, counted_length: int):
+        self.options, self.mesh, self.replica, self.strategy = options, mesh, replica, strategy
+        self.world, self.partition, self._counted_length = mesh.world, replica.partition, counted_length
+        self.together = mesh[OWN_PARAMETERS] if strategy.of_own_samples else mesh.world
+        self.gradients = self._accumulator()
+        self.own_sums: tuple[Any, Any] = 0.0, 0.0
+        self.flops = 0.0
+
+    def _accumulator(self) -> GradientAccumulator:
+        return GradientAccumulator(self.partition, self.strategy, self.options.microbatches or 1)
+
+    def deal(self, samples: Any, ignored: int | None) -> Batches:
+        """Return the batches that these passes take of some samples. `ignored`: the label that does not count."""
+        return batches_of(
+            StreamBatches if isinstance(samples, Stream) else Batches, samples, self.options, self.mesh, ignored
+        )
+
+    def continue_at(self, done: int) -> None:
+        """Take note that a checkpoint has put all ranks at this step. Collective."""
+
+    def next_step(self, done: int, asked: tuple[float, ...]) -> int | Meeting:
+        """Return the number of the step that this rank takes after so many are `done`, unless ranks meet instead."""
+        return done
+
+    def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
+        """Compute the gradients of the mean loss over the `counted` targets. Buckets go out meanwhile."""
+        scale = self.strategy.update.scale
+        microbatches = [
+            self._microbatch(batches, step, number, counted, scale) for number in range(batches.microbatches)
+        ]
+        self._run(microbatches, counted)
+
+    def _run(self, microbatches: list[Microbatch], counted: Totals) -> None:
+        self.gradients.begin()
+        self.own_sums = self.partition.stage.run(microbatches, self._forward_done)
+        self.gradients.end()
+
+    def _microbatch(self, batches: Batches, step: int, number: int, counted: Totals, scale: float) -> Microbatch:
+        """Return a microbatch of a step. Unless it may have a mask, it is read when a stage asks for it."""
+        replica, (samples, counts) = self.replica, batches.dealt(step, number)
+        taken: Callable[[], Batch] = cache(partial(batches.take, step, number))
+        mask = None if batches.fixed else replica.place_mask(taken().mask, len(samples))
+        # Operations were counted for one sample; a batch without its spare padding has another length.
+        work = len(samples) * (1 if mask is None else mask.shape[1] / (self._counted_length or mask.shape[1]))
+        positions, taken = replica.own_positions(taken, self.computed)
+        call = Call(
+            True,
+            self.options.seed,
+            step,
+            samples,
+            self._sum_over_samples(),
+            mask=mask,
+            counts=counts,
+            positions=positions,
+            sample_weight=scale / (counted.samples or 1),
+        )
+        return Microbatch(
+            len(samples),
+            lambda: replica.place(taken().inputs),
+            call,
+            lambda output: replica.loss(output, taken(), scale / (counted.targets or 1)),
+            lambda part, back: self.computed(replica.flops(part, back) * work),
+            partial(self._finished, work, number),
+            accumulate=self.gradients.accumulate(number),
+        )
+
+    def _sum_over_samples(self) -> Callable[..., Any] | None:
+        """Return the allreduce of the ranks that have the same layers and other samples; None if there are none."""
+        others = self.mesh[OWN_SAMPLES[1:] if self.strategy.of_own_samples else OWN_SAMPLES]
+        return others.allreduce if others.size > 1 else None
+
+    def _forward_done(self, loss_sum: Any, score_sum: Any) -> None:
+        """Tell the strategy the loss. Of a network in parts no rank knows it alone: `summed` adds it at the end."""
+        self.strategy.scored(*((loss_sum, score_sum) if self.partition.complete else (0.0, 0.0)))
+
+    def _finished(self, samples: float, number: int, unit: str) -> None:
+        """Take note that a microbatch's backward is past a unit."""
+        self.computed(self.replica.unit_flops.get(unit, 0.0) * samples)
+        self.gradients.finished(number, unit)
+
+    def computed(self, flops: float) -> None:
+        """Count operations that this rank has done. A virtual rank takes their time."""
+        self.flops += flops
+        self.world.compute(flops=flops)
+
+    def summed(self, exchanged: Exchanged) -> Exchanged:
+        """Return what the strategy has exchanged, with the sums of all ranks that have parts of the network.
+
+        If replicas have models of their own, the sums are this replica's. Collective.
+        """
+        if self.partition.complete:
+            return exchanged
+        strategy = self.strategy
+        summing = self.world if strategy.alike else self.together
+        loss, score, *answered = map(float, summing.allreduce(np.array([*map(float, self.own_sums), *strategy.asked])))
+        exchanged = exchanged._replace(loss_sum=loss, score_sum=score)
+        return exchanged._replace(asked=tuple(answered)) if strategy.alike else exchanged
+
+
+def batches_of(
+    kind: Callable[..., Batches], samples: Any, options: Options, mesh: Mesh, ignored: int | None
+) -> Batches:
+    """Return batches of some `kind` that deal the samples as the options say."""
+    return kind(
+        mesh.world,
+        samples,
+        options.global_batch or 0,
+        options.epochs or 1,
+        options.steps,
+        microbatches=options.microbatches or 1,
+        seed=options.seed,
+        mesh=mesh,
+        ignored=ignored,
+    )
