@@ -1,15 +1,28 @@
-"""Writing safetensors files piece by piece: their tensors together may be more than there is memory for."""
+"""Safetensors files: read by mapping them, and written piece by piece, so that they may be larger than the memory.
+
+8 bytes: length of the header, little-endian | the header, JSON | the tensors' bytes, rows first, little-endian
+header: {"images": {"dtype": "U8", "shape": [60, 8, 8], "data_offsets": [0, 3840]}, "__metadata__": {...}, ...}
+"""
 
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from math import prod
-from typing import Any
+from pathlib import Path
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.array_files import DTYPES
+from mpitrain.errors import UsageError
+from mpitrain.files import parsing, unreadable
 
+LENGTH = 8  # bytes
+EXPECTED, AGAIN = "a .safetensors file", "; fetch it again"
+
+DTYPES = {
+    "BOOL": "bool", "U8": "u1", "I8": "i1", "U16": "<u2", "I16": "<i2", "U32": "<u4", "I32": "<i4", "U64": "<u8",
+    "I64": "<i8", "F16": "<f2", "BF16": "bfloat16", "F32": "<f4", "F64": "<f8",
+}  # fmt: skip
 KINDS = {np.dtype(code).name: name for name, code in DTYPES.items() if code != "bfloat16"} | {"bfloat16": "BF16"}
 """What safetensors calls NumPy's types."""
 
@@ -30,4 +43,100 @@ def safetensors(
     head = json.dumps(table).encode()
     head = head.ljust(-(-len(head) // 8) * 8)
     numbers = (np.ascontiguousarray(array).reshape(-1).view(np.uint8).data for array in arrays)
-    return chain([len(head).to_bytes(8, "little"), head], numbers)
+    return chain([len(head).to_bytes(LENGTH, "little"), head], numbers)
+
+
+class TensorFile(NamedTuple):
+    """The tensors of a file by name, in the order of their bytes, as read-only views of it; and its metadata."""
+
+    tensors: dict[str, np.ndarray]
+    about: dict[str, Any]
+
+
+class DamagedTensors(ValueError):
+    """Says what is wrong with a safetensors file, without its path. The `remedy` is for a file from elsewhere."""
+
+    def __init__(self, text: str, remedy: str = ""):
+        super().__init__(text)
+        self.remedy = remedy
+
+
+def open_safetensors(path: Path) -> dict[str, np.ndarray]:
+    """Return the tensors of a user's file. Raise `UsageError`, naming it, if it is damaged or a tensor is empty."""
+    try:
+        tensors = map_safetensors(path).tensors
+    except OSError as fault:
+        raise unreadable(path, fault, EXPECTED) from None
+    except DamagedTensors as fault:
+        raise UsageError(f"{path}: {fault}{fault.remedy}") from None
+    for name, tensor in tensors.items():
+        if not tensor.size:
+            raise UsageError(f"{path}: {name} has no elements, expected at least one sample")
+    return tensors
+
+
+def map_safetensors(path: Path) -> TensorFile:
+    """Check the header of a file against its size, and map its tensors. Raise `OSError` or `DamagedTensors`."""
+    with path.open("rb") as file:  # only once: a run may replace it meanwhile
+        nbytes = file.seek(0, 2)
+        if nbytes < LENGTH:
+            raise DamagedTensors(f"only {nbytes} bytes, expected {EXPECTED}", AGAIN)
+        content = np.memmap(file, np.uint8, "r")  # one map for all, since each keeps the file open
+    end, entries, about = _header(content)
+    begin, tensors = end, {}
+    for name, entry in sorted(entries.items(), key=lambda item: _offsets(*item)):
+        dtype, shape = _kind(name, entry)
+        start, end = end, end + prod(shape) * dtype.itemsize
+        first, last = _offsets(name, entry)
+        if (begin + first, begin + last) != (start, end):
+            raise DamagedTensors(
+                f"{name} is at bytes {first} to {last} in the header, expected {start - begin} to {end - begin}", AGAIN
+            )
+        if end > nbytes:
+            raise DamagedTensors(f"truncated, {nbytes} bytes, expected {end} for {name}", AGAIN)
+        try:
+            tensors[name] = content[start:end].view(dtype).reshape(shape)
+        except ValueError:  # too many axes, or huge ones beside one of length 0
+            raise DamagedTensors(f"{name} has shape {shape}, expected one that a NumPy array can have") from None
+    if end != nbytes:
+        raise DamagedTensors(f"trailing bytes, {nbytes} bytes, expected {end} for all tensors", AGAIN)
+    return TensorFile(tensors, about)
+
+
+def _header(content: np.ndarray) -> tuple[int, dict[str, Any], dict[str, Any]]:
+    """Return where the tensors of a file begin, the header's entry for each, and the metadata."""
+    begin = LENGTH + int.from_bytes(content[:LENGTH].tobytes(), "little")
+    if begin > len(content):
+        raise DamagedTensors(
+            f"{len(content)} bytes, but the header alone would end at {begin}, expected {EXPECTED}", "; is it complete?"
+        )
+    try:
+        with parsing("the header is not JSON", f"expected {EXPECTED}"):
+            entries = json.loads(content[LENGTH:begin].tobytes())
+    except UsageError as fault:
+        raise DamagedTensors(str(fault)) from None
+    if not isinstance(entries, dict) or not all(isinstance(entry, dict) for entry in entries.values()):
+        raise DamagedTensors(f"the header is not a table of tensors, expected {EXPECTED}")
+    about = entries.pop("__metadata__", {})
+    return begin, entries, about
+
+
+def _kind(name: str, entry: dict[str, Any]) -> tuple[np.dtype, list[int]]:
+    """Return the type and the shape of a tensor."""
+    kind, shape = DTYPES.get(str(entry.get("dtype"))), entry.get("shape")
+    if kind is None or not isinstance(shape, list) or not all(type(side) is int and side >= 0 for side in shape):
+        raise DamagedTensors(
+            f"{name} has dtype {entry.get('dtype')} and shape {shape}, expected one of {', '.join(DTYPES)} and whole "
+            f"numbers"
+        )
+    if kind == "bfloat16":
+        import ml_dtypes  # noqa: F401  (NumPy knows the name from it)
+    return np.dtype(kind), shape
+
+
+def _offsets(name: str, entry: dict[str, Any]) -> tuple[int, int]:
+    """Return where the bytes of a tensor begin and end, counted from the end of the header."""
+    offsets = entry.get("data_offsets")
+    if not isinstance(offsets, list) or len(offsets) != 2 or not all(type(offset) is int for offset in offsets):
+        raise DamagedTensors(f"{name} has data_offsets {offsets}, expected two whole numbers")
+    return offsets[0], offsets[1]

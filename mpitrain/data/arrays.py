@@ -22,7 +22,7 @@ from pathlib import Path
 
 import numpy as np
 
-from mpitrain.data.array_files import open_npy, open_npz, open_safetensors
+from mpitrain.data.array_files import open_npy, open_npz
 from mpitrain.data.assemble import Found, Part, assemble
 from mpitrain.data.cache import SMALL
 from mpitrain.data.chunked import FEWEST_LANES, Openers, chunked_in, open_hdf5, open_zarr
@@ -36,6 +36,7 @@ from mpitrain.data.tables.cells import CLASS_NAMES, are_classes, canonical, in_o
 from mpitrain.data.wording import counted, find_name, listed, resolved
 from mpitrain.errors import UsageError
 from mpitrain.files import check_folder
+from mpitrain.tensor_files import open_safetensors
 
 KINDS: dict[str, SampleKind] = {"images": "images", "image": "images", "series": "series", "features": "features"}
 INPUTS = (*KINDS, "x", "inputs", "input", "data")

@@ -12,7 +12,8 @@ from safetensors.numpy import save
 
 from mpitrain import files
 from mpitrain.data import array_files
-from mpitrain.data.array_files import open_npy, open_safetensors
+from mpitrain.data.array_files import open_npy
+from mpitrain.tensor_files import open_safetensors
 
 ARRAY = np.arange(24, dtype=np.int16).reshape(2, 3, 4)
 

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-from safetensors import SafetensorError, safe_open
 
 from mpitrain.data.preprocessing import (
     IMAGENET_DEVIATION,
@@ -29,7 +28,7 @@ from mpitrain.models.published.resnet import TIMM_RESNET
 from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.container import joined, leaves
 from mpitrain.nn.lora import A, B
-from mpitrain.tensor_files import safetensors
+from mpitrain.tensor_files import DamagedTensors, map_safetensors, safetensors
 
 ABOUT = {"format": "pt", "written_by": "mpitrain"}
 
@@ -172,9 +171,9 @@ def _check_free(folder: Path, source: Path) -> None:
     if not found:
         return
     try:
-        with safe_open(folder / WEIGHTS, "numpy") as file:
-            ours = file.metadata() == ABOUT and not (source.exists() and folder.samefile(source))
-    except (OSError, SafetensorError):
+        about = map_safetensors(folder / WEIGHTS).about
+        ours = about == ABOUT and not (source.exists() and folder.samefile(source))
+    except (OSError, DamagedTensors):
         ours = False
     if not ours:
         raise UsageError(f"{folder}: it has {found[0]}, which would be lost; expected a new or an empty folder")

@@ -5,9 +5,9 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.data.array_files import open_safetensors
 from mpitrain.errors import UsageError
 from mpitrain.files import decoded, parsing, read, read_json, size
+from mpitrain.tensor_files import open_safetensors
 
 CONFIG, WEIGHTS, INDEX = "config.json", "model.safetensors", "model.safetensors.index.json"
 

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import numpy as np
 
-from mpitrain.data.array_files import open_safetensors
 from mpitrain.data.batch import Batch
 from mpitrain.data.samples import DescribedSamples, Form
 from mpitrain.data.scaling import Scaling
@@ -16,6 +15,7 @@ from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import Layout, load_weights
+from mpitrain.tensor_files import open_safetensors
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.published import with_model_of

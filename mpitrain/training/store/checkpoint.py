@@ -30,20 +30,18 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-from safetensors import SafetensorError, safe_open
 
-from mpitrain.data.array_files import DTYPES
 from mpitrain.data.samples import Form
 from mpitrain.data.schema import Schema
 from mpitrain.engines.agreement import agreed, texts
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.files import parsing
+from mpitrain.files import FAULTS, parsing
 from mpitrain.log import logger
 from mpitrain.nn.boxes import BLOCK, boxes, copy_block
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import LazyArray, Mean, Piece, saved_parameter
-from mpitrain.tensor_files import safetensors
+from mpitrain.tensor_files import map_safetensors, safetensors
 from mpitrain.training.command.config import lasting
 from mpitrain.training.store.formats import FORMAT, FORMAT1_FOLDER, Manifest, from_format1, migrate, refuse_newer
 from mpitrain.training.store.run_folder import BEST, MANIFEST, SCHEMA, RunFolder, cannot_write, write_whole
@@ -295,18 +293,11 @@ class Stored(Mapping[str, Any]):
     """The state in a file: numbers, arrays and `Piece`s. Those of parameters are read-only views of the mapped file."""
 
     def __init__(self, path: Path):
-        with safe_open(path, framework="numpy") as checked:
-            self._names = dict.fromkeys(checked.offset_keys())
-            self._pieces = json.loads((checked.metadata() or {})["pieces"])
-        content = np.asarray(np.memmap(path, np.uint8, "r"))
-        begin = 8 + int.from_bytes(content[:8].tobytes(), "little")
-        self._table, self._content = json.loads(content[8:begin].tobytes()), content[begin:]
+        self._tensors, about = map_safetensors(path)
+        self._pieces = json.loads(about["pieces"])
 
     def __getitem__(self, name: str) -> Any:
-        if name not in self._names:
-            raise KeyError(name)
-        entry = self._table[name]
-        array = self._content[slice(*entry["data_offsets"])].view(DTYPES[entry["dtype"]]).reshape(entry["shape"])
+        array = np.asarray(self._tensors[name])
         if "/" not in name or name.startswith(CALLBACKS):  # whoever gets these may change them
             array = array.copy()
         if name not in self._pieces:
@@ -315,13 +306,13 @@ class Stored(Mapping[str, Any]):
         return Piece(array, tuple(shape), cut and Cut(*cut), start)
 
     def __contains__(self, name: object) -> bool:
-        return name in self._names
+        return name in self._tensors
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._names)
+        return iter(self._tensors)
 
     def __len__(self) -> int:
-        return len(self._names)
+        return len(self._tensors)
 
 
 def read(path: Path) -> Checkpoint:
@@ -332,7 +323,7 @@ def read(path: Path) -> Checkpoint:
     origin, sizes = _manifest(path)
     try:
         return Checkpoint(path, origin, [Stored(path / name) for name in sizes])
-    except (SafetensorError, OSError, ValueError, KeyError) as error:
+    except (OSError, KeyError, TypeError, *FAULTS) as error:
         raise UsageError(f"{path}: damaged ({error})") from None
 
 

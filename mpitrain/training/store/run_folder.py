@@ -25,11 +25,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TextIO
 
-from safetensors import safe_open
-
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing, read, write_at_once
 from mpitrain.models.published.files import COMPANIONS, CONFIG, TYPES
+from mpitrain.tensor_files import map_safetensors
 from mpitrain.training.command.config import Config
 from mpitrain.training.store.folder_lock import LOCK, FolderLock
 from mpitrain.training.store.formats import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step, refuse_newer
@@ -64,8 +63,7 @@ def is_built_in(name: str) -> bool:
 def about_best(path: Path) -> dict[str, Any]:
     """Return the metric, value, step and epoch of a file of best weights; nothing if it is missing or not ours."""
     try:
-        with safe_open(path, framework="numpy") as file:
-            about = json.loads((file.metadata() or {})[BEST])
+        about = json.loads(map_safetensors(path).about[BEST])
         return {
             name: kind(about[name]) for name, kind in (("metric", str), ("value", float), ("step", int), ("epoch", int))
         }

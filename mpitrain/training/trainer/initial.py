@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array
-from mpitrain.data.array_files import open_safetensors
 from mpitrain.data.labelled import Labelled
 from mpitrain.data.normalise import Statistics
 from mpitrain.data.scaling import Scaling
@@ -19,6 +18,7 @@ from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.selection import select
+from mpitrain.tensor_files import open_safetensors
 from mpitrain.training.store.checkpoint import Weights, newest_in
 from mpitrain.training.store.run_folder import RunFolder
 
