@@ -19,13 +19,13 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from safetensors import SafetensorError, safe_open
 
 from mpitrain.data import Form, load
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NUMBERS, Recipe
 from mpitrain.nn.layout import Layout
+from mpitrain.tensor_files import DamagedTensors, map_safetensors
 from mpitrain.training.command.config import RECIPE_OPTIONS, unused_options
 
 Manifest = dict[str, Any]
@@ -103,7 +103,7 @@ def migrate(manifest: Manifest) -> Manifest:
 
 FORMAT1_FOLDER, FORMAT1_FILE = "state", "checkpoint.safetensors"
 
-UNREADABLE: tuple[type[Exception], ...] = (SafetensorError, OSError, KeyError, TypeError, OverflowError)
+UNREADABLE: tuple[type[Exception], ...] = (OSError, KeyError, TypeError, OverflowError)
 """What a damaged file of format 1 raises, besides `FAULTS`."""
 
 Shapes = dict[str, tuple[int, ...]]
@@ -112,8 +112,7 @@ Shapes = dict[str, tuple[int, ...]]
 def format1_step(folder: Path) -> int:
     """Return the step of the checkpoint of format 1 in `folder`; 0 if it is damaged, which its reader will report."""
     try:
-        with safe_open(folder / FORMAT1_FILE, framework="numpy") as file:
-            return max(0, int(file.get_tensor("done").item()))
+        return max(0, int(map_safetensors(folder / FORMAT1_FILE).tensors["done"].item()))
     except (*UNREADABLE, *FAULTS):
         return 0
 
@@ -126,8 +125,8 @@ def from_format1(folder: Path) -> tuple[Manifest, dict[str, np.ndarray]]:
     """
     path = folder / FORMAT1_FILE
     with parsing(f"{path}: damaged", "expected a checkpoint of mpitrain 0.1.0", *UNREADABLE):
-        with safe_open(path, framework="numpy") as file:
-            about, arrays = file.metadata() or {}, {name: file.get_tensor(name) for name in file.offset_keys()}
+        tensors, about = map_safetensors(path)
+        arrays = {name: np.array(tensor) for name, tensor in tensors.items()}
         options, ranks = tomllib.loads(about["configuration"]), int(about["ranks"])
         recipe = _recipe(options)
         text = Form("text", (recipe.gpt_size.sequence,), 256) if options["model"] == "gpt" else None
@@ -163,9 +162,8 @@ def _shapes(run: Path, model: str, recipe: Recipe) -> tuple[Shapes, Shapes]:
     data are needed only if the run was killed before it had written that file.
     """
     try:
-        with safe_open(run / "weights.safetensors", framework="numpy") as file:
-            shapes = {name: tuple(file.get_slice(name).get_shape()) for name in file.offset_keys()}
-    except (SafetensorError, OSError):
+        shapes = {name: tensor.shape for name, tensor in map_safetensors(run / "weights.safetensors").tensors.items()}
+    except (DamagedTensors, OSError):
         path = tomllib.loads((run / "config.toml").read_text()).get("data-dir")
         form = Form.of(load(recipe.data, path, sequence=recipe.gpt_size.sequence))
         shapes = Layout.of(MODELS[model].build(form, recipe)).shapes
