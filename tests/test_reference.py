@@ -57,6 +57,19 @@ def test_fields_are_the_parameters_of_a_record():
     assert re.fullmatch(r"name: str, .*, test_targets: Rows, \*, schema: .*, augment: bool=False", arguments)
 
 
+def test_the_page_of_commands_has_every_command_with_its_options():
+    from mpitrain.cli import COMMANDS, app
+
+    page = runpy.run_path(str(SITE / "generated_pages.py"))["commands_page"]()
+    sections = dict(section.split("\n", 1) for section in page.split("### mpitrain ")[1:])
+    commands = {name: app[name] for names in COMMANDS.values() for name in names}
+    for name, command in (commands | {"bench step": app["bench"]["step"]}).items():
+        options = {one.name for one in command.assemble_argument_collection() if one.show and one.parse}
+        first_cells = "".join(re.findall(r"^\| (.*?) \|", sections[name], re.MULTILINE))
+        assert options <= set(re.findall(r"`(.*?)`", first_cells)), name
+    assert re.search(r"^\| `--ssh` \| What logs in there.* \| `ssh` \|$", sections["run"], re.MULTILINE)
+
+
 def build(tmp_path, pages):
     """Build the site of a small manual, in which `pages` replace or add files."""
     manual = {
@@ -69,7 +82,7 @@ def build(tmp_path, pages):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
     program = (
-        "import build, pathlib, sys; root = pathlib.Path(sys.argv[1]); sys.exit(build.build(root, root / 's', {}))"
+        "import build, pathlib, sys; root = pathlib.Path(sys.argv[1]); sys.exit(build.build(root, root / 's', {}, {}))"
     )
     return subprocess.run([sys.executable, "-c", program, tmp_path], cwd=SITE, capture_output=True, text=True)
 

@@ -4,6 +4,7 @@ The pages are plain Markdown, so Sphinx reads a copy of them with these addition
 
     navigation   the groups and links of docs/README.md; a page that is missing there is an error
     reference    a page for each module of docs/reference.md, from its docstrings
+    generated    all commands, and the fields of metrics.jsonl, at the end of their pages
     files        a page for each source file, notebook and folder that a page links to
 """
 
@@ -16,6 +17,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from generated_pages import generated_pages
 from public_names import ROOT, file_of
 from reference_pages import reference_pages
 
@@ -24,7 +26,7 @@ LINK = re.compile(r"(?s:```.*?```)|`[^`]*`|(?<=\]\()(?P<path>[^)#:\s]+)(?=[)#])"
 
 PICTURES = (".png", ".svg")
 LANGUAGES = {".py": "python", ".c": "c", ".h": "c", ".cu": "cuda", ".cfg": "ini", ".sbatch": "bash", ".toml": "toml"}
-FIRST_PAGES = ("docs/README.md", "docs/reference.md", "docs/limits.md")
+FIRST_PAGES = ("docs/README.md", "docs/commands.md", "docs/metrics.md", "docs/reference.md", "docs/limits.md")
 LAST_PAGES = ("CHANGELOG.md",)
 
 
@@ -70,8 +72,11 @@ def show(root: Path, path: Path) -> str:
     return "\n\n".join([*(f"```python\n{text}\n```" if kind == "code" else text for kind, text in cells), download])
 
 
-def copy_pages(root: Path, copy: Path, reference: Mapping[str, str]) -> None:
-    """Write into `copy` the manual in `root`, all that it links to, and the `reference` pages of the modules."""
+def copy_pages(root: Path, copy: Path, reference: Mapping[str, str], generated: Mapping[str, str]) -> None:
+    """Write into `copy` the manual in `root`, all that it links to, and the `reference` pages of the modules.
+
+    `generated` has text for the end of some pages, by their paths.
+    """
     manual = [path.relative_to(root) for path in (*root.glob("*.md"), *root.glob("docs/**/*.md"))]
     lessons = sorted(path.relative_to(root) for path in root.glob("docs/course/*/lesson.ipynb"))
     modules = {file_of(module).relative_to(ROOT): Path(f"reference/{module}.md") for module in reference}
@@ -79,6 +84,7 @@ def copy_pages(root: Path, copy: Path, reference: Mapping[str, str]) -> None:
         Path("README.md"): navigation(root),
         Path("docs/course/README.md"): toctree([str(page_of(lesson)) for lesson in lessons]),
         Path("docs/reference.md"): toctree([str(page) for page in modules.values()]),
+        **{Path(page): f"\n{text}\n" for page, text in generated.items()},
     }
     paths = manual + lessons
 
@@ -108,16 +114,18 @@ def copy_pages(root: Path, copy: Path, reference: Mapping[str, str]) -> None:
         (copy / f"reference/{module}.md").write_text(text, "utf-8")
 
 
-def build(root: Path, site: Path, reference: Mapping[str, str]) -> int:
+def build(root: Path, site: Path, reference: Mapping[str, str], generated: Mapping[str, str]) -> int:
     """Build the site of the manual in `root` into the folder `site`. Return the exit code of Sphinx."""
     from sphinx.cmd.build import main
 
     with TemporaryDirectory() as folder:
         copy = Path(folder, "pages")
-        copy_pages(root, copy, reference)
+        copy_pages(root, copy, reference, generated)
         options = ["--quiet", "--fail-on-warning", "--jobs", "auto", "--conf-dir", str(Path(__file__).parent)]
         return main([*options, "--doctree-dir", f"{folder}/doctrees", str(copy), str(site)])
 
 
 if __name__ == "__main__":
-    sys.exit(build(ROOT, Path(sys.argv[1]) if sys.argv[1:] else ROOT / "build/site", reference_pages()))
+    sys.exit(
+        build(ROOT, Path(sys.argv[1]) if sys.argv[1:] else ROOT / "build/site", reference_pages(), generated_pages())
+    )

@@ -13,7 +13,7 @@ from mpitrain.pages.run_data import Line, Part, RunData, slowest
 from mpitrain.rank_names import numbered
 from mpitrain.training.loop.summary import describe_loads, describe_parts
 from mpitrain.training.loop.time_shares import PARTS
-from mpitrain.training.store.run_folder import is_built_in
+from mpitrain.training.store.metric_fields import is_built_in
 
 MOST_SLICES = 60_000
 """Of a timeline, in one page."""

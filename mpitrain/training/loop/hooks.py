@@ -16,7 +16,7 @@ from mpitrain.log import logger
 from mpitrain.nn.layer import described
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.store.checkpoint import CALLBACKS
-from mpitrain.training.store.run_folder import is_built_in
+from mpitrain.training.store.metric_fields import is_built_in
 from mpitrain.world import World
 
 

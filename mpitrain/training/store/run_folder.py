@@ -2,7 +2,7 @@
 
     runs/20261123-152117-mlp/
         config.toml           complete: `--config` of it runs the same again
-        metrics.jsonl         a line for each step, epoch and evaluation, each flushed
+        metrics.jsonl         a line for each step, epoch and evaluation, each flushed; see metric_fields.py
         tensorboard/          the metrics once more, with --tensorboard
         timeline.json         what each rank did when, in some of the steps; Perfetto opens it
         calls/                the last calls of each rank, for `mpitrain autopsy`; removed when the run has ended well
@@ -48,16 +48,6 @@ METRICS_BEGIN = b'{"kind": "'
 
 BEST = "mpitrain.best"
 """The key in the metadata of the best weights."""
-
-BUILT_IN = re.compile(
-    r"kind|step|epoch|loss|lr|samples|samples_per_second|slowest_rank|apart|seconds|"
-    r"(train|test)_.*|(exchange|computing|communicating|waiting)_seconds"
-)
-
-
-def is_built_in(name: str) -> bool:
-    """Return whether a run itself may write a value of this name into its metrics, whatever its task."""
-    return BUILT_IN.fullmatch(name) is not None
 
 
 def about_best(path: Path) -> dict[str, Any]:

@@ -1,0 +1,62 @@
+"""The fields of metrics.jsonl, in one table: the manual shows it, and callbacks may not log these names."""
+
+from typing import NamedTuple
+
+KINDS = {
+    "step": "after each step",
+    "epoch": "at the end of each epoch, with the results of the evaluation if one is due then",
+    "evaluation": "after an evaluation within an epoch, as with `--eval-every`",
+    "end": "at the end of a run, if callbacks have logged values since the last line",
+}
+"""When a line of each kind is written."""
+
+SCORE, METRIC = "SCORE", "METRIC"
+"""At the end of a field's name: the key of the task's score, and the name of each of its metrics."""
+
+
+class Field(NamedTuple):
+    """A value in the lines of some `kinds`."""
+
+    name: str
+    kinds: tuple[str, ...]
+    meaning: str
+
+
+ALL, STEP, EPOCH, EVALUATED = tuple(KINDS), ("step",), ("epoch",), ("epoch", "evaluation")
+
+FIELDS = (
+    Field("kind", ALL, "The kind of the line. It comes first, and is the only field that is text."),
+    Field("step", ALL, "The number of steps that are done."),
+    Field("epoch", ALL, "The epoch of that step, from 1."),
+    Field("loss", STEP, "The mean loss over the targets of the global batch."),
+    Field(SCORE, STEP, "The score on that batch."),
+    Field("lr", STEP, "The learning rate of the step."),
+    Field("samples", STEP, "The number of samples in the global batch."),
+    Field("seconds", STEP, "The time of the step on rank 0."),
+    Field("exchange_seconds", STEP, "The part of that time which the exchange of gradients took."),
+    Field("train_loss", EPOCH, "The mean loss over the targets of all steps of the epoch."),
+    Field(f"train_{SCORE}", EPOCH, "The score on those targets."),
+    Field("test_loss", EVALUATED, "The mean loss on the held-out (validation) samples, if there are any."),
+    Field(f"test_{SCORE}", EVALUATED, "The score on them."),
+    Field(f"test_{METRIC}", EVALUATED, "Each further metric of the task on them."),
+    Field("samples_per_second", EPOCH, "The samples of the epoch, divided by the time of its steps."),
+    Field("computing_seconds", EPOCH, "The time that a rank computed in the epoch: the mean over ranks."),
+    Field("communicating_seconds", EPOCH, "The same for communication, with waiting if that has no field."),
+    Field("waiting_seconds", EPOCH, "The same for waiting. Only where all ranks are synchronous data parallel ones."),
+    Field("slowest_rank", EPOCH, "The rank that waited least, so that the others waited for it."),
+    Field("seconds", EPOCH, "The time of the steps of all epochs so far. It starts anew when a run resumes."),
+    Field(
+        "apart",
+        EPOCH,
+        "Where replicas have models of their own: the largest distance of one from their mean, relative to the "
+        "mean's length.",
+    ),
+)
+
+_NAMES = {field.name for field in FIELDS} - {SCORE}
+_PREFIXES = tuple(name.removesuffix(SCORE) for name in _NAMES if name.endswith(SCORE))
+
+
+def is_built_in(name: str) -> bool:
+    """Return whether a run itself may write a value of this name into its metrics, whatever its task."""
+    return name in _NAMES or name.startswith(_PREFIXES)

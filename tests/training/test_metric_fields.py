@@ -1,0 +1,50 @@
+"""Real runs write exactly the fields of metrics.jsonl that the manual shows."""
+
+import json
+
+import numpy as np
+
+import mpitrain
+from mpitrain import nn, virtual
+from mpitrain.callbacks import Callback
+from mpitrain.data import Arrays
+from mpitrain.models import CLASSES, Metric
+from mpitrain.optim import SGD
+from mpitrain.training.store.metric_fields import FIELDS, METRIC, SCORE, is_built_in
+
+
+class LogsAtTheEnd(Callback):
+    def on_end(self, run):
+        run.log(mine=1)
+
+
+def written(folder, strategy):
+    """Train on 3 virtual ranks, and return each kind of line with each of its fields."""
+    inputs = np.random.default_rng(0).standard_normal((60, 4), np.float32)
+    samples = Arrays(inputs, np.arange(60) % 2, held_out=0.2)
+    task = CLASSES.with_metrics(Metric("count", lambda outputs, targets: len(targets), float))
+
+    def program(world):
+        model = nn.Sequential(nn.Linear(4, 2))
+        trainer = mpitrain.Trainer(world, model, task, samples, SGD, strategy, lr=0.1, global_batch=12, epochs=2)
+        mpitrain.fit(trainer, folder, callbacks=[LogsAtTheEnd()], eval_every=2, progress="none")
+
+    virtual.run(program, 3)
+    lines = map(json.loads, (folder / "metrics.jsonl").read_text().splitlines())
+    return {(line["kind"], name) for line in lines for name in line}
+
+
+def test_runs_write_the_documented_fields_and_no_others(tmp_path):
+    documented = {
+        (kind, field.name.replace(SCORE, "accuracy").replace(METRIC, "count"))
+        for field in FIELDS
+        for kind in field.kinds
+    } | {("end", "mine")}
+    assert written(tmp_path / "sync", "sync") == documented - {("epoch", "apart")}
+    assert written(tmp_path / "local", "local") == documented - {("epoch", "waiting_seconds")}
+
+
+def test_callbacks_keep_the_names_that_no_run_writes():
+    taken = ["kind", "lr", "waiting_seconds", "train_anything", "test_"]
+    free = ["SCORE", "METRIC", "accuracy", "my_seconds", "losses", "training", "pretest_loss"]
+    assert [name for name in taken + free if is_built_in(name)] == taken
