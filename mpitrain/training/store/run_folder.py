@@ -2,7 +2,7 @@
 
     runs/20261123-152117-mlp/
         config.toml           complete: `--config` of it runs the same again
-        metrics.jsonl         a line for each step, epoch and evaluation, each flushed
+        metrics.jsonl         a line for each step, epoch and evaluation, each flushed; see metric_fields.py
         tensorboard/          the metrics once more, with --tensorboard
         timeline.json         what each rank did when, in some of the steps; Perfetto opens it
         calls/                the last calls of each rank, for `mpitrain autopsy`; removed when the run has ended well
@@ -25,11 +25,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TextIO
 
-from safetensors import safe_open
-
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing, read, write_at_once
 from mpitrain.models.published.files import COMPANIONS, CONFIG, TYPES
+from mpitrain.tensor_files import map_safetensors
 from mpitrain.training.description.options import Options
 from mpitrain.training.store.folder_lock import LOCK, FolderLock
 from mpitrain.training.store.formats import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step, refuse_newer
@@ -50,22 +49,11 @@ METRICS_BEGIN = b'{"kind": "'
 BEST = "mpitrain.best"
 """The key in the metadata of the best weights."""
 
-BUILT_IN = re.compile(
-    r"kind|step|epoch|loss|lr|samples|samples_per_second|slowest_rank|apart|seconds|"
-    r"(train|test)_.*|(exchange|computing|communicating|waiting)_seconds"
-)
-
-
-def is_built_in(name: str) -> bool:
-    """Return whether a run itself may write a value of this name into its metrics, whatever its task."""
-    return BUILT_IN.fullmatch(name) is not None
-
 
 def about_best(path: Path) -> dict[str, Any]:
     """Return the metric, value, step and epoch of a file of best weights; nothing if it is missing or not ours."""
     try:
-        with safe_open(path, framework="numpy") as file:
-            about = json.loads((file.metadata() or {})[BEST])
+        about = json.loads(map_safetensors(path).about[BEST])
         return {
             name: kind(about[name]) for name, kind in (("metric", str), ("value", float), ("step", int), ("epoch", int))
         }
