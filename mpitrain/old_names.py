@@ -45,6 +45,7 @@ NAMES = {
 }
 """By module: names that it had."""
 
+NOTES = "mpitrain.nn.notes"
 STATE = "mpitrain.training.trainer.state"
 
 REPLICATED = "replicated"
@@ -82,6 +83,11 @@ MEMBERS: Mapping[str, Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
     },
     "models": {"Model.kind": ("Model.kinds", lambda model: model.kinds[0])},
     "nn": {
+        "Layer.begun_elsewhere": ("Layer.adds", lambda layer: import_module(NOTES).notes_on(layer).shared),
+        "Layer.frozen_parameters": (
+            "mpitrain.nn.notes.notes_on(layer).frozen",
+            lambda layer: import_module(NOTES).notes_on(layer).frozen,
+        ),
         "Layer.state": ("Layer.running", lambda layer: layer.running),
         "Layout.initialisers": (
             "Layout.parameters",

@@ -9,6 +9,7 @@ from mpitrain.memory import empty
 from mpitrain.nn.initialise import lecun_normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
 from mpitrain.nn.lora import Adapter
+from mpitrain.nn.notes import notes_on
 from mpitrain.nn.positions import Heads, Positions, spans
 from mpitrain.ops.attention import attention, attention_backward
 from mpitrain.ops.matmul import as_rows, linear, matmul
@@ -179,9 +180,9 @@ class Attention(Layer):
         mixed, dy = mixed.reshape(len(rows), self.heads * self.each), dy.reshape(len(rows), self.width)
         for name, inputs, slope in (("qkv", rows, dqkv), ("out", mixed, dy)):
             weight, bias = f"{name}.weight", f"{name}.bias"
-            if weight not in self.frozen_parameters:
+            if weight not in notes_on(self).frozen:
                 take_product(self.gradients[weight], inputs.T, slope, self.adds(weight, accumulate))
-            if name in self.biased and bias not in self.frozen_parameters:
+            if name in self.biased and bias not in notes_on(self).frozen:
                 take_row_sum(self.gradients[bias], slope, self.adds(bias, accumulate))
             if self.adapter is not None:
                 self.adapter.store_gradients(self, f"{name}.", inputs, slope, accumulate)

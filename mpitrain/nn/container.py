@@ -24,6 +24,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.dropout import Dropout
 from mpitrain.nn.layer import Buffer, Call, Finished, Later, Layer, Parameter, described
+from mpitrain.nn.notes import annotate, notes_on, rebind
 from mpitrain.ops.cast import add
 
 
@@ -125,8 +126,7 @@ class Container(Layer):
             {**arrays, **{user: arrays[owner] for user, owner in self.ties.items()}} for arrays in (values, gradients)
         )
         for name, layer in self.layers.items():
-            forget_marks(layer)
-            layer.bind(_below(name, values), _below(name, gradients), _below(name, running))
+            rebind(layer, _below(name, values), _below(name, gradients), _below(name, running))
         if self.ties:
             mark_ties(self)
 
@@ -197,7 +197,7 @@ def mark_ties(model: Layer) -> None:
         for parameter in reversed(layer.parameters()):
             owner = owners.get(joined(path, parameter.name), joined(path, parameter.name))
             if owner in later:
-                layer.begun_elsewhere = layer.begun_elsewhere | {parameter.name}
+                annotate(layer, shared=notes_on(layer).shared | {parameter.name})
             later.add(owner)
 
 
@@ -206,13 +206,8 @@ def mark_frozen(model: Layer, frozen: Collection[str]) -> None:
     owners = owners_of(model)
     for path, layer in descendants(model):
         paths = {parameter.name: joined(path, parameter.name) for parameter in layer.parameters()}
-        layer.frozen_parameters = frozenset(name for name, whole in paths.items() if owners.get(whole, whole) in frozen)
-
-
-def forget_marks(layer: Layer) -> None:
-    """Remove the marks of ties and of frozen parameters that another network has left on the layer."""
-    for name in ("begun_elsewhere", "frozen_parameters"):
-        vars(layer).pop(name, None)
+        if own := frozenset(name for name, whole in paths.items() if owners.get(whole, whole) in frozen):
+            annotate(layer, frozen=own)
 
 
 def check_repeats(model: Layer) -> None:

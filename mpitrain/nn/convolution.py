@@ -12,6 +12,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import he_normal, normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
+from mpitrain.nn.notes import notes_on
 from mpitrain.nn.shape import AsImage
 from mpitrain.ops.cast import widened
 from mpitrain.ops.convolution import Pair, Window, pair
@@ -175,9 +176,9 @@ class WeightNormConv1d(Layer):
         return input_gradient(self._undropped(dy), self._weight(), self._window, self.groups, context.shape)[:, 0]
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
-        if "bias" not in self.frozen_parameters:
+        if "bias" not in notes_on(self).frozen:
             take_row_sum(self.gradients["bias"], dy.reshape(-1, self.channels), self.adds("bias", accumulate))
-        if {"gain", "direction"} <= self.frozen_parameters:
+        if {"gain", "direction"} <= notes_on(self).frozen:
             return
         direction = widened(self.values["direction"])
         of_weight = empty(direction.shape, dy.dtype, namespace(dy))
@@ -188,7 +189,7 @@ class WeightNormConv1d(Layer):
         of_weight -= _scaled(direction, of_gain / norm)
         of_weight *= widened(self.values["gain"]) / norm
         for name, gradient in (("gain", of_gain), ("direction", of_weight)):
-            if name not in self.frozen_parameters:
+            if name not in notes_on(self).frozen:
                 self.store_gradient(name, gradient.astype(dy.dtype, copy=False), accumulate)
 
     def _weight(self) -> Array:

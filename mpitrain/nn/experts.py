@@ -23,6 +23,7 @@ from mpitrain.array import Array, namespace, to_host
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import lecun_normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
+from mpitrain.nn.notes import notes_on
 from mpitrain.ops.bias_activation import activation_backward, check_activation, keeps_slope
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.embedding import gather, scatter_add
@@ -248,9 +249,9 @@ class MixtureOfExperts(Layer):
     def _store(self, layer: str, inputs: Array, gradient: Array, accumulate: bool) -> None:
         """Store the gradients of one linear layer."""
         weight, bias = f"{layer}.weight", f"{layer}.bias"
-        if weight not in self.frozen_parameters:
+        if weight not in notes_on(self).frozen:
             take_product(self.gradients[weight], inputs.T, gradient, self.adds(weight, accumulate))
-        if layer != "router" and bias not in self.frozen_parameters:
+        if layer != "router" and bias not in notes_on(self).frozen:
             take_row_sum(self.gradients[bias], gradient, self.adds(bias, accumulate))
 
 

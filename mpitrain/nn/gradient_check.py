@@ -24,6 +24,7 @@ from mpitrain.array import Array, to_host
 from mpitrain.nn.container import descendants, joined, put_off
 from mpitrain.nn.layer import Call, Later, Layer
 from mpitrain.nn.layout import Layout
+from mpitrain.nn.notes import annotate
 from mpitrain.ops.cast import is_half
 
 STEPS = (1e-6, 1e-8, 1e-4, 1e-7, 1e-9, 1e-3, 1e-10)
@@ -338,9 +339,9 @@ class _LayerCheck:
                 )
                 self._fail_to_store(name, f"is {found} although accumulate=True")
             if not layer.children():
-                layer.begun_elsewhere = frozenset({name})
+                annotate(layer, shared=frozenset({name}))
                 tied = bound.run(self.batch, starts).parameters[name]
-                del layer.begun_elsewhere
+                annotate(layer, shared=frozenset())
                 if not _close(tied, total):
                     self._fail_to_store(name, "is overwritten although another layer shares it (tied weights)")
 

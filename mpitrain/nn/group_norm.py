@@ -13,6 +13,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import ones, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter
+from mpitrain.nn.notes import notes_on
 from mpitrain.ops import batch_norm as ops
 from mpitrain.ops.matmul import as_rows
 
@@ -76,7 +77,7 @@ class GroupNorm(Layer):
     def backward_weights(self, context: GroupNormContext, dy: Array, accumulate: bool = False) -> None:
         totals = self.prepare_backward(context, dy)[0].sums.sum(axis=0)
         for name, total in zip(("bias", "gain"), totals, strict=True):
-            if name not in self.frozen_parameters:
+            if name not in notes_on(self).frozen:
                 gradient = self.gradients[name]
                 gradient[...] = gradient + total if self.adds(name, accumulate) else total
 

@@ -3,6 +3,7 @@
 A layer owns no memory. `parameters()` says what it needs, `bind()` hands it views of the flat vectors that hold the
 values and gradients of the whole model (see `layout.py`). `forward` returns its result together with a `context`,
 whatever its backward needs; the layer itself remembers nothing, so that several microbatches can be in flight.
+What is known of those arrays, such as which are frozen, is kept with them (see `notes.py`).
 
 What a layer keeps from step to step without learning it, such as the running statistics of a normalisation, are named
 buffers: views of one more flat vector, which a training forward moves on, unless it is a recomputation.
@@ -22,6 +23,7 @@ from typing import Any, NamedTuple
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
 from mpitrain.nn.key_value_cache import KeyValueCache
+from mpitrain.nn.notes import NO_NOTES, notes_on
 from mpitrain.nn.positions import Positions
 from mpitrain.ops.matmul import matmul, row_sum
 
@@ -163,6 +165,7 @@ class Guarded(Mapping[str, Array]):
 
     def __init__(self, values: Mapping[str, Array], open: list[Any], why: str):
         self._values, self._open, self._why = values, open, why
+        self.notes = getattr(values, "notes", NO_NOTES)
 
     def __getitem__(self, name: str) -> Array:
         if not self._open:
@@ -204,12 +207,8 @@ class Layer:
     gradients: Mapping[str, Array] = _Unbound()
     running: Mapping[str, Array] = _Unbound()
     path = ""  # of names, from the model down to this layer; see `place`
-    begun_elsewhere: frozenset[str] = frozenset()  # parameters whose gradient another layer has begun (tied weights)
-    frozen_parameters: frozenset[str] = frozenset()  # those that do not learn: nobody reads their gradients
     always_frozen: tuple[str, ...] = ()  # of a whole network: patterns that stand before those of a trainer's `freeze`
     positionwise = False  # it computes each position of a sequence alone, wherever that is: see `Call.positions`
-    _stored: Mapping[str, Any] = {}  # weights in files, from which trainers start; see stored_weights.py
-    _scaling: Any = None  # for `predict`: how the data were scaled in training
 
     def __repr__(self) -> str:
         return described(self)
@@ -271,7 +270,8 @@ class Layer:
 
     def is_trainable(self) -> bool:
         """Return whether the layer has a parameter that is not frozen."""
-        return any(parameter.name not in self.frozen_parameters for parameter in self.parameters())
+        frozen = notes_on(self).frozen
+        return any(parameter.name not in frozen for parameter in self.parameters())
 
     def adds(self, name: str, accumulate: bool) -> bool:
         """Return whether this backward must add to the gradient of a parameter, rather than overwrite it.
@@ -282,7 +282,7 @@ class Layer:
             name: The parameter.
             accumulate: The argument of `backward_weights`.
         """
-        return accumulate or name in self.begun_elsewhere
+        return accumulate or name in notes_on(self).shared
 
     def store_gradient(self, name: str, gradient: Array, accumulate: bool) -> None:
         """Overwrite the gradient of a parameter, or add to it, as microbatches and tied weights require.

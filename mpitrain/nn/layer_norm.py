@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 from mpitrain.array import Array
 from mpitrain.nn.initialise import ones, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter
+from mpitrain.nn.notes import notes_on
 from mpitrain.ops.matmul import as_rows
 from mpitrain.ops.normalise import normalise, normalise_backward
 
@@ -61,7 +62,7 @@ class LayerNorm(Layer):
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
         gradients, _ = self.prepare_backward(context, dy)
         for parameter, gradient in zip(self.parameters(), gradients, strict=False):
-            if parameter.name not in self.frozen_parameters:
+            if parameter.name not in notes_on(self).frozen:
                 self.store_gradient(parameter.name, gradient, accumulate)
 
 

@@ -22,9 +22,10 @@ import numpy as np
 from mpitrain.array import Array, assign, namespace
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import BLOCK, Box, read_part
-from mpitrain.nn.container import Sequential, check_repeats, forget_marks, owners_of
+from mpitrain.nn.container import Sequential, check_repeats, owners_of
 from mpitrain.nn.initialise import normal, ones, uniform, zeros
 from mpitrain.nn.layer import Buffer, Cut, Layer, Parameter
+from mpitrain.nn.notes import annotate, rebind
 
 ON_DEVICES = 8
 """The alignment there: kernels read 16 bytes at a time, which are 8 numbers of a half type."""
@@ -265,8 +266,7 @@ class Layout:
         if running is None:
             running = namespace(values).empty(self.buffer_count, np.float32)
             self.initialise_buffers(running)
-        forget_marks(model)
-        model.bind(self.named(values), self.named(gradients), self.named_buffers(running))
+        rebind(model, self.named(values), self.named(gradients), self.named_buffers(running))
 
     def initialise_buffers(self, running: Array) -> None:
         """Fill `running`, the vector of the buffers, with their initial values."""
@@ -350,7 +350,7 @@ def load_weights(model: Layer, weights: Mapping[str, Array]) -> None:
     layout, values = layout.starting(weights), np.empty(layout.count, np.float32)
     layout.initialise(values, 0)
     layout.bind(model, values, np.empty_like(values))
-    vars(model)["_loaded"] = True  # for a trainer that has this model
+    annotate(model, loaded=True)
 
 
 def _stable_hash(name: str) -> int:

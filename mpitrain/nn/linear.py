@@ -9,6 +9,7 @@ from mpitrain.memory import empty
 from mpitrain.nn.initialise import he_normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
 from mpitrain.nn.lora import Adapter
+from mpitrain.nn.notes import notes_on
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, check_activation, keeps_slope
 from mpitrain.ops.matmul import as_rows, linear, matmul
 
@@ -93,14 +94,14 @@ class Linear(Layer):
         self._store_bias_gradient(dz, accumulate)
 
     def _store_weight_gradient(self, x: Array, dz: Array, accumulate: bool) -> None:
-        if "weight" not in self.frozen_parameters:
+        if "weight" not in notes_on(self).frozen:
             a, b = (dz, x) if self.transposed else (x, dz)
             take_product(self.gradients["weight"], as_rows(a).T, as_rows(b), self.adds("weight", accumulate))
         if self.adapter is not None:
             self.adapter.store_gradients(self, "", as_rows(x), as_rows(dz), accumulate)
 
     def _store_bias_gradient(self, dz: Array, accumulate: bool) -> None:
-        if self.bias and "bias" not in self.frozen_parameters:
+        if self.bias and "bias" not in notes_on(self).frozen:
             take_row_sum(self.gradients["bias"], as_rows(dz), self.adds("bias", accumulate))
 
     def _product(self, rows: Array, out: Array) -> Array:

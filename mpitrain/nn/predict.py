@@ -10,6 +10,7 @@ from mpitrain.nn.container import Identity, Sequential, descendants
 from mpitrain.nn.cost import InputMismatch, try_forward
 from mpitrain.nn.embedding import Embedding
 from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.notes import notes_on
 from mpitrain.nn.shape import Flatten
 
 
@@ -18,7 +19,8 @@ def predict(model: Layer, inputs: Any, mask: Array | None, batch: int) -> np.nda
     inputs, mask, count = checked_inputs(inputs, mask)
     if batch < 1:
         raise UsageError(f"predict: batch {batch}: expected 1 or more")
-    like, scaling, outputs = _some_parameter(model), model._scaling, []
+    like, outputs = _some_parameter(model), []
+    scaling = notes_on(model).scaling or getattr(model, "_scaling", None)  # the latter in a pickle of 0.3.0
     for start in range(0, max(1, count), batch):
         part = slice(start, start + batch)
         x = rows_of(inputs, part)

@@ -10,13 +10,14 @@ from mpitrain.array import Array
 from mpitrain.nn.container import joined, leaves, owners_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
+from mpitrain.nn.notes import WeightNotes
 
 
 class ValuesOnDemand(Mapping[str, Array]):
     """The values of a layer, each read when it is first used. `paths` has their names in the whole network."""
 
-    def __init__(self, paths: Mapping[str, str], read: Callable[[str], Array]):
-        self._paths, self._read = paths, read
+    def __init__(self, paths: Mapping[str, str], read: Callable[[str], Array], notes: WeightNotes):
+        self._paths, self._read, self.notes = paths, read, notes
 
     def __getitem__(self, name: str) -> Array:
         return self._read(self._paths[name])
@@ -50,6 +51,6 @@ def start_from(model: Layer, arrays: Mapping[str, Any]) -> None:
         paths = {one.name: joined(path, one.name) for one in layer.parameters()}
         paths = {name: owners.get(whole, whole) for name, whole in paths.items()}
         kept = {one.name: joined(path, one.name) for one in layer.buffers()}
-        layer.values = ValuesOnDemand(paths, read)
+        stored = {name: arrays[whole] for name, whole in (paths | kept).items() if whole in arrays}
+        layer.values = ValuesOnDemand(paths, read, WeightNotes(stored=stored))
         layer.running = {name: buffers[whole] for name, whole in kept.items()}
-        layer._stored = {name: arrays[whole] for name, whole in (paths | kept).items() if whole in arrays}

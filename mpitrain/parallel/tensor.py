@@ -200,7 +200,6 @@ class VocabParallelEmbedding(Embedding):
         start, stop = own = group.own(layer.count)
         padding = None if layer.padding is None else layer.padding - start
         super().__init__(stop - start, layer.width, layer.initialise, padding)
-        self.begun_elsewhere = layer.begun_elsewhere
         self._whole, self._own, self._group = layer, own, group
 
     def parameters(self) -> tuple[Parameter, ...]:

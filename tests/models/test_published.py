@@ -16,6 +16,7 @@ from mpitrain.models import CLASSES, generate, pretrained, save_pretrained
 from mpitrain.models.published.hub import is_folder
 from mpitrain.nn.container import leaves
 from mpitrain.nn.lora import Adapter
+from mpitrain.nn.notes import notes_on
 from mpitrain.parallel import ShardedParameters
 from mpitrain.testing import check_gradients
 
@@ -99,7 +100,7 @@ def test_old_names_of_tensors_are_read(folders, tmp_path):
 def test_any_slice_of_an_imported_array_is_that_of_the_whole(folders, name):
     generator = np.random.default_rng(0)
     for _, layer in leaves(pretrained(folders[name])):
-        for array in layer._stored.values():
+        for array in notes_on(layer).stored.values():
             box = tuple(slice(*sorted(generator.choice(side + 1, 2, replace=False))) for side in array.shape)
             assert np.array_equal(array[box], np.asarray(array)[box])
 

@@ -10,6 +10,7 @@ from every_layer import LAYERS
 import mpitrain.emulated as xp
 from mpitrain import nn
 from mpitrain.nn import Call, Layer, Layout
+from mpitrain.nn.notes import annotate
 
 EVERY = pytest.mark.parametrize("name", LAYERS)
 
@@ -103,7 +104,7 @@ def test_it_adds_to_what_another_layer_has_begun(name):
     if isinstance(case.layer, nn.Container):
         return  # whose layers are asked themselves
     once = case.run(case.x, case.dy)[2]
-    case.layer.begun_elsewhere = frozenset(parameter.name for parameter in case.layer.parameters())
+    annotate(case.layer, shared=frozenset(parameter.name for parameter in case.layer.parameters()))
     case.gradients[...] = 1
     alike([case.run(case.x, case.dy)[2]], [once + 1])
 

@@ -11,6 +11,7 @@ from mpitrain import nn
 from mpitrain.array import to_host
 from mpitrain.errors import UsageError
 from mpitrain.models.dlrm import DLRM
+from mpitrain.nn.notes import annotate
 
 MODULES = pytest.mark.parametrize("module", [np, xp], ids=["cpu", "device"])
 X = np.arange(-7.0, 7.0).reshape(7, 2)
@@ -41,7 +42,8 @@ def linear(x):
 )
 def test_store_gradient_adds_for_later_microbatches_and_ties(module, dtype, accumulate, tied, expected):
     layer = bound(nn.Linear(1, 2), dtype, module)
-    layer.begun_elsewhere, memory = frozenset(tied.split()), layer.gradients["bias"]
+    annotate(layer, shared=frozenset(tied.split()))
+    memory = layer.gradients["bias"]
     layer.store_gradient("bias", module.asarray(np.array([2, 3], np.float32)), accumulate)
     assert to_host(memory).tolist() == expected
     assert (to_host(layer.gradients["weight"]) == 1).all()
@@ -106,7 +108,7 @@ def test_predict_gives_each_batch_its_rows_of_the_mask(module):
 
 def test_predict_scales_as_the_training_data_were():
     model = bound(nn.Linear(2, 3))
-    model._scaling = SimpleNamespace(inputs=lambda x: x / 2, outputs=lambda y: y + 100)
+    annotate(model, scaling=SimpleNamespace(inputs=lambda x: x / 2, outputs=lambda y: y + 100))
     np.testing.assert_array_equal(model.predict(X, batch=3), linear(X / 2) + 100)
 
 

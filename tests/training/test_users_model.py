@@ -1,11 +1,13 @@
 """What a program may do with the network that it gave to a `Trainer`: it is right, or refused."""
 
+import pickle
+from copy import deepcopy
 from functools import partial
 
 import numpy as np
 import pytest
 
-from mpitrain import UsageError, init, virtual
+from mpitrain import UsageError, fit, init, load, virtual
 from mpitrain.data import Features
 from mpitrain.models import CLASSES
 from mpitrain.nn import (
@@ -174,3 +176,63 @@ def test_evaluate_does_not_drop_loaded_weights_in_silence():
     load_weights(model, {name: 0 * array for name, array in weights.items()})
     with pytest.raises(UsageError, match=r"^evaluate\(\) uses the trainer's weights, but load_weights has given"):
         trainer.evaluate()
+
+
+RAW = 50 + 9 * X
+FAR = Features("far", 2, RAW, (X[:, 0] > 0) * 1, RAW, (X[:, 0] > 0) * 1)
+
+
+def by_hand(weights, prefix, samples):
+    inputs = samples.train_inputs
+    return (RAW - inputs.mean(axis=0)) / inputs.std(axis=0) @ weights[f"{prefix}weight"] + weights[f"{prefix}bias"]
+
+
+@pytest.mark.parametrize("prefix", ["", "a."], ids=["a layer alone", "a container"])
+@pytest.mark.parametrize("twin", [deepcopy, lambda model: pickle.loads(pickle.dumps(model))], ids=["copy", "pickle"])
+def test_a_copy_predicts_with_the_scaling_of_the_training(tmp_path, prefix, twin):
+    def new():
+        return Sequential(a=Linear(3, 2)) if prefix else Linear(3, 2)
+
+    training = Trainer(init("solo"), new(), CLASSES, FAR, lr=0.1, global_batch=30, freeze=f"{prefix}bias")
+    fit(training, tmp_path, progress="none")
+    weights, loaded, rebound = dict(training.weights()), load(tmp_path, new()), load(tmp_path, new())
+    load_weights(rebound, weights)
+    for model in (training.model, loaded, rebound):
+        np.testing.assert_allclose(twin(model).predict(RAW), by_hand(weights, prefix, FAR), atol=1e-5)
+    again = Trainer(init("solo"), twin(loaded), CLASSES, FAR, lr=0.1, global_batch=30)
+    np.testing.assert_equal(dict(again.weights()), weights)
+
+
+def test_the_scaling_goes_with_the_weights_of_each_trainer():
+    model = Sequential(a=Linear(3, 2))
+    first, second = Trainer(init("solo"), model, CLASSES, FAR, lr=0.1, global_batch=30), trainer(model)
+    for training in (first, second, first):
+        training.step()
+        expected = by_hand(dict(training.weights()), "a.", training.samples)
+        np.testing.assert_allclose(model.predict(RAW), expected, rtol=1e-4, atol=1e-5)
+    second.use(FAR)
+    second.step()
+    np.testing.assert_allclose(model.predict(RAW), by_hand(dict(second.weights()), "a.", FAR), atol=1e-5)
+
+
+def test_a_trainer_leaves_only_arrays_and_a_path_on_a_layer(tmp_path):
+    layer = Linear(3, 3)
+    model = Sequential(a=layer, b=layer, c=Linear(3, 2))
+    before = [set(vars(one)) for one in (model, layer)]
+    fit(trainer(model, freeze="c"), tmp_path, progress="none")
+    with pytest.deprecated_call():
+        assert (layer.begun_elsewhere, model.at("c").frozen_parameters) == ({"weight", "bias"},) * 2
+    load(tmp_path, model)
+    for one, names in zip((model, layer), before, strict=True):
+        assert vars(one).keys() - names <= {"values", "gradients", "running", "path", "_own_units"}
+    assert model.at("c").is_trainable()
+
+
+def test_a_container_may_call_one_of_its_layers_values():
+    class Own(Sequential):
+        def __init__(self):
+            self.values = Linear(3, 2)
+            super().__init__(values=self.values)
+
+    assert trainer(own := Own()).step().loss == trainer(Sequential(values=Linear(3, 2))).step().loss
+    assert isinstance(own.values, Linear)

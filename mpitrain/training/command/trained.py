@@ -14,15 +14,17 @@ from mpitrain.data.samples import DescribedSamples, Form
 from mpitrain.data.scaling import Scaling
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
+from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import Layout, load_weights
+from mpitrain.nn.notes import annotate
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.published import with_model_of
 from mpitrain.training.loop.start import describe_network
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, read_schema
 from mpitrain.training.store.run_folder import RunFolder, about_best
-from mpitrain.training.trainer.initial import mark_loaded
+from mpitrain.training.trainer.initial import schema_of_run
 
 AT_ONCE = 64
 """Samples."""
@@ -61,8 +63,10 @@ def load(path: str | Path, model: Layer | None = None, *, best: bool = False) ->
             logger.warning(
                 "%s: the weights fit, but the network's layers or their settings differ from the run's", path
             )
-    model._scaling = Scaling.of(form, read_schema(checkpoint))
-    mark_loaded(model, model._scaling.of_inputs)
+    schema = schema_of_run(checkpoint, form)
+    for _, layer in descendants(model):
+        annotate(layer, schema=schema)
+    annotate(model, scaling=Scaling.of(form, schema))
     return model
 
 

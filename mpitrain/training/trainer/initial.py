@@ -12,23 +12,20 @@ from mpitrain.array import Array
 from mpitrain.data.array_files import open_safetensors
 from mpitrain.data.labelled import Labelled
 from mpitrain.data.normalise import Statistics
+from mpitrain.data.samples import Form
 from mpitrain.data.scaling import Scaling
+from mpitrain.data.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
-from mpitrain.nn.container import descendants, joined, leaves
+from mpitrain.nn.container import joined, leaves
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
+from mpitrain.nn.notes import notes_on
 from mpitrain.nn.selection import select
-from mpitrain.training.store.checkpoint import Weights, newest_in
+from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, read_schema
 from mpitrain.training.store.run_folder import RunFolder
 
 Initial = Mapping[str, Array] | str | PathLike[str] | None
-
-
-class LoadedValues(dict[str, Array]):
-    """The values of a layer that `mpitrain.load` has bound, and the normalisation of that run's inputs."""
-
-    normalisation: Statistics | None = None
 
 
 class Start(NamedTuple):
@@ -90,22 +87,24 @@ def _read(initial: Initial) -> Start:
     return Start(weights, Scaling.of(checkpoint.origin.samples, None).of_inputs)
 
 
-def mark_loaded(model: Layer, normalisation: Statistics | None) -> None:
-    """Let the next trainer of any of these layers start from the weights that they have now."""
-    for _, layer in descendants(model):
-        if layer.values:
-            layer.values = values = LoadedValues(layer.values)
-            values.normalisation = normalisation
+def schema_of_run(checkpoint: Checkpoint, form: Form | None) -> Schema:
+    """Return what is known of the data of a run: its stored schema, or as much as their `form` says."""
+    schema = read_schema(checkpoint)
+    if schema is None:
+        return Schema(kind="features") if form is None else Schema.of_form(form)
+    return replace(schema, mean=form.mean, deviation=form.deviation) if form is not None and form.mean else schema
 
 
 def _loaded(model: Layer) -> Start:
     start = Start({})
     for path, layer in leaves(model):
-        if isinstance(values := layer.values, LoadedValues):
-            own = {joined(path, name): array for name, array in {**values, **layer.running}.items()}
-            start = Start({**start.weights, **own}, start.normalisation if start.weights else values.normalisation)
-        elif layer._stored:
-            own = {joined(path, name): array for name, array in layer._stored.items()}
+        notes = notes_on(layer)
+        if (schema := notes.schema) is not None and layer.values:
+            own = {joined(path, name): array for name, array in {**layer.values, **layer.running}.items()}
+            statistics = Statistics(np.array(schema.mean), np.array(schema.deviation)) if schema.mean else None
+            start = Start({**start.weights, **own}, start.normalisation if start.weights else statistics)
+        elif notes.stored:
+            own = {joined(path, name): array for name, array in notes.stored.items()}
             start = start._replace(weights={**start.weights, **own})
     return start
 
@@ -113,11 +112,11 @@ def _loaded(model: Layer) -> Start:
 def describe_start(model: Layer, start: Start) -> None:
     """Say what a trainer without `initial` does with the weights that its network has."""
     names = [parameter.name for parameter in model.parameters()]
-    if any(layer._stored for _, layer in leaves(model)):
+    if any(notes_on(layer).stored for _, layer in leaves(model)):
         return  # as everybody expects of a published model
     if taken := sum(name in start.weights for name in names):
         logger.info("the training starts from the loaded weights, for %d of %d parameters", taken, len(names))
-    elif "_loaded" in vars(model):
+    elif notes_on(model).loaded:
         logger.warning("the training starts from random weights: to keep those of load_weights, pass them as initial=")
 
 

@@ -1,23 +1,25 @@
 """One rank's copy of the network: its layers, the vectors they work on, and a batch's way through them."""
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data.batch import IGNORED, Batch
 from mpitrain.data.samples import Inputs
+from mpitrain.data.scaling import Scaling
 from mpitrain.device import Device
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Task
-from mpitrain.nn.container import Sequential, Wrapper, descendants, forget_marks, leaves, mark_frozen, with_layers
+from mpitrain.nn.container import Sequential, Wrapper, descendants, mark_frozen, with_layers
 from mpitrain.nn.cost import cost
 from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.loss import Scored, softmax_cross_entropy
+from mpitrain.nn.notes import annotate, notes_on, rebind
 from mpitrain.nn.positions import Positions
 from mpitrain.nn.recompute import recomputed
 from mpitrain.ops.cast import cast, wide_type
@@ -25,8 +27,20 @@ from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.sequence import RingAttention, flops_beside_ring, pieces_of
 
-BOUND = ("values", "gradients", "running", "begun_elsewhere", "frozen_parameters", "path")
-"""The attributes that a layer gets from the network and the vectors that it works in."""
+
+class LayerBinding(NamedTuple):
+    """A layer, with the arrays and the path that it has in one replica."""
+
+    layer: Layer
+    values: Mapping[str, Array]
+    gradients: Mapping[str, Array]
+    running: Mapping[str, Array]
+    path: str
+
+    @classmethod
+    def of(cls, layer: Layer) -> "LayerBinding":
+        """Return what the layer is bound to now."""
+        return cls(layer, layer.values, layer.gradients, layer.running, layer.path)
 
 
 def placed(device: Device, inputs: Inputs, dtype: np.dtype) -> Any:
@@ -137,8 +151,8 @@ class Replica:
         """Let the backward write to `gradients`, and count what a pass over these `inputs` costs. Collective."""
         frozen = self.partition.frozen
         if frozen.slots:
-            forget_marks(self.model)
-            self.model.bind(
+            rebind(
+                self.model,
                 self.layout.named(self.values) | frozen.named(self._frozen_in_use),
                 self.layout.named(gradients) | self._unread_gradients(),
                 self.layout.named_buffers(self.buffers),
@@ -163,31 +177,45 @@ class Replica:
                 units = dict(found.weights)
             self.unit_flops |= units
 
-    def own(self, whole: Layer) -> None:
-        """Note the arrays that the layers are bound to, for `resume`. Layers of the `whole` network that are not in
-        this rank's partition refuse to compute from now on."""
-        own = [layer for _, layer in descendants(self.model)]
-        others = [layer for _, layer in leaves(whole) if layer.parameters() and not any(layer is one for one in own)]
-        for layer in others:
-            layer.values = Guarded({}, [], "this network is cut into parts for the ranks of a mesh")
-        self._bound = [(layer, {name: getattr(layer, name) for name in BOUND}) for layer in (*own, *others)]
-        self._learning = [(layer, bound) for layer, bound in self._bound if bound["gradients"]]
+    def own(self, whole: Layer, scaling: Scaling) -> None:
+        """Remember the arrays that the layers are bound to, for `resume`.
+
+        The `predict` of the `whole` network gets this `scaling`. Those of its layers that are not in this rank's
+        partition refuse to compute from now on.
+        """
+        layers = {id(layer): layer for _, layer in descendants(self.model)}
+        for _, layer in descendants(whole):
+            if id(layer) in layers:
+                continue
+            if layer.parameters() and not layer.children():
+                stored = notes_on(layer).stored
+                layer.values = Guarded({}, [], "this network is cut into parts for the ranks of a mesh")
+                annotate(layer, stored=stored)
+            annotate(layer, loaded=False, schema=None)
+            layers[id(layer)] = layer
+        annotate(whole, scaling=scaling)
         self._whole = whole
-        vars(whole).pop("_loaded", None)
+        self._bindings = [LayerBinding.of(layer) for layer in layers.values()]
+        self._learning = [bound for bound in self._bindings if bound.gradients]
+
+    def rescale(self, scaling: Scaling) -> None:
+        """Give the `predict` of the whole network another scaling."""
+        self.resume()
+        self.own(self._whole, scaling)
 
     def resume(self) -> None:
         """Bind the layers to this replica again: since its last pass, the program may have bound them to others."""
-        vars(self._whole).pop("_loaded", None)
-        for layer, bound in self._bound:
-            vars(layer).update(bound)
+        for layer, values, gradients, running, path in self._bindings:
+            layer.values, layer.gradients, layer.running, layer.path = values, gradients, running, path
 
     def check_loaded(self) -> None:
         """Raise `UsageError` if `load_weights` has given the network other weights than this replica has."""
-        if "_loaded" not in vars(self._whole):
+        if not notes_on(self._whole).loaded:
             return
-        for layer, bound in self._learning:
-            for name, own in () if isinstance(bound["values"], Guarded) else bound["values"].items():
-                if not np.array_equal(to_host(layer.values[name]).astype(own.dtype), to_host(own), equal_nan=True):
+        for bound in self._learning:
+            for name, own in () if isinstance(bound.values, Guarded) else bound.values.items():
+                loaded = to_host(bound.layer.values[name]).astype(own.dtype)
+                if not np.array_equal(loaded, to_host(own), equal_nan=True):
                     raise UsageError(
                         "evaluate() uses the trainer's weights, but load_weights has given the network others: to "
                         "evaluate those, make a Trainer with initial=weights"
@@ -195,7 +223,7 @@ class Replica:
 
     def check_bound(self) -> None:
         """Raise `UsageError` if the layers were bound to other arrays in the midst of a pass."""
-        if any(layer.gradients is not bound["gradients"] for layer, bound in self._learning[:1]):
+        if any(bound.layer.gradients is not bound.gradients for bound in self._learning[:1]):
             raise UsageError(
                 "two trainers use one network at the same time: expected one for each; on virtual ranks, build the "
                 "network inside the function that each rank runs"
