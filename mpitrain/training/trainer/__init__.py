@@ -276,7 +276,9 @@ class Trainer:
         self.global_batch, self.steps_an_epoch = self.batches.global_batch, self.batches.steps_an_epoch
         described = all(hasattr(samples, name) for name in ("kind", "shape", "classes"))
         self.form = Form.of(samples) if described else None
-        self.model._scaling = self.scaling = Scaling.of(self.form, schema)
+        self.scaling = Scaling.of(self.form, schema)
+        if hasattr(self, "replica"):
+            self.replica.rescale(self.scaling)
         if self.pace is not None:
             self.pace.batches = self.batches
 
@@ -334,7 +336,7 @@ class Trainer:
         if self.parallelism.reproducible:
             parts = self.parallelism.reproducible_parts
             self.parts = Parts(self.strategy, self.replica, self.mesh, parts, summing["algorithm"])
-        self.replica.own(model)
+        self.replica.own(model, self.scaling)
 
     def _check_strategy(self) -> None:
         if not self.strategy.keeps_gradients and self.mesh.sides["pipeline"] > 1:
