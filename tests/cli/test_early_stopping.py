@@ -12,7 +12,7 @@ OPTIONS = ["--hidden", "8", "--global-batch", "500", "--progress", "plain", "--f
 
 def evaluations(tmp_path):
     lines = map(json.loads, (tmp_path / "run/metrics.jsonl").read_text().splitlines())
-    return {line["step"]: line["test_accuracy"] for line in lines if "test_accuracy" in line}
+    return {line["step"]: (line["test_accuracy"], -line["test_loss"]) for line in lines if "test_accuracy" in line}
 
 
 def test_a_run_stops_early_keeps_its_best_and_goes_on_with_more_patience(here, tmp_path):
@@ -21,8 +21,8 @@ def test_a_run_stops_early_keeps_its_best_and_goes_on_with_more_patience(here, t
     found = evaluations(tmp_path)
     best, last = max(found, key=found.get), max(found)
     assert list(found) == list(range(3, last + 1, 3)) and last == best + 6
-    assert here("eval", "run", "--best")[1].endswith(f"accuracy {found[best]:.2%}  (step {best})\n")
-    assert here("eval", "run")[1].endswith(f"accuracy {found[last]:.2%}  (step {last})\n")
+    assert here("eval", "run", "--best")[1].endswith(f"accuracy {found[best][0]:.2%}  (step {best})\n")
+    assert here("eval", "run")[1].endswith(f"accuracy {found[last][0]:.2%}  (step {last})\n")
     assert here("checkpoint", "export", "run", "--best", "--layout", "mpitrain", "-o", "out")[0] == 0
     np.testing.assert_equal(load_file(tmp_path / "out"), load_file(tmp_path / "run/best.safetensors"))
     assert "finished early" in here("runs", ".")[1]

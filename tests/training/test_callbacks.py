@@ -16,9 +16,11 @@ from mpitrain.callbacks import Callback, EarlyStopping, KeepBest
 from mpitrain.data import Features, Stream
 from mpitrain.models import CLASSES, Metric
 from mpitrain.nn import Linear, Sequential
+from mpitrain.optim import SGD
 from mpitrain.pages.report import report_page
 from mpitrain.pages.run_data import RunData
 from mpitrain.parallel import strategy_named
+from mpitrain.training.loop.callbacks import Monitor, Standing
 
 POINTS = np.random.default_rng(0).normal(100, 10, (60, 2)).astype(np.float32)
 LABELS = (POINTS[:, 0] > 100) * 1
@@ -145,7 +147,7 @@ class Scripted(Callback):
 @pytest.mark.parametrize(("min_delta", "last"), [(0, 6), (0.5, 5)])
 def test_patience_and_the_best_weights_survive_a_pause(tmp_path, pause, min_delta, last):
     def program(steps, world):
-        script = Scripted(1, 3, 3.25, float("nan"), 3.25, 2, 9, 9, 9)
+        script = Scripted(1, 3, 3.25, float("nan"), 3.125, 2, 9, 9, 9)
         callbacks = [script, EarlyStopping("quality", 3, min_delta=min_delta, mode="max")]
         return fit(
             trainer(world, steps=steps), tmp_path, callbacks=[*callbacks, KeepBest("quality", mode="max")]
@@ -301,3 +303,35 @@ def test_the_best_result_on_other_data_does_not_count(tmp_path):
 def test_a_hook_of_another_framework_is_reported(tmp_path, capsys):
     fit(trainer(epochs=1), tmp_path, callbacks=[type("Keras", (Callback,), {"on_epoch_end": print})()])
     assert capsys.readouterr().err.startswith("Keras.on_epoch_end is never called: the hooks are on_start, after_step")
+
+
+def tied_run(folder, steps, patience, ranks=1):
+    """Train with a result that never changes. The held-out loss falls for three epochs, and then rises steeply."""
+    task = CLASSES.with_metrics(Metric("flat", lambda logits, labels: [1], lambda total: 1))
+    options = {"lr": lambda step, steps: 0.05 if step < 12 else -0.3, "optimiser": partial(SGD, momentum=0)}
+
+    def program(world):
+        callbacks = [EarlyStopping("flat", patience, mode="max"), KeepBest("flat", mode="max")]
+        return fit(trainer(world, task, steps=steps, **options), folder, callbacks=callbacks)
+
+    summary = virtual.run(program, ranks).results[0]
+    return summary["best"]["step"], summary["steps"]
+
+
+@pytest.mark.parametrize(("pause", "ranks"), [(None, 1), (8, 2), (12, 3), (16, 5)])
+def test_the_loss_breaks_ties(tmp_path, pause, ranks):
+    if pause:
+        tied_run(tmp_path, pause, 2)
+    assert tied_run(tmp_path, None, 2, ranks) == (12, 20)
+    losses = {line["step"]: line["test_loss"] for line in lines(tmp_path, "epoch")}
+    assert min(losses, key=losses.get) == 12
+    best = trainer(initial=tmp_path / "best.safetensors")
+    assert best.evaluate().loss == pytest.approx(losses[12], rel=1e-5)
+
+
+@pytest.mark.parametrize(("pause", "best", "last"), [(8, 12, 24), (12, 4, 16)])
+def test_a_state_without_the_loss_finds_it_in_the_metrics(tmp_path, monkeypatch, pause, best, last):
+    with monkeypatch.context() as patch:  # as 0.3.0, which kept the first evaluation and stored no loss
+        patch.setattr(Monitor, "_standing", lambda self, results: Standing(results["flat"], None))
+        assert tied_run(tmp_path, pause, 3) == (4, pause)
+    assert tied_run(tmp_path, None, 3, ranks=2) == (best, last)

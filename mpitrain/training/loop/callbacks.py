@@ -3,11 +3,13 @@
 import json
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from mpitrain.engines.agreement import agreed, texts
 from mpitrain.errors import UsageError
+from mpitrain.files import FAULTS
 from mpitrain.log import logger
 from mpitrain.training.store.checkpoint import write_best
 from mpitrain.training.store.run_folder import about_best, cannot_write
@@ -48,8 +50,15 @@ class Callback:
         """Continue from the `state` that was saved. This is not called if the checkpoint has none of this callback."""
 
 
+class Standing(NamedTuple):
+    """The watched result of an evaluation, and its held-out loss: None if nothing is held out, or it is not known."""
+
+    value: float
+    loss: float | None
+
+
 class Monitor(Callback):
-    """A callback that watches one of the results, and knows its best value so far."""
+    """A callback that watches one of the results, and knows its best value so far. The loss breaks ties."""
 
     def __init__(self, metric: str = "loss", *, mode: Literal["min", "max"] | None = None):
         if mode not in (None, "min", "max"):
@@ -69,7 +78,7 @@ class Monitor(Callback):
             )
         self._sign = 1 if higher else -1
 
-    def _value(self, results: Mapping[str, float]) -> float:
+    def _standing(self, results: Mapping[str, float]) -> Standing:
         if self.metric not in results:
             raise UsageError(
                 f"{type(self).__name__}({self.metric!r}): expected one of {', '.join(results)}; a callback that logs "
@@ -77,19 +86,50 @@ class Monitor(Callback):
                 f"must come earlier in the list",
                 agreed=True,
             )
-        return results[self.metric]
+        return Standing(results[self.metric], results.get("loss"))
 
-    def _is_better(self, value: float, best: float | None, margin: float = 0.0) -> bool:
-        return math.isfinite(value) and (best is None or self._sign * (value - best) > margin)
+    def _is_better(self, new: Standing, best: Standing | None, margin: float = 0.0) -> bool:
+        if not math.isfinite(new.value):
+            return False
+        if best is None:
+            return True
+        if new.value == best.value and new.loss is not None:
+            return best.loss is None or best.loss - new.loss > margin
+        return self._sign * (new.value - best.value) > margin
+
+    def _restored(self, run: "Run", value: float | None, loss: float | None) -> Standing | None:
+        """Return the best evaluation of a run that continues. Collective.
+
+        0.3.0 stored no loss, and kept the first of equal results. The run's metrics have the loss of that one.
+        """
+        if value is None:
+            return None
+        if loss is None:
+            own = _first_loss_at(run.files.metrics, self.metric, value) if run.world.rank == 0 else None
+            loss = json.loads(texts(run.world, json.dumps(own))[0])
+        return Standing(value, loss)
+
+
+def _first_loss_at(metrics: Path, metric: str, value: float) -> float | None:
+    """Return the held-out loss of the first evaluation in a file of metrics at which `metric` had this `value`."""
+    with suppress(OSError), metrics.open(errors="replace") as lines:
+        for text in lines:
+            with suppress(*FAULTS, KeyError):  # a line that is damaged, or not of an evaluation
+                line = dict(json.loads(text))
+                if line.get(f"test_{metric}", line.get(metric)) == value:
+                    return float(line["test_loss"])
+    return None
 
 
 class EarlyStopping(Monitor):
     """A callback that stops the run when a result has not improved for some evaluations.
 
+    A result that equals the best one is an improvement if the held-out loss is lower.
+
     Args:
         metric: The name of the result: "loss", the task's score or one of its metrics, or a logged value.
         patience: Stop after this many evaluations in a row that are no better than the best one.
-        min_delta: An improvement must be larger than this.
+        min_delta: An improvement must be larger than this; so must that of the loss, where it breaks a tie.
         mode: "min" or "max": which way is better. Needed only for results that the task does not know.
     """
 
@@ -107,7 +147,7 @@ class EarlyStopping(Monitor):
                 f"EarlyStopping: patience {patience}, min_delta {min_delta}: expected at least 1 and 0", agreed=True
             )
         self.patience, self.min_delta = patience, min_delta
-        self._best: float | None = None
+        self._best: Standing | None = None
         self._waited = 0
         self._loaded: Mapping[str, Any] = {}
 
@@ -115,19 +155,21 @@ class EarlyStopping(Monitor):
         super().on_start(run)
         saved, self._loaded = self._loaded, {}  # so that the same object can serve another run
         holds = saved.get("metric") == self.metric and not run.new_data
-        self._best, self._waited = (saved["best"], saved["waited"]) if holds else (None, 0)
+        self._best = self._restored(run, saved["best"], saved.get("loss")) if holds else None
+        self._waited = saved["waited"] if holds else 0
 
     def after_evaluation(self, run: "Run", results: Mapping[str, float]) -> None:
-        value = self._value(results)
-        if self._is_better(value, self._best, self.min_delta):
-            self._best, self._waited = value, 0
+        standing = self._standing(results)
+        if self._is_better(standing, self._best, self.min_delta):
+            self._best, self._waited = standing, 0
             return
         self._waited += 1
         if self._waited >= self.patience:
             run.stop(f"{self.metric} has not improved in {self._waited} evaluation{'s' * (self._waited > 1)}")
 
     def state(self) -> dict[str, Any]:
-        return {"metric": self.metric, "best": self._best, "waited": self._waited}
+        best, loss = self._best or (None, None)
+        return {"metric": self.metric, "best": best, "loss": loss, "waited": self._waited}
 
     def load_state(self, state: Mapping[str, Any]) -> None:
         self._loaded = state
@@ -137,14 +179,15 @@ class KeepBest(Monitor):
     """A callback that writes the weights of the best evaluation to `best.safetensors` in the run's folder.
 
     `mpitrain.load(folder, model, best=True)` loads them. The file itself says of which step and result they are, so a
-    run that continues never replaces them with worse ones.
+    run that continues never replaces them with worse ones. Of equal results, that with the lowest held-out loss wins.
 
     Args:
         metric: The name of the result: "loss", the task's score or one of its metrics, or a logged value.
         mode: "min" or "max": which way is better. Needed only for results that the task does not know.
     """
 
-    _best: Mapping[str, Any] = {}
+    _about: Mapping[str, Any] = {}
+    _best: Standing | None = None
 
     def on_start(self, run: "Run") -> None:
         super().on_start(run)
@@ -152,21 +195,24 @@ class KeepBest(Monitor):
             raise UsageError("KeepBest: found several, expected one: a run has one file of best weights", agreed=True)
         continues = run.step > 0 and run.world.rank == 0
         best = json.loads(texts(run.world, json.dumps(about_best(run.files.best) if continues else {}))[0])
-        self._best = best if best.get("metric") == self.metric and not run.new_data else {}
-        if best and not self._best:
+        self._about = best if best.get("metric") == self.metric and not run.new_data else {}
+        self._best = self._restored(run, self._about.get("value"), best.pop("loss", None))
+        if best and not self._about:
             agreed(run.world, lambda: _set_aside(run.files.best, best) if run.world.rank == 0 else None)
 
     def after_evaluation(self, run: "Run", results: Mapping[str, float]) -> None:
-        value, trainer = self._value(results), run.trainer
-        if not self._is_better(value, self._best.get("value")):
+        standing, trainer = self._standing(results), run.trainer
+        if not self._is_better(standing, self._best):
             return
-        self._best = {"metric": self.metric, "value": value, "step": run.step, "epoch": run.epoch}
+        self._best = standing
+        self._about = {"metric": self.metric, "value": standing.value, "step": run.step, "epoch": run.epoch}
+        about = {**self._about, "loss": standing.loss}
 
         def write() -> None:
             weights = trainer._weight_blocks()
             try:
                 if run.world.rank == 0:
-                    write_best(run.files.best, trainer.partition.whole.shapes, weights, self._best)
+                    write_best(run.files.best, trainer.partition.whole.shapes, weights, about)
             finally:
                 for _ in weights:  # all ranks gather them, also if the disk is full
                     pass
@@ -174,8 +220,8 @@ class KeepBest(Monitor):
         agreed(run.world, write)
 
     def on_end(self, run: "Run") -> None:
-        if self._best:
-            run.summary["best"] = dict(self._best)
+        if self._about:
+            run.summary["best"] = dict(self._about)
 
 
 def _set_aside(file: Path, about: Mapping[str, Any]) -> None:

@@ -62,13 +62,16 @@ def is_built_in(name: str) -> bool:
 
 
 def about_best(path: Path) -> dict[str, Any]:
-    """Return the metric, value, step and epoch of a file of best weights; nothing if it is missing or not ours."""
+    """Return the metric, value, step, epoch and loss of a file of best weights; nothing if it is missing or not ours.
+
+    The loss is None if nothing was held out, or if 0.3.0 has written the file.
+    """
     try:
         with safe_open(path, framework="numpy") as file:
             about = json.loads((file.metadata() or {})[BEST])
-        return {
-            name: kind(about[name]) for name, kind in (("metric", str), ("value", float), ("step", int), ("epoch", int))
-        }
+        kinds = {"metric": str, "value": float, "step": int, "epoch": int}
+        found = {name: kind(about[name]) for name, kind in kinds.items()}
+        return found | {"loss": None if about.get("loss") is None else float(about["loss"])}
     except (*UNREADABLE, *FAULTS):
         return {}
 
