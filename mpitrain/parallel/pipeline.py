@@ -6,6 +6,7 @@
 `pipeline_schedules.py` says what a stage does when; here a stage is cut out of the network, and does it.
 """
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from itertools import pairwise
@@ -14,11 +15,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array
+from mpitrain.engines.agreement import texts
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Identity, Sequential
 from mpitrain.nn.cost import try_forward
 from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter
 from mpitrain.nn.loss import Scored
+from mpitrain.parallel.pipeline_check import ActivationShape, OwnLayerWatch
 from mpitrain.parallel.pipeline_schedules import (
     Action,
     Backward,
@@ -124,18 +127,14 @@ class Microbatch(NamedTuple):
     accumulate: bool = False
 
 
-class ActivationShape(NamedTuple):
-    """Of what one sample is between two stages."""
-
-    sizes: tuple[int, ...]
-    dtype: np.dtype
-
-
 class PipelineStage:
     """One rank's part in a pass; `world` are the stages in order. One stage alone is a whole network.
 
     `parts` are its layers, in as many parts as the schedule wants. Of all parts of the network, in a row, each rank has
     one, then each has another one.
+
+    A stage whose result does not fit the next one's buffer must not leave the others waiting. It notes its `fault`,
+    finishes the pass with placeholders, and returns NaN as its loss. Whoever sums the losses then calls `raise_fault`.
     """
 
     def __init__(self, world: World, schedule: Schedule, parts: Sequence[Layer], empty: Callable[..., Array]):
@@ -147,6 +146,9 @@ class PipelineStage:
         self.lowest = 0  # the place of the first part that learns: no gradient goes further back
         self.waits: list[tuple[float, float]] = []  # for others: from when to when
         self.awaited: list[Event] = []  # messages for which a device has waited
+        self.watch = OwnLayerWatch(parts if world.size > 1 else ())
+        self._plain_parts = list(parts)  # without the wrappers that they may get
+        self.fault = ""
 
     def place(self, part: int) -> int:
         """Of one of its parts among all of the network."""
@@ -180,7 +182,15 @@ class PipelineStage:
                 x = self.empty((call.counts[0] if call.counts else 1, *shape.sizes), shape.dtype)
                 x[...] = 0
             found.append(x)
-            y = try_forward(part, x, call)
+            with self.watch.watching():
+                y = try_forward(part, x, call)
+            if self.place(number) < self.last and y.dtype.name not in TYPES:
+                maker = self.watch.maker_of(y.dtype)
+                self.fault = self.fault or (
+                    f"pipeline: {self.watch.named(maker) if maker else 'the input'} makes stage {self.world.rank} "
+                    f"send {y.dtype.name}, expected one of {', '.join(TYPES)}; convert it with .astype"
+                )
+                y = self.empty(y.shape, np.dtype(TYPES[0]))
             self.goes[number] = ActivationShape(y.shape[1:], y.dtype)
             if self.place(number) < self.last:
                 said = np.zeros(16, np.int64)
@@ -188,7 +198,32 @@ class PipelineStage:
                 sent.append(self.world.start_send(said, behind, (self.place(number) + 1) // self.world.size))
         for work in sent:
             work.wait()
+        self.raise_fault(self.world)
         return found
+
+    def fits(self, array: Any, part: int, samples: int, back: bool) -> bool:
+        """Return whether the neighbour expects this result of a `part`, forward or `back`. Else note the fault."""
+        expected = (self.comes if back else self.goes)[part]
+        assert expected is not None
+        if ActivationShape.of(array) == expected and len(array) == samples:
+            return True
+        layers = self._plain_parts[part]
+        self.fault = self.fault or self.watch.describe(layers, self.world.rank, array, samples, expected, back)
+        return False
+
+    def filled(self, samples: int, shape: ActivationShape | None, number: float) -> Array:
+        """Return a placeholder for a batch, with this `number` everywhere; with 0 if its type is for integers."""
+        assert shape is not None
+        array = self.empty((samples, *shape.sizes), shape.dtype)
+        array[...] = 0 if shape.dtype.kind in "biu" else number
+        return array
+
+    def raise_fault(self, world: World) -> None:
+        """Raise `UsageError` on all ranks of `world` if the stage of any has a fault. Collective in a pipeline."""
+        if self.world.size > 1:
+            own, self.fault = self.fault, ""
+            if fault := next(filter(None, texts(world, own)), ""):
+                raise UsageError(fault, agreed=True)
 
     def run(
         self, microbatches: Sequence[Microbatch], forward_done: Callable[[Any, Any], None] | None = None
@@ -197,6 +232,15 @@ class PipelineStage:
 
         `forward_done` is called with these sums after the last forward; None: there is no backward.
         """
+        if self.world.size == 1:
+            return self._run(microbatches, forward_done)
+        with self.watch.watching():
+            sums = self._run(microbatches, forward_done)
+        return (math.nan, math.nan) if self.fault else sums
+
+    def _run(
+        self, microbatches: Sequence[Microbatch], forward_done: Callable[[Any, Any], None] | None
+    ) -> tuple[Any, Any]:
         schedule = self.schedule if forward_done is not None else _forwards(len(self.parts))
         program = list(schedule(self.world.rank, self.world.size, len(microbatches)))
         if self.world.orders_messages:
@@ -238,6 +282,7 @@ class PipelinePass:
         self.score_sum: Any = 0.0
         self._contexts: dict[Any, Any] = {}  # of forwards, by microbatch and part
         self._gradients: dict[int, Array] = {}  # of the loss
+        self._unfit: dict[Any, Array] = {}  # placeholders for the gradients of results that could not be sent
         self._put_off: dict[Any, Later] = {}
         self._arriving: dict[Any, Work] = {}
         self._sent: list[Work] = []
@@ -246,17 +291,17 @@ class PipelinePass:
         microbatch, place = self.microbatches[action.microbatch], self.stage.place(action.part)
         x = microbatch.inputs() if place == 0 else self._arrived(action)
         call = microbatch.call if place >= self.stage.lowest else microbatch.call._replace(forgetting=True)
+        self.stage.watch.suspect = None
         y, context = self.stage.parts[action.part].forward(x, call)
         microbatch.passed(action.part, False)
         if not call.forgetting:
             self._contexts[tuple(action)] = context
         del context
         if place < self.stage.last:
-            if (shape := self.stage.goes[action.part]) is not None and y.shape[1:] != shape.sizes:
-                raise UsageError(
-                    f"pipeline: a sample leaves stage {self.world.rank} in shape {y.shape[1:]}, expected {shape.sizes} "
-                    f"as the first one; pad all batches to one length"
-                )
+            if not self.stage.fits(y, action.part, microbatch.samples, back=False):
+                if not call.forgetting:
+                    self._unfit[tuple(action)] = self.stage.filled(len(y), ActivationShape.of(y), math.nan)
+                y = self.stage.filled(microbatch.samples, self.stage.goes[action.part], 0)
             self._send(y, place + 1, action.microbatch, 0)
             return
         scored = microbatch.loss(y)
@@ -267,6 +312,9 @@ class PipelinePass:
         microbatch, place = self.microbatches[action.microbatch], self.stage.place(action.part)
         # In a list, so that the layers alone hold it, and can free it early.
         dy = [self._gradients.pop(action.microbatch) if place == self.stage.last else self._arrived(action)]
+        if self._unfit:
+            dy = [self._unfit.pop(tuple(action), dy.pop())]
+        self.stage.watch.suspect = None
         later: dict[str, Any] = {}
         if isinstance(action, BackwardInput):
             later["later"] = self._put_off[tuple(action)] = []
@@ -280,7 +328,9 @@ class PipelinePass:
         )
         if later:
             microbatch.passed(action.part, True)
-        if dx is not None:
+        if place > self.stage.lowest:
+            if not self.stage.fits(dx, action.part, microbatch.samples, back=True):
+                dx = self.stage.filled(microbatch.samples, self.stage.comes[action.part], math.nan)
             self._send(dx, place - 1, action.microbatch, 1)
 
     def weights(self, action: BackwardWeights) -> None:
