@@ -530,6 +530,8 @@ class Trainer:
             return exchanged
         summing = self.world if self.strategy.alike else self.together
         loss, score, *answered = map(float, summing.allreduce(np.array([*map(float, self._own_sums), *asked])))
+        if math.isnan(loss):
+            self.partition.stage.raise_fault(summing)
         exchanged = exchanged._replace(loss_sum=loss, score_sum=score)
         return exchanged._replace(asked=tuple(answered)) if self.strategy.alike else exchanged
 

@@ -160,6 +160,7 @@ def _run(trainer: "Trainer", microbatches: Dealt) -> list[tuple[int, list[float]
             sums.append((part, list(map(float, trainer.partition.stage.run([make()])))))
         for question in questions:
             question.wait()
+    trainer.partition.stage.raise_fault(trainer.world)
     if cut_short:
         trainer.replica.buffers[...] = statistics
         raise EvaluationCutShort
