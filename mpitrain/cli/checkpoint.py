@@ -13,7 +13,9 @@ from mpitrain.models import Pretrained, save_pretrained
 from mpitrain.tensor_files import safetensors
 from mpitrain.training.command.trained import saved_run, trained, weights_of
 from mpitrain.training.store.checkpoint import newest_in, read_schema, verify
+from mpitrain.training.store.export_metadata import describe_metadata, metadata_of
 from mpitrain.training.store.run_folder import RunFolder
+from mpitrain.training.trainer.initial import schema_of_run
 
 Layout = Literal["torch", "mpitrain", "transformers"]
 
@@ -39,7 +41,8 @@ def checkpoint(
         File to export to, by default weights.safetensors; for --layout transformers a folder.
     layout
         torch: PyTorch's names and shapes, for `load_state_dict`. mpitrain: ours, for --init-weights. transformers: a
-        folder for `from_pretrained`. Default: transformers for a run of a published model, else torch.
+        folder for `from_pretrained`. Default: transformers for a run of a published model, else torch. The metadata of
+        a file hold the normalisation, the columns and the classes.
     dtype
         Type of the weights, for --layout transformers. Default: the published type where that rounds nothing, else
         float32.
@@ -105,7 +108,8 @@ def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
     check_writable("--output", output)
     arrays: Mapping[str, np.ndarray]
     if layout == "mpitrain":
-        arrays = weights_of(run, newest_in(run), best)[0]
+        saved = newest_in(run)
+        arrays, schema = weights_of(run, saved, best)[0], schema_of_run(saved, saved.origin.samples)
     else:
         from mpitrain.nn import in_torch
 
@@ -115,12 +119,16 @@ def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
                 f"mpitrain, then mpitrain.nn.in_torch(model, arrays)"
             )
         network = trained(run, best)
+        schema = schema_of_run(network.checkpoint, network.form)
         arrays = dict(
             in_torch(
                 network.model, {name: np.asarray(one) for name, one in network.weights.items()}, network.form.shape[-1]
             )
         )
     kinds = {name: (arrays[name].dtype, arrays[name].shape) for name in arrays}
-    write_asked("--output", output, safetensors(kinds, (arrays[name] for name in kinds)))
+    metadata = metadata_of(schema)
+    write_asked("--output", output, safetensors(kinds, (arrays[name] for name in kinds), metadata))
     print(f"{output}: {len(kinds)} arrays, {output.stat().st_size / 1e6:,.1f} MB")
+    for line in describe_metadata(schema, metadata):
+        print(line)
     return 0

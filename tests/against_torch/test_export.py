@@ -1,12 +1,16 @@
 """The weights of a network of ours, loaded into the same network there: both say the same."""
 
+import csv
+import re
 from collections import OrderedDict
 from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
 from small_data import SmallData
 
+import mpitrain
 from mpitrain.data import Form
 from mpitrain.models import MODELS
 from mpitrain.models.resnet import Subsample
@@ -142,3 +146,42 @@ def test_the_same_network_says_the_same(name):
         expected = theirs(tensor).numpy()
     output, _ = ours.forward(inputs if kind == "text" else inputs.astype(np.float64), Call(False))
     np.testing.assert_allclose(output, expected, rtol=1e-6, atol=1e-6 * np.abs(expected).max())
+
+
+def from_the_manual(here, *options):
+    """Train and export a run, and execute the manual's snippet. Return its names, and what the command has said."""
+    assert here(*options, "--folder", "run", "--epochs", 3, "--progress", "none")[0] == 0
+    code, said, _ = here("checkpoint", "export", "run")
+    assert code == 0 and "the network expects normalised inputs: (x - mean) / deviation\n" in said
+    page = (Path(__file__).parents[2] / "docs/training.md").read_text()
+    names = {"network": twin(mpitrain.load("run"))}
+    exec(re.search(r"### Export to PyTorch.*?```python\n(.*?)```", page, re.DOTALL)[1], names)
+    return names, said
+
+
+@pytest.mark.parametrize("target", ["kind", "price"])
+def test_the_manual_gets_the_answers_of_a_run_from_the_rows_of_a_table(here, target):
+    draw, lines = np.random.default_rng(0), ["ratio,soil,area,day,kind,price"]
+    for number in range(200):
+        ratio, soil, area = draw.normal(0.5, 0.01), draw.choice(["sand", "clay", ""]), draw.normal(1000, 50)
+        day = "" if number == 3 else f"2024-{draw.integers(1, 13):02}-{draw.integers(1, 29):02} {number % 24:02}:30"
+        lines.append(f"{ratio},{soil},{area if number % 9 else ''},{day},{'ab'[ratio > 0.5]},{300 * area}")
+    Path("t.csv").write_text("\n".join(lines))
+    names, said = from_the_manual(here, "--data", "t.csv", "--target", target)
+    found = names["answers"]([list(names["features"](row)) for row in csv.DictReader(lines)])
+    expected = here("predict", "run", "t.csv")[1].split()
+    if target == "kind":
+        assert found == expected and set(found) == {"a", "b"} and "mean and deviation, 5 columns, 2 classes" in said
+    else:
+        np.testing.assert_allclose(found[:, 0], np.array(expected, float), rtol=1e-5)
+        assert "the prediction is y * target_deviation + target_mean" in said
+
+
+@pytest.mark.parametrize(("model", "shape"), [("cnn", (12, 8, 3)), ("mlp", (4, 5, 3)), ("wav", (40, 2))])
+def test_the_manual_gets_the_answers_of_a_run_from_raw_arrays(here, model, shape):
+    raw = np.random.default_rng(0).integers(0, 80, (40, *shape)).astype(np.uint8) * np.arange(
+        1, shape[-1] + 1, dtype="u1"
+    )
+    np.savez("a.npz", x=raw, y=raw.reshape(40, -1)[:, 0] * 7.5 + 1000.25)
+    names, _ = from_the_manual(here, "--data", "a.npz", "--model", model)
+    np.testing.assert_allclose(names["answers"](raw), mpitrain.load("run").predict(raw), rtol=1e-5)
