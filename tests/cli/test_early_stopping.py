@@ -45,8 +45,6 @@ def test_a_new_last_layer_for_other_classes(here, tmp_path):
         np.savez(tmp_path / f"{classes}.npz", features=np.eye(60, 4), labels=np.arange(60) % classes)
     assert here("--data", "2.npz", "--folder", "first", "--steps", 1)[0] == 0
     options = ["--data", "3.npz", "--init-weights", "first/best.safetensors", "--folder", "run", "--freeze", "fc1"]
-    code, _, err = here(*options)
-    assert code == 2 and err.endswith("to draw a layer anew, such as a head, name it in reinitialise\n")
     assert here(*options, "--reinitialise", "fc2", "--steps", 1)[0] == here("--resume", "run", "--steps", 2)[0] == 0
     before, after = (load_file(tmp_path / run / "weights.safetensors") for run in ("first", "run"))
     assert np.array_equal(before["fc1.weight"], after["fc1.weight"]) and after["fc2.bias"].shape == (3,)

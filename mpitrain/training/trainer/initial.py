@@ -6,14 +6,9 @@ from os import PathLike
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from mpitrain.array import Array
 from mpitrain.data.array_files import open_safetensors
-from mpitrain.data.labelled import Labelled
-from mpitrain.data.normalise import Statistics
 from mpitrain.data.samples import Form
-from mpitrain.data.scaling import Scaling
 from mpitrain.data.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
@@ -23,16 +18,23 @@ from mpitrain.nn.layout import Layout
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.selection import select
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, read_schema
+from mpitrain.training.store.export_metadata import exported_schema
 from mpitrain.training.store.run_folder import RunFolder
+from mpitrain.training.trainer.matching import Matching
 
 Initial = Mapping[str, Array] | str | PathLike[str] | None
 
 
 class Start(NamedTuple):
-    """Some or all parameters and buffers by name, and the normalisation of the inputs that they were trained on."""
+    """What a trainer starts from: some or all parameters and buffers by name, and its samples, normalised for them.
+
+    `notes` and `warnings` are for the user; see `describe_start`.
+    """
 
     weights: Mapping[str, Array]
-    normalisation: Statistics | None = None
+    samples: Any
+    notes: Sequence[str] = ()
+    warnings: Sequence[str] = ()
 
 
 class Without(Mapping[str, Array]):
@@ -56,35 +58,57 @@ class Without(Mapping[str, Array]):
         return len(self._names)
 
 
-def start_of(model: Layer, initial: Initial, reinitialise: str | Sequence[str], where: str = "initial") -> Start:
-    """Return what the network starts from. Raise `UsageError`, which names `where`, if that does not fit it."""
-    layout, start = Layout.of(model), _loaded(model) if initial is None else _read(initial)
+def start_of(model: Layer, initial: Initial, reinitialise: str | Sequence[str], samples: Any) -> Start:
+    """Return what the network starts from. The weights of a run are matched to the samples; see matching.py.
+
+    Raises:
+        UsageError: The `initial` weights cannot be read, or do not fit the network.
+    """
+    layout = Layout.of(model)
+    weights, before = _loaded(model) if initial is None else _read(initial)
     drawn = set(select(model, reinitialise, "reinitialise") if reinitialise else ())
     layers = {name.rpartition(".")[0] for name in drawn}
     drawn |= {buffer.name for buffer in layout.buffers if buffer.name.rpartition(".")[0] in layers}
-    weights = Without(start.weights, drawn) if drawn else start.weights
-    if initial is not None:
-        kept = layout.only(layout.parameters.keys() - drawn)
-        kept = replace(kept, buffers=tuple(buffer for buffer in layout.buffers if buffer.name not in drawn))
-        try:
-            kept.check(weights, where if isinstance(initial, Mapping) else str(initial))
-        except UsageError as error:
-            if "expected shape" not in str(error):
-                raise
-            raise UsageError(f"{error}; to draw a layer anew, such as a head, name it in reinitialise") from None
-    return start._replace(weights=weights)
+    start = Start(Without(weights, drawn) if drawn else weights, samples)
+    if before is not None and start.weights and layout.parameters:
+        matched = Matching(model, start.weights, before, samples)
+        drawn |= matched.drawn
+        weights = Without({**weights, **matched.changed}, drawn)
+        start = Start(weights, matched.samples, matched.notes, matched.warnings)
+    if initial is None:
+        return _with_notes_on_loaded(model, start)
+    kept = layout.only(layout.parameters.keys() - drawn)
+    kept = replace(kept, buffers=tuple(buffer for buffer in layout.buffers if buffer.name not in drawn))
+    try:
+        kept.check(start.weights, "initial" if isinstance(initial, Mapping) else str(initial))
+    except UsageError as error:
+        if "expected shape" not in str(error):
+            raise
+        raise UsageError(f"{error}; to draw a layer anew, such as a head, name it in reinitialise") from None
+    return start
 
 
-def _read(initial: Initial) -> Start:
+def describe_start(start: Start) -> None:
+    """Log what the user should know of the starting weights."""
+    for note in start.notes:
+        logger.info("%s", note)
+    for warning in start.warnings:
+        logger.warning("%s", warning)
+
+
+def _read(initial: Initial) -> tuple[Mapping[str, Array], Schema | None]:
+    """Return weights, and the schema of the data that they were trained on if they are of a run or its export."""
     if not isinstance(initial, str | PathLike):
-        return Start(initial or {})
+        return initial or {}, None
     path = Path(initial)
-    run = path if path.is_dir() else path.parent
-    if not path.is_dir() and not RunFolder(run).saved_steps:
-        return Start(open_safetensors(path))
-    checkpoint = newest_in(run)
-    weights = Weights(checkpoint).lazy() if path.is_dir() else open_safetensors(path)
-    return Start(weights, Scaling.of(checkpoint.origin.samples, None).of_inputs)
+    if path.is_dir():
+        checkpoint = newest_in(path)
+        return Weights(checkpoint).lazy(), schema_of_run(checkpoint, checkpoint.origin.samples)
+    weights, schema = open_safetensors(path), exported_schema(path)
+    if schema is None and RunFolder(path.parent).saved_steps:
+        checkpoint = newest_in(path.parent)
+        schema = schema_of_run(checkpoint, checkpoint.origin.samples)
+    return weights, schema
 
 
 def schema_of_run(checkpoint: Checkpoint, form: Form | None) -> Schema:
@@ -95,43 +119,27 @@ def schema_of_run(checkpoint: Checkpoint, form: Form | None) -> Schema:
     return replace(schema, mean=form.mean, deviation=form.deviation) if form is not None and form.mean else schema
 
 
-def _loaded(model: Layer) -> Start:
-    start = Start({})
+def _loaded(model: Layer) -> tuple[Mapping[str, Array], Schema | None]:
+    """Return the weights that `load` or a published model has given to layers, and the schema of the first's run."""
+    weights, schema = dict[str, Array](), None
     for path, layer in leaves(model):
         notes = notes_on(layer)
-        if (schema := notes.schema) is not None and layer.values:
-            own = {joined(path, name): array for name, array in {**layer.values, **layer.running}.items()}
-            statistics = Statistics(np.array(schema.mean), np.array(schema.deviation)) if schema.mean else None
-            start = Start({**start.weights, **own}, start.normalisation if start.weights else statistics)
-        elif notes.stored:
-            own = {joined(path, name): array for name, array in notes.stored.items()}
-            start = start._replace(weights={**start.weights, **own})
-    return start
+        own = notes.stored or {}
+        if notes.schema is not None and layer.values:
+            own, schema = {**layer.values, **layer.running}, schema if weights else notes.schema
+        weights |= {joined(path, name): array for name, array in own.items()}
+    return weights, schema
 
 
-def describe_start(model: Layer, start: Start) -> None:
-    """Say what a trainer without `initial` does with the weights that its network has."""
+def _with_notes_on_loaded(model: Layer, start: Start) -> Start:
+    """Add what a trainer without `initial` does with the weights that its network has."""
     names = [parameter.name for parameter in model.parameters()]
     if any(notes_on(layer).stored for _, layer in leaves(model)):
-        return  # as everybody expects of a published model
+        return start  # as everybody expects of a published model
     if taken := sum(name in start.weights for name in names):
-        logger.info("the training starts from the loaded weights, for %d of %d parameters", taken, len(names))
-    elif notes_on(model).loaded:
-        logger.warning("the training starts from random weights: to keep those of load_weights, pass them as initial=")
-
-
-def normalised_as_before(samples: Any, start: Start, speak: bool) -> Any:
-    """Return the samples with the normalisation that the starting weights were trained with, if they can take it."""
-    before = start.normalisation
-    if before is None or not start.weights:
-        return samples
-    own = samples.statistics if isinstance(samples, Labelled) else None
-    if own is not None and np.shape(own.mean) == np.shape(before.mean):
-        return replace(samples, normalisation=before)
-    if speak and own is None:
-        logger.warning(
-            "the starting weights were trained on inputs with the mean %s and the deviation %s, normalised; these "
-            "samples are not: do that yourself, or use Features, Images or Series",
-            *(np.array2string(numbers, precision=4, threshold=8) for numbers in before),
-        )
-    return samples
+        note = f"the training starts from the loaded weights, for {taken} of {len(names)} parameters"
+        return start._replace(notes=[note, *start.notes])
+    if notes_on(model).loaded:
+        warning = "the training starts from random weights: to keep those of load_weights, pass them as initial="
+        return start._replace(warnings=[warning, *start.warnings])
+    return start

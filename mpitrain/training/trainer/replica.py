@@ -198,8 +198,9 @@ class Replica:
         self._bindings = [LayerBinding.of(layer) for layer in layers.values()]
         self._learning = [bound for bound in self._bindings if bound.gradients]
 
-    def rescale(self, scaling: Scaling) -> None:
-        """Give the `predict` of the whole network another scaling."""
+    def use(self, task: Task, scaling: Scaling) -> None:
+        """Take the task and the scaling of other samples."""
+        self.task = task
         self.resume()
         self.own(self._whole, scaling)
 
