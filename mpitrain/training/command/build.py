@@ -22,7 +22,6 @@ from mpitrain.planning.job import Arrangement
 from mpitrain.training.command.auto_mesh import applied, global_batch_of, with_choice
 from mpitrain.training.command.config import AUTO, Config, algorithm_faults
 from mpitrain.training.trainer import Trainer
-from mpitrain.training.trainer.initial import start_of
 from mpitrain.training.trainer.options import Parallelism
 from mpitrain.world import World
 
@@ -50,8 +49,6 @@ def build(
     if initial is None and config.takes_weights and isinstance(model, Pretrained):
         agreed(world, partial(model.take_weights, schema_in(samples)))
     fresh = (config.reinitialise or ()) if initial is None else ()
-    if initial is None and (file := config.init_weights) is not None:
-        initial = agreed(world, lambda: start_of(model, file, fresh).weights)
     global_batch = global_batch_of(config, world.size, samples.count)
     highest = SCALINGS[recipe.scaling](recipe.lr, global_batch, recipe.base_batch)
     schedule = SCHEDULES[recipe.schedule]
@@ -67,7 +64,8 @@ def build(
         average=config.average, precision=config.precision, graphs=config.graphs, seed=config.seed, device=device,
         mesh=None if config.mesh is None else Mesh(world, **sides_of(config.mesh)), pipeline=config.pipeline or "1f1b",
         recompute=config.recompute, slowdown=1.0 if config.virtual else config.slowdowns.get(world.rank, 1.0),
-        initial=initial, reinitialise=fresh, freeze=config.freeze or (),
+        initial=config.init_weights if initial is None else initial,
+        reinitialise=fresh, freeze=config.freeze or (),
         reproducible=bool(config.parts), reproducible_parts=config.parts or Parallelism.reproducible_parts,
     )  # fmt: skip
 

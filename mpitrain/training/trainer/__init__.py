@@ -45,7 +45,7 @@ from mpitrain.training.trainer.capacity import check_memory
 from mpitrain.training.trainer.cleanup import Resources, close_unused
 from mpitrain.training.trainer.cuda_graph import GraphedPass
 from mpitrain.training.trainer.evaluation import Evaluation, evaluate, predict
-from mpitrain.training.trainer.initial import Initial, describe_start, normalised_as_before, start_of
+from mpitrain.training.trainer.initial import Initial, describe_start, start_of
 from mpitrain.training.trainer.options import (
     Computation,
     Optimisation,
@@ -178,10 +178,10 @@ class Trainer:
         self.pace: OwnPace | None = None
         self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
         self._counted_length = 0
-        start = agreed(world, lambda: start_of(model, initial, reinitialise))
-        if initial is None and world.rank == 0:
-            describe_start(model, start)
-        self.use(normalised_as_before(samples, start, world.rank == 0))
+        start = agreed(world, lambda: start_of(model, initial, reinitialise, samples))
+        if world.rank == 0:
+            describe_start(start)
+        self.use(start.samples)
         try:
             self._build(optimiser, making, start.weights)
         except InputMismatch as error:
@@ -278,7 +278,7 @@ class Trainer:
         self.form = Form.of(samples) if described else None
         self.scaling = Scaling.of(self.form, schema)
         if hasattr(self, "replica"):
-            self.replica.rescale(self.scaling)
+            self.replica.use(self.task, self.scaling)
         if self.pace is not None:
             self.pace.batches = self.batches
 
