@@ -31,6 +31,8 @@ from mpitrain.training.loop.signals import Signals
 from mpitrain.training.store.checkpoint import Checkpoint, Origin, newest, read_schema
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.initial import schema_of_run
+from mpitrain.training.trainer.matching import scaled_as
 from mpitrain.training.trainer.state import load_state
 from mpitrain.world import World
 
@@ -85,6 +87,7 @@ def resume(trainer: Trainer, folder: OpenFolder) -> list[str]:
     saved, world = folder.saved, trainer.world
     if saved is not None and folder.identity is None:
         _keep_released_split(trainer, saved)
+        _keep_scaling(trainer, saved)
     folder.identity = folder.identity or identity_of(trainer, folder.files.path)
     if saved is None:
         return []
@@ -140,6 +143,16 @@ def _keep_released_split(trainer: Trainer, saved: Checkpoint) -> None:
             trainer.use(samples)
             if _data_differ(trainer, saved.origin):
                 trainer.use(today)
+
+
+def _keep_scaling(trainer: Trainer, saved: Checkpoint) -> None:
+    """Let a run keep its normalisation, where 0.3.0 took less of it from the starting weights. Collective."""
+    today = trainer.samples
+    samples = agreed(trainer.world, lambda: scaled_as(today, schema_of_run(saved, saved.origin.samples)))
+    if _data_differ(trainer, saved.origin) and samples is not None:
+        trainer.use(samples)
+        if _data_differ(trainer, saved.origin):
+            trainer.use(today)
 
 
 def identity_of(trainer: Trainer, path: Path) -> Identity:
