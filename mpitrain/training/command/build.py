@@ -20,7 +20,6 @@ from mpitrain.training.command.config import Config
 from mpitrain.training.description.options import AUTO
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.assembly import Ingredients, ranks_of
-from mpitrain.training.trainer.initial import start_of
 from mpitrain.world import World
 
 
@@ -48,8 +47,6 @@ def build(
     if initial is None and config.takes_weights and isinstance(model, Pretrained):
         agreed(world, partial(model.take_weights, schema_in(samples)))
     fresh = (config.reinitialise or ()) if initial is None else ()
-    if initial is None and (file := config.init_weights) is not None:
-        initial = agreed(world, lambda: start_of(model, file, fresh).weights)
     global_batch = global_batch_of(config, world.size, samples.count)
     highest = SCALINGS[recipe.scaling](recipe.lr, global_batch, recipe.base_batch)
     schedule = SCHEDULES[recipe.schedule]
@@ -65,7 +62,7 @@ def build(
         fitting(config.making, algorithm=config.algorithm, bucket_bytes=config.bucket_bytes),
         lr,
         device=device,
-        initial=initial,
+        initial=config.init_weights if initial is None else initial,
         reinitialise=fresh,
         decays=recipe.decays,
         slowdown=1.0 if config.virtual else config.slowdowns.get(world.rank, 1.0),

@@ -28,6 +28,8 @@ from mpitrain.training.store.checkpoint import Checkpoint, Origin, newest, read_
 from mpitrain.training.store.old_texts import Built, text_changes
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.initial import schema_of_run
+from mpitrain.training.trainer.matching import scaled_as
 from mpitrain.training.trainer.state import load_state
 from mpitrain.world import World
 
@@ -73,8 +75,9 @@ def resume(trainer: Trainer, folder: OpenFolder) -> list[str]:
     saved, world = folder.saved, trainer.world
     if saved is None:
         return []
-    if "text" in saved.origin.description:
+    if trainer.description.caller == "program":
         _keep_released_split(trainer, saved)
+        _keep_scaling(trainer, saved)
     changed = agreed(world, lambda: allowed_changes(_changes(trainer, saved.origin), folder.files.path))
     if saved.origin.ranks == world.size:  # else the bits differ anyway
         limit_blas_threads(saved.origin.blas_threads)
@@ -148,6 +151,16 @@ def _keep_released_split(trainer: Trainer, saved: Checkpoint) -> None:
             trainer.use(samples)
             if _data_differ(trainer, saved.origin):
                 trainer.use(today)
+
+
+def _keep_scaling(trainer: Trainer, saved: Checkpoint) -> None:
+    """Let a run keep its normalisation, where 0.3.0 took less of it from the starting weights. Collective."""
+    today = trainer.samples
+    samples = agreed(trainer.world, lambda: scaled_as(today, schema_of_run(saved, saved.origin.samples)))
+    if _data_differ(trainer, saved.origin) and samples is not None:
+        trainer.use(samples)
+        if _data_differ(trainer, saved.origin):
+            trainer.use(today)
 
 
 def fingerprint(trainer: Trainer) -> str:

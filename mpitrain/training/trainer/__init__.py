@@ -167,10 +167,12 @@ class Trainer:
         self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
         self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
         self._take(samples, shown)
+        self.replica.own(self.model, self.scaling)
 
     def use(self, samples: Any) -> None:
         """Train and evaluate on these `samples` from now on. They must have the shapes of the earlier ones."""
         self._take(samples, known_by(self.world, samples))
+        self.replica.use(self.task, self.scaling)
 
     def _take(self, samples: Any, shown: tuple[float, ...]) -> None:
         self.samples, self.shown, self.task = samples, shown, task_for(self._given.task, samples)
@@ -178,7 +180,7 @@ class Trainer:
         self.global_batch, self.steps_an_epoch = self.batches.global_batch, self.batches.steps_an_epoch
         described = all(hasattr(samples, name) for name in ("kind", "shape", "classes"))
         self.form = Form.of(samples) if described else None
-        self.model._scaling = self.scaling = Scaling.of(self.form, schema_in(samples))
+        self.scaling = Scaling.of(self.form, schema_in(samples))
         vars(self).pop("description", None)
 
     @cached_property

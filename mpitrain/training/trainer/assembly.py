@@ -40,7 +40,7 @@ from mpitrain.training.description.run import FOLLOWING_THE_MESH, Description, E
 from mpitrain.training.trainer.capacity import check_memory
 from mpitrain.training.trainer.cleanup import close_unused
 from mpitrain.training.trainer.cuda_graph import GraphedPasses
-from mpitrain.training.trainer.initial import Initial, describe_start, normalised_as_before, start_of
+from mpitrain.training.trainer.initial import Initial, describe_start, start_of
 from mpitrain.training.trainer.own_pace import OwnPace
 from mpitrain.training.trainer.passes import Passes, batches_of
 from mpitrain.training.trainer.replica import Replica, own_part, placed
@@ -112,10 +112,10 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         agreed(world, device.allow_tf32)
     if options.reproducible:
         prepare(world, run)
-    start = agreed(world, lambda: start_of(model, given.initial, given.reinitialise))
-    if given.initial is None and world.rank == 0:
-        describe_start(model, start)
-    samples = normalised_as_before(given.samples, start, world.rank == 0)
+    start = agreed(world, lambda: start_of(model, given.initial, given.reinitialise, given.samples))
+    if world.rank == 0:
+        describe_start(start)
+    samples = start.samples
     shown = known_by(world, samples)
     try:
         first = _first_sample(samples, options, mesh, given.task)
@@ -135,7 +135,6 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
     if options.reproducible:
         kind = partial(ReproduciblePasses, algorithm=unwrapped(making)[1]["algorithm"])
     passes = kind(options, mesh, replica, strategy, first.padded_length)
-    replica.own(model)
     return Assembly(run, passes, samples, shown, first.positions)
 
 

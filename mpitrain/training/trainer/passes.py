@@ -7,6 +7,7 @@
     own_pace.py        each rank takes the next batch when it is ready
 """
 
+import math
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any, NamedTuple
@@ -139,6 +140,8 @@ class Passes:
         strategy = self.strategy
         summing = self.world if strategy.alike else self.together
         loss, score, *answered = map(float, summing.allreduce(np.array([*map(float, self.own_sums), *strategy.asked])))
+        if math.isnan(loss):
+            self.partition.stage.raise_fault(summing)
         exchanged = exchanged._replace(loss_sum=loss, score_sum=score)
         return exchanged._replace(asked=tuple(answered)) if strategy.alike else exchanged
 
