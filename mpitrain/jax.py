@@ -36,29 +36,24 @@ def psum(tree: Any, world: World) -> Any:
         world: the ranks, as `mpitrain.init` returns them.
 
     Returns:
-        A tree like `tree`, with the sums.
+        A tree like `tree`, with the sums in the same types. Booleans are counted, in int32.
     """
-    return _exchanged("psum", world, partial(_combined, world, "sum"), lambda shape: shape, tree)
+    numbers = jax.tree.map(lambda array: array.astype(np.int32) if array.dtype == bool else array, _arrays(tree))
+    return _exchanged("psum", world, partial(_combined, world, "sum"), lambda shape: shape, numbers)
 
 
 def pmean(tree: Any, world: World) -> Any:
-    """Average arrays of floating-point numbers over all ranks.
+    """Average arrays over all ranks.
 
     Args:
         tree: an array, or a tree of arrays, with the same shapes on all ranks.
         world: the ranks, as `mpitrain.init` returns them.
 
     Returns:
-        A tree like `tree`, with the means.
-
-    Raises:
-        UsageError: an array holds integers or booleans.
+        A tree like `tree`, with the means. Those of integers and booleans are floats, as after a division in JAX.
     """
-    if other := next(
-        (one.dtype for one in map(jax.numpy.asarray, jax.tree.leaves(tree)) if one.dtype.kind in "biu"), None
-    ):
-        raise UsageError(f"mpitrain.jax.pmean of {other}: expected floating-point numbers; use psum")
-    return _exchanged("pmean", world, partial(_combined, world, "mean"), lambda shape: shape, tree)
+    floats = jax.tree.map(lambda array: array / 1 if array.dtype.kind in "biu" else array, _arrays(tree))
+    return _exchanged("pmean", world, partial(_combined, world, "mean"), lambda shape: shape, floats)
 
 
 def all_gather(tree: Any, world: World) -> Any:
@@ -79,14 +74,18 @@ LIBRARIES.append(str(Path(jax.__file__).parent))
 Exchange = Callable[[Sequence[np.ndarray]], list[np.ndarray]]
 
 
+def _arrays(tree: Any) -> Any:
+    """Return the tree with an array of JAX in place of each number and each array of NumPy."""
+    return jax.tree.map(jax.numpy.asarray, tree)
+
+
 def _exchanged(
     name: str, world: World, exchange: Exchange, shape: Callable[[tuple[int, ...]], tuple[int, ...]], tree: Any
 ) -> Any:
     """The leaves of `tree` after the exchange; `shape`: of what comes of an array."""
     if not isinstance(world, World):
         raise UsageError(f"mpitrain.jax.{name}: {world!r}: expected a World, which mpitrain.init() gives")
-    leaves, form = jax.tree.flatten(tree)
-    arrays = [jax.numpy.asarray(leaf) for leaf in leaves]
+    arrays, form = jax.tree.flatten(_arrays(tree))
 
     @jax.custom_jvp
     def call(*given: jax.Array) -> Any:
@@ -106,7 +105,10 @@ def _combined(world: World, op: str, arrays: Sequence[np.ndarray]) -> list[np.nd
     for dtype in dict.fromkeys(array.dtype for array in arrays):
         places = [place for place, array in enumerate(arrays) if array.dtype == dtype]
         flat = np.concatenate([arrays[place].ravel() for place in places])
-        world.allreduce(flat, op)
+        if dtype.name.startswith(("float8", "float4")):  # the world cannot add these
+            flat = world.allreduce(flat.astype(np.float32), op).astype(dtype)
+        else:
+            world.allreduce(flat, op)
         cuts = np.cumsum([arrays[place].size for place in places])[:-1]
         for place, part in zip(places, np.split(flat, cuts), strict=True):
             results[place] = part.reshape(arrays[place].shape)

@@ -1,6 +1,7 @@
 """What JAX learns from the same global batches, as JSON: mpirun -n 4 python jax_program.py"""
 
 import json
+from functools import partial
 
 import jax
 import jax.numpy as jnp
@@ -29,6 +30,19 @@ def exchanges():
         raise AssertionError("expected an error")
 
 
+def types():
+    """Each function gives the type and the numbers that its namesake gives along a mapped axis."""
+    kinds = "bool int8 uint8 int32 uint32 float16 bfloat16 float8_e4m3fn float32 complex64"
+    every = {kind: jnp.asarray(np.arange(3 * world.size).reshape(-1, 3) % 2, kind) for kind in kinds.split()}
+    for name in mpitrain.jax.__all__:
+        expected = jax.vmap(partial(getattr(jax.lax, name), axis_name="ranks"), axis_name="ranks")(every)
+        own = {kind: array[world.rank] for kind, array in every.items()}
+        found = jax.block_until_ready(jax.jit(partial(getattr(mpitrain.jax, name), world=world))(own))
+        for kind, array in found.items():
+            assert array.dtype == expected[kind].dtype, (name, kind)
+            np.testing.assert_allclose(array.astype("complex64"), expected[kind][0].astype("complex64"), rtol=1e-2)
+
+
 def learnt():
     random = np.random.default_rng(0)
     inputs, targets = random.normal(size=(10, 32, 8)), random.normal(size=(10, 32, 2))
@@ -50,6 +64,7 @@ def learnt():
 
 
 exchanges()
+types()
 found = learnt()
 if world.rank == 0:
     print(json.dumps(found))
