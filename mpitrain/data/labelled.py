@@ -1,9 +1,9 @@
 """Inputs with their classes or with numbers to predict, to train on and held out: what images and series share."""
 
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
 from functools import cached_property
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Self
 
 import numpy as np
 
@@ -109,6 +109,14 @@ class Labelled:
         if self.schema is not None and self.schema.mean:
             return Statistics(np.array(self.schema.mean), np.array(self.schema.deviation))
         return Statistics.of(self.train_inputs)
+
+    def normalised_by(self, statistics: Statistics) -> Self:
+        """Return the same data, normalised for a network that was trained on others.
+
+        Args:
+            statistics: the `statistics` of those other samples.
+        """
+        return replace(self, normalisation=statistics)
 
     def order_of_epoch(self, global_batch: int, seed: int, epoch: int) -> Order:
         """Return the order of the samples to train on in an epoch.

@@ -143,3 +143,10 @@ def test_a_subclass_that_overrides_the_whole_backward_and_a_half(kind, sizes):
             return 2 * super().backward_input(context, dy)
 
     check_gradients(Doubled(*sizes), np.random.default_rng(0).standard_normal((3, 2, 4)))
+
+
+def test_samples_are_normalised_by_the_statistics_of_others():
+    rows = np.random.default_rng(0).normal(3, 2, (12, 2)).astype(np.float32)
+    old, new = (mpitrain.data.Features("rows", None, k * rows, rows, k * rows, rows) for k in (1, 5))
+    inputs, _ = new.normalised_by(old.statistics).test_batch(slice(None))
+    np.testing.assert_allclose(inputs, (5 * rows - rows.mean(axis=0)) / rows.std(axis=0), rtol=1e-5, atol=1e-5)
