@@ -75,6 +75,7 @@ def describe(samples: DescribedSamples) -> list[tuple[str, str]]:
         lines += [("", f"  {column.name:<{width}}  {_column(column, schema)}") for column in shown]
         lines += [("", f"  and {len(schema.columns) - len(shown):,} more")] * (len(schema.columns) > len(shown))
     name = f"{', '.join(schema.targets)}: " * bool(schema.targets)
+    name += f"for each {schema.labelled}, " * schema.per_position
     if schema.classes:
         counts = listed(
             (f"{one} ({count:,})" for one, count in zip(schema.classes, report.class_counts, strict=True)), 20

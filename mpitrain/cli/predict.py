@@ -1,9 +1,10 @@
 """`mpitrain predict RUN INPUTS`: what a trained network says of new samples."""
 
 import io
+import math
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import count, islice
+from itertools import chain, count, islice, product
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -35,7 +36,7 @@ def predict(
     """Print a line for each sample: the name of its class, or the predicted numbers in their own unit.
 
     For a folder of images, sounds or texts, each line begins with the file and a tab. For ratings it is the probability
-    that the user likes the item.
+    that the user likes the item. With a target for each pixel or step, a line has them all, row by row.
 
     Parameters
     ----------
@@ -44,8 +45,8 @@ def predict(
     inputs
         File or folder of samples, in any format that training takes. They need no classes or targets.
     output
-        Write to this file instead. A .csv gets a table, with the probability of each predicted class; any other
-        name a .npy array of the network's outputs: for classes, one number for each.
+        Write to this file instead. A .csv gets a table, with a row for each sample, pixel or step, and the probability
+        of each predicted class; any other name a .npy array of the network's outputs: for classes, one number for each.
     best
         Use the weights of the run's best evaluation, not its last ones.
     """
@@ -70,14 +71,20 @@ def predict(
         print(note, file=sys.stderr)
     blocks = (_in_own_unit(schema, outputs) for outputs in _outputs(network, samples, inputs))
     keys = samples.report.keys
-    if output is None:
+    positions = samples.shape[:-1] if schema.per_position else ()
+    if output is None and positions:
+        for sample in chain.from_iterable(blocks):
+            answers = _answers(schema, sample)
+            print(" ".join(one_line(answer[0]) if schema.classes else " ".join(answer) for answer in answers))
+    elif output is None:
         named = keys is not None and keys.names == ("file",) and inputs.is_dir()
         for key, answer in _rows(schema, keys if named else None, blocks):
             shown = one_line(answer[0]) if schema.classes else " ".join(answer)
             print(f"{one_line(key[0])}\t{shown}" if named else shown)
     elif output.suffix.lower() == ".csv":
-        write_asked("--output", output, _csv(schema, keys, blocks))
-        print(f"{output}: {counted(samples.test_count, 'row')}")
+        keys = _keys_of_positions(samples.test_count, positions) if positions else keys
+        write_asked("--output", output, _csv(schema, keys, chain.from_iterable(blocks) if positions else blocks))
+        print(f"{output}: {counted(samples.test_count * math.prod(positions), 'row')}")
     else:
         write_asked("--output", output, _npy(samples.test_count, blocks))
     return 0
@@ -95,10 +102,17 @@ def _in_own_unit(schema: Schema, outputs: np.ndarray) -> np.ndarray:
     return outputs * np.array(schema.target_deviation) + np.array(schema.target_mean) if scaled else outputs
 
 
+def _keys_of_positions(samples: int, sides: tuple[int, ...]) -> Keys:
+    """Return keys that number the samples and their steps or pixels, from 1."""
+    names = ("sample", "step") if len(sides) == 1 else ("sample", "row", "column")
+    return Keys(names, lambda: product(*(range(1, side + 1) for side in (samples, *sides))))
+
+
 def _answers(schema: Schema, outputs: np.ndarray) -> list[list[str]]:
-    """Return for each sample its class and the probability of that, or its numbers, as text."""
+    """Return for each prediction its class and the probability of that, or its numbers, as text."""
     if schema.kind == "table":
         return [[f"{0.5 + 0.5 * np.tanh(logit / 2):.4f}"] for logit in outputs.tolist()]
+    outputs = outputs.reshape(-1, outputs.shape[-1])
     if not schema.classes:
         digits = 6 if outputs.dtype == np.float32 else 9
         return [[f"{number:.{digits}g}" for number in row] for row in outputs.tolist()]

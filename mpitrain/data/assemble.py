@@ -12,10 +12,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.data.batch import IGNORED
 from mpitrain.data.cache import SMALL
 from mpitrain.data.chunked import Chunked, chunked_in
 from mpitrain.data.fitting import check_kind, fitted_classes, fitted_inputs
-from mpitrain.data.holdout import Chosen, Split, Subset, by_class, class_counts, tenth_is_fair
+from mpitrain.data.holdout import BLOCKS, Chosen, Split, Subset, by_class, class_counts, tenth_is_fair
 from mpitrain.data.labelled import Features, Images, Labelled, Series, Sounds, Texts, WholeTexts
 from mpitrain.data.normalise import LOOKED_AT, Statistics, spread
 from mpitrain.data.preprocessing import PROCESSOR, for_schema
@@ -39,7 +40,10 @@ MEASURED = 1 << 16  # samples, at most, from which the statistics of a path come
 
 
 class Part(NamedTuple):
-    """Inputs with their targets: numbers of classes (n,), or numbers to predict (n, values). None: there are none."""
+    """Inputs with their targets: numbers of classes (n,), or numbers to predict (n, values). None: there are none.
+
+    Targets for each pixel or step have those axes after the first.
+    """
 
     inputs: Rows
     targets: Rows | None
@@ -72,6 +76,7 @@ def assemble(request: Request, found: Found) -> Labelled:
     if request.purpose == "predict":
         assert schema is not None
         shape = () if schema.classes else (len(schema.target_mean),)
+        shape = (*parts[0].inputs.shape[1:-1], *shape) if schema.per_position else shape
         parts = [Part(part.inputs, np.broadcast_to(np.int8(0), (len(part.inputs), *shape))) for part in parts]
         return _all_held_out(request, found, parts, ())
     parts, counts = _with_classes(request, found, parts)
@@ -99,6 +104,7 @@ def assemble(request: Request, found: Found) -> Labelled:
         report=request.report(how, counts, found.keys),
         own_order=order,
         from_path=not request.named,
+        unlabelled=_some_unlabelled(parts, counts),
     )
 
 
@@ -112,6 +118,11 @@ def _for_model(request: Request, found: Found) -> Found:
     if preprocessing is None:
         return found
     check_kind(request, schema.kind)
+    if schema.per_position:
+        raise UsageError(
+            f"{request.path}: a target for each {schema.labelled}, expected one for each sample for a published model; "
+            f"use --model unet"
+        )
     if preprocessing.assumed and request.schema is None:
         usual = "ImageNet's usual scaling" if schema.kind == "images" else "wav2vec's usual rate and normalisation"
         request.note(f"the model has no {PROCESSOR}, so its inputs get {usual}")
@@ -149,16 +160,24 @@ def _all_held_out(request: Request, found: Found, parts: Sequence[Part], counts:
         schema=schema,
         report=report,
         from_path=not request.named,
+        unlabelled=_some_unlabelled(parts, counts),
     )
 
 
+def _some_unlabelled(parts: Sequence[Part], counts: Sequence[int]) -> bool:
+    """Return whether the parts have more labels than their classes have `counts`: the others are `IGNORED`."""
+    return 0 < sum(counts) < sum(math.prod(_both(part)[1].shape) for part in parts)
+
+
 def _with_classes(request: Request, found: Found, parts: list[Part]) -> tuple[list[Part], list[int]]:
-    """Return the parts with classes as the network numbers them, and how many samples each class has."""
+    """Return the parts with classes as the network numbers them, and how many labels each class has."""
     classes, schema = found.schema.classes, request.schema
     if schema is not None:
         ours, theirs = ("classes" if one.classes else "numbers" for one in (schema, found.schema))
         if not classes and not schema.classes:
-            ours, theirs = (counted(n, "number") for n in (len(schema.target_mean), _both(parts[0])[1].shape[1]))
+            ours, theirs = (counted(n, "number") for n in (len(schema.target_mean), _both(parts[0])[1].shape[-1]))
+        if schema.per_position or found.schema.per_position:
+            ours, theirs = f"{ours} for each {schema.labelled}", f"{theirs} for each {found.schema.labelled}"
         if ours != theirs:
             raise UsageError(f"{request.path}: {theirs} to predict, expected {ours} as in the run")
     if not classes:
@@ -170,7 +189,11 @@ def _with_classes(request: Request, found: Found, parts: list[Part]) -> tuple[li
             _check_classes(request, classes, each)
         return parts, counts.tolist()
     numbers = fitted_classes(request, classes, counts)
-    parts = [part._replace(targets=Converted(_both(part)[1], lambda codes: numbers[codes])) for part in parts]
+
+    def renumbered(codes: np.ndarray) -> np.ndarray:
+        return np.where(codes == IGNORED, IGNORED, numbers[np.maximum(codes, 0)])
+
+    parts = [part._replace(targets=Converted(_both(part)[1], renumbered)) for part in parts]
     return parts, np.bincount(numbers, counts, len(schema.classes)).astype(int).tolist()
 
 
@@ -196,6 +219,8 @@ def _split(request: Request, found: Found, part: Part, counts: Sequence[int]) ->
         raise UsageError(
             f"{request.path}: {counted(count, 'sample')}, expected at least {FEWEST}, since a tenth is held out"
         )
+    if found.schema.per_position:  # a sample has no one class; and stretches of a few would give more than a tenth
+        counts, found = (), found._replace(recorded=count >= BLOCKS * 10)
     if not counts and found.recorded:
         return Split.blocks(count), "the last tenth of each of ten stretches"
     if request.named and counts and (request.old_rules or request.once(lambda: tenth_is_fair(labels, counts))):
@@ -236,7 +261,7 @@ def _measured(request: Request, found: Found, train: Part, bounds: np.ndarray | 
             mean, deviation = _statistics(request, sampled(targets, None))
             measured |= {"target_mean": mean.tolist(), "target_deviation": deviation.tolist()}
         elif not found.schema.classes:
-            measured |= {"target_mean": [0.0] * targets.shape[1], "target_deviation": [1.0] * targets.shape[1]}
+            measured |= {"target_mean": [0.0] * targets.shape[-1], "target_deviation": [1.0] * targets.shape[-1]}
         return measured
 
     once = partial(request.once, measure, "measuring the samples")

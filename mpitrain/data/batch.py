@@ -112,5 +112,14 @@ def count_targets(batch: Batch, predictions: int | None) -> float:
     return math.prod(_shape_of_predictions(batch.targets)) if predictions is None else predictions * len(batch.targets)
 
 
+def numbers_in_prediction(batch: Batch, predictions: int | None) -> float:
+    """Return how many numbers of the targets `count_targets` takes for one prediction, given the same arguments."""
+    targets, counted = batch.targets, batch.target_mask
+    if counted is None and predictions is not None:
+        return math.prod(targets.shape[1:]) / predictions
+    by_position = batch.mask is not None and counted is not None and batch.mask.shape == counted.shape == targets.shape
+    return 1 if by_position or _shape_of_predictions(targets) == targets.shape else targets.shape[-1]
+
+
 def _shape_of_predictions(targets: np.ndarray) -> tuple[int, ...]:
     return targets.shape if targets.dtype.kind in "iu" or targets.ndim == 1 else targets.shape[:-1]

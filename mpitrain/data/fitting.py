@@ -60,14 +60,16 @@ def fitted_inputs(request: Request, found: "Found") -> list[Rows]:
 
 def _in_shape(request: Request, schema: Schema, inputs: Rows) -> Rows:
     shape = tuple(inputs.shape[1:])
-    if shape == schema.shape:
+    any_size = schema.per_position and len(shape) == len(schema.shape) and shape[-1] == schema.shape[-1]
+    if shape == schema.shape or any_size:
         return inputs
     if schema.kind == "series" and shape[1:] == schema.shape[1:]:
         if shape[0] > schema.shape[0]:
             request.note(f"series of up to {shape[0]:,} steps are cut to the {schema.shape[0]:,} of the run")
         return Converted(inputs, partial(with_length, schema.shape[0]))
+    sides = [*["any"] * (len(schema.shape) - 1), schema.shape[-1]] if schema.per_position else schema.shape
     raise UsageError(
-        f"{request.path}: inputs of shape {tuple(inputs.shape)}, expected (n, {', '.join(map(str, schema.shape))}) "
+        f"{request.path}: inputs of shape {tuple(inputs.shape)}, expected (n, {', '.join(map(str, sides))}) "
         f"like those that the network was trained on"
     )
 
@@ -143,7 +145,7 @@ def fitted_classes(request: Request, classes: Sequence[str], counts: np.ndarray)
         return np.arange(len(classes))
     if len(unknown):
         raise UsageError(
-            f"{request.path}: {counted(int(counts[unknown].sum()), 'sample')} of the unknown "
+            f"{request.path}: {counted(int(counts[unknown].sum()), schema.labelled)} of the unknown "
             f"{'class' if len(unknown) == 1 else 'classes'} {listed((repr(classes[i]) for i in unknown.tolist()), 5)}, "
             f"expected those of the run: {listed(schema.classes)}; remove these samples, or train anew"
         )

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from mpitrain.data.batch import IGNORED
 from mpitrain.data.request import Request
 from mpitrain.data.samples import Indices, Rows, in_files, positions
 from mpitrain.data.shuffle import hashed
@@ -42,7 +43,7 @@ class Split(NamedTuple):
     @classmethod
     def blocks(cls, samples: int) -> "Split":
         """The last tenth of each of ten equal stretches."""
-        period = math.ceil(samples / BLOCKS)
+        period = max(2, math.ceil(samples / BLOCKS))
         return cls(samples, period, max(1, period // 10))
 
     @property
@@ -118,11 +119,11 @@ class Chosen(NamedTuple):
 
 
 def class_counts(labels: Rows, classes: int, step: int = 1) -> np.ndarray:
-    """Return how many of the labels each class has; with a `step` of 10, how many of every tenth label."""
-    counts = np.zeros(classes, np.int64)
-    for start in range(0, len(labels), AT_ONCE * step):
-        some = np.asarray(labels[start : start + AT_ONCE * step])[step - 1 :: step]
-        counts += np.bincount(some.astype(np.intp), minlength=classes)
+    """Return how many of the labels each class has; with a `step` of 10, how many in every tenth sample."""
+    counts, rows = np.zeros(classes, np.int64), max(1, AT_ONCE // math.prod(labels.shape[1:])) * step
+    for start in range(0, len(labels), rows):
+        some = np.asarray(labels[start : start + rows])[step - 1 :: step].astype(np.intp)
+        counts += np.bincount(some[some != IGNORED], minlength=classes)
     return counts
 
 

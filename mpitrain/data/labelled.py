@@ -1,16 +1,18 @@
 """Inputs with their classes or with numbers to predict, to train on and held out: what images and series share."""
 
+import math
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, ClassVar, Self
 
 import numpy as np
 
-from mpitrain.data.batch import Batch
+from mpitrain.data.augment import crop_and_flip, reflect_and_flip
+from mpitrain.data.batch import IGNORED, Batch
 from mpitrain.data.normalise import Statistics
 from mpitrain.data.request import Report
-from mpitrain.data.samples import Indices, Rows, SampleKind, in_files
+from mpitrain.data.samples import Indices, Rows, SampleKind, in_files, sides_of
 from mpitrain.data.schema import Schema
 from mpitrain.data.shuffle import Order, epoch_order, order_of_many
 from mpitrain.errors import UsageError
@@ -20,9 +22,10 @@ from mpitrain.errors import UsageError
 class Labelled:
     """Rows of inputs, whose last axis is that of the channels, in a part to train on and a part held out.
 
-    Targets are whole numbers (n,), less than `classes`; where `classes` is None, numbers to predict (n, values). Rows
-    may lie in files: batches read only their own. Batches are normalised. Data that `load` has read have a `schema`,
-    which gives the statistics and scales the numbers to predict, and a `report` of how they were read.
+    Targets are whole numbers (n,), less than `classes`; where `classes` is None, numbers to predict (n, values).
+    Targets for each pixel or step have those axes after the first. Rows may lie in files: batches read only their own.
+    Batches are normalised. Data that `load` has read have a `schema`, which gives the statistics and scales the numbers
+    to predict, and a `report` of how they were read.
     """
 
     name: str
@@ -37,9 +40,9 @@ class Labelled:
     own_order: Callable[[int, int, int], Order] | None = None  # from global batch, seed and epoch
     normalisation: Statistics | None = None
     from_path: bool = False  # not by a name: a long order is computed, and NaN is missing in images, too
+    unlabelled: bool = False  # some labels are IGNORED; in NumPy's arrays that is found out
 
     kind: ClassVar[SampleKind]
-    predictions: ClassVar[int] = 1
     gaps: ClassVar[bool] = True  # inputs may be NaN
     axes: ClassVar[tuple[str, ...]]  # of one input
 
@@ -63,15 +66,57 @@ class Labelled:
                 if infinite.any():
                     place = int(np.argwhere(infinite)[0][0])
                     raise UsageError(f"{self.name}: target {place} {part} is not a finite float32 number, expected one")
-            if self.classes is None or not isinstance(targets, np.ndarray) or not len(targets):
-                continue
-            whole = targets.ndim == 1 and targets.dtype.kind in "iub"
-            if not whole or not 0 <= targets.min() <= targets.max() < self.classes:
-                raise UsageError(
-                    f"{self.name}: labels {part} are {targets.dtype} {targets.shape} from {targets.min()} to "
-                    f"{targets.max()}, expected whole numbers (n,) from 0 to {self.classes - 1}"
-                    f"{'' if whole else ': labels.ravel().astype(int)'}; to predict numbers, set classes=None"
-                )
+            if self.classes is not None and isinstance(targets, np.ndarray) and len(targets):
+                self._check_labels(part, targets, self.classes)
+        trained, held_out = (self._positions(targets) for targets in (self.train_targets, self.test_targets))
+        if self.count and self.test_count and trained != held_out:
+            raise UsageError(
+                f"{self.name}: targets of shape {self.train_targets.shape} to train on, but {self.test_targets.shape} "
+                f"held out, expected one shape for all samples"
+            )
+
+    def _check_labels(self, part: str, labels: np.ndarray, classes: int) -> None:
+        """Raise `UsageError` unless the labels are classes: one for each sample, or for each pixel or step."""
+        low, high = labels.min(), labels.max()
+        if low == IGNORED and labels.ndim > 1:
+            low, high = labels.min(where=labels != IGNORED, initial=0), max(high, 0)
+        fits, whole = self._takes_labels(labels.shape[1:]), labels.dtype.kind in "iub"
+        if fits and whole and 0 <= low <= high < classes:
+            return
+        remedy = ""
+        if labels.size == len(labels) and not (whole and labels.ndim == 1):
+            remedy = ": labels.ravel().astype(int)"
+        elif fits:
+            remedy = "" if labels.ndim == 1 else f", or {IGNORED} for no label" if whole else ": labels.astype(int)"
+        elif labels.shape[-1] in (1, classes) and self._takes_labels(labels.shape[1:-1]):
+            remedy = ": labels[..., 0].astype(int)" if labels.shape[-1] == 1 else ": labels.argmax(axis=-1)"
+        each = f" or (n, {', '.join(self.axes[:-1])})" * (len(self.axes) > 1)
+        raise UsageError(
+            f"{self.name}: labels {part} are {labels.dtype} {labels.shape} from {labels.min()} to {high}, expected "
+            f"whole numbers (n,){each} from 0 to {classes - 1}{remedy}; to predict numbers, set classes=None"
+        )
+
+    def _takes_labels(self, shape: tuple[int, ...]) -> bool:
+        """Return whether the labels of one sample may have this shape. A mask may be smaller than its image."""
+        return shape in ((), self.shape[:-1]) or (self.kind == "images" and len(shape) == 2)
+
+    def _positions(self, targets: Rows) -> tuple[int, ...]:
+        """Return the axes of one sample's targets along which there are several predictions."""
+        return tuple(targets.shape[1:] if self.classes is not None else targets.shape[1:-1])
+
+    @property
+    def per_position(self) -> bool:
+        """Return True if a sample has a target for each pixel or step, and not only one."""
+        return bool(self._positions(self.train_targets))
+
+    @cached_property
+    def predictions(self) -> int | None:
+        """Return the number of predictions for one sample; None if some labels are `IGNORED`, so that it varies."""
+        if self.per_position and self.classes is not None:
+            arrays = [targets for targets in (self.train_targets, self.test_targets) if isinstance(targets, np.ndarray)]
+            if self.unlabelled or any(labels.dtype.kind == "i" and labels.min(initial=0) < 0 for labels in arrays):
+                return None
+        return math.prod(self._positions(self.train_targets))
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -153,6 +198,7 @@ class Images(Labelled):
         classes: the number of classes; None to predict numbers.
         train_inputs: the images to train on (n, height, width, colours), uint8 or floats. They may be stored in files.
         train_targets: their labels (n,), whole numbers below `classes`; or the numbers to predict (n, values).
+            For each pixel: labels (n, height, width), which may be `IGNORED`; or numbers (n, height, width, values).
         test_inputs: the inputs that are held out, in the same form.
         test_targets: their targets.
         schema: gives the statistics, and scales the numbers to predict. `load` sets it.
@@ -160,7 +206,8 @@ class Images(Labelled):
         own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
         normalisation: the `statistics` of other samples, to normalise the inputs with instead of their own.
         from_path: the data were read from a path. Then a long order is computed, and NaN is missing in images, too.
-        augment: crop and flip the images in training.
+        unlabelled: some labels are `IGNORED`. It is needed only for labels that are no NumPy arrays.
+        augment: crop and flip the images in training, and with them targets for each pixel.
 
     Raises:
         UsageError: the arrays cannot be trained on.
@@ -179,6 +226,30 @@ class Images(Labelled):
         _, height, width, colours = self.train_inputs.shape
         return height, width, colours
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        sides = self._positions(self.train_targets)
+        if self.augment and len(sides) == 2 and sides != self.shape[:2]:
+            raise UsageError(
+                f"{self.name}: augment: targets of {sides_of(sides)} pixels, expected {sides_of(self.shape[:2])} as "
+                f"the images, with which they are shifted; omit augment"
+            )
+
+    def augmented(self, batch: Batch, samples: np.ndarray, seed: int, epoch: int) -> Batch:
+        """Return a batch whose images are cropped and flipped. Targets for each pixel move with them.
+
+        Args:
+            batch: some samples to train on.
+            samples: their positions in the data.
+            seed: the seed of the run.
+            epoch: the number of the epoch.
+        """
+        if self._positions(self.train_targets) != self.shape[:2]:
+            return batch._replace(inputs=crop_and_flip(np.asarray(batch.inputs), samples, seed, epoch))
+        moved = partial(reflect_and_flip, samples=samples, seed=seed, epoch=epoch)
+        counted = None if batch.target_mask is None else moved(batch.target_mask)
+        return batch._replace(inputs=moved(batch.inputs), targets=moved(batch.targets), target_mask=counted)
+
 
 # Series, and rows of features, with their classes or with numbers to predict, to train on and held out.
 
@@ -194,6 +265,7 @@ class Series(Labelled):
         classes: the number of classes; None to predict numbers.
         train_inputs: the series to train on (n, length, channels). They may be stored in files.
         train_targets: their labels (n,), whole numbers below `classes`; or the numbers to predict (n, values).
+            For each step: labels (n, length), which may be `IGNORED`; or numbers (n, length, values).
         test_inputs: the inputs that are held out, in the same form.
         test_targets: their targets.
         schema: gives the statistics, and scales the numbers to predict. `load` sets it.
@@ -201,6 +273,7 @@ class Series(Labelled):
         own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
         normalisation: the `statistics` of other samples, to normalise the inputs with instead of their own.
         from_path: the data were read from a path. Then a long order is computed, and NaN is missing in images, too.
+        unlabelled: some labels are `IGNORED`. It is needed only for labels that are no NumPy arrays.
 
     Raises:
         UsageError: the arrays cannot be trained on.
@@ -232,6 +305,7 @@ class Features(Series):
         own_order: returns the order of the samples from (global batch, seed, epoch). None: a random order.
         normalisation: the `statistics` of other samples, to normalise the inputs with instead of their own.
         from_path: the data were read from a path. Then a long order is computed, and NaN is missing in images, too.
+        unlabelled: some labels are `IGNORED`. It is needed only for labels that are no NumPy arrays.
 
     Raises:
         UsageError: the arrays cannot be trained on.

@@ -56,6 +56,8 @@ class DescribedSamples(Samples, Protocol):
     | features | float32 (features,)                                  | int64 class, or float32 (values,)              |
     | table    | float32 (features,) and int64 (columns,), two arrays | float32, 1 or 0                                |
 
+    Images and series may instead have a class, or (values,), for each pixel or step.
+
     Batches are host arrays with one more dimension in front: `batch` takes positions below `count`, `test_batch`
     below `test_count`. Normalisation is by numbers from the training part alone, the same on every rank.
     They are `(inputs, targets)`; for a published model they may be a `Batch` with masks.
@@ -78,8 +80,8 @@ class DescribedSamples(Samples, Protocol):
         """The number of classes; None if the targets are float32 numbers."""
 
     @property
-    def predictions(self) -> int:
-        """The number of targets in one sample: 1, or as many as its sequence is long."""
+    def predictions(self) -> int | None:
+        """The number of targets in one sample: 1, or one for each position. None if some labels are ignored."""
 
     @property
     def streamed(self) -> bool:
@@ -90,6 +92,11 @@ class DescribedSamples(Samples, Protocol):
 
     def test_batch(self, indices: Indices, /) -> tuple[Any, ...]:
         """These samples of the part held out."""
+
+
+def has_targets_per_position(samples: object) -> bool:
+    """Return True for images or series that have a target for each pixel or step."""
+    return bool(getattr(samples, "per_position", False))
 
 
 class Table(DescribedSamples, Protocol):

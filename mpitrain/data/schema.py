@@ -54,6 +54,7 @@ class Schema:
         preprocessing: what a published model expects of its inputs; None for other networks.
         dialogue: "chats" or "pairs" if the text was of prompts and answers.
         old_rules: the run was begun before format 4, and keeps the split and the files that it had.
+        per_position: there is a target for each pixel or step. The inputs may then have any size.
     """
 
     kind: SampleKind
@@ -77,6 +78,12 @@ class Schema:
     preprocessing: Preprocessing | None = None
     dialogue: str = ""
     old_rules: bool = False  # the run was begun before format 4, and keeps the split and the files that it had
+    per_position: bool = False
+
+    @property
+    def labelled(self) -> str:
+        """What has one target: a "sample", a "pixel" or a "step"."""
+        return "sample" if not self.per_position else "pixel" if self.kind == "images" else "step"
 
     @classmethod
     def of_form(cls, form: Form) -> "Schema":

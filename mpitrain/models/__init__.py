@@ -13,13 +13,14 @@ from mpitrain.models.recipe import Recipe
 from mpitrain.models.resnet import resnet
 from mpitrain.models.task import CLASSES, LIKED, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Metric, Score, Task
 from mpitrain.models.textcnn import textcnn
+from mpitrain.models.unet import unet
 from mpitrain.models.wav import wav
 from mpitrain.old_names import add_old_names
 
 __all__ = [
     "CLASSES", "DLRM", "LIKED", "MODELS", "NEXT_BYTE", "NEXT_TOKEN", "NUMBERS", "Metric", "Model", "Pretrained",
     "Recipe", "Score", "Task", "cnn", "drive", "generate", "gpt", "mlp", "pretrained", "resnet", "save_pretrained",
-    "textcnn", "wav",
+    "textcnn", "unet", "wav",
 ]  # fmt: skip
 
 

@@ -4,7 +4,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from mpitrain.data.samples import Form, SampleKind
+from mpitrain.data.samples import DescribedSamples, Form, SampleKind, has_targets_per_position
+from mpitrain.errors import UsageError
 from mpitrain.models.cnn import cnn
 from mpitrain.models.dlrm import DLRM
 from mpitrain.models.drive import drive
@@ -14,6 +15,7 @@ from mpitrain.models.recipe import Recipe
 from mpitrain.models.resnet import resnet
 from mpitrain.models.task import CLASSES, LIKED, NEXT_BYTE, NUMBERS, Task
 from mpitrain.models.textcnn import textcnn
+from mpitrain.models.unet import unet
 from mpitrain.models.wav import wav
 from mpitrain.nn.layer import Layer
 
@@ -129,8 +131,36 @@ MODELS = {
             hidden=(64,),
         ),
     ),
+    "unet": Model(
+        lambda form, recipe: unet(form.shape, form.outputs, recipe.channels, recipe.batch_norm),
+        kinds=("images", "series"),
+        task=CLASSES,
+        recipe=ADAMW(data="", lr=5e-3, base_batch=8, warmup_steps=20, global_batch=8, channels=(16, 32, 64, 128)),
+    ),
 }
 """The models by name, as `--model` takes them."""
 
 SUITED = {"images": "cnn", "features": "mlp", "series": "wav", "text": "gpt", "texts": "textcnn", "table": "dlrm"}
 """The model for each kind of samples, if the user names none."""
+
+PER_POSITION = "unet"
+"""The model that predicts something for each pixel or step. The others predict it for a whole image or series."""
+
+
+def suited_model(samples: DescribedSamples) -> str:
+    """Return the name of the model for these samples, if the user names none."""
+    if has_targets_per_position(samples):
+        return PER_POSITION
+    small = samples.kind == "images" and min(samples.shape[:2]) < 4
+    return "mlp" if small else SUITED[samples.kind]
+
+
+def check_positions(model: str, samples: DescribedSamples) -> None:
+    """Raise `UsageError` if the data have a target for each pixel or step and the model has none, or the reverse."""
+    if has_targets_per_position(samples) != (model == PER_POSITION):
+        each = ["sample", "pixel" if samples.kind == "images" else "step"]
+        found, expected = each if model == PER_POSITION else reversed(each)
+        raise UsageError(
+            f"--data {samples.name}: a target for each {found}, expected one for each {expected} for model {model}; "
+            f"use --model {suited_model(samples)}"
+        )

@@ -18,6 +18,7 @@ from mpitrain.nn.loss import Scored, binary_cross_entropy, huber, mean_squared_e
 from mpitrain.nn.pooling import AveragePool1d, AveragePool2d, GlobalAveragePool, MaxPool1d, MaxPool2d
 from mpitrain.nn.recurrent import GRU, LSTM
 from mpitrain.nn.shape import Flatten
+from mpitrain.nn.skip import Skip, Upsample
 from mpitrain.nn.torch_export import in_torch
 from mpitrain.old_names import add_old_names
 
@@ -59,10 +60,12 @@ __all__ = [
     "Sequential",
     "SiLU",
     "Sigmoid",
+    "Skip",
     "Slot",
     "SwiGLU",
     "SyncBatchNorm",
     "Tanh",
+    "Upsample",
     "VocabularyHead",
     "WeightNormConv1d",
     "binary_cross_entropy",

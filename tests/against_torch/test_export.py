@@ -28,6 +28,8 @@ from mpitrain.nn import (
     ReLU,
     Residual,
     Sequential,
+    Skip,
+    Upsample,
     in_torch,
 )
 
@@ -44,6 +46,15 @@ class Sum(nn.Module):
 
     def forward(self, x):
         return self.body(x) + self.shortcut(x)
+
+
+class Skipped(nn.Module):
+    def __init__(self, body):
+        super().__init__()
+        self.body = body
+
+    def forward(self, x):
+        return torch.cat([x, self.body(x)[:, :, : x.shape[2], : x.shape[3]]], 1)
 
 
 class Positions(nn.Embedding):
@@ -90,6 +101,10 @@ def twin(layer):
         case Residual():
             inside = layer.children()
             return Sum(twin(inside["body"]), twin(inside["shortcut"]))
+        case Skip():
+            return Skipped(twin(layer.layers["body"]))
+        case Upsample():
+            return nn.Upsample(scale_factor=layer.factor)
         case Sequential():
             return nn.Sequential(OrderedDict((name, twin(child)) for name, child in layer.layers.items()))
         case Conv1d():
@@ -140,5 +155,6 @@ def test_the_same_network_says_the_same(name):
     tensor = torch.tensor(inputs if kind == "text" else np.moveaxis(inputs, -1, 1).astype(np.float64))
     with torch.no_grad():
         expected = theirs(tensor).numpy()
+    expected = np.moveaxis(expected, 1, -1) if name == "unet" else expected
     output, _ = ours.forward(inputs if kind == "text" else inputs.astype(np.float64), Call(False))
     np.testing.assert_allclose(output, expected, rtol=1e-6, atol=1e-6 * np.abs(expected).max())

@@ -6,12 +6,13 @@ from refusals import refused
 from small_data import SmallData
 
 from mpitrain.data import Form
-from mpitrain.models import MODELS, cnn, gpt, mlp
+from mpitrain.models import MODELS, cnn, gpt, mlp, unet
 from mpitrain.models.recipe import SIZES, Size
 from mpitrain.models.resnet import resnet
 from mpitrain.models.task import NUMBERS
 from mpitrain.nn import Call, Layout
 from mpitrain.optim import Adam
+from mpitrain.testing import check_gradients
 
 TRAINING = Call(training=True)
 
@@ -21,7 +22,7 @@ class Trained:
 
     def __init__(self, name, dtype=np.float32):
         build, (kind, *_), self.task, recipe = MODELS[name]
-        self.data = SmallData(kind, classes=None if self.task is NUMBERS else 3)
+        self.data = SmallData(kind, classes=None if self.task is NUMBERS else 3, per_position=name == "unet")
         self.dtype, self.model = dtype, SMALL.get(name, build)(Form.of(self.data), recipe)
         self.layout = Layout.of(self.model)
         self.values, self.gradients = np.zeros((2, self.layout.count), dtype)
@@ -37,7 +38,10 @@ class Trained:
         return loss * scale, score * scale
 
 
-SMALL = {"gpt": lambda data, recipe: gpt(Size(layers=2, width=16, heads=2, sequence=8))}
+SMALL = {
+    "gpt": lambda data, recipe: gpt(Size(layers=2, width=16, heads=2, sequence=8)),
+    "unet": lambda data, recipe: unet(data.shape, 3, (16, 16)),
+}
 
 
 def cast(arrays, dtype):
@@ -97,6 +101,19 @@ def test_gradients_of_any_cut_sum_to_those_of_the_batch(name):
 def test_float32_all_the_way(name):
     trained = Trained(name)
     assert trained.model.forward(trained.data.batch(slice(0, 2))[0], TRAINING)[0].dtype == np.float32
+
+
+@pytest.mark.parametrize("shape", [(5, 6, 2), (7, 2)])
+def test_gradients_of_unet_agree_with_differences(shape):
+    check_gradients(unet(shape, 2, (2, 3, 2)), np.random.default_rng(0).standard_normal((3, *shape)))
+
+
+@pytest.mark.parametrize("sides", [(1, 1), (2, 7), (16, 16), (17, 33), (1,), (13,)])
+def test_unet_keeps_the_sides_of_any_input(sides):
+    model = unet((*[8] * len(sides), 3), 5, (2, 2, 2, 2))
+    layout = Layout.of(model)
+    layout.bind(model, *np.zeros((2, layout.count), np.float32), np.ones(layout.buffer_count, np.float32))
+    assert model.predict(np.zeros((2, *sides, 3))).shape == (2, *sides, 5)
 
 
 def test_images_too_small_for_cnn():

@@ -18,7 +18,7 @@ gate = pytest.mark.gate
 
 SMALL = "--hidden 6"
 ALONE = [
-    *(f"--model {model} --precision {precision}" for model in MODELS if model not in ("textcnn", "resnet56")
+    *(f"--model {model} --precision {precision}" for model in MODELS if model not in ("textcnn", "unet", "resnet56")
       for precision in ("fp32", "bf16", "fp16")),
     *(f"--model {model} --precision bf16 --graphs" for model in ("mlp", "cnn", "resnet20", "gpt", "wav", "dlrm")),
     *(f"{SMALL} --optimiser {name} --average 0.9 --clip 1 --precision bf16" for name in OPTIMISERS),

@@ -37,6 +37,8 @@ LAYERS = {
     "MaxPool1d": (lambda: nn.MaxPool1d(2), SERIES),
     "MaxPool2d": (lambda: nn.MaxPool2d(3, 1, 1), IMAGES),
     "Branches": (lambda: nn.Branches("concatenate", a=nn.Linear(4, 3), b=nn.LayerNorm(4)), SERIES),
+    "Skip": (lambda: nn.Skip(nn.Sequential(nn.Conv1d(4, 3, 3, stride=3, padding=2), nn.Upsample(3))), SERIES),
+    "Upsample": (nn.Upsample, IMAGES),
     "RMSNorm": (lambda: nn.RMSNorm(4, bias=True), SERIES),
     "ReLU": (nn.ReLU, ROWS),
     "Residual": (lambda: nn.Residual(nn.Linear(4, 4)), SERIES),

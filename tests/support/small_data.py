@@ -11,7 +11,7 @@ class SmallData:
     name, predictions, streamed = "small", 1, False
     test_count = 4
 
-    def __init__(self, kind, classes=CLASSES, count=20):
+    def __init__(self, kind, classes=CLASSES, count=20, per_position=False):
         self.kind, self.classes, self.count = kind, classes, count
         generator = np.random.default_rng(0)
         self.inputs, self.targets = DRAWN[kind](generator, count)
@@ -19,6 +19,9 @@ class SmallData:
             self.classes, self.predictions = 256, self.inputs.shape[1]
         elif classes is None:
             self.targets = generator.standard_normal((count, 1)).astype(np.float32)
+        if per_position:
+            self.targets = generator.integers(0, classes, self.inputs.shape[:-1])
+            self.predictions = self.targets[0].size
         self.shape = (3, 2) if kind == "table" else self.inputs.shape[1:]
         self.cardinalities = (7, 5)
 

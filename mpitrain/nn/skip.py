@@ -1,0 +1,117 @@
+"""What a U-Net needs beside convolutions: a way back to a finer grid, and a connection past the coarser ones.
+
+Both take images (batch, height, width, channels) and series (batch, length, channels).
+"""
+
+from itertools import product
+from typing import Any
+
+from mpitrain.array import Array, namespace
+from mpitrain.memory import empty
+from mpitrain.nn.container import Container, put_off
+from mpitrain.nn.layer import Call, Finished, Later, Layer
+from mpitrain.ops.cast import widened
+
+
+class Upsample(Layer):
+    """Enlarges images or series by repeating each pixel or step, as `torch.nn.Upsample` with mode "nearest".
+
+    It takes (batch, ..., channels) to the same with each side `factor` times as long. It keeps only a shape.
+
+    Args:
+        factor: How often each pixel or step is repeated along each side.
+
+    Raises:
+        ValueError: If `factor` is less than 1.
+    """
+
+    def __init__(self, factor: int = 2):
+        if factor < 1:
+            raise ValueError(f"factor must be at least 1, found {factor}")
+        self.factor = factor
+
+    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        if x.ndim < 3:
+            raise ValueError(f"{self.path or 'Upsample'}: expected images or series with channels, found {x.shape}")
+        y = empty((len(x), *(self.factor * side for side in x.shape[1:-1]), x.shape[-1]), x.dtype, namespace(x))
+        for copy in self._copies(x.ndim):
+            y[copy] = x
+        return y, x.shape
+
+    def backward_input(self, context: Any, dy: Array) -> Array:
+        wide = widened(dy)
+        dx = empty(context, wide.dtype, namespace(dy))
+        dx[...] = 0
+        for copy in self._copies(dy.ndim):
+            dx += wide[copy]
+        return dx.astype(dy.dtype, copy=False)
+
+    def _copies(self, axes: int) -> list[tuple[slice, ...]]:
+        """Return the index of each copy of the input in a result with so many axes."""
+        starts = product(range(self.factor), repeat=axes - 2)
+        return [(slice(None), *(slice(start, None, self.factor) for start in some)) for some in starts]
+
+
+class Skip(Container):
+    """A skip connection of a U-Net: the channels of x, followed by those of body(x) (Ronneberger et al. 2015).
+
+    A body that halves an odd side and doubles it again returns one pixel too many. So its result is cut to the sides of
+    x, at the far edges.
+
+    Args:
+        body: The layers that are skipped. Their result may have longer sides than their input, but no shorter ones.
+    """
+
+    def __init__(self, body: Layer):
+        super().__init__({"body": body})
+
+    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        inner, context = self.layers["body"].forward(x, call)
+        if inner.ndim != x.ndim or any(a < b for a, b in zip(inner.shape[:-1], x.shape[:-1], strict=True)):
+            raise ValueError(
+                f"{self.path or 'Skip'}: the body takes {x.shape} to {inner.shape}, expected sides at least as long"
+            )
+        channels = x.shape[-1]
+        y = empty((*x.shape[:-1], channels + inner.shape[-1]), inner.dtype, namespace(x))
+        y[..., :channels] = x
+        y[..., channels:] = inner[_corner(x.shape)]
+        return y, (inner.shape, None if call.forgetting else context)
+
+    def backward(
+        self,
+        context: Any,
+        dy: Array,
+        accumulate: bool = False,
+        finished: Finished | None = None,
+        input_gradient: bool = True,
+        later: Later | None = None,
+    ) -> Array | None:
+        (shape, of_body), body = context, self.layers["body"]
+        if not (input_gradient or body.is_trainable()):
+            return None
+        report = self._reports(finished, "body")
+        dx = body.backward(of_body, _of_body(dy, shape), accumulate, report, input_gradient, **put_off(body, later))
+        return _with_skipped(dx, dy) if input_gradient else None
+
+    def backward_input(self, context: Any, dy: Array) -> Array:
+        (shape, of_body), body = context, self.layers["body"]
+        return _with_skipped(body.backward_input(*body.prepare_backward(of_body, _of_body(dy, shape))), dy)
+
+
+def _corner(shape: tuple[int, ...]) -> tuple[slice, ...]:
+    """Return the index of as many first positions as an array of this shape has, with all their channels."""
+    return tuple(slice(side) for side in shape[:-1])
+
+
+def _of_body(dy: Array, shape: tuple[int, ...]) -> Array:
+    """Return the gradient of the body's result, which has this shape. It is 0 where that was cut off."""
+    gradient = empty(shape, dy.dtype, namespace(dy))
+    if shape[:-1] != dy.shape[:-1]:
+        gradient[...] = 0
+    gradient[_corner(dy.shape)] = dy[..., dy.shape[-1] - shape[-1] :]
+    return gradient
+
+
+def _with_skipped(dx: Array, dy: Array) -> Array:
+    """Return the gradient `dx` that came through the body, plus the part of `dy` that went past it."""
+    return namespace(dx).add(dx, dy[..., : dx.shape[-1]], out=empty(dx.shape, dx.dtype, namespace(dx)))
