@@ -16,6 +16,7 @@ from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Pretrained, Task
+from mpitrain.models.catalogue import check_positions
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
 from mpitrain.parallel.mesh import Mesh, sides_of
 from mpitrain.planning.job import Arrangement
@@ -102,6 +103,7 @@ def check_suited(config: Config, samples: DescribedSamples) -> None:
             f"--data {samples.name}: {samples.kind}, expected {' or '.join(model.kinds)} for model {config.model}; "
             f"use other data, or a model for {samples.kind} ({fitting})"
         )
+    check_positions(config.model, samples)
     if samples.classes is not None and model.task.targets == "numbers":
         raise UsageError(
             f"--data {samples.name}: classes to predict, expected numbers for model {config.model}; "

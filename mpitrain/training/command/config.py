@@ -23,7 +23,7 @@ from mpitrain.data.schema import Schema
 from mpitrain.data.team import Team
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.models import MODELS, Model, Recipe
-from mpitrain.models.catalogue import SUITED
+from mpitrain.models.catalogue import PER_POSITION, SUITED, suited_model
 from mpitrain.models.published.family import FINE_TUNING
 from mpitrain.models.published.hub import TESTED, meant
 from mpitrain.models.recipe import SIZES
@@ -561,8 +561,7 @@ class Config(DataOptions):
         """
         if not self.has_path:
             return self
-        small = samples.kind == "images" and min(samples.shape[:2]) < 4
-        config = self if self.model != "auto" else replace(self, model="mlp" if small else SUITED[samples.kind])
+        config = self if self.model != "auto" else replace(self, model=suited_model(samples))
         recipe = config.recipe
         if recipe.global_batch is None and self.batch is None and samples.count < 256 * STEPS_AN_EPOCH:
             config = replace(config, global_batch=max(32, 1 << (samples.count // STEPS_AN_EPOCH).bit_length()))
@@ -668,6 +667,7 @@ class Config(DataOptions):
         options = self.for_reader(
             sequence=recipe.gpt_size.sequence if sized else self.sequence,
             kinds=() if self.model == "auto" else self.entry.kinds,
+            per_step=self.model in ("auto", PER_POSITION),
         )
         return read(
             recipe.data,

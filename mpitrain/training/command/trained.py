@@ -25,7 +25,9 @@ from mpitrain.training.store.run_folder import RunFolder, about_best
 from mpitrain.training.trainer.initial import mark_loaded
 
 AT_ONCE = 64
-"""Samples."""
+"""Samples; fewer if each has many predictions, of which then `PREDICTED_AT_ONCE`."""
+
+PREDICTED_AT_ONCE = 1 << 16
 
 
 def load(path: str | Path, model: Layer | None = None, *, best: bool = False) -> Layer:
@@ -113,6 +115,7 @@ class Trained:
 
     def outputs(self, samples: DescribedSamples) -> Iterator[np.ndarray]:
         """Yield the network's outputs for the held-out samples, some at a time."""
-        for start in range(0, samples.test_count, AT_ONCE):
-            batch = Batch(*samples.test_batch(slice(start, start + AT_ONCE)))
+        at_once = max(1, min(AT_ONCE, PREDICTED_AT_ONCE // (samples.predictions or 1)))
+        for start in range(0, samples.test_count, at_once):
+            batch = Batch(*samples.test_batch(slice(start, start + at_once)))
             yield self.model.forward(batch.inputs, Call(False, forgetting=True, mask=batch.mask))[0].copy()
