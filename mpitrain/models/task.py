@@ -98,6 +98,12 @@ class Task(NamedTuple):
         own = self.loss.keywords.get("ignore") if isinstance(self.loss, partial) else None
         return own if isinstance(own, int) else self.ignored
 
+    def per_number(self, numbers: Callable[[], float]) -> "Task":
+        """Return the task whose score is a mean over single numbers, where a prediction has `numbers()` of them."""
+        if not (self.score is RMSE or (self.score is ACCURACY and self.loss is binary_cross_entropy)):
+            return self
+        return self._replace(score=self.score._replace(of=lambda loss, total: self.score.of(loss, total / numbers())))
+
     def in_unit(self, deviation: Sequence[float]) -> "Task":
         """Return the task for targets that were divided by `deviation`: its RMSE is in their own unit."""
         if self.score.key != "rmse" or all(one == 1 for one in deviation):
@@ -108,7 +114,7 @@ class Task(NamedTuple):
         def loss(output: Array, targets: Array, scale: float) -> Any:
             xp, errors = namespace(output), output.astype("float32") - targets
             squares = sum(
-                (errors[:, i] * errors[:, i]).sum(dtype="float64") * (one / unit) ** 2
+                (errors[..., i] * errors[..., i]).sum(dtype="float64") * (one / unit) ** 2
                 for i, one in enumerate(deviation)
             )
             return self.loss(output, targets, scale)._replace(

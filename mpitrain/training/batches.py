@@ -13,9 +13,17 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.data import Images, epoch_order, share
-from mpitrain.data.augment import crop_and_flip
-from mpitrain.data.batch import IGNORED, Batch, as_batch, count_targets, with_target_mask, without_spare_padding
-from mpitrain.data.samples import Samples
+from mpitrain.data.batch import (
+    IGNORED,
+    Batch,
+    as_batch,
+    count_targets,
+    numbers_in_prediction,
+    with_target_mask,
+    without_spare_padding,
+)
+from mpitrain.data.samples import Samples, has_targets_per_position
+from mpitrain.data.schema import schema_in
 from mpitrain.data.shuffle import Order
 from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
@@ -114,6 +122,7 @@ class Batches:
         self._shuffled: tuple[int, Order] = (-1, np.empty(0, np.int64))  # an epoch and its order
         self._last: tuple[Any, Dealt] = (None, Dealt(np.empty(0, np.int64), ()))  # what was asked for last
         self._of_step: list[Batch] = []
+        self._held_out = [self._masked(self.samples.test_batch(slice(0, 1)))] if samples.test_count else []
         self._ahead: Prefetch | None = None
         if getattr(samples, "streamed", False):
             self._ahead = Prefetch(world.background, self._read, self.last * microbatches)
@@ -126,6 +135,21 @@ class Batches:
     def _begins_with_masks(self) -> bool:
         batch = self._masked(self.samples.test_batch(slice(0, min(8, self.samples.test_count))))
         return batch.mask is not None or batch.target_mask is not None
+
+    def numbers_in_prediction(self) -> float:
+        """Return how many numbers of the targets count as one prediction; 1 until a batch has been seen."""
+        seen = self._of_step or self._held_out
+        return numbers_in_prediction(seen[0], self.predictions) if seen else 1
+
+    def count_whole_fields(self) -> bool:
+        """Count a field of numbers as one prediction from now on, as releases to 0.3.0 did for arrays.
+
+        Their loss was thus a sum over the field, and so was its gradient. Return False for other samples.
+        """
+        if not has_targets_per_position(self.samples) or self.samples.classes is not None or schema_in(self.samples):
+            return False
+        self.predictions = 1
+        return True
 
     def _masked(self, found: Any) -> Batch:
         return with_target_mask(as_batch(found, self.name), self.ignored)
@@ -218,7 +242,7 @@ class Batches:
                 f"{self.name}: a batch has {len(batch.targets)} samples, expected the {len(own)} asked for"
             )
         if isinstance(samples, Images) and samples.augment:
-            batch = batch._replace(inputs=crop_and_flip(np.asarray(batch.inputs), own, self.seed, epoch))
+            batch = samples.augmented(batch, own, self.seed, epoch)
         return batch
 
     def _order(self, epoch: int) -> Order:

@@ -22,6 +22,7 @@ from mpitrain.engines.watch.autopsy import read as read_flights
 from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.files import parsing
+from mpitrain.log import logger
 from mpitrain.training.command.config import Every
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.display import EpochEnd, display, terminal
@@ -100,6 +101,7 @@ class TrainingLoop(Run):
         super().__init__(trainer, folder.files, callbacks)
         self._opened, self._totals, self.new_data = folder, EpochTotals(), folder.new_data
         self._evaluated = -1  # the step of the last evaluation that callbacks have seen
+        self._whole_fields = False  # a release to 0.3.0 began the run, and its loss stays a sum over each field
         self.evaluation_due = False  # after the last step, and it is not yet in the metrics
         if (saved := folder.saved) is not None:
             agreed(self.world, lambda: self._load(saved))
@@ -118,6 +120,13 @@ class TrainingLoop(Run):
         self._evaluated = own.get("evaluated", -1)
         self.evaluation_due = bool(own.get("due"))
         self._hooks.load_state(own, state)
+        self._whole_fields = own.get("whole_fields", True) and trainer.batches.count_whole_fields()
+        if "whole_fields" not in own and self._whole_fields and self.world.rank == 0:
+            logger.warning(
+                "%s: the run keeps the loss that it began with, a sum over each field. Its RMSE so far was too large "
+                "by the root of a field's size, and is right from here on",
+                saved.path,
+            )
 
     def checkpoint_state(self, alone: bool = False) -> dict[str, Any]:
         """Return this rank's share of a checkpoint; all of it if the rank is `alone`. Else it is collective."""
@@ -126,7 +135,7 @@ class TrainingLoop(Run):
         def own() -> dict[str, Any]:
             plain, arrays = self._hooks.state()
             due = {"due": True} if self.evaluation_due else {}
-            text = json.dumps(plain | {"evaluated": self._evaluated} | due).encode()
+            text = json.dumps(plain | {"evaluated": self._evaluated, "whole_fields": self._whole_fields} | due).encode()
             return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}
 
         return state | (own() if alone else agreed(self.world, lambda: own() if self.world.rank == 0 else {}))

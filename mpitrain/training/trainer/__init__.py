@@ -273,6 +273,7 @@ class Trainer:
             mesh=self.mesh,
             ignored=self._task.ignored_label,
         )
+        self.task = self.task.per_number(self.batches.numbers_in_prediction)
         self.global_batch, self.steps_an_epoch = self.batches.global_batch, self.batches.steps_an_epoch
         described = all(hasattr(samples, name) for name in ("kind", "shape", "classes"))
         self.form = Form.of(samples) if described else None
