@@ -172,15 +172,16 @@ class Trainer:
     def use(self, samples: Any) -> None:
         """Train and evaluate on these `samples` from now on. They must have the shapes of the earlier ones."""
         self._take(samples, known_by(self.world, samples))
-        self.replica.use(self.task, self.scaling)
 
     def _take(self, samples: Any, shown: tuple[float, ...]) -> None:
-        self.samples, self.shown, self.task = samples, shown, task_for(self._given.task, samples)
-        self.batches = self.passes.deal(samples, self.task.ignored_label)
+        self.samples, self.shown = samples, shown
+        self.batches = self.passes.deal(samples, self._given.task.ignored_label)
+        self.task = task_for(self._given.task, samples).per_number(self.batches.numbers_in_prediction)
         self.global_batch, self.steps_an_epoch = self.batches.global_batch, self.batches.steps_an_epoch
         described = all(hasattr(samples, name) for name in ("kind", "shape", "classes"))
         self.form = Form.of(samples) if described else None
         self.scaling = Scaling.of(self.form, schema_in(samples))
+        self.replica.use(self.task, self.scaling)
         vars(self).pop("description", None)
 
     @cached_property
