@@ -46,7 +46,8 @@ def generate(
     while True:
         if longest is not None and len(seen) > longest:
             seen, cache = seen[len(seen) - longest + longest // 4 :], KeyValueCache()
-        x, call = np.array([seen[cache.length :]], np.int64), Call(False, forgetting=True, cache=cache)
+        x = np.array([seen[cache.length :]], np.int64)
+        call = Call(False, samples=np.arange(1), forgetting=True, cache=cache)
         for layer in body:
             x = layer.forward(x, call)[0]
         cache.length = len(seen)

@@ -85,7 +85,7 @@ def cost(model: Layer, x: Any, ranks: int = 1, flops_of: Callable[..., float] | 
         flops[path] += layers[path].flops(*shapes) if flops_of is None else flops_of(layers[path], *shapes)
 
     with watching(layers, count), np.errstate(all="ignore"):  # the weights may all be zero
-        try_forward(model, x, Call(False, forgetting=True, counts=(samples,) * ranks))
+        try_forward(model, x, Call(False, samples=np.arange(samples), forgetting=True, counts=(samples,) * ranks))
     backward: dict[str, float] = {}
     units, since = [unit for unit, _ in model.units() if unit in layers and layers[unit].is_trainable()], 0.0
     for path in reversed(flops):

@@ -54,7 +54,8 @@ class Call(NamedTuple):
         training: True in training, False in evaluation and inference.
         seed: The seed of the run.
         step: The number of the training step.
-        samples: (batch,) indices of the samples in the data set, on the host, or None.
+        samples: (batch,) indices of the samples, on the host: among those to train on, among the held-out ones in an
+            evaluation, and among the inputs of `predict`. None if the caller names none.
         reduce: Sums a small vector over all ranks, in place. None if there is one rank.
         recomputing: This forward repeats an earlier one to save memory, so buffers must stay as they are.
         forgetting: No backward will follow, so containers keep no contexts.

@@ -26,7 +26,8 @@ def predict(model: Layer, inputs: Any, mask: Array | None, batch: int) -> np.nda
         if not isinstance(x, tuple) and x.dtype.kind in "biu" and _needs_floats(model):
             x = x.astype(like.dtype)
         x = _placed(x, like)
-        call = Call(False, forgetting=True, mask=None if mask is None else namespace(like).asarray(mask[part]))
+        real = None if mask is None else namespace(like).asarray(mask[part])
+        call = Call(False, samples=np.arange(start, min(start + batch, count)), forgetting=True, mask=real)
         try:
             outputs.append(widened_copy(try_forward(model, x, call)))
         except InputMismatch as error:

@@ -54,7 +54,7 @@ def survey(network: Layer, inputs: Any, itemsize: int) -> list[Surveyed]:
             layer.values = {"weight": layer.values["weight"][:1]}
     seen: list[tuple[str, Any, np.ndarray, Any]] = []  # holds all arrays, so that no two have the same id
     with watching(dict(leaves(network)), lambda *found: seen.append(found)), np.errstate(all="ignore"):
-        try_forward(network, _emptied(inputs), Call(True))
+        try_forward(network, _emptied(inputs), Call(True, samples=np.arange(0)))
 
     def size(array: np.ndarray, rows: int = 1) -> int:
         each = itemsize if array.dtype == np.float32 else array.itemsize

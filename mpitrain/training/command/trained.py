@@ -115,4 +115,5 @@ class Trained:
         """Yield the network's outputs for the held-out samples, some at a time."""
         for start in range(0, samples.test_count, AT_ONCE):
             batch = Batch(*samples.test_batch(slice(start, start + AT_ONCE)))
-            yield self.model.forward(batch.inputs, Call(False, forgetting=True, mask=batch.mask))[0].copy()
+            call = Call(False, samples=start + np.arange(len(batch.targets)), forgetting=True, mask=batch.mask)
+            yield self.model.forward(batch.inputs, call)[0].copy()

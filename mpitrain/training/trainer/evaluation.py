@@ -204,7 +204,7 @@ def _microbatches(
         mask = replica.place_mask(taken().mask, len(own)) if masked else None
         positions, taken = replica.own_positions(taken, computed, targets=loads is not None)
         call = Call(False, trainer.seed, trainer.done, forgetting=True, mask=mask, counts=tuple(map(len, shares)))
-        call = call._replace(positions=positions, loads=loads)
+        call = call._replace(samples=np.arange(own.start, own.stop), positions=positions, loads=loads)
         return Microbatch(
             len(own),
             lambda: replica.place(taken().inputs),

@@ -150,7 +150,8 @@ class Replica:
         stage, ranks, comes = self.partition.stage, self.partition.group.size, [self.place(inputs)]
         if stage.world.size > 1:
             stage.find_lowest()
-            comes = stage.learn_shapes(comes[0], Call(False, forgetting=True, counts=(1,) * ranks))
+            call = Call(False, samples=np.arange(1), forgetting=True, counts=(1,) * ranks)
+            comes = stage.learn_shapes(comes[0], call)
         flops_of = None if self.partition.ring is None else flops_beside_ring
         self.costs = [cost(part, x, ranks, flops_of) for part, x in zip(stage.parts, comes, strict=True)]
         self.unit_flops, self.input_flops = dict[str, float](), [0.0] * len(self.costs)
