@@ -1,9 +1,9 @@
-"""`mpitrain eval RUN`: loss and score of a trained network on held-out data, its own or others."""
+"""`mpitrain eval RUN`: the results of a trained network on held-out data, its own or others."""
 
 import sys
 from dataclasses import fields, replace
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 from cyclopts import Parameter
 
@@ -26,6 +26,9 @@ def eval(
     options: Annotated[FileOptions, Parameter(name="*")] = DEFAULTS,
 ) -> int:
     """Evaluate the newest checkpoint of a run, on all ranks: mpitrain run -n 8 eval RUN --data next_year.csv
+
+    It prints loss and score, and what guessing gets. For classes: precision, recall and F1 of each, the confusion
+    matrix, and for two the AUC. For numbers: the mean absolute error, R squared, and predictions against truth.
 
     Parameters
     ----------
@@ -74,13 +77,49 @@ def eval(
             world, replace(config, global_batch=world.size, optimiser="sgd", momentum=0.0), samples, initial=weights
         )
         held_out, score = trainer.evaluate(), trainer.task.score
+        details = held_out.details(trainer)
         if world.rank == 0:
             print(
                 f"{samples.name}, {samples.test_count:,} held-out samples: loss {held_out.loss:.4f}, {score.label} "
                 f"{score.shown(held_out.score)}  (step {step:,})"
             )
+            _show(details and details | {"class_weights": "class-weights" in stored})
         trainer.close()
     return 0
+
+
+def _show(details: dict[str, Any] | None) -> None:
+    """Print what the score is worth, and the tables of the classes or targets."""
+    from rich.table import Table
+
+    from mpitrain.console import styled
+    from mpitrain.escaping import one_line
+    from mpitrain.training.loop.display import terminal
+    from mpitrain.training.loop.results import beside_guessing, listings
+
+    console = terminal("auto")
+    for name, text in beside_guessing(details).items():
+        console.print(styled(f"{name}: {one_line(text)}", "bold yellow" if name == "warning" else ""), soft_wrap=True)
+    for title, head, rows in listings(details):
+        lines = [[one_line(cell) for cell in line] for line in (head, *rows)]
+        if not head[0] and lines[0][1:] == [line[0] for line in lines[1:]] and _width(lines) > console.width:
+            lines[0][1:] = [f"({number})" for number in range(1, len(lines))]  # the names head the rows only
+            for number, line in zip(lines[0][1:], lines[1:], strict=True):
+                line[0] = f"{number} {line[0]}"
+        table = Table(box=None, pad_edge=False, width=_width(lines))  # a narrow terminal must not cut numbers short
+        for place, name in enumerate(lines[0]):
+            table.add_column(name, justify="right" if place else "left")
+        for line in lines[1:]:
+            table.add_row(*line)
+        console.print(styled(f"\n{title}", "bold"), soft_wrap=True)
+        console.print(table, crop=False)
+
+
+def _width(lines: list[list[str]]) -> int:
+    """Return the columns of the terminal that a table of these lines takes."""
+    from rich.cells import cell_len
+
+    return sum(max(map(cell_len, column)) + 2 for column in zip(*lines, strict=True)) - 2
 
 
 KEPT = frozenset((

@@ -11,15 +11,15 @@ from mpitrain.models.published.export import save_pretrained
 from mpitrain.models.published.model import Pretrained, pretrained
 from mpitrain.models.recipe import Recipe
 from mpitrain.models.resnet import resnet
-from mpitrain.models.task import CLASSES, LIKED, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Metric, Score, Task
+from mpitrain.models.task import CLASSES, LIKED, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Metric, Score, Task, balanced_weights
 from mpitrain.models.textcnn import textcnn
 from mpitrain.models.wav import wav
 from mpitrain.old_names import add_old_names
 
 __all__ = [
     "CLASSES", "DLRM", "LIKED", "MODELS", "NEXT_BYTE", "NEXT_TOKEN", "NUMBERS", "Metric", "Model", "Pretrained",
-    "Recipe", "Score", "Task", "cnn", "drive", "generate", "gpt", "mlp", "pretrained", "resnet", "save_pretrained",
-    "textcnn", "wav",
+    "Recipe", "Score", "Task", "balanced_weights", "cnn", "drive", "generate", "gpt", "mlp", "pretrained", "resnet",
+    "save_pretrained", "textcnn", "wav",
 ]  # fmt: skip
 
 

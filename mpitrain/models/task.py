@@ -1,6 +1,7 @@
 """What a network is trained for: its loss, the one number by which people judge it, and further metrics."""
 
 import math
+import reprlib
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -8,7 +9,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array, namespace
-from mpitrain.data.batch import IGNORED
+from mpitrain.data.batch import IGNORED, as_batch, with_target_mask
+from mpitrain.data.labelled import Labelled
+from mpitrain.data.samples import Samples
+from mpitrain.errors import UsageError
 from mpitrain.nn.loss import binary_cross_entropy, huber, softmax_cross_entropy
 
 
@@ -60,6 +64,50 @@ class Metric(NamedTuple):
     higher_is_better: bool = True
 
 
+def _right_of_each_class(logits: np.ndarray, labels: np.ndarray) -> list[np.ndarray]:
+    classes, right = logits.shape[1], labels == logits.argmax(axis=1)
+    known = labels.astype(np.int64).clip(0, classes - 1)  # the loss reports other labels
+    return [np.bincount(known, right, classes), np.bincount(known, minlength=classes)]
+
+
+BALANCED_ACCURACY = Metric("balanced_accuracy", _right_of_each_class, lambda total: np.nanmean(total[0] / total[1]))
+"""The mean recall of the classes that are held out."""
+
+LABELS_AT_ONCE = 256
+"""Samples whose labels are counted together."""
+
+
+def balanced_weights(samples: Samples, ignored: int = IGNORED) -> np.ndarray:
+    """Return class weights with which all classes count equally in training, as scikit-learn's "balanced".
+
+    The weight of a class is labels / (classes * labels of that class), so the mean weight of all labels is 1. A class
+    that no sample to train on has gets the weight 1.
+
+    Args:
+        samples: The data. All labels to train on are read; of a class of your own, the inputs, too.
+        ignored: The label of targets that do not count.
+
+    Raises:
+        UsageError: The targets are not classes, or the samples are a `Stream`.
+    """
+    name, classes = getattr(samples, "name", type(samples).__name__), getattr(samples, "classes", 0)
+    if not hasattr(samples, "batch"):
+        raise UsageError(f"{name}: expected Samples, whose labels can be counted; for a Stream, give weights yourself")
+    counts = np.zeros(classes or 0, np.int64)
+    for start in range(0, samples.count, LABELS_AT_ONCE):
+        some = np.arange(start, min(start + LABELS_AT_ONCE, samples.count))
+        found = (some, samples.train_targets[some]) if isinstance(samples, Labelled) else samples.batch(some)
+        batch = with_target_mask(as_batch(found, name), ignored)
+        labels = batch.targets.ravel() if batch.target_mask is None else batch.targets[batch.target_mask]
+        if classes is None or labels.dtype.kind not in "iub" or labels.min(initial=0) < 0:
+            raise UsageError(f"{name}: class weights: expected classes as targets, whole numbers from 0")
+        new = np.bincount(labels.astype(np.int64), minlength=len(counts))
+        new[: len(counts)] += counts
+        counts = new
+    even = counts.sum() / max(1, np.count_nonzero(counts))
+    return np.where(counts > 0, even / np.maximum(counts, 1), 1.0)
+
+
 class Task(NamedTuple):
     """What a network is trained for. `CLASSES` and `NUMBERS` are the usual ones; `Task(loss)` is one of your own.
 
@@ -84,6 +132,38 @@ class Task(NamedTuple):
     def with_metrics(self, *metrics: Metric) -> "Task":
         """Return the same task with these `metrics`, too."""
         return self._replace(metrics=(*self.metrics, *metrics))
+
+    def with_class_weights(self, weights: Sequence[float] | np.ndarray) -> "Task":
+        """Return the same task, in whose training the loss of each prediction is multiplied by its label's weight.
+
+        The held-out loss stays without weights. The task gains the metric "balanced_accuracy": the mean recall.
+
+        Args:
+            weights: A number for each class, such as `balanced_weights(samples)`.
+
+        Raises:
+            UsageError: The loss is not `softmax_cross_entropy`, or the weights are not numbers of 0 or more.
+        """
+        if getattr(self.loss, "func", self.loss) is not softmax_cross_entropy:
+            raise UsageError("class weights: expected a task with the loss softmax_cross_entropy, such as CLASSES")
+        try:
+            array = np.array(weights, np.float64)
+        except (TypeError, ValueError):
+            array = np.empty(0)
+        if array.ndim != 1 or not (np.isfinite(array).all() and (array >= 0).all() and array.any()):
+            raise UsageError(
+                f"class weights {reprlib.repr(weights)}: expected a number of 0 or more for each class, not all 0; "
+                f"balanced_weights(samples) computes them"
+            )
+        known = any(metric.name == BALANCED_ACCURACY.name for metric in self.metrics)
+        task = self._replace(loss=partial(self.loss, weights=array))
+        return task if known else task.with_metrics(BALANCED_ACCURACY)
+
+    @property
+    def class_weights(self) -> np.ndarray | None:
+        """The weight of each class in training; None if there are none."""
+        ours = isinstance(self.loss, partial) and self.loss.func is softmax_cross_entropy
+        return getattr(self.loss, "keywords", {}).get("weights") if ours else None
 
     def higher_is_better(self, name: str) -> bool | None:
         """Return whether a higher value of the result `name` is better; None if the task does not know."""

@@ -39,6 +39,7 @@ def softmax_cross_entropy(
     smoothing: float = 0.0,
     ignore: int | None = None,
     in_place: bool = False,
+    weights: Array | None = None,
 ) -> Scored:
     """Compute the cross-entropy loss of a classification, -log softmax(logits)[label], and its gradient.
 
@@ -50,18 +51,21 @@ def softmax_cross_entropy(
             section 7).
         ignore: Predictions with this label add nothing to loss, score and gradient.
         in_place: Let the gradient overwrite the logits. With a large vocabulary they are the largest array of a step.
+        weights: Class weights, (classes,): the loss of each prediction is multiplied by the weight of its label.
 
     Returns:
         The summed loss, the number of predictions whose largest logit is the label's, and the gradient.
 
     Raises:
-        ValueError: If the labels have another shape, or, on the host, if a label is not a class.
+        ValueError: If the labels or the weights have another shape, or, on the host, if a label is not a class.
     """
     if labels.shape != logits.shape[:-1]:
         raise ValueError(f"labels for logits {logits.shape} must have shape {logits.shape[:-1]}, found {labels.shape}")
+    if weights is not None and weights.shape != logits.shape[-1:]:
+        raise ValueError(f"logits {logits.shape} need {logits.shape[-1]} class weights, found {weights.size}")
     rows = math.prod(labels.shape)
     found = cross_entropy(
-        logits.reshape(rows, logits.shape[-1]), labels.reshape(rows), scale, smoothing, ignore, in_place
+        logits.reshape(rows, logits.shape[-1]), labels.reshape(rows), scale, smoothing, ignore, in_place, weights
     )
     return Scored(found.loss_sum, found.right, found.gradient.reshape(logits.shape))
 

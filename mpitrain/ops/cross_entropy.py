@@ -47,15 +47,17 @@ def cross_entropy(
     smoothing: float = 0.0,
     ignore: int | None = None,
     in_place: bool = False,
+    weights: Array | None = None,
 ) -> CrossEntropy:
     """Of (rows, classes) logits and (rows,) integer labels; a row whose label is `ignore` counts for nothing.
 
     Right is a row whose largest logit, the first if there are several, is the label's. The loss is a Python float,
     summed in float64, the count an int; on a device both are arrays of no dimension. Raises ValueError for labels that
     are no class; on a device the loss is NaN then. `in_place`: on the host the gradient overwrites the logits.
+    `weights` (classes,): a row's loss and gradient are multiplied by the weight of its label.
     """
     if namespace(logits) is not np:
-        return _on_gpu(logits, labels, scale, smoothing, ignore)
+        return _on_gpu(logits, labels, scale, smoothing, ignore, weights)
     rows, classes = logits.shape
     counted = np.ones(rows, bool) if ignore is None else labels != ignore
     labels = np.where(counted, labels, 0)
@@ -65,7 +67,8 @@ def cross_entropy(
     step = max(1, rows if compiled(logits) else TILE // max(1, classes))
     for start in range(0, rows, step):
         tile = slice(start, start + step)
-        loss, hits = _tile(logits[tile], labels[tile], counted[tile], scale, smoothing, gradient[tile])
+        factors = None if weights is None else weights[labels[tile]]
+        loss, hits = _tile(logits[tile], labels[tile], counted[tile], scale, smoothing, gradient[tile], factors)
         loss_sum, right = loss_sum + loss, right + hits
     return CrossEntropy(loss_sum, right, gradient)
 
@@ -80,17 +83,18 @@ def check_labels(labels: Array, classes: int) -> None:
 
 
 def _tile(
-    logits: Array, labels: Array, counted: Array, scale: float, smoothing: float, gradient: Array
+    logits: Array, labels: Array, counted: Array, scale: float, smoothing: float, gradient: Array, factors: Array | None
 ) -> tuple[float, int]:
     if is_half(logits.dtype):
         slope = empty(logits.shape, np.float32)
-        sums = _tile(widened(logits), labels, counted, scale, smoothing, slope)
+        sums = _tile(widened(logits), labels, counted, scale, smoothing, slope, factors)
         gradient[...] = slope
         return sums
     if kernels := compiled(logits, gradient):
         losses, hits = np.empty(len(logits)), np.empty(len(logits), bool)
         labels = np.where(counted, labels.astype(np.int64, casting="same_kind"), -1)
         kernels.cross_entropy(logits, labels, gradient, losses, hits, np.asarray(scale).item(), smoothing)
+        _weigh(losses, gradient, factors)
         return float(losses.sum()), int(np.count_nonzero(hits))
     classes, every = logits.shape[1], np.arange(len(logits))
     best = logits.argmax(axis=1)  # several times faster than max
@@ -108,10 +112,20 @@ def _tile(
     gradient[every, labels] -= np.asarray(scale * (1 - smoothing), logits.dtype)
     if not counted.all():
         gradient[~counted] = 0
+    _weigh(losses, gradient, factors)
     return float(losses.sum(where=counted, dtype=np.float64)), int(((best == labels) & counted).sum())
 
 
-def _on_gpu(logits: Array, labels: Array, scale: float, smoothing: float, ignore: int | None) -> CrossEntropy:
+def _weigh(losses: Array, gradient: Array, factors: Array | None) -> None:
+    """Multiply the loss and the gradient of each row by its factor, in place."""
+    if factors is not None:
+        losses *= factors.astype(losses.dtype)
+        gradient *= factors.astype(gradient.dtype)[:, np.newaxis]
+
+
+def _on_gpu(
+    logits: Array, labels: Array, scale: float, smoothing: float, ignore: int | None, weights: Array | None
+) -> CrossEntropy:
     xp, (rows, classes) = namespace(logits), logits.shape
     logits, labels = xp.ascontiguousarray(logits), xp.ascontiguousarray(labels, np.int64)
     wide = wide_type(logits.dtype)
@@ -133,4 +147,6 @@ def _on_gpu(logits: Array, labels: Array, scale: float, smoothing: float, ignore
         (logits, labels, gradient, losses, rights, np.int32(classes), *target, np.int32(packed), np.int32(held)),
         classes * logits.itemsize if held else 0,
     )
+    if weights is not None:  # a label that is no class is ignored, or has made its loss NaN
+        _weigh(losses, gradient, xp.asarray(weights)[xp.clip(labels, 0, classes - 1)])
     return CrossEntropy(losses.sum(dtype=np.float64), rights.sum(dtype=np.int64), gradient)

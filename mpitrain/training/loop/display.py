@@ -13,6 +13,7 @@ from mpitrain.models.task import Score
 from mpitrain.training.loop.time_shares import Shares
 from mpitrain.training.trainer import StepDone
 from mpitrain.training.trainer.evaluation import Evaluation
+from mpitrain.world import World
 
 REFRESH_SECONDS = 0.1
 LONGEST_SILENCE = 60.0
@@ -50,8 +51,12 @@ class Silent:
 class Plain(Silent):
     """One line an epoch, and one a minute in a long epoch."""
 
-    def __init__(self, console: Console, epochs: int, steps: int, score: Score, predicted: bool = False):
-        """`predicted`: time is a model's, and each line says when it is on that clock."""
+    def __init__(
+        self, console: Console, epochs: int, steps: int, score: Score, predicted: bool = False, alone: bool = False
+    ):
+        """`predicted`: time is a model's, and each line says when it is on that clock. `alone`: there is one rank, so
+        no communication is shown."""
+        self.alone = alone
         self.console, self.epochs, self.steps, self.score, self.predicted = console, epochs, steps, score, predicted
         self._printed = time.monotonic()
 
@@ -66,8 +71,8 @@ class Plain(Silent):
         self._printed = time.monotonic()
         self.console.print(
             f"epoch {end.epoch:{len(str(self.epochs))}}/{self.epochs}  step {end.step:{len(str(self.steps))}}  "
-            f"loss {loss:<#6.4g}  {self._results(held_out)}{_rate(rate)}  "
-            f"comm {shares.communication_share:.0%}"
+            f"loss {loss:<#6.4g}  {self._results(held_out)}{_rate(rate)}"
+            f"{self._communication(shares.communication_share)}"
             f"{f'  predicted {end.time:#.3g} s' if self.predicted else ''}",
             soft_wrap=True,
             highlight=False,
@@ -79,14 +84,17 @@ class Plain(Silent):
             line = f"{indent}step {step:{len(str(self.steps))}}  {self._results(held_out)}"
             self.console.print(line.rstrip(), soft_wrap=True, highlight=False)
 
+    def _communication(self, share: float) -> str:
+        return "" if self.alone else f"  comm {share:.0%}"
+
     def _results(self, held_out: Evaluation | None) -> str:
         if held_out is None:
             return ""
-        label = "held-out loss" if self.score.key == "loss" else self.score.label
+        score = "" if self.score.key == "loss" else f"{self.score.label} {self.score.shown(held_out.score)}  "
         others = [
             f"{name} {value:.4g}  " for name, value in held_out.metrics.items() if name not in ("loss", self.score.key)
         ]
-        return f"{label} {self.score.shown(held_out.score)}  {''.join(others)}"
+        return f"held-out loss {held_out.loss:<#6.4g}  {score}{''.join(others)}"
 
 
 class WholeLines(Progress):
@@ -99,18 +107,20 @@ class WholeLines(Progress):
 class Live(Plain):
     """A bar that moves with every step, and above it a line for every epoch that is done."""
 
-    def __init__(self, console: Console, epochs: int, steps: int, score: Score, predicted: bool = False):
-        super().__init__(console, epochs, steps, score, predicted)
+    def __init__(
+        self, console: Console, epochs: int, steps: int, score: Score, predicted: bool = False, alone: bool = False
+    ):
+        super().__init__(console, epochs, steps, score, predicted, alone)
         self.bar = WholeLines(
             TextColumn("epoch {task.fields[epoch]}/{task.fields[epochs]}"),
             BarColumn(bar_width=None),
             TextColumn("step {task.completed}/{task.total}  loss {task.fields[loss]:#.4g}"),
-            TextColumn("{task.fields[rate]}  comm {task.fields[communication]:.0%}"),
+            TextColumn("{task.fields[rate]}{task.fields[communication]}"),
             console=console,
             auto_refresh=False,
             expand=True,
         )
-        self.task = self.bar.add_task("", total=steps, epoch=1, epochs=epochs, loss=0.0, rate="", communication=0.0)
+        self.task = self.bar.add_task("", total=steps, epoch=1, epochs=epochs, loss=0.0, rate="", communication="")
         self.shown = 0.0
         self.bar.start()
         console.show_cursor(True)  # else a job that is killed leaves the terminal without one
@@ -123,19 +133,20 @@ class Live(Plain):
         seconds = done.ended - done.begun
         self.bar.update(
             self.task, completed=done.step, epoch=done.epoch, loss=done.loss,
-            rate=_rate(done.samples / seconds), communication=done.exchanged.seconds / seconds, refresh=True,
+            rate=_rate(done.samples / seconds), communication=self._communication(done.exchanged.seconds / seconds),
+            refresh=True,
         )  # fmt: skip
 
     def close(self) -> None:
         self.bar.stop()
 
 
-def display(rank: int, progress: str, epochs: int, steps: int, score: Score, predicted: bool = False) -> Silent:
+def display(world: World, progress: str, epochs: int, steps: int, score: Score, predicted: bool = False) -> Silent:
     """The display for this rank and terminal, of a run that ends at step `steps`. `progress`: as --progress."""
-    if rank != 0 or progress == "none":
+    if world.rank != 0 or progress == "none":
         return Silent()
     live = stdout_terminal(os.environ) is not None if progress == "auto" else progress == "live"
-    return (Live if live else Plain)(terminal(progress), epochs, steps, score, predicted)
+    return (Live if live else Plain)(terminal(progress), epochs, steps, score, predicted, world.size == 1)
 
 
 def terminal(progress: str) -> Console:

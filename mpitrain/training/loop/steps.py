@@ -142,11 +142,11 @@ class TrainingLoop(Run):
         trainer, world, files, network = self.trainer, self.world, self.files, self._opened.network
         self._begin(signals, every, keep)
         epochs, last, score = trainer.batches.epochs, trainer.batches.last, trainer.task.score
-        self._screen = display(world.rank, "none", epochs, last, score)
+        self._screen = display(world, "none", epochs, last, score)
         try:
             self._hooks.call("on_start", lambda: (self,), agreeing=True)
             agreed(world, self._hooks.state)  # a state that cannot be saved is refused now
-            self._screen = display(world.rank, progress, epochs, last, score, network is not None)
+            self._screen = display(world, progress, epochs, last, score, network is not None)
             with signals.seen_to():
                 if not self._steps():
                     return None

@@ -11,10 +11,12 @@ import numpy as np
 from rich.table import Table
 
 from mpitrain.array import to_host
-from mpitrain.console import Console
+from mpitrain.console import Console, styled
+from mpitrain.data.wording import counted
 from mpitrain.engines.agreement import distinct_texts, rows
 from mpitrain.models.task import Score, Task
 from mpitrain.native import LOSS, kernel_path, kernel_threads
+from mpitrain.training.loop.results import beside_guessing
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.evaluation import Evaluation
@@ -85,7 +87,10 @@ def summarise(
         **results,
         "score": score.label,
         "shown_score": "" if held_out is None else score.shown(held_out.score),
+        "held_out_samples": trainer.samples.test_count,
         "train_loss": training_loss,
+        "model": type(trainer.model).__name__,
+        "data": trainer.batches.name,
         "samples_per_second": rate,
         "step_seconds": statistics.median(steps) if steps else None,
         "communication_share": shares.communication_share,
@@ -117,12 +122,27 @@ def summarise(
         "exchanges": trainer.done // trainer.strategy.every,
         "replicas_alike": same,
         "parameters_sha256": found,
+        "details": None if held_out is None else held_out.details(trainer),
+    }
+
+
+def result_rows(summary: Mapping[str, Any], task: Task) -> dict[str, str]:
+    """Return the first lines of the summary by name: what the run has learnt, and what that is worth."""
+    score, held_out = summary["shown_score"], counted(summary["held_out_samples"], "sample")
+    lines = {f"held-out {task.score.label}": score and f"{score} on {held_out}"} | beside_guessing(summary["details"])
+    for name in (metric.name for metric in task.metrics if metric.name.replace("_", " ") not in lines):
+        lines[f"held-out {name}"] = "" if (value := summary.get(f"test_{name}")) is None else f"{value:.4g}"
+    if summary["test_loss"] is not None:
+        lines.setdefault("held-out loss", f"{summary['test_loss']:#.4g}")
+    return lines | {
+        "training loss": f"{summary['train_loss']:#.4g}",
+        "best": describe_best(summary["best"], task.score) if "best" in summary else "",
+        "stopped early": summary.get("stopped", ""),
     }
 
 
 def show(console: Console, summary: dict[str, Any], folder: str, task: Task) -> None:
-    """Print the table at the end of a run."""
-    metrics = [(metric.name, summary.get(f"test_{metric.name}")) for metric in task.metrics]
+    """Print the table at the end of a run: first the result, then the lines about the system."""
     total = sum(summary[f"{part}_seconds"] or 0.0 for part in PARTS) or 1.0
 
     def spent(part: str) -> str:
@@ -145,12 +165,11 @@ def show(console: Console, summary: dict[str, Any], folder: str, task: Task) -> 
     speed = f", {flops / 1e9:,.{1 if flops < 1e11 else 0}f} GFlop/s a rank" if flops else ""
     frozen = f" ({summary['frozen_parameters']:,} frozen)" if summary["frozen_parameters"] else ""
     alone, replicas = summary["ranks"] == 1, summary["mesh"].split(",")[0] != "data=1" or "sequence" in summary["mesh"]
+    for name, value in result_rows(summary, task).items():
+        if value:
+            table.add_row(name, styled(value, "bold yellow" if name == "warning" else ""))
+    table.add_section()
     for name, value in (
-        (f"held-out {task.score.label}", summary["shown_score"]),
-        *((f"held-out {name}", "" if value is None else f"{value:.4g}") for name, value in metrics),
-        ("best", describe_best(summary["best"], task.score) if "best" in summary else ""),
-        ("stopped early", summary.get("stopped", "")),
-        ("training loss", f"{summary['train_loss']:#.4g}"),
         (
             "samples/s",
             f"{summary['samples_per_second']:,.{0 if summary['samples_per_second'] > 10 else 2}f}" if timed else "",
@@ -158,10 +177,10 @@ def show(console: Console, summary: dict[str, Any], folder: str, task: Task) -> 
         ("ranks", f"{ranks_as(summary['ranks'], summary['mesh'])}, global batch {summary['global_batch']}"),
         ("predicted time", f"{summary['total_seconds']:.4g} s on network {network}" if network else ""),
         ("steps", f"{summary['steps']}" + (f", median {summary['step_seconds'] * 1e3:.2f} ms" if timed else "")),
-        ("computing", spent("computing") + speed if timed else ""),
+        ("computing", (f"{total:.3g} s" if alone else spent("computing")) + speed if timed else ""),
         *(() if alone or not timed else exchanging.items()),
         (summary["collective"] or "strategy", _exchange(summary) if replicas else ""),
-        ("engine", summary["engine"]),
+        ("engine", "" if alone else summary["engine"]),
         ("kernels", summary["kernels"] or ""),
         ("device", _device(summary)),
         ("parameters", f"{summary['parameters']:,}{frozen}{f', {alike}' if replicas else ''}"),

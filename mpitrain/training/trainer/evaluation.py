@@ -12,6 +12,7 @@ import numpy as np
 from mpitrain.array import Array
 from mpitrain.data import share
 from mpitrain.data.batch import Batch, count_targets
+from mpitrain.data.schema import schema_in
 from mpitrain.engines.agreement import texts
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Metric
@@ -22,7 +23,9 @@ from mpitrain.nn.predict import checked_inputs, rows_of, widened_copy
 from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.training.batches import sum_of_parts
+from mpitrain.training.trainer.details import Details, details_of
 from mpitrain.training.trainer.replica import check_outputs
+from mpitrain.training.trainer.tallies import Tallies
 from mpitrain.world import Work, World
 
 if TYPE_CHECKING:
@@ -61,11 +64,31 @@ class Evaluation(_LossAndScore):
 
     metrics: Mapping[str, float]
     expert_loads: Mapping[str, list[int]] = {}
+    _tallies: Tallies | None = None
 
     def __new__(cls, loss: float, score: float, metrics: Mapping[str, float] | None = None) -> Self:
         evaluation = super().__new__(cls, loss, score)
         evaluation.metrics = metrics or {}
         return evaluation
+
+    def details(self, trainer: "Trainer") -> Details | None:
+        """Return what guessing gets, and the results for each class or target, as summary.json has them. Collective.
+
+        Args:
+            trainer: The trainer that has made this evaluation.
+
+        Returns:
+            The same on all ranks. None for a task with a score of your own, or with none.
+        """
+        if self._tallies is None or self._tallies.kind is None:
+            return None
+        world, task, details = trainer.world, trainer.task, None
+        if (tally := self._tallies.total(world)) is not None:
+            details = details_of(tally, task.score, self.loss, self.score, schema_in(trainer.samples))
+            details |= {} if task.class_weights is None else {"class_weights": True}
+        text = np.frombuffer(json.dumps(details).encode(), np.uint8)
+        text = np.resize(text, world.bcast(np.array([len(text)])))
+        return json.loads(world.bcast(text).tobytes())
 
 
 def evaluate(trainer: "Trainer") -> Evaluation:
@@ -76,13 +99,18 @@ def evaluate(trainer: "Trainer") -> Evaluation:
     parts = 1 if trainer.parts is None else trainer.parts.turns.parts
     totals: defaultdict[int, np.ndarray] = defaultdict(lambda: np.zeros(3))
     sums, loads = MetricSums(task.metrics, parts), dict[str, Array]()
+    tallies, unscaled = Tallies(task), trainer.scaling.outputs
 
     def score(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
         batch = read()
         totals[part][2] += count_targets(batch, batches.predictions if call.positions is None else None)
         if task.metrics and batch.targets.size:  # before the loss, which may overwrite the output
             sums.add(*_counted_rows(trainer, widened_copy(output), batch), part)
-        return trainer.replica.loss(output, batch, 1.0)
+        if tallies.reads_outputs and batch.targets.size:
+            tallies.add(unscaled(widened_copy(output)), batch._replace(targets=unscaled(batch.targets)), call, part)
+        else:
+            tallies.add(output, batch, call, part)
+        return trainer.replica.loss(output, batch, 1.0, weighted=False)
 
     def read(part: slice) -> Batch:
         return batches.checked(samples.test_batch(part))
@@ -95,6 +123,7 @@ def evaluate(trainer: "Trainer") -> Evaluation:
     loss = loss_sum / count
     main = task.score.of(loss, score_sum / count)
     evaluation = Evaluation(loss, main, {"loss": loss, task.score.key: main} | sums.values(trainer.world))
+    evaluation._tallies = tallies
     evaluation.expert_loads = {
         path: trainer.world.allreduce(np.zeros(layer.experts, np.int64) + loads.get(path, 0)).tolist()
         for path, layer in mixtures(trainer.model).items()

@@ -104,6 +104,9 @@ class Replica:
     def __init__(self, partition: ModelPartition, task: Task, values: Array, device: Device, seed: int = 0):
         self.partition, self.model, self.layout = partition, partition.model, partition.layout
         self.device, self.task, self.values = device, task, values
+        self._weighted_loss = task.loss
+        if task.class_weights is not None:  # so that no step copies them to the device
+            self._weighted_loss = partial(task.loss, weights=device.array(task.class_weights))
         self._may_overwrite = _forgets_result(self.model)
         self.buffers = device.xp.empty(self.layout.buffer_count, np.float32)
         self.layout.initialise_buffers(self.buffers)
@@ -209,16 +212,16 @@ class Replica:
     def pass_placed(self, inputs: Any, targets: Array, scale: float, call: Call) -> Scored:
         """Forward and backward of a batch that is on the device."""
         output, context = self.model.forward(_cast(inputs, self.values.dtype), call)
-        scored = self.task.loss(output, targets, scale)
+        scored = self._weighted_loss(output, targets, scale)
         self.model.backward(context, scored.gradient, input_gradient=False)
         return scored
 
-    def loss(self, output: Array, batch: Batch, scale: float) -> Scored:
+    def loss(self, output: Array, batch: Batch, scale: float, weighted: bool = True) -> Scored:
         """Return the task's loss for the targets that count. Its gradient is multiplied by `scale`.
 
-        Raise `UsageError` if the last layer does not fit the targets.
+        Class weights count if it is `weighted`. Raise `UsageError` if the last layer does not fit the targets.
         """
-        loss, targets, counted = self.task.loss, batch.targets, batch.target_mask
+        loss, targets, counted = self._weighted_loss, batch.targets, batch.target_mask
         own = loss.func if isinstance(loss, partial) else loss
         try:
             if own is not softmax_cross_entropy:
@@ -228,6 +231,7 @@ class Replica:
             if targets.dtype.kind == "f":
                 raise UsageError(f"the labels are {targets.dtype}, expected integers; to predict numbers, use NUMBERS")
             options: dict[str, Any] = {"in_place": True} if self._may_overwrite else {}
+            options |= {} if weighted else {"weights": None}
             if counted is not None:
                 options["ignore"] = IGNORED
                 targets = np.where(counted, targets.astype(np.int64, copy=False), options["ignore"])

@@ -1,0 +1,126 @@
+"""What a held-out score is worth: what guessing gets, and the results for each class or target.
+
+The details are plain values, as summary.json holds them; docs/training.md lists their keys. The definitions are
+scikit-learn's. A value that is not defined, such as the precision of a class that is never predicted, is None.
+"""
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from mpitrain.data.schema import Schema
+from mpitrain.models.task import Score
+from mpitrain.training.trainer.tallies import MOST_CLASSES, Classes, Numbers, Tally, Tokens
+
+Details = dict[str, Any]
+
+MOST_TARGETS = 12
+"""With more, the targets are not listed one by one."""
+
+CLEAR_POINTS = 0.02
+"""An accuracy that is less far above guessing must halve the errors of guessing to beat it clearly."""
+
+CLEAR_SHARE = 0.05
+"""The share of the squared error of guessing, or of its loss for tokens, that a network must remove."""
+
+
+def details_of(tally: Tally, score: Score, loss: float, value: float, schema: Schema | None) -> Details:
+    """Return the details of an evaluation that had this `loss`, and this `value` of the `score`."""
+    with np.errstate(all="ignore"):
+        if isinstance(tally, Classes):
+            details = _of_classes(tally, schema.classes if schema else ())
+        elif isinstance(tally, Numbers):
+            details = _of_numbers(tally, value, schema.targets if schema else ())
+        else:
+            details = _of_tokens(tally, score, loss)
+    return dict(_plain(details | {"shown_guess": score.shown(details["guess"])}))
+
+
+def _of_classes(tally: Classes, names: Sequence[str]) -> Details:
+    truth, predicted, right = tally.counts
+    names = names if len(names) == len(truth) else [str(number) for number in range(len(truth))]
+    count = truth.sum()
+    accuracy, guess = right.sum() / count, truth.max() / count
+    precision, recall, f1 = right / predicted, right / truth, 2 * right / (truth + predicted)
+    # Of many classes, those with the lowest F1. NaN, for a class that never occurs, is sorted last.
+    listed = np.sort(np.argsort(f1, kind="stable")[:MOST_CLASSES])
+    gain, noise = accuracy - guess, np.sqrt((accuracy * (1 - accuracy) + guess * (1 - guess)) / count)
+    details = {
+        "predictions": count,
+        "guess": guess,
+        "guessed_by": f"always class {names[truth.argmax()]}",
+        "beats_guess": gain > 2 * noise and gain >= min(CLEAR_POINTS, (1 - guess) / 2),
+        "class_count": len(truth),
+        "classes_present": np.count_nonzero(truth),
+        "balanced_accuracy": _mean(recall),
+        "macro": {"precision": _mean(precision), "recall": _mean(recall), "f1": _mean(f1)},
+        "classes": [
+            {"name": names[i], "count": truth[i], "precision": precision[i], "recall": recall[i], "f1": f1[i]}
+            for i in listed
+        ],
+    }
+    if tally.confusion.size:
+        details["confusion"] = tally.confusion
+    if len(truth) == 2:
+        no, yes = tally.at_margins.astype(float)
+        details["auc"] = (yes * (np.cumsum(no) - no / 2)).sum() / (no.sum() * yes.sum())  # a tie counts half
+    return details
+
+
+def _of_numbers(tally: Numbers, rmse: float, names: Sequence[str]) -> Details:
+    counts, (absolute, squared) = tally.counts, tally.errors
+    if len(names) != len(counts):
+        names = [f"{names[0] if names else 'target'} {number + 1}" for number in range(len(counts))]
+    count, spread = counts.sum(), tally.spreads.sum()
+    r2 = 1 - squared.sum() / spread
+    each = np.stack([absolute / counts, np.sqrt(squared / counts), 1 - squared / tally.spreads], axis=1)
+    return {
+        "predictions": count,
+        # From the task's own RMSE, so that both are means over the same thing.
+        "guess": rmse * np.sqrt(spread / squared.sum()) if squared.any() else np.sqrt(spread / count),
+        "guessed_by": "always the mean",
+        "beats_guess": r2 > max(CLEAR_SHARE, 4 / (counts.max() + 2)),  # a correlation of two standard errors
+        "mae": absolute.sum() / count,
+        "r2": r2,
+        "target_count": len(counts),
+        "targets": [
+            {"name": name, "mae": mae, "rmse": root, "r2": explained}
+            for name, (mae, root, explained) in zip(names, each, strict=True)
+            if len(counts) <= MOST_TARGETS
+        ],
+        "points": [
+            [int(target), float(f"{truth:.7g}"), float(f"{predicted:.7g}")]
+            for target, truth, predicted in tally.points
+            if math.isfinite(truth + predicted)
+        ],
+    }
+
+
+def _of_tokens(tally: Tokens, score: Score, loss: float) -> Details:
+    """Guess each token by its frequency among all others, with one added to each count (Laplace's rule)."""
+    count, seen = tally.targets.sum(), tally.targets[tally.targets > 0]
+    guessed = -(seen * np.log(seen / (count - 1 + len(tally.targets)))).sum() / count
+    return {
+        "predictions": count,
+        "guess": score.of(guessed, 0.0),
+        "guessed_by": "by frequency alone",
+        "beats_guess": loss < (1 - CLEAR_SHARE) * guessed,
+    }
+
+
+def _mean(values: np.ndarray) -> float:
+    """Return the mean of the values that are defined."""
+    return float(np.nansum(values) / np.isfinite(values).sum())
+
+
+def _plain(value: Any) -> Any:
+    """Return the same in the types of JSON, with None for what is not finite."""
+    if isinstance(value, np.ndarray | np.generic):
+        value = value.tolist()
+    if isinstance(value, dict):
+        return {key: _plain(one) for key, one in value.items()}
+    if isinstance(value, list):
+        return [_plain(one) for one in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value

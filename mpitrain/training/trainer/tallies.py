@@ -1,0 +1,274 @@
+"""Counts and sums of held-out predictions, from which details.py computes its results.
+
+A tally has a size that does not grow with the number of predictions. Two tallies add up to that of all their
+predictions, so the total does not depend on how the samples were dealt to ranks.
+"""
+
+from functools import reduce
+from typing import Any, NamedTuple, Self
+
+import numpy as np
+import safetensors.numpy
+
+from mpitrain.data.batch import Batch
+from mpitrain.models.task import Task
+from mpitrain.nn.layer import Call
+from mpitrain.world import World
+
+MOST_CLASSES = 100
+"""With more classes, there is no confusion matrix."""
+
+MOST_MARGINS = 1 << 16
+"""Different outputs that are kept for the AUC. If there are more, they lose their last bits."""
+
+MOST_POINTS = 2000
+"""Pairs of truth and prediction that are kept."""
+
+AT_ONCE = 1 << 17
+"""Numbers that are collected before they are counted: small batches would cost more time than their network."""
+
+TAG = 30_055
+"""Of the messages that carry tallies."""
+
+Rows = tuple[np.ndarray, ...]
+"""Arrays with one row for each prediction that counts."""
+
+
+class Tokens(NamedTuple):
+    """How often each token is the target. The outputs are not read: they are the largest array of a language model."""
+
+    targets: np.ndarray
+
+    @staticmethod
+    def rows(output: Any, batch: Batch, call: Call) -> Rows | None:
+        """Return the targets that count; None unless the output has a number for each token."""
+        if batch.targets.dtype.kind not in "iu" or output.shape[:-1] != batch.targets.shape:
+            return None
+        labels = batch.targets[_counted(batch)].astype(np.int64)
+        return labels, np.full(len(labels), output.shape[-1])
+
+    @classmethod
+    def of(cls, labels: np.ndarray, vocabulary: np.ndarray) -> Self:
+        """Count the `rows` of some batches."""
+        return cls(np.bincount(labels[(labels >= 0) & (labels < vocabulary)], minlength=vocabulary.max()))
+
+    def plus(self, other: Self) -> "Tokens":
+        """Return the tally of the predictions of both."""
+        return Tokens(_added(self.targets, other.targets))
+
+
+class Classes(NamedTuple):
+    """The predictions of a classification. The last three fields are empty unless there are two classes.
+
+    Attributes:
+        counts: (3, classes): how often each class is the truth, is predicted, and both.
+        confusion: (truth, predicted); empty for more than `MOST_CLASSES`.
+        margins: The different values of logit 1 - logit 0, as ascending integers.
+        at_margins: (2, margins): how many samples of each class have that margin.
+        lost_bits: One number: how many of their last bits the margins have lost.
+    """
+
+    counts: np.ndarray
+    confusion: np.ndarray
+    margins: np.ndarray
+    at_margins: np.ndarray
+    lost_bits: np.ndarray
+
+    @staticmethod
+    def rows(output: np.ndarray, batch: Batch, call: Call) -> Rows | None:
+        """Return label, predicted class, margin and number of classes of each prediction; None for other outputs."""
+        targets, counted = batch.targets, _counted(batch)
+        if output.shape == targets.shape:  # one logit for yes or no
+            margins = output[counted]
+            return (targets[counted] > 0.5) * 1, (margins > 0) * 1, margins, np.full(len(margins), 2)
+        if targets.dtype.kind not in "iub" or output.shape[:-1] != targets.shape:
+            return None
+        logits, labels = output[counted], targets[counted].astype(np.int64)
+        return labels, logits.argmax(axis=1), logits[:, -1] - logits[:, 0], np.full(len(labels), output.shape[-1])
+
+    @classmethod
+    def of(cls, labels: np.ndarray, predicted: np.ndarray, margins: np.ndarray, widths: np.ndarray) -> Self:
+        """Count the `rows` of some batches."""
+        classes, known = int(widths.max()), (labels >= 0) & (labels < widths)  # a program's own loss may take others
+        labels, predicted, margins = labels[known], predicted[known], margins[known]
+        counts = [np.bincount(one, minlength=classes) for one in (labels, predicted, labels[labels == predicted])]
+        confusion = np.zeros((0, 0), np.int64)
+        if classes <= MOST_CLASSES:
+            confusion = np.bincount(labels * classes + predicted, minlength=classes**2).reshape(classes, classes)
+        ranked = slice(None if classes == 2 else 0)
+        bits = margins[ranked].astype(np.float32).view(np.int32).astype(np.int64)
+        ascending = np.where(bits < 0, -(bits & 0x7FFFFFFF), bits)  # a float has a sign and a magnitude
+        return cls(
+            np.array(counts), confusion, *_grouped(ascending, np.array([labels == 0, labels == 1])[:, ranked], 0)
+        )
+
+    def plus(self, other: Self) -> "Classes":
+        """Return the tally of the predictions of both."""
+        lost = int(max(self.lost_bits[0], other.lost_bits[0]))
+        margins = np.concatenate([one.margins >> (lost - one.lost_bits[0]) for one in (self, other)])
+        ranking = _grouped(margins, np.hstack([self.at_margins, other.at_margins]), lost)
+        return Classes(_added(self.counts, other.counts), _added(self.confusion, other.confusion), *ranking)
+
+
+def _grouped(margins: np.ndarray, counts: np.ndarray, lost: int) -> Rows:
+    """Add the `counts` of equal margins, after these have lost as few further bits as leaves `MOST_MARGINS`."""
+    distinct, places = np.unique(margins, return_inverse=True)
+    more = 0
+    while np.count_nonzero(np.diff(distinct >> more)) >= MOST_MARGINS:
+        more += 1
+    distinct, groups = np.unique(distinct >> more, return_inverse=True)
+    sums = [np.bincount(groups[places], one, len(distinct)) for one in counts]
+    return distinct, np.array(sums, np.int64), np.array([lost + more])
+
+
+class Numbers(NamedTuple):
+    """The predictions of a regression. A target is a place on the last axis: a column, or the channel of a field.
+
+    Attributes:
+        counts: For each target, how many numbers there are.
+        means: Their mean.
+        spreads: The sum of their squared distances from it.
+        errors: (2, targets): the sums of the absolute and of the squared errors.
+        lots: A hash of the place of each of the `points`. Those with the lowest are kept, which is a random sample.
+        points: (points, 3): target, truth and prediction.
+    """
+
+    counts: np.ndarray
+    means: np.ndarray
+    spreads: np.ndarray
+    errors: np.ndarray
+    lots: np.ndarray
+    points: np.ndarray
+
+    @staticmethod
+    def rows(output: np.ndarray, batch: Batch, call: Call) -> Rows | None:
+        """Return truth, prediction, target and place of each number; None for outputs of another shape."""
+        truth, counted = batch.targets, _counted(batch)
+        if output.shape != truth.shape or call.samples is None:
+            return None
+        shape = truth.shape[1:] if call.positions is None else (call.positions.length, *truth.shape[2:])
+        places = np.arange(np.prod(shape, dtype=int)).reshape(1, *shape)
+        places = places if call.positions is None else call.positions.take(places)
+        by_position = truth.ndim == 2 and (call.positions is not None or np.shape(batch.mask) == truth.shape)
+        targets = np.broadcast_to(places % (1 if by_position or not shape else shape[-1]), truth.shape)
+        places = places + (call.samples.astype(np.int64) << 32).reshape(-1, *(1,) * len(shape))
+        return truth[counted].astype(float), output[counted].astype(float), targets[counted], places[counted]
+
+    @classmethod
+    def of(cls, truth: np.ndarray, predicted: np.ndarray, targets: np.ndarray, places: np.ndarray) -> Self:
+        """Sum the `rows` of some batches."""
+        counts, errors = np.bincount(targets), predicted - truth
+        some = np.zeros(len(counts))
+        some[targets] = truth  # so that the mean of equal numbers is that number, and their spread is 0
+        means = some + np.bincount(targets, truth - some[targets]) / np.maximum(counts, 1)
+        spreads = np.bincount(targets, (truth - means[targets]) ** 2)
+        sums = np.array([np.bincount(targets, abs(errors)), np.bincount(targets, errors**2)])
+        return cls(counts, means, spreads, sums, *_drawn(_hashed(places), np.stack([targets, truth, predicted], 1)))
+
+    def plus(self, other: Self) -> "Numbers":
+        """Return the tally of the predictions of both. The spreads are joined as by Chan, Golub and LeVeque (1979)."""
+        counts = _added(self.counts, other.counts)
+        own, mean, theirs = (_added(np.zeros(len(counts)), one) for one in (self.counts, self.means, other.means))
+        apart, their_share = theirs - mean, (counts - own) / np.maximum(counts, 1)
+        spreads = _added(self.spreads, other.spreads) + apart**2 * own * their_share
+        sample = _drawn(np.concatenate([self.lots, other.lots]), np.concatenate([self.points, other.points]))
+        return Numbers(counts, mean + apart * their_share, spreads, _added(self.errors, other.errors), *sample)
+
+
+def _hashed(places: np.ndarray) -> np.ndarray:
+    """Return a different number for each place, in an order that looks random (the mixer of SplitMix64)."""
+    lots = places.astype(np.uint64) + np.uint64(0x9E3779B97F4A7C15)
+    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
+        lots = (lots ^ (lots >> np.uint64(shift))) * np.uint64(factor)
+    return lots
+
+
+def _drawn(lots: np.ndarray, points: np.ndarray) -> Rows:
+    """Return the `MOST_POINTS` lowest lots in their order, and their points."""
+    lowest = np.argpartition(lots, min(MOST_POINTS, len(lots) - 1))[:MOST_POINTS]
+    lowest = lowest[np.argsort(lots[lowest])]
+    return lots[lowest], points[lowest]
+
+
+def _counted(batch: Batch) -> np.ndarray:
+    """Return a mask in the shape of the targets: True for those that count."""
+    mask, shape = np.True_ if batch.target_mask is None else batch.target_mask, batch.targets.shape
+    return np.broadcast_to(mask.reshape(mask.shape + (1,) * (len(shape) - mask.ndim)), shape)
+
+
+def _added(one: np.ndarray, other: np.ndarray) -> np.ndarray:
+    """Add two arrays, of which the smaller counts as filled up with zeros."""
+    total = np.zeros(np.maximum(one.shape, other.shape), np.result_type(one, other))
+    for array in (one, other):
+        total[tuple(map(slice, array.shape))] += array
+    return total
+
+
+Tally = Tokens | Classes | Numbers
+
+KINDS: dict[str, Any] = {"accuracy": Classes, "rmse": Numbers, "bits_per_byte": Tokens, "perplexity": Tokens}
+"""The tally for each score. Of other scores nobody knows what the outputs mean."""
+
+
+class Tallies:
+    """Collects one rank's predictions during an evaluation. It sends nothing until the `total` is asked for."""
+
+    def __init__(self, task: Task):
+        self.kind = KINDS.get(task.score.key)
+        self.reads_outputs = self.kind in (Classes, Numbers)
+        self._parts: dict[int, Any] = {}
+        self._waiting: list[Rows] = []
+        self._part, self._size = 0, 0
+
+    def add(self, output: Any, batch: Batch, call: Call, part: int) -> None:
+        """Add a batch of one `part` of a reproducible run. Outputs and targets are in the unit of the data."""
+        with np.errstate(all="ignore"):
+            rows = self.kind.rows(output, batch, call) if self.kind and batch.targets.size else None
+        if rows is None or not len(rows[0]):
+            return
+        part = part if self.kind is Numbers else 0  # the order of a sum of integers does not matter
+        if part != self._part or self._size >= AT_ONCE:
+            self._count()
+        self._waiting.append(rows)
+        self._part, self._size = part, self._size + len(rows[0])
+
+    def _count(self) -> None:
+        if self._waiting:
+            with np.errstate(all="ignore"):
+                self._join(
+                    self._parts, self._part, self.kind.of(*map(np.concatenate, zip(*self._waiting, strict=True)))
+                )
+        self._waiting, self._size = [], 0
+
+    @staticmethod
+    def _join(parts: dict[int, Any], part: int, tally: Any) -> None:
+        parts[part] = parts[part].plus(tally) if part in parts else tally
+
+    def total(self, world: World) -> Tally | None:
+        """Add the tallies of all ranks along a binomial tree. Return the total on rank 0, else None. Collective."""
+        if self.kind is None:
+            return None
+        self._count()
+        parts, distance = dict(self._parts), 1
+        with np.errstate(all="ignore"):
+            while distance < world.size:
+                if world.rank & distance:
+                    self._send(world, parts, world.rank - distance)
+                    return None
+                if world.rank + distance < world.size:
+                    for part, tally in self._receive(world, world.rank + distance).items():
+                        self._join(parts, part, tally)
+                distance *= 2
+            return reduce(self.kind.plus, (parts[part] for part in sorted(parts))) if parts else None
+
+    def _send(self, world: World, parts: dict[int, Any], peer: int) -> None:
+        arrays = {f"{part} {name}": array for part, tally in parts.items() for name, array in tally._asdict().items()}
+        content = safetensors.numpy.save({name: np.ascontiguousarray(array) for name, array in arrays.items()})
+        world.send(np.array([len(content)]), peer, TAG)
+        world.send(np.frombuffer(content, np.uint8).copy(), peer, TAG)
+
+    def _receive(self, world: World, peer: int) -> dict[int, Any]:
+        length = int(world.recv(np.array([0]), peer, TAG)[0])
+        arrays = safetensors.numpy.load(world.recv(np.empty(length, np.uint8), peer, TAG).tobytes())
+        parts = {int(name.split()[0]) for name in arrays}
+        return {part: self.kind(*(arrays[f"{part} {name}"] for name in self.kind._fields)) for part in parts}
