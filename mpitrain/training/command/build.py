@@ -15,7 +15,7 @@ from mpitrain.data.schema import schema_in
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Pretrained, Task
+from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Pretrained, Task, balanced_weights
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
 from mpitrain.parallel.mesh import Mesh, sides_of
 from mpitrain.planning.job import Arrangement
@@ -86,6 +86,14 @@ def _optimiser(config: Config) -> Callable[..., Optimiser]:
 def _task(config: Config, samples: DescribedSamples) -> Task:
     """The model's; one that tells classes apart learns numbers where the data have those."""
     task, schema = config.entry.task, schema_in(samples)
+    if config.class_weights is not None:
+        if task is not CLASSES or samples.classes is None or samples.kind == "text":
+            raise UsageError(
+                f"--class-weights {config.class_weights}: expected classes to predict, but {samples.name} has "
+                f"{'text' if samples.kind == 'text' else 'numbers'}; omit --class-weights",
+                agreed=True,
+            )
+        return task.with_class_weights(balanced_weights(samples))
     if config.is_published and samples.kind == "text":
         return NEXT_TOKEN
     if task is NEXT_BYTE and schema is not None and schema.vocabulary:

@@ -341,6 +341,9 @@ class Config(DataOptions):
         Steps in which the learning rate rises to its full value; at most half of all steps.
     clip
         Limit for the norm of the gradient; a larger one is scaled down to it.
+    class_weights
+        balanced: each class counts equally in the training loss, however rare it is. --patience and the best weights
+        then go by the balanced accuracy, the mean recall of the classes.
     average
         Decay of a moving average of the weights, such as 0.999. The average is what is evaluated and saved.
     init_weights
@@ -460,6 +463,7 @@ class Config(DataOptions):
     weight_decay: float | None = None
     warmup_steps: Whole | None = None
     clip: float | None = None
+    class_weights: Literal["balanced"] | None = None
     average: float = 0.0
     init_weights: Annotated[Path | None, Parameter(negative="")] = None
     reinitialise: Names = None
@@ -698,7 +702,7 @@ HEADINGS = {
     "Network": "model from_scratch lora hidden channels size experts experts_per_token dropout batch_norm",
     "Data": "data data_dir augment batch global_batch microbatches init_weights reinitialise seed",
     "Optimisation": "epochs steps eval_every patience freeze optimiser lr schedule momentum nesterov weight_decay "
-    "warmup_steps clip average",
+    "warmup_steps clip class_weights average",
     "Computation": "device precision graphs",
     "Parallelism": "mesh memory chosen pipeline shard weights recompute reproducible reproducible_parts",
     "Strategy": "strategy compress slow",

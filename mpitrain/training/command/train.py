@@ -95,6 +95,7 @@ def _train_on(
         folder.signals, folder.began, folder.again = signals, began, f"continue with --resume {folder.files.path}"
         folder.network = None if config.virtual is None else config.network or "flat"
         announcer, score = Announcer(config, new=folder.saved is None), trainer.task.score.key
+        score = score if config.class_weights is None else "balanced_accuracy"
         stopping = [] if config.patience is None else [EarlyStopping(score, config.patience)]
         try:
             summary = fit(
