@@ -10,6 +10,13 @@ const DASHES = ["", "7 3", "2 3", "9 3 2 3"];
 /** Where values stand on a line of so many pixels, and which of them are labelled. */
 function scale(values, { log, unit, zero }, from, to) {
   let low = zero ? 0 : Math.min(...values), high = Math.max(...values);
+  if (log && !unit) { // plain numbers, such as losses, fill the axis: they often span less than a power of ten
+    if (high < 1.01 * low) [low, high] = [low / 1.05, high * 1.05];
+    const first = Math.floor(Math.log10(low)), decades = Math.ceil(Math.log10(high)) - first + 1;
+    const round = (times) => Array.from({ length: decades }, (_, at) => times.map((one) => +`${one}e${first + at}`)).flat().filter((one) => low <= one && one <= high);
+    const marks = [[1], [1, 3], [1, 2, 5], [1, 2, 3, 5, 7]].map(round).find(({ length }) => length >= 4) ?? scale(values, {}, from, to).ticks;
+    return { ticks: marks.filter((_, at) => at % Math.ceil(marks.length / 8) === 0), at: (value) => from + ((to - from) * Math.log(value / low)) / Math.log(high / low) };
+  }
   if (log) {
     const base = unit === "bytes" || unit === "times" ? 2 : 10, of = (value) => Math.log(value) / Math.log(base);
     const [first, last] = [Math.floor(of(low) + 1e-9), Math.max(Math.ceil(of(high) - 1e-9), Math.floor(of(low)) + 1)];
@@ -26,7 +33,7 @@ function scale(values, { log, unit, zero }, from, to) {
 }
 
 function chart(root, { title, x, y, series }) {
-  const width = Math.max(420, Math.min(860, root.clientWidth)), height = 0.2 * width + 200;
+  const width = Math.max(420, Math.min(root.closest(".report") ? Infinity : 860, root.clientWidth)), height = Math.min(380, 0.2 * width + 200);
   const longest = Math.max(...series.map(({ name }) => name.length));
   const [left, right, top, bottom] = [76, width - 30 - 8 * longest, 30, height - 46];
   const drawn = series.map(({ points, ...line }) => ({ ...line, points: points.filter(([a, b]) => b !== null && (!x.log || a > 0) && (!y.log || b > 0)) })).filter(({ points }) => points.length);
@@ -46,7 +53,7 @@ function chart(root, { title, x, y, series }) {
     const dashes = bold && !main ? "" : DASHES[(look.dashes ?? Math.floor(number / LINE_COLOURS.length)) % DASHES.length];
     const path = points.map(([a, b]) => `${across.at(a).toFixed(1)},${up.at(b).toFixed(1)}`).join(" ");
     const line = svg("polyline", { points: path, fill: "none", stroke: colour, "stroke-width": main ? 3.5 : bold ? 1.3 : 2, "stroke-dasharray": dashes }, svg("title", {}, name));
-    if (main) picture.append(line);
+    if (main || !bold) picture.append(line);
     else picture.insertBefore(line, picture.children[0]);
     if (points.length === 1) picture.append(svg("circle", { cx: across.at(points[0][0]), cy: up.at(points[0][1]), r: 4, fill: colour }));
     labels.push({ name, colour, main, y: up.at(points.at(-1)[1]) });

@@ -1,9 +1,28 @@
-// Figures of a run's report: columns of a sum for each rank, and tables whose cells are coloured.
+// Figures of a run's report: predictions against truth, columns of a sum for each rank, and tables whose cells are coloured.
 
 const PARTS = ["#0072b2", "#e69f00", "#c9ced4"]; // computing, communicating, waiting
 
+/** {title, points: [[truth, prediction], ...]}: both on one scale, so that right predictions lie on the diagonal. */
+function scatter(root, { title, points }) {
+  const width = Math.max(320, Math.min(560, root.clientWidth)), height = width - 10;
+  const [left, right, top, bottom] = [86, width - 30, 44, height - 46];
+  const across = scale(points.flat(), {}, left, right), up = scale(points.flat(), {}, bottom, top), { least, most } = ends(points.flat());
+  const text = (content, x, y, more = {}) => svg("text", { x, y, fill: "#3c4650", "font-size": 14, ...more }, content);
+  const picture = svg("svg", { viewBox: `0 0 ${width} ${height}`, role: "img", "aria-label": title, style: `width: 100%; max-width: ${width}px` });
+  for (const value of up.ticks) {
+    const [x, y] = [across.at(value), up.at(value)];
+    picture.append(svg("path", { d: `M${left},${y}H${right}M${x},${top}V${bottom}`, stroke: "#e3e7eb" }));
+    picture.append(text(value, left - 8, y + 4, { "text-anchor": "end" }), text(value, x, bottom + 18, { "text-anchor": "middle" }));
+  }
+  picture.append(text(title, left, 16, { fill: INK, "font-weight": 600, "font-size": 15 }), text("predicted", 4, top - 10), text("truth", right, bottom + 38, { "text-anchor": "end" }));
+  picture.append(svg("line", { x1: across.at(least), y1: up.at(least), x2: across.at(most), y2: up.at(most), stroke: INK, "stroke-dasharray": "4 4" }));
+  for (const [truth, predicted] of points)
+    picture.append(svg("circle", { cx: across.at(truth), cy: up.at(predicted), r: 2.5, fill: LINE_COLOURS[1], "fill-opacity": 0.4 }, svg("title", {}, `truth ${truth}, predicted ${predicted}`)));
+  root.append(picture);
+}
+
 /** {title, unit, names, columns: [[part, ...] for each rank]}: a column for each rank, of parts. */
-function columns(root, { title, unit, names, columns: sums }, width = 860, height = 260) {
+function columns(root, { title, unit, names, columns: sums }, width = Math.max(420, root.clientWidth), height = 260) {
   const longest = Math.max(...names.map((name) => name.length));
   const [left, right, top, bottom] = [76, width - 60 - 8 * longest, 34, height - 34];
   const up = scale([0, ...sums.map((parts) => parts.reduce((a, b) => a + b, 0))], { unit }, bottom, top);

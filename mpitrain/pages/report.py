@@ -2,15 +2,18 @@
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from html import escape
 from statistics import median
 from typing import Any
 
+from mpitrain.data.wording import counted
 from mpitrain.engines.perfetto import ROWS, name_of
 from mpitrain.interconnect import Network, read
 from mpitrain.pages.page import Figure, Page, page
 from mpitrain.pages.run_data import Line, Part, RunData, slowest
 from mpitrain.rank_names import numbered
+from mpitrain.training.loop.results import Listing, beside_guessing, by_class, by_target, confusion, points_by_target
 from mpitrain.training.loop.summary import describe_loads, describe_parts
 from mpitrain.training.loop.time_shares import PARTS
 from mpitrain.training.store.run_folder import is_built_in
@@ -38,8 +41,32 @@ class Sheet:
     def table(self, head: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         cells = "".join(f"<th>{escape(cell)}" for cell in head) if any(head) else ""
         self.body.append(f'<table class="fitted"><thead><tr>{cells}</thead><tbody>')
-        self.body += ["<tr>" + "".join(f"<td>{escape(cell)}" for cell in row) for row in rows]
+        for row in rows:
+            start = '<tr class="lit">' if row[0] == "warning" else "<tr>"
+            self.body.append(start + "".join(f"<td>{escape(cell)}" for cell in row))
         self.body.append("</tbody></table>")
+
+    def listing(self, listing: Listing, shares: Sequence[Sequence[float]] = ()) -> None:
+        """Add a table of numbers under its title. `shares`, from 0 to 1, say how strongly each number is coloured."""
+        with self.box("listing"):
+            self.text("h3", listing.title)
+            first, *others = map(escape, listing.head)
+            cells = "".join(f'<th class="number">{cell}' for cell in others)
+            self.body.append(f"<table><thead><tr><th>{first}{cells}</thead><tbody>")
+            for number, (name, *row) in enumerate(listing.rows):
+                looks = [f' style="--share: {share:.2f}"' for share in shares[number]] if shares else [""] * len(row)
+                cells = "".join(
+                    f'<td class="number"{look}>{escape(cell)}' for look, cell in zip(looks, row, strict=True)
+                )
+                self.body.append(f"<tr><td>{escape(name)}{cells}")
+            self.body.append("</tbody></table>")
+
+    @contextmanager
+    def box(self, style: str) -> Iterator[None]:
+        """Put what is added meanwhile into an element of this class of page.css."""
+        self.body.append(f'<div class="{style}">')
+        yield
+        self.body.append("</div>")
 
 
 def report_page(runs: Sequence[RunData], predict: Network | None = None) -> Page:
@@ -53,9 +80,10 @@ def report_page(runs: Sequence[RunData], predict: Network | None = None) -> Page
         if len(runs) > 1:
             sheet.text("h2", run.name)
         modelled = run.summary.get("network")
+        _held_out(sheet, run)
         _experts(sheet, run)
         _waits(sheet, run)
-        for part in run.parts:
+        for part in (part for part in run.parts if part.ranks > 1 or not run.steps):  # one process waits for nobody
             if len(run.parts) > 1:
                 sheet.text("h2", numbered(range(part.ranks)).capitalize())
             _time(sheet, part)
@@ -63,7 +91,7 @@ def report_page(runs: Sequence[RunData], predict: Network | None = None) -> Page
             _timeline(sheet, part)
     if any(run.options for run in runs):
         _configuration(sheet, runs)
-    return page(runs[0].name, "\n".join(["<main>", *sheet.body, "</main>"]), sheet.figures)
+    return page(runs[0].name, "\n".join(['<main class="report">', *sheet.body, "</main>"]), sheet.figures)
 
 
 def labelled(runs: Sequence[RunData]) -> list[str]:
@@ -77,40 +105,98 @@ def _summaries(sheet: Sheet, runs: Sequence[RunData]) -> None:
         return shown.format(known[-1]) if known else ""
 
     def score(run: RunData) -> str:
-        return run.summary.get("shown_score") or "".join(
+        shown = run.summary.get("shown_score") or "".join(
             last(run, f"test_{name}") for name in _results(run)[: _has_score(run)]
         )
+        samples = run.summary.get("held_out_samples")
+        return f"{shown} on {counted(samples, 'sample')}" if shown and samples else shown
 
     first = min(runs, key=lambda run: run.ranks)
     kinds = {run.summary.get("score", "score") for run in runs}
-    rows = {
-        "state": [run.state for run in runs],
+    worth = [beside_guessing(run.summary.get("details")) for run in runs]
+    result = {
         f"held-out {kinds.pop() if len(kinds) == 1 else 'score'}": [score(run) for run in runs],
+        **{name: [own.get(name, "") for own in worth] for lines in worth for name in lines},
         "held-out loss": [last(run, "test_loss") for run in runs],
         **{
             f"held-out {name}": [last(run, f"test_{name}") for run in runs]
-            for one in runs
+            for one, own in zip(runs, worth, strict=True)
             for name in _results(one)[_has_score(one) :]
+            if name.replace("_", " ") not in own
         },
-        "best epoch": [_best(run) for run in runs],
-        "stopped early": [run.summary.get("stopped", "") for run in runs],
         "training loss": [last(run, "train_loss") for run in runs],
+        "best epoch": [_best(run) for run in runs],
+    }
+    training = {
+        "model": [_model(run) for run in runs],
+        "data": [str(run.summary.get("data") or run.options.get("data", "")) for run in runs],
+        "learning rate": [_rate(run) for run in runs],
+        "global batch": [str(run.summary.get("global_batch") or run.options.get("global-batch", "")) for run in runs],
+        "steps": [f"{run.steps[-1]['step']:,}" if run.steps else "" for run in runs],
+        "state": [run.state for run in runs],
+        "stopped early": [run.summary.get("stopped") or "" for run in runs],
+    }
+    system = {
         "samples/s": [last(run, "samples_per_second", "{:,.0f}") for run in runs],
         "speedup": [_speedup(run, first) for run in runs],
         "ranks": [_ranks(run) for run in runs],
-        "steps": [f"{run.steps[-1]['step']:,}" if run.steps else "" for run in runs],
         "a step, median": [_step(run) for run in runs],
-        "time in steps": [_shares(run) for run in runs],
+        "time in steps": [_shares(run) if run.ranks > 1 else "" for run in runs],
         "time outside of steps": [_outside(run) for run in runs],
-        "algorithm": [run.summary.get("algorithm", "") for run in runs],
+        "algorithm": [run.summary.get("algorithm", "") if run.ranks > 1 else "" for run in runs],
         "reproducible": [describe_parts(run.summary) for run in runs],
-        "engine": [run.summary.get("engine", "") for run in runs],
+        "engine": [run.summary.get("engine", "") if run.ranks > 1 else "" for run in runs],
         "memory of a rank": [_memory(run) for run in runs],
     }
-    sheet.table(
-        ["", *(f"{label}{run.name}" for label, run in zip(labelled(runs), runs, strict=True) if label)],
-        [[name, *cells] for name, cells in rows.items() if any(cells)],
-    )
+    head = ["", *(f"{label}{run.name}" for label, run in zip(labelled(runs), runs, strict=True) if label)]
+    groups = {"Result": result, "Training": training, "System": system}
+    with sheet.box("cards" if len(runs) == 1 else "cards compared"):
+        for title, group in groups.items():
+            if rows := [[name, *cells] for name, cells in group.items() if any(cells)]:
+                with sheet.box("card"):
+                    sheet.text("h2", title)
+                    sheet.table(head, rows)
+
+
+def _model(run: RunData) -> str:
+    """Return the name of the network, and its size once the run has ended."""
+    name, size = run.options.get("model") or run.summary.get("model"), run.summary.get("parameters")
+    return ", ".join(str(part) for part in (name, size and counted(size, "parameter")) if part)
+
+
+def _rate(run: RunData) -> str:
+    """Return the learning rate that the steps have used. The option is another if it was scaled to the batch."""
+    rates = [step["lr"] for step in run.steps if "lr" in step]
+    if not rates:
+        return ""
+    highest, given = f"{max(rates):.3g}", run.options.get("lr")
+    text = highest if min(rates) == max(rates) else f"{highest} at its highest"
+    return text if not isinstance(given, int | float) or f"{given:.3g}" == highest else f"{text} (--lr {given:g})"
+
+
+def _held_out(sheet: Sheet, run: RunData) -> None:
+    """Add the results for each class or target, of the last weights."""
+    details = run.summary.get("details") or {}
+    if "classes" not in details and "targets" not in details:
+        return
+    sheet.text("h2", "Held-out predictions at the end of the run")
+    if "targets" in details:
+        if (errors := by_target(details)) is not None:
+            sheet.listing(errors)
+        with sheet.box("pairs"):
+            for name, pairs in points_by_target(details):
+                sheet.figure("scatter", title=f"{name}: predictions against truth", points=pairs.tolist())
+        if details["predictions"] > (shown := len(details["points"])):
+            sheet.text("p", f"A random {shown:,} of {details['predictions']:,} numbers.", class_="faint")
+        return
+    with sheet.box("listings"):
+        sheet.listing(by_class(details))
+        matrix = confusion(details, details["class_count"])
+        if matrix is None:
+            return
+        if (mistakes := confusion(details)) not in (matrix, None):
+            sheet.listing(mistakes)
+        sheet.listing(matrix, [[count / (sum(row) or 1) for count in row] for row in details["confusion"]])
 
 
 def _results(run: RunData) -> list[str]:
@@ -179,27 +265,36 @@ def _curves(sheet: Sheet, runs: Sequence[RunData]) -> None:
     series: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
     for number, (label, run) in enumerate(zip(labelled(runs), runs, strict=True)):
         for title, name, points in _lines(run):
-            line = {"name": f"{label}{name}", "points": points}  # a run has one colour in all charts
-            look = {"colour": number, "dashes": int(name == HELD_OUT)} if len(runs) > 1 else {}
+            line = {"name": f"{label}{name}", "points": points}
+            colour, dashes = LOOKS[name]
+            look = (
+                {"colour": number, "dashes": dashes}
+                if len(runs) > 1
+                else {"colour": colour, "dashes": 2 * (name == GUESSING)}
+            )
             series[title].append(line | look)
-    sheet.body.append('<div class="pairs">')
-    for title, lines in series.items():
-        positive = all(value >= 0 for line in lines for _, value in line["points"])  # a loss of one's own may not be
-        y = {"title": "", "zero": title in FROM_ZERO and positive}
-        sheet.figure("chart", title=title, x={"title": "step"}, y=y, series=lines)
-    sheet.body.append("</div>")
+    with sheet.box("pairs"):
+        for title, lines in series.items():
+            values = [value for line in lines for _, value in line["points"]]
+            positive = min(values, default=0) >= 0 and any(values)  # a loss of one's own may not be
+            log = title == "loss" and positive
+            y = {"title": "", "zero": title in FROM_ZERO and positive, "log": log}
+            sheet.figure("chart", title="loss (logarithmic)" if log else title, x={"title": "step"}, y=y, series=lines)
 
 
 POINTS = 400
 """Of a curve."""
 
-FROM_ZERO = ("loss", "learning rate", "samples a second", "distance from consensus")
+FROM_ZERO = ("learning rate", "samples a second", "distance from consensus")
 """Charts whose axis begins there."""
 
-HELD_OUT = "held out"
+HELD_OUT, GUESSING = "held out", "guessing"
+LOOKS = {"training": (6, 0), HELD_OUT: (1, 1), GUESSING: (2, 2), "logged": (3, 0), "farthest rank": (5, 0)}
+"""For each name of a line: its colour in all charts of one run; and its dashes where each run has a colour."""
+
 CURVES = {
-    "test_loss": ("loss", HELD_OUT), "samples_per_second": ("samples a second", "all ranks"),
-    "apart": ("distance from consensus", "the farthest rank"),
+    "test_loss": ("loss", HELD_OUT), "samples_per_second": ("samples a second", "training"),
+    "apart": ("distance from consensus", "farthest rank"),
 }  # fmt: skip
 """Of an epoch's metrics: in which chart they are, and the name of the line."""
 
@@ -212,6 +307,12 @@ def _lines(run: RunData) -> Iterator[tuple[str, str, Sequence[tuple[int, float]]
         if key in CURVES or key.startswith("test_"):
             title, name = CURVES.get(key, (key.removeprefix("test_").replace("_", " "), HELD_OUT))
             yield title, name, _points(run.reports, key)
+    for name in _results(run)[: _has_score(run)]:
+        title, guess = name.replace("_", " "), (run.summary.get("details") or {}).get("guess")
+        if points := _points(run.reports, f"train_{name}"):
+            yield title, "training", points
+        if guess is not None:
+            yield title, GUESSING, [(step["step"], guess) for step in (run.steps[0], run.steps[-1])]
     if rates := _points(run.steps, "lr"):
         yield "learning rate", "training", rates
     scores = {key.partition("_")[2] for line in run.reports for key in line if key.startswith(("train_", "test_"))}
@@ -260,15 +361,16 @@ def _time(sheet: Sheet, part: Part) -> None:
         return
     traced = times.computing.size == 0
     sheet.text("h2", "Time of each rank")
+    for sentence in () if traced else list(slowest(times))[:SENTENCES] or ["No rank was slow for long."]:
+        sheet.text("p", sentence)
     title = "time of all that is in the file" if traced else "time of all steps"
-    sheet.figure("columns", title=title, unit="seconds", names=times.names, columns=times.seconds.tolist())
-    if not traced and part.ranks > 1:
-        for sentence in list(slowest(times))[:SENTENCES] or ["No rank was slow for long."]:
-            sheet.text("p", sentence)
-        sheet.figure(
-            "heat", title="computing time of a step, during the run", x="time", y="rank", unit="milliseconds",
-            values=times.computing.tolist(), began=times.at,
-        )  # fmt: skip
+    with sheet.box("pairs"):
+        sheet.figure("columns", title=title, unit="seconds", names=times.names, columns=times.seconds.tolist())
+        if not traced:
+            sheet.figure(
+                "heat", title="computing time of a step, during the run", x="time", y="rank", unit="milliseconds",
+                values=times.computing.tolist(), began=times.at,
+            )  # fmt: skip
 
 
 def _exchanges(sheet: Sheet, part: Part, run: RunData, network: Network | None) -> None:

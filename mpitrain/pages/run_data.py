@@ -27,6 +27,7 @@ from mpitrain.engines.watch.autopsy import read as read_flights
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.files import parsing, read_json
 from mpitrain.interconnect import Network
+from mpitrain.training.loop.results import check_details
 from mpitrain.training.loop.time_shares import TOGETHER
 from mpitrain.training.loop.timeline import A_STEP, MEMORY
 from mpitrain.training.store.formats import migrate_summary
@@ -238,7 +239,7 @@ SUMMARY: dict[str, Any] = {
     "test_loss": NUMBER | None, "train_loss": NUMBER, "samples_per_second": NUMBER | None, "total_seconds": NUMBER,
     "computing_seconds": NUMBER, "communicating_seconds": NUMBER, "waiting_seconds": NUMBER | None,
     "bytes_a_step": NUMBER, "device_bytes_taken": int | None, "stalls": list, "best": dict | None,
-    "stopped": str | None,
+    "stopped": str | None, "details": dict | None, "held_out_samples": int | None, "parameters": int | None,
 }  # fmt: skip
 """What a page shows of it."""
 
@@ -249,6 +250,8 @@ def _summary(path: Path) -> Line:
         found["stalls"] = [(float(at), str(text)) for at, text in found.get("stalls", ())]
         if (best := found.get("best")) is not None:
             _ = f"{best['metric']} {best['value']:g} {best['epoch']:d} {best['step']:d}"  # it can be shown
+        if (details := found.get("details")) is not None:
+            check_details(details)
         loads = dict(found.get("expert_loads", {}))
         found["expert_loads"] = {str(path): [int(count) for count in counts] for path, counts in loads.items()}
         if wrong := [name for name, kind in SUMMARY.items() if not isinstance(found.get(name), kind)]:

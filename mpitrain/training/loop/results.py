@@ -1,5 +1,6 @@
 """The details of an evaluation in words and tables, for the summary, `mpitrain eval` and the report."""
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -118,6 +119,21 @@ def listings(details: Details | None) -> list[Listing]:
     elif details and "targets" in details:
         found = [by_target(details), against_truth(details)]
     return [one for one in found if one is not None]
+
+
+def check_details(details: Any) -> None:
+    """Raise `ValueError`, `TypeError` or `KeyError` unless details that were read from a file can be shown."""
+    details = dict(details)
+    try:
+        beside_guessing(details)
+        listings(details)
+        numbers = [details["predictions"], details["guess"] or 0, *np.array(details.get("points", []), float).ravel()]
+        numbers += [count for row in details.get("confusion", ()) for count in row]
+        finite = all(map(math.isfinite, numbers))
+    except ArithmeticError:
+        finite = False
+    if not finite:
+        raise ValueError("its details have a number that cannot be")
 
 
 def _share(value: float | None) -> str:
