@@ -52,6 +52,18 @@ def test_softmax_cross_entropy(shape, classes, smoothing, ignore, seed):
     assert scored.score_sum == ((logits.argmax(axis=-1) == labels) & (labels != ignore)).sum()
 
 
+@given(shape=sides, classes=st.integers(1, 9), seed=st.integers(0, 999))
+@settings(max_examples=20, deadline=None)
+def test_class_weights(shape, classes, seed):
+    generator = np.random.default_rng(seed)
+    logits, labels = 3 * generator.standard_normal((*shape, classes)), generator.integers(0, classes, shape)
+    labels[generator.random(shape) < 0.3] = -100
+    theirs, weights = torch.tensor(logits, requires_grad=True), 5 * generator.random(classes)
+    rows = theirs.reshape(-1, classes), torch.tensor(labels).reshape(-1)
+    loss = functional.cross_entropy(*rows, torch.tensor(weights), reduction="sum")
+    check(softmax_cross_entropy(logits, labels, 0.3, ignore=-100, weights=weights), loss, theirs, 0.3)
+
+
 @given(shape=sides, seed=st.integers(0, 999))
 @settings(max_examples=20, deadline=None)
 def test_losses_of_numbers(shape, seed):

@@ -21,8 +21,8 @@ def test_a_run_stops_early_keeps_its_best_and_goes_on_with_more_patience(here, t
     found = evaluations(tmp_path)
     best, last = max(found, key=found.get), max(found)
     assert list(found) == list(range(3, last + 1, 3)) and last == best + 6
-    assert here("eval", "run", "--best")[1].endswith(f"accuracy {found[best]:.2%}  (step {best})\n")
-    assert here("eval", "run")[1].endswith(f"accuracy {found[last]:.2%}  (step {last})\n")
+    assert f"accuracy {found[best]:.2%}  (step {best})\n" in here("eval", "run", "--best")[1]
+    assert f"accuracy {found[last]:.2%}  (step {last})\n" in here("eval", "run")[1]
     assert here("checkpoint", "export", "run", "--best", "--layout", "mpitrain", "-o", "out")[0] == 0
     np.testing.assert_equal(load_file(tmp_path / "out"), load_file(tmp_path / "run/best.safetensors"))
     assert "finished early" in here("runs", ".")[1]

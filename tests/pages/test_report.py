@@ -102,7 +102,7 @@ def test_what_is_told_cannot_break_the_page():
 
 
 def test_the_summary_of_one_run_has_no_empty_head():
-    summary = report_page([RunData("run", options={"lr": 1})]).partition("</table>")[0]
+    summary = report_page([RunData("run", options={"lr": 1})]).partition("Configuration")[0]
     assert "<td>ranks" in summary and "<th>" not in summary
 
 

@@ -1,5 +1,6 @@
 """The pages in a browser, as a reader uses them: `make test-pages`."""
 
+import math
 import re
 import subprocess
 import sys
@@ -259,6 +260,23 @@ def test_a_report_shows_where_the_time_went(page, runs):
     expect(page.locator("svg[aria-label='distance from consensus'] polyline").first).to_be_visible()
     columns = page.locator("svg[aria-label='time of all steps'] rect").count()
     assert columns == (4 + 1) * 3 + (4 + 1) * 2, "with a legend; for gossip, waiting is no part of its own"
+
+
+def test_a_report_fills_the_page_and_has_one_colour_for_one_thing(page, runs):
+    mpitrain("report", str(min((runs / "runs").iterdir())), "--out", "one.html", cwd=runs)
+    page.set_viewport_size({"width": 1900, "height": 900})
+    page.goto(f"file://{runs}/one.html")
+    assert max(box["x"] + box["width"] for box in (one.bounding_box() for one in page.locator("svg").all())) > 1850
+    lines = page.locator("polyline:has(title)").evaluate_all(
+        "all => all.map(one => [one.textContent, one.getAttribute('stroke')])"
+    )
+    names, colours = zip(*{tuple(line) for line in lines}, strict=True)
+    assert sorted(names) == ["guessing", "held out", "training"] and len(set(colours)) == 3
+    ticks = page.locator("svg[aria-label='loss (logarithmic)'] line[stroke='#e3e7eb']").evaluate_all(
+        "all => all.map(one => [+one.nextSibling.textContent, +one.getAttribute('y1')])"
+    )
+    slopes = [(b[1] - a[1]) / math.log(b[0] / a[0]) for a, b in pairwise(ticks)]
+    assert len(slopes) > 1 and slopes == pytest.approx([slopes[0]] * len(slopes))
 
 
 def test_a_timeline_can_be_enlarged_and_read(page, runs):
