@@ -135,4 +135,5 @@ class Trained:
         at_once = max(1, min(AT_ONCE, PREDICTED_AT_ONCE // (samples.predictions or 1)))
         for start in range(0, samples.test_count, at_once):
             batch = Batch(*samples.test_batch(slice(start, start + at_once)))
-            yield self.model.forward(batch.inputs, Call(False, forgetting=True, mask=batch.mask))[0].copy()
+            call = Call(False, samples=start + np.arange(len(batch.targets)), forgetting=True, mask=batch.mask)
+            yield self.model.forward(batch.inputs, call)[0].copy()

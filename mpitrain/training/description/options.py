@@ -332,6 +332,13 @@ class Options(DataOptions, Subject):
         Range("a number above 0, or 0 for no limit", NOT_NEGATIVE.holds),
         keyword=True,
     )
+    class_weights: str | None = option(
+        OPTIMISATION,
+        None,
+        "balanced: each class counts equally in the training loss, however rare it is. --patience and the best "
+        "weights then go by the balanced accuracy, the mean recall of the classes.",
+        choices=("balanced",),
+    )
     average: float = option(
         OPTIMISATION,
         0.0,

@@ -167,7 +167,6 @@ class Trainer:
         self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
         self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
         self._take(samples, shown)
-        self.replica.own(self.model, self.scaling)
 
     def use(self, samples: Any) -> None:
         """Train and evaluate on these `samples` from now on. They must have the shapes of the earlier ones."""
@@ -181,7 +180,7 @@ class Trainer:
         described = all(hasattr(samples, name) for name in ("kind", "shape", "classes"))
         self.form = Form.of(samples) if described else None
         self.scaling = Scaling.of(self.form, schema_in(samples))
-        self.replica.use(self.task, self.scaling)
+        self.replica.use(self.model, self.task, self.scaling)
         vars(self).pop("description", None)
 
     @cached_property
