@@ -1,7 +1,8 @@
 """A run of the command line: from its options to a trainer and callbacks, which it gives to `fit`."""
 
 import os
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -42,23 +43,39 @@ def train(
     resumed: Path | None = None,
     signals: Signals | None = None,
     into: Path | None = None,
+    node_rank: int | None = None,
 ) -> dict[str, Any] | None:
     """Train as configured, or continue the run in the folder `resumed`; return the summary. Collective.
 
     `signals` may ask the run to save itself and end before its last step: then there is no summary, None. `into`: the
-    folder of the run, which starts there, or continues.
+    folder of the run, which starts there, or continues. `node_rank` chooses the GPU, if `world` is a part of the job.
 
     `UsageError` on every rank for what the user can mend, `Diverged` on every rank for a loss that is NaN.
     """
-    signals = signals or Signals()
+    with _on_device(world, config, node_rank) as (reaching, device):
+        return _train_on(reaching, device, config, resumed, signals or Signals(), into)
+
+
+def check_start(world: World, config: Config, signals: Signals, into: Path | None, node_rank: int | None) -> None:
+    """Raise the `UsageError` that `train` would raise before the first step of a new run. Make no run. Collective."""
+    with _on_device(world, config, node_rank) as (reaching, device):
+        _, trainer = _built(reaching, device, config, into, None, signals)
+        trainer.close()
+        trainer.mesh.close()
+
+
+@contextmanager
+def _on_device(world: World, config: Config, node_rank: int | None) -> Iterator[tuple[World, Device]]:
+    """Yield a world that takes the arrays of this rank's device, and the device. Collective."""
     with np.errstate(over="ignore", invalid="ignore"):  # as in `fit`
         if config.device == "cpu":
-            return _train_on(world, find("cpu"), config, resumed, signals, into)
+            yield world, find("cpu")
+            return
         from mpitrain.engines.devices.transport import reach_devices
 
-        device = agreed(world, lambda: _device(config, world.node_rank))
+        device = agreed(world, lambda: _device(config, world.node_rank if node_rank is None else node_rank))
         with reach_devices(world, device) as reaching:
-            return _train_on(reaching, device, config, resumed, signals, into)
+            yield reaching, device
 
 
 def _device(config: Config, local_rank: int) -> Device:
