@@ -17,7 +17,7 @@ from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.wrong_launcher import WrongLauncher
 
 COMMANDS = {
-    "Train": ("train", "data", "compare", "run", "submit", "runs", "report", "models", "mesh"),
+    "Train": ("train", "data", "sweep", "compare", "run", "submit", "runs", "report", "models", "mesh"),
     "Use what a run has learnt": ("eval", "predict", "generate", "checkpoint"),
     "Run programs written for mpi4py or PyTorch": ("exec",),
     "Study algorithms, without MPI": ("prove", "draw", "gallery", "price", "scale", "teach"),

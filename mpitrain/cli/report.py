@@ -1,16 +1,20 @@
 """`mpitrain report RUN`: where a run's time went, as a page."""
 
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import Parameter
 
 from mpitrain.cli.draw import write_page
-from mpitrain.cli.runs import by_age, look
+from mpitrain.cli.runs import by_age, look, look_at_sweep, standings, sweep_table
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable
 from mpitrain.training.command.config_file import read_options
 from mpitrain.training.store.run_folder import RunFolder
+from mpitrain.training.store.sweep_folder import RECORD, SweepFolder
+
+if TYPE_CHECKING:
+    from mpitrain.pages.page import Page
 
 
 def report(
@@ -21,11 +25,12 @@ def report(
     """Write a page about a run: its curves, where each rank's time went, who was slow, what was sent to whom.
 
     Several runs are compared. A run may still be at work. A file that --trace has written is shown, too.
+    The page of a sweep lists its trials, and draws the best ones.
 
     Parameters
     ----------
     runs
-        Folders of runs, or files of --trace. Default: the newest run in the folder runs.
+        Folders of runs, files of --trace, or the folder of a sweep. Default: the newest in the folder runs.
     out
         The page.
     predict
@@ -40,6 +45,11 @@ def report(
     found = []
     for path in runs or by_age(Path("runs"))[-1:]:
         folder = RunFolder(path)
+        if (path / RECORD).exists():
+            if len(runs) > 1:
+                raise UsageError(f"{path}: a sweep, expected no other folders with it; or name some of its trials")
+            write_page(out, _page_of_sweep(SweepFolder(path)), "--out")
+            return
         if path.is_file():
             found.append(RunData.of_trace(path))
         elif folder.metrics.exists() or folder.config.exists():
@@ -49,3 +59,13 @@ def report(
         else:
             raise UsageError(f"{path}: expected the folder of a run, or a file of --trace")
     write_page(out, report_page(found, network), "--out")
+
+
+def _page_of_sweep(sweep: SweepFolder) -> "Page":
+    from mpitrain.pages.run_data import RunData
+    from mpitrain.pages.sweep import MOST_CURVES, sweep_page
+
+    trials = standings(sweep)
+    best = [RunData.of_run(path, {}, "") for path, trial in list(trials.items())[:MOST_CURVES] if trial.summary]
+    title = sweep.path.absolute().name
+    return sweep_page(title, look_at_sweep(sweep).state, sweep.read().options, sweep_table(sweep, trials), best)

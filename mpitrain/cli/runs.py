@@ -1,19 +1,26 @@
 """`mpitrain runs`: what became of the runs in a folder."""
 
+import math
 import os
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.files import FAULTS, read_json
+from mpitrain.models import MODELS, NEXT_TOKEN, NUMBERS
 from mpitrain.training.command.config_file import read_options
 from mpitrain.training.store.folder_lock import LOCK, is_locked
 from mpitrain.training.store.formats import migrate_summary
 from mpitrain.training.store.run_folder import RunFolder
+from mpitrain.training.store.sweep_folder import RECORD, SweepFolder
 
 LAST_LINE = 1 << 12
 """Bytes; no line of the metrics is longer."""
+
+SCORES = {task.score.label: task.score for task in (NEXT_TOKEN, NUMBERS, *(model.task for model in MODELS.values()))}
+"""Those of the command line's runs, by their names in a summary."""
 
 
 class Found(NamedTuple):
@@ -24,29 +31,40 @@ class Found(NamedTuple):
     result: str
     seconds: float | None
     state: str
+    summary: dict[str, Any] | None = None
 
 
 def runs(folder: Path = Path("runs")) -> None:
     """List the runs in a folder, the newest last: what they have reached, and which can continue (--resume).
 
+    For the folder of a sweep, list its trials, the best first.
+
     Parameters
     ----------
     folder
-        The --run-dir of the runs.
+        The --run-dir of the runs, or the --folder of a sweep.
     """
+    if (folder / RECORD).exists():
+        print_sweep(SweepFolder(folder))
+        return
     rows: list[tuple[str, ...]] = [("run", "model", "steps", "result", "seconds", "state")]
     for path in by_age(folder):
-        found = look(RunFolder(path))
+        found = look_at_sweep(SweepFolder(path)) if (path / RECORD).exists() else look(RunFolder(path))
         steps, seconds = ("" if number is None else f"{number:,.0f}" for number in (found.steps, found.seconds))
-        rows.append(tuple(map(one_line, (str(path), found.model, steps, found.result, seconds, found.state))))
+        rows.append((str(path), found.model, steps, found.result, seconds, found.state))
+    _print_table(rows)
+
+
+def _print_table(rows: Sequence[Sequence[str]]) -> None:
+    rows = [[one_line(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        print("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+    lines = ("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows)
+    print("\n".join(lines), flush=True)
 
 
 def by_age(folder: Path) -> list[Path]:
-    """The runs in a folder, the newest last. `UsageError` if there are none."""
-    there = {path.parent for name in ("config.toml", "metrics.jsonl") for path in folder.glob(f"*/{name}")}
+    """The runs and sweeps in a folder, the newest last. `UsageError` if there are none."""
+    there = {path.parent for name in ("config.toml", "metrics.jsonl", RECORD) for path in folder.glob(f"*/{name}")}
     if not there:
         raise UsageError(f"{folder}: no runs there: expected the --run-dir of a training")
     return sorted(there, key=lambda path: (_changed(path), path.name))
@@ -73,7 +91,7 @@ def look(run: RunFolder) -> Found:
             seconds = None if told.get("resumed_at") else float(told["total_seconds"])  # nobody knows those before
             state = "finished" if told["epochs"] >= options.get("epochs", 0) else unfinished(run)  # by --steps
             state = "finished early" if "stopped" in told else state
-            return Found(model, int(told["steps"]), str(told["shown_score"]), seconds, state)
+            return Found(model, int(told["steps"]), str(told["shown_score"]), seconds, state, told)
         line = last_metrics(run)
         steps, result = (int(line["step"]), f"loss {line['loss']:.4g}") if "loss" in line else (None, "")
     except DAMAGED as error:
@@ -98,6 +116,75 @@ def unfinished(run: RunFolder) -> str:
     if run.saved_steps:
         return f"stopped, saved at step {run.saved_steps[0]:,}"
     return "stopped before it was saved"
+
+
+def standings(sweep: SweepFolder) -> dict[Path, Found]:
+    """Return what became of each trial of a sweep, by its folder: the best first, and those without a result last."""
+    found = {}
+    for name in sweep.read().trials:
+        run, ending = RunFolder(sweep.path / name), sweep.ending(name)
+        trial = look(run) if run.config.exists() else Found("", None, "", None, "not started")
+        if ending == "diverged":
+            trial = trial._replace(state="diverged")
+        elif trial.summary is not None and not trial.state.startswith("finished"):  # by --steps
+            trial = trial._replace(state="finished")
+        found[run.path] = trial
+    return dict(sorted(found.items(), key=lambda pair: _place(pair[1])))
+
+
+def _place(trial: Found) -> tuple[bool, str, float, float]:
+    """Return what orders the trials: the kind of their score, which may differ; the score; then the loss."""
+    if trial.summary is None:
+        return True, "", trial.state == "diverged", 0.0
+    label = str(trial.summary.get("score"))
+    value, sign = None, 1
+    if label in SCORES:
+        value, sign = _number(trial.summary, f"test_{SCORES[label].key}"), -1 if SCORES[label].higher_is_better else 1
+    loss = _loss(trial)
+    return False, label, math.inf if value is None else sign * value, math.inf if loss is None else loss
+
+
+def _number(summary: dict[str, Any], key: str) -> float | None:
+    return value if isinstance(value := summary.get(key), int | float) else None
+
+
+def _loss(trial: Found) -> float | None:
+    """Return the held-out loss of a finished trial; its training loss if no samples are held out."""
+    return None if trial.summary is None else _number(trial.summary, "test_loss" if trial.result else "train_loss")
+
+
+def sweep_table(sweep: SweepFolder, trials: dict[Path, Found]) -> list[Sequence[str]]:
+    """Return the head of a sweep's table, and a row for each of its `trials`."""
+    record = sweep.read()
+    labels = {str(trial.summary.get("score")) for trial in trials.values() if trial.summary}
+    score = min(labels) if len(labels) == 1 else "score"
+    rows: list[Sequence[str]] = [(*record.vary, score, "loss", "steps", "seconds", "state", "run")]
+    for path, trial in trials.items():
+        result = (
+            "" if trial.summary is None else f"{trial.result} {trial.summary.get('score') if labels - {score} else ''}"
+        )
+        seconds = ".3g" if (trial.seconds or 0) < 100 else ",.0f"
+        numbers = (_loss(trial), "#.4g"), (trial.steps, ","), (trial.seconds, seconds)
+        cells = ("" if number is None else format(number, form) for number, form in numbers)
+        rows.append((*record.trials[path.name].values(), result.strip(), *cells, trial.state, str(path)))
+    return rows
+
+
+def print_sweep(sweep: SweepFolder) -> None:
+    """Print the table of a sweep, the best trial first."""
+    _print_table(sweep_table(sweep, standings(sweep)))
+
+
+def look_at_sweep(sweep: SweepFolder) -> Found:
+    """Return the row of a whole sweep: the result of its best trial, and how many have ended."""
+    try:
+        trials = list(standings(sweep).values())
+    except UsageError as error:
+        return Found("", None, "", None, f"damaged: {error}")
+    ended = sum(trial.summary is not None or trial.state == "diverged" for trial in trials)
+    state = f"{'running ' * is_locked(sweep.path)}sweep, {ended} of {len(trials)} trials ended"
+    best = trials[0]
+    return Found(best.model, None, best.result if best.summary else "", None, state)
 
 
 def _changed(run: Path) -> float:

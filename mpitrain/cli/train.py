@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+from typing import Annotated, NoReturn
 
 from cyclopts import Group, Parameter
 
@@ -22,9 +22,6 @@ from mpitrain.training.command.train import train as train_all
 from mpitrain.training.loop.signals import EndedOutsideSteps, Signals
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.world import World
-
-if TYPE_CHECKING:
-    from mpitrain.engines.virtual.run import Outcome
 
 DEFAULTS = Config()
 
@@ -63,28 +60,45 @@ def train(
         print(note, flush=True)
     if folder is not None and resume is not None:
         raise UsageError(f"--folder {folder}: expected no --resume with it: the run there continues by itself")
-    if checked.virtual is not None:
-        return train_virtual(checked, resume, folder)
-    from mpitrain.engines.init import init
-
-    surviving = SURVIVE in os.environ
+    surviving = SURVIVE in os.environ and checked.virtual is None
     whole = (checked.mesh, checked.shard, checked.compress) == (None, None, None) and checked.weights == "own"
     if surviving and not (whole and (checked.strategy, checked.device) == ("sync", "cpu")):
         raise UsageError(
             "--survive: expected ranks that each have the whole network: no --mesh, --shard, --strategy, --compress, "
             "--weights shared or --device"
         )
+    signals = Signals()
+    code = on_ranks(
+        checked, lambda world: train_all(world, checked, resume, signals, folder) is not None, signals, preflight
+    )
+    if surviving:
+        from mpitrain.engines.mpi.survivors import leave
+
+        leave(code)
+    return for_launcher(code)
+
+
+def on_ranks(config: Config, program: Callable[[World], bool], signals: Signals, preflight: bool = False) -> int:
+    """Run a program on the real or virtual ranks that `config` names, while `signals` listen. Return the exit code.
+
+    The program returns True if it has finished, and False if a signal has ended it before.
+    """
+    if config.virtual is not None:
+        return _on_virtual_ranks(config, program, signals)
+    from mpitrain.engines.init import init
+
     if preflight and environment_rank(os.environ) is not None:
         from mpitrain.engines.mpi import preflight as checks
 
-        checks.preflight(Path(str(checked.data)).expanduser() if checked.has_path else checked.data_dir)
-    stall_warn, stall_abort, signals = checked.stall_warn, checked.stall_abort, Signals()
+        checks.preflight(Path(str(config.data)).expanduser() if config.has_path else config.data_dir)
     with (
         signals.heard(),
-        init(checked.engine, stall_warn=stall_warn, stall_abort=stall_abort, tuning=checked.tuning) as world,
+        init(
+            config.engine, stall_warn=config.stall_warn, stall_abort=config.stall_abort, tuning=config.tuning
+        ) as world,
     ):
         try:
-            ended = train_all(world, checked, resume, signals, folder) is not None
+            ended = program(world)
         except EndedOutsideSteps as ending:
             _end_unprepared(world, signals, ending)
         except KeyboardInterrupt as interruption:  # other ranks may sit in a message that will never come
@@ -94,12 +108,7 @@ def train(
             else:
                 time.sleep(0.15)  # rank 0 speaks first; Open MPI kills all of us 0.2 s after the signal
             world.abort(130)
-    code = 0 if ended else signals.code
-    if surviving:
-        from mpitrain.engines.mpi.survivors import leave
-
-        leave(code)
-    return for_launcher(code)
+    return 0 if ended else signals.code
 
 
 def _end_unprepared(world: World, signals: Signals, ending: EndedOutsideSteps) -> NoReturn:
@@ -122,14 +131,19 @@ def _end_unprepared(world: World, signals: Signals, ending: EndedOutsideSteps) -
     os._exit(for_launcher(signals.code))
 
 
-def train_virtual(config: Config, resumed: Path | None, folder: Path | None = None) -> int:
-    """The same training on virtual ranks, in one process; says what their world cost. Gives the exit code."""
+def _on_virtual_ranks(config: Config, program: Callable[[World], bool], signals: Signals) -> int:
+    """Run the program in this process, print what its world cost, and return the exit code."""
+    from mpitrain.engines.virtual.run import run
+
     if config.trace is not None:
         check_writable("--trace", config.trace)
-    signals = Signals()
+    network = network_of(config)
+    assert config.virtual is not None
+    print(f"{config.virtual} virtual ranks, {network}; {network.speed / 1e9:g} Gflop/s a rank", flush=True)
+    limit_blas_threads(1)  # one rank runs at a time, and its bits must not depend on the cores
     with signals.heard():
         try:
-            outcome = on_virtual_ranks(config, lambda world: train_all(world, config, resumed, signals, folder))
+            outcome = run(program, config.virtual, network, config.seed, config.trace is not None)
         except EndedOutsideSteps as ending:
             signals.answer(f"mpitrain: {ending}")
             return signals.code
@@ -139,17 +153,6 @@ def train_virtual(config: Config, resumed: Path | None, folder: Path | None = No
 
         write_trace(config.trace, outcome.activities)
     return 0 if any(outcome.results) else signals.code
-
-
-def on_virtual_ranks(config: Config, program: Callable[[World], Any]) -> "Outcome":
-    """What comes of a program on the ranks and the network that the configuration names."""
-    from mpitrain.engines.virtual.run import run
-
-    network = network_of(config)
-    assert config.virtual is not None
-    print(f"{config.virtual} virtual ranks, {network}; {network.speed / 1e9:g} Gflop/s a rank", flush=True)
-    limit_blas_threads(1)  # one rank runs at a time, and its bits must not depend on the cores
-    return run(program, config.virtual, network, config.seed, config.trace is not None)
 
 
 def network_of(config: Config) -> Network:
