@@ -29,6 +29,9 @@ OF_BATCH_JOBS = ("SLURM_JOB_ID", "PBS_NODEFILE", "LSB_JOBID", "PE_HOSTFILE")
 FLAGS = ("--survive", "--dry-run", "--exclusive", "--no-exclusive", "--preflight", "--no-preflight")
 """Options without a value, of this command and of `submit`."""
 
+SAVES = {"sweep": "save their trials and to end", "compare": "end", "exec": "end"}
+"""What SIGUSR1 asks of the ranks of other commands than `train`."""
+
 
 def with_delimiter(arguments: list[str]) -> list[str]:
     """What follows a program is the program's, even -n. Options of training may stand among ours."""
@@ -86,12 +89,15 @@ def run(
     """
     interpreter, arguments = as_command(arguments)
     training = not arguments or arguments[0] not in chain(*COMMANDS.values())
-    if training:
-        asked = train_options(arguments)
-        if not (hosts or dry_run):
-            check_data(asked)
-    elif survive:
+    if survive and not training:
         raise UsageError("--survive: expected options of training: other programs end when a rank dies")
+    asked, sweep = train_options(arguments) if training else None, None
+    if arguments[:1] == ("sweep",) and not {"--help", "-h"} & set(arguments):
+        from mpitrain.cli.sweep import sweep_options
+
+        sweep, asked = sweep_options(arguments[1:])
+    if asked is not None and not (hosts or dry_run):
+        check_data(asked)
     command = (sys.executable, *interpreter, "-m", "mpitrain", *arguments)
     others = () if hosts is None else hosts_of(hosts)
     launch_in = partial(
@@ -103,7 +109,7 @@ def run(
         print(f"# {launch.why}\n{launch}")
         return 0
     scheduler = "srun" if launch.family == "srun" else "slurm" * ("SLURM_JOB_ID" in os.environ)
-    silence = _silence(asked.config.stall_abort if training else None, scheduler)
+    silence = _silence(None if asked is None else asked.config.stall_abort, scheduler)
     outside = bool(scheduler) and "SLURMD_NODENAME" not in os.environ
     roll = Roll(Expected(launch.ranks, others, {}, launch.per_node, survive, scheduler, silence, outside=outside))
     board = Switchboard(roll, other_hosts=bool(others) or any(name in os.environ for name in OF_BATCH_JOBS))
@@ -113,11 +119,12 @@ def run(
     launch = launch_in(environment)  # which hands the variable to other hosts
     sys.stdout.flush()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
-    saves = "save the run and to end" if training else "end" * (arguments[0] == "exec")
-    code, line = supervise(launch, environment | dict(launch.environment), board, not training, saves)
+    saves = "save the run and to end" if training else SAVES.get(arguments[0], "")
+    code, line = supervise(launch, environment | dict(launch.environment), board, asked is None, saves)
     if line:
-        resumable = training and code in (HOST_LOST, 128 + signal.SIGKILL)
-        remedy = "; --resume with the run's folder continues from its last checkpoint" * resumable
+        resumable = asked is not None and code in (HOST_LOST, 128 + signal.SIGKILL)
+        again = "--resume with the run's folder" if sweep is None else "the same command"
+        remedy = f"; {again} continues from its last checkpoint" * resumable
         print(f"mpitrain: {visible(line)}{remedy}", file=sys.stderr, flush=True)
     return code
 

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Annotated, Any
@@ -60,6 +61,8 @@ def submit(
 
     Two minutes before its time limit the job saves the run, and goes back into the queue; there it continues, on the
     nodes that it gets. After a preemption, or if a node fails, it continues from its last checkpoint.
+
+    A sweep continues likewise: mpitrain submit --nodes 2 sweep --vary lr=0.01,0.1 --folder runs/rates
 
     Other programs, too: mpitrain submit --nodes 2 train.py [its arguments], or exec --torch train.py. They get SIGUSR1
     two minutes before the limit, and are started again only if they exit with code 75, as mpitrain.fit does.
@@ -139,6 +142,8 @@ def _training(
     given = list(arguments)
     if on_gpus and not any(argument.startswith("--device") for argument in arguments):
         given += ["--device", "cuda"]
+    if given[:1] == ["sweep"]:
+        return _sweep(given, swept, preflight)
     options = train_options([*given, *([] if swept is None else [f"--{swept.option}", swept.first])])
     config = options.config
     folder = Folder("--folder", shlex.quote(f"{config.run_dir}/{config.name}-") + (JOB if swept is None else TASK))
@@ -149,6 +154,18 @@ def _training(
             own = "" if swept is None else "-$SLURM_ARRAY_TASK_ID"
             folder, given = Folder(name, shlex.quote(str(path)) + own), _without(given, name)
     return (*given, *["--preflight"] * (preflight and "--preflight" not in given)), options, folder
+
+
+def _sweep(given: list[str], swept: Swept | None, preflight: bool) -> tuple[tuple[str, ...], Asked, Folder]:
+    """Return what `_training` does for a sweep: its first trial stands for the training, under the sweep's name."""
+    from mpitrain.cli.sweep import sweep_options
+
+    if swept is not None:
+        raise UsageError(f"--array: expected none with sweep; use --vary {swept.option}=... instead")
+    sweep, first = sweep_options(given[1:])
+    words = (*_without(given, "--folder"), *["--preflight"] * (preflight and "--preflight" not in given))
+    named = first._replace(config=replace(first.config, name=sweep.job.name))
+    return words, named, Folder("--folder", shlex.quote(str(sweep.folder.path)))
 
 
 def _without(arguments: Sequence[str], name: str) -> list[str]:

@@ -62,7 +62,8 @@ class Job:
             words += [f"--{self.swept.option}", '"${values[$SLURM_ARRAY_TASK_ID]}"']
         if self.folder is not None:
             before.append(f"run=${{1:-{self.folder.path}}}\n")
-            words = [self.folder.option, '"$run"', *words]
+            at = int(words[:1] == ["sweep"])  # the command comes before its options
+            words[at:at] = [self.folder.option, '"$run"']
         if self.ranks_per_node is not None:
             words = ["--ranks-per-node", str(self.ranks_per_node), *words]
         first, last = ENDINGS[self.folder is not None, self.requeue]
