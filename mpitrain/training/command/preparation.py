@@ -176,8 +176,10 @@ def read_together(
     """Return `read(team)` for the team of a world. A `UsageError` of any rank is raised on all. Collective.
 
     `source` is the file or folder; None for embedded data. Those need no team, and virtual ranks share one process.
+    Nor do the trials of a sweep, whose data are prepared by then: so a process reads them once for all its trials.
     """
-    if source is None or getattr(world, "engine", "") == "virtual":
+    in_a_sweep = signals is not None and signals.are_deferred
+    if source is None or getattr(world, "engine", "") == "virtual" or in_a_sweep:
         return agreed(world, lambda: read(Team()))
     try:
         samples = read(Ranks(world, source, progress, signals))

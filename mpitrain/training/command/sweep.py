@@ -115,7 +115,8 @@ class Sweep:
         """Record how a trial has ended, and say it on stderr, the only stream that all ranks have."""
         if isinstance(result, Diverged):
             self.folder.note_divergence(trial.name, str(result))
-            text = "diverged"
+            ends_the_job = not result.agreed and self.ranks_per_trial > 1  # its other ranks cannot be told
+            text = "diverged" + " on one rank, which ends the job; the same command trains the others" * ends_the_job
         elif isinstance(result, UsageError):
             failed.append(f"{trial.name}: {result}")
             text = f"failed: {result}"

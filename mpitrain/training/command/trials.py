@@ -58,7 +58,7 @@ class TrialSignals(Signals):
 
     @contextmanager
     def seen_to(self) -> Iterator[None]:
-        if self._seen_to:
+        if self.are_deferred:
             self.stuck = False
             yield
         else:
@@ -67,7 +67,7 @@ class TrialSignals(Signals):
 
     def answer(self, text: str) -> None:
         """Say `text`, unless it is the answer of a single trial: the job answers once for all."""
-        if not self._seen_to:
+        if not self.are_deferred:
             super().answer(text)
 
 

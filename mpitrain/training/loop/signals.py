@@ -115,6 +115,11 @@ class Signals:
         """Whether the launcher is about to kill its ranks."""
         return OPEN_MPI and self.ending not in (0, signal.SIGUSR1)
 
+    @property
+    def are_deferred(self) -> bool:
+        """Whether a signal is only noted now, for the next step: within a run's steps, or the trials of a sweep."""
+        return self._seen_to
+
     def is_overdue(self, seconds: float) -> bool:
         """Return True if the run is still being prepared, and was asked to end at least so many `seconds` ago."""
         return not self._prepared and self.ending != 0 and time.monotonic() - self._heard_at >= seconds
