@@ -1,11 +1,13 @@
 """The same training by several strategies, as one table."""
 
 import re
+from dataclasses import replace
 
 import pytest
 
 from mpitrain.cli.compare import compare, size
 from mpitrain.errors import UsageError
+from mpitrain.training.command import trials
 from mpitrain.training.command.config import Config
 
 
@@ -35,3 +37,15 @@ def test_a_wrong_name_is_refused_before_anything_runs(tmp_path):
 
 def test_sizes_in_their_units():
     assert [size(nbytes) for nbytes in (12, 2048, 3 << 20, 5 << 30)] == ["12 B", "2 KiB", "3 MiB", "5 GiB"]
+
+
+def test_a_strategy_that_diverges_is_a_row(here, monkeypatch):
+    train = trials.train
+
+    def too_fast_if_local(world, config, *more):
+        return train(world, replace(config, lr=1e30) if config.strategy == "local" else config, *more)
+
+    monkeypatch.setattr(trials, "train", too_fast_if_local)
+    code, out, err = here("compare", "--strategies", "local,sync", "--steps", 8, "--hidden", 4)
+    assert code == 1 and err.startswith("mpitrain: local: ")
+    assert re.search(r"^│ local +│ +diverged │.*^│ sync +│ +\d+\.\d\d%", out, re.MULTILINE | re.DOTALL)
