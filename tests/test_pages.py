@@ -114,8 +114,8 @@ def shell(command, folder):
     return done.stdout
 
 
-ELSEWHERE = {"jax_training.py", "ring.py"}
-"""tests/frameworks has the one, and the other is a deadlock."""
+ELSEWHERE = {"jax_training.py", "optuna_search.py", "ring.py"}
+"""tests/frameworks has two of them, and the last is a deadlock."""
 
 
 @pytest.mark.parametrize("command", dict.fromkeys(commands()))
