@@ -28,6 +28,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array
+from mpitrain.sizes import format_size
 
 SMALLEST = 1 << 17  # bytes; what is smaller malloc has at hand
 ALIGNMENT = 64  # bytes; a cache line, and the widest register: NumPy itself gives 16
@@ -144,7 +145,7 @@ class Pool:
         except OSError as error:
             if error.errno != errno.ENOMEM:
                 raise
-            raise MemoryError(f"unable to allocate {size / 2**20:,.1f} MiB more") from None
+            raise MemoryError(f"unable to allocate {format_size(size)} more") from None
         self.segments.append(segment)
         self._note(segment.address, segment.size - ALIGNMENT)  # so that no range reaches into a segment beside it
 

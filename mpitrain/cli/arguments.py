@@ -1,6 +1,5 @@
 """Arguments that several commands take: algorithms, numbers of ranks, sizes, and a file for a picture."""
 
-import re
 from collections.abc import Iterable, Mapping
 from importlib.util import find_spec
 from pathlib import Path
@@ -13,14 +12,13 @@ from mpitrain.collectives.algorithm import Algorithm, Opaque
 from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, find, listed
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable
+from mpitrain.sizes import parse_size
 from mpitrain.training.command.option_types import Whole
 
 Ranks = Annotated[Whole, Parameter(name=["-n", "--ranks"], alias="-np")]
 
 SEVERAL = Parameter(consume_multiple=(1, None), negative="", show_default=" ".join)
 Sizes = Annotated[tuple[str, ...], SEVERAL]
-
-UNITS = {"": 1, "K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
 
 
 def algorithms(collective: str, names: str | None) -> Mapping[str, Algorithm | Opaque]:
@@ -40,11 +38,11 @@ def check_ranks(ranks: int, most: int) -> None:
 
 
 def nbytes_of(text: str, option: str = "--nbytes") -> int:
-    """Bytes from text such as 4096, 64K, 1M (powers of 1024), which an option has."""
-    match = re.fullmatch(r"(\d{1,18})([KMG]?)i?B?", text, re.IGNORECASE)
-    if match is None:
+    """Return the bytes of the size that an option has. Raise `UsageError` if the text is no size."""
+    nbytes = parse_size(text)
+    if nbytes is None:
         raise UsageError(f"{option} {text}: expected a number of bytes such as 4096, 64K or 100M")
-    return int(match[1]) * UNITS[match[2].upper()]
+    return nbytes
 
 
 def sizes_of(texts: Iterable[str]) -> list[int]:

@@ -15,9 +15,9 @@ from mpitrain.measure.alternating import environment
 from mpitrain.measure.calibration import MEASURED, flat_network, measure
 from mpitrain.measure.costs.file import Calibration, as_text, read_calibrations, with_another
 from mpitrain.measure.costs.model import CostModel, Sample, fit
-from mpitrain.measure.costs.terms import COUNTED, KIB, MIB
+from mpitrain.measure.costs.terms import COUNTED
+from mpitrain.sizes import KIB, MIB, format_size
 from mpitrain.training.command.option_types import Whole
-from mpitrain.tuning.candidates import size_in_words
 from mpitrain.world import World
 
 MEASURED_SIZES = ("768", "3K", "12K", "48K", "192K", "768K", "3M", "6M", "12M", "24M", "48M", "96M")
@@ -145,14 +145,14 @@ def _engine(calibration: Calibration, model: CostModel) -> list[str]:
     alpha = sum(times * model.counted[term] for term, times in ALPHA[engine].items())
     if engine == "mpi":
         long = sum(times * model.counted[term] for term, times in LONG.items())
-        told = f"alpha: {alpha * 1e6:.2f} us a message, {long * 1e6:.2f} us from {size_in_words(model.eager)} on"
+        told = f"alpha: {alpha * 1e6:.2f} us a message, {long * 1e6:.2f} us from {format_size(model.eager)} on"
     else:
         told = f"alpha: {alpha * 1e6:.2f} us for another rank to be waited for"
     costs = ", ".join(f"{term} {model.counted[term] * 1e6:.2f}" for term in COUNTED[engine] if term != "short_bytes")
     return [
         f"engine {engine}: {told}",
         f"  us: {costs}",
-        f"  {'GB/s, of bytes that a rank touches':<36}" + "".join(f"{size_in_words(size):>9}" for size in SIZES),
+        f"  {'GB/s, of bytes that a rank touches':<36}" + "".join(f"{format_size(size):>9}" for size in SIZES),
         *(
             f"  {name:<36}" + "".join(f"{_rate(model, terms, size, ranks):>9}" for size in SIZES)
             for name, terms in RATES[engine].items()

@@ -10,6 +10,7 @@ from cyclopts import Parameter
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable, write_asked
 from mpitrain.models import Pretrained, save_pretrained
+from mpitrain.sizes import format_size
 from mpitrain.tensor_files import safetensors
 from mpitrain.training.command.trained import saved_run, trained, weights_of
 from mpitrain.training.store.checkpoint import newest_in, read_schema, verify
@@ -78,7 +79,7 @@ def _verify(run: Path) -> int:
 
 def _size(path: Path) -> str:
     sizes = [file.stat().st_size for file in path.glob("*.safetensors")]
-    return f"{sum(sizes) / 1e6:,.1f} MB in {len(sizes)} file{'s' * (len(sizes) != 1)}"
+    return f"{format_size(sum(sizes))} in {len(sizes)} file{'s' * (len(sizes) != 1)}"
 
 
 def _export_folder(run: Path, output: Path | None, dtype: str | None, best: bool) -> int:
@@ -97,7 +98,7 @@ def _export_folder(run: Path, output: Path | None, dtype: str | None, best: bool
     model = config.build_network(saved.origin.samples, schema)
     assert isinstance(model, Pretrained)
     written = save_pretrained(model, output, weights_of(run, saved, best)[0], dtype=dtype, schema=schema)
-    print(f"{output}: {written.tensors} tensors, {written.dtype}, {written.nbytes / 1e6:,.1f} MB")
+    print(f"{output}: {written.tensors} tensors, {written.dtype}, {format_size(written.nbytes)}")
     return 0
 
 
@@ -122,5 +123,5 @@ def _export(run: Path, output: Path, layout: Layout, best: bool) -> int:
         )
     kinds = {name: (arrays[name].dtype, arrays[name].shape) for name in arrays}
     write_asked("--output", output, safetensors(kinds, (arrays[name] for name in kinds)))
-    print(f"{output}: {len(kinds)} arrays, {output.stat().st_size / 1e6:,.1f} MB")
+    print(f"{output}: {len(kinds)} arrays, {format_size(output.stat().st_size)}")
     return 0

@@ -34,7 +34,8 @@ from mpitrain.parallel.partition import cut
 from mpitrain.parallel.pipeline_schedules import SCHEDULES
 from mpitrain.planning.job import Arrangement, Sides
 from mpitrain.planning.search import Forecast, Planner
-from mpitrain.planning.wording import MOST_RANKS, size_of, time_of
+from mpitrain.planning.wording import MOST_RANKS, time_of
+from mpitrain.sizes import format_size
 from mpitrain.training.command.auto_mesh import choices, global_batch_of, machine_of, planner_for
 from mpitrain.training.command.build import check_suited
 from mpitrain.training.command.config import AUTO, Config, as_typed, memory_bytes, option
@@ -242,9 +243,8 @@ def table(typed: Config, found: Sequence[Forecast]) -> list[str]:
     """Return a line for each choice. No line is wrapped, so that its options can be pasted."""
     rows = [("memory", "step", "idle", "sent", "options")]
     for arrangement, memory, (seconds, idle, sent) in found:
-        rows.append(
-            (size_of(memory.total), time_of(seconds), f"{100 * idle:.0f} %", size_of(sent), pasted(arrangement, typed))
-        )
+        figures = format_size(memory.total), time_of(seconds), f"{100 * idle:.0f} %", format_size(sent)
+        rows.append((*figures, pasted(arrangement, typed)))
     widths = [max(len(row[column]) for row in rows) for column in range(4)]
     return ["  ".join([*map(str.rjust, row, widths), row[4]]) for row in rows]
 
@@ -252,7 +252,7 @@ def table(typed: Config, found: Sequence[Forecast]) -> list[str]:
 def first_choice(typed: Config, first: Forecast, batch: int) -> list[str]:
     """Return what the memory of the first choice is made of, and the command that trains with it."""
     names = ("parameters", "gradients", "optimiser's state", "activations")
-    parts = ", ".join(f"{name} {size_of(nbytes)}" for name, nbytes in zip(names, first.memory, strict=True))
+    parts = ", ".join(f"{name} {format_size(nbytes)}" for name, nbytes in zip(names, first.memory, strict=True))
     typed, words = replace(typed, global_batch=batch), []
     for name in (field.name for field in fields(Config) if field.name not in ARRANGING):
         if (value := getattr(typed, name)) is True:

@@ -16,6 +16,7 @@ from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.console import Console
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.interconnect import Network, read
+from mpitrain.sizes import format_size
 
 # What `mpitrain price` prints: a ranked table, how far the best is from the lower bound, and where it changes.
 
@@ -30,8 +31,6 @@ HOW = {
 
 WIDE, FULL = 200, 100
 """Columns of a file, and of a terminal that has room for the whole table."""
-
-KIB, MIB = 1 << 10, 1 << 20
 
 
 def show(
@@ -105,16 +104,8 @@ def _notes(ranks: int, network: Network, curves: Sequence[Curve], bound: Bound |
 
 
 def _told(found: Sequence[Reign]) -> str:
-    parts = [f"{name} below {rounded_size(after.first)}" for (_, name), after in pairwise(found)]
+    parts = [f"{name} below {format_size(after.first)}" for (_, name), after in pairwise(found)]
     return ", ".join([*parts, f"then {found[-1].name}" if parts else f"{found[-1].name} at all sizes"])
-
-
-def rounded_size(nbytes: int) -> str:
-    """Such as 12.5 KiB, in four digits at most; bytes up to 10 KiB."""
-    for unit, name in ((1 << 30, "GiB"), (MIB, "MiB"), (KIB, "KiB")):
-        if nbytes >= 10 * KIB and nbytes >= unit:
-            return f"{nbytes / unit:.4g} {name}"
-    return f"{nbytes:,} bytes"
 
 
 def _cell(found: Estimate, nbytes: int) -> str:

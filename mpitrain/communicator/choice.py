@@ -9,8 +9,8 @@ from mpitrain.collectives.catalogue import LIBRARY, find
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.scheduled_world import SHARED, ScheduledWorld
 from mpitrain.errors import ScheduleError
+from mpitrain.sizes import KIB, format_size
 from mpitrain.tuning import Choice
-from mpitrain.tuning.candidates import KIB, size_in_words
 from mpitrain.world import AlgorithmLike
 
 AUTO = "auto"
@@ -147,7 +147,7 @@ class Choices:
             if not ranges or ranges[-1][1].way != choice.way:
                 ranges.append((nbytes, choice))
         for nbytes, choice in ranges:
-            start = f"from {size_in_words(nbytes)}" if nbytes else "any size" if len(ranges) == 1 else "small"
+            start = f"from {format_size(nbytes)}" if nbytes else "any size" if len(ranges) == 1 else "small"
             yield f"{start}: {choice}"
         if collective in UNKNOWN_TO_SOME:
             yield f"{UNKNOWN_TO_SOME[collective]}: library: not all ranks know the size of the data"

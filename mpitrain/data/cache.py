@@ -30,6 +30,7 @@ import numpy as np
 from mpitrain.data.folders import walk
 from mpitrain.data.team import Team
 from mpitrain.errors import UsageError
+from mpitrain.sizes import format_size
 
 VARIABLE = "MPITRAIN_CACHE"
 CACHE_NAME = ".mpitrain-cache"
@@ -110,7 +111,7 @@ class Draft:
         def create() -> None:
             with self.writing(), (self.folder / name).open("xb") as file:
                 if nbytes > (free := shutil.disk_usage(self.folder).free):
-                    raise OSError(0, f"{nbytes >> 20:,} MiB are needed, and {free >> 20:,} are free")
+                    raise OSError(0, f"{format_size(nbytes)} are needed, and {format_size(free)} are free")
                 file.truncate(nbytes)
 
         self.team.once(create)

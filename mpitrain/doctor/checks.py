@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 from mpitrain.doctor.facts import Facts
 from mpitrain.doctor.trial import RANKS, Trial
 from mpitrain.rank_names import grouped, numbered
+from mpitrain.sizes import MIB, format_size
 
 # What a check works on and what it says: the report of facts, and a finding.
 
@@ -76,7 +77,6 @@ def differences(ranks: Sequence[Facts], compared: Mapping[str, Callable[[Facts],
 
 # Is the machine and its Python environment fit? Each check is a pure function of the report.
 
-MIB = 1 << 20
 ROOM_NEEDED, ROOM_WISHED = 16 * MIB, 1024 * MIB
 """Free bytes of /dev/shm below which the check fails, and below which it gives a note.
 
@@ -105,7 +105,7 @@ def room(report: Report) -> Judgement:
             "mount a tmpfs there",
         )
     least = min(rooms, key=lambda room: room["free"])
-    text = f"{_size(least['free'])} free of {_size(least['total'])}"
+    text = f"{format_size(least['free'])} free of {format_size(least['total'])}"
     mend = "clear what old jobs left in /dev/shm, or enlarge it (docker run --shm-size=4g)"
     if least["free"] < ROOM_NEEDED:
         return FAIL, text, mend
@@ -117,7 +117,7 @@ def room(report: Report) -> Judgement:
 def memory(report: Report) -> Judgement | None:
     limits = [facts["memory"] for facts in report.ranks if facts["memory"]]
     least = min(limits, key=lambda limit: limit["free"], default=None)
-    return None if least is None else (OK, f"{_size(max(0, least['free']))} free {least['what']}")
+    return None if least is None else (OK, f"{format_size(max(0, least['free']))} free {least['what']}")
 
 
 def cores(report: Report) -> Judgement:
@@ -176,10 +176,6 @@ def plots(report: Report) -> Judgement:
     if version is None:
         return NOTE, "matplotlib is not installed: --plot needs it", 'pip install "mpitrain[plot]"'
     return OK, f"matplotlib {version}"
-
-
-def _size(nbytes: int) -> str:
-    return f"{nbytes / (1 << 30):.1f} GiB" if nbytes >= 1 << 30 else f"{nbytes / MIB:.0f} MiB"
 
 
 # What GPUs there are, and how data on them reach other ranks. Each check is a pure function of the report.

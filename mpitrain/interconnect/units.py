@@ -8,13 +8,13 @@ from collections.abc import Mapping
 from fractions import Fraction
 
 from mpitrain.errors import UsageError
+from mpitrain.sizes import parse_size
 
 PREFIXES = {"": 0, "K": 3, "M": 6, "G": 9, "T": 12, "P": 15}
 SECONDS = {"s": Fraction(1), "ms": Fraction(1, 10**3), "us": Fraction(1, 10**6), "ns": Fraction(1, 10**9)}
 BYTES_A_SECOND = {f"{prefix}B/s": Fraction(10**power) for prefix, power in PREFIXES.items()} | {
     f"{prefix}b/s": Fraction(10**power, 8) for prefix, power in PREFIXES.items()
 }
-BYTES = {f"{prefix}{end}": Fraction(1 << 10 * power) for power, prefix in enumerate("KMG", 1) for end in ("", "iB")}
 NUMBER = r"(\d{1,30}(?:\.\d{1,30})?(?:e[+-]?\d{1,2})?) *(\S+)"
 MOST = 1e100
 """Beyond it, and with more digits, products could no longer be floats, and fractions would fill the memory."""
@@ -40,7 +40,9 @@ def seconds_a_byte(name: str, value: object) -> float:
 
 def nbytes(name: str, value: object) -> int:
     """Such as "64 KiB"."""
-    return int(_quantity(name, value, BYTES, 'bytes, or a size such as "64 KiB"'))
+    if isinstance(value, str) and (size := parse_size(value)) is not None:
+        return size
+    return int(_quantity(name, value, {}, 'bytes, or a size such as "64 KiB"'))
 
 
 def flops(name: str, value: object) -> float:

@@ -9,6 +9,7 @@ from mpitrain.analysis.price import Bound, bound
 from mpitrain.interconnect import Network
 from mpitrain.measure.contenders import BENCHED, Link
 from mpitrain.scaling.step import Point
+from mpitrain.sizes import format_size
 
 # The picture of `bench --plot`: time against bytes on logarithmic scales, each way, and what none can pass.
 
@@ -141,7 +142,7 @@ def _frame_of_times(axes: Any, collective: str, record: Record, facts: dict[str,
     axes.set_yscale("log")
     axes.set_xlim(sizes[0] / 1.6, sizes[-1] * 1.6)
     shown = sizes if len(sizes) <= 12 else sizes[:: -(-len(sizes) // 12)]
-    axes.set_xticks(shown, [_size(nbytes) for nbytes in shown])
+    axes.set_xticks(shown, [format_size(nbytes) for nbytes in shown])
     axes.minorticks_off()
     axes.set_xlabel("size of the whole buffer", color=INK)
     axes.set_ylabel("time of a call on the slowest rank, in microseconds", color=INK)
@@ -154,13 +155,6 @@ def _frame_of_times(axes: Any, collective: str, record: Record, facts: dict[str,
         loc="right", fontsize=8, color=FAINT,
     )  # fmt: skip
     plain(axes)
-
-
-def _size(nbytes: int) -> str:
-    for unit, name in ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")):
-        if nbytes >= unit:
-            return f"{nbytes / unit:.3g} {name}"
-    return f"{nbytes} B"
 
 
 def plain(axes: Any) -> None:

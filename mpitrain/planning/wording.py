@@ -5,18 +5,10 @@ from collections.abc import Sequence
 
 from mpitrain.planning.job import Arrangement, Sides
 from mpitrain.planning.search import Forecast, Planner
+from mpitrain.sizes import format_limit, format_size
 
 MOST_RANKS = 4096
 """Up to so many, more ranks are tried for a training that does not fit."""
-
-
-def size_of(nbytes: float) -> str:
-    """Return bytes with three digits and a unit, such as 1.25 GiB."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if nbytes < 999.5:
-            return f"{nbytes:.3g} {unit}"
-        nbytes /= 1024
-    return f"{nbytes:.3g} TiB" if nbytes < 999.5 else f"{nbytes:,.0f} TiB"
 
 
 def time_of(seconds: float) -> str:
@@ -29,17 +21,17 @@ def time_of(seconds: float) -> str:
 def reason(planner: Planner, found: Sequence[Forecast], limit: float) -> str:
     """Return why the first of the forecasts is taken: beside the second, and beside plain data parallelism."""
     first, *others = found
-    within = f" of {size_of(limit)}" if math.isfinite(limit) else ""
+    within = f" of {format_size(limit)}" if math.isfinite(limit) else ""
     parts = [
         f"the {'fastest' if others else 'only'} choice that fits, {time_of(first.timing.seconds)} a step and "
-        f"{size_of(first.memory.total)}{within} on a rank"
+        f"{format_size(first.memory.total)}{within} on a rank"
     ]
     parts += [f"next is {one.arrangement.options}, {time_of(one.timing.seconds)}" for one in others[:1]]
     plain = Arrangement(Sides(first.arrangement.sides.size()))
     if planner.permits(plain) and plain not in (one.arrangement for one in found[:2]):
         forecast = planner.forecast(plain)
         fits = forecast.memory.total <= limit
-        costs = f"take {time_of(forecast.timing.seconds)}" if fits else f"need {size_of(forecast.memory.total)}"
+        costs = f"take {time_of(forecast.timing.seconds)}" if fits else f"need {format_size(forecast.memory.total)}"
         parts.append(f"plain data parallelism would {costs}")
     return "; ".join(parts)
 
@@ -60,17 +52,10 @@ def nothing_fits(planner: Planner, ranks: int, limit: float, limited_by: str) ->
     if enough is None:
         remedy = "more ranks do not help: use that much, or a smaller model, batch or --sequence"
     return (
-        f"{limited_by}: nothing fits into {size_of(limit)} on each of {counted}, expected --memory "
-        f"{_rounded_up(needed.total)} or more ({arrangement.options}); {remedy}"
+        f"{limited_by}: nothing fits into {format_size(limit)} on each of {counted}, expected --memory "
+        f"{format_limit(needed.total)} or more ({arrangement.options}); {remedy}"
     )
 
 
 def _most_ranks(planner: Planner) -> int:
     return min(MOST_RANKS, planner.machine.network.topology.ranks or MOST_RANKS)
-
-
-def _rounded_up(nbytes: int) -> str:
-    """Return a size as --memory takes it."""
-    if nbytes >= 1 << 30:
-        return f"{math.ceil(10 * nbytes / 2**30) / 10:.1f}G"
-    return f"{math.ceil(nbytes / 2**20)}M" if nbytes >= 1 << 20 else f"{math.ceil(nbytes / 2**10)}K"

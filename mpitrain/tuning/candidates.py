@@ -110,15 +110,5 @@ def told(collective: str, costs: dict[Candidate, float], reason: str) -> Choice:
     )
 
 
-KIB, MIB = 1 << 10, 1 << 20
-
-
-def size_in_words(nbytes: int) -> str:
-    for unit, name in ((MIB, "MiB"), (KIB, "KiB")):
-        if nbytes >= unit and nbytes % unit == 0:
-            return f"{nbytes // unit} {name}"
-    return f"{nbytes:,} byte{'' if nbytes == 1 else 's'}"
-
-
 def _cost(seconds: float | None) -> str:
     return "" if seconds is None else f" ({seconds * 1e6:,.1f} us)"

@@ -10,7 +10,8 @@ from mpitrain.collectives.algorithm import segments_of
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect.topology import Wire
-from mpitrain.tuning.candidates import KIB, THE_LIBRARY, Allowed, Candidate, Choice, size_in_words, told
+from mpitrain.sizes import KIB, format_size
+from mpitrain.tuning.candidates import THE_LIBRARY, Allowed, Candidate, Choice, told
 from mpitrain.tuning.defaults import A_CORE_EACH, default
 from mpitrain.tuning.measured import JobShape, Measured, PlaceTable
 
@@ -95,7 +96,7 @@ def _measured(
     }  # fmt: skip
     if not costs:
         return None
-    below, above = map(size_in_words, around)
+    below, above = map(format_size, around)
     sizes = f"at {below}" if below == above else f"between {below} and {above}"
     return told(collective, costs, f"measured {sizes}, {place}")
 

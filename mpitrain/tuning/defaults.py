@@ -9,7 +9,8 @@ data take one round of flags, in which every rank sums everything, and large dat
 
 from typing import NamedTuple
 
-from mpitrain.tuning.candidates import KIB, MIB, Allowed, Candidate, Choice, size_in_words
+from mpitrain.sizes import KIB, MIB, format_size
+from mpitrain.tuning.candidates import Allowed, Candidate, Choice
 
 
 class Row(NamedTuple):
@@ -118,4 +119,4 @@ def looked_up(table: Table, collective: str, nbytes: int, allowed: Allowed, wher
 
 def _bound(row: Row) -> str:
     """A bound in words; a row without one is the last, and bounds nothing."""
-    return "any size" if row.up_to is None else size_in_words(row.up_to)
+    return "any size" if row.up_to is None else format_size(row.up_to)

@@ -42,7 +42,9 @@ def told(capfd):
 
 
 def test_verify(run, told):
-    assert told("checkpoint", "verify", run) == "step 100: whole, 0.1 MB in 1 file\nstep 50: whole, 0.1 MB in 1 file\n"
+    assert (
+        told("checkpoint", "verify", run) == "step 100: whole, 101 KiB in 1 file\nstep 50: whole, 101 KiB in 1 file\n"
+    )
     (data,) = run.glob("checkpoints/100/*.safetensors")
     data.write_bytes(data.read_bytes()[:-1] + b"\1")
     first, second = told("checkpoint", "verify", run, code=1).splitlines()

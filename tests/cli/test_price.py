@@ -1,6 +1,5 @@
 """`mpitrain price`: the ranked table word by word."""
 
-from mpitrain.cli.price import rounded_size
 from mpitrain.collectives.catalogue import CATALOGUE
 
 UNITS = ("--alpha", "1e-6", "--beta", "1e-9", "--gamma", "1e-9")
@@ -36,7 +35,7 @@ def test_all_algorithms_are_ranked(here):
 def test_where_one_takes_over_from_another(here):
     """On 4 ranks: 2 (a + (b + g) n) against 4 a + 3/4 (2 b + g) n: 2 us = 1.75 ns n at 1142.9 bytes."""
     out = here("price", "allreduce", "-n", "4", *UNITS)[1]
-    assert "cheapest: recursive_doubling below 1,143 bytes, then halving_doubling\n" in out
+    assert "cheapest: recursive_doubling below 1.12 KiB, then halving_doubling\n" in out
 
 
 def test_one_algorithm_at_many_ranks(here):
@@ -58,13 +57,6 @@ def test_a_network_by_name(here):
 def test_a_collective_without_a_bound(here):
     out = here("price", "gossip", "-n", "4", "--nbytes", "1K")[1]
     assert "lower bound" not in out
-
-
-def test_sizes_in_words():
-    sizes = (1, 10239, 10240, 12834, 3 << 20, 5 << 30)
-    assert [rounded_size(size) for size in sizes] == [
-        "1 bytes", "10,239 bytes", "10 KiB", "12.53 KiB", "3 MiB", "5 GiB",
-    ]  # fmt: skip
 
 
 def test_an_own_algorithm_whose_root_has_no_default(here, tmp_path):

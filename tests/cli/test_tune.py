@@ -75,7 +75,7 @@ def test_collectives_with_two_buffers_and_with_none(mpitrain, tmp_path):
     assert all({1032, 65544} <= {*sizes} for sizes in visited.values())  # in blocks of equal length
     code, out, err = mpitrain("explain", "barrier", "--tuning", "t.json", ranks=3)
     assert (code, err) == (0, "")
-    assert out.count("\n") == out.count(": measured at 1 byte, 3 ranks on 1 node, ") == 1
+    assert out.count("\n") == out.count(": measured at 1 B, 3 ranks on 1 node, ") == 1
 
 
 @pytest.mark.usefixtures("tuned")

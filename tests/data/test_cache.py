@@ -67,7 +67,7 @@ def test_a_cache_that_cannot_be_written_is_one_line(tmp_path, cache, monkeypatch
     monkeypatch.setattr(shutil, "disk_usage", lambda folder, usage=shutil.disk_usage: usage(folder)._replace(free=0))
     assert (
         refused(load, path, target="species")
-        == f"cannot write the cache {cache}: 0 MiB are needed, and 0 are free; {remedy}"
+        == f"cannot write the cache {cache}: 9.38 KiB are needed, and 0 B are free; {remedy}"
     )
     monkeypatch.setenv("MPITRAIN_CACHE", str(path / "below"))
     assert refused(load, path, target="species") == f"cannot write the cache {path}/below: Not a directory; {remedy}"

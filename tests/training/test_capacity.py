@@ -49,8 +49,9 @@ def fault(monkeypatch, ranks, free, shard=None, **options):
 
 def test_the_line_has_both_numbers_and_a_remedy(monkeypatch):
     assert fault(monkeypatch, 5, 39) == (
-        "too little memory for 526,080 parameters: 5 ranks need 40 MiB for them, their gradients and the optimiser's "
-        "state, and 39 MiB are free on node7; use --shard optimiser, or train fewer parameters (--lora, --freeze)"
+        "too little memory for 526,080 parameters: 5 ranks need 40.1 MiB for them, their gradients and the "
+        "optimiser's state, and 39 MiB are free on node7; use --shard optimiser, or train fewer parameters (--lora, "
+        "--freeze)"
     )
     assert fault(monkeypatch, 5, 39, "optimiser") is None
 

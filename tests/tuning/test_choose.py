@@ -9,7 +9,6 @@ from mpitrain.collectives.algorithm import Opaque
 from mpitrain.collectives.catalogue import CATALOGUE, find
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Candidate, JobShape, Measured, Tuning, choose
-from mpitrain.tuning.candidates import size_in_words
 from mpitrain.tuning.choose import UNKNOWN
 from mpitrain.tuning.defaults import A_CORE_EACH, IN_RANK_ORDER, MORE_RANKS_THAN_CORES
 
@@ -181,19 +180,6 @@ def test_the_model_serves_thousands_of_ranks():
 def test_what_no_algorithm_serves_is_said(place):
     with pytest.raises(ScheduleError, match=r"^no choice for 'allsum': "):
         choose("allsum", 8, Tuning(place))
-
-
-def test_sizes_are_told_exactly():
-    told = {
-        0: "0 bytes",
-        1: "1 byte",
-        1000: "1,000 bytes",
-        1024: "1 KiB",
-        65536: "64 KiB",
-        1 << 20: "1 MiB",
-        1 << 30: "1024 MiB",
-    }
-    assert {nbytes: size_in_words(nbytes) for nbytes in told} == told
 
 
 def test_no_algorithm_of_equal_blocks_for_an_alltoall_of_given_counts():

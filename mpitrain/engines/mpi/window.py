@@ -15,6 +15,7 @@ from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.reductions import may_saturate
 from mpitrain.engines.window_checks import check_access, check_number, operation
 from mpitrain.errors import UsageError
+from mpitrain.sizes import format_size
 from mpitrain.world import Array, Window
 
 BY_NAME = {"sum": MPI.SUM, "prod": MPI.PROD, "min": MPI.MIN, "max": MPI.MAX}
@@ -41,7 +42,7 @@ def _check_room(comm: MPI.Intracomm, nbytes: int, one_node: bool) -> None:
         if needed > free:
             fault = (
                 f"too little room in {folder} on {socket.gethostname()}: a window of MPI, which asynchronous "
-                f"strategies use, needs {needed / 2**20:,.0f} MiB there for {ranks} ranks, and {free >> 20:,} MiB are "
+                f"strategies use, needs {format_size(needed)} there for {ranks} ranks, and {format_size(free)} are "
                 f"free; enlarge it (docker run --shm-size), or use fewer ranks on a node, or --strategy sync"
             )
     if fault := comm.allreduce(fault, MPI.MAX):

@@ -12,6 +12,7 @@ from math import log
 import numpy as np
 
 from mpitrain.measure.costs.parts import Cell, Placed, Touch
+from mpitrain.sizes import KIB, MIB
 
 # Whose cache holds what: the bytes that parts move, by what they cost, once a call follows others like it.
 #
@@ -84,7 +85,6 @@ def moved_bytes(order: Iterable[Placed], calls: int) -> list[list[dict[str, floa
 
 # The terms, as a vector.
 
-KIB, MIB = 1 << 10, 1 << 20
 NEAR = (32 * KIB, 128 * KIB, 512 * KIB, MIB, 2 * MIB, 4 * MIB)
 FAR = (16 * MIB, 32 * MIB, 64 * MIB, 128 * MIB)
 NOTHING_FAR = 8 * MIB

@@ -26,6 +26,7 @@ from mpitrain.parallel.footprint import footprint, state_numbers
 from mpitrain.parallel.mesh import REPLICAS, Mesh
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.strategies.strategy import Strategy, wide
+from mpitrain.sizes import format_size
 from mpitrain.world import World
 
 CHECKED_FROM = 1 << 21
@@ -121,9 +122,9 @@ def check_memory(
         return
     who = "a rank needs" if short.ranks == 1 else f"{short.ranks} ranks need"
     raise UsageError(
-        f"too little memory for {partition.whole.size:,} parameters: {who} {_shown(short.needed)} for them, their "
-        f"gradients and the optimiser's state, and {_shown(short.limit.free)} are free {short.limit.what}; "
-        f"{_remedy(accounts, short.ranks)}",
+        f"too little memory for {partition.whole.size:,} parameters: {who} {format_size(short.needed)} for them, their "
+        f"gradients and the optimiser's state, and {format_size(max(0, short.limit.free))} are free "
+        f"{short.limit.what}; {_remedy(accounts, short.ranks)}",
         agreed=True,
     )
 
@@ -159,7 +160,3 @@ def _remedy(accounts: Sequence[Account], ranks: int) -> str:
         fewer = ", or fewer ranks on a node" if ranks > 1 else ""
         remedies = [f"split the network over more nodes (--mesh pipeline=N or tensor=N), or use more memory{fewer}"]
     return ", or ".join([remedies[0], *(option for option in fitting if option == FEWER)])
-
-
-def _shown(nbytes: int) -> str:
-    return f"{nbytes / 2**30:,.1f} GiB" if nbytes >= 10 << 30 else f"{max(0, nbytes) >> 20:,} MiB"
