@@ -14,9 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from mpitrain import virtual
-from mpitrain.cli.compare import configured, size
+from mpitrain.cli.compare import configured
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.interconnect import Network
+from mpitrain.sizes import format_size
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.train import train
 
@@ -53,7 +54,7 @@ def main() -> None:
         scores = [100 * summary["test_accuracy"] for summary in runs]
         print(
             f"| `{name}` | {statistics.mean(scores):.1f} % | {', '.join(f'{score:.1f}' for score in scores)} "
-            f"| {runs[0]['exchanges']} | {size(runs[0]['bytes_a_step'])} "
+            f"| {runs[0]['exchanges']} | {format_size(runs[0]['bytes_a_step'])} "
             f"| {runs[0]['total_seconds']:.2f} s | {seconds[name]:.1f} s |",
             flush=True,
         )  # fmt: skip

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from mpitrain.cli.compare import compare, size
+from mpitrain.cli.compare import compare
 from mpitrain.errors import UsageError
 from mpitrain.training.command import trials
 from mpitrain.training.command.config import Config
@@ -33,10 +33,6 @@ def test_a_wrong_name_is_refused_before_anything_runs(tmp_path):
     with pytest.raises(UsageError, match=r"^--strategy lokal: expected sync, local, "):
         compare(strategies="sync,lokal", options=Config(virtual=2, run_dir=tmp_path))
     assert not list(tmp_path.iterdir())
-
-
-def test_sizes_in_their_units():
-    assert [size(nbytes) for nbytes in (12, 2048, 3 << 20, 5 << 30)] == ["12 B", "2 KiB", "3 MiB", "5 GiB"]
 
 
 def test_a_strategy_that_diverges_is_a_row(here, monkeypatch):
