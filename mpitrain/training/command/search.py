@@ -61,7 +61,7 @@ class Axis(NamedTuple):
         return ",".join(f"[{value.text}]" if "," in value.text else value.text for value in self.values)
 
     @property
-    def count(self) -> float:
+    def size(self) -> float:
         """The number of its values, which may be infinite."""
         if isinstance(self.values, Range):
             return self.values.high - self.values.low + 1 if self.values.is_whole else math.inf
@@ -87,7 +87,7 @@ def combinations(axes: Sequence[Axis], trials: int | None, seed: int) -> list[Co
 
     The same `seed` gives the same ones, and more trials begin with those of fewer.
     """
-    count = math.prod(axis.count for axis in axes)
+    count = math.prod(axis.size for axis in axes)
     if trials is None:
         for axis in axes:
             if isinstance(axis.values, Range) and (axis.values.log or not axis.values.is_whole):
