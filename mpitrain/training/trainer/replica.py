@@ -122,6 +122,7 @@ class Replica:
         if task.class_weights is not None:  # so that no step copies them to the device
             self._weighted_loss = partial(task.loss, weights=device.array(task.class_weights))
         self._may_overwrite = _forgets_result(self.model)
+        self._bindings: list[LayerBinding] = []
         self.buffers = device.xp.empty(self.layout.buffer_count, np.float32)
         self.layout.initialise_buffers(self.buffers)
         self.frozen = np.empty(partition.frozen.count, wide_type(values.dtype))
