@@ -114,8 +114,8 @@ def _samples(request: Request, arrays: Openers, axes: Mapping[str, Sequence[str]
     assert kind is not None
     schema = Schema(kind=kind, inputs=tuple(inputs), axes=order)
     if target is not None:
-        found = {part[target]: rows[target] for part, rows in zip(names, opened, strict=True)}
-        targets, classes, per_position = _targets(request, target, found, parts[0].inputs.shape[1:-1])
+        by_name = {part[target]: rows[target] for part, rows in zip(names, opened, strict=True)}
+        targets, classes, per_position = _targets(request, target, by_name, parts[0].inputs.shape[1:-1])
         parts = [part._replace(targets=own) for part, own in zip(parts, targets, strict=True)]
         schema = replace(schema, targets=(target,), classes=classes, per_position=per_position)
     identity = [names, parts[0].inputs.shape, len(schema.classes), *["per position"] * schema.per_position]

@@ -75,7 +75,7 @@ def assemble(request: Request, found: Found) -> Labelled:
         ]
     if request.purpose == "predict":
         assert schema is not None
-        shape = () if schema.classes else (len(schema.target_mean),)
+        shape: tuple[int, ...] = () if schema.classes else (len(schema.target_mean),)
         shape = (*parts[0].inputs.shape[1:-1], *shape) if schema.per_position else shape
         parts = [Part(part.inputs, np.broadcast_to(np.int8(0), (len(part.inputs), *shape))) for part in parts]
         return _all_held_out(request, found, parts, ())

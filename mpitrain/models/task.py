@@ -122,7 +122,7 @@ class Task(NamedTuple):
             it a part of every sequence.
     """
 
-    loss: Callable[[Array, Array, float], Any]
+    loss: Callable[..., Any]
     score: Score = LOSS
     targets: str = "classes"
     metrics: Sequence[Metric] = ()

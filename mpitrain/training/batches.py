@@ -8,6 +8,7 @@ import math
 import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -85,6 +86,26 @@ class Totals(NamedTuple):
     targets: float
 
 
+class Dealing:
+    """Cuts some samples into one share for each of so many `places`: evenly, unless a subclass knows better."""
+
+    def __init__(self, places: int):
+        self.places = places
+        self.borders = lru_cache(8)(self._borders)
+
+    def _borders(self, count: int) -> np.ndarray:
+        """Return where the share of each place begins among `count` samples, and at last `count`."""
+        return np.arange(self.places + 1) * count // self.places
+
+    def share(self, count: int, place: int) -> range:
+        """Return which of `count` samples belong to a place."""
+        return range(*self.borders(count)[place : place + 2].tolist())
+
+    def largest(self, count: int) -> int:
+        """Return the length of the largest share."""
+        return int(np.diff(self.borders(count)).max())
+
+
 class Batches:
     """Deals the samples of each step to ranks and microbatches, and reads this rank's share.
 
@@ -111,6 +132,7 @@ class Batches:
         self.ranks, self.place, sides = self.mesh.size(OWN_SAMPLES), self.mesh.place(OWN_SAMPLES), self.mesh.sides
         first = self.place - self.mesh.at["tensor"]
         self.group = range(first, first + sides["tensor"])
+        self.dealing = Dealing(self.ranks)
         self.microbatches, self.seed, self.epochs = microbatches, seed, epochs
         self.global_batch, self.steps_an_epoch = self._sizes(global_batch)
         self.steps = self.steps_an_epoch * epochs
@@ -192,12 +214,20 @@ class Batches:
         self.close()
         self.place, self.group, self._ahead = place, range(place, place + 1), None
 
+    def deal_by(self, dealing: Dealing) -> None:
+        """Cut the microbatches in this way from now on. What was read ahead is read again."""
+        self.close()
+        self.dealing, self._last = dealing, (None, self._last[1])
+
     def own(self, step: int) -> int:
         """Return the samples of this replica in a step."""
-        first = self.group.start - self.mesh.at["expert"] * len(self.group)
-        places = range(first, first + self.mesh.size(OWN_SAMPLES[1:]))
-        sizes = [len(share(self.count(step), number, self.microbatches)) for number in range(self.microbatches)]
-        return sum(len(share(size, place, self.ranks)) for size in sizes for place in places)
+        return int(self.of_replicas(self.count(step))[self.place // self.mesh.size(OWN_SAMPLES[1:])])
+
+    def of_replicas(self, count: int | None = None, dealing: Dealing | None = None) -> np.ndarray:
+        """Return how many of `count` samples each replica gets by a `dealing`. Default: as in a whole step now."""
+        count, borders = count or self.global_batch, (dealing or self.dealing).borders
+        total = sum(borders(len(share(count, number, self.microbatches))) for number in range(self.microbatches))
+        return np.diff(np.asarray(total)[:: self.mesh.size(OWN_SAMPLES[1:])])
 
     def dealt(self, step: int, number: int) -> Dealt:
         """Return this rank's share of a microbatch of a step, both from 0."""
@@ -209,8 +239,8 @@ class Batches:
     def _deal(self, step: int, number: int) -> Dealt:
         batch = self._global(step)
         batch = batch[_indices(share(len(batch), number, self.microbatches))]  # alike on any number of ranks
-        own = batch[_indices(share(len(batch), self.place, self.ranks))]
-        return Dealt(own, tuple(len(share(len(batch), rank, self.ranks)) for rank in self.group))
+        own = batch[_indices(self.dealing.share(len(batch), self.place))]
+        return Dealt(own, tuple(len(self.dealing.share(len(batch), place)) for place in self.group))
 
     def _global(self, step: int) -> np.ndarray:
         """Return the samples of all ranks in a step."""

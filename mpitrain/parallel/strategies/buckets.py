@@ -61,7 +61,7 @@ class BucketedStrategy(Strategy):
         self.plans = [world.plan(self.collectives[0], message, algorithm=algorithm) for message in messages]
         self._under_way: list[Work] = []
         self._header_work: Work | None = None
-        self._overlapped = 0.0
+        self.overlapped = 0.0
         self._in_header = NOTHING
 
     def explain(self) -> str:
@@ -90,7 +90,7 @@ class BucketedStrategy(Strategy):
         waiting = len(self._under_way)
         if waiting < len(self.buckets) and self.buckets[waiting].last_unit == unit:
             self._under_way.append(self.plans[waiting].start())
-        self._overlapped += self.world.now() - entered
+        self.overlapped += self.world.now() - entered
 
     def finish(self) -> Exchanged:
         """Wait for all buckets: `gradients` are the global batch's then."""
@@ -107,7 +107,7 @@ class BucketedStrategy(Strategy):
         loss_sum, score_sum, *asked = map(float, sums)
         self._in_header = tuple(asked)
         ended = self.world.now()
-        overlapped, self._overlapped, self._header_work = self._overlapped, 0.0, None
+        overlapped, self.overlapped, self._header_work = self.overlapped, 0.0, None
         return Exchanged(loss_sum, score_sum, overlapped, arrived, ended, self._in_header)
 
     def close(self) -> None:

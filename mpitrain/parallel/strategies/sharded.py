@@ -281,7 +281,7 @@ class ShardedGradients(ShardedOptimiser):
         else:
             self._take(len(self._under_way))
             self._under_way, self._taken, self._passes = [], 0, self._passes + 1
-        self._overlapped += self.world.now() - entered
+        self.overlapped += self.world.now() - entered
 
     def _take(self, stop: int) -> None:
         for number in range(self._taken, stop):
@@ -346,7 +346,7 @@ class ShardedParameters(ShardedGradients):
         for near in (*self._staying, number):
             if near in self._coming:
                 self._coming.pop(near).wait()
-        self._overlapped += self.world.now() - entered
+        self.overlapped += self.world.now() - entered
 
     def _ask(self, number: int) -> None:
         if number in self._there:

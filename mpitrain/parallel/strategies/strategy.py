@@ -104,6 +104,8 @@ class Strategy:
     """Steps between two exchanges."""
     feedback: ErrorFeedback | None = None
     """The compressor and its error feedback, if the strategy compresses what it sends."""
+    overlapped = 0.0
+    """The seconds for which it has exchanged during the passes of this step so far."""
     _averaged = False  # the masters and their moving average have changed places
 
     def __init__(self, world: World, layout: Layout):

@@ -5,7 +5,7 @@ Whatever only one of the two knows is not compared: a later version may add an o
 
 import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import zip_longest
 from typing import Any, NamedTuple
 
@@ -30,6 +30,12 @@ class Change(NamedTuple):
     now: str
     allowed: bool = False
 
+    @classmethod
+    def of(cls, words: Iterable[str]) -> "Change":
+        """Return the change from the first of two `words` to the second."""
+        was, now = words
+        return cls(was, now)
+
 
 def stored(run: Description) -> dict[str, Any]:
     """Return what a checkpoint stores of a run."""
@@ -40,7 +46,12 @@ def stored(run: Description) -> dict[str, Any]:
     }
     if run.caller == "command" and run.options.has_path:
         del options["data"]  # they may move
-    content = {"caller": run.caller, "options": options, "strategy": run.exchange.kind, "steps": run.steps}
+    content: dict[str, Any] = {
+        "caller": run.caller,
+        "options": options,
+        "strategy": run.exchange.kind,
+        "steps": run.steps,
+    }
     content |= {"ranks": run.ranks and run.ranks.size, "learners": [_stored_learner(one) for one in run.learners]}
     return dict(_in_json(content))
 
@@ -67,7 +78,7 @@ def changes(old: StoredRun, run: Description) -> Iterator[Change]:
     """Yield what differs between a stored description and a run, except for what may change without a word."""
     new = stored(run)
     if old["caller"] != new["caller"]:
-        yield Change(*(f"the options of {CALLERS[one['caller']]}" for one in (old, new)))
+        yield Change.of(f"the options of {CALLERS[one['caller']]}" for one in (old, new))
         return
     defaults = _in_json(Options().values())
     for name, declaration in OPTIONS.items():
@@ -79,7 +90,7 @@ def changes(old: StoredRun, run: Description) -> Iterator[Change]:
         # A function of the learning rate may well depend on these.
         elsewhere = (old["steps"], old["ranks"]) != (new["steps"], new["ranks"])
         if len(old["learners"]) != len(new["learners"]):
-            yield Change(*(f"{len(one['learners'])} networks" for one in (old, new)))
+            yield Change.of(f"{len(one['learners'])} networks" for one in (old, new))
         for was, now in zip(old["learners"], new["learners"], strict=False):
             yield from _learner_changes(was, now, elsewhere)
 
@@ -97,10 +108,10 @@ def _learner_changes(old: StoredRun, new: StoredRun, other_schedule_allowed: boo
     yield from network_changes(old["network"], new["network"])
     yield from _component_changes("the optimiser", old["optimiser"], new["optimiser"])
     for name in sorted({*old["frozen"]} ^ {*new["frozen"]})[:1]:
-        yield Change(*(f"{name} {'frozen' if name in one['frozen'] else 'learning'}" for one in (old, new)))
+        yield Change.of(f"{name} {'frozen' if name in one['frozen'] else 'learning'}" for one in (old, new))
     for name in ("groups", "decays"):
         if old[name] != new[name]:
-            yield Change(*(f"{name}={one[name]!r}" for one in (old, new)))
+            yield Change.of(f"{name}={one[name]!r}" for one in (old, new))
     pairs = zip_longest(old["schedule"], new["schedule"], fillvalue=1.0)
     if not all(math.isclose(was, now, abs_tol=0.01) for was, now in pairs):
         yield Change(_schedule(old["schedule"]), _schedule(new["schedule"]), other_schedule_allowed)
@@ -120,14 +131,14 @@ def network_changes(old: StoredRun, new: StoredRun) -> Iterator[Change]:
 
 def _component_changes(what: str, old: StoredRun, new: StoredRun) -> Iterator[Change]:
     if old["kind"] != new["kind"]:
-        yield Change(*(f"{one['kind']} as {what}" for one in (old, new)))
+        yield Change.of(f"{one['kind']} as {what}" for one in (old, new))
         return
     was, now = old.get("settings", {}), new.get("settings", {})
     for name in was:
         if name in now and was[name] != now[name]:
-            yield Change(*(f"{name}={_from_json(one[name])!r} in {what}" for one in (was, now)))
+            yield Change.of(f"{name}={_from_json(one[name])!r} in {what}" for one in (was, now))
     was, now = old.get("shapes", {}), new.get("shapes", {})
     for name in was | now:
         if was.get(name) != now.get(name):
             shown = [f"{name} of shape {tuple(one[name])}" if name in one else f"no {name}" for one in (was, now)]
-            yield Change(*(f"{one} in {what}" for one in shown))
+            yield Change.of(f"{one} in {what}" for one in shown)

@@ -73,7 +73,7 @@ def settings_of(thing: object) -> dict[str, Any]:
             found[name] = attributes[kept_as]
         elif not is_ours:
             found |= {other: value for other, value in attributes.items() if other[0] != "_"}
-    settings = {}
+    settings: dict[str, Any] = {}
     for name, value in found.items():
         if is_plain(value):  # a record, such as a convolution's window, may gain fields, too
             fields = value._asdict() if hasattr(value, "_asdict") else {"": value}

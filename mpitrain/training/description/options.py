@@ -463,6 +463,14 @@ class Options(DataOptions, Subject):
         choices=("own", "shared"),
         resume=DROPPED,
     )
+    balance: bool | None = option(
+        PARALLELISM,
+        None,
+        "For unlike nodes: data parallel replicas take shares of each global batch by their measured speed. The result "
+        "stays the same, up to rounding.",
+        resume=DROPPED,
+        keyword=True,
+    )
     recompute: bool = option(
         PARALLELISM,
         False,

@@ -220,7 +220,7 @@ NO_CUDA = given("device", "another device than `cuda`", usual="cuda")
 TF32 = among("precision", "`--precision tf32`", "tf32")
 HALF = among("precision", "`--precision bf16` or `fp16`", "bf16", "fp16")
 FP64 = among("precision", "`--precision fp64`", "fp64")
-GRAPHS, RECOMPUTE = given("graphs"), given("recompute")
+GRAPHS, RECOMPUTE, BALANCE = given("graphs"), given("recompute"), given("balance")
 
 MESH, MEMORY = given("mesh", usual=AUTO), given("memory")
 PLANNED = among("mesh", "`--mesh auto`", AUTO)
@@ -356,6 +356,10 @@ RULES = (
         ),
     ),
     excludes(REPRODUCIBLE, UNORDERED_ALGORITHM, _in_tree_instead),
+    needs(BALANCE, REPRODUCIBLE, "none with {it}: the shares change the rounding"),
+    needs(BALANCE, GRAPHS, "none with {it}, which records batches of one size"),
+    needs(BALANCE, OWN_MODELS, "none with {it}, whose result would depend on the shares"),
+    needs(BALANCE, STREAM, "Samples with it, found {it}, which has its own batches"),
     needs(PARTS, NOT_REPRODUCIBLE, "{--reproducible} with it"),
     needs(
         SLOW,

@@ -5,6 +5,7 @@ import math
 import statistics
 from collections.abc import Mapping
 from contextlib import nullcontext
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -16,10 +17,17 @@ from mpitrain.data.wording import counted
 from mpitrain.engines.agreement import distinct_texts, rows
 from mpitrain.models.task import Score, Task
 from mpitrain.native import LOSS, kernel_path, kernel_threads
+from mpitrain.training.description.rules import BALANCE, broken
 from mpitrain.training.loop.results import beside_guessing
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.evaluation import Evaluation
+
+FEW_STEPS = 10
+"""The times of fewer steps do not show which rank is slow."""
+
+WORTH_A_HINT = 0.15
+"""The share of a run's time that balancing must promise to save, for the summary to name it."""
 
 
 def digest(trainer: Trainer) -> str:
@@ -72,6 +80,10 @@ def summarise(
         own = {"samples_per_second_of_ranks": rates, "apart": apart(trainer)}
     if trainer.parts is not None:
         own |= {"reproducible_parts": trainer.parts.turns.parts, "instruction_set": trainer.parts.instruction_set}
+    if trainer.options.balance:
+        own["shares"] = trainer.batches.of_replicas().tolist()
+    elif slow := _slow_replica(trainer, spent):
+        own["slow_replica"] = slow
     if held_out is not None and held_out.expert_loads:
         own["expert_loads"] = dict(held_out.expert_loads)
     with nullcontext() if trainer.strategy.alike else trainer.strategy.consensus():
@@ -126,6 +138,38 @@ def summarise(
     }
 
 
+def _slow_replica(trainer: Trainer, spent: TimeShares) -> dict[str, Any] | None:
+    """Return which replica has kept the others waiting, and what balancing promises; None if that is little."""
+    run, replicas = trainer.description, trainer.mesh.sides["data"]
+    balanced = replace(run, options=replace(run.options, balance=True))
+    if trainer.world.crowded or any(rule.head is BALANCE for rule in broken(balanced)):
+        return None
+    counts = trainer.batches.of_replicas()
+    seconds = spent.computing.reshape(replicas, -1).max(axis=1)  # the ranks of a replica are neighbours
+    if len(spent.step_seconds) < FEW_STEPS or counts.min() < 2 or not seconds.all():
+        return None
+    saved = seconds.max() - counts.sum() / (counts / seconds).sum()
+    if saved < WORTH_A_HINT * sum(spent.step_seconds):
+        return None
+    slowest = int(seconds.argmax())
+    slower = float(seconds[slowest] / np.median(np.delete(seconds, slowest)))
+    return {"replica": slowest, "slower": slower, "option": run.spelled("balance", True)}
+
+
+def describe_shares(summary: Mapping[str, Any]) -> str:
+    """Return the samples of each replica in a balanced run; or the option for that, if the run would gain by it."""
+    who = "rank" if summary["mesh"] == f"data={summary['ranks']}" else "replica"
+    if slow := summary.get("slow_replica"):
+        more = f"{slow['slower']:.1f} times as long as the others" if slow["slower"] > 1.1 else "longer than others"
+        return f"even, but {who} {slow['replica']} computes {more}: {slow['option']} gives it fewer samples"
+    if not (shares := summary.get("shares")):
+        return ""
+    if len(shares) <= 8:
+        return f"{', '.join(map(str, shares))} samples of a step, by speed"
+    least, most = int(np.argmin(shares)), int(np.argmax(shares))
+    return f"from {shares[least]} samples of a step ({who} {least}) to {shares[most]} ({who} {most}), by speed"
+
+
 def result_rows(summary: Mapping[str, Any], task: Task) -> dict[str, str]:
     """Return the first lines of the summary by name: what the run has learnt, and what that is worth."""
     score, held_out = summary["shown_score"], counted(summary["held_out_samples"], "sample")
@@ -175,6 +219,7 @@ def show(console: Console, summary: dict[str, Any], folder: str, task: Task) -> 
             f"{summary['samples_per_second']:,.{0 if summary['samples_per_second'] > 10 else 2}f}" if timed else "",
         ),
         ("ranks", f"{ranks_as(summary['ranks'], summary['mesh'])}, global batch {summary['global_batch']}"),
+        ("shares", describe_shares(summary)),
         ("predicted time", f"{summary['total_seconds']:.4g} s on network {network}" if network else ""),
         ("steps", f"{summary['steps']}" + (f", median {summary['step_seconds'] * 1e3:.2f} ms" if timed else "")),
         ("computing", (f"{total:.3g} s" if alone else spent("computing")) + speed if timed else ""),

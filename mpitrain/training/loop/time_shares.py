@@ -74,6 +74,11 @@ class TimeShares:
         return _summed(shares)
 
     @property
+    def computing(self) -> np.ndarray:
+        """The seconds that each rank has computed in all resolved steps."""
+        return np.asarray(self._totals[0])
+
+    @property
     def total(self) -> Shares:
         """Shares of all resolved steps."""
         return _summed(self._totals)

@@ -308,9 +308,10 @@ def read(path: Path) -> Checkpoint:
         manifest, state = from_format1(path)
         return Checkpoint(path, _origin(manifest), [state])
     origin, sizes = _manifest(path)
+    damage: tuple[type[Exception], ...] = (OSError, KeyError, TypeError, *FAULTS)
     try:
         return Checkpoint(path, origin, [Stored(path / name) for name in sizes])
-    except (OSError, KeyError, TypeError, *FAULTS) as error:
+    except damage as error:
         raise UsageError(f"{path}: damaged ({error})") from None
 
 

@@ -208,16 +208,16 @@ class Trainer:
         Raises:
             Diverged: The loss or the gradient is not finite.
         """
-        begun = self.world.now()
+        self.passes.clock.begin()
         step = self.passes.next_step(self.done, asked)
         if isinstance(step, Meeting):
-            return self._record_meeting(step, begun)
+            return self._record_meeting(step)
         counted, reported = self._begin_batch(step, asked)
         self.passes.forward_and_backward(self.batches, step, counted)
-        self._end_computing(begun)
+        self._end_passes()
         lr = self.lr(step)
         exchanged, updated = self.strategy.step(lr)  # exchange and update, in the strategy's order
-        return self._record(self.passes.summed(exchanged), updated, reported, lr, begun)
+        return self._record(self.passes.summed(exchanged), updated, reported, lr)
 
     def _begin_batch(self, step: int, asked: tuple[float, ...]) -> tuple[Totals, Totals]:
         """Begin a step. Return the samples and targets that make its gradient, and those that make its loss."""
@@ -233,23 +233,23 @@ class Trainer:
             return counted, batches.totals(step, of_replica=not strategy.alike)
         return counted, counted
 
-    def _end_computing(self, begun: float) -> None:
-        """Wait until the device has done the passes, and longer if this rank is to be slow."""
+    def _end_passes(self) -> None:
+        """Wait until the device has done the passes."""
         self.replica.check_bound()
         self.world.wait_for_compute()
-        if self.slowdown > 1:
-            self.world.sleep((self.slowdown - 1) * (self.world.now() - begun))
+        self.passes.clock.lag()
 
-    def _record(self, exchanged: Exchanged, updated: bool, batch: Totals, lr: float, begun: float) -> StepDone:
+    def _record(self, exchanged: Exchanged, updated: bool, batch: Totals, lr: float) -> StepDone:
         """Count the step, and return what it did. Raise `Diverged` if its loss or its gradient was not finite."""
         self._check_vectors()
         loss = exchanged.loss_sum / (batch.targets or 1)
         if not (math.isfinite(loss) and (updated or self.update.loss_scale is not None)):
             self._report_divergence(loss)
-        self.passes.computed(UPDATE_FLOPS * self.layout.count)
+        self.passes.count(UPDATE_FLOPS * self.layout.count)
         self.done += 1
         self.last_loss = loss
         waits = tuple(self.partition.waits())
+        overlapped = exchanged.overlapped + self.passes.clock.summing + sum(end - start for start, end in waits)
         return StepDone(
             step=self.done,
             epoch=(self.done - 1) // self.steps_an_epoch + 1,
@@ -257,16 +257,16 @@ class Trainer:
             score=self.task.score.of(loss, exchanged.score_sum / (batch.targets or 1)),
             samples=batch.samples,
             lr=lr,
-            begun=begun,
+            begun=self.passes.clock.begun,
             ended=self.world.now(),
-            exchanged=exchanged._replace(overlapped=exchanged.overlapped + sum(end - start for start, end in waits)),
+            exchanged=exchanged._replace(overlapped=overlapped),
             waits=waits,
             targets=batch.targets,
         )
 
-    def _record_meeting(self, meeting: Meeting, begun: float) -> StepDone:
+    def _record_meeting(self, meeting: Meeting) -> StepDone:
         """Take note that all ranks are at one step from here on."""
-        self.done, ended = meeting.done, self.world.now()
+        self.done, begun, ended = meeting.done, self.passes.clock.begun, self.world.now()
         exchanged = Exchanged(0.0, 0.0, 0.0, begun, ended, meeting.asked)
         epoch = self.done // self.steps_an_epoch
         return StepDone(self.done, epoch, 0.0, 0.0, 0, 0.0, begun, ended, exchanged, met=True)
@@ -284,6 +284,15 @@ class Trainer:
     def flops(self) -> float:
         """The operations that this rank has done in its steps."""
         return self.passes.flops
+
+    @property
+    def slowdown(self) -> float:
+        """How many times as long this rank takes for its passes. It may be set between two steps."""
+        return self.passes.clock.slowdown
+
+    @slowdown.setter
+    def slowdown(self, factor: float) -> None:
+        self.passes.clock.slowdown = factor
 
     @property
     def pace(self) -> OwnPace | None:

@@ -37,6 +37,7 @@ from mpitrain.training.description.network import Component, describe_network, s
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.precision import PRECISIONS
 from mpitrain.training.description.run import FOLLOWING_THE_MESH, Description, Exchange, Learner, Ranks
+from mpitrain.training.trainer.balance import BalancedPasses
 from mpitrain.training.trainer.capacity import check_memory
 from mpitrain.training.trainer.cleanup import close_unused
 from mpitrain.training.trainer.cuda_graph import GraphedPasses
@@ -131,11 +132,17 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         _bind(replica, strategy, own_part(first.inputs, mesh), options.recompute)
     except InputMismatch as error:
         raise UsageError(f"the network does not take {name_of(samples)}: {error}", agreed=True) from error
-    kind: Callable[..., Passes] = GraphedPasses if options.graphs else OwnPace if strategy.own_pace else Passes
-    if options.reproducible:
-        kind = partial(ReproduciblePasses, algorithm=unwrapped(making)[1]["algorithm"])
-    passes = kind(options, mesh, replica, strategy, first.padded_length)
+    passes = _kind_of_passes(run, making)(options, mesh, replica, strategy, first.padded_length)
     return Assembly(run, passes, samples, shown, first.positions)
+
+
+def _kind_of_passes(run: Description, making: Callable[..., Strategy]) -> Callable[..., Passes]:
+    """Return the class of a run's passes. The rules let no run ask for two."""
+    if run.options.reproducible:
+        return partial(ReproduciblePasses, algorithm=unwrapped(making)[1]["algorithm"])
+    if run.options.balance:
+        return BalancedPasses
+    return GraphedPasses if run.options.graphs else OwnPace if run.exchange.own_pace else Passes
 
 
 def _check_counts(samples: Any) -> None:

@@ -22,7 +22,7 @@ from mpitrain.nn.positions import Positions, spans
 from mpitrain.nn.predict import checked_inputs, rows_of, widened_copy
 from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.pipeline import Microbatch
-from mpitrain.training.batches import sum_of_parts
+from mpitrain.training.batches import Dealing, sum_of_parts
 from mpitrain.training.trainer.details import Details, details_of
 from mpitrain.training.trainer.replica import check_outputs
 from mpitrain.training.trainer.tallies import Tallies
@@ -246,19 +246,21 @@ def _microbatches(
     replica.check_loaded()
     replica.resume()
     # The samples are cut into `shares`. Of each of its `rows`, a rank takes that of its place among the tensor ranks.
-    shares, rows, turns = batches.ranks, [list(batches.group)], batches.microbatches
+    shares, rows, turns, dealing = batches.ranks, [list(batches.group)], batches.microbatches, batches.dealing
     if trainer.parts is not None:  # the same microbatches on any number of ranks
-        shares, turns = trainer.parts.turns.parts, 1
+        shares, turns, dealing = trainer.parts.turns.parts, 1, Dealing(trainer.parts.turns.parts)
         rows = [[part] for part in share(shares, batches.place, batches.ranks)]
         rows += [[shares]] * (math.ceil(shares / batches.ranks) - len(rows))  # beyond the samples
     at_once = max(1, min(EVALUATED_AT_ONCE, PREDICTED_AT_ONCE // trainer.positions))
     if trainer.partition.whole.size > LARGE and batches.global_batch:
-        at_once = min(at_once, math.ceil(batches.global_batch / shares / turns))
+        at_once = min(at_once, math.ceil(dealing.largest(batches.global_batch) / turns))
+    largest = max(1, dealing.largest(count))
     for row in rows:
         part = 0 if trainer.parts is None else min(row[0], shares - 1)
-        whole = [share(count, place, shares) if place < shares else range(0) for place in row]
-        for done in range(0, max(1, math.ceil(count / shares)), at_once):
-            yield part, partial(microbatch, part, [own[done : done + at_once] for own in whole])
+        whole = [dealing.share(count, place) if place < shares else range(0) for place in row]
+        pieces = [math.ceil(at_once * len(own) / largest) for own in whole]  # a slower rank takes fewer at once
+        for turn in range(math.ceil(largest / at_once)):
+            yield part, partial(microbatch, part, [own[turn * n :][:n] for own, n in zip(whole, pieces, strict=True)])
     replica.check_bound()
 
 

@@ -66,6 +66,7 @@ class Parallelism:
         reproducible: Compute the same bits on any number of ranks. It limits BLAS to one thread in this process.
         reproducible_parts: Into how many parts such a run cuts its global batch: the most data parallel ranks that it
             can use. Each part is a microbatch.
+        balance: Let the data parallel replicas take shares of each global batch by their measured speed.
     """
 
     mesh: Mesh | str | None = None
@@ -75,6 +76,7 @@ class Parallelism:
     slowdown: float = 1.0
     reproducible: bool = False
     reproducible_parts: int = PARTS
+    balance: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -115,6 +117,7 @@ def translated(given: Ingredients, keywords: Mapping[str, Any]) -> tuple[Descrip
         "clip": None if values["clip"] == math.inf else values["clip"],
         "device": getattr(given.device or "cpu", "name", given.device or "cpu"),
         "mesh": str(mesh) if mesh else None,
+        "balance": bool(values["balance"]) or None,
         "reproducible": bool(values["reproducible"]) or None,
     }
     if not values["reproducible"] and values["reproducible_parts"] == PARTS:

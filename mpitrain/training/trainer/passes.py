@@ -4,6 +4,7 @@
 
     cuda_graph.py      records the pass once, and launches it as a whole
     reproducible.py    sums a fixed number of parts in a fixed order
+    balance.py         deals the samples by the speed of the replicas
     own_pace.py        each rank takes the next batch when it is ready
 """
 
@@ -24,6 +25,7 @@ from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.training.batches import Batches, StreamBatches, Totals
 from mpitrain.training.description.options import Options
 from mpitrain.training.trainer.replica import Replica
+from mpitrain.training.trainer.step_clock import StepClock
 
 
 class Meeting(NamedTuple):
@@ -42,6 +44,7 @@ class Passes:
         gradients: Adds up those of the microbatches.
         own_sums: The sums of loss and score of this rank's last pass.
         flops: The operations that this rank has done in its steps, as nn/cost.py counts them.
+        clock: Times the steps.
         together: The ranks whose samples make one gradient.
     """
 
@@ -51,7 +54,7 @@ class Passes:
         self.together = mesh[OWN_PARAMETERS] if strategy.of_own_samples else mesh.world
         self.gradients = self._accumulator()
         self.own_sums: tuple[Any, Any] = 0.0, 0.0
-        self.flops = 0.0
+        self.flops, self.clock = 0.0, StepClock(self.world, strategy, self.partition.stage)
 
     def _accumulator(self) -> GradientAccumulator:
         return GradientAccumulator(self.partition, self.strategy, self.options.microbatches or 1)
@@ -114,7 +117,7 @@ class Passes:
     def _sum_over_samples(self) -> Callable[..., Any] | None:
         """Return the allreduce of the ranks that have the same layers and other samples; None if there are none."""
         others = self.mesh[OWN_SAMPLES[1:] if self.strategy.of_own_samples else OWN_SAMPLES]
-        return others.allreduce if others.size > 1 else None
+        return self.clock.timed(others.allreduce) if others.size > 1 else None
 
     def _forward_done(self, loss_sum: Any, score_sum: Any) -> None:
         """Tell the strategy the loss. Of a network in parts no rank knows it alone: `summed` adds it at the end."""
@@ -126,6 +129,11 @@ class Passes:
         self.gradients.finished(number, unit)
 
     def computed(self, flops: float) -> None:
+        """Take note of operations within the passes, where a rank that is to be slow loses its time."""
+        self.count(flops)
+        self.clock.lag()
+
+    def count(self, flops: float) -> None:
         """Count operations that this rank has done. A virtual rank takes their time."""
         self.flops += flops
         self.world.compute(flops=flops)

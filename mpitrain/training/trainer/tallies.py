@@ -149,7 +149,9 @@ class Numbers(NamedTuple):
         shape = truth.shape[1:] if call.positions is None else (call.positions.length, *truth.shape[2:])
         places = np.arange(np.prod(shape, dtype=int)).reshape(1, *shape)
         places = places if call.positions is None else call.positions.take(places)
-        by_position = truth.ndim == 2 and (call.positions is not None or np.shape(batch.mask) == truth.shape)
+        by_position = truth.ndim == 2 and (
+            call.positions is not None or getattr(batch.mask, "shape", None) == truth.shape
+        )
         targets = np.broadcast_to(places % (1 if by_position or not shape else shape[-1]), truth.shape)
         places = places + (call.samples.astype(np.int64) << 32).reshape(-1, *(1,) * len(shape))
         return truth[counted].astype(float), output[counted].astype(float), targets[counted], places[counted]
@@ -214,7 +216,7 @@ class Tallies:
     """Collects one rank's predictions during an evaluation. It sends nothing until the `total` is asked for."""
 
     def __init__(self, task: Task):
-        self.kind = KINDS.get(task.score.key)
+        self.kind: Any = KINDS.get(task.score.key)
         self.reads_outputs = self.kind in (Classes, Numbers)
         self._parts: dict[int, Any] = {}
         self._waiting: list[Rows] = []
