@@ -29,7 +29,7 @@ def saving(world: mpitrain.World, folder: Path, nbytes: int) -> tuple[float, flo
     for step in range(1, 7):  # the first one gets the memory
         world.barrier()
         start = world.now()
-        writer.begin(Origin(step, world.size, 1, "", Form("features", (1,))), state)
+        writer.begin(Origin(step, world.size, 1, {}, Form("features", (1,))), state)
         begun.append(world.now() - start)
         writer.finish()
         whole.append(world.now() - start)

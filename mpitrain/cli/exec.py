@@ -23,6 +23,7 @@ from mpitrain.files import check_writable, write_json
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.lifeline import for_launcher
 from mpitrain.training.command.config import Config
+from mpitrain.training.description.run import Ranks
 from mpitrain.training.loop.signals import TRY_AGAIN
 
 FLAGS = ("--label", "--report", "--timed", "--torch", "--help", "-h")
@@ -116,7 +117,9 @@ def exec(
     for option, path in (("--json", json), ("--trace", trace)):
         if path is not None:
             check_writable(option, path)
-    found = network_of(Config(virtual=virtual, network=network, slow=slow).completed())
+    config = Config(virtual=virtual, network=network, slow=slow).completed()
+    config.check(Ranks(virtual))
+    found = network_of(config)
     program, arguments = program_of(command)
     buffered = nbytes_of(eager, "--eager") or -1
     limit_blas_threads(1)  # one rank runs at a time

@@ -93,7 +93,7 @@ def test_the_command_line_wins_over_the_file_and_the_file_over_defaults(mpitrain
     written = tomllib.loads((run / "config.toml").read_text())
     assert (written["epochs"], written["batch"], written["hidden"], written["seed"]) == (1, 500, [6], 8)
     assert written.keys() == {option(f.name)[2:] for f in fields(Config)} - {
-        "eval-every", "freeze", "patience", "reinitialise", "from-scratch", "lora",
+        "eval-every", "freeze", "patience", "reinitialise", "from-scratch", "lora", "class-weights", "balance",
         "experts", "experts-per-token", "reproducible", "reproducible-parts", "memory", "chosen",
         "channels", "clip", "compress", "data-dir", "init-weights", "mesh", "momentum", "network", "sequence",
         "shard", "slow", "stall-abort", "trace", "tuning", "virtual", "augment", "categories", "dates", "decimal",

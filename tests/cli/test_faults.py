@@ -18,7 +18,7 @@ FAULTS = {
     ),
     "--batch 0": "--batch 0: expected 1 or more",
     "--hidden 8 0": "--hidden 8 0: expected widths of 1 or more",
-    "--lr nan": "--lr nan: expected a number above 0",
+    "--lr nan": "--lr nan: expected 0 or more",
     "--stall-warn 0": "--stall-warn 0.0: expected seconds, more than 0",
     "--momentum 1": "--momentum 1.0: expected 0 or more and less than 1",
     "--algorithm segmented_ring(pieces=3)": (

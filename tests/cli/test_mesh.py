@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from mpitrain import virtual
-from mpitrain.cli.mesh import mesh
+from mpitrain.cli.mesh import Planned, mesh
 from mpitrain.data import Features
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, mlp
@@ -68,7 +68,7 @@ def folder_with(tmp_path, config, name="model"):
 
 
 def test_meshes_that_fit_are_listed(capsys):
-    mesh(model="gpt", ranks=2)
+    mesh(ranks=2)
     out = capsys.readouterr().out
     assert "gpt on 2 ranks, adamw" in out
     meshes = {options.split()[1] for *_, options in listed(out)}
@@ -179,7 +179,7 @@ def test_one_line_for_what_is_wrong(here, tmp_path, options, text):
 
 
 def test_a_mesh_is_drawn(capsys):
-    mesh(mesh="pipeline=2,tensor=2")
+    mesh(options=Planned(mesh="pipeline=2,tensor=2"))
     rows = [[cell.strip() for cell in line.split("│")[1:-1]] for line in capsys.readouterr().out.splitlines()]
     drawn = {row[0]: row[1:] for row in rows if len(row) == 5}
     assert drawn["block1"] == ["50", "50", "", ""]

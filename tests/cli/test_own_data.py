@@ -166,7 +166,7 @@ def test_a_run_inside_of_its_data_is_no_part_of_them(here, tmp_path):
 def test_running_out_of_memory_is_one_line(here, monkeypatch):
     code, _, err = here("--hidden", 10**7, 10**7)
     assert code == 2 and re.fullmatch(r"mpitrain: too little memory for 100,007,960,000,010 parameters: .*\n", err)
-    monkeypatch.setattr("mpitrain.training.trainer.check_memory", lambda *arguments, **options: None)
+    monkeypatch.setattr("mpitrain.training.trainer.assembly.check_memory", lambda *arguments, **options: None)
     code, _, err = here("--hidden", 10**7, 10**7)
     assert code == 2 and re.fullmatch(r"mpitrain: out of memory.*; use a smaller --batch .*\n", err)
 

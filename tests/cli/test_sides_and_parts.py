@@ -46,8 +46,8 @@ def test_a_resume_on_another_instruction_set_says_so(mpitrain):
     ("arguments", "told"),
     [
         ("--reproducible --strategy adpsgd", "--strategy adpsgd: expected sync with --reproducible"),
-        ("--reproducible --compress topk", "--compress topk: expected none with --reproducible"),
-        ("--reproducible --virtual 3 --algorithm ring", "--algorithm ring is not proved to sum in the fixed tree"),
+        ("--reproducible --compress topk", "--compress topk: expected no compression with --reproducible"),
+        ("--reproducible --virtual 3 --algorithm ring", "not proved to sum in the fixed tree on 3 ranks"),
         ("--reproducible-parts 4", "--reproducible-parts 4: expected --reproducible with it"),
         ("--reproducible --reproducible-parts 0", "--reproducible-parts 0: expected 1 to 65536"),
         ("--experts 4", "--experts 4: expected --model gpt with it"),

@@ -122,7 +122,7 @@ def test_a_seed_draws_the_same_trials_in_every_version():
         ("seed=1,2 --trials 0", "--trials 0: expected 1 to 10,000"),
         ("seed=1 --ranks-per-trial 0", "--ranks-per-trial 0: expected 1 or more"),
         ("seed=1 --ranks-per-trial 2", "--ranks-per-trial 2: expected at most the 1 of this job; start more ranks"),
-        ("lr=0.1,-1", "lr=-1: --lr -1.0: expected a number above 0"),
+        ("lr=0.1,-1", "lr=-1: --lr -1.0: expected 0 or more"),
         ("freeze=fc1,fc9", "freeze=fc9: "),
         ("model=mlp,gpt --data fashion", "model=gpt: "),
         ("mesh=data=2,data=3 --virtual 4 --ranks-per-trial 2", "mesh=data=3: "),
@@ -284,7 +284,7 @@ def test_run_and_submit_check_it_first(here, monkeypatch):
     monkeypatch.setenv("HOME", ".")
     for command in ("run", "submit"):
         code, _, err = here(command, "--dry-run", "sweep", "--vary", "lr=1,-1", "--folder", "F")
-        assert (code, err) == (2, "mpitrain: lr=-1: --lr -1.0: expected a number above 0\n")
+        assert (code, err) == (2, "mpitrain: lr=-1: --lr -1.0: expected 0 or more\n")
     _, script, _ = here("submit", "--dry-run", "--nodes", 2, "sweep", "--folder", "my F", "--vary", "hidden=8,8 4")
     assert "run=${1:-'my F'}\n" in script and "--job-name=sweep\n" in script and "scontrol requeue" in script
     assert """ -m mpitrain run sweep --folder "$run" --vary 'hidden=8,8 4' --preflight &""" in script

@@ -31,10 +31,10 @@ def test_a_run_is_a_run_as_usual(mpitrain, tmp_path):
         (["--virtual", "0"], "--virtual 0: expected 1 or more"),
         (["--network", "cluster"], "--network cluster: expected --virtual and a number of ranks with it"),
         (["--trace", "t.json"], "--trace t.json: expected --virtual and a number of ranks with it"),
-        (["--virtual", "2", "--engine", "mpi"], "--engine mpi: expected none with --virtual"),
+        (["--virtual", "2", "--engine", "mpi"], "--engine mpi: expected none with --virtual 2"),
         (
             ["--virtual", "2", "--algorithm", "library"],
-            "--algorithm library: expected one of our algorithms: the MPI library cannot run on virtual ranks",
+            "--algorithm library: expected one of our algorithms with --virtual 2: the MPI library cannot run on virtual ranks",
         ),
         (
             ["--virtual", "65", "--network", "torus"],

@@ -261,7 +261,7 @@ def test_predict_refuses_other_inputs_on_each_rank():
 def test_a_program_with_logging_gets_the_messages_there(tmp_path, caplog, capsys):
     fit(trainer(epochs=1), tmp_path)
     fit(trainer(epochs=2, lr=0.01), tmp_path)
-    changed = "the learning rate has changed from 0.05 to 0.01; the run continues with that"
+    changed = "lr=0.05 has changed to lr=0.01; the run continues with that"
     assert caplog.record_tuples == [
         ("mpitrain", logging.WARNING, f"{tmp_path}/checkpoints/4: {changed}"),
         ("mpitrain", logging.INFO, f"{tmp_path} continues at step 4 of 8"),

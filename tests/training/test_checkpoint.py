@@ -9,7 +9,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from refusals import refused
 
 from mpitrain import virtual
 from mpitrain.data import Form
@@ -22,7 +21,8 @@ from mpitrain.training.command.train import train
 from mpitrain.training.store.checkpoint import Origin, Weights, Writer, newest, newest_in
 from mpitrain.training.store.run_folder import RunFolder
 
-ORIGIN = Origin(7, 3, 2, "lr = 0.1\nseed = 3\n", Form("images", (2, 2, 1), 10, mean=(0.5,), deviation=(2.0,)))
+DESCRIPTION = {"caller": "command", "options": {"lr": 0.1, "seed": 3}}
+ORIGIN = Origin(7, 3, 2, DESCRIPTION, Form("images", (2, 2, 1), 10, mean=(0.5,), deviation=(2.0,)))
 KILLS = int(os.environ.get("KILLS", "20"))
 
 
@@ -99,14 +99,6 @@ def test_the_one_before_a_damaged_one_is_taken(tmp_path, capfd, told):
     flip(next((run.checkpoints / "3").glob("0-*.safetensors")))
     with pytest.raises(UsageError, match="; no other checkpoint is there: start a new run"):
         newest(SoloWorld(), run)
-
-
-def test_a_configuration_that_has_changed_is_refused():
-    ORIGIN.check("lr = 0.1\nseed = 3\n")
-    assert refused(ORIGIN.check, "lr = 0.1\nseed = 4\n") == (
-        "the run was saved with other options: expected seed = 3, found seed = 4; omit what differs, or start a new "
-        "run in another folder"
-    )
 
 
 def test_killed_while_writing_the_newest_whole_one_loads(tmp_path):

@@ -1,6 +1,7 @@
 """A network and data of one's own: what `fit` continues, what it refuses, and what is wrong with data."""
 
 import json
+import re
 from dataclasses import replace
 from functools import partial
 
@@ -53,16 +54,18 @@ def test_it_continues_where_it_stopped(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("change", "told"),
     [
-        ({"freeze": "0"}, "2 frozen parameters"), ({"groups": [ParameterGroup("0", 2)]}, "groups"),
-        ({"width": 9}, "a network of 47 parameters"),
-        ({"activation": Tanh()}, "a network of "),
-        ({"optimiser": partial(SGD, momentum=0)}, r"SGD\(momentum=0, "), ({"global_batch": 60}, "global batch 60"),
+        ({"freeze": "0"}, "freeze=None, found freeze=['0']"),
+        ({"groups": [ParameterGroup("0", 2)]}, "groups=[], found groups=[[['0'], 2.0, None]]"),
+        ({"width": 9}, "outputs=8 in layer 0, found outputs=9 in layer 0"),
+        ({"activation": Tanh()}, "ReLU as layer 1, found Tanh as layer 1"),
+        ({"optimiser": partial(SGD, momentum=0)}, "momentum=0.9 in the optimiser, found momentum=0 in the optimiser"),
+        ({"global_batch": 60}, "global_batch=50, found global_batch=60"),
     ],
 )  # fmt: skip
 def test_another_run_is_not_continued(tmp_path, change, told):
     fit(trainer(), tmp_path / "run")
-    expected = f"run holds another run, with .*; this one has {told}.*: choose another folder"
-    with pytest.raises(UsageError, match=expected):
+    expected = f"run holds another run: it was saved with {told}; undo that change, or choose another folder"
+    with pytest.raises(UsageError, match=re.escape(expected)):
         fit(trainer(**change), tmp_path / "run")
 
 
@@ -77,7 +80,7 @@ def test_the_metrics_of_a_run_that_never_saved_itself_are_forgotten(tmp_path):
     [
         ({"samples": disc(0.5)}, "the data have changed since"),
         ({"samples": disc(0.81)}, "the data have changed since"),
-        ({"lr": 0.1}, "the learning rate has changed from 0.3 to 0.1"),
+        ({"lr": 0.1}, "lr=0.3 has changed to lr=0.1"),
     ],
 )
 def test_other_data_or_another_rate_need_steps_that_are_left(tmp_path, capsys, change, told):

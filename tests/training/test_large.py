@@ -28,7 +28,7 @@ from mpitrain.training.trainer.state import load_state, state_of
 
 POINTS = np.random.default_rng(0).normal(size=(20, 600)).astype(np.float32)
 SAMPLES = Features("points", 3, POINTS[:10], np.arange(10) % 3, POINTS[10:], np.arange(10) % 3)
-ORIGIN = Origin(1, 1, 1, "", None)
+ORIGIN = Origin(1, 1, 1, {}, None)
 
 
 @pytest.fixture(autouse=True)

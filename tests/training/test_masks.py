@@ -154,7 +154,7 @@ def test_a_stream_that_cannot_work_is_refused():
 
     with pytest.raises(UsageError, match=r"^stream: the stages of a pipeline have different batches in step 1"):
         virtual.run(partial(program, stages=2), 2)
-    with pytest.raises(UsageError, match=r"^ParameterServer: expected a synchronous strategy for a Stream"):
+    with pytest.raises(UsageError, match=r"^strategy=ParameterServer: expected a synchronous strategy for a Stream"):
         virtual.run(partial(program, stages=1, strategy=strategy_named("server")), 2)
 
 

@@ -7,6 +7,7 @@ import json
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import zip_longest
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from mpitrain.training.description.fields import OnResume
@@ -40,7 +41,7 @@ class Change(NamedTuple):
 def stored(run: Description) -> dict[str, Any]:
     """Return what a checkpoint stores of a run."""
     options = {
-        name: value
+        name: value.absolute() if isinstance(value, Path) else value  # as config.toml has it
         for name, value in run.options.values().items()
         if value not in (None, ()) and OPTIONS[name].resume not in (OnResume.LOCAL, OnResume.ASKED_ANEW)
     }
