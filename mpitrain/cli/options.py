@@ -4,6 +4,7 @@ import os
 import re
 from collections.abc import Sequence
 from dataclasses import fields, replace
+from functools import cache
 from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
@@ -114,24 +115,48 @@ def train_options(arguments: Sequence[str]) -> Asked:
     return Asked(checked_options(given.get("options", Config()), resume or folder)[0], resume, folder)
 
 
-def check_ranks_of_job(asked: Asked, nodes: str, ranks_per_node: int | None) -> None:
-    """Raise `UsageError` unless the training can run on every number of `nodes` that SLURM may give to its job.
+def check_ranks_of_job(
+    trainings: Sequence[Asked], nodes: str, ranks_per_node: int | None, ranks_per_trial: int | None = None
+) -> None:
+    """Raise `UsageError` unless each training can run on every number of `nodes` that SLURM may give to its job.
 
-    If `ranks_per_node` is left to the nodes, some number of them must do.
+    If `ranks_per_node` is left to the nodes, some number of them must do. With `ranks_per_trial`, the trainings are the
+    trials of a sweep, and each gets so many ranks of the job.
     """
-    counts, faults = _node_counts(nodes), []
+
+    @cache
+    def fault_on(ranks: Ranks) -> UsageError | None:
+        for config, resume, folder in trainings:
+            in_one_process = config.virtual is not None and ranks.size == 1
+            try:
+                without_obsolete(config, resume or folder, Ranks(config.virtual or 1) if in_one_process else ranks)
+            except UsageError as error:
+                return error if ranks_per_trial is None else UsageError(f"{config.name}: {error}")
+        return None
+
+    def fault_of_job(count: int, per_node: int) -> UsageError | None:
+        size = count * per_node
+        if ranks_per_trial is None:
+            return fault_on(Ranks(size, count > 1))
+        if size < ranks_per_trial:
+            is_virtual = size == 1 and trainings[0].config.virtual is not None
+            return None if is_virtual else UsageError(f"--ranks-per-trial {ranks_per_trial}: expected at most {size}")
+        working = size - size % ranks_per_trial  # in groups of neighbours, which may reach beyond the first node
+        return fault_on(Ranks(ranks_per_trial, working > per_node and per_node % ranks_per_trial != 0))
+
+    if ranks_per_trial is not None and (fault := fault_on(Ranks(ranks_per_trial))):
+        raise UsageError(f"--ranks-per-trial {ranks_per_trial}: {fault}")
+    counts, lines = _node_counts(nodes), []
     for per_node in range(1, MOST_RANKS_PER_NODE + 1) if ranks_per_node is None else [ranks_per_node]:
-        try:
-            for count in counts:
-                without_obsolete(asked.config, asked.resume or asked.folder, Ranks(count * per_node, count > 1))
+        found = next(((count, fault) for count in counts if (fault := fault_of_job(count, per_node))), None)
+        if found is None:
             return
-        except UsageError as error:
-            faults.append(
-                f"--nodes {nodes}: on {count} of them with {per_node} rank{'s' * (per_node > 1)} each, {error}"
-            )
-            if not isinstance(error, Conflict) or error.rule.other not in (MISSING_RANKS, OTHER_RANKS):
-                break  # more ranks cannot help
-    raise UsageError(faults[0])
+        count, fault = found
+        lines.append(f"--nodes {nodes}: on {count} of them with {per_node} rank{'s' * (per_node > 1)} each, {fault}")
+        wants_more = isinstance(fault, Conflict) and fault.rule.other in (MISSING_RANKS, OTHER_RANKS)
+        if not wants_more and ranks_per_trial is None:
+            break
+    raise UsageError(lines[0])
 
 
 def _node_counts(nodes: str) -> list[int]:

@@ -7,10 +7,9 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
-from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 from cyclopts import Parameter
 
@@ -41,6 +40,24 @@ VARIABLES = {"time": "SBATCH_TIMELIMIT", "array": "SBATCH_ARRAY_INX"}
 
 OF_THE_SITE = ("SLURM_CONF", "SLURM_CLUSTERS", "SLURM_JWT", "SLURM_TIME_FORMAT")
 """SLURM's variables that say nothing of the job that we may be in."""
+
+
+class Training(NamedTuple):
+    """What a job trains.
+
+    Attributes:
+        arguments: Its options, without its folder.
+        folder: That folder.
+        name: The name of the job, unless one is given.
+        runs: What the options mean: to each task of an array, or to each trial of a sweep.
+        ranks_per_trial: Those of a sweep; else None.
+    """
+
+    arguments: tuple[str, ...]
+    folder: Folder
+    name: str
+    runs: Sequence[Asked]
+    ranks_per_trial: int | None = None
 
 
 def submit(
@@ -105,20 +122,20 @@ def submit(
     if (command := as_command(arguments)[1])[:1] == ("exec",):
         training, folder, name = None, None, _name_of_program(command)
     else:
-        arguments, training, folder = _training(arguments, swept, bool(gpus_per_node), preflight)
-        name = str(training.config.name)
+        training = _training(arguments, swept, bool(gpus_per_node), preflight)
+        arguments, folder, name = training.arguments, training.folder, training.name
         if any(argument.partition("=")[0] == "--name" for argument in arguments):
             typed.setdefault("job-name", name)
     job = _job(name, typed, arguments, folder, ranks_per_node or gpus_per_node, swept)
     if training is not None:
-        check_ranks_of_job(training, str(job.options["nodes"]), job.ranks_per_node)
+        check_ranks_of_job(training.runs, str(job.options["nodes"]), job.ranks_per_node, training.ranks_per_trial)
     text = job.script()
     if dry_run:
         print(text, end="")
         _warn_of_variables(job)
         return 0
     if training is not None:
-        check_data(training)
+        check_data(training.runs[0])
     _tell(job, number := _queued(job, text, ranks_per_node))
     if training is None and "--dry-run" in arguments:
         told = f"job {number} is queued, and its program gets --dry-run; options of submit go before the program"
@@ -137,18 +154,16 @@ def _name_of_program(command: Sequence[str]) -> str:
     return Path(program[0]).stem
 
 
-def _training(
-    arguments: Sequence[str], swept: Swept | None, on_gpus: bool, preflight: bool
-) -> tuple[tuple[str, ...], Asked, Folder]:
-    """Return the options of the training without its folder, what they mean, and the folder."""
+def _training(arguments: Sequence[str], swept: Swept | None, on_gpus: bool, preflight: bool) -> Training:
+    """Return what a job with these options of `train` or `sweep` trains."""
     given = list(arguments)
     if on_gpus and not any(argument.startswith("--device") for argument in arguments):
         given += ["--device", "cuda"]
     if given[:1] == ["sweep"]:
         return _sweep(given, swept, preflight)
     tasks = [[]] if swept is None else [[f"--{swept.option}", value] for value in swept.checked]
-    options, *_ = [train_options([*given, *own]) for own in tasks]
-    config = options.config
+    runs = [train_options([*given, *own]) for own in tasks]
+    options, config = runs[0], runs[0].config
     folder = Folder("--folder", shlex.quote(f"{config.run_dir}/{config.name}-") + (JOB if swept is None else TASK))
     for name, path in (("--folder", options.folder), ("--resume", options.resume)):
         if path is not None:
@@ -156,19 +171,21 @@ def _training(
                 raise UsageError("--array: expected no --resume with it; --folder starts or continues each of its runs")
             own = "" if swept is None else "-$SLURM_ARRAY_TASK_ID"
             folder, given = Folder(name, shlex.quote(str(path)) + own), _without(given, name)
-    return (*given, *["--preflight"] * (preflight and "--preflight" not in given)), options, folder
+    words = (*given, *["--preflight"] * (preflight and "--preflight" not in given))
+    return Training(words, folder, str(config.name), runs)
 
 
-def _sweep(given: list[str], swept: Swept | None, preflight: bool) -> tuple[tuple[str, ...], Asked, Folder]:
-    """Return what `_training` does for a sweep: its first trial stands for the training, under the sweep's name."""
+def _sweep(given: list[str], swept: Swept | None, preflight: bool) -> Training:
+    """Return what a job with these options of `sweep` trains."""
     from mpitrain.cli.sweep import sweep_options
 
     if swept is not None:
         raise UsageError(f"--array: expected none with sweep; use --vary {swept.option}=... instead")
-    sweep, first = sweep_options(given[1:])
+    sweep, _ = sweep_options(given[1:])
     words = (*_without(given, "--folder"), *["--preflight"] * (preflight and "--preflight" not in given))
-    named = first._replace(config=replace(first.config, name=sweep.job.name))
-    return words, named, Folder("--folder", shlex.quote(str(sweep.folder.path)))
+    trials = [Asked(trial.config, None, trial.folder) for trial in sweep.trials]
+    folder = Folder("--folder", shlex.quote(str(sweep.folder.path)))
+    return Training(words, folder, str(sweep.job.name), trials, sweep.ranks_per_trial)
 
 
 def _without(arguments: Sequence[str], name: str) -> list[str]:

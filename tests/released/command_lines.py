@@ -32,6 +32,8 @@ def options_of(command):
         count, several = argument.token_count()
         for name in argument.names:
             yield f"{command} {name}{' VALUE' * count}"
+            if count and argument.is_flag():  # the parser counts a value for `bool | None`, but needs none
+                yield f"{command} {name}"
             if several:
                 yield f"{command} {name} VALUE ..."
             if name == argument.names[0]:

@@ -198,7 +198,8 @@ class Config(Options):
         )
         if self.chosen is not None and self.mesh != AUTO:  # a run of --mesh auto continues on a given mesh
             config = replace(config, chosen=None, memory=None, network=config.network if self.virtual else None)
-        config.check()
+        is_known = self.entry is not UNFETCHED  # else the model's family may have a larger batch
+        replace(config, global_batch=config.global_batch if is_known else self.global_batch).check()
         defaults: dict[str, Any] = {name: getattr(Config, name) for name in unused_options(recipe.optimiser)}
         if self.mesh == AUTO:  # what is not given is left to the planner
             defaults |= {"shard": self.shard, "microbatches": self.microbatches or None, "pipeline": self.pipeline}

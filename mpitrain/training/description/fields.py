@@ -64,7 +64,7 @@ class Declaration(NamedTuple):
     Attributes:
         help: What `--help` says.
         heading: The group in which `--help` shows it.
-        ranges: What a value must be. None, which stands for a value that was not given, is always allowed.
+        ranges: What a value must be. None is allowed if it is the default.
         choices: The names that it takes, if it takes only some.
         resume: Whether a resume may change it.
         keyword: Whether `Trainer` takes it as a keyword of this name.

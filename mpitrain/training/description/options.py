@@ -83,6 +83,7 @@ FACTOR = r"\d{1,9}:0*[1-9]\d*(\.\d+)?"
 MESH = Range(f"sizes such as data=2,tensor=2, of the sides {', '.join(SIDES)}", _is_mesh)
 SLOW = Range("a rank and a factor of 1 or more, such as 1:4.0", re.compile(f"{FACTOR}(,{FACTOR})*").fullmatch)
 PERIOD = Range("steps such as 500, or a time such as 30s, 10m or 2h", re.compile(r"0*[1-9]\d{0,8}[smh]?").fullmatch)
+SEED = Range("0 or more", lambda seed: min(seed if isinstance(seed, tuple | list) else [seed]) >= 0)  # as in NumPy
 FOLDER_NAME = Range("a name without /", lambda name: name not in ("", ".", "..") and "/" not in name)
 IMAGE_SIZE = Range(
     "a side, or height and width, of 1 to 16384",
@@ -247,7 +248,7 @@ class Options(DataOptions, Subject):
     augment: bool | None = option(DATA, None, "Shift and mirror the images at random in training.")
     batch: int | None = option(DATA, None, "Samples for each rank in each step.", POSITIVE, alias="--batch-size")
     global_batch: int | None = option(
-        DATA, None, "Samples of all ranks together in each step, instead of --batch.", POSITIVE, keyword=True
+        DATA, None, "Samples of all ranks together in each step, instead of --batch.", POSITIVE, WHOLE, keyword=True
     )
     microbatches: int | None = option(
         DATA,
@@ -257,6 +258,7 @@ class Options(DataOptions, Subject):
         "time. Default: 1, and 4 for each stage of a pipeline if there are enough samples; for a published model, "
         "enough to have at most 2,048 tokens in each.",
         POSITIVE,
+        WHOLE,
         resume=FREE,
         keyword=True,
     )
@@ -363,7 +365,7 @@ class Options(DataOptions, Subject):
         DATA,
         0,
         "Seed of the initial values and of the order of samples. `--seed array`: the job's number in its SLURM array.",
-        NOT_NEGATIVE,
+        SEED,
         keyword=True,
     )
     device: str = option(

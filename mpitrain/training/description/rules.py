@@ -16,7 +16,7 @@ from mpitrain.models import Recipe
 from mpitrain.models.published.hub import TESTED
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.mesh import misfit, shown
-from mpitrain.training.description.options import AUTO, OPTIONS
+from mpitrain.training.description.options import AUTO, OPTIONS, Options
 from mpitrain.training.description.run import Description
 
 Test = Callable[[Description], object]
@@ -67,11 +67,21 @@ class Rule(NamedTuple):
         text = self.expected if isinstance(self.expected, str) else self.expected(run)
         for name in OPTIONS:
             text = text.replace(f"{{--{name}}}", run.spelled(name, True) if name in SWITCHES else run.named(name))
+        for values, classes in IN_PROGRAMS.items():
+            text = text.replace(f"{{{values}}}", values if run.caller == "command" else classes)
         cause = self.other if self.blamed is self.head else self.head
         return f"{self.blamed.named_in(run)}: expected {text.replace('{it}', cause.named_in(run))}"
 
 
 SWITCHES = ("reproducible",)
+
+IN_PROGRAMS = {
+    "own": "DataParallel",
+    "none or optimiser": "DataParallel or ShardedOptimiser",
+    "local": "BatchNorm",
+    "--mesh pipeline=2": "mesh='pipeline=2'",
+}
+"""What a program writes for the words of the command line that a message has in braces."""
 
 
 class Conflict(UsageError):
@@ -304,8 +314,8 @@ RULES = (
     excludes(GRAPHS, MODEL_SIDES, "data parallel ranks alone with {it}"),
     excludes(GRAPHS, PLANNED, "none with {it}"),
     excludes(GRAPHS, RECOMPUTE, "none with {it}, which records the plain pass", tolerated=True),
-    excludes(GRAPHS, SHARDED_GRADIENTS, "none or optimiser with {it}"),
-    excludes(GRAPHS, SUMMED_STATISTICS, "local with {it}: a graph cannot sum over ranks between its layers"),
+    excludes(GRAPHS, SHARDED_GRADIENTS, "{none or optimiser} with {it}"),
+    excludes(GRAPHS, SUMMED_STATISTICS, "{local} with {it}: a graph cannot sum over ranks between its layers"),
     excludes(SHARED, GPU, "cpu with {it}"),
     excludes(SHARED, ALGORITHM, "auto with {it}, which sends no gradients"),
     excludes(SHARED, SHARD, "none with {it}, which divides the same"),
@@ -322,9 +332,9 @@ RULES = (
     excludes(OWN_PACE, MODEL_SIDES, "data parallel ranks alone with {it}, each of which goes at its own pace"),
     needs(OWN_PACE, STREAM, "a synchronous strategy for {it}, or Samples"),
     needs(MEMORY, NOT_PLANNED, "{--mesh} auto with it"),
-    needs(SCHEDULE, NO_PIPELINE, "{--mesh} pipeline=2 or more with it", tolerated=True),
+    needs(SCHEDULE, NO_PIPELINE, "{--mesh pipeline=2} or more with it", tolerated=True),
     excludes(
-        PIPELINE, SHARDED_GRADIENTS, "none or optimiser with {it}, whose microbatches would each send all gradients"
+        PIPELINE, SHARDED_GRADIENTS, "{none or optimiser} with {it}, whose microbatches would each send all gradients"
     ),
     excludes(TENSOR, MUON, "another optimiser with {it}, since it needs whole matrices; or a mesh without tensor"),
     excludes(SEQUENCE, OWN_MODELS, "sync with {it}, since the parts of a sequence need one model"),
@@ -342,7 +352,7 @@ RULES = (
     ),
     excludes(REPRODUCIBLE, COMPRESS, "no compression with {it}: each rank would round its own gradient"),
     excludes(REPRODUCIBLE, STRATEGY, "sync with {it}: the results of others depend on the ranks"),
-    excludes(REPRODUCIBLE, SHARED, "own with {it}"),
+    excludes(REPRODUCIBLE, SHARED, "{own} with {it}"),
     excludes(REPRODUCIBLE, GPU, "cpu with {it}: no order of the sums is fixed on GPUs"),
     excludes(REPRODUCIBLE, INNER_SIDES, "only data and pipeline ranks with {it}: others split the sums of a sample"),
     needs(REPRODUCIBLE, STREAM, "Samples with it, found {it}, which is another on each rank"),
@@ -379,7 +389,7 @@ def check_ranges(run: Description) -> None:
     """Raise `UsageError` for the first option whose value is outside its range."""
     for name, declaration in OPTIONS.items():
         value = getattr(run.options, name)
-        for allowed in () if value is None else declaration.ranges:
+        for allowed in () if value is None and getattr(Options, name) is None else declaration.ranges:
             if not allowed.has(value):
                 raise UsageError(f"{run.spelled(name, value)}: expected {allowed.expected}")
 

@@ -59,14 +59,16 @@ class Exchange(NamedTuple):
     @classmethod
     def of(cls, making: Callable[..., Any], made: object = None) -> "Exchange":
         """Describe the strategy that `making` makes. Once it is `made`, its own attributes count."""
-        kind = unwrapped(making)[0]
+        kind, arguments = unwrapped(making)
         known = kind if made is None else made
+        parameters = inspect.signature(kind).parameters
+        passes_on = "algorithm" in arguments and any(one.kind is one.VAR_KEYWORD for one in parameters.values())
         return cls(
             getattr(kind if made is None else type(made), "__name__", type(kind).__name__),
             getattr(known, "alike", True) and not getattr(known, "of_own_samples", False),
             bool(getattr(known, "own_pace", False)),
             bool(getattr(known, "keeps_gradients", True)),
-            "algorithm" in inspect.signature(making).parameters,
+            "algorithm" in parameters or passes_on,
         )
 
 

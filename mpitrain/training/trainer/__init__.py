@@ -94,7 +94,8 @@ class Trainer:
         samples: The data: `Samples`, or a `Stream`.
         optimiser: A class of `mpitrain.optim`. For other settings: `functools.partial(AdamW, weight_decay=0.1)`.
         strategy: How replicas learn from each other: a class of `mpitrain.parallel`, or a name such as "local".
-        lr: The learning rate; or a function of the step, from 0, and of the number of steps.
+        lr: The learning rate; or a function of the step, from 0, and of the number of steps. `fit` also calls it for
+            some steps ahead, to know the schedule: so a call must change nothing.
         global_batch: The samples of all ranks together in one step. Omit it for a `Stream`.
         epochs: Passes over the samples.
         steps: End after this many steps, if that is earlier. The schedule of the learning rate stays the same.
@@ -155,7 +156,7 @@ class Trainer:
         self._run, self.passes, samples, shown, self.positions = assemble(world, run, given)
         self._given = given._replace(samples=None, initial=None)  # which may be large
         self.world, self.model, self.options = world, given.model, run.options
-        self.seed, self.precision, self.slowdown = run.options.seed, run.options.precision, given.slowdown
+        self.seed, self.precision, self.slowdown = run.options.seed, run.options.precision, float(given.slowdown)
         self.mesh, self.together = self.passes.mesh, self.passes.together
         self.replica, self.strategy = self.passes.replica, self.passes.strategy
         self.partition, self.device, self.update = self.replica.partition, self.replica.device, self.strategy.update
@@ -256,7 +257,7 @@ class Trainer:
             loss=loss,
             score=self.task.score.of(loss, exchanged.score_sum / (batch.targets or 1)),
             samples=batch.samples,
-            lr=lr,
+            lr=float(lr),
             begun=self.passes.clock.begun,
             ended=self.world.now(),
             exchanged=exchanged._replace(overlapped=overlapped),
@@ -456,7 +457,7 @@ def _sampled(lr: Callable[[int], float], steps: int) -> tuple[float | None, tupl
     """Return the highest learning rate at some steps of a run, and each as a share of it, unless all are equal."""
     try:
         rates = [float(lr(int(step))) for step in np.linspace(0, steps - 1, SCHEDULE_POINTS).round()]
-    except (LookupError, ValueError, ArithmeticError):  # it may be made for the steps that are taken, not for all
+    except Exception:  # it may be made only for the steps that are taken; a fault in those shows there
         return None, ()
     highest = max(rates)
     return highest, () if highest == min(rates) or not highest else tuple(round(one / highest, 4) for one in rates)

@@ -105,9 +105,13 @@ def translated(given: Ingredients, keywords: Mapping[str, Any]) -> tuple[Descrip
         meant = "".join(f"; did you mean {near!r}?" for near in get_close_matches(name, KEYWORDS, 1))
         raise TypeError(f"Trainer() got an unexpected keyword argument {name!r}{meant}")
     _check_task_and_samples(given.task, given.samples, keywords["global_batch"])
+    if given.lr is None:
+        raise TypeError("lr=None: expected a number, or a function of the step and the number of steps")
     mesh, freeze = keywords["mesh"], keywords["freeze"] or ()
     given = given._replace(**{name: keywords[name] for name in OBJECTS})
-    given = given._replace(mesh=mesh if isinstance(mesh, Mesh) else None)
+    given = given._replace(
+        mesh=mesh if isinstance(mesh, Mesh) else None, groups=tuple(given.groups or ()), decays=given.decays or "all"
+    )
     values = {name: _plain(value) for name, value in keywords.items() if name not in OBJECTS}
     values |= _of_strategy(given.strategy) | {
         "data": name_of(given.samples),

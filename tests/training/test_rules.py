@@ -1,0 +1,365 @@
+"""What goes together: every rule and every range, through the command line and through `Trainer`.
+
+A new rule needs one line in `EXAMPLES`.
+"""
+
+import json
+import math
+import re
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+import pytest
+
+from mpitrain import Network, Trainer, fit, nn, virtual
+from mpitrain.cli.options import train_options
+from mpitrain.data import Features, Stream
+from mpitrain.device import find
+from mpitrain.engines.devices.transport import reach_devices
+from mpitrain.engines.solo import SoloWorld
+from mpitrain.errors import UsageError
+from mpitrain.models import CLASSES
+from mpitrain.optim import Muon, ParameterGroup
+from mpitrain.parallel import SHARDED, DataParallel, SharedWeights, strategy_named
+from mpitrain.parallel.mesh import SIDES
+from mpitrain.training.command.train import train
+from mpitrain.training.description import rules
+from mpitrain.training.description.fields import flag
+from mpitrain.training.description.options import OPTIONS
+from mpitrain.training.description.run import OF_THE_STRATEGY
+
+POINTS = np.random.default_rng(0).uniform(-1, 1, (40, 2)).astype(np.float32)
+LABELS = (POINTS[:, 0] > 0).astype(np.int64)
+SAMPLES = Features("signs", 2, POINTS[8:], LABELS[8:], POINTS[:8], LABELS[:8])
+
+# Options of the command line.
+LLAMA = "--model tiny/llama --data signs.npz"
+ON_GPU = "--device emulated --graphs"
+TINY = "--data signs.npz --hidden 4 4 --global-batch 8"
+
+# Arguments of `Trainer`, and those of `trained`.
+GPU = {"device": "emulated"}
+GRAPHED = GPU | {"graphs": True}
+SAME_BITS = {"reproducible": True}
+STREAM = {"samples": Stream(lambda step: (POINTS, LABELS), 2, held_out=(POINTS, LABELS)), "global_batch": None}
+OWN_LOSS = CLASSES._replace(loss=lambda *arguments, **options: CLASSES.loss(*arguments, **options))
+SUMMED = partial(nn.SyncBatchNorm, 4)
+MIXTURE = partial(nn.MixtureOfExperts, 4, 4, 2)
+TOP_K = strategy_named("sync", "topk")
+ROUNDED = strategy_named("sync", "bf16")
+SHARING = {"strategy": SharedWeights}
+STAGES = {"mesh": "pipeline=2", "ranks": 2}
+ALL_SHARDED = {"strategy": SHARDED["parameters"]}
+RING_OF_3 = {"strategy": partial(DataParallel, algorithm="ring"), "ranks": 3}
+
+
+class Example(NamedTuple):
+    """Options of the command line and arguments of `Trainer` that break one rule. Empty: that caller cannot."""
+
+    traits: str
+    command: str
+    program: dict[str, Any]
+
+
+def example(traits, command="", *groups, **keywords):
+    """Return the example for the rule with these two `traits`, named as in rules.py: first its head."""
+    return Example(traits, command, {name: value for group in (*groups, keywords) for name, value in group.items()})
+
+
+def with_ring(strategy):
+    return partial(strategy, algorithm="ring")
+
+
+EXAMPLES = [
+    example("EXPERTS_OPTION NO_GPT", "--experts 2"),
+    example("PER_TOKEN NO_EXPERTS", "--model gpt --experts-per-token 1"),
+    example("PER_TOKEN FEWER_EXPERTS", "--model gpt --experts 2 --experts-per-token 3"),
+    example("LORA BUILT_IN", "--lora 2"),
+    example("FROM_SCRATCH BUILT_IN", "--from-scratch"),
+    example("FROM_SCRATCH LORA", f"{LLAMA} --from-scratch --lora 2"),
+    example("FROM_SCRATCH INIT_WEIGHTS", f"{LLAMA} --from-scratch --init-weights run"),
+    example("PUBLISHED HIDDEN", f"{LLAMA} --hidden 4"),
+    example("PUBLISHED CHANNELS", f"{LLAMA} --channels 4"),
+    example("PUBLISHED SIZE", f"{LLAMA} --size small"),
+    example("CNN MANY_CHANNELS", "--model cnn --channels 2 2 2"),
+    example("REINITIALISE RANDOM_START", "--reinitialise fc1"),
+    example("NESTEROV NO_MOMENTUM", "--nesterov --momentum 0"),
+    example("STREAM GLOBAL_BATCH", "", STREAM, global_batch=8),
+    example("MICROBATCHES SMALLER_BATCH", "--global-batch 8 --microbatches 9", microbatches=9),
+    example("TF32 NO_CUDA", "--precision tf32", precision="tf32"),
+    example("GRAPHS CPU", "--graphs", graphs=True),
+    example("GRAPHS MICROBATCHES", f"{ON_GPU} --microbatches 2", GRAPHED, microbatches=2),
+    example("GRAPHS DROPOUT", f"{ON_GPU} --model gpt --dropout 0.1", GRAPHED, layer=partial(nn.Dropout, 0.1)),
+    example("GRAPHS EXPERTS", f"{ON_GPU} --model gpt --experts 2", GRAPHED, layer=MIXTURE),
+    example("GRAPHS MODEL_SIDES", f"{ON_GPU} --mesh tensor=2", GRAPHED, mesh="tensor=2", ranks=2),
+    example("GRAPHS PLANNED", f"{ON_GPU} --mesh auto"),
+    example("GRAPHS RECOMPUTE", f"{ON_GPU} --recompute", GRAPHED, recompute=True),
+    example("GRAPHS SHARDED_GRADIENTS", f"{ON_GPU} --shard gradients", GRAPHED, strategy=SHARDED["gradients"]),
+    example("GRAPHS SUMMED_STATISTICS", f"-n 2 {ON_GPU} --model wav --channels 2 2", GRAPHED, layer=SUMMED, ranks=2),
+    example("SHARED GPU", "--weights shared --device emulated", GPU, strategy=SharedWeights),
+    example("SHARED ALGORITHM", "--weights shared --algorithm ring", strategy=with_ring(SharedWeights)),
+    example("SHARED SHARD", "--weights shared --shard optimiser"),
+    example("SHARED SEVERAL_NODES", f"--weights shared {TINY} --virtual 9 --network cluster", SHARING, ranks=8),
+    example("COMPRESS SHARED", "--compress bf16 --weights shared"),
+    example("COMPRESS SHARD", "--compress bf16 --shard optimiser"),
+    example("COMPRESS UNUSED_ALGORITHM", "--compress topk --algorithm ring", strategy=with_ring(TOP_K)),
+    example("COMPRESS HALF", "--compress bf16 --precision fp16", strategy=ROUNDED, precision="fp16"),
+    example("TOP_K FP64", "--compress topk --precision fp64", strategy=TOP_K, precision="fp64"),
+    example("STRATEGY SHARED", "--strategy local --weights shared"),
+    example("STRATEGY SHARD", "--strategy local --shard optimiser"),
+    example("STRATEGY UNUSED_ALGORITHM", "--strategy sgp --algorithm ring"),
+    example("OWN_PACE GPU", "--strategy adpsgd --device emulated", GPU, strategy="adpsgd"),
+    example("OWN_PACE MODEL_SIDES", "--strategy server --mesh tensor=2", strategy="server", mesh="tensor=2", ranks=2),
+    example("OWN_PACE STREAM", "", STREAM, strategy="adpsgd", ranks=3),
+    example("MEMORY NOT_PLANNED", "--memory 1G"),
+    example("SCHEDULE NO_PIPELINE", "--pipeline gpipe", pipeline="gpipe"),
+    example("PIPELINE SHARDED_GRADIENTS", "--mesh pipeline=2 --shard parameters", ALL_SHARDED, STAGES),
+    example("TENSOR MUON", "--mesh tensor=2 --optimiser muon", optimiser=Muon, mesh="tensor=2", ranks=2),
+    example("SEQUENCE OWN_MODELS", "--mesh sequence=2 --strategy local", strategy="local", mesh="sequence=2", ranks=2),
+    example("SEQUENCE LOSS_OF_WHOLE_SEQUENCES", "", task=OWN_LOSS, mesh="sequence=2", ranks=2),
+    example("MESH OTHER_RANKS", f"{TINY} --mesh tensor=2 --virtual 5", mesh="tensor=2", ranks=5),
+    example("REPRODUCIBLE COMPRESS", "--reproducible --compress bf16", SAME_BITS, strategy=ROUNDED),
+    example("REPRODUCIBLE STRATEGY", "--reproducible --strategy local", SAME_BITS, strategy="local"),
+    example("REPRODUCIBLE SHARED", "--reproducible --weights shared", SAME_BITS, strategy=SharedWeights),
+    example("REPRODUCIBLE GPU", "--reproducible --device emulated", SAME_BITS, GPU),
+    example("REPRODUCIBLE INNER_SIDES", "--reproducible --mesh tensor=2", SAME_BITS, mesh="tensor=2", ranks=2),
+    example("REPRODUCIBLE STREAM", "", SAME_BITS, STREAM),
+    example("REPRODUCIBLE MORE_RANKS_THAN_PARTS", f"{TINY} --reproducible --virtual 9", SAME_BITS, ranks=9),
+    example("REPRODUCIBLE UNORDERED_ALGORITHM", "--reproducible --algorithm ring --virtual 3", SAME_BITS, RING_OF_3),
+    example("BALANCE REPRODUCIBLE", "--balance --reproducible", SAME_BITS, balance=True),
+    example("BALANCE GRAPHS", f"{ON_GPU} --balance", GRAPHED, balance=True),
+    example("BALANCE OWN_MODELS", "--balance --strategy local", strategy="local", balance=True),
+    example("BALANCE STREAM", "", STREAM, balance=True),
+    example("PARTS NOT_REPRODUCIBLE", "--reproducible-parts 4", reproducible_parts=4),
+    example("SLOW MISSING_RANKS", f"{TINY} --slow 3:2 --virtual 3"),
+    example("NETWORK UNPLANNED_REAL", "--network cluster"),
+    example("TRACE REAL", "--trace trace.json"),
+    example("VIRTUAL ENGINE", "--virtual 2 --engine mpi"),
+    example("VIRTUAL GPU", "--virtual 2 --device emulated"),
+    example("VIRTUAL MPI_LIBRARY", "--virtual 2 --algorithm library"),
+]  # fmt: skip
+
+
+def rule_of(one):
+    head, other = (getattr(rules, name) for name in one.traits.split())
+    (found,) = (rule for rule in rules.RULES if rule.head is head and rule.other is other)
+    return found
+
+
+def examples(caller):
+    return [pytest.param(one, id=one.traits.replace(" ", "-")) for one in EXAMPLES if getattr(one, caller)]
+
+
+def trained(ranks=1, layer=nn.ReLU, device=None, task=CLASSES, samples=SAMPLES, **options):
+    """Train a small network, with a `layer` in its middle, for 3 steps. Return its parameters as bytes."""
+    found = device and find(device)
+
+    def program(host):
+        model = nn.Sequential(fc1=nn.Linear(2, 4), middle=layer(), fc2=nn.Linear(4, 2))
+        keywords = {"lr": 0.5, "global_batch": 8, "device": found} | options
+        with (
+            reach_devices(host, found) if found else nullcontext(host) as world,
+            Trainer(world, model, task, samples, **keywords) as trainer,
+        ):
+            for _ in range(3):
+                trainer.step()
+            return b"".join(array.tobytes() for _, array in trainer.weights())
+
+    nodes_of_four = Network.nodes(4, (1e-6, 1e-10), (1e-5, 1e-9), 1e-10)
+    return program(SoloWorld()) if ranks == 1 else virtual.run(program, ranks, nodes_of_four).results[0]
+
+
+@pytest.fixture
+def said(monkeypatch):
+    """The messages that rules have made, each with its rule."""
+    found, message = {}, rules.Rule.message
+
+    def noted(rule, run):
+        found[text := message(rule, run)] = rule
+        return text
+
+    monkeypatch.setattr(rules.Rule, "message", noted)
+    return found
+
+
+@pytest.fixture
+def command(here, tmp_path):
+    """Runs the command line in a folder with small data. A first "-n 2" stands for a launcher."""
+    np.savez(tmp_path / "signs.npz", x=POINTS, y=LABELS)
+
+    def run(text):
+        words = ["--progress", "none", *text.split()]
+        if words[2] != "-n":
+            return here(*words)
+        config = train_options(words[4:]).config
+        with pytest.raises(UsageError) as refusal:
+            virtual.run(lambda world: train(world, config), int(words[3]))
+        return 2, "", f"mpitrain: {refusal.value}\n"
+
+    return run
+
+
+def test_every_rule_has_an_example():
+    names = {id(value): name for name, value in vars(rules).items() if isinstance(value, rules.Trait)}
+    assert all(id(trait) in names for rule in rules.RULES for trait in rule[:2]), "give each trait a name in rules.py"
+    wanted = [f"{names[id(rule.head)]} {names[id(rule.other)]}" for rule in rules.RULES]
+    missing = [traits for traits in wanted if traits not in {one.traits for one in EXAMPLES}]
+    lines = "".join(f'\n    example("{traits}", "--options", keyword=value),' for traits in missing)
+    assert not missing, f"add to EXAMPLES in {Path(__file__).name}:{lines}"
+    assert all(one.command or one.program for one in EXAMPLES)
+
+
+@pytest.mark.parametrize("one", examples("command"))
+def test_the_command_line_refuses(command, said, tmp_path, one):
+    code, _, err = command(one.command)
+    message, rule = err.removeprefix("mpitrain: ").removesuffix("\n"), rule_of(one)
+    assert code == 2 and said.get(message) is rule, err
+    assert message.startswith(flag(rule.blamed.option)) and "\n" not in message
+    keywords = "|".join(OPTIONS.keys() - SIDES)
+    assert not re.search(rf"[`{{}}]|\b({keywords})=", message)
+    assert not (tmp_path / "runs").exists()
+
+
+@pytest.mark.parametrize("one", examples("program"))
+def test_a_trainer_refuses_or_warns(said, caplog, one):
+    rule = rule_of(one)
+    if rule.tolerated:
+        assert np.isfinite(np.frombuffer(trained(**one.program), np.float32)).all()
+        (warning,) = caplog.messages
+        message = warning.removesuffix("; the training goes on")
+    else:
+        with pytest.raises(UsageError) as refusal:
+            trained(**one.program)
+        message = str(refusal.value)
+    assert said.get(message) is rule, message
+    assert not re.search(r"--\w|[`{}]|= ", message)
+    if rule.blamed.words is None:
+        assert message.startswith("strategy=" if rule.blamed.option in OF_THE_STRATEGY else f"{rule.blamed.option}=")
+
+
+@pytest.mark.parametrize(
+    ("traits", "to_a_command", "to_a_program"),
+    [
+        (
+            "GRAPHS SHARDED_GRADIENTS",
+            "--shard gradients: expected none or optimiser with --graphs",
+            "strategy=ShardedGradients: expected DataParallel or ShardedOptimiser with graphs=True",
+        ),
+        (
+            "PARTS NOT_REPRODUCIBLE",
+            "--reproducible-parts 4: expected --reproducible with it",
+            "reproducible_parts=4: expected reproducible=True with it",
+        ),
+    ],
+)
+def test_a_message_is_in_the_words_of_its_caller(command, traits, to_a_command, to_a_program):
+    (one,) = (one for one in EXAMPLES if one.traits == traits)
+    assert command(one.command)[2] == f"mpitrain: {to_a_command}\n"
+    with pytest.raises(UsageError) as refusal:
+        trained(**one.program)
+    assert str(refusal.value) == to_a_program
+
+
+def test_the_docs_have_the_table_of_the_rules():
+    page = (Path(__file__).parents[2] / "docs/limits.md").read_text()
+    found = re.search(r"^\| option \| does not work with \|\n(\|.*\n)+", page, re.MULTILINE)
+    assert found and found[0] == f"{rules.table()}\n", (
+        "replace the table in docs/limits.md by the output of: "
+        "python -c 'from mpitrain.training.description.rules import table; print(table())'"
+    )
+
+
+# The range of each option.
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "expected"),
+    [
+        ("clip", -1.0, "a number above 0, or 0 for no limit"),
+        ("clip", math.nan, "a number above 0, or 0 for no limit"),
+        ("lr", -0.1, "0 or more"),
+        ("lr", math.nan, "0 or more"),
+        ("lr", math.inf, "a finite number"),
+        ("average", 1.0, "0 or more and less than 1"),
+        ("average", math.nan, "0 or more and less than 1"),
+        ("global_batch", 0, "1 or more"),
+        ("microbatches", -1, "1 or more"),
+        ("epochs", 0, "1 or more"),
+        ("steps", -1, "1 or more"),
+        ("seed", -1, "0 or more"),
+        ("reproducible_parts", 0, "1 to 65536"),
+    ],
+)
+def test_both_refuse_a_value_outside_its_range(command, name, value, expected):
+    assert command(f"{flag(name)}={value}")[::2] == (2, f"mpitrain: {flag(name)} {value}: expected {expected}\n")
+    with pytest.raises(UsageError) as refusal:
+        trained(**{name: value})
+    assert str(refusal.value) == f"{name}={value}: expected {expected}"
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("precision", None), ("seed", None), ("average", None), ("clip", "1"), ("global_batch", 8.5), ("lr", None)],
+)
+def test_a_value_of_another_type_is_named(name, value):
+    with pytest.raises((UsageError, TypeError), match=f"^{name}={value!r}: expected "):
+        trained(**{name: value})
+
+
+def test_a_clip_of_0_is_no_limit(command, tmp_path):
+    assert trained(clip=0) == trained(clip=math.inf) == trained() != trained(clip=0.1)
+    hashes = {}
+    for name, clip in (("zero", "--clip 0"), ("none", ""), ("small", "--clip 0.1")):
+        assert command(f"{TINY} --steps 3 --lr 0.5 --folder {name} {clip}")[::2] == (0, "")
+        hashes[name] = json.loads((tmp_path / name / "summary.json").read_text())["parameters_sha256"]
+    assert hashes["zero"] == hashes["none"] != hashes["small"]
+
+
+# What 0.3.0 has trained correctly.
+
+
+def passing_on(*arguments, **options):
+    return DataParallel(*arguments, **options)
+
+
+HALVED = ParameterGroup("fc1", 0.5)
+
+
+@pytest.mark.parametrize(
+    ("odd", "usual"),
+    [
+        (
+            {"global_batch": np.int64(4), "epochs": np.int32(2), "seed": np.uint8(3), "microbatches": np.int64(2)},
+            {"global_batch": 4, "epochs": 2, "seed": 3, "microbatches": 2},
+        ),
+        ({"lr": np.float32(0.5), "average": np.float64(0.5), "clip": np.inf}, {"average": 0.5}),
+        ({"lr": 0}, {"lr": lambda step, steps: 0.0}),
+        ({"steps": 0, "average": 0, "epochs": 1.5, "slowdown": 0}, {}),
+        ({"freeze": None, "decays": None, "mesh": "", "pipeline": None, "graphs": 0, "reproducible": None}, {}),
+        ({"recompute": 1, "reproducible_parts": 8, "mesh": "pipeline=1"}, {}),
+        ({"freeze": {"fc1"}}, {"freeze": "fc1"}),
+        ({"groups": iter([HALVED])}, {"groups": [HALVED]}),
+        ({"seed": (1, 2)}, {"seed": [1, 2]}),
+        ({"global_batch": 1000}, {"global_batch": 32}),
+        ({"microbatches": 9} | SAME_BITS, SAME_BITS),
+        ({"strategy": with_ring(passing_on), "ranks": 3}, RING_OF_3),
+    ],
+)
+def test_odd_values_mean_what_they_meant(odd, usual):
+    assert trained(**odd) == trained(**usual)
+
+
+@pytest.mark.parametrize(
+    "lr", [lambda step, _: [0.1, 0.2][step], lambda step, _: {0: 0.1, 1: np.float32(0.2)}.get(step)]
+)
+def test_a_rate_may_be_known_only_for_the_steps_that_are_taken(tmp_path, lr):
+    model = nn.Sequential(nn.Linear(2, 2))
+    trainer = Trainer(SoloWorld(), model, CLASSES, SAMPLES, lr=lr, global_batch=8, steps=2)
+    assert fit(trainer, tmp_path, progress="none")["steps"] == 2
+
+
+def test_the_batch_of_a_published_model_is_not_guessed():
+    assert train_options(f"{LLAMA} --microbatches 16".split()).config.microbatches == 16
