@@ -34,7 +34,8 @@ def test_a_run_is_a_run_as_usual(mpitrain, tmp_path):
         (["--virtual", "2", "--engine", "mpi"], "--engine mpi: expected none with --virtual 2"),
         (
             ["--virtual", "2", "--algorithm", "library"],
-            "--algorithm library: expected one of our algorithms with --virtual 2: the MPI library cannot run on virtual ranks",
+            "--algorithm library: expected one of our algorithms with --virtual 2: "
+            "the MPI library cannot run on virtual ranks",
         ),
         (
             ["--virtual", "65", "--network", "torus"],
