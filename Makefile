@@ -137,7 +137,7 @@ bench: $(VENV)/installed  ## measure anew what docs/performance.md tells: about 
 	$(if $(ROOT),@$(MAKE) --silent MPI=mpich VENV=.venv-mpich .venv-mpich/installed)
 	$(BIN)/python benchmarks/performance.py $(ARGS)
 
-gpu-check:  ## all that only a GPU can tell, with PYTHON=python3 as it is; writes docs/gpu-results.md
+gpu-check:  ## all that only a GPU can tell, with PYTHON=python3 as it is; writes its results into docs/gpu.md
 	$(PYTHON) benchmarks/gpu_check $(ARGS)
 
 clean:  ## remove the environments and what tools left behind

@@ -1,9 +1,9 @@
 """All that only a GPU can tell, in 12 minutes and one table: python benchmarks/gpu_check
 
 For a machine with a GPU and whatever Python it has: NumPy and CuPy are needed; PyTorch, ml_dtypes, and mpi4py with an
-MPI library are used if they are there. It runs from a clone, installed or not, and writes docs/gpu-results.md. Each
-part runs in a process of its own, so that one that hangs or breaks the device takes nothing with it. Exit code 0 if
-nothing failed, 1 if something did, 2 without a GPU.
+MPI library are used if they are there. It runs from a clone, installed or not, and writes its results into
+docs/gpu.md. Each part runs in a process of its own, so that one that hangs or breaks the device takes nothing with it.
+Exit code 0 if nothing failed, 1 if something did, 2 without a GPU.
 
 `--device emulated` runs the same on the CPU, at tiny sizes and without times: for testing this program itself.
 """
@@ -24,7 +24,7 @@ from mpitrain.device import find  # noqa: E402
 from mpitrain.errors import UsageError  # noqa: E402
 
 HERE = Path(__file__).parent
-PAGE = clone.ROOT / "docs" / "gpu-results.md"
+PAGE = clone.ROOT / "docs" / "gpu.md"
 # Seconds that each may take; 12 minutes in all.
 PARTS = {
     "machine": 20,

@@ -1,4 +1,4 @@
-"""What the check finds: lines of a table, from the process of each part as JSON, in the end as docs/gpu-results.md."""
+"""What the check finds: lines of a table, from the process of each part as JSON, in the end in docs/gpu.md."""
 
 import json
 import os
@@ -67,22 +67,25 @@ def table(rows: list[Row]) -> str:
     return "".join(f"| {line} |\n" for line in lines)
 
 
-HEAD = """# GPU results
+BEGIN, END = "<!-- gpu-check: begin -->", "<!-- gpu-check: end -->"
 
-Written by `make gpu-check`, which says how: [benchmarks/gpu_check](../benchmarks/gpu_check/check.py). Parity is the
-largest difference to NumPy on the same numbers, relative to the largest number; bandwidth counts the bytes that must be
-moved, and a copy on the device reads and writes; ranks that share a GPU say what is right, not what is fast.
+LEGEND = """Parity is the largest difference to NumPy on the same numbers, relative to the largest number.
+Bandwidth counts the bytes that must be moved; a copy on the device reads and writes. Ranks that share a GPU show what
+is right, not what is fast.
 """
 
 
 def write(path: Path, rows: list[Row]) -> None:
-    """The whole page anew."""
+    """Replace the marked block of a page by these rows. A page without one, or a new page, gets it at its end."""
     machine = "".join(f"- {row.what}: {row.result}\n" for row in rows if row.part == "machine")
     failed = [row for row in rows if row.verdict == FAILED]
     verdict = f"{len(failed)} of {len(rows)} rows failed." if failed else "Nothing failed."
     date = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
     rest = table([row for row in rows if row.part != "machine"])
-    path.write_text(f"{HEAD}\n{date}, commit {_commit()}. {verdict}\n\n{machine}\n{rest}", encoding="utf-8")
+    block = f"{date}, commit {_commit()}. {verdict}\n\n{machine}\n{LEGEND}\n{rest}"
+    before, _, old = (path.read_text(encoding="utf-8") if path.exists() else "").partition(BEGIN)
+    after = old.partition(END)[2] or "\n"
+    path.write_text(f"{before}{BEGIN}\n\n{block}\n{END}{after}", encoding="utf-8")
 
 
 def _commit() -> str:

@@ -1,6 +1,7 @@
 """The check of a GPU, on the emulated device: all of it runs, and what goes wrong is a row of its table."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 pytestmark = pytest.mark.busy
 
 FOLDER = Path(__file__).parents[2] / "benchmarks" / "gpu_check"
+PAGE = FOLDER.parents[1] / "docs" / "gpu.md"
 
 
 def run(*command, **environment):
@@ -48,6 +50,18 @@ def test_all_of_it_runs(tmp_path):
     assert "| allreduce by ring, ranks: 4 " in text
 
 
+def test_results_replace_only_the_marked_block_of_the_manual(tmp_path):
+    page = tmp_path / "gpu.md"
+    manual = PAGE.read_text() + "\n## A later section\n"
+    page.write_text(manual)
+    for _ in range(2):
+        assert run(FOLDER, "--device", "emulated", "--parts", "machine", "--page", page)[0] == 0
+    marks = r"<!-- gpu-check: (?:begin|end) -->"
+    (before, old, after), (kept_before, new, kept_after) = re.split(marks, manual), re.split(marks, page.read_text())
+    assert (kept_before, kept_after) == (before, after)
+    assert new.count("Nothing failed.") == 1 and old not in new
+
+
 def test_needs_nothing_but_numpy(tmp_path):
     for module in ("cyclopts", "greenlet", "ml_dtypes", "mpi4py", "rich", "safetensors", "threadpoolctl"):
         (tmp_path / f"{module}.py").write_text(f"raise ImportError('no {module}')")
@@ -62,10 +76,9 @@ def test_needs_nothing_but_numpy(tmp_path):
 
 def test_without_a_gpu_it_says_so_and_leaves_the_page(tmp_path):
     (tmp_path / "cupy.py").write_text("raise ImportError('no CuPy here')")
-    page = FOLDER.parents[1] / "docs" / "gpu-results.md"
-    before = page.read_bytes()
+    before = PAGE.read_bytes()
     code, out, error = run(FOLDER, PYTHONPATH=str(tmp_path))
-    assert (code, out, page.read_bytes()) == (2, "", before)
+    assert (code, out, PAGE.read_bytes()) == (2, "", before)
     assert error == (
         "gpu-check: device cuda needs CuPy, which cannot be imported: no CuPy here; pip install 'mpitrain[cuda]'\n"
     )
