@@ -15,9 +15,10 @@ import mpitrain
 from mpitrain import Trainer, virtual
 from mpitrain.data import IGNORED, Batch, Features, Stream
 from mpitrain.device import find
+from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, LIKED, NEXT_TOKEN, NUMBERS, Task, balanced_weights
-from mpitrain.nn import Layer, Linear, ReLU, Sequential, softmax_cross_entropy
+from mpitrain.nn import Attention, Layer, Linear, ReLU, Sequential, softmax_cross_entropy
 from mpitrain.parallel.mesh import sides_of
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.loop.results import beside_guessing, listings
@@ -203,7 +204,11 @@ def test_sequence_ranks_count_each_position_once():
     assert found["guess"] == pytest.approx(np.exp(-np.log(chances).mean())) and not found["beats_guess"]
     generator = np.random.default_rng(0)
     fields = Given(generator.normal(size=(9, 7, 4)), generator.normal(size=(9, 7, 2)).astype(np.float32))
-    one, cut = (evaluated(lambda: Linear(4, 2), NUMBERS, fields, mesh)[0] for mesh in ("data=1", "sequence=2"))
+
+    def attending():
+        return Sequential(Attention(4, 2), Linear(4, 2))
+
+    one, cut = (evaluated(attending, NUMBERS, fields, mesh)[0] for mesh in ("data=1", "sequence=2"))
     assert cut["r2"] == pytest.approx(one["r2"])
     np.testing.assert_allclose(cut["points"], one["points"], atol=1e-5)
 
@@ -300,8 +305,10 @@ def test_class_weights_weigh_the_training_loss_alone(ranks, device, graphs):
     if device == "cpu":
         logits, held_out, loss, gradient = virtual.run(main, ranks).results[0]
     else:
-        with mpitrain.init("solo") as world:
-            logits, held_out, loss, gradient = main(world)
+        with mpitrain.init("solo") as world, reach_devices(world, find(device)) as reaching:
+            logits, held_out, loss, gradient = main(reaching)
+            with pytest.raises(UsageError, match=r"device='emulated': expected a world that .* reach_devices"):
+                main(world)
     chances = np.exp(logits.astype(float))
     chances /= chances.sum(axis=1, keepdims=True)
     assert loss == pytest.approx(metrics.log_loss(labels, chances, sample_weight=weights[labels], normalize=False) / 61)

@@ -235,7 +235,14 @@ def _strategy(options: Options, given: Ingredients, mesh: Mesh, device: Device, 
     )
     if device.on_host:
         check_memory(mesh, partition, given.strategy, given.optimiser, precision.dtype, options.average > 0)
-    return given.strategy(mesh[REPLICAS], partition.layout, updating, seed=options.seed, dtype=precision.dtype)
+    strategy = given.strategy(mesh[REPLICAS], partition.layout, updating, seed=options.seed, dtype=precision.dtype)
+    if not device.on_host and isinstance(strategy.values, np.ndarray):
+        raise UsageError(
+            f"device={device.name!r}: expected a world that has memory of this device, found one of the host; "
+            "give Trainer the world of reach_devices(world, device)",
+            agreed=True,
+        )
+    return strategy
 
 
 def _bind(replica: Replica, strategy: Strategy, sample: Inputs, recompute: bool) -> None:
