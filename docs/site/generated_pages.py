@@ -78,7 +78,8 @@ def _row(entry: HelpEntry) -> tuple[str, str, str]:
     if entry.choices:
         meaning += f" One of {', '.join(f'`{choice}`' for choice in entry.choices)}."
     default = "" if entry.default in (None, "", "False") else f"`{entry.default}`"
-    return ", ".join(f"`{name}`" for name in entry.all_options), meaning, "required" if entry.required else default
+    names = ", ".join(f"`{name}`" for name in entry.all_options or [entry.positional_label])
+    return names, meaning, "required" if entry.required else default
 
 
 def _markdown(text: str) -> str:
