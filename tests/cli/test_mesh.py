@@ -73,7 +73,7 @@ def test_meshes_that_fit_are_listed(capsys):
     assert "gpt on 2 ranks, adamw" in out
     meshes = {options.split()[1] for *_, options in listed(out)}
     assert meshes == {"data=2", "data=1,tensor=2", "data=1,pipeline=2", "data=1,sequence=2"}
-    mesh(model="dlrm", ranks=2)
+    mesh(ranks=2, options=Planned(model="dlrm"))
     assert "pipeline" not in capsys.readouterr().out
 
 
@@ -186,7 +186,7 @@ def test_a_mesh_is_drawn(capsys):
     assert drawn["block4"] == ["", "", "50", "50"]
     assert drawn["embed"] == ["100"] * 4  # whose table is that of the last layer, too
     with pytest.raises(UsageError, match=r"^tensor: 5 ranks cannot share 4 heads$"):
-        mesh(mesh="tensor=5")
+        mesh(options=Planned(mesh="tensor=5"))
 
 
 def test_ranks_that_a_mesh_leaves_are_data_parallel(here):

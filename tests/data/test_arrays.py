@@ -133,8 +133,9 @@ NO_TARGET = "for what is to be predicted, expected one with a name such as label
         ({"images": IMAGES, "labels": ANGLES},
          "labels: 1 dimension of float64 that are no classes, expected whole numbers, strings or one-hot rows; to "
          "predict these numbers, add --numbers labels"),
-        ({"images": IMAGES, "angles": IMAGES},
-         "angles: 4 dimensions of uint8, expected a class or a row of numbers for each sample"),
+        ({"images": IMAGES, "angles": IMAGES[:, 1:]},
+         "angles: 4 dimensions of uint8, 27 x 28 x 1 for a sample, expected a class or a row of numbers for each "
+         "sample, or for each of its 28 x 28 pixels"),
         ({"images": IMAGES, "labels": LABELS[:7]}, "labels: 7 of them, expected 60, as many as images"),
         ({"images": IMAGES[:9], "labels": LABELS[:9]}, "9 samples, expected at least 10, since a tenth is held out"),
         ({"series": SERIES, "targets": np.where(ANGLES > 0, np.nan, ANGLES)},

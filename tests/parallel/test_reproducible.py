@@ -15,7 +15,7 @@ from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES
 from mpitrain.nn import Conv2d, Embedding, Flatten, Linear, ReLU, Residual, Sequential, SyncBatchNorm
 from mpitrain.optim import LAMB, LARS, SGD, AdamW, Muon
-from mpitrain.parallel import SHARDED, DataParallel, SharedWeights
+from mpitrain.parallel import SHARDED, DataParallel
 from mpitrain.parallel.fixed_tree import homes_of, loans
 from mpitrain.parallel.mesh import sides_of
 from mpitrain.testing import assert_equals_serial
@@ -182,29 +182,28 @@ def test_algorithms_by_name(algorithm):
         (
             "data=4",
             {"strategy": partial(DataParallel, algorithm="ring")},
-            "--algorithm ring is not proved to sum in the fixed tree on 4 ranks, expected auto or .*recursive_doubling",
+            "algorithm='ring': expected auto or .*recursive_doubling.* with reproducible=True: .* tree on 4 ranks",
         ),
-        ("tensor=2", {}, "--mesh tensor=2 splits the sums of a sample, expected only data and pipeline ranks"),
-        ("sequence=2", {}, "--mesh sequence=2 splits"),
-        ("data=2", {"strategy": "adpsgd"}, "depend on the ranks, expected --strategy sync"),
-        ("data=2", {"strategy": SharedWeights}, "the results of SharedWeights depend on the ranks"),
-        ("data=5", {"reproducible_parts": 4}, "5 data parallel ranks for 4 parts, .* --reproducible-parts 8"),
-        ("data=1", {"reproducible_parts": 0}, "0 parts, expected 1 or more"),
+        ("tensor=2", {}, "mesh='tensor=2': expected only data and pipeline ranks with reproducible=True"),
+        ("sequence=2", {}, "mesh='sequence=2': expected only data and pipeline ranks"),
+        ("data=2", {"strategy": "adpsgd"}, "strategy=ADPSGD: expected sync with reproducible=True"),
+        ("data=5", {"reproducible_parts": 4}, "reproducible=True: .* 5 ranks for 4 parts; .* reproducible_parts=8"),
+        ("data=1", {"reproducible_parts": 0}, "reproducible_parts=0: expected 1 to"),
     ],
 )
 def test_what_cannot_keep_the_promise_is_refused(mesh, options, told):
-    with pytest.raises(UsageError, match=f"^--reproducible: .*{told}"):
+    with pytest.raises(UsageError, match=f"^{told}"):
         on(mesh, "gpt", **options)
 
 
 def test_parts_without_the_option_are_refused():
-    with pytest.raises(UsageError, match="reproducible_parts 4: expected reproducible=True with it"):
+    with pytest.raises(UsageError, match="reproducible_parts=4: expected reproducible=True with it"):
         on("data=1", "gpt", reproducible=False, reproducible_parts=4)
 
 
 def test_what_is_replaced_is_said(caplog):
     on("data=2", "batch norm", Trainer.step, microbatches=3, optimiser=SGD)
     assert caplog.messages == [
-        "--reproducible: --microbatches is not used: each of the 8 parts is a microbatch",
-        "--reproducible: batch norm takes the statistics of each of the 8 parts alone",
+        "reproducible=True: microbatches=3 is not used: each of the 8 parts is a microbatch",
+        "reproducible=True: batch norm takes the statistics of each of the 8 parts alone",
     ]

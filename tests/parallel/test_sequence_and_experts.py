@@ -197,8 +197,7 @@ def test_a_layer_of_ones_own_can_say_that_it_takes_positions_alone():
         ("sequence=2", {"model": lambda: mlp(11, 3, (4,))}, "no attention, .*; the nearest mesh that fits is data=2\n"),
         ("sequence=2", {"model": lambda: with_layer(GRU(WIDTH, WIDTH))}, "own is a GRU, which may mix positions"),
         ("sequence=2", {"model": lambda: with_layer(Twice())}, "own is a Twice, which may mix positions"),
-        ("data=1", {"model": partial(tiny_gpt, experts=2), "graphs": True}, "expected a network without experts"),
-        ("sequence=2", {"strategy": "local"}, "expected --strategy sync"),
+        ("sequence=2", {"strategy": "local"}, "strategy=LocalSGD: expected sync with mesh='sequence=2'"),
         ("expert=2", {"model": partial(tiny_gpt, experts=2), "freeze": "*.expert1.*"}, "only some experts of block1"),
     ],
 )
@@ -209,7 +208,7 @@ def test_a_mesh_that_does_not_fit(mesh, options, told):
 
 def test_a_loss_of_ones_own_must_say_that_it_takes_positions_alone():
     task = CLASSES._replace(loss=lambda *arguments: CLASSES.loss(*arguments))
-    with pytest.raises(UsageError, match="a loss of your own would get only a part of each sequence"):
+    with pytest.raises(UsageError, match="the task: expected a loss that is a sum over single positions"):
         same(tiny_gpt(layers=1), Sequences(), task, mesh="sequence=2")
     same(tiny_gpt(layers=1), Sequences(), task._replace(positionwise=True), mesh="sequence=2")
 

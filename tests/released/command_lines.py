@@ -15,6 +15,7 @@ import re
 from functools import reduce
 from operator import getitem
 from types import SimpleNamespace
+from typing import get_args
 
 from mpitrain.cli import COMMANDS, app
 from mpitrain.collectives.catalogue import CATALOGUE
@@ -32,7 +33,7 @@ def options_of(command):
         count, several = argument.token_count()
         for name in argument.names:
             yield f"{command} {name}{' VALUE' * count}"
-            if count and argument.is_flag():  # the parser counts a value for `bool | None`, but needs none
+            if count and bool in get_args(argument.hint):  # the parser counts a value for `bool | None`, but needs none
                 yield f"{command} {name}"
             if several:
                 yield f"{command} {name} VALUE ..."

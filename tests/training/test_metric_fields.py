@@ -7,7 +7,7 @@ import numpy as np
 import mpitrain
 from mpitrain import nn, virtual
 from mpitrain.callbacks import Callback
-from mpitrain.data import Arrays
+from mpitrain.data import Features
 from mpitrain.models import CLASSES, Metric
 from mpitrain.optim import SGD
 from mpitrain.training.store.metric_fields import FIELDS, METRIC, SCORE, is_built_in
@@ -21,7 +21,8 @@ class LogsAtTheEnd(Callback):
 def written(folder, strategy):
     """Train on 3 virtual ranks, and return each kind of line with each of its fields."""
     inputs = np.random.default_rng(0).standard_normal((60, 4), np.float32)
-    samples = Arrays(inputs, np.arange(60) % 2, held_out=0.2)
+    labels = np.arange(60) % 2
+    samples = Features("noise", 2, inputs[12:], labels[12:], inputs[:12], labels[:12])
     task = CLASSES.with_metrics(Metric("count", lambda outputs, targets: len(targets), float))
 
     def program(world):
