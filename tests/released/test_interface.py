@@ -7,10 +7,11 @@ from pathlib import Path
 
 import command_lines
 import pytest
-from python_names import broken_call, fault, parse_signature
+from python_names import broken_call, fault, find, parse_signature
 
 HERE = Path(__file__).parent
 RELEASES = sorted(path.parent.name for path in HERE.glob("*/names.txt"))
+RECORDS = sorted({line for path in HERE.glob("*/records.txt") for line in path.read_text().splitlines()})
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -32,6 +33,15 @@ def test_python_names_work(release, module):
     done = subprocess.run(command, text=True, capture_output=True, timeout=120)
     assert done.returncode == 0, done.stdout + done.stderr
     assert int(done.stdout.split()[0]) > 0
+
+
+@pytest.mark.parametrize("line", RECORDS, ids=lambda line: line.split()[0])
+def test_a_record_unpacks_as_it_did(line):
+    """Programs write `loss, score = trainer.evaluate()`, which one more field would break."""
+    name, *fields = line.split()
+    kind = find(*name.split(":"))
+    assert [*kind._fields] == fields, "make what is new an attribute of a subclass, as `Evaluation` does"
+    assert [*tuple.__new__(kind, fields)] == fields
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 import mpitrain
-from mpitrain import nn, old_names
+from mpitrain import nn, old_names, virtual
 from mpitrain.collectives import ring
 from mpitrain.data import load
 from mpitrain.models import CLASSES, MODELS, Model
@@ -150,3 +150,31 @@ def test_samples_are_normalised_by_the_statistics_of_others():
     old, new = (mpitrain.data.Features("rows", None, k * rows, rows, k * rows, rows) for k in (1, 5))
     inputs, _ = new.normalised_by(old.statistics).test_batch(slice(None))
     np.testing.assert_allclose(inputs, (5 * rows - rows.mean(axis=0)) / rows.std(axis=0), rtol=1e-5, atol=1e-5)
+
+
+def trainer_of_signs(world, **options):
+    rows = np.random.default_rng(0).normal(size=(64, 2)).astype(np.float32)
+    samples = mpitrain.data.Features("signs", 2, rows, rows[:, 0] > 0, rows, rows[:, 0] > 0)
+    model = nn.Sequential(fc1=nn.Linear(2, 4), fc2=nn.Linear(4, 2))
+    return mpitrain.Trainer(world, model, CLASSES, samples, lr=0.1, global_batch=8, **options)
+
+
+def test_a_trainers_portion_is_what_its_rank_has_of_the_network():
+    def program(world):
+        with trainer_of_signs(world, mesh="pipeline=2") as trainer:
+            return trainer.portion.whole.count, list(trainer.portion.layout.shapes)
+
+    with warns("Trainer.partition"):
+        found = virtual.run(program, 2).results
+    assert found == [(22, ["fc1.weight", "fc1.bias"]), (22, ["fc2.weight", "fc2.bias"])]
+
+
+def test_a_trainers_slowdown_may_be_read_and_changed_between_steps():
+    def program(world):
+        with trainer_of_signs(world, slowdown=2) as trainer:
+            given, first = trainer.slowdown, trainer.step()
+            trainer.slowdown = 6
+            second = trainer.step()
+            return given, trainer.slowdown, (second.ended - second.begun) / (first.ended - first.begun)
+
+    assert virtual.run(program, 1).results == [(2, 6, pytest.approx(3, rel=0.2))]  # on the modelled clock
