@@ -123,19 +123,27 @@ def is_network_of(text: str, model: Layer) -> bool:
 
 def _as_text(layer: Layer, gained: Collection[tuple[type, str]]) -> str:
     """Return the `repr` that a layer had in format 7, without the attributes that some classes have `gained`."""
+    if not _is_ours(type(layer).__repr__):  # a program's own text may hold ours, of this layer and of those in it
+        text = repr(layer)
+        for _, one in descendants(layer):
+            text = text.replace(described(one), _first_line(one, gained))
+        return text
+    lines = [_first_line(layer, gained)]
+    if isinstance(layer, Container):
+        lines += [f"{name}: {_as_text(one, gained)}".replace("\n", "\n    ") for name, one in layer.layers.items()]
+        lines += [f"{user} is {owner}" for user, owner in layer.ties.items()]
+    return "\n    ".join(lines)
+
+
+def _first_line(layer: Layer, gained: Collection[tuple[type, str]]) -> str:
+    """Return what `described` gave for a layer in format 7."""
     kind = type(layer)
-    if not _is_ours(kind.__repr__):
-        return repr(layer)
     kept = [
         f"{name}={value!r}"
         for name, value in _attributes(layer).items()
         if (_is_old(layer, name) if _is_ours(kind) else (kind, name) not in gained)
     ]
-    lines = [f"{kind.__name__}({', '.join(kept)})"]
-    if isinstance(layer, Container):
-        lines += [f"{name}: {_as_text(one, gained)}".replace("\n", "\n    ") for name, one in layer.layers.items()]
-        lines += [f"{user} is {owner}" for user, owner in layer.ties.items()]
-    return "\n    ".join(lines)
+    return f"{kind.__name__}({', '.join(kept)})"
 
 
 def _attributes(layer: Layer) -> dict[str, Any]:
