@@ -1,7 +1,7 @@
 """`mpitrain report RUN`: where a run's time went, as a page."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 
@@ -54,11 +54,16 @@ def report(
             found.append(RunData.of_trace(path))
         elif folder.metrics.exists() or folder.config.exists():
             folder.check_format()
-            options = read_options(folder.config, str(path)) if folder.config.exists() else {}
-            found.append(RunData.of_run(path, options, look(folder).state))
+            found.append(RunData.of_run(path, _options(path), look(folder).state))
         else:
             raise UsageError(f"{path}: expected the folder of a run, or a file of --trace")
     write_page(out, report_page(found, network), "--out")
+
+
+def _options(run: Path) -> dict[str, Any]:
+    """Return the options in a run's config.toml. The run of a program has none."""
+    config = RunFolder(run).config
+    return read_options(config, str(run)) if config.exists() else {}
 
 
 def _page_of_sweep(sweep: SweepFolder) -> "Page":
@@ -66,6 +71,7 @@ def _page_of_sweep(sweep: SweepFolder) -> "Page":
     from mpitrain.pages.sweep import MOST_CURVES, sweep_page
 
     trials = standings(sweep)
-    best = [RunData.of_run(path, {}, "") for path, trial in list(trials.items())[:MOST_CURVES] if trial.summary]
+    ended = [path for path, trial in list(trials.items())[:MOST_CURVES] if trial.summary]
+    best = [RunData.of_run(path, _options(path), "") for path in ended]
     title = sweep.path.absolute().name
     return sweep_page(title, look_at_sweep(sweep).state, sweep.read().options, sweep_table(sweep, trials), best)

@@ -172,6 +172,13 @@ def test_the_best_comes_first_in_all_three_tables(here, data, key, sign):
     assert here("report", "F")[0] == 0
     assert re.findall(r"<td>F/([^<\s]+)", Path("report.html").read_text()) == list(rows(out))
     best = summaries()[next(iter(rows(out)))]["shown_score"]
+    for shown in (
+        "<td>model<td>mlp",
+        f"<td>held-out score<td>{best}",
+        "<td>guessing gets",
+        "held-out loss (logarithmic)",
+    ):
+        assert shown in Path("report.html").read_text()
     assert here("runs", ".")[1].splitlines()[1].split() == f"F mlp {best} sweep, 3 of 3 trials ended".split()
 
 
