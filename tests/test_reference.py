@@ -1,6 +1,7 @@
 """Every public name has a docstring that names its parameters, and the site of the manual has no broken link."""
 
 import ast
+import json
 import re
 import runpy
 import subprocess
@@ -95,6 +96,23 @@ def test_the_site_shows_linked_files_and_loads_nothing_from_elsewhere(tmp_path):
     assert 'href="../examples/x.py.html"' in page
     assert "answer" in (tmp_path / "s/examples/x.py.html").read_text()
     assert not re.search(r'<(script|link|img)[^>]*="(https?:)?//', page)
+
+
+@pytest.mark.docs
+def test_a_search_for_the_words_of_other_libraries_finds_our_names(tmp_path):
+    ours = {
+        "gradient accumulation": ("docs/parallel", "`--microbatches"),
+        "activation checkpointing": ("docs/parallel", "`--recompute"),
+        "context parallel": ("docs/parallel", "`--mesh sequence="),
+        "validation": ("docs/data", "held-out"),
+    }
+    pages = {f"{page}.md": (SITE.parents[1] / f"{page}.md").read_text("utf-8") for page, _ in ours.values()}
+    build(tmp_path, pages)  # it fails for the links to other pages, but writes the index
+    index = json.loads((tmp_path / "s/searchindex.js").read_text().removeprefix("Search.setIndex(").removesuffix(")"))
+    for words, (page, name) in ours.items():
+        title = next(title for title in index["alltitles"] if words in title.lower())  # the search ranks titles first
+        assert [index["docnames"][number] for number, _ in index["alltitles"][title]] == [page]
+        assert name in pages[f"{page}.md"].partition(f"# {title}\n")[2].partition("\n#")[0]
 
 
 @pytest.mark.docs
