@@ -10,7 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from cyclopts import App, ArgumentCollection
+from cyclopts import App, Argument, ArgumentCollection
 from cyclopts.config import Dict
 
 from mpitrain.data import NAMES, Form
@@ -29,9 +29,9 @@ from mpitrain.training.command.config_file import options_of, read_options
 from mpitrain.training.command.published import fetched
 from mpitrain.training.command.resuming import without_obsolete
 from mpitrain.training.description.fields import OnResume, flag
-from mpitrain.training.description.options import AUTO, OPTIONS, DataOptions, FileOptions, unused_options
+from mpitrain.training.description.options import AUTO, OPTIONS, DataOptions, FileOptions, Options, unused_options
 from mpitrain.training.description.rules import MISSING_RANKS, OTHER_RANKS, Conflict
-from mpitrain.training.description.run import Ranks
+from mpitrain.training.description.run import Description, Ranks
 from mpitrain.training.store.run_folder import RunFolder
 
 ASKED_ANEW = tuple(flag(name)[2:] for name, one in OPTIONS.items() if one.resume is OnResume.ASKED_ANEW)
@@ -56,9 +56,9 @@ def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection
         for argument in arguments:
             moved = argument.name == "--data" and _given(arguments, "--data") not in NAMES
             if argument.tokens and not moved and argument.name in NOT_WITH_RESUME:
+                values = _stored_and_typed(argument, Path(resume))
                 raise UsageError(
-                    f"{argument.name} cannot change when a run is resumed: it continues as its config.toml says; "
-                    f"omit it, or start a new run"
+                    f"{argument.name} cannot change when a run is resumed: {values}; omit it, or start a new run"
                 )
     if config is not None:
         _give(app, arguments, Path(os.path.expanduser(config)), f"--config {config}")
@@ -68,6 +68,17 @@ def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection
     if begun is not None and ((path := RunFolder(Path(begun)).config).exists() or resume is not None):
         asked = "--folder" if resume is None else "--resume"
         _give(app, arguments, path, f"{asked} {begun}: expected the folder of a run", ASKED_ANEW)
+
+
+def _stored_and_typed(argument: Argument, run: Path) -> str:
+    """Say which value a run has for an option, and which one is typed."""
+    name = argument.name[2:].replace("-", "_")
+    if name not in OPTIONS or OPTIONS[name].resume is not OnResume.FIXED:
+        return "it continues as its config.toml says"
+    value = options_of(run).get(argument.name[2:])
+    was = Description(caller="command", options=Options()).spelled(name, tuple(value) if type(value) is list else value)
+    typed = [argument.tokens[0].keyword or argument.name, *(token.value for token in argument.tokens if token.value)]
+    return f"it was saved with {was}, found {' '.join(typed)}"
 
 
 def _give(app: App, arguments: ArgumentCollection, path: Path, what: str, but: Sequence[str] = ()) -> None:

@@ -71,7 +71,10 @@ def settings_of(thing: object) -> dict[str, Any]:
         kept_as = next((one for one in (name, f"_{name}") if one in attributes), None)
         if kept_as is not None:
             found[name] = attributes[kept_as]
-        elif not is_ours:
+            continue
+        if hasattr(type(thing), name):  # a default, which only some instances replace
+            found[name] = getattr(type(thing), name)
+        if not is_ours:
             found |= {other: value for other, value in attributes.items() if other[0] != "_"}
     settings: dict[str, Any] = {}
     for name, value in found.items():
