@@ -1,6 +1,6 @@
 """The console for all tables and colours. Text is shown as it is: `[late]` is no style, and `:smile:` no picture."""
 
-from typing import Any
+from typing import IO, Any
 
 import rich.console
 from rich.text import Text
@@ -13,6 +13,18 @@ class Console(rich.console.Console):  # noqa: TID251
 
     def __init__(self, **options: Any):
         super().__init__(markup=False, emoji=False, **options)
+
+    @property
+    def file(self) -> IO[str]:
+        """The stream itself. rich looks behind one proxy only, and a live bar puts a second around `EscapingStream`."""
+        file = super().file
+        while hasattr(file, "rich_proxied_file"):
+            file = file.rich_proxied_file
+        return file
+
+    @file.setter
+    def file(self, new_file: IO[str]) -> None:
+        self._file = new_file
 
     def render_str(self, text: str, **options: Any) -> Text:
         return super().render_str(for_terminal(text), **options)

@@ -32,6 +32,12 @@ def test_the_name_of_a_network_is_shown_as_it_is(capsys, tmp_path, monkeypatch, 
     assert (code, "\x1b" in text, SHOWN in text) == (0, False, command[0] != "draw"), text
 
 
+def test_the_live_bar_still_steers_the_terminal(capsys, tmp_path):
+    code, text = printed(capsys, "train", "--steps", 2, "--progress", "live", "--folder", tmp_path / "run")
+    assert (code, "\\x1b" in text) == (0, False), text
+    assert "\x1b[" in text
+
+
 def test_a_run_is_one_row_whatever_its_name(capsys, tmp_path):
     (folder := tmp_path / "a\nb\x1b[2J\udcff").mkdir()
     (folder / "metrics.jsonl").touch()
