@@ -7,7 +7,7 @@ enum { PIECE = 4 * NORM_COLUMNS }; /* elements that are widened at a time */
 static void add_squares(const float *x, Size count, double *restrict sums) {
     for (Size first = 0; first < count; first += NORM_COLUMNS) {
         const float *row = x + first;
-        for (int j = 0; j < NORM_COLUMNS; j += 16) __builtin_prefetch((const void *)((uintptr_t)(row + j) + 2048));
+        for (int j = 0; j < NORM_COLUMNS; j += 16) prefetch_beyond(row + j, 512);
         for (Size j = 0; j < smaller(NORM_COLUMNS, count - first); j++) sums[j] += (double)row[j] * row[j];
     }
 }

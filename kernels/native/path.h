@@ -35,6 +35,7 @@ PRAGMA(GCC target(TARGET))
 #include "matvec.c"
 #include "max_pool.c"
 #include "optimisers.c"
+#include "sparse_matmul.c"
 #include "swiglu.c"
 #include "winograd.c"
 
@@ -69,6 +70,7 @@ const Kernel *const KERNELS[] = {
     &SCALE_COLUMNS,
     &SCATTER_ADD,
     &SGD,
+    &SPARSE_MATMUL,
     &SQUARE_BINS,
     &SUM_OF_SQUARES,
     &SWIGLU,

@@ -44,6 +44,11 @@ INLINE void store(float *to, Vector x, Size n) {
     }
 }
 
+/* Prefetch the number that lies `distance` after this one. That may be beyond the end of its array. */
+INLINE void prefetch_beyond(const float *number, Size distance) {
+    __builtin_prefetch((const void *)((uintptr_t)number + distance * sizeof(float)));
+}
+
 INLINE Integers lane_numbers(void) {
     static const int32_t NUMBERS[] = {0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15};
     Integers numbers;

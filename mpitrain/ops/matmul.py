@@ -3,6 +3,8 @@
 Half types are multiplied in float32, summed in float32 and rounded once, which is what the tensor cores do. A CPU has
 no such product: there the operands are widened first.
 
+After a ReLU most activations are zero, and so are their gradients. A product skips the zeros of such a left factor.
+
 Large products stay with the compiled kernel, although OpenBLAS is some 5 % faster on them. With it the bits of a run
 would depend on the number of threads, and its threads would spin on the cores that ours need for the next operation.
 """
@@ -31,6 +33,12 @@ def as_rows(x: Array) -> Array:
 
 FEW_ROWS = 64  # up to which it is faster to transpose the rows and their result than a large weight
 
+# When kernels/native/sparse_matmul.c is faster than the dense product. With AVX2 the two meet at about half zeros.
+MOST_NONZERO = 0.4  # of the numbers of a
+SPARSE_SIDE = 32  # rows and columns of a, at least
+SPARSE_COLUMNS = 384  # of b, at least: they share the work of finding the zeros
+SAMPLE_STEP = 251  # every so many numbers of a are counted; a prime, so that they lie in all columns
+
 
 def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducible: bool = False) -> Array:
     """Set out = a @ b, or out += a @ b, and return it: matrices, stacks of them, or a vector in the place of one.
@@ -41,6 +49,8 @@ def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducibl
     xp = namespace(out)
     if xp is not np:
         cublas.product(a, b, out, accumulate)
+    elif not reproducible and _is_sparse(a, b) and (kernels := _compiled_for(a, b, out)):
+        kernels.sparse_matmul(a, b, out, bool(accumulate))
     elif not accumulate and _has_few_rows(a, b):
         out[...] = matmul(b.T, a.T, empty(out.shape[::-1], out.dtype), False, reproducible).T
     elif kernels := _compiled_for(a, b, out):
@@ -69,13 +79,24 @@ def linear(
 
     The compiled kernel applies bias and activation to each part of the product while that is in the cache.
     """
-    if (kernels := _compiled_for(x, weight, out)) and compiled(bias, slope) and not _has_one_row_or_column(x, weight):
+    has_own_kernel = _has_one_row_or_column(x, weight) or _is_sparse(x, weight)
+    if not has_own_kernel and (kernels := _compiled_for(x, weight, out)) and compiled(bias, slope):
         kernels.matmul(*_as_stacks(x, weight, out), bias, slope, activation_number(activation), False, False)
         return out
     matmul(x, weight, out)
     if bias is not None or activation != "identity":
         bias_activation(out, bias, activation, out, slope)
     return out
+
+
+def _is_sparse(a: Array, b: Array) -> bool:
+    """Return whether the product is large, and so much of `a` is zero that it is faster to skip the zeros."""
+    if not (a.ndim == b.ndim == 2 and b.shape[1] >= SPARSE_COLUMNS and min(a.shape) >= SPARSE_SIDE):
+        return False
+    if not (isinstance(a, np.ndarray) and a.flags.forc):
+        return False
+    sample = a.ravel("K")[::SAMPLE_STEP]
+    return bool(np.count_nonzero(sample) <= MOST_NONZERO * len(sample))
 
 
 def _has_few_rows(a: Array, b: Array) -> bool:

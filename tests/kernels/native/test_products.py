@@ -1,5 +1,7 @@
 """The compiled matrix product, convolutions and attention, against NumPy in float64."""
 
+from functools import partial
+
 import ml_dtypes
 import numpy as np
 import pytest
@@ -40,6 +42,43 @@ def test_a_product_of_any_shape_and_layout(path, rows, depth, columns, layouts, 
 def test_products_of_several_blocks_and_of_a_shared_depth(path, shape, layouts):
     for accumulate in (False, True):
         assert compare(path, product(*shape, (*layouts, "rows apart"), accumulate)) == {"matmul"}
+
+
+def mostly_zeros(numbers):
+    """Return the numbers with four fifths of them, and all of one row, set to zero."""
+    kept = np.random.default_rng(0).random(numbers.shape) < 0.2
+    kept[1] = False
+    return numbers * kept
+
+
+@pytest.mark.parametrize("layouts", [("plain", "plain"), ("transposed", "rows apart"), ("plain", "transposed")])
+@pytest.mark.parametrize("shape", [(32, 64, 384), (37, 33, 389), (263, 131, 1031)])
+def test_zeros_of_the_left_factor_are_skipped(path, shape, layouts):
+    rows, depth, columns = shape
+
+    def compute(draw, accumulate):
+        arrays = mostly_zeros(draw(rows, depth)), draw(depth, columns), draw(rows, columns)
+        return [matmul(*map(laid_out, arrays, (*layouts, "rows apart")), accumulate)]
+
+    for accumulate in (False, True):
+        assert compare(path, partial(compute, accumulate=accumulate)) == {"sparse_matmul"}
+
+
+def test_a_layer_skips_zeros_too(path):
+    def compute(draw):
+        slope, x = draw(37, 389), mostly_zeros(draw(37, 67))
+        return [linear(x, draw(67, 389) / 4, draw(389), "gelu", draw(37, 389), slope), slope]
+
+    assert compare(path, compute) == {"sparse_matmul", "bias_activation"}
+
+
+@pytest.mark.parametrize("fault", [np.inf, np.nan])
+def test_zeros_that_are_skipped_hide_no_number_that_is_not_finite(path, fault):
+    a, b = mostly_zeros(np.ones((37, 131), np.float32)), np.ones((131, 389), np.float32)
+    a[5, 7] = b[70, 100] = b[130, 388] = fault
+    with forced(path) as called, np.errstate(invalid="ignore"):
+        np.testing.assert_array_equal(matmul(a, b, np.zeros((37, 389), np.float32)), (a[..., np.newaxis] * b).sum(1))
+    assert called == {"sparse_matmul"}
 
 
 @pytest.mark.parametrize("layout", ["plain", "transposed"])
