@@ -34,7 +34,7 @@ def as_rows(x: Array) -> Array:
 FEW_ROWS = 64  # up to which it is faster to transpose the rows and their result than a large weight
 
 # When kernels/native/sparse_matmul.c is faster than the dense product. With AVX2 the two meet at about half zeros.
-MOST_NONZERO = 0.4  # of the numbers of a
+MOST_NONZERO = 0.5  # of the numbers of a
 SPARSE_SIDE = 32  # rows and columns of a, at least
 SPARSE_COLUMNS = 384  # of b, at least: they share the work of finding the zeros
 SAMPLE_STEP = 251  # every so many numbers of a are counted; a prime, so that they lie in all columns
