@@ -1,4 +1,4 @@
-"""What --balance gains and costs: python benchmarks/balance.py [options of train]
+"""What --balance gains: python benchmarks/balance.py [options of train]
 
 Each row trains with and without the option, in turns, and compares the median of the samples in a second. Real ranks
 have one thread each, and need two free cores. Virtual ranks need one round: their times are always the same.
@@ -18,7 +18,6 @@ ONE_THREAD = dict.fromkeys(("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS", "MKL_NUM_
 ROWS = {
     "4 virtual ranks, one 3 times slower": "--virtual 4 --slow 3:3.0 --epochs 1",
     "2 real ranks, one 3 times slower": "run -n 2 --slow 1:3.0 --epochs 1",
-    "2 equal real ranks": "run -n 2 --epochs 3",
 }
 
 

@@ -3,6 +3,7 @@
 import math
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -11,6 +12,7 @@ from mpitrain.escaping import one_line
 from mpitrain.files import FAULTS, read_json
 from mpitrain.models import MODELS, NEXT_TOKEN, NUMBERS
 from mpitrain.training.command.config_file import read_options
+from mpitrain.training.loop.results import beside_guessing, check_details
 from mpitrain.training.store.folder_lock import LOCK, is_locked
 from mpitrain.training.store.formats import migrate_summary
 from mpitrain.training.store.run_folder import RunFolder
@@ -171,8 +173,15 @@ def sweep_table(sweep: SweepFolder, trials: dict[Path, Found]) -> list[Sequence[
 
 
 def print_sweep(sweep: SweepFolder) -> None:
-    """Print the table of a sweep, the best trial first."""
-    _print_table(sweep_table(sweep, standings(sweep)))
+    """Print the table of a sweep, the best trial first, and what that trial's score is worth."""
+    trials = standings(sweep)
+    _print_table(sweep_table(sweep, trials))
+    details = (next(iter(trials.values())).summary or {}).get("details")
+    with suppress(ValueError, TypeError, KeyError):  # damaged details spoil no table; `report` names them
+        check_details(details)
+        worth = beside_guessing(details)
+        for name in (name for name in ("guessing gets", "warning") if name in worth):
+            print(one_line(f"{name}: {worth[name]}"))
 
 
 def look_at_sweep(sweep: SweepFolder) -> Found:
