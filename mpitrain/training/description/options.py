@@ -183,8 +183,8 @@ class Subject:
     model: str = option(
         FIRST,
         "auto",
-        "Network to train: mlp, cnn, resnet20, resnet56, gpt, wav, textcnn, dlrm, drive; auto: one that suits the "
-        "data; or a published model, by its folder or its name on the Hugging Face hub, such as "
+        "Network to train: mlp, cnn, resnet20, resnet56, gpt, wav, textcnn, dlrm, drive, unet; auto: one that "
+        "suits the data; or a published model, by its folder or its name on the Hugging Face hub, such as "
         "distilbert/distilgpt2. Each has a recipe: defaults for the options that show none here. `mpitrain models` "
         "lists them.",
         UTF8,
@@ -215,7 +215,9 @@ class Options(DataOptions, Subject):
     hidden: tuple[int, ...] | None = option(
         NETWORK, None, "Widths of the hidden linear layers, such as 1024 1024 (mlp, cnn).", WIDTHS
     )
-    channels: tuple[int, ...] | None = option(NETWORK, None, "Channels of the one or two convolutions (cnn).", WIDTHS)
+    channels: tuple[int, ...] | None = option(
+        NETWORK, None, "Channels of the one or two convolutions (cnn), or of each grid (unet).", WIDTHS
+    )
     size: str | None = option(
         NETWORK,
         None,
@@ -241,7 +243,7 @@ class Options(DataOptions, Subject):
     batch_norm: str | None = option(
         NETWORK,
         None,
-        "Normalise over the samples of all ranks (sync), or of each rank alone (local) (resnet20, resnet56, wav).",
+        "Normalise over the samples of all ranks (sync), or of each alone (local) (resnet20, resnet56, wav, unet).",
         choices=NORMALISATIONS,
     )
     data_dir: Path | None = option(DATA, None, "Folder or file, if the data are given by a name.", UTF8, resume=LOCAL)
