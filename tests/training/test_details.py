@@ -95,12 +95,22 @@ def test_classes_are_scored_as_by_scikit_learn(mesh, shape, classes, in_pieces):
     each = metrics.precision_recall_fscore_support(truth, predicted, **options)
     for key, expected in zip(("precision", "recall", "f1", "count"), each, strict=True):
         np.testing.assert_allclose(column(found["classes"], key), expected)
-    means = metrics.precision_recall_fscore_support(truth, predicted, average="macro", **options)
+    means = metrics.precision_recall_fscore_support(truth, predicted, average="macro", zero_division=0)
     assert list(found["macro"].values()) == pytest.approx(means[:3])
     assert found["guess"] == pytest.approx(DummyClassifier().fit(logits, truth).score(logits, truth))
     assert found["predictions"] == len(truth) and score == pytest.approx(metrics.accuracy_score(truth, predicted))
     if classes == 2:
         assert found["auc"] == pytest.approx(metrics.roc_auc_score(truth, logits[:, 1] - logits[:, 0]))
+
+
+@pytest.mark.filterwarnings("ignore:.*ill-defined", "ignore:y_pred contains classes")
+@pytest.mark.parametrize("predicted", [[0] * 30, [0] * 27 + [2, 2, 1]], ids=["never predicted", "never true"])
+def test_the_means_over_classes_are_those_of_a_classification_report(predicted):
+    truth = np.array([0] * 29 + [1])
+    found = of_outputs(np.eye(4)[predicted], truth, CLASSES)
+    means = metrics.classification_report(truth, predicted, output_dict=True)["macro avg"]
+    assert list(found["macro"].values()) == pytest.approx([means["precision"], means["recall"], means["f1-score"]])
+    assert found["balanced_accuracy"] == pytest.approx(metrics.balanced_accuracy_score(truth, predicted))
 
 
 def test_yes_or_no_has_two_classes_and_ties_count_half():

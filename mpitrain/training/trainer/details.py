@@ -2,6 +2,7 @@
 
 The details are plain values, as summary.json holds them; docs/training.md lists their keys. The definitions are
 scikit-learn's. A value that is not defined, such as the precision of a class that is never predicted, is None.
+In the macro means it counts as 0, as in `classification_report`.
 """
 
 import math
@@ -47,6 +48,8 @@ def _of_classes(tally: Classes, names: Sequence[str]) -> Details:
     # Of many classes, those with the lowest F1. NaN, for a class that never occurs, is sorted last.
     listed = np.sort(np.argsort(f1, kind="stable")[:MOST_CLASSES])
     gain, noise = accuracy - guess, np.sqrt((accuracy * (1 - accuracy) + guess * (1 - guess)) / count)
+    occurs = truth + predicted > 0
+    each = {"precision": precision, "recall": recall, "f1": f1}
     details = {
         "predictions": count,
         "guess": guess,
@@ -54,8 +57,8 @@ def _of_classes(tally: Classes, names: Sequence[str]) -> Details:
         "beats_guess": gain > 2 * noise and gain >= min(CLEAR_POINTS, (1 - guess) / 2),
         "class_count": len(truth),
         "classes_present": np.count_nonzero(truth),
-        "balanced_accuracy": _mean(recall),
-        "macro": {"precision": _mean(precision), "recall": _mean(recall), "f1": _mean(f1)},
+        "balanced_accuracy": _mean(recall[truth > 0]),
+        "macro": {key: _mean(np.nan_to_num(values[occurs])) for key, values in each.items()},
         "classes": [
             {"name": names[i], "count": truth[i], "precision": precision[i], "recall": recall[i], "f1": f1[i]}
             for i in listed
@@ -111,8 +114,8 @@ def _of_tokens(tally: Tokens, score: Score, loss: float) -> Details:
 
 
 def _mean(values: np.ndarray) -> float:
-    """Return the mean of the values that are defined."""
-    return float(np.nansum(values) / np.isfinite(values).sum())
+    """Return the mean of the values; NaN if there are none."""
+    return float(values.sum() / len(values))
 
 
 def _plain(value: Any) -> Any:
