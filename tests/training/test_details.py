@@ -21,8 +21,8 @@ from mpitrain.models import CLASSES, LIKED, NEXT_TOKEN, NUMBERS, Task, balanced_
 from mpitrain.nn import Attention, Layer, Linear, ReLU, Sequential, softmax_cross_entropy
 from mpitrain.parallel.mesh import sides_of
 from mpitrain.testing import assert_equals_serial
-from mpitrain.training.loop.results import beside_guessing, listings
-from mpitrain.training.trainer import tallies
+from mpitrain.training.loop.results import beside_guessing, check_details, listings
+from mpitrain.training.trainer import evaluation, tallies
 
 MESHES = ["data=1", "data=2", "data=3", "data=5", "data=2,pipeline=2,tensor=2"]
 
@@ -148,6 +148,12 @@ def test_a_large_confusion_matrix_is_shown_by_its_largest_mistakes():
     assert listings(found)[1].rows == [["7 as 21", "3"]]
 
 
+def r2_of_channels(truth, predicted):
+    """Return R squared of each channel. Its positions are outputs of one unit, each with its own mean."""
+    channels = (np.moveaxis(one.reshape(len(one), -1, one.shape[-1]), -1, 0) for one in (truth, predicted))
+    return [metrics.r2_score(*pair, multioutput="variance_weighted") for pair in zip(*channels, strict=True)]
+
+
 @pytest.mark.parametrize("mesh", MESHES)
 @pytest.mark.parametrize("shape", [(131, 1), (23, 3, 5, 2)])
 def test_numbers_are_scored_as_by_scikit_learn(mesh, shape, in_pieces):
@@ -155,13 +161,15 @@ def test_numbers_are_scored_as_by_scikit_learn(mesh, shape, in_pieces):
     truth = (generator.normal(size=shape) * (1 + np.arange(shape[-1])) + 5).astype(np.float32)
     samples = Given(generator.normal(size=(*shape[:-1], 4)), truth)
     found, predicted, rmse = evaluated(lambda: network(shape[-1]), NUMBERS, samples, mesh)
-    truth, predicted = (one.reshape(-1, shape[-1]).astype(float) for one in (truth, predicted))
-    scores = {"mae": metrics.mean_absolute_error, "rmse": metrics.root_mean_squared_error, "r2": metrics.r2_score}
+    truth, predicted = truth.astype(float), predicted.astype(float)
+    r2, mean = r2_of_channels(truth, predicted), np.broadcast_to(truth.mean(axis=0), shape).reshape(-1, shape[-1])
+    truth, predicted = (one.reshape(-1, shape[-1]) for one in (truth, predicted))
+    scores = {"mae": metrics.mean_absolute_error, "rmse": metrics.root_mean_squared_error}
     for key, score in scores.items():
         np.testing.assert_allclose(column(found["targets"], key), score(truth, predicted, multioutput="raw_values"))
     assert found["mae"] == pytest.approx(metrics.mean_absolute_error(truth, predicted))
-    assert found["r2"] == pytest.approx(metrics.r2_score(truth, predicted, multioutput="variance_weighted"))
-    squares = [np.mean((truth - guess) ** 2) for guess in (truth.mean(axis=0), predicted)]
+    assert [*column(found["targets"], "r2"), found["r2"]] == pytest.approx([*r2, np.mean(r2)])
+    squares = [np.mean((truth - guess) ** 2) for guess in (mean, predicted)]
     assert found["guess"] / rmse == pytest.approx(math.sqrt(squares[0] / squares[1]))
     points = sorted(zip(np.indices(truth.shape)[1].ravel(), truth.ravel(), predicted.ravel(), strict=True))
     np.testing.assert_allclose(sorted(found["points"]), points, rtol=1e-6)
@@ -172,10 +180,63 @@ def test_many_targets_far_from_zero_have_an_exact_spread_and_a_fair_sample(in_pi
     truth = (1e6 + generator.normal(size=(70, 500))).astype(np.float32)
     predicted = truth + generator.normal(size=truth.shape).astype(np.float32) / 2
     one, three = (of_outputs(predicted, truth, NUMBERS, mesh) for mesh in ("data=1", "data=3"))
-    expected = metrics.r2_score(truth.astype(float), predicted.astype(float), multioutput="variance_weighted")
+    expected = metrics.r2_score(truth.astype(float), predicted.astype(float))
     assert three["r2"] == pytest.approx(expected, rel=1e-9) and three["targets"] == []
     assert one["points"] == three["points"] and len(one["points"]) == 2000
     assert len({target for target, _, _ in one["points"]}) > 470  # 500 (1 - exp(-4)) = 491 are expected
+
+
+def test_each_target_counts_alike_whatever_its_unit_and_the_warning_names_the_weak_ones():
+    price, rate, noise = np.random.default_rng(0).normal(size=(3, 300)).astype(np.float32)
+    truth = np.stack([1000 * price, rate, 0 * rate + 3, 0 * rate + 3], axis=1)
+    predicted = np.stack([1000 * price + 100 * noise, noise / 10, truth[:, 2], rate], axis=1)
+    found = of_outputs(predicted, truth, NUMBERS, "data=3")
+    each = metrics.r2_score(truth, predicted, multioutput="raw_values")
+    assert column(found["targets"], "r2") == pytest.approx(each, abs=1e-5) and list(each[2:]) == [1, 0]
+    assert found["r2"] == pytest.approx(metrics.r2_score(truth, predicted), abs=1e-5) and found["beats_guess"]
+    found = of_outputs(predicted[:, :2], truth[:, :2], NUMBERS)
+    assert beside_guessing(found)["warning"] == "this does not clearly beat guessing for target 2"
+    for target in found["targets"]:  # as in the summary of an older version
+        del target["beats_guess"]
+    check_details(found)
+    assert "warning" not in beside_guessing(found)
+    found = of_outputs(predicted[:, :2] * [1, 20], truth[:, :2], NUMBERS)
+    warning = "this does not clearly beat guessing in the mean over the targets, nor for target 2"
+    assert not found["beats_guess"] and beside_guessing(found)["warning"] == warning
+    assert not of_outputs(predicted[:, 2:], truth[:, 2:], NUMBERS)["beats_guess"]  # guessing has no error either
+
+
+def mean_field():
+    """Return outputs that are the same pattern for all samples, and targets that are this pattern plus noise."""
+    pattern = np.tile(np.linspace(-3, 3, 16)[:, None], (20, 1, 2))
+    return pattern, (pattern + np.random.default_rng(0).normal(0, 0.3, pattern.shape)).astype(np.float32)
+
+
+@pytest.mark.parametrize("hidden", [0, 3])
+def test_the_mean_field_does_not_beat_guessing(hidden, in_pieces):
+    predicted, truth = mean_field()
+    counted = np.tile(np.arange(16) >= hidden, (20, 1))  # the same in all samples, as land is in a map of the sea
+    found = evaluated(lambda: Echo(1, 1), NUMBERS, Given(predicted, truth, counted), "data=3")[0]
+    assert (found["guessed_by"], found["beats_guess"]) == ("always the mean at each position", False)
+    assert found["r2"] == pytest.approx(np.mean(r2_of_channels(truth[:, hidden:], predicted[:, hidden:])), abs=1e-5)
+
+
+@pytest.mark.parametrize("mesh", ["data=1", "data=2"])
+@pytest.mark.parametrize("why", ["padded", "large", "shapes"])
+def test_other_fields_have_one_mean_for_each_channel(why, mesh, monkeypatch):
+    predicted, truth = mean_field()
+    counted = np.arange(16) < 16 - np.arange(20)[:, None] * (why == "padded") // 2
+    samples = Given(predicted, truth, counted)
+    if why == "large":
+        monkeypatch.setattr(tallies, "MOST_CELLS", 31)
+    if why == "shapes":
+        monkeypatch.setattr(evaluation, "EVALUATED_AT_ONCE", 10)
+        samples.test_batch = lambda part: Batch(
+            *(one[part].reshape(-1, *((4, 4) if part.start else (2, 8)), 2) for one in samples.all[:2])
+        )
+    found = evaluated(lambda: Echo(1, 1), NUMBERS, samples, mesh)[0]
+    assert found["guessed_by"] == "always the mean, the same at all positions"
+    assert found["r2"] == pytest.approx(metrics.r2_score(truth[counted], predicted[counted]))
 
 
 def test_masked_numbers_do_not_count():
@@ -189,6 +250,10 @@ def test_masked_numbers_do_not_count():
 
 def test_what_is_not_defined_is_none():
     found = of_outputs(np.zeros((7, 1)), np.full((7, 1), 0.1, np.float32), NUMBERS, "data=3")
+    assert (found["r2"], found["guess"], found["beats_guess"]) == (0, 0, False)
+    alone = Given(np.zeros((9, 1)), np.ones((9, 1), np.float32))
+    alone.test_count = 1
+    found = evaluated(lambda: Echo(1, 1), NUMBERS, alone)[0]
     assert (found["r2"], found["guess"], found["beats_guess"]) == (None, 0, False) and listings(found)
     found = of_outputs(np.ones((7, 2)), np.zeros(7, int), CLASSES)
     assert found["auc"] is None and listings(found)[0].rows[1] == ["1", "-", "-", "-", "0"]

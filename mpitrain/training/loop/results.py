@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.wording import counted
+from mpitrain.data.wording import counted, listed
 
 Details = Mapping[str, Any]
 
@@ -42,9 +42,13 @@ def beside_guessing(details: Details | None) -> dict[str, str]:
 
 
 def _warning(details: Details) -> str:
-    if details["beats_guess"]:
-        return ""
+    targets = [dict(one) for one in details.get("targets", ())]
+    weak = [str(one["name"]) for one in targets if not one.get("beats_guess", True)]  # older summaries lack the key
     warning = "this does not clearly beat guessing"
+    if details["beats_guess"]:
+        return f"{warning} for {listed(weak, len(weak))}" if weak else ""
+    if 0 < len(weak) < len(targets):
+        return f"{warning} in the mean over the targets, nor for {listed(weak, len(weak))}"
     if "classes" not in details or not _is_imbalanced(details):
         return warning
     if details.get("class_weights"):

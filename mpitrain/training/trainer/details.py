@@ -13,7 +13,7 @@ import numpy as np
 
 from mpitrain.data.schema import Schema
 from mpitrain.models.task import Score
-from mpitrain.training.trainer.tallies import MOST_CLASSES, Classes, Numbers, Tally, Tokens
+from mpitrain.training.trainer.tallies import MOST_CLASSES, NO_FIELD, Classes, Numbers, Tally, Tokens
 
 Details = dict[str, Any]
 
@@ -76,21 +76,25 @@ def _of_numbers(tally: Numbers, rmse: float, names: Sequence[str]) -> Details:
     counts, (absolute, squared) = tally.counts, tally.errors
     if len(names) != len(counts):
         names = [f"{names[0] if names else 'target'} {number + 1}" for number in range(len(counts))]
-    count, spread = counts.sum(), tally.spreads.sum()
-    r2 = 1 - squared.sum() / spread
-    each = np.stack([absolute / counts, np.sqrt(squared / counts), 1 - squared / tally.spreads], axis=1)
+    guessed_by, spreads = _guess_of_numbers(tally)
+    count, spread, defined = counts.sum(), spreads.sum(), counts > 1
+    # As in `r2_score`, a constant target has 1 if it is predicted exactly, else 0. No network beats guessing on it.
+    gain = np.where(spreads > 0, 1 - squared / spreads, 0 * squared)
+    r2 = np.where(defined, np.where(squared == 0, 1, gain), np.nan)
+    mae, root = absolute / counts, np.sqrt(squared / counts)
+    clear = np.maximum(CLEAR_SHARE, 4 / (counts + 2))  # a correlation of two standard errors
     return {
         "predictions": count,
         # From the task's own RMSE, so that both are means over the same thing.
         "guess": rmse * np.sqrt(spread / squared.sum()) if squared.any() else np.sqrt(spread / count),
-        "guessed_by": "always the mean",
-        "beats_guess": r2 > max(CLEAR_SHARE, 4 / (counts.max() + 2)),  # a correlation of two standard errors
+        "guessed_by": guessed_by,
+        "beats_guess": _mean(gain[defined]) > clear.min(),
         "mae": absolute.sum() / count,
-        "r2": r2,
+        "r2": _mean(r2[defined]),
         "target_count": len(counts),
         "targets": [
-            {"name": name, "mae": mae, "rmse": root, "r2": explained}
-            for name, (mae, root, explained) in zip(names, each, strict=True)
+            {"name": name, "mae": mae[i], "rmse": root[i], "r2": r2[i], "beats_guess": gain[i] > clear[i]}
+            for i, name in enumerate(names)
             if len(counts) <= MOST_TARGETS
         ],
         "points": [
@@ -99,6 +103,18 @@ def _of_numbers(tally: Numbers, rmse: float, names: Sequence[str]) -> Details:
             if math.isfinite(truth + predicted)
         ],
     }
+
+
+def _guess_of_numbers(tally: Numbers) -> tuple[str, np.ndarray]:
+    """Return how numbers are guessed, and the sum of the squared errors of that guess for each target."""
+    if tally.layout[0] == NO_FIELD:
+        return "always the mean", tally.spreads
+    counts, _, spreads = tally.cells
+    counts = counts[counts > 0]
+    # Where only a few samples count, as at the end of padded series, their mean is too good a guess.
+    if len(counts) and counts.min() == counts.max() > 1:
+        return "always the mean at each position", spreads.sum(axis=0)
+    return "always the mean, the same at all positions", tally.spreads
 
 
 def _of_tokens(tally: Tokens, score: Score, loss: float) -> Details:

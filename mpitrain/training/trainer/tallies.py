@@ -4,6 +4,7 @@ A tally has a size that does not grow with the number of predictions. Two tallie
 predictions, so the total does not depend on how the samples were dealt to ranks.
 """
 
+import math
 from functools import reduce
 from typing import Any, NamedTuple, Self
 
@@ -23,6 +24,12 @@ MOST_MARGINS = 1 << 16
 
 MOST_POINTS = 2000
 """Pairs of truth and prediction that are kept."""
+
+MOST_CELLS = 1 << 20
+"""Numbers in one field. Of larger fields, the mean at each position is not kept."""
+
+NO_FIELD, MIXED = 0, -1
+"""The layout of samples with one position, and that of fields which differ in shape or are too large."""
 
 AT_ONCE = 1 << 17
 """Numbers that are collected before they are counted: small batches would cost more time than their network."""
@@ -131,6 +138,8 @@ class Numbers(NamedTuple):
         errors: (2, targets): the sums of the absolute and of the squared errors.
         lots: A hash of the place of each of the `points`. Those with the lowest are kept, which is a random sample.
         points: (points, 3): target, truth and prediction.
+        layout: One number: a positive hash of the shape that all fields have; else `NO_FIELD` or `MIXED`.
+        cells: (3, positions, targets): counts, means and spreads at each position; empty unless `layout` is positive.
     """
 
     counts: np.ndarray
@@ -139,10 +148,12 @@ class Numbers(NamedTuple):
     errors: np.ndarray
     lots: np.ndarray
     points: np.ndarray
+    layout: np.ndarray
+    cells: np.ndarray
 
     @staticmethod
     def rows(output: np.ndarray, batch: Batch, call: Call) -> Rows | None:
-        """Return truth, prediction, target and place of each number; None for outputs of another shape."""
+        """Return truth, prediction, target, place, position and layout of each number; None for other outputs."""
         truth, counted = batch.targets, _counted(batch)
         if output.shape != truth.shape or call.samples is None:
             return None
@@ -152,29 +163,50 @@ class Numbers(NamedTuple):
         by_position = truth.ndim == 2 and (
             call.positions is not None or getattr(batch.mask, "shape", None) == truth.shape
         )
-        targets = np.broadcast_to(places % (1 if by_position or not shape else shape[-1]), truth.shape)
+        width, size = 1 if by_position or not shape else shape[-1], math.prod(shape)
+        layout = NO_FIELD if size == width else MIXED if size > MOST_CELLS else hash(shape) % (1 << 62) + 1
+        positions, targets = (np.broadcast_to(one, truth.shape)[counted] for one in np.divmod(places, width))
         places = places + (call.samples.astype(np.int64) << 32).reshape(-1, *(1,) * len(shape))
-        return truth[counted].astype(float), output[counted].astype(float), targets[counted], places[counted]
+        numbers = truth[counted].astype(float), output[counted].astype(float)
+        return *numbers, targets, places[counted], positions, np.full(len(targets), layout)
 
     @classmethod
-    def of(cls, truth: np.ndarray, predicted: np.ndarray, targets: np.ndarray, places: np.ndarray) -> Self:
+    def of(cls, *rows: np.ndarray) -> Self:
         """Sum the `rows` of some batches."""
-        counts, errors = np.bincount(targets), predicted - truth
-        some = np.zeros(len(counts))
-        some[targets] = truth  # so that the mean of equal numbers is that number, and their spread is 0
-        means = some + np.bincount(targets, truth - some[targets]) / np.maximum(counts, 1)
-        spreads = np.bincount(targets, (truth - means[targets]) ** 2)
+        truth, predicted, targets, places, positions, layouts = rows
+        width, errors = targets.max() + 1, predicted - truth
+        counts, means, spreads = _moments(truth, targets, width)
         sums = np.array([np.bincount(targets, abs(errors)), np.bincount(targets, errors**2)])
-        return cls(counts, means, spreads, sums, *_drawn(_hashed(places), np.stack([targets, truth, predicted], 1)))
+        lots, points = _drawn(_hashed(places), np.stack([targets, truth, predicted], 1))
+        layout, cells = layouts[0] if (layouts == layouts[0]).all() else MIXED, np.zeros((3, 0, 0))
+        if layout > 0:
+            cells = _moments(truth, positions * width + targets, (positions.max() + 1) * width).reshape(3, -1, width)
+        return cls(counts.astype(np.int64), means, spreads, sums, lots, points, np.array([layout]), cells)
 
     def plus(self, other: Self) -> "Numbers":
-        """Return the tally of the predictions of both. The spreads are joined as by Chan, Golub and LeVeque (1979)."""
-        counts = _added(self.counts, other.counts)
-        own, mean, theirs = (_added(np.zeros(len(counts)), one) for one in (self.counts, self.means, other.means))
-        apart, their_share = theirs - mean, (counts - own) / np.maximum(counts, 1)
-        spreads = _added(self.spreads, other.spreads) + apart**2 * own * their_share
-        sample = _drawn(np.concatenate([self.lots, other.lots]), np.concatenate([self.points, other.points]))
-        return Numbers(counts, mean + apart * their_share, spreads, _added(self.errors, other.errors), *sample)
+        """Return the tally of the predictions of both."""
+        counts, means, spreads = _pooled(*(np.array([one.counts, one.means, one.spreads]) for one in (self, other)))
+        errors = _added(self.errors, other.errors)
+        lots, points = _drawn(np.concatenate([self.lots, other.lots]), np.concatenate([self.points, other.points]))
+        layout = self.layout if self.layout[0] == other.layout[0] else np.array([MIXED])
+        cells = _pooled(self.cells, other.cells) if layout[0] > 0 else np.zeros((3, 0, 0))
+        return Numbers(counts.astype(np.int64), means, spreads, errors, lots, points, layout, cells)
+
+
+def _moments(values: np.ndarray, groups: np.ndarray, size: int) -> np.ndarray:
+    """Return the count, the mean and the spread of the values in each of `size` groups, as (3, size)."""
+    counts, some = np.bincount(groups, minlength=size), np.zeros(size)
+    some[groups] = values  # so that the mean of equal numbers is that number, and their spread is 0
+    means = some + np.bincount(groups, values - some[groups], size) / np.maximum(counts, 1)
+    return np.array([counts, means, np.bincount(groups, (values - means[groups]) ** 2, size)])
+
+
+def _pooled(one: np.ndarray, other: np.ndarray) -> np.ndarray:
+    """Return the `_moments` of the values of both, as by Chan, Golub and LeVeque (1979)."""
+    counts, _, spreads = sums = _added(one, other)
+    own, mean, theirs = (_added(np.zeros(sums.shape[1:]), row) for row in (one[0], one[1], other[1]))
+    apart, their_share = theirs - mean, (counts - own) / np.maximum(counts, 1)
+    return np.array([counts, mean + apart * their_share, spreads + apart**2 * own * their_share])
 
 
 def _hashed(places: np.ndarray) -> np.ndarray:
