@@ -12,6 +12,7 @@ from small_data import SmallData
 
 import mpitrain
 from mpitrain.data import Form
+from mpitrain.data.tables.cells import MISSING
 from mpitrain.models import MODELS
 from mpitrain.models.resnet import Subsample
 from mpitrain.nn import (
@@ -58,7 +59,7 @@ class Skipped(nn.Module):
         self.body = body
 
     def forward(self, x):
-        return torch.cat([x, self.body(x)[:, :, : x.shape[2], : x.shape[3]]], 1)
+        return torch.cat([x, self.body(x)[(..., *map(slice, x.shape[2:]))]], 1)
 
 
 class Positions(nn.Embedding):
@@ -179,11 +180,16 @@ def from_the_manual(here, *options):
 def test_the_manual_gets_the_answers_of_a_run_from_the_rows_of_a_table(here, target):
     draw, lines = np.random.default_rng(0), ["ratio,soil,area,day,kind,price"]
     for number in range(200):
-        ratio, soil, area = draw.normal(0.5, 0.01), draw.choice(["sand", "clay", ""]), draw.normal(1000, 50)
+        ratio, area = draw.normal(0.5, 0.01), draw.normal(1000, 50)
+        soil = draw.choice(["sand", "clay", "loam", "Loam", ""])
         day = "" if number == 3 else f"2024-{draw.integers(1, 13):02}-{draw.integers(1, 29):02} {number % 24:02}:30"
         lines.append(f"{ratio},{soil},{area if number % 9 else ''},{day},{'ab'[ratio > 0.5]},{300 * area}")
     Path("t.csv").write_text("\n".join(lines))
     names, said = from_the_manual(here, "--data", "t.csv", "--target", target)
+    assert names["MISSING"] == MISSING
+    lines += [f"0.5,{soil},1000,2024-05-06,a,1" for soil in ("CLAY", " Sand", "loam", "Loam", "LOAM", "peat", "NA")]
+    lines += [f"{cell},clay,{cell},{cell},a,1" for cell in ("NA", "null", " ? ", "NaN")]
+    Path("t.csv").write_text("\n".join(lines))
     found = names["answers"]([list(names["features"](row)) for row in csv.DictReader(lines)])
     expected = here("predict", "run", "t.csv")[1].split()
     if target == "kind":
@@ -201,3 +207,16 @@ def test_the_manual_gets_the_answers_of_a_run_from_raw_arrays(here, model, shape
     np.savez("a.npz", x=raw, y=raw.reshape(40, -1)[:, 0] * 7.5 + 1000.25)
     names, _ = from_the_manual(here, "--data", "a.npz", "--model", model)
     np.testing.assert_allclose(names["answers"](raw), mpitrain.load("run").predict(raw), rtol=1e-5)
+
+
+@pytest.mark.parametrize("shape", [(10, 7), (13,)], ids=["pixels", "steps"])
+@pytest.mark.parametrize("targets", ["classes", "numbers"])
+def test_the_manual_gets_the_answers_of_a_run_for_each_position(here, targets, shape):
+    raw = np.random.default_rng(0).normal(5, 2, (80, *shape, 1)).astype(np.float32)
+    np.savez("a.npz", x=raw, y=np.digitize(raw[..., 0], [4, 6]) if targets == "classes" else raw * [7.5, -0.1] + 100)
+    names, _ = from_the_manual(here, "--data", "a.npz", "--model", "unet", "--channels", 4, 8)
+    found, expected = names["answers"](raw), mpitrain.load("run").predict(raw)
+    if targets == "classes":
+        assert found == expected.argmax(-1).astype(str).tolist() and len(np.unique(found)) > 1
+    else:
+        np.testing.assert_allclose(found, expected, rtol=1e-5)
