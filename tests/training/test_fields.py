@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 from refusals import refused
 
+import mpitrain
 from mpitrain import Trainer, virtual
 from mpitrain.data import IGNORED, Batch, Features, Images, Series, Stream, from_dataset, load
 from mpitrain.engines.solo import SoloWorld
@@ -97,6 +98,16 @@ def test_a_run_of_a_release_keeps_its_loss_and_gets_the_right_rmse(tmp_path):
     released = json.loads((RELEASED / "a2523c3/fields.json").read_text())
     assert summary["test_loss"] == pytest.approx(released["test_loss"], rel=1e-4)
     assert summary["test_rmse"] == pytest.approx(np.sqrt(np.mean((outputs - 2 * program["X"][:4]) ** 2)), rel=1e-5)
+
+
+def test_the_best_weights_of_a_release_are_not_replaced_by_worse_ones(tmp_path):
+    shutil.copytree(RELEASED / "a2523c3/fields_best", tmp_path / "run")
+    program = runpy.run_path(str(RELEASED / "inputs/fields_best.py"))
+    summary = program["train"](SoloWorld(), tmp_path / "run", 6)
+    best, held_out = mpitrain.load(tmp_path / "run", program["network"](), best=True), program["X"][:16]
+    rmse = np.sqrt(np.mean((best.predict(held_out) - held_out) ** 2))
+    assert (summary["best"]["epoch"], summary["steps"]) == (1, 8)  # it stops at the first worse epoch
+    assert summary["best"]["value"] == pytest.approx(rmse, rel=1e-4) and rmse < summary["test_rmse"]
 
 
 @pytest.mark.parametrize(

@@ -7,13 +7,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from mpitrain.data.batch import numbers_in_prediction
 from mpitrain.engines.agreement import agreed, texts
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS
 from mpitrain.log import logger
 from mpitrain.training.store.checkpoint import write_best
 from mpitrain.training.store.run_folder import about_best, cannot_write
-from mpitrain.training.trainer import StepDone
+from mpitrain.training.trainer import StepDone, Trainer
+from mpitrain.training.trainer.assembly import task_for
 
 if TYPE_CHECKING:
     from mpitrain.training.loop.run import Run
@@ -97,17 +99,28 @@ class Monitor(Callback):
             return best.loss is None or best.loss - new.loss > margin
         return self._sign * (new.value - best.value) > margin
 
-    def _restored(self, run: "Run", value: float | None, loss: float | None) -> Standing | None:
-        """Return the best evaluation of a run that continues. Collective.
+    def _restored(self, run: "Run", saved: Mapping[str, Any], value: float | None) -> Standing | None:
+        """Return the best evaluation of a run that continues, which has `saved` it with this `value`. Collective.
 
         0.3.0 stored no loss, and kept the first of equal results. The run's metrics have the loss of that one.
         """
         if value is None:
             return None
-        if loss is None:
-            own = _first_loss_at(run.files.metrics, self.metric, value) if run.world.rank == 0 else None
-            loss = json.loads(texts(run.world, json.dumps(own))[0])
-        return Standing(value, loss)
+        if saved.get("loss") is not None:
+            return Standing(value, saved["loss"])
+        own = _first_loss_at(run.files.metrics, self.metric, value) if run.world.rank == 0 else None
+        loss = json.loads(texts(run.world, json.dumps(own))[0])
+        is_old_score = "loss" not in saved and self.metric == run.trainer.task.score.key
+        return Standing(_per_number(run.trainer, value) if is_old_score else value, loss)
+
+
+def _per_number(trainer: Trainer, score: float) -> float:
+    """Return today's value of a score of 0.3.0, which did not divide by the numbers in a prediction."""
+    samples, batches = trainer.samples, trainer.batches
+    numbers = numbers_in_prediction(batches.checked(samples.test_batch(slice(0, 1))), batches.predictions)
+    old = task_for(trainer._given.task, samples)
+    new = old.per_number(lambda: numbers)
+    return score if new is old else score * new.score.of(0.0, 1.0) / old.score.of(0.0, 1.0)
 
 
 def _first_loss_at(metrics: Path, metric: str, value: float) -> float | None:
@@ -155,7 +168,7 @@ class EarlyStopping(Monitor):
         super().on_start(run)
         saved, self._loaded = self._loaded, {}  # so that the same object can serve another run
         holds = saved.get("metric") == self.metric and not run.new_data
-        self._best = self._restored(run, saved["best"], saved.get("loss")) if holds else None
+        self._best = self._restored(run, saved, saved["best"]) if holds else None
         self._waited = saved["waited"] if holds else 0
 
     def after_evaluation(self, run: "Run", results: Mapping[str, float]) -> None:
@@ -196,8 +209,11 @@ class KeepBest(Monitor):
         continues = run.step > 0 and run.world.rank == 0
         best = json.loads(texts(run.world, json.dumps(about_best(run.files.best) if continues else {}))[0])
         self._about = best if best.get("metric") == self.metric and not run.new_data else {}
-        self._best = self._restored(run, self._about.get("value"), best.pop("loss", None))
-        if best and not self._about:
+        known = {name: one for name, one in best.items() if one is not None}
+        self._best = self._restored(run, known, self._about.get("value"))
+        if self._best is not None:
+            self._about = {name: one for name, one in best.items() if name != "loss"} | {"value": self._best.value}
+        elif best:
             agreed(run.world, lambda: _set_aside(run.files.best, best) if run.world.rank == 0 else None)
 
     def after_evaluation(self, run: "Run", results: Mapping[str, float]) -> None:
