@@ -10,8 +10,8 @@ from mpitrain.cli.runs import by_age, look, look_at_sweep, standings, sweep_tabl
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable
 from mpitrain.training.command.config_file import read_options
-from mpitrain.training.store.run_folder import RunFolder
-from mpitrain.training.store.sweep_folder import RECORD, SweepFolder
+from mpitrain.training.store.run_folder import SWEEP, RunFolder
+from mpitrain.training.store.sweep_folder import SweepFolder
 
 if TYPE_CHECKING:
     from mpitrain.pages.page import Page
@@ -45,7 +45,7 @@ def report(
     found = []
     for path in runs or by_age(Path("runs"))[-1:]:
         folder = RunFolder(path)
-        if (path / RECORD).exists():
+        if (path / SWEEP).exists():
             if len(runs) > 1:
                 raise UsageError(f"{path}: a sweep, expected no other folders with it; or name some of its trials")
             write_page(out, _page_of_sweep(SweepFolder(path)), "--out")

@@ -2,7 +2,7 @@
 
 import math
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -15,8 +15,8 @@ from mpitrain.training.command.config_file import read_options
 from mpitrain.training.loop.results import beside_guessing, check_details
 from mpitrain.training.store.folder_lock import LOCK, is_locked
 from mpitrain.training.store.formats import migrate_summary
-from mpitrain.training.store.run_folder import RunFolder
-from mpitrain.training.store.sweep_folder import RECORD, SweepFolder
+from mpitrain.training.store.run_folder import SWEEP, RunFolder
+from mpitrain.training.store.sweep_folder import SweepFolder
 
 LAST_LINE = 1 << 12
 """Bytes; no line of the metrics is longer."""
@@ -46,12 +46,12 @@ def runs(folder: Path = Path("runs")) -> None:
     folder
         The --run-dir of the runs, or the --folder of a sweep.
     """
-    if (folder / RECORD).exists():
+    if (folder / SWEEP).exists():
         print_sweep(SweepFolder(folder))
         return
     rows: list[tuple[str, ...]] = [("run", "model", "steps", "result", "seconds", "state")]
     for path in by_age(folder):
-        found = look_at_sweep(SweepFolder(path)) if (path / RECORD).exists() else look(RunFolder(path))
+        found = look_at_sweep(SweepFolder(path)) if (path / SWEEP).exists() else look(RunFolder(path))
         steps, seconds = ("" if number is None else f"{number:,.0f}" for number in (found.steps, found.seconds))
         rows.append((str(path), found.model, steps, found.result, seconds, found.state))
     _print_table(rows)
@@ -66,7 +66,7 @@ def _print_table(rows: Sequence[Sequence[str]]) -> None:
 
 def by_age(folder: Path) -> list[Path]:
     """The runs and sweeps in a folder, the newest last. `UsageError` if there are none."""
-    there = {path.parent for name in ("config.toml", "metrics.jsonl", RECORD) for path in folder.glob(f"*/{name}")}
+    there = {path.parent for name in ("config.toml", "metrics.jsonl", SWEEP) for path in folder.glob(f"*/{name}")}
     if not there:
         raise UsageError(f"{folder}: no runs there: expected the --run-dir of a training")
     return sorted(there, key=lambda path: (_changed(path), path.name))
@@ -131,16 +131,28 @@ def standings(sweep: SweepFolder) -> dict[Path, Found]:
         elif trial.summary is not None and not trial.state.startswith("finished"):  # by --steps
             trial = trial._replace(state="finished")
         found[run.path] = trial
-    return dict(sorted(found.items(), key=lambda pair: _place(pair[1])))
+    balanced = _weigh_classes(found.values())
+    return dict(sorted(found.items(), key=lambda pair: _place(pair[1], balanced)))
 
 
-def _place(trial: Found) -> tuple[bool, str, float, float]:
+def _details(trial: Found) -> dict[str, Any]:
+    return found if isinstance(found := (trial.summary or {}).get("details"), dict) else {}
+
+
+def _weigh_classes(trials: Iterable[Found]) -> bool:
+    """Return whether any trial has class weights. Then the balanced accuracy decides, as it does for --best."""
+    return any(_details(trial).get("class_weights") for trial in trials)
+
+
+def _place(trial: Found, balanced: bool) -> tuple[bool, str, float, float]:
     """Return what orders the trials: the kind of their score, which may differ; the score; then the loss."""
     if trial.summary is None:
         return True, "", trial.state == "diverged", 0.0
     label = str(trial.summary.get("score"))
     value, sign = None, 1
-    if label in SCORES:
+    if balanced:
+        value, sign = _number(_details(trial), "balanced_accuracy"), -1
+    elif label in SCORES:
         value, sign = _number(trial.summary, f"test_{SCORES[label].key}"), -1 if SCORES[label].higher_is_better else 1
     loss = _loss(trial)
     return False, label, math.inf if value is None else sign * value, math.inf if loss is None else loss
@@ -160,7 +172,8 @@ def sweep_table(sweep: SweepFolder, trials: dict[Path, Found]) -> list[Sequence[
     record = sweep.read()
     labels = {str(trial.summary.get("score")) for trial in trials.values() if trial.summary}
     score = min(labels) if len(labels) == 1 else "score"
-    rows: list[Sequence[str]] = [(*record.vary, score, "loss", "steps", "seconds", "state", "run")]
+    decisive = ["balanced accuracy"] * _weigh_classes(trials.values())
+    rows: list[Sequence[str]] = [(*record.vary, *decisive, score, "loss", "steps", "seconds", "state", "run")]
     for path, trial in trials.items():
         result = (
             "" if trial.summary is None else f"{trial.result} {trial.summary.get('score') if labels - {score} else ''}"
@@ -168,7 +181,9 @@ def sweep_table(sweep: SweepFolder, trials: dict[Path, Found]) -> list[Sequence[
         seconds = ".3g" if (trial.seconds or 0) < 100 else ",.0f"
         numbers = (_loss(trial), "#.4g"), (trial.steps, ","), (trial.seconds, seconds)
         cells = ("" if number is None else format(number, form) for number, form in numbers)
-        rows.append((*record.trials[path.name].values(), result.strip(), *cells, trial.state, str(path)))
+        recall = _number(_details(trial), "balanced_accuracy")
+        first = ["" if recall is None else f"{recall:.2%}"] * len(decisive)
+        rows.append((*record.trials[path.name].values(), *first, result.strip(), *cells, trial.state, str(path)))
     return rows
 
 
@@ -176,7 +191,7 @@ def print_sweep(sweep: SweepFolder) -> None:
     """Print the table of a sweep, the best trial first, and what that trial's score is worth."""
     trials = standings(sweep)
     _print_table(sweep_table(sweep, trials))
-    details = (next(iter(trials.values())).summary or {}).get("details")
+    details = _details(next(iter(trials.values())))
     with suppress(ValueError, TypeError, KeyError):  # damaged details spoil no table; `report` names them
         check_details(details)
         worth = beside_guessing(details)

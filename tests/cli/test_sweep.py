@@ -338,3 +338,23 @@ def test_under_run_a_signal_saves_all_running_trials(launch, number, code):
     out, err = process.communicate(timeout=60)
     assert process.returncode == code and "saved, with 2 of 3 trials left" in err, err
     assert out.count("stopped, saved at step") == 2 and "--resume" not in err
+
+
+def test_with_class_weights_the_balanced_accuracy_decides(here):
+    points = np.load("disc.npz")["features"]
+    np.savez("rare.npz", features=points, labels=(points[:, 0] > 0.6).astype(np.int64))
+    options = "--data rare.npz --vary class-weights=none,balanced --vary lr=1e-9,0.3 --vary seed=1,2 --folder F"
+    _, out, _ = here("sweep", *TABLE[2:], *options.split())
+    found = [summaries()[name] for name in rows(out)]
+    balanced, plain = [one["details"]["balanced_accuracy"] for one in found], [one["test_accuracy"] for one in found]
+    assert sum("class_weights" in one["details"] for one in found) == 4
+    assert balanced == sorted(balanced, reverse=True) and plain != sorted(plain, reverse=True)
+    assert "balanced accuracy  accuracy" in out and f"{balanced[0]:.2%}" in next(iter(rows(out).values()))
+
+
+def test_no_run_starts_in_the_folder_of_a_sweep(here):
+    command = ("sweep", "--vary", "seed=1", "--folder", "F", *TABLE, "--steps", 1)
+    assert here(*command)[0] == 0
+    code, _, err = here("train", "--folder", "F", *TABLE)
+    assert code == 2 and err.startswith("mpitrain: F holds a sweep: expected a new folder")
+    assert here(*command)[0] == 0

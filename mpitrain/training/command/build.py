@@ -85,7 +85,7 @@ def _optimiser(config: Config) -> Callable[..., Optimiser]:
 def _task(config: Config, samples: DescribedSamples) -> Task:
     """The model's; one that tells classes apart learns numbers where the data have those."""
     task, schema = config.entry.task, schema_in(samples)
-    if config.class_weights is not None:
+    if config.class_weights == "balanced":
         if task is not CLASSES or samples.classes is None or samples.kind == "text":
             raise UsageError(
                 f"--class-weights {config.class_weights}: expected classes to predict, but {samples.name} has "

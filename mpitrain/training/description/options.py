@@ -341,7 +341,7 @@ class Options(DataOptions, Subject):
         None,
         "balanced: each class counts equally in the training loss, however rare it is. --patience and the best "
         "weights then go by the balanced accuracy, the mean recall of the classes.",
-        choices=("balanced",),
+        choices=("balanced", "none"),
     )
     average: float = option(
         OPTIMISATION,

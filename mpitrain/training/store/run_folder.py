@@ -43,6 +43,9 @@ UNSEALED = re.compile(
 )
 """What a run that was killed in its first save leaves below checkpoints/."""
 
+SWEEP = "sweep.json"
+"""The file by which the folder of a sweep is known."""
+
 METRICS_BEGIN = b'{"kind": "'
 
 
@@ -130,6 +133,11 @@ class RunFolder:
 
         Call this for a folder that has no checkpoint. It may hold what a run of ours leaves before its first one.
         """
+        if (self.path / SWEEP).exists():
+            raise UsageError(
+                f"{self.path} holds a sweep: expected a new folder, or that of a run; to continue the sweep, repeat "
+                f"its command"
+            )
         found = [path for path in (self.weights, self.summary, self.format1) if path.exists()]
         found += [self.best] if self.best.exists() and not about_best(self.best) else []
         copied = {*COMPANIONS, CONFIG, TYPES} if (self.pretrained / TYPES).exists() else {TYPES}  # written first

@@ -19,10 +19,10 @@ from typing import NamedTuple
 
 from mpitrain.errors import UsageError
 from mpitrain.files import parsing, read, read_json
-from mpitrain.training.store.run_folder import RunFolder, cannot_write, write_whole
+from mpitrain.training.store.run_folder import SWEEP, RunFolder, cannot_write, write_whole
 
 FORMAT = 1
-RECORD, DIVERGED, TICKETS = "sweep.json", "diverged.txt", ".tickets-"
+DIVERGED, TICKETS = "diverged.txt", ".tickets-"
 
 
 class SweepRecord(NamedTuple):
@@ -60,7 +60,7 @@ class SweepFolder:
     """The files of a sweep. Rank 0 of the job writes them; those of a trial, the first rank of its group."""
 
     def __init__(self, path: Path):
-        self.path, self.record = path, path / RECORD
+        self.path, self.record = path, path / SWEEP
 
     def read(self) -> SweepRecord:
         """Return what the sweep is. `UsageError` if the file is damaged, or of a newer version."""
