@@ -9,7 +9,7 @@ import pytest
 from mpitrain import Trainer, fit, init, virtual
 from mpitrain.data import Features
 from mpitrain.models import CLASSES
-from mpitrain.nn import Dropout, Linear, Sequential, SyncBatchNorm
+from mpitrain.nn import BatchNorm, Dropout, Linear, Sequential, SyncBatchNorm
 from mpitrain.optim import SGD
 from mpitrain.parallel import SHARDED
 from mpitrain.training.loop.summary import describe_shares
@@ -173,3 +173,18 @@ def test_a_run_that_waits_for_one_rank_names_the_option(tmp_path, options, text)
 def test_many_shares_are_shown_by_their_ends():
     summary = {"mesh": "data=9", "ranks": 9, "shares": [10, 10, 10, 4, 10, 10, 12, 10, 10]}
     assert describe_shares(summary) == "from 4 samples of a step (rank 3) to 12 (rank 6), by speed"
+
+
+def test_running_statistics_count_by_the_shares():
+    """A share of one sample has no variance. An even mean of the two replicas would halve that of the inputs."""
+
+    def program(world):
+        model = Sequential(norm=BatchNorm(8), out=Linear(8, 2))
+        options = {"lr": 0.05, "global_batch": 20, "epochs": 2, "balance": True, "slowdown": 1 + 29 * world.rank}
+        training = Trainer(world, model, CLASSES, SAMPLES, **options)
+        for _ in range(60):
+            training.step()
+        return training.batches.of_replicas().tolist(), dict(training.weights())["norm.variance"].mean()
+
+    shares, variance = run(program, 2).results[0]
+    assert shares == [19, 1] and variance == pytest.approx(1, abs=0.15)

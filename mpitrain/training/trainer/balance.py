@@ -65,6 +65,10 @@ class BalancedPasses(Passes):
             self._batches.deal_by(self._dealing)
         return self._batches
 
+    def weight(self) -> float:
+        counts = self._batches.of_replicas()
+        return float(counts[self.mesh.at["data"]] / counts.mean())
+
     def next_step(self, done: int, asked: tuple[float, ...]) -> int:
         self._step = done
         return done

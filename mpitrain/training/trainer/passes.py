@@ -65,6 +65,10 @@ class Passes:
             StreamBatches if isinstance(samples, Stream) else Batches, samples, self.options, self.mesh, ignored
         )
 
+    def weight(self) -> float:
+        """Return how much this replica's running statistics count in the mean of all; 1 for an even share."""
+        return 1.0
+
     def continue_at(self, done: int) -> None:
         """Take note that a checkpoint has put all ranks at this step. Collective."""
 
