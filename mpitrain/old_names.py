@@ -31,6 +31,11 @@ MODULES = {
     "network.quantity": "interconnect.units",
     "network.trouble": "interconnect.faults",
     "scaling.architectures": "scaling.layers",
+    **{f"training.{name}": f"training.command.{name}" for name in ("build", "config", "config_file", "trained")},
+    **{f"training.{name}": f"training.loop.{name}" for name in ("callbacks", "run", "summary")},
+    **{f"training.{name}": f"training.store.{name}" for name in ("checkpoint", "formats", "run_folder")},
+    **{f"training.{name}": f"training.trainer.{name}" for name in ("evaluation", "state")},
+    "training.options": "training.trainer.keywords",
 }
 
 STEPS = ("INPUT", "OUTPUT", "SCRATCH", "LEFT", "RIGHT", "Chunks", "ChunksLike", "Side", "Space", "scratch_chunks")

@@ -35,8 +35,8 @@ FEW_ROWS = 64  # up to which it is faster to transpose the rows and their result
 
 # When kernels/native/sparse_matmul.c is faster than the dense product. With AVX2 the two meet at about half zeros.
 MOST_NONZERO = 0.5  # of the numbers of a
-SPARSE_SIDE = 32  # rows and columns of a, at least
-SPARSE_COLUMNS = 384  # of b, at least: they share the work of finding the zeros
+LEAST_SIDE = 32  # rows and columns of a, at least
+LEAST_COLUMNS = 384  # of b, at least: they share the work of finding the zeros
 SAMPLE_STEP = 251  # every so many numbers of a are counted; a prime, so that they lie in all columns
 
 
@@ -91,7 +91,7 @@ def linear(
 
 def _is_sparse(a: Array, b: Array) -> bool:
     """Return whether the product is large, and so much of `a` is zero that it is faster to skip the zeros."""
-    if not (a.ndim == b.ndim == 2 and b.shape[1] >= SPARSE_COLUMNS and min(a.shape) >= SPARSE_SIDE):
+    if not (a.ndim == b.ndim == 2 and b.shape[1] >= LEAST_COLUMNS and min(a.shape) >= LEAST_SIDE):
         return False
     if not (isinstance(a, np.ndarray) and a.flags.forc):
         return False

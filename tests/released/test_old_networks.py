@@ -124,3 +124,10 @@ def test_a_layer_that_describes_itself_by_ours_is_known_after_these_have_grown()
     text = text_with("d797da8b")  # as 0.3.0 has computed it
     assert is_network_of(text, grown(Titled(nn.Linear(2, 4), nn.Dropout(0.5))))
     assert not is_network_of(text, grown(Titled(nn.Linear(2, 4), nn.Dropout(0.25))))
+
+
+def test_an_attribute_that_a_program_has_set_on_one_of_our_layers_counts():
+    model, text = nn.Sequential(nn.Linear(2, 4), nn.ReLU()), text_with("a106335f")  # as 0.3.0 has computed it
+    assert not is_network_of(text, model)
+    model.name = "mine"
+    assert is_network_of(text, grown(model))

@@ -16,8 +16,11 @@ from mpitrain.models import CLASSES
 from mpitrain.nn.container import descendants
 from mpitrain.optim import SGD, AdamW, linear_decay
 from mpitrain.parallel import ShardedOptimiser
-from mpitrain.training.description.changes import network_changes, stored_network
+from mpitrain.training.description.changes import changes, network_changes, stored_network
 from mpitrain.training.description.network import describe_network
+from mpitrain.training.description.options import Options
+from mpitrain.training.description.run import Description
+from mpitrain.training.store.formats import migrate
 
 POINTS = np.random.default_rng(0).uniform(-1, 1, (40, 2)).astype(np.float32)
 LABELS = (POINTS[:, 0] > 0).astype(np.int64)
@@ -39,7 +42,8 @@ def resumed(here, tmp_path):
     np.savez(tmp_path / "signs.npz", x=POINTS, y=LABELS)
 
     def run(before, after, by="--resume"):
-        start = f"--data signs.npz --hidden 4 4 --global-batch 8 --progress none --folder run --steps 1 {before}"
+        batch = "" if "--global-batch" in before else "--global-batch 8"
+        start = f"--data signs.npz --hidden 4 4 {batch} --progress none --folder run --steps 1 {before}"
         assert here(*start.split())[::2] == (0, "")
         files = files_in(tmp_path / "run")
         code, out, err = here(*f"{by} run --steps 2 {after}".split())
@@ -129,6 +133,17 @@ def test_what_is_typed_anew_or_cuts_the_network_does_not_give_way(resumed, befor
     assert code == 2 and err.startswith(f"mpitrain: {blamed}")
 
 
+def test_a_batch_beyond_all_samples_may_be_typed_again(resumed):
+    assert resumed("--global-batch=5000", "--global-batch 5000", "--folder")[0] == 0
+
+
+def test_no_clipping_of_format_7_is_that_of_today():
+    manifest = migrate({"format": 7, "configuration": 'data = "fashion"\nclip = inf\n'})
+    for clip in (np.inf, 0):
+        run = Description(caller="command", options=Options(data="fashion", clip=clip))
+        assert not list(changes(manifest["description"], run))
+
+
 # Programs.
 
 
@@ -152,6 +167,20 @@ class Renamed(Shift):
         self.distance = self.by = halves / 2
 
 
+class Configured(Shift):
+    """It keeps a part of its argument."""
+
+    def __init__(self, config):
+        self.config, self.by = config, config["by"]
+
+
+class Open(Shift):
+    """Its constructor names no argument."""
+
+    def __init__(self, *numbers):
+        self.far = self.by = numbers[0]
+
+
 class Spare(Shift):
     """Only a shape shows its argument."""
 
@@ -166,12 +195,12 @@ def network(middle=None, name="middle"):
     return nn.Sequential(fc1=nn.Linear(2, 4), **{name: middle or nn.ReLU()}, fc2=nn.Linear(4, 2))
 
 
-def trained(folder, steps, model=network, ranks=1, **options):
+def trained(folder, steps, model=network, ranks=1, task=CLASSES, **options):
     """Train, or continue, until step `steps`. Return the summary."""
 
     def program(world):
         keywords = {"lr": 0.5, "global_batch": 8, "epochs": 4, "steps": steps} | options
-        return fit(Trainer(world, model(), CLASSES, SAMPLES, **keywords), folder, progress="none")
+        return fit(Trainer(world, model(), task, SAMPLES, **keywords), folder, progress="none")
 
     return program(SoloWorld()) if ranks == 1 else virtual.run(program, ranks).results[0]
 
@@ -181,7 +210,7 @@ def around(layer, *arguments):
 
 
 HALVING = {"lr": lambda step, steps: 0.5 if step < steps // 2 else 0.25}
-HALVES = "a schedule of lr that goes through 1, 1, 1, 1, 0.5, 0.5, 0.5, 0.5, 0.5 times its highest"
+HALVES = "a schedule of lr that goes through 1, 1, 1, 1, 1, 1, 1, 1, 0.5, 0.5, 0.5, 0.5, 0.5 times its highest"
 INNER = "layer middle.inner"
 
 
@@ -212,6 +241,9 @@ INNER = "layer middle.inner"
         (around(nn.Tanh), around(nn.Sigmoid), f"Tanh as {INNER}", f"Sigmoid as {INNER}"),
         (around(nn.Dropout, 0.5), around(nn.Dropout, 0.1), f"p=0.5 in {INNER}", f"p=0.1 in {INNER}"),
         (around(Shift, 1), around(Shift, 2), f"by=1 in {INNER}", f"by=2 in {INNER}"),
+        (around(Configured, {"by": 1}), around(Configured, {"by": 2}), f"by=1 in {INNER}", f"by=2 in {INNER}"),
+        (around(Open, 1), around(Open, 2), f"far=1 in {INNER}", f"far=2 in {INNER}"),
+        ({}, {"task": CLASSES.with_class_weights([1, 9])}, "no class weights", "class weights"),
         (around(Renamed, 1), around(Renamed, 3), f"distance=0.5 in {INNER}", f"distance=1.5 in {INNER}"),
         (
             around(Spare, {"count": (2, 3)}),
@@ -229,6 +261,24 @@ def test_fit_names_the_field_and_both_values(tmp_path, before, after, was, now):
         trained(tmp_path, 2, **after)
     assert str(refused.value) == refusal(tmp_path, was, now)
     assert files_in(tmp_path) == files
+
+
+def test_a_schedule_that_counts_its_calls_is_not_asked_ahead(tmp_path):
+    rates = iter([0.9, 0.5, 0.4, 0.3])  # `fit` has always taken one for itself
+    found = trained(tmp_path / "counted", 3, lr=lambda step, steps: next(rates))
+    expected = trained(tmp_path / "plain", 3, lr=lambda step, steps: (0.5, 0.4, 0.3)[step])
+    assert found["parameters_sha256"] == expected["parameters_sha256"]
+
+
+def test_a_schedule_of_one_argument_is_refused_at_once(tmp_path):
+    with pytest.raises(TypeError, match="lr: expected a function of two arguments"):
+        trained(tmp_path, 1, lr=lambda step: 0.1)
+
+
+@pytest.mark.parametrize("options", [{"global_batch": 1e6}, {"global_batch": np.inf}, {"seed": np.array([1, 2])}])
+def test_unusual_numbers_of_a_release_train_and_resume(tmp_path, options):
+    trained(tmp_path, 1, **options)
+    assert trained(tmp_path, 2, **options)["resumed_at"] == 1
 
 
 def test_a_schedule_is_known_by_its_rates_and_may_follow_more_epochs(tmp_path, capsys):

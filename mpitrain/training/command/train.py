@@ -108,7 +108,7 @@ def _train_on(
         folder.signals, folder.began, folder.again = signals, began, f"continue with --resume {folder.files.path}"
         folder.network = None if config.virtual is None else config.network or "flat"
         announcer, score = Announcer(config, new=folder.saved is None), trainer.task.score.key
-        score = score if config.class_weights is None else "balanced_accuracy"
+        score = "balanced_accuracy" if config.class_weights == "balanced" else score
         stopping = [] if config.patience is None else [EarlyStopping(score, config.patience)]
         try:
             summary = fit(
@@ -158,8 +158,9 @@ def _built(
         config, notes = agreed(world, lambda: without_obsolete(config, run, ranks_of(world)))
         for note in notes if world.rank == 0 else ():
             logger.info("%s", note)
-        # Before a changed option could ask for anything.
-        found = changes(saved.origin.description, config.described())
+        # Before a changed option could ask for anything. A larger batch may yet be cut to the number of samples.
+        least = min(config.global_batch or 0, saved.origin.global_batch or 0) or config.global_batch
+        found = changes(saved.origin.description, replace(config, global_batch=least).described())
         agreed(world, lambda: allowed_changes(found, run or saved.path))
     config = with_model(world, config, None if saved is None else run, signals)
     schema = None if saved is None else agreed(world, lambda: read_schema(saved))

@@ -98,7 +98,8 @@ def changes(old: StoredRun, run: Description) -> Iterator[Change]:
 
 def _is_same(name: str, was: object, now: object) -> bool:
     """Return whether two values of an option mean the same."""
-    return was == now or (name == "clip" and {was, now} <= {None, 0, "inf"})
+    off = (None, 0, "inf") if name == "clip" else (None, "none")
+    return was == now or (was in off and now in off)
 
 
 def _from_json(value: Any) -> Any:
@@ -113,6 +114,8 @@ def _learner_changes(old: StoredRun, new: StoredRun, other_schedule_allowed: boo
     for name in ("groups", "decays"):
         if old[name] != new[name]:
             yield Change.of(f"{name}={one[name]!r}" for one in (old, new))
+    if old.get("class_weights", new["class_weights"]) != new["class_weights"]:
+        yield Change.of("class weights" if one["class_weights"] else "no class weights" for one in (old, new))
     pairs = zip_longest(old["schedule"], new["schedule"], fillvalue=1.0)
     if not all(math.isclose(was, now, abs_tol=0.01) for was, now in pairs):
         yield Change(_schedule(old["schedule"]), _schedule(new["schedule"]), other_schedule_allowed)

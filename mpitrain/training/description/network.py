@@ -63,16 +63,16 @@ def _describe_layer(layer: Layer) -> Component:
 def settings_of(thing: object) -> dict[str, Any]:
     """Return the plain attributes of a layer or an optimiser that are named like parameters of its constructors.
 
-    A program's own class may keep an argument under another name. Then all its public attributes count.
+    A program's own class may keep an argument under another name, or in parts. Then all its public attributes count.
     """
     attributes = {name: value for name, value in getattr(thing, "__dict__", {}).items() if name != "path"}
     found = {}
     for name, is_ours in _parameters(type(thing)):  # type: ignore[arg-type]
         kept_as = next((one for one in (name, f"_{name}") if one in attributes), None)
-        if kept_as is not None:
+        if kept_as is not None and (is_ours or is_plain(attributes[kept_as])):
             found[name] = attributes[kept_as]
             continue
-        if hasattr(type(thing), name):  # a default, which only some instances replace
+        if kept_as is None and hasattr(type(thing), name):  # a default, which only some instances replace
             found[name] = getattr(type(thing), name)
         if not is_ours:
             found |= {other: value for other, value in attributes.items() if other[0] != "_"}
@@ -91,8 +91,9 @@ def _parameters(kind: type) -> tuple[tuple[str, bool], ...]:
     def of_base(base: type) -> Iterator[tuple[str, bool]]:
         constructor = vars(base).get("__init__")
         if inspect.isfunction(constructor):
+            is_ours = base.__module__.startswith("mpitrain.")
             for one in list(inspect.signature(constructor).parameters.values())[1:]:
-                if one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD):
-                    yield one.name, base.__module__.startswith("mpitrain.")
+                if not (is_ours and one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD)):
+                    yield one.name, is_ours
 
     return tuple(found for base in kind.__mro__ for found in of_base(base))

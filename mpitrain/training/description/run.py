@@ -35,8 +35,10 @@ class Learner(NamedTuple):
         frozen: The names of the parameters that do not learn, sorted.
         groups: For each group of parameters: its patterns, the factor of its learning rate, and its weight decay.
         decays: Which parameters decay: "all", or "weights".
-        schedule: Where a program's function gives the learning rate: that rate at even distances from the first step
-            to the last, as a share of the highest. Empty for a constant rate, and for a schedule that has a name.
+        class_weights: Whether its loss weighs the classes. The weights may follow the data, and so change.
+        first_lr: Where a program's function gives the learning rate: that of the first step.
+        schedule: That function's rates at some steps from the first to the last, as shares of the highest. Empty for a
+            constant rate, and for a schedule that has a name.
     """
 
     network: Network
@@ -44,6 +46,8 @@ class Learner(NamedTuple):
     frozen: tuple[str, ...] = ()
     groups: tuple[tuple[Any, ...], ...] = ()
     decays: str = "all"
+    class_weights: bool = False
+    first_lr: float | None = None
     schedule: tuple[float, ...] = ()
 
 

@@ -107,7 +107,7 @@ def _changes(trainer: Trainer, origin: Origin) -> Iterator[Change]:
     """Yield what differs between a trainer's run and the one that has saved a checkpoint."""
     run = trainer.description
     if run.caller == "program" and "text" in origin.description:
-        built = Built(trainer.model, trainer.update.plain, trainer.optimisation.groups, trainer.lr(0))
+        built = Built(trainer.model, trainer.update.plain, trainer.optimisation.groups)
         return text_changes(origin.description["text"], run, built)
     return changes(origin.description, run)
 

@@ -72,6 +72,7 @@ def _add_description(manifest: Manifest) -> Manifest:
     text = manifest["configuration"]
     if "\na network of " not in text:
         options = {key.replace("-", "_"): value for key, value in tomllib.loads(text).items()}
+        options |= {name: "inf" for name, value in options.items() if value == math.inf}  # JSON has no such number
         if options.get("data") not in NAMES:
             options.pop("data", None)  # a path, which may change
         return rest | {"description": {"caller": "command", "options": options}}

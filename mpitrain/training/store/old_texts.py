@@ -6,7 +6,8 @@
     global batch 100, seed 0, fp32
 
 The network's checksum is that of a text with all plain attributes of its layers. To get it again, we must leave out
-those that the layers have gained since. Of ours we know which these are; of a program's own we try.
+those that the layers have gained since. Ours have gained all that `ATTRIBUTES` lacks, unless a program has set it;
+those of a program's own have gained none, unless it has changed. We try these exceptions, the fewest first.
 """
 
 import hashlib
@@ -46,7 +47,7 @@ ATTRIBUTES = {
 """The attributes that each of our layers had in format 7, besides those of its bases. This table never changes."""
 
 MOST_TRIES = 2000
-"""How many sets of gained attributes are tried, the smallest first."""
+"""How many sets of exceptions are tried."""
 
 
 class Built(NamedTuple):
@@ -55,7 +56,6 @@ class Built(NamedTuple):
     model: Layer
     optimiser: object
     groups: Sequence[Sequence[Any]]
-    first_lr: float
 
 
 def text_changes(text: str, run: Description, built: Built) -> Iterator[Change]:
@@ -71,11 +71,12 @@ def text_changes(text: str, run: Description, built: Built) -> Iterator[Change]:
 
 def _text_of(run: Description, built: Built) -> str:
     options, frozen = run.options, run.learners[0].frozen
+    first_lr = (options.lr if run.learners[0].first_lr is None else run.learners[0].first_lr) or 0
     count = sum(math.prod(parameter.shape) for parameter in built.model.parameters())
     lines = [
         f"data {options.data} (checksum 0)",
         f"a network of {count} parameters ({_digest(_as_text(built.model, ()))})",
-        f"{described(built.optimiser)}, lr {built.first_lr:g}, clip {options.clip or math.inf:g}",
+        f"{described(built.optimiser)}, lr {first_lr:g}, clip {options.clip or math.inf:g}",
         f"global batch {options.global_batch or 0}, seed {options.seed}, {options.precision}",
     ]
     lines += [f"{len(frozen)} frozen parameters ({_digest(repr(list(frozen)))})"] * bool(frozen)
@@ -111,37 +112,37 @@ def _statements(text: str) -> dict[str, str]:
 
 def is_network_of(text: str, model: Layer) -> bool:
     """Return whether a stored text has the checksum of this network, or of it without some gained attributes."""
-    own = [layer for _, layer in descendants(model) if not _is_ours(type(layer))]
-    doubtful = {(type(layer), name) for layer in own for name in _attributes(layer) if not _is_old(layer, name)}
-    names = sorted({name for _, name in doubtful})
+    layers = [layer for _, layer in descendants(model)]
+    doubtful = {(type(layer), name) for layer in layers for name in _attributes(layer) if not _is_old(layer, name)}
+    names = sorted({(_is_ours(kind), name) for kind, name in doubtful})
     # An attribute comes to one class, or through a base to all that have it.
-    gains = [{pair for pair in doubtful if pair[1] == name} for name in names]
-    gains += [{pair} for pair in sorted(doubtful, key=repr) if {pair} not in gains]
-    tries = (set().union(*some) for count in range(len(gains) + 1) for some in combinations(gains, count))
-    return any(f"parameters ({_digest(_as_text(model, gained))})" in text for gained in islice(tries, MOST_TRIES))
+    sets = [{pair for pair in doubtful if (_is_ours(pair[0]), pair[1]) == name} for name in names]
+    sets += [{pair} for pair in sorted(doubtful, key=repr) if not _is_ours(pair[0]) and {pair} not in sets]
+    tries = (set().union(*some) for count in range(len(sets) + 1) for some in combinations(sets, count))
+    return any(f"parameters ({_digest(_as_text(model, some))})" in text for some in islice(tries, MOST_TRIES))
 
 
-def _as_text(layer: Layer, gained: Collection[tuple[type, str]]) -> str:
-    """Return the `repr` that a layer had in format 7, without the attributes that some classes have `gained`."""
+def _as_text(layer: Layer, exceptions: Collection[tuple[type, str]]) -> str:
+    """Return the `repr` that a layer had in format 7, with `exceptions` for some attributes of some classes."""
     if not _is_ours(type(layer).__repr__):  # a program's own text may hold ours, of this layer and of those in it
         text = repr(layer)
         for _, one in descendants(layer):
-            text = text.replace(described(one), _first_line(one, gained))
+            text = text.replace(described(one), _first_line(one, exceptions))
         return text
-    lines = [_first_line(layer, gained)]
+    lines = [_first_line(layer, exceptions)]
     if isinstance(layer, Container):
-        lines += [f"{name}: {_as_text(one, gained)}".replace("\n", "\n    ") for name, one in layer.layers.items()]
+        lines += [f"{name}: {_as_text(one, exceptions)}".replace("\n", "\n    ") for name, one in layer.layers.items()]
         lines += [f"{user} is {owner}" for user, owner in layer.ties.items()]
     return "\n    ".join(lines)
 
 
-def _first_line(layer: Layer, gained: Collection[tuple[type, str]]) -> str:
+def _first_line(layer: Layer, exceptions: Collection[tuple[type, str]]) -> str:
     """Return what `described` gave for a layer in format 7."""
     kind = type(layer)
     kept = [
         f"{name}={value!r}"
         for name, value in _attributes(layer).items()
-        if (_is_old(layer, name) if _is_ours(kind) else (kind, name) not in gained)
+        if _is_old(layer, name) or _is_ours(kind) == ((kind, name) in exceptions)
     ]
     return f"{kind.__name__}({', '.join(kept)})"
 

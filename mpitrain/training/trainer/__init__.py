@@ -35,6 +35,7 @@ from mpitrain.training.trainer.initial import Initial
 from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, grouped, translated
 from mpitrain.training.trainer.own_pace import OwnPace
 from mpitrain.training.trainer.passes import Meeting
+from mpitrain.training.trainer.rates import Rates
 from mpitrain.training.trainer.reproducible import ReproduciblePasses
 from mpitrain.training.trainer.same_data import known_by
 from mpitrain.world import World
@@ -42,9 +43,6 @@ from mpitrain.world import World
 UPDATE_FLOPS = 6
 """Operations for each parameter: in SGD weight decay, momentum and the step, each a product and a sum."""
 
-
-SCHEDULE_POINTS = 9
-"""At so many steps a description has the learning rate that a program's function gives."""
 
 Blocks = Iterator[tuple[str, np.ndarray]]
 """Arrays in flat blocks of some megabytes on the host, each with the name of its array, and valid until the next."""
@@ -163,6 +161,7 @@ class Trainer:
         self.frozen = frozenset(self._run.learners[0].frozen)
         self.layout = self.partition.unpadded
         self.resources = Resources(self.strategy.close, self.partition.close)
+        self._rates = Rates(given.lr)
         self.done = 0
         self.last_loss = math.nan
         self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
@@ -190,8 +189,8 @@ class Trainer:
         run, steps = self._run, self.batches.steps
         options, learner = replace(run.options, global_batch=self.global_batch or None), run.learners[0]
         if options.lr is None:
-            highest, shares = _sampled(self.lr, steps)
-            options, learner = replace(options, lr=highest), learner._replace(schedule=shares)
+            first, highest, shares = self._rates.outline(steps)
+            options, learner = replace(options, lr=highest), learner._replace(first_lr=first, schedule=shares)
         if run.caller == "program":
             options = replace(options, data=self.batches.name)
         return replace(run, options=options, learners=(learner,), steps=steps)
@@ -286,6 +285,10 @@ class Trainer:
         """The operations that this rank has done in its steps."""
         return self.passes.flops
 
+    @flops.setter
+    def flops(self, count: float) -> None:
+        self.passes.flops = count
+
     @property
     def slowdown(self) -> float:
         """How many times as long this rank takes for its passes. It may be set between two steps."""
@@ -357,8 +360,7 @@ class Trainer:
 
     def lr(self, step: int) -> float:
         """Return the learning rate of a `step`, from 0."""
-        lr = self._given.lr
-        return lr(step, self.batches.steps) if callable(lr) else lr
+        return self._rates.at(step, self.batches.steps)
 
     def evaluate(self) -> Evaluation:
         """Return the loss, the score and the metrics on the held-out samples, which are dealt to all ranks.
@@ -408,6 +410,7 @@ class Trainer:
         """Give all replicas the network that is evaluated, with the mean of their statistics, while this lasts."""
         with nullcontext() if self.strategy.alike else self._statistics_kept():
             if self.statistics_differ:
+                self.replica.buffers[...] *= self.passes.weight()
                 self.mesh[OWN_SAMPLES].allreduce(self.replica.buffers, "mean")
             with self.strategy.consensus():
                 yield
@@ -451,16 +454,6 @@ class Trainer:
         raise Diverged(
             f"step {self.done + 1}: {where}; {last}; try a smaller learning rate (--lr), or a warm-up (--warmup-steps)"
         )
-
-
-def _sampled(lr: Callable[[int], float], steps: int) -> tuple[float | None, tuple[float, ...]]:
-    """Return the highest learning rate at some steps of a run, and each as a share of it, unless all are equal."""
-    try:
-        rates = [float(lr(int(step))) for step in np.linspace(0, steps - 1, SCHEDULE_POINTS).round()]
-    except Exception:  # it may be made only for the steps that are taken; a fault in those shows there
-        return None, ()
-    highest = max(rates)
-    return highest, () if highest == min(rates) or not highest else tuple(round(one / highest, 4) for one in rates)
 
 
 add_old_names(__name__)

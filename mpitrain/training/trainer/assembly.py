@@ -161,6 +161,7 @@ def _with_facts(world: World, run: Description, given: Ingredients) -> Descripti
         frozen=tuple(sorted(frozen_parameters(given.model, run.options.freeze or ()))),
         groups=tuple(_checked(group) for group in given.groups),
         decays=given.decays,
+        class_weights=given.task.class_weights is not None,
     )
     return replace(
         run,

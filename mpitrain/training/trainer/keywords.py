@@ -1,5 +1,6 @@
 """A program's front end: the arguments of `Trainer` become a description of the run, and its ingredients."""
 
+import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -107,6 +108,8 @@ def translated(given: Ingredients, keywords: Mapping[str, Any]) -> tuple[Descrip
     _check_task_and_samples(given.task, given.samples, keywords["global_batch"])
     if given.lr is None:
         raise TypeError("lr=None: expected a number, or a function of the step and the number of steps")
+    if callable(given.lr) and not _takes_two_arguments(given.lr):
+        raise TypeError("lr: expected a function of two arguments, the step and the number of steps")
     mesh, freeze = keywords["mesh"], keywords["freeze"] or ()
     given = given._replace(**{name: keywords[name] for name in OBJECTS})
     given = given._replace(
@@ -117,6 +120,7 @@ def translated(given: Ingredients, keywords: Mapping[str, Any]) -> tuple[Descrip
         "data": name_of(given.samples),
         "lr": None if callable(given.lr) else _plain(given.lr),
         "steps": values["steps"] or None,
+        "global_batch": _whole_batch(values["global_batch"], given.samples),
         "freeze": (freeze,) if isinstance(freeze, str) else tuple(freeze) or None,
         "clip": None if values["clip"] == math.inf else values["clip"],
         "device": getattr(given.device or "cpu", "name", given.device or "cpu"),
@@ -138,8 +142,25 @@ def translated(given: Ingredients, keywords: Mapping[str, Any]) -> tuple[Descrip
 
 
 def _plain(value: Any) -> Any:
-    """Return a NumPy number as one of Python's."""
-    return value.item() if isinstance(value, np.generic | np.ndarray) and not value.ndim else value
+    """Return a NumPy number as one of Python's, and an array of integers, such as seeds, as a tuple."""
+    if not isinstance(value, np.generic | np.ndarray):
+        return value
+    return value.item() if not value.ndim else tuple(value.tolist()) if value.dtype.kind in "iu" else value
+
+
+def _whole_batch(size: Any, samples: Any) -> Any:
+    """Return the number of all samples for a global batch such as 1e6 or infinity. Others stay as they are."""
+    return samples.count if isinstance(size, float) and size >= getattr(samples, "count", math.nan) > 0 else size
+
+
+def _takes_two_arguments(function: Callable[..., Any]) -> bool:
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(0, 1)
+    except TypeError:
+        return False
+    except ValueError:  # it is compiled, and has no signature
+        pass
+    return True
 
 
 def _of_strategy(making: Callable[..., Any]) -> dict[str, Any]:
