@@ -117,7 +117,7 @@ soak: $(VENV)/installed-test  ## random programs, and ranks that are killed and 
 
 MUTATIONS ?= 10000
 fuzz: $(VENV)/installed-test  ## MUTATIONS=10000 damaged files for every reader; SEED=10000 goes on elsewhere
-	$(BIN)/python tests/fuzz/fuzz.py --mutations $(MUTATIONS) $(addprefix --seed=,$(SEED))
+	PYTHONPATH=tests/support $(BIN)/python tests/fuzz/fuzz.py --mutations $(MUTATIONS) $(addprefix --seed=,$(SEED))
 
 lint: $(VENV)/installed-lint  ## ruff, clang-format, the layers of imports, types
 	$(INSTALL_PROGRAM)

@@ -199,7 +199,11 @@ def forgotten(monkeypatch):
 def wrong_scale(monkeypatch):
     """Each gradient is divided by the samples of one rank."""
     loss = Replica.loss
-    monkeypatch.setattr(Replica, "loss", lambda self, y, t, scale: loss(self, y, t, scale * self.partition.group.size))
+
+    def wrong(self, output, batch, scale, **options):
+        return loss(self, output, batch, scale * self.partition.group.size, **options)
+
+    monkeypatch.setattr(Replica, "loss", wrong)
 
 
 @pytest.mark.parametrize("mistake", [forgotten, wrong_scale])

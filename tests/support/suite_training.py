@@ -264,6 +264,7 @@ class Asking:
     """Signals that are heard before a step."""
 
     in_a_hurry, code, ending = False, 75, 0
+    are_deferred = False
 
     def __init__(self, asked, at):
         self.asked, self.left, self.told = asked, at, []
