@@ -13,7 +13,7 @@ import numpy as np
 
 import mpitrain
 from mpitrain.data import Features, load
-from mpitrain.data.samples import Samples
+from mpitrain.data.samples.protocols import Samples
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import CLASSES, MODELS, mlp
 from mpitrain.models.gpt import gpt

@@ -88,8 +88,6 @@ def ready_seconds(world, config) -> dict:
     """Time the way from the file to a first batch, with an empty cache and with a full one, without imports."""
     import pyarrow.csv  # noqa: F401
 
-    import mpitrain.data.recognise
-    import mpitrain.data.tables.read  # noqa: F401
     from mpitrain.training.command.reading import samples_for
 
     found = {}

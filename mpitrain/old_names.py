@@ -21,6 +21,9 @@ MODULES = {
     **{f"analysis.estimate.{name}": f"analysis.price.{name}" for name in ("bound", "curve", "estimate")},
     "analysis.lowering": "engines.shared.lowering",
     "data.prefetch": "training.batches",
+    **{f"data.{name}": f"data.samples.{name}" for name in ("adapters", "batch", "labelled", "preprocessing", "schema")},
+    "data.images": "data.readers.mnist_cifar",
+    "data.shuffle": "data.samples.shuffle",
     "diagnosis": "doctor",
     **{f"diagnosis.{name}": f"doctor.{name}" for name in ("checks", "facts", "trial")},
     **{f"diagnosis.{name}": "doctor.checks" for name in ("differences", "gpu", "job", "machine", "report")},
@@ -79,6 +82,7 @@ MEMBERS: Mapping[str, Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
         "Communicator.by_library": ("Communicator.explain()", lambda comm: defaultdict(set)),
         "Communicator.calls_now": ("Communicator.calls", lambda comm: lambda: comm.calls),
     },
+    "data": {"Schema.old_rules": ("Schema.edition", lambda schema: schema.edition == 1)},
     "errors": {
         "ScheduleError.at": ("ScheduleError(text, rank=, step=, chunks=)", lambda error: partial(_at, error)),
         "ScheduleError.chunk": ("ScheduleError.chunks", lambda error: error.chunks),
@@ -240,6 +244,20 @@ def _with_old_order(method: Callable[..., Any], name: str, old: tuple[str, Fits]
 # Arguments that had another type.
 
 
+def _values_of_data(data: Any) -> None:
+    today = data.Schema.__init__
+
+    @wraps(today)
+    def make(self: Any, **keywords: Any) -> None:
+        if "old_rules" in keywords:
+            _warn("Schema(old_rules=)", "Schema(edition=)")
+            keywords["edition"] = 1 if keywords.pop("old_rules") else 2
+        today(self, **keywords)
+
+    vars(make)["old_keywords"] = {"old_rules": "edition"}
+    data.Schema.__init__ = make
+
+
 def _values_of_errors(errors: Any) -> None:
     today = errors.ScheduleError.__init__
 
@@ -309,7 +327,7 @@ def _without_own_halves(backward: Callable[..., Any]) -> Callable[..., Any]:
     return whole
 
 
-VALUES = {"errors": _values_of_errors, "models": _values_of_models, "nn": _values_of_nn}
+VALUES = {"data": _values_of_data, "errors": _values_of_errors, "models": _values_of_models, "nn": _values_of_nn}
 
 
 # Modules that have moved.

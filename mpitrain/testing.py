@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain import virtual
-from mpitrain.data.samples import Samples
+from mpitrain.data.samples.protocols import Samples
 from mpitrain.models.task import CLASSES, Task
 from mpitrain.nn.gradient_check import check_gradients
 from mpitrain.nn.layer import Layer

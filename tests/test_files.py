@@ -5,7 +5,7 @@ import gzip
 import pytest
 from refusals import refused
 
-from mpitrain import files
+from mpitrain import budget, files
 from mpitrain.errors import UsageError
 
 
@@ -16,7 +16,7 @@ def test_a_small_file_that_unpacks_to_much_is_refused(tmp_path, monkeypatch, fil
     content = fill * 2_000_000
     path.write_bytes(gzip.compress(content))
     assert files.read(path, "zeros") == content
-    monkeypatch.setattr(files, "ROOM", 1_000_000)
+    monkeypatch.setattr(budget, "ROOM", 1_000_000)
     assert refused(files.read, path, "zeros") == (
         f"{path}: would take more than {max(1_000_000, 100 * path.stat().st_size) >> 20} MiB of memory, expected at "
         f"most 100 times the file's size; if it is the right file, set MPITRAIN_MAX_MIB to the MiB that it may take"
@@ -26,7 +26,7 @@ def test_a_small_file_that_unpacks_to_much_is_refused(tmp_path, monkeypatch, fil
     monkeypatch.setenv("MPITRAIN_MAX_MIB", "12")
     assert files.read(path, "zeros") == content
     monkeypatch.delenv("MPITRAIN_MAX_MIB")
-    monkeypatch.setattr(files, "TIMES", 2000)
+    monkeypatch.setattr(budget, "TIMES", 2000)
     assert files.read(path, "zeros") == content
 
 

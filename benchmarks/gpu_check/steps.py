@@ -15,7 +15,7 @@ from results import FAILED, SKIPPED, Row, fault
 from timing import seconds_per_call
 
 from mpitrain.data import Images
-from mpitrain.data.text import Memory, Text
+from mpitrain.data.text.windows import Memory, Text
 from mpitrain.device import Device
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld

@@ -13,7 +13,7 @@ from rich.table import Table
 
 from mpitrain.array import Array
 from mpitrain.console import Console
-from mpitrain.data.samples import DescribedSamples
+from mpitrain.data.samples.protocols import DescribedSamples
 from mpitrain.errors import UsageError
 from mpitrain.files import write_json
 from mpitrain.memory import Loan, give_back, pool

@@ -8,7 +8,7 @@ from cyclopts import Parameter
 
 from mpitrain.data import DescribedSamples
 from mpitrain.data.catalogue import notes_of
-from mpitrain.data.schema import Column, Schema
+from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.data.wording import counted, listed
 from mpitrain.escaping import one_line
 from mpitrain.training.command.config import Config

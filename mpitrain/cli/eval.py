@@ -10,6 +10,7 @@ from cyclopts import Parameter
 from mpitrain.cli.options import with_other_data
 from mpitrain.data.catalogue import NAMES, notes_of
 from mpitrain.errors import UsageError
+from mpitrain.old_rules import EDITION
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.flags import FileFlags
 from mpitrain.training.description.options import DataOptions
@@ -69,7 +70,7 @@ def eval(
         if schema is None and other_data:
             print("the run's own data are gone: the given data are normalised by their own mean and deviation instead")
         samples = samples_for(
-            world, config, run, schema, "score" if whole and schema else "train", old_rules=schema is None
+            world, config, run, schema, "score" if whole and schema else "train", edition=EDITION if schema else 1
         )
         for note in notes_of(samples) if other_data and world.rank == 0 else ():
             print(note, file=sys.stderr)

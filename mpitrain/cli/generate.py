@@ -10,9 +10,9 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from mpitrain.data.chats import end_ids, is_dialogue, prompt_ids
-from mpitrain.data.schema import Schema
-from mpitrain.data.tokenizer import Tokenizer, definition_of
+from mpitrain.data.samples.schema import Schema
+from mpitrain.data.text.chats import end_ids, is_dialogue, prompt_ids
+from mpitrain.data.text.tokenizer import Tokenizer, definition_of
 from mpitrain.errors import UsageError
 from mpitrain.models import Pretrained
 from mpitrain.models import generate as draw_tokens

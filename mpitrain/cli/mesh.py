@@ -17,9 +17,9 @@ from rich.table import Table
 from mpitrain.cli.arguments import check_ranks
 from mpitrain.console import Console
 from mpitrain.data import Form
-from mpitrain.data.corpus import MODEL_SEQUENCE
-from mpitrain.data.schema import schema_in
-from mpitrain.data.sounds import LONGEST as LONGEST_SOUND
+from mpitrain.data.readers.sounds import LONGEST as LONGEST_SOUND
+from mpitrain.data.samples.schema import schema_in
+from mpitrain.data.text.corpus import MODEL_SEQUENCE
 from mpitrain.errors import UsageError
 from mpitrain.models import Pretrained
 from mpitrain.models.published.hub import config_folder

@@ -15,9 +15,9 @@ from cyclopts.config import Dict
 
 from mpitrain.data import NAMES, Form
 from mpitrain.data.catalogue import locate
-from mpitrain.data.folders import walk
-from mpitrain.data.schema import schema_in
-from mpitrain.data.tokenizer import definition_of
+from mpitrain.data.loading.folders import walk
+from mpitrain.data.samples.schema import schema_in
+from mpitrain.data.text.tokenizer import definition_of
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import environment_rank
 from mpitrain.nn.layer import Layer

@@ -13,8 +13,8 @@ from cyclopts import Parameter
 
 from mpitrain.cli.options import with_other_data
 from mpitrain.data.catalogue import NAMES, notes_of
-from mpitrain.data.request import Keys
-from mpitrain.data.schema import Schema
+from mpitrain.data.samples.report import Keys
+from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError

@@ -1,14 +1,14 @@
 """Readers of data sets, and how their samples are dealt to ranks."""
 
-from mpitrain.data.adapters import Stream, from_dataset
-from mpitrain.data.batch import IGNORED, Batch
 from mpitrain.data.catalogue import NAMES, load
-from mpitrain.data.images import read_idx
-from mpitrain.data.labelled import Features, Images, Series
-from mpitrain.data.preprocessing import Preprocessing, preprocessing_of
-from mpitrain.data.samples import DescribedSamples, Form, Indices, Inputs, SampleKind, Samples
-from mpitrain.data.schema import Schema
-from mpitrain.data.shuffle import epoch_order, share
+from mpitrain.data.readers.mnist_cifar import read_idx
+from mpitrain.data.samples.adapters import Stream, from_dataset
+from mpitrain.data.samples.batch import IGNORED, Batch
+from mpitrain.data.samples.labelled import Features, Images, Series
+from mpitrain.data.samples.preprocessing import Preprocessing, preprocessing_of
+from mpitrain.data.samples.protocols import DescribedSamples, Form, Indices, Inputs, SampleKind, Samples
+from mpitrain.data.samples.schema import Schema
+from mpitrain.data.samples.shuffle import epoch_order, share
 from mpitrain.old_names import add_old_names
 
 __all__ = [

@@ -13,39 +13,40 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, overload
 from weakref import WeakKeyDictionary
 
-from mpitrain.data.cache import SMALL, VARIABLE, Cache, Stamp, cache_folder, stamp_of
-from mpitrain.data.fitting import check_kind
-from mpitrain.data.labelled import Images
-from mpitrain.data.request import Options, Purpose, Request
-from mpitrain.data.samples import DescribedSamples, SampleKind
-from mpitrain.data.schema import Schema
-from mpitrain.data.team import Team
+from mpitrain.data.loading.cache import SMALL, VARIABLE, Cache, Stamp, cache_folder, stamp_of
+from mpitrain.data.loading.fitting import check_kind
+from mpitrain.data.loading.request import Options, Purpose, Request
+from mpitrain.data.loading.team import Team
+from mpitrain.data.samples.labelled import Images
+from mpitrain.data.samples.protocols import DescribedSamples, SampleKind
+from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.files import unreadable
+from mpitrain.old_rules import EDITION, Rules, rules_of
 
 EMBEDDED_FOLDER = Path(__file__).parent
 FASHION_FOLDER = EMBEDDED_FOLDER / "fashion6k"
 
 FORMATS = {
-    "table": ("tables.read:read_table", ""),
-    "pictures": ("pictures:read_pictures", "image files"),
-    "sounds": ("sounds:read_sounds", "sound files"),
-    "npy": ("arrays:read_npy", ".npy"),
-    "npz": ("arrays:read_npz", ".npz"),
-    "safetensors": ("arrays:read_safetensors", "safetensors"),
-    "hdf5": ("arrays:read_hdf5", "HDF5"),
-    "zarr": ("arrays:read_zarr", "Zarr"),
-    "text": ("corpus:read_text", "plain text"),
-    "text classes": ("corpus:read_text_classes", "text files"),
-    "tokens": ("corpus:read_tokens", "token files"),
-    "ts": ("ts:read_series", ".ts"),
-    "idx": ("images:read_idx_folder", "IDX"),
-    "mnist": ("images:read_mnist", "IDX"),
-    "cifar10": ("images:read_cifar10", "CIFAR-10"),
-    "cifar100": ("images:read_cifar100", "CIFAR-100"),
-    "fashion": ("images:read_fashion", "IDX"),
-    "road": ("road:read_road", "computed"),
-    "topics": ("corpus:read_topics", "part of Python"),
+    "table": ("readers.tables.read:read_table", ""),
+    "pictures": ("readers.image_files:read_pictures", "image files"),
+    "sounds": ("readers.sounds:read_sounds", "sound files"),
+    "npy": ("readers.arrays:read_npy", ".npy"),
+    "npz": ("readers.arrays:read_npz", ".npz"),
+    "safetensors": ("readers.arrays:read_safetensors", "safetensors"),
+    "hdf5": ("readers.arrays:read_hdf5", "HDF5"),
+    "zarr": ("readers.arrays:read_zarr", "Zarr"),
+    "text": ("text.corpus:read_text", "plain text"),
+    "text classes": ("text.corpus:read_text_classes", "text files"),
+    "tokens": ("text.corpus:read_tokens", "token files"),
+    "ts": ("readers.ts:read_series", ".ts"),
+    "idx": ("readers.mnist_cifar:read_idx_folder", "IDX"),
+    "mnist": ("readers.mnist_cifar:read_mnist", "IDX"),
+    "cifar10": ("readers.mnist_cifar:read_cifar10", "CIFAR-10"),
+    "cifar100": ("readers.mnist_cifar:read_cifar100", "CIFAR-100"),
+    "fashion": ("readers.mnist_cifar:read_fashion", "IDX"),
+    "road": ("readers.road:read_road", "computed"),
+    "topics": ("text.corpus:read_topics", "part of Python"),
 }
 """For each format its reader, whose module is imported when it is needed, and its name for people."""
 
@@ -141,23 +142,22 @@ def load(
             several = isinstance(value, Sequence) and not isinstance(value, str)
             options[one.name] = () if value is None else tuple(value) if several else (value,)
     given = Options(sequence=sequence, stride=stride, **options)
-    samples = read(
-        name, path, given, schema=schema, purpose="train" if schema is None else "score", old_rules=old_rules
-    )
-    if name in NAMES and schema is None and not old_rules:
-        _AS_RELEASED[samples] = partial(read, name, path, given, old_rules=True)
+    purpose: Purpose = "train" if schema is None else "score"
+    samples = read(name, path, given, schema=schema, purpose=purpose, edition=1 if old_rules else EDITION)
+    if schema is None and not old_rules:
+        _AS_RELEASED[samples] = partial(read, name, path, given)
     for note in notes_of(samples):
         logging.getLogger("mpitrain.data").warning("%s: %s", samples.name, note)
     return samples
 
 
-_AS_RELEASED = WeakKeyDictionary[object, Callable[[], DescribedSamples]]()
+_AS_RELEASED = WeakKeyDictionary[object, Callable[..., DescribedSamples]]()
 
 
-def as_released(samples: object) -> DescribedSamples | None:
-    """Return samples that `load` has read by a name as 0.2.0 read them, for a run that it began. None for others."""
+def as_released(samples: object, edition: int) -> DescribedSamples | None:
+    """Return samples that `load` has read, read again by the rules of an earlier `edition`. None for others."""
     again = next((again for loaded, again in list(_AS_RELEASED.items()) if loaded is samples), None)
-    return None if again is None else again()
+    return None if again is None else again(edition=edition)
 
 
 def notes_of(samples: object) -> tuple[str, ...]:
@@ -174,7 +174,7 @@ class Wanted(NamedTuple):
     options: Options
     schema: Schema | None
     purpose: Purpose
-    old_rules: bool
+    rules: Rules
 
 
 def read(
@@ -184,12 +184,15 @@ def read(
     *,
     schema: Schema | None = None,
     purpose: Purpose = "train",
-    old_rules: bool = False,
+    edition: int = EDITION,
     team: Team | None = None,
     runs: Path = Path("runs"),
 ) -> DescribedSamples:
-    """Return samples as `load` does, prepared by a `team` in the cache beside `runs`. See `Request` for the others."""
-    team, old_rules = team or Team(), old_rules or (schema is not None and schema.old_rules and purpose == "train")
+    """Return samples as `load` does, prepared by a `team` in the cache beside `runs`.
+
+    They are read by the rules of the schema's edition, or else of `edition`.
+    """
+    team, edition = team or Team(), edition if schema is None else min(edition, schema.edition)
     if isinstance(name, str) and name in EMBEDDED:
         embedded = EMBEDDED[name]
         if path is not None:
@@ -200,8 +203,11 @@ def read(
         options = replace(options, kinds=(embedded.kind,))
         if name != "topics":
             options = replace(options, sequence=None, stride=None)
-        return _embedded(Wanted(name, embedded.path, embedded.format, options, schema, purpose, False))
-    wanted = _wanted(name, path, options)._replace(schema=schema, purpose=purpose, old_rules=old_rules)
+        rules = rules_of(max(edition, 2), by_name=True)
+        return _embedded(Wanted(name, embedded.path, embedded.format, options, schema, purpose, rules))
+    wanted = _wanted(name, path, options)
+    rules = rules_of(edition, wanted.format is not None, to_train=purpose == "train")
+    wanted = wanted._replace(schema=schema, purpose=purpose, rules=rules)
     stamp = Stamp(*team.once(lambda: stamp_of(wanted.path), f"looking at {wanted.path.name}"))
     small = wanted.format is not None and stamp.nbytes <= SMALL  # by a name, and as quickly read as found again
     folder = team.once(lambda: "" if small and VARIABLE not in os.environ else str(cache_folder(runs) or ""))
@@ -224,7 +230,7 @@ def _wanted(name: str | PathLike[str], path: str | PathLike[str] | None, options
         source = Path(os.path.expanduser(path))
         archive = reader.format == "npy" and (os.path.isfile(source) or source.suffix == ".npz")
         options = replace(options, kinds=("table",)) if name == "ratings" else options
-        return Wanted(name, source, "npz" if archive else reader.format, options, None, "train", False)
+        return Wanted(name, source, "npz" if archive else reader.format, options, None, "train", Rules())
     source = Path(os.path.expanduser(name))
     if not os.path.exists(source) or name == "":
         near = get_close_matches(str(name), NAMES, 1)
@@ -234,15 +240,12 @@ def _wanted(name: str | PathLike[str], path: str | PathLike[str] | None, options
         raise UsageError(f"{name}: no such file or folder, expected a path, or one of {', '.join(NAMES)}{meant}")
     if path is not None:
         raise UsageError(f"--data-dir {path}: expected none with --data {name}, which is a path itself")
-    return Wanted(source.absolute().name or str(source), source, None, options, None, "train", False)
+    return Wanted(source.absolute().name or str(source), source, None, options, None, "train", Rules())
 
 
 def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> DescribedSamples:
     cache = Cache(folder, team, wanted.path, stamp.digest)
-    named = wanted.format is not None
-    request = Request(
-        wanted.name, wanted.path, cache, wanted.options, wanted.schema, wanted.purpose, named, wanted.old_rules
-    )
+    request = Request(wanted.name, wanted.path, cache, wanted.options, wanted.schema, wanted.purpose, wanted.rules)
     try:
         format = wanted.format or request.once(partial(import_module("mpitrain.data.recognise").recognise, request))
         for option, formats in TAKEN_BY.items():

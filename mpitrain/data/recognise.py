@@ -5,14 +5,14 @@ from collections import Counter
 from itertools import islice
 from pathlib import Path
 
-from mpitrain.data import pictures, sounds
-from mpitrain.data.corpus import is_llm_c
-from mpitrain.data.folders import ending, part_named, walk
-from mpitrain.data.request import Request
-from mpitrain.data.tables import table
-from mpitrain.data.tables.cells import number
-from mpitrain.data.tables.layout import SEPARATORS, SPACES
-from mpitrain.data.text_files import head_of, is_text, wide_encoding
+from mpitrain.data.loading.folders import ending, part_named, walk
+from mpitrain.data.loading.request import Request
+from mpitrain.data.loading.text_files import head_of, is_text, wide_encoding
+from mpitrain.data.readers import image_files, sounds
+from mpitrain.data.readers.tables import table
+from mpitrain.data.readers.tables.cells import number
+from mpitrain.data.readers.tables.layout import SEPARATORS, SPACES
+from mpitrain.data.text.corpus import is_llm_c
 from mpitrain.errors import UsageError
 
 MAGIC = {
@@ -27,7 +27,7 @@ MAGIC = {
 
 BY_ENDING = {
     **dict.fromkeys(table.ENDINGS, "table"),
-    **dict.fromkeys(pictures.ENDINGS, "pictures"),
+    **dict.fromkeys(image_files.ENDINGS, "pictures"),
     **dict.fromkeys(sounds.ENDINGS, "sounds"),
     **dict.fromkeys((".h5", ".hdf5", ".hdf", ".nc", ".nc4", ".mat"), "hdf5"),
     ".npy": "npy",

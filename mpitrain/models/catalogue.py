@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from mpitrain.data.samples import DescribedSamples, Form, SampleKind, has_targets_per_position
+from mpitrain.data.samples.protocols import DescribedSamples, Form, SampleKind, has_targets_per_position
 from mpitrain.errors import UsageError
 from mpitrain.models.cnn import cnn
 from mpitrain.models.dlrm import DLRM

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array, namespace
-from mpitrain.data.batch import IGNORED, as_batch, with_target_mask
-from mpitrain.data.labelled import Labelled
-from mpitrain.data.samples import Samples
+from mpitrain.data.samples.batch import IGNORED, as_batch, with_target_mask
+from mpitrain.data.samples.labelled import Labelled
+from mpitrain.data.samples.protocols import Samples
 from mpitrain.errors import UsageError
 from mpitrain.nn.loss import binary_cross_entropy, huber, softmax_cross_entropy
 

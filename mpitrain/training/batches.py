@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.data import Images, epoch_order, share
-from mpitrain.data.batch import (
+from mpitrain.data.samples.batch import (
     IGNORED,
     Batch,
     as_batch,
@@ -23,9 +23,9 @@ from mpitrain.data.batch import (
     with_target_mask,
     without_spare_padding,
 )
-from mpitrain.data.samples import Samples, has_targets_per_position
-from mpitrain.data.schema import schema_in
-from mpitrain.data.shuffle import Order
+from mpitrain.data.samples.protocols import Samples, has_targets_per_position
+from mpitrain.data.samples.schema import schema_in
+from mpitrain.data.samples.shuffle import Order
 from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
 from mpitrain.parallel.fixed_tree import Turns

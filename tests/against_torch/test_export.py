@@ -12,7 +12,7 @@ from small_data import SmallData
 
 import mpitrain
 from mpitrain.data import Form
-from mpitrain.data.tables.cells import MISSING
+from mpitrain.data.readers.tables.cells import MISSING
 from mpitrain.models import MODELS
 from mpitrain.models.resnet import Subsample
 from mpitrain.nn import (

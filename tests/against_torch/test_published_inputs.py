@@ -8,7 +8,7 @@ import pytest
 from model_inputs import chat, sentences, write_json, write_lines, write_sounds, write_text_model
 
 from mpitrain.data import IGNORED, load, preprocessing_of
-from mpitrain.data.chats import end_ids, prompt_ids
+from mpitrain.data.text.chats import end_ids, prompt_ids
 
 pytestmark = pytest.mark.torch
 

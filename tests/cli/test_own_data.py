@@ -188,12 +188,12 @@ def test_ranks_prepare_together_and_augment_alike(mpitrain, told, tmp_path, rank
 PIECES = """
 import mpitrain, os, sys, time
 from pathlib import Path
-from mpitrain.data.tables import delimited
+from mpitrain.data.readers.tables import delimited, lines
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.preparation import Ranks
 from mpitrain.training.command.reading import samples_for
 
-delimited.PIECE = 503
+lines.PIECE = 503
 with mpitrain.init(stall_abort=2) as world:
     def read(name):
         try:

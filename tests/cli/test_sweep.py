@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from mpitrain.cli.sweep import sweep_options
-from mpitrain.data import arrays
+from mpitrain.data.readers import arrays
 from mpitrain.training.command import trials as mechanism
 from mpitrain.training.loop.callbacks import KeepBest
 from mpitrain.training.store.run_folder import RunFolder

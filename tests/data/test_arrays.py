@@ -9,10 +9,10 @@ import zarr
 from refusals import refused
 from safetensors.numpy import save_file
 
-from mpitrain import files
+from mpitrain import budget
 from mpitrain.data import catalogue, load, share
-from mpitrain.data.chunked import Chunked, chunked_in
-from mpitrain.data.holdout import Subset
+from mpitrain.data.loading.chunked import Chunked, chunked_in
+from mpitrain.data.loading.holdout import Subset
 from mpitrain.errors import UsageError
 
 COUNT = 60
@@ -282,10 +282,10 @@ def test_a_large_packed_array_goes_to_the_cache_and_not_to_memory(tmp_path, monk
     features = np.zeros((3000, 1000), np.float32)
     features[np.arange(3000), np.arange(3000) % 1000] = 1
     np.savez_compressed(tmp_path / "words.npz", features=features, labels=np.arange(3000) % 2)
-    monkeypatch.setattr(files, "ROOM", 1 << 20)
+    monkeypatch.setattr(budget, "ROOM", 1 << 20)
     data = load(tmp_path / "words.npz")
     assert data.streamed and data.train_inputs[:].sum() == data.count
-    monkeypatch.setattr(files, "ROOM_ON_DISK", 1 << 20)
+    monkeypatch.setattr(budget, "ROOM_ON_DISK", 1 << 20)
     assert refused(load, tmp_path / "words.npz", target="labels").endswith(
         "set MPITRAIN_MAX_MIB to the MiB that it may take"
     )

@@ -9,9 +9,10 @@ import pytest
 from own_files import HEADER, plants, write_photos, write_table
 from refusals import refused
 
-from mpitrain.data import Schema, catalogue, load, pictures
-from mpitrain.data.cache import Cache
-from mpitrain.data.team import Team
+from mpitrain.data import Schema, catalogue, load
+from mpitrain.data.loading.cache import Cache
+from mpitrain.data.loading.team import Team
+from mpitrain.data.readers import image_files
 
 
 def anew(path, **options):
@@ -23,7 +24,7 @@ def anew(path, **options):
 def test_images_are_decoded_once_and_nothing_is_written_beside_them(tmp_path, monkeypatch):
     before = sorted(write_photos(tmp_path).rglob("*"))
     first = load(tmp_path)
-    monkeypatch.delattr(pictures, "_opened")
+    monkeypatch.delattr(image_files, "_opened")
     again = anew(tmp_path)
     np.testing.assert_array_equal(again.train_inputs[:], first.train_inputs[:])
     assert again.report.notes == first.report.notes != () and sorted(tmp_path.rglob("*")) == before

@@ -9,7 +9,7 @@ from refusals import refused
 
 from mpitrain.data import NAMES, load
 from mpitrain.data.catalogue import EMBEDDED, EMBEDDED_FOLDER, READERS, read
-from mpitrain.data.request import Options
+from mpitrain.data.loading.request import Options
 from mpitrain.training.command.config import Config
 
 
@@ -108,5 +108,5 @@ def test_a_run_of_a_release_keeps_its_split_and_its_files(tmp_path):
     again = read("arrays", tmp_path / "a.npz", Options(), schema=old.schema)
     assert old.test_targets[:].tolist() == again.test_targets[:].tolist() == [9] * 10
     (tmp_path / ".hidden").write_text("a" * 99)
-    text = read("text", tmp_path, Options(sequence=4), old_rules=True)
+    text = read("text", tmp_path, Options(sequence=4), edition=1)
     assert text.source.size == 99 + (tmp_path / "a.npz").stat().st_size

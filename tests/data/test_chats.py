@@ -13,8 +13,8 @@ from pyarrow import parquet
 from refusals import refused
 
 from mpitrain.data import IGNORED, Form, Schema, load, preprocessing_of
-from mpitrain.data.chats import end_ids, is_dialogue, prompt_ids
-from mpitrain.data.tables import delimited
+from mpitrain.data.readers.tables import lines
+from mpitrain.data.text.chats import end_ids, is_dialogue, prompt_ids
 
 TOKENS = [*MARKS["next token"], *WORDS]
 PAIRS = list(zip(sentences(12), sentences(12, seed=1), strict=True))
@@ -108,7 +108,7 @@ def test_text_that_spells_a_list_is_messages_only_if_it_has_roles(model, tmp_pat
 
 
 def test_a_file_in_many_pieces_is_the_same(model, tmp_path, monkeypatch):
-    monkeypatch.setattr(delimited, "PIECE", 300)
+    monkeypatch.setattr(lines, "PIECE", 300)
     records = [LAYOUTS["messages"](*pair) for pair in PAIRS]
     assert everything(write_lines(tmp_path / "a.jsonl", records), model) == SHOWN
     path = write_lines(tmp_path / "b.jsonl", [*records, {"messages": 3}])

@@ -5,7 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mpitrain.data import epoch_order, share, shuffle
+from mpitrain.data import epoch_order, share
+from mpitrain.data.samples import shuffle
 
 
 @given(count=st.integers(0, 200), size=st.integers(1, 70))

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mpitrain.data.holdout import Chosen, Split, Subset, by_class
+from mpitrain.data.loading.holdout import Chosen, Split, Subset, by_class
 
 
 @given(samples=st.integers(0, 300), period=st.integers(1, 40), data=st.data())
@@ -53,7 +53,7 @@ def test_each_class_gives_one_of_each_ten_however_it_is_read(labels, block):
     labels = np.array(labels, int)
     counts = np.bincount(labels, minlength=5)
     whole = np.concatenate([[], *by_class(labels, counts)]).astype(int)
-    with mock.patch("mpitrain.data.holdout.AT_ONCE", block):
+    with mock.patch("mpitrain.data.loading.holdout.AT_ONCE", block):
         np.testing.assert_array_equal(np.concatenate([[], *by_class(labels, counts)]), whole)
     for label, count in enumerate(counts):
         tens = np.searchsorted(np.flatnonzero(labels == label), whole[labels[whole] == label]) // 10

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from mpitrain.data import normalise
-from mpitrain.data.normalise import Statistics
+from mpitrain.data.samples import normalise
+from mpitrain.data.samples.normalise import Statistics
 from mpitrain.errors import UsageError
 
 

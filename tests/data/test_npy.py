@@ -10,16 +10,16 @@ import pytest
 from refusals import refused
 from safetensors.numpy import save
 
-from mpitrain import files
-from mpitrain.data import array_files
-from mpitrain.data.array_files import open_npy
+from mpitrain import budget
+from mpitrain.data.readers import npy_files
+from mpitrain.data.readers.npy_files import open_npy
 from mpitrain.tensor_files import open_safetensors
 
 ARRAY = np.arange(24, dtype=np.int16).reshape(2, 3, 4)
 
 
 def open_npz(path):
-    return {name: opened() for name, opened in array_files.open_npz(path).items()}
+    return {name: opened() for name, opened in npy_files.open_npz(path).items()}
 
 
 def npy_bytes(array, **options):
@@ -105,7 +105,7 @@ def test_damaged_npz(tmp_path, monkeypatch):
     packed = npz_bytes(np.savez_compressed, a=ARRAY)
     damaged = packed[:60] + b"\xff" * 10 + packed[70:]
     assert refused_file(open_npz, path, damaged).startswith(f"{path}: a.npy: broken (")
-    monkeypatch.setattr(files, "ROOM", 100)
+    monkeypatch.setattr(budget, "ROOM", 100)
     zeros = npz_bytes(np.savez_compressed, a=np.zeros(100_000))
     assert refused_file(open_npz, path, zeros).startswith(
         f"{path}: would take more than 0 MiB of memory, expected at most "

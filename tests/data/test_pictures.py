@@ -7,7 +7,7 @@ from PIL import Image
 from refusals import refused
 
 from mpitrain.data import load
-from mpitrain.data.augment import crop_and_flip
+from mpitrain.data.samples.augment import crop_and_flip
 
 PIXELS = np.random.default_rng(0).integers(256, size=(8, 6, 3), dtype=np.uint8)
 

@@ -11,8 +11,8 @@ from refusals import refused
 
 from mpitrain import Trainer, init, virtual
 from mpitrain.data import IGNORED, Form, Schema, load, preprocessing_of
-from mpitrain.data.chats import Chats
-from mpitrain.data.labelled import WholeTexts
+from mpitrain.data.samples.labelled import WholeTexts
+from mpitrain.data.text.chats import Chats
 from mpitrain.nn import Attention, Dropout, Embedding, GlobalAveragePool, Linear, Sequential
 from mpitrain.parallel import Mesh
 from mpitrain.training.batches import Batches

@@ -11,7 +11,7 @@ from refusals import refused
 
 from mpitrain.data import load
 from mpitrain.data.catalogue import EMBEDDED_FOLDER
-from mpitrain.data.ratings import held_out
+from mpitrain.data.readers.tables.ratings import held_out
 
 LECTURES = EMBEDDED_FOLDER / "lectures" / "lectures.csv.gz"
 
@@ -139,7 +139,7 @@ def test_ids_keep_their_numbers_in_another_file(tmp_path):
 def test_ratings_counted_in_many_blocks(tmp_path, monkeypatch, spread):
     path = written(tmp_path / "a.csv", [NAMES, *([user * spread, *rest] for user, *rest in ROWS)])
     expected = load(path).schema
-    monkeypatch.setattr("mpitrain.data.ratings.AT_ONCE", 37)
+    monkeypatch.setattr("mpitrain.data.readers.tables.ratings.AT_ONCE", 37)
     monkeypatch.setenv("MPITRAIN_CACHE", str(tmp_path / "another"))
     assert load(path).schema == expected
     users = Counter(row[0] * spread for row, out in zip(ROWS, held_out(500), strict=True) if not out)

@@ -5,9 +5,10 @@ import math
 import numpy as np
 import pytest
 
-from mpitrain.data import load, road
-from mpitrain.data.road import AHEAD, CAMERA, FOCAL, HALF_ROAD, HORIZON, Scenes, draw, imagine
-from mpitrain.data.samples import Samples
+from mpitrain.data import load
+from mpitrain.data.readers import road
+from mpitrain.data.readers.road import AHEAD, CAMERA, FOCAL, HALF_ROAD, HORIZON, Scenes, draw, imagine
+from mpitrain.data.samples.protocols import Samples
 
 STRAIGHT = {
     "offset": 0, "heading": 0, "curvature": 0, "winding": 0, "sky": 200, "grass": 60, "asphalt": 100, "paint": 240,

@@ -6,7 +6,8 @@ import numpy as np
 import pytest
 from safetensors.numpy import save_file
 
-from mpitrain.data import Images, epoch_order, load, normalise, share
+from mpitrain.data import Images, epoch_order, load, share
+from mpitrain.data.samples import normalise
 
 MEGABYTE = 1 << 20
 COUNT, SIDE = 4096, 64  # 16 MiB of images

@@ -18,7 +18,7 @@ from pyarrow import parquet
 from refusals import refused
 
 from mpitrain.data import load
-from mpitrain.data.tables import cells, delimited
+from mpitrain.data.readers.tables import cells, delimited, lines
 
 ROWS = plants()
 PLAIN = as_text([HEADER, *ROWS])
@@ -40,7 +40,7 @@ def expected(tmp_path):
 @pytest.fixture
 def in_pieces(monkeypatch):
     """Makes a file of some kilobytes count as large: pyarrow parses it, piece by piece."""
-    monkeypatch.setattr(delimited, "PIECE", 503)
+    monkeypatch.setattr(lines, "PIECE", 503)
     monkeypatch.setattr(delimited, "WHOLE", 0)
 
 
@@ -169,7 +169,7 @@ def test_pyarrow_and_pieces_change_nothing(tmp_path_factory, rows, piece):
     path = tmp_path_factory.mktemp("table") / "a.csv"
     path.write_text(quoted([("word", "number", "y"), ("a", "1", "p"), ("b c", "2", "q"), *rows]), newline="")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(delimited, "PIECE", piece)
+        patch.setattr(lines, "PIECE", piece)
         patch.setattr(delimited, "WHOLE", 0)
         schema = load(path, categories="word", numbers="number").schema
         found = load(path, schema=schema).test_inputs[2:]

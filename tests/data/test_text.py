@@ -175,7 +175,7 @@ def test_a_text_has_the_same_tokens_in_pieces_as_in_one(tmp_path, monkeypatch):
     definition = write_tokenizer(tmp_path / "tokenizer.json", WORDS)
     library = tokenizers.Tokenizer.from_file(str(definition))
     expected = (library.compile() if hasattr(library, "compile") else library).encode(WORDS).ids
-    monkeypatch.setattr("mpitrain.data.corpus.BLOCK", 997)
+    monkeypatch.setattr("mpitrain.data.text.corpus.BLOCK", 997)
     (tmp_path / "plain.txt").write_text(WORDS)
     (tmp_path / "western.txt").write_text(WORDS, encoding="cp1252")
     for name in ("plain.txt", "western.txt"):

@@ -43,8 +43,8 @@ from safetensors.numpy import save_file
 
 from mpitrain.cli import main
 from mpitrain.data import load, preprocessing_of
-from mpitrain.data.preprocessing import Takes
-from mpitrain.data.tables import delimited
+from mpitrain.data.readers.tables import delimited, lines
+from mpitrain.data.samples.preprocessing import Takes
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.measure.costs.file import read_calibrations
@@ -169,7 +169,7 @@ def _workbook(path: Path) -> None:
 
 def _in_pieces(path: Path) -> None:
     """Read a small CSV file as a large one is: by pyarrow."""
-    with mock.patch.multiple(delimited, PIECE=300, WHOLE=0):
+    with mock.patch.object(lines, "PIECE", 300), mock.patch.object(delimited, "WHOLE", 0):
         _own(path, target="species")
 
 

@@ -15,7 +15,7 @@ from python_names import FRAMEWORKS, find
 HELD = (
     "mpitrain.analysis.consensus:Consensus",
     "mpitrain.collectives.algorithm:Kind",
-    "mpitrain.data.schema:Column",
+    "mpitrain.data.samples.schema:Column",
     "mpitrain.models.published.export:Exported",
     "mpitrain.nn.layer:Cut",
     "mpitrain.parallel.strategies.strategy:Exchanged",

@@ -35,6 +35,7 @@ def test_python_names_work(release, module):
     assert int(done.stdout.split()[0]) > 0
 
 
+@pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")  # its module may have moved
 @pytest.mark.parametrize("line", RECORDS, ids=lambda line: line.split()[0])
 def test_a_record_unpacks_as_it_did(line):
     """Programs write `loss, score = trainer.evaluate()`, which one more field would break."""

@@ -13,7 +13,7 @@ from safetensors.numpy import load_file
 
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.data import Images, load
-from mpitrain.data.text import Memory
+from mpitrain.data.text.windows import Memory
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError

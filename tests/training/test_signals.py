@@ -246,7 +246,7 @@ with mpitrain.init() as world:
 
 COMMAND = f"""{SIGNALLED}
 from mpitrain.cli import main
-from mpitrain.data.cache import Draft
+from mpitrain.data.loading.cache import Draft
 from mpitrain.training.command import train as command
 
 if where == "data":

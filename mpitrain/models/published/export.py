@@ -9,15 +9,15 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.preprocessing import (
+from mpitrain.data.samples.preprocessing import (
     IMAGENET_DEVIATION,
     IMAGENET_MEAN,
     PROCESSOR,
     WHOLE_PROCESSOR,
     processor_settings,
 )
-from mpitrain.data.schema import Schema
-from mpitrain.data.tokenizer import ModelTokenizer
+from mpitrain.data.samples.schema import Schema
+from mpitrain.data.text.tokenizer import ModelTokenizer
 from mpitrain.errors import UsageError
 from mpitrain.files import decoded, write_at_once
 from mpitrain.log import logger

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from mpitrain.data.preprocessing import Takes
+from mpitrain.data.samples.preprocessing import Takes
 from mpitrain.models.published.names import Names
 from mpitrain.models.published.settings import Settings
 from mpitrain.models.recipe import Recipe

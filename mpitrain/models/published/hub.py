@@ -11,7 +11,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
-from mpitrain.data.extras import library
+from mpitrain.data.loading.extras import library
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.models.published.files import COMPANIONS, CONFIG, INDEX, WEIGHTS, json_table, weight_files

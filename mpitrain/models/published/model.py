@@ -12,8 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.data.preprocessing import Preprocessing, preprocessing_of
-from mpitrain.data.schema import Schema
+from mpitrain.data.samples.preprocessing import Preprocessing, preprocessing_of
+from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.files import read, write_at_once

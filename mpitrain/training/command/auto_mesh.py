@@ -11,8 +11,8 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.data.samples import DescribedSamples, Form
-from mpitrain.data.schema import schema_in
+from mpitrain.data.samples.protocols import DescribedSamples, Form
+from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device
 from mpitrain.engines.agreement import rows, texts
 from mpitrain.errors import UsageError

@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any
 
 from mpitrain.array import Array
-from mpitrain.data.samples import DescribedSamples, Form
-from mpitrain.data.schema import schema_in
+from mpitrain.data.samples.protocols import DescribedSamples, Form
+from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError

@@ -15,16 +15,17 @@ from mpitrain.analysis.prove import proved
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, near, own_file
 from mpitrain.data.catalogue import EMBEDDED, READERS, read
-from mpitrain.data.request import Purpose
-from mpitrain.data.samples import DescribedSamples, Form
-from mpitrain.data.schema import Schema
-from mpitrain.data.team import Team
+from mpitrain.data.loading.request import Purpose
+from mpitrain.data.loading.team import Team
+from mpitrain.data.samples.protocols import DescribedSamples, Form
+from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.models import MODELS, Model, Recipe
 from mpitrain.models.catalogue import PER_POSITION, SUITED, suited_model
 from mpitrain.models.published.family import FINE_TUNING
 from mpitrain.models.published.hub import meant
 from mpitrain.nn.layer import Layer
+from mpitrain.old_rules import EDITION
 from mpitrain.parallel import SHARDED, SharedWeights, Strategy
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.training.command.flags import with_flags
@@ -224,7 +225,7 @@ class Config(Options):
         self,
         schema: Schema | None = None,
         purpose: Purpose = "train",
-        old_rules: bool = False,
+        edition: int = EDITION,
         team: Team | None = None,
         runs: Path | None = None,
     ) -> DescribedSamples:
@@ -242,7 +243,7 @@ class Config(Options):
             options,
             schema=schema,
             purpose=purpose,
-            old_rules=old_rules,
+            edition=edition,
             team=team,
             runs=runs or self.run_dir,
         )

@@ -18,8 +18,8 @@ from rich.progress import BarColumn, TaskProgressColumn, TextColumn, TimeElapsed
 
 from mpitrain.console import Console
 from mpitrain.data.catalogue import explained
-from mpitrain.data.samples import DescribedSamples
-from mpitrain.data.team import Team
+from mpitrain.data.loading.team import Team
+from mpitrain.data.samples.protocols import DescribedSamples
 from mpitrain.engines.agreement import agreed, rows, texts
 from mpitrain.engines.cores import blas_threads
 from mpitrain.errors import UsageError

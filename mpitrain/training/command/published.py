@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from mpitrain.data.preprocessing import KINDS_TAKEN
-from mpitrain.data.samples import DescribedSamples, Form
-from mpitrain.data.schema import Schema
+from mpitrain.data.samples.preprocessing import KINDS_TAKEN
+from mpitrain.data.samples.protocols import DescribedSamples, Form
+from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, Model

@@ -4,11 +4,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from mpitrain.data.catalogue import locate
-from mpitrain.data.request import Purpose
-from mpitrain.data.samples import DescribedSamples
-from mpitrain.data.schema import Schema
+from mpitrain.data.loading.request import Purpose
+from mpitrain.data.samples.protocols import DescribedSamples
+from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
+from mpitrain.old_rules import EDITION
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.preparation import read_together
 from mpitrain.training.loop.signals import Signals
@@ -22,14 +23,14 @@ def samples_for(
     run: Path | None = None,
     schema: Schema | None = None,
     purpose: Purpose = "train",
-    old_rules: bool = False,
+    edition: int = EDITION,
     signals: Signals | None = None,
 ) -> DescribedSamples:
     """Return the data of a configuration, as `Config.load` does. The cache is beside `run`, if given. Collective."""
     runs = config.run_dir if run is None else run.absolute().parent
     source = None if config.is_embedded else agreed(world, lambda: locate(config.recipe.data, config.data_dir))
     return read_together(
-        world, source, config.progress, lambda team: config.load(schema, purpose, old_rules, team, runs), signals
+        world, source, config.progress, lambda team: config.load(schema, purpose, edition, team, runs), signals
     )
 
 
@@ -43,10 +44,10 @@ def schema_of(world: World, config: Config, run: Path, checkpoint: Checkpoint) -
     if schema is not None:
         return schema
     try:
-        own = samples_for(world, replace(config, progress="none"), run, old_rules=True)
+        own = samples_for(world, replace(config, progress="none"), run, edition=1)
     except UsageError:
         return None if form is None else Schema.of_form(form)
-    schema = replace(own.schema, old_rules=True)  # type: ignore[attr-defined]
+    schema = replace(own.schema, edition=1)  # type: ignore[attr-defined]
     if form is None:
         return schema
     if (own.shape, own.classes, getattr(own, "cardinalities", ())) != (form.shape, form.classes, form.cardinalities):

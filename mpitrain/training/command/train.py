@@ -11,13 +11,14 @@ from typing import Any
 import numpy as np
 
 from mpitrain.data.catalogue import notes_of
-from mpitrain.data.schema import schema_in
+from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed, rows
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import SURVIVE
 from mpitrain.log import logger
 from mpitrain.models import Pretrained
+from mpitrain.old_rules import EDITION
 from mpitrain.optim import SCALINGS
 from mpitrain.training.command.auto_mesh import with_choice
 from mpitrain.training.command.build import build, check_suited
@@ -164,7 +165,8 @@ def _built(
         agreed(world, lambda: allowed_changes(found, run or saved.path))
     config = with_model(world, config, None if saved is None else run, signals)
     schema = None if saved is None else agreed(world, lambda: read_schema(saved))
-    samples = samples_for(world, config, run, schema, old_rules=saved is not None and schema is None, signals=signals)
+    edition = 1 if saved is not None and schema is None else EDITION
+    samples = samples_for(world, config, run, schema, edition=edition, signals=signals)
     for note in notes_of(samples) if world.rank == 0 else ():
         logger.info("%s", note)
     config = agreed(world, lambda: config.suited(samples))

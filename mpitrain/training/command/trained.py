@@ -8,9 +8,9 @@ from pathlib import Path
 
 import numpy as np
 
-from mpitrain.data.batch import Batch
-from mpitrain.data.samples import DescribedSamples, Form
-from mpitrain.data.scaling import Scaling
+from mpitrain.data.samples.batch import Batch
+from mpitrain.data.samples.protocols import DescribedSamples, Form
+from mpitrain.data.samples.scaling import Scaling
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.nn.container import descendants
@@ -126,7 +126,7 @@ class Trained:
         self, config: Config, checkpoint: Checkpoint, weights: Mapping[str, np.ndarray], model: Layer | None = None
     ):
         self.config, self.checkpoint, self.weights = config, checkpoint, weights
-        self.form = checkpoint.origin.samples or Form.of(config.load(old_rules=True))
+        self.form = checkpoint.origin.samples or Form.of(config.load(edition=1))
         self.model = model or config.build_network(self.form, read_schema(checkpoint) if config.is_published else None)
         _bind(self.model, weights, checkpoint.path)
 

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args
 
-from mpitrain.data import request
 from mpitrain.data.catalogue import NAMES
+from mpitrain.data.loading import request
 from mpitrain.errors import UsageError
 from mpitrain.models import MODELS, Recipe
 from mpitrain.models.recipe import SIZES

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from mpitrain.data.batch import numbers_in_prediction
+from mpitrain.data.samples.batch import numbers_in_prediction
 from mpitrain.engines.agreement import agreed, texts
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS

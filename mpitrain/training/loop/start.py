@@ -22,6 +22,7 @@ from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.files import read_json
 from mpitrain.log import logger
+from mpitrain.old_rules import EDITION
 from mpitrain.training.description.changes import Change, changes
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.store.checkpoint import Checkpoint, Origin, newest, read_schema
@@ -142,11 +143,12 @@ def _data_differ(trainer: Trainer, origin: Origin) -> bool:
 
 
 def _keep_released_split(trainer: Trainer, saved: Checkpoint) -> None:
-    """Let a run that 0.2.0 began keep its samples, where `load` now splits or reads them otherwise. Collective."""
+    """Let a run of an earlier release keep its samples, where `load` now splits or reads them otherwise. Collective."""
     world, today = trainer.world, trainer.samples
     schema = agreed(world, lambda: read_schema(saved))
-    if (schema is None or schema.old_rules) and _data_differ(trainer, saved.origin):
-        samples = agreed(world, lambda: as_released(today))
+    edition = 1 if schema is None else schema.edition
+    if edition < EDITION and _data_differ(trainer, saved.origin):
+        samples = agreed(world, lambda: as_released(today, edition))
         if samples is not None:
             trainer.use(samples)
             if _data_differ(trainer, saved.origin):

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.schema import schema_in
+from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.cores import blas_threads
 from mpitrain.engines.watch.autopsy import read as read_flights

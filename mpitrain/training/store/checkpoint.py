@@ -31,8 +31,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.samples import Form
-from mpitrain.data.schema import Schema
+from mpitrain.data.samples.protocols import Form
+from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import agreed, texts
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError

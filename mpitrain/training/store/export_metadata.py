@@ -9,7 +9,7 @@ from pathlib import Path
 
 from safetensors import SafetensorError, safe_open
 
-from mpitrain.data.schema import Schema
+from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted
 from mpitrain.files import parsing
 

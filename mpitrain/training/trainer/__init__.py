@@ -11,8 +11,8 @@ import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data import Form, Samples, Stream
-from mpitrain.data.scaling import Scaling
-from mpitrain.data.schema import schema_in
+from mpitrain.data.samples.scaling import Scaling
+from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import agreed, rows
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.models.task import Task

@@ -10,8 +10,8 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.data import Stream
-from mpitrain.data.samples import Inputs
-from mpitrain.data.schema import schema_in
+from mpitrain.data.samples.protocols import Inputs
+from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError

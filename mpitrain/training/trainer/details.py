@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.data.schema import Schema
+from mpitrain.data.samples.schema import Schema
 from mpitrain.models.task import Score
 from mpitrain.training.trainer.tallies import MOST_CLASSES, NO_FIELD, Classes, Numbers, Tally, Tokens
 

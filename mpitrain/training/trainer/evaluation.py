@@ -11,8 +11,8 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.data import share
-from mpitrain.data.batch import Batch, count_targets
-from mpitrain.data.schema import schema_in
+from mpitrain.data.samples.batch import Batch, count_targets
+from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import texts
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Metric

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from mpitrain.array import Array
-from mpitrain.data.samples import Form
-from mpitrain.data.schema import Schema
+from mpitrain.data.samples.protocols import Form
+from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.nn.container import joined, leaves

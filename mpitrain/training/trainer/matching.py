@@ -13,11 +13,11 @@ from typing import Any
 import numpy as np
 
 from mpitrain.array import Array
-from mpitrain.data.fitting import FAR, NARROW, numbers_of
-from mpitrain.data.labelled import Labelled
-from mpitrain.data.normalise import Statistics
-from mpitrain.data.samples import Form
-from mpitrain.data.schema import Schema, schema_in
+from mpitrain.data.loading.fitting import FAR, NARROW, numbers_of
+from mpitrain.data.samples.labelled import Labelled
+from mpitrain.data.samples.normalise import Statistics
+from mpitrain.data.samples.protocols import Form
+from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.data.wording import folded, listed
 from mpitrain.models.dlrm import DLRM
 from mpitrain.nn.container import Sequential, joined, leaves, owners_of
@@ -27,6 +27,7 @@ from mpitrain.nn.layer import Layer
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.lora import A, B
 from mpitrain.nn.shape import Flatten
+from mpitrain.old_rules import EDITION
 
 NEW = -1
 """The place in the run of a name that it did not have."""
@@ -53,7 +54,7 @@ class Matching:
         if now is not None and now.kind == before.kind and now.tokenizer != before.tokenizer:
             self.warnings.append("the starting weights were trained with another tokenizer: its ids mean other tokens")
         if isinstance(samples, Labelled):
-            now = now or replace(Schema.of_form(Form.of(samples)), old_rules=False)
+            now = now or replace(Schema.of_form(Form.of(samples)), edition=EDITION)
             self._normalise_inputs(now, self._match_inputs(now))
             self._match_outputs(now)
         elif now is not None and now.kind == before.kind == "table":

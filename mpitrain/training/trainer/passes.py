@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.data import Stream
-from mpitrain.data.batch import Batch
+from mpitrain.data.samples.batch import Batch
 from mpitrain.nn.layer import Call
 from mpitrain.parallel.gradients import GradientAccumulator
 from mpitrain.parallel.mesh import OWN_PARAMETERS, OWN_SAMPLES, Mesh

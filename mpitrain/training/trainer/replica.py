@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
-from mpitrain.data.batch import IGNORED, Batch
-from mpitrain.data.samples import Inputs
-from mpitrain.data.scaling import Scaling
+from mpitrain.data.samples.batch import IGNORED, Batch
+from mpitrain.data.samples.protocols import Inputs
+from mpitrain.data.samples.scaling import Scaling
 from mpitrain.device import Device
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Task

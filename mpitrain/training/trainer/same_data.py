@@ -5,8 +5,8 @@ from typing import Any
 import numpy as np
 
 from mpitrain.data import Stream
-from mpitrain.data.batch import as_batch
-from mpitrain.data.labelled import Labelled
+from mpitrain.data.samples.batch import as_batch
+from mpitrain.data.samples.labelled import Labelled
 from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
 from mpitrain.rank_names import numbered

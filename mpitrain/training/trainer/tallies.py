@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Self
 import numpy as np
 import safetensors.numpy
 
-from mpitrain.data.batch import Batch
+from mpitrain.data.samples.batch import Batch
 from mpitrain.models.task import Task
 from mpitrain.nn.layer import Call
 from mpitrain.world import World

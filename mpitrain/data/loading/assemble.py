@@ -1,0 +1,295 @@
+"""Turn the arrays that a reader has found into samples.
+
+For training, this holds a part out, measures the inputs and makes the schema. If a run's schema is given, the arrays
+are fitted to it instead.
+"""
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.data.loading.cache import SMALL
+from mpitrain.data.loading.chunked import Chunked, chunked_in
+from mpitrain.data.loading.fitting import check_kind, fitted_classes, fitted_inputs
+from mpitrain.data.loading.holdout import BLOCKS, Chosen, Split, Subset, by_class, class_counts, tenth_is_fair
+from mpitrain.data.loading.request import Request
+from mpitrain.data.loading.resize import resized_arrays
+from mpitrain.data.samples.batch import IGNORED
+from mpitrain.data.samples.labelled import Features, Images, Labelled, Series, Sounds, Texts, WholeTexts
+from mpitrain.data.samples.normalise import LOOKED_AT, Statistics, spread
+from mpitrain.data.samples.preprocessing import PROCESSOR, for_schema
+from mpitrain.data.samples.protocols import Converted, Joined, Rows
+from mpitrain.data.samples.report import Keys
+from mpitrain.data.samples.schema import Schema
+from mpitrain.data.samples.shuffle import order_by_chunks
+from mpitrain.data.wording import counted, listed
+from mpitrain.errors import UsageError
+
+CLASSES_OF: dict[str, type[Images | Series | Texts]] = {
+    "images": Images,
+    "series": Series,
+    "features": Features,
+    "texts": Texts,
+}
+FOR_PUBLISHED: dict[str, type[Images | Series | Texts]] = {"images": Images, "series": Sounds, "texts": WholeTexts}
+FEWEST = 10  # samples, where some are to be held out
+MEASURED = 1 << 16  # samples, at most, from which the statistics of a path come
+
+
+class Part(NamedTuple):
+    """Inputs with their targets: numbers of classes (n,), or numbers to predict (n, values). None: there are none.
+
+    Targets for each pixel or step have those axes after the first.
+    """
+
+    inputs: Rows
+    targets: Rows | None
+
+
+class Found(NamedTuple):
+    """What a reader has found: one part, or a part to train on and a part held out.
+
+    `schema` has what the reader knows, with the names of the classes as this file numbers them. `identity` is all that
+    the arrays depend on besides the source, for the cache.
+    """
+
+    schema: Schema
+    parts: Sequence[Part]
+    identity: Any = None
+    recorded: bool = False  # neighbours look alike, so numbers to predict are held out in blocks
+    keys: Keys | None = None
+    channels: Sequence[str] = ()  # a name for each channel; one that has none is not normalised
+    resized: bool = False  # the images are already as a published model expects them
+
+
+def assemble(request: Request, found: Found) -> Labelled:
+    """Return the samples of what a reader has found. Raise `UsageError` if they do not fit the request's schema."""
+    found = _for_model(request, found)
+    parts, schema = list(found.parts), request.schema
+    if schema is not None:
+        parts = [
+            part._replace(inputs=inputs) for part, inputs in zip(parts, fitted_inputs(request, found), strict=True)
+        ]
+    if request.purpose == "predict":
+        assert schema is not None
+        shape: tuple[int, ...] = () if schema.classes else (len(schema.target_mean),)
+        shape = (*parts[0].inputs.shape[1:-1], *shape) if schema.per_position else shape
+        parts = [Part(part.inputs, np.broadcast_to(np.int8(0), (len(part.inputs), *shape))) for part in parts]
+        return _all_held_out(request, found, parts, ())
+    parts, counts = _with_classes(request, found, parts)
+    if request.purpose == "score":
+        return _all_held_out(request, found, parts, counts)
+    chunked, bounds = chunked_in(parts[0].inputs), None
+    if len(parts) == 1:
+        split, how = _split(request, found, parts[0], counts)
+        train, test = (Part(*(Subset(rows, split, held) for rows in _both(parts[0]))) for held in (False, True))
+        if chunked is not None:
+            bounds = split.train_before(chunked.bounds)
+            test = test._replace(inputs=_copied(request, found, test.inputs, chunked))
+    else:
+        (train, test), how = parts, "as the data come"
+        bounds = None if chunked is None else chunked.bounds
+    if schema is None:
+        schema = _measured(request, found, train, bounds)
+    order = None if chunked is None or bounds is None else partial(order_by_chunks, bounds, chunked.lanes)
+    return _class_of(schema)(
+        request.name,
+        len(schema.classes) or None,
+        *_both(train),
+        *_both(test),
+        schema=schema,
+        report=request.report(how, counts, found.keys),
+        own_order=order,
+        from_path=request.rules.computes_order,
+        unlabelled=_some_unlabelled(parts, counts),
+    )
+
+
+def _class_of(schema: Schema) -> type[Images | Series | Texts]:
+    return (CLASSES_OF if schema.preprocessing is None else FOR_PUBLISHED)[schema.kind]
+
+
+def _for_model(request: Request, found: Found) -> Found:
+    """Return the arrays as a published model expects them, with what it says of them in the schema."""
+    preprocessing, schema = request.preprocessing, found.schema
+    if preprocessing is None:
+        return found
+    check_kind(request, schema.kind)
+    if schema.per_position:
+        raise UsageError(
+            f"{request.path}: a target for each {schema.labelled}, expected one for each sample for a published model; "
+            f"use --model unet"
+        )
+    if preprocessing.assumed and request.schema is None:
+        usual = "ImageNet's usual scaling" if schema.kind == "images" else "wav2vec's usual rate and normalisation"
+        request.note(f"the model has no {PROCESSOR}, so its inputs get {usual}")
+    if schema.kind == "images":
+        schema = replace(schema, mean=preprocessing.mean, deviation=preprocessing.deviation, value_range=(0, 255))
+        if not found.resized:
+            images = resized_arrays(request, preprocessing, [part.inputs for part in found.parts])
+            parts = [part._replace(inputs=rows) for part, rows in zip(found.parts, images, strict=True)]
+            found = found._replace(parts=parts, identity=[found.identity, preprocessing.to_dict()])
+    elif schema.kind == "series" and not schema.rate:
+        if (channels := found.parts[0].inputs.shape[-1]) != 1:
+            raise UsageError(f"{request.path}: series of {channels} channels, expected sounds of one for this model")
+        request.note(f"the series have no sample rate, and are taken for sounds at {preprocessing.rate:,} Hz")
+        schema = replace(schema, rate=preprocessing.rate)
+    return found._replace(schema=replace(schema, preprocessing=for_schema(preprocessing)))
+
+
+def _both(part: Part) -> tuple[Rows, Rows]:
+    assert part.targets is not None
+    return part.inputs, part.targets
+
+
+def _all_held_out(request: Request, found: Found, parts: Sequence[Part], counts: Sequence[int]) -> Labelled:
+    schema = request.schema
+    assert schema is not None
+    inputs, targets = _both(parts[0]) if len(parts) == 1 else map(Joined, zip(*map(_both, parts), strict=True))
+    report = request.report("all", counts, found.keys)
+    return _class_of(schema)(
+        request.name,
+        len(schema.classes) or None,
+        inputs,
+        targets,
+        inputs,
+        targets,
+        schema=schema,
+        report=report,
+        from_path=request.rules.computes_order,
+        unlabelled=_some_unlabelled(parts, counts),
+    )
+
+
+def _some_unlabelled(parts: Sequence[Part], counts: Sequence[int]) -> bool:
+    """Return whether the parts have more labels than their classes have `counts`: the others are `IGNORED`."""
+    return 0 < sum(counts) < sum(math.prod(_both(part)[1].shape) for part in parts)
+
+
+def _with_classes(request: Request, found: Found, parts: list[Part]) -> tuple[list[Part], list[int]]:
+    """Return the parts with classes as the network numbers them, and how many labels each class has."""
+    classes, schema = found.schema.classes, request.schema
+    if schema is not None:
+        ours, theirs = ("classes" if one.classes else "numbers" for one in (schema, found.schema))
+        if not classes and not schema.classes:
+            ours, theirs = (counted(n, "number") for n in (len(schema.target_mean), _both(parts[0])[1].shape[-1]))
+        if schema.per_position or found.schema.per_position:
+            ours, theirs = f"{ours} for each {schema.labelled}", f"{theirs} for each {found.schema.labelled}"
+        if ours != theirs:
+            raise UsageError(f"{request.path}: {theirs} to predict, expected {ours} as in the run")
+    if not classes:
+        return parts, []
+    each = np.array(request.once(lambda: [class_counts(_both(part)[1], len(classes)).tolist() for part in parts]))
+    counts = each.sum(axis=0)
+    if schema is None:
+        if request.rules.checks_classes:
+            _check_classes(request, classes, each)
+        return parts, counts.tolist()
+    numbers = fitted_classes(request, classes, counts)
+
+    def renumbered(codes: np.ndarray) -> np.ndarray:
+        return np.where(codes == IGNORED, IGNORED, numbers[np.maximum(codes, 0)])
+
+    parts = [part._replace(targets=Converted(_both(part)[1], renumbered)) for part in parts]
+    return parts, np.bincount(numbers, counts, len(schema.classes)).astype(int).tolist()
+
+
+def _check_classes(request: Request, classes: Sequence[str], each: np.ndarray) -> None:
+    """Refuse classes that cannot be learnt. `each` has their counts, in a row for each part."""
+    if len(classes) < 2:
+        raise UsageError(f"{request.path}: only the class {classes[0]!r}, expected two classes or more")
+    if len(classes) > max(FEWEST, each.sum() // 2):
+        raise UsageError(
+            f"{request.path}: {len(classes):,} classes in {each.sum():,} samples ({listed(classes, 3)}), expected "
+            f"classes that repeat; choose another --target"
+        )
+    if untrained := [name for name, count in zip(classes, each[0], strict=True) if count == 0]:
+        request.note(f"nothing to train on for {counted(len(untrained), 'class')}: {listed(untrained, 5)}")
+    if untested := [name for name, count in zip(classes, each[-1], strict=True) if count == 0 and len(each) > 1]:
+        request.note(f"nothing is held out of {counted(len(untested), 'class')}: {listed(untested, 5)}")
+
+
+def _split(request: Request, found: Found, part: Part, counts: Sequence[int]) -> tuple[Split | Chosen, str]:
+    """Return which samples are held out, and that in words."""
+    count, labels = len(part.inputs), _both(part)[1]
+    if count < FEWEST:
+        raise UsageError(
+            f"{request.path}: {counted(count, 'sample')}, expected at least {FEWEST}, since a tenth is held out"
+        )
+    if found.schema.per_position:  # a sample has no one class; and stretches of a few would give more than a tenth
+        counts, found = (), found._replace(recorded=count >= BLOCKS * 10)
+    if not counts and found.recorded:
+        return Split.blocks(count), "the last tenth of each of ten stretches"
+    tenth = request.rules.holds_out_every_tenth if counts else "never"
+    if tenth == "always" or (tenth == "if fair" and request.once(lambda: tenth_is_fair(labels, counts))):
+        return Split.every_tenth(count), "every tenth"
+    if not counts:
+        labels = np.broadcast_to(np.uint8(0), (count,))
+    held = partial(by_class, labels, counts or [count])
+    split = Chosen.of(request, ["split", found.identity, list(counts)], count, held)
+    if split.test_count == 0:
+        raise UsageError(f"{request.path}: every class has one sample, expected more: none can be held out")
+    return split, "a tenth of each class, by a hash" if counts else "a tenth, by a hash"
+
+
+def _copied(request: Request, found: Found, held_out: Rows, chunked: Chunked) -> Rows:
+    """Return a copy of the held-out inputs of a chunked file: else each evaluation would read all chunks again."""
+    row_bytes = math.prod(held_out.shape[1:]) * held_out.dtype.itemsize
+    step = max(1, SMALL // row_bytes, chunked.rows)
+    fill = ("inputs", "copying the held-out samples", held_out.shape, held_out.dtype, held_out.__getitem__, step)
+    what = ["held out", found.identity, held_out.shape]
+    return request.prepared(what, lambda draft: draft.fill(*fill)).arrays["inputs"]
+
+
+def _measured(request: Request, found: Found, train: Part, bounds: np.ndarray | None) -> Schema:
+    """Return the reader's schema with the statistics of the part to train on. `bounds` are those of its chunks."""
+    inputs, targets = _both(train)
+
+    def measure() -> dict[str, list[float]]:
+        measured: dict[str, list[float]] = {}
+        if found.schema.kind != "texts" and found.schema.preprocessing is None:
+            some = sampled(inputs, bounds) if request.rules.samples_statistics else inputs
+            mean, deviation = _statistics(request, some)
+            if found.schema.kind == "images" and request.rules.computes_order and np.isnan(some[:1]).any():
+                request.note("the images have NaN: these pixels count as missing, and become the mean")
+            plain = np.array([not name for name in found.channels] or False)
+            mean, deviation = np.where(plain, 0, mean), np.where(plain, 1, deviation)
+            measured |= {"mean": mean.tolist(), "deviation": deviation.tolist(), "value_range": spread(some)}
+        if not found.schema.classes and request.rules.scales_targets:
+            mean, deviation = _statistics(request, sampled(targets, None))
+            measured |= {"target_mean": mean.tolist(), "target_deviation": deviation.tolist()}
+        elif not found.schema.classes:
+            measured |= {"target_mean": [0.0] * targets.shape[-1], "target_deviation": [1.0] * targets.shape[-1]}
+        return measured
+
+    once = partial(request.once, measure, "measuring the samples")
+    cheap = not request.rules.samples_statistics or math.prod(inputs.shape) * inputs.dtype.itemsize <= SMALL
+    cheap = cheap or found.schema.preprocessing is not None  # the inputs are not measured
+    numbers = once() if cheap else request.prepared(["statistics", found.identity], lambda draft: once()).about
+    fields: dict[str, Any] = {name: tuple(values) for name, values in numbers.items()}
+    return replace(found.schema, shape=tuple(inputs.shape[1:]), edition=request.rules.edition, **fields)
+
+
+def _statistics(request: Request, rows: Rows) -> Statistics:
+    try:
+        return Statistics.of(rows)
+    except UsageError as error:
+        named = str(error).startswith(str(request.path))  # by the reader of the rows
+        raise error if named else UsageError(f"{request.path}: {error}") from None
+
+
+def sampled(rows: Rows, bounds: np.ndarray | None) -> Rows:
+    """Return evenly spaced rows; of a chunked file, the rows of evenly spaced chunks."""
+    row_bytes = max(1, math.prod(rows.shape[1:]) * rows.dtype.itemsize)
+    most = max(1, min(len(rows), MEASURED, LOOKED_AT // row_bytes))
+    chosen = np.arange(most) * len(rows) // most
+    if bounds is not None and most < len(rows):
+        chunks = len(bounds) - 1
+        few = min(chunks, max(64, chunks * most // len(rows)))
+        starts = np.arange(few) * chunks // few
+        chosen = np.concatenate([np.arange(bounds[c], min(bounds[c + 1], bounds[c] + 1 + most // few)) for c in starts])
+    return Converted(chosen, rows.__getitem__)

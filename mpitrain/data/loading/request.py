@@ -1,0 +1,115 @@
+"""What a reader is asked for."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Literal
+
+from mpitrain.data.loading.cache import Cache, Draft, Entry
+from mpitrain.data.loading.team import Team
+from mpitrain.data.samples.preprocessing import KINDS_TAKEN, Preprocessing, Takes
+from mpitrain.data.samples.protocols import SampleKind
+from mpitrain.data.samples.report import Keys, Report
+from mpitrain.data.samples.schema import Schema
+from mpitrain.errors import UsageError
+from mpitrain.old_rules import Rules
+
+Purpose = Literal["train", "score", "predict"]
+"""train: hold a part out. score: all samples count as held out. predict: the same, and they need no targets."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    """How data are to be read. Each field is the command line's option of that name; docs/data.md explains them."""
+
+    target: tuple[str, ...] = ()
+    inputs: tuple[str, ...] = ()
+    ignore: tuple[str, ...] = ()
+    categories: tuple[str, ...] = ()
+    numbers: tuple[str, ...] = ()
+    image_size: tuple[int, ...] = ()
+    augment: bool = False
+    tokenizer: str | None = None
+    sequence: int | None = None
+    stride: int | None = None
+    separator: str | None = None
+    decimal: str | None = None
+    encoding: str | None = None
+    header: int | None = None
+    dates: str | None = None
+    sheet: str | None = None
+    kinds: tuple[SampleKind, ...] = ()  # that the model takes: they settle what a file leaves open
+    per_step: bool = False  # the model can give a target for each step, so (n, length) is no row of numbers
+    preprocessing: Preprocessing | None = None  # that a published model expects
+
+
+@dataclass
+class Request:
+    """One reading of a file or folder. With a `schema`, the data are read through it; else the reader makes one."""
+
+    name: str
+    path: Path
+    cache: Cache
+    options: Options
+    schema: Schema | None = None
+    purpose: Purpose = "train"
+    rules: Rules = field(default_factory=Rules)
+    format: str = ""
+    notes: list[str] = field(default_factory=list)
+
+    @property
+    def team(self) -> Team:
+        """The team that prepares the data."""
+        return self.cache.team
+
+    @property
+    def kinds(self) -> tuple[SampleKind, ...]:
+        """The kinds of samples that are wanted; none if any will do."""
+        if self.schema is not None:
+            return (self.schema.kind,)
+        return self.options.kinds or (() if self.takes is None else KINDS_TAKEN[self.takes])
+
+    @property
+    def preprocessing(self) -> Preprocessing | None:
+        """What a published model expects of these data, with the size of --image-size. The schema's has priority."""
+        if self.schema is not None:
+            return self.schema.preprocessing
+        preprocessing, size = self.options.preprocessing, self.options.image_size
+        if preprocessing is not None and preprocessing.takes == "images" and size:
+            return replace(preprocessing, size=(size[0], size[-1]))
+        return preprocessing
+
+    @property
+    def takes(self) -> Takes | None:
+        """What the published model reads; None for other networks."""
+        return None if self.preprocessing is None else self.preprocessing.takes
+
+    def sequence(self, default: int) -> int:
+        """Return --sequence, or else `default` tokens. Raise `UsageError` for more than the model has positions for."""
+        asked, longest = self.options.sequence, self.preprocessing.longest if self.preprocessing else 0
+        if asked and 0 < longest < asked:
+            raise UsageError(f"--sequence {asked}: expected at most {longest}, the positions that the model has")
+        return asked or min(default, longest or default)
+
+    def note(self, text: str) -> None:
+        """Record something that the user must hear of."""
+        if text not in self.notes:
+            self.notes.append(text)
+
+    def once(self, action: Callable[[], Any], title: str = "") -> Any:
+        """Return what `action` returns on the first member of the team; all members get its notes."""
+        result, self.notes = self.team.once(lambda: (action(), self.notes), title)
+        return result
+
+    def prepared(self, what: object, make: Callable[[Draft], Any]) -> Entry:
+        """Return the entry of the cache for `what`, as `Cache.entry` does. The notes of `make` are kept with it."""
+        before = len(self.notes)
+        entry = self.cache.entry([what, self.rules], lambda draft: (make(draft), self.notes[before:]))
+        about, notes = entry.about
+        for note in notes:
+            self.note(note)
+        return entry._replace(about=about)
+
+    def report(self, split: str, class_counts: Sequence[int] = (), keys: Keys | None = None) -> Report:
+        """Return the report of this reading."""
+        return Report(self.format, split, tuple(self.notes), tuple(class_counts), keys)

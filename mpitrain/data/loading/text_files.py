@@ -1,0 +1,158 @@
+"""Files of text as people save them: packed or not, in any encoding. Readers get them as plain UTF-8."""
+
+import bz2
+import codecs
+import gzip
+import lzma
+import re
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import IO, Any
+
+import numpy as np
+
+from mpitrain.budget import check_room
+from mpitrain.data.loading.request import Request
+from mpitrain.errors import UsageError
+from mpitrain.files import BROKEN_GZIP, GZIP_MAGIC, marked_encoding, parsing, unreadable
+
+BLOCK = 1 << 20  # bytes
+HEAD = 1 << 13
+CONTROLS = bytes((*range(7), *range(14, 27), *range(28, 32)))  # what no text has; tabs, line ends and escapes it has
+WESTERN = "windows-1252"
+
+
+def _packer(head: bytes) -> Any:
+    """Return the module that unpacks a file that begins so; None if it is not packed."""
+    if head.startswith(GZIP_MAGIC):
+        return gzip
+    return lzma if head.startswith(b"\xfd7zXZ\0") else bz2 if re.match(rb"BZh[1-9]1AY&SY", head) else None
+
+
+def is_packed(path: Path) -> bool:
+    """Return whether gzip, bzip2 or xz has packed a file."""
+    with _open(path) as file:
+        return _packer(file.read(10)) is not None
+
+
+def _open(path: Path) -> IO[bytes]:
+    try:
+        return path.open("rb")
+    except OSError as fault:
+        raise unreadable(path, fault, "a text file") from None
+
+
+def unpacked_blocks(path: Path, nbytes: int = BLOCK) -> Iterator[bytes]:
+    """Yield the content of a file, unpacked if it is packed, in blocks of `nbytes`."""
+    with _open(path) as file:
+        packer = _packer(file.read(10))
+        file.seek(0)
+        if packer is None:
+            yield from iter(partial(file.read, nbytes), b"")
+            return
+        name, total, checked = packer.__name__, 0, 0
+        broken = (*BROKEN_GZIP, lzma.LZMAError, OSError)
+        with (
+            parsing(f"{path}: broken {name}", "expected a whole file; fetch it again", *broken),
+            packer.open(file) as inner,
+        ):
+            for block in iter(partial(inner.read, nbytes), b""):
+                total += len(block)
+                if total > checked + 64 * BLOCK:
+                    check_room(path, checked := total, on_disk=True)
+                yield block
+
+
+def head_of(path: Path, nbytes: int = HEAD) -> bytes:
+    """Return the first bytes of a file, unpacked."""
+    blocks = unpacked_blocks(path, nbytes)
+    return next(blocks, b"")
+
+
+def wide_encoding(head: bytes) -> str | None:
+    """Return the encoding of a file with a byte order mark, or of UTF-16 without one; None for all others."""
+    if marked := marked_encoding(head):
+        return marked
+    even, odd = head[0::2].count(0), head[1::2].count(0)
+    if max(even, odd) > 0.35 * len(head) > 0 and min(even, odd) < 0.02 * len(head):
+        encoding = "utf-16-le" if odd > even else "utf-16-be"
+        return encoding if _is_plain(head.decode(encoding, "replace").encode()) else None
+    return None
+
+
+def _is_plain(head: bytes) -> bool:
+    return len(head) - len(head.translate(None, CONTROLS)) <= 1 + len(head) // 100
+
+
+def is_text(head: bytes) -> bool:
+    """Return whether a file that begins so holds text."""
+    return not head.startswith(b"%PDF-") and (wide_encoding(head) is not None or _is_plain(head))
+
+
+def is_utf8(block: bytes) -> bool:
+    """Return whether a block from anywhere in a file is UTF-8, but for the characters that its ends cut."""
+    if block.isascii():
+        return True
+    try:
+        codecs.getincrementaldecoder("utf-8")().decode(re.sub(rb"\A[\x80-\xbf]{1,3}", b"", block))
+    except UnicodeDecodeError:
+        return False
+    return True
+
+
+def encoding_of(request: Request, path: Path) -> str:
+    """Return the encoding of a file: that of --encoding or of its mark, else UTF-8, else Windows' western one."""
+    head = head_of(path)
+    if marked := marked_encoding(head):
+        return marked
+    if named := request.options.encoding:
+        try:
+            "a".encode(named)
+        except (LookupError, ValueError):
+            raise UsageError(
+                f"--encoding {named}: expected the name of one, such as utf-8, cp1251 or shift_jis"
+            ) from None
+        return named
+    if wide := wide_encoding(head):
+        return wide
+    if all(map(is_utf8, unpacked_blocks(path))):
+        return "utf-8"
+    if not any(
+        re.search(rb"[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}", block) for block in unpacked_blocks(path)
+    ):
+        request.note(f"{path.name} is not UTF-8, and is read as {WESTERN}; --encoding names another encoding")
+        return WESTERN
+    return "utf-8"  # a part of it is, and reading names the line that is not
+
+
+def decoded_blocks(path: Path, encoding: str) -> Iterator[str]:
+    """Yield the text of a file in blocks. Raise `UsageError`, with the line, for bytes that the encoding lacks."""
+    decoder, lines = codecs.getincrementaldecoder(encoding)(), 1
+    try:
+        for block in unpacked_blocks(path):
+            text = decoder.decode(block)
+            lines += text.count("\n")
+            yield text
+        yield decoder.decode(b"", final=True)
+    except UnicodeError as fault:
+        lines += fault.object[: fault.start].count(b"\n") if isinstance(fault, UnicodeDecodeError) else 0
+        raise UsageError(
+            f"{path}: line {lines:,} is not {encoding.removesuffix('-sig')}, expected text in one encoding; name it "
+            f"with --encoding, or save the file as UTF-8"
+        ) from None
+
+
+def utf8_copy(request: Request, path: Path) -> Path:
+    """Return the path of a copy of the file in the cache, unpacked and in UTF-8. Call it on the whole team."""
+
+    def make(draft: Any) -> None:
+        encoding = request.once(lambda: encoding_of(request, path), f"looking at {path.name}")
+
+        def blocks() -> Iterator[bytes]:
+            return (text.encode(errors="replace") for text in decoded_blocks(path, encoding))
+
+        draft.stream("text", f"unpacking {path.name}", np.uint8, blocks)
+
+    what = ["utf-8", str(path.relative_to(request.path)), request.options.encoding]
+    return request.prepared(what, make).folder / "text"

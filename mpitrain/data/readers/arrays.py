@@ -1,0 +1,481 @@
+"""Samples from arrays with names: which array holds the inputs, which the targets, and what their axes are.
+
+| name                             | holds                                                                  |
+| images                           | (n, height, width), with colours as the last or the second axis        |
+| series                           | (n, length) or (n, length, channels); NaN is missing                   |
+| features                         | (n, features); NaN is missing                                          |
+| x, inputs, data                  | any of these, told by its shape                                        |
+| labels                           | the class of each: whole numbers, strings, or one-hot rows             |
+| targets, angles                  | (n,) or (n, values), numbers to predict                                |
+| y                                | classes or numbers, told by its values                                 |
+| masks                            | classes, if no array has one of the names of targets above             |
+| x_train, test_images, val/y, ... | the same, of data that come split                                      |
+
+Targets that have the height and width of the images, or the length of the series, are one for each pixel or step.
+`--inputs` and `--target` name other arrays. The files are opened by `npy_files.py` and `chunked.py`.
+"""
+
+import math
+import re
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from mpitrain.data.loading.assemble import Found, Part, assemble
+from mpitrain.data.loading.cache import SMALL
+from mpitrain.data.loading.chunked import FEWEST_LANES, Openers, chunked_in, open_hdf5, open_zarr
+from mpitrain.data.loading.folders import PARTS
+from mpitrain.data.loading.request import Request
+from mpitrain.data.readers.mnist_cifar import MOST_CLASSES
+from mpitrain.data.readers.npy_files import open_npy, open_npz
+from mpitrain.data.readers.tables.cells import CLASS_NAMES, FEW_CLASSES, are_classes, canonical, in_order, number_text
+from mpitrain.data.samples.batch import IGNORED
+from mpitrain.data.samples.labelled import Labelled
+from mpitrain.data.samples.protocols import Converted, Rows, SampleKind, described, sides_of
+from mpitrain.data.samples.schema import Schema
+from mpitrain.data.wording import counted, find_name, listed, resolved
+from mpitrain.errors import UsageError
+from mpitrain.files import check_folder
+from mpitrain.tensor_files import open_safetensors
+
+KINDS: dict[str, SampleKind] = {"images": "images", "image": "images", "series": "series", "features": "features"}
+INPUTS = (*KINDS, "x", "inputs", "input", "data")
+NUMBERS = ("targets", "angles")
+TARGETS = ("labels", "label", *NUMBERS, "target", "y")
+MASKS = ("masks", "mask")
+MOST_COLOURS = 4
+FEW_CHANNELS = 16  # of series: so few, before a much longer axis, are taken for the channels
+AT_ONCE = 1 << 18  # targets looked at together
+
+
+def read_npz(request: Request) -> Labelled:
+    """Read a .npz archive."""
+    return _samples(request, open_npz(request.path, request))
+
+
+def read_npy(request: Request) -> Labelled:
+    """Read a folder of .npy files, or one such file."""
+    path = request.path
+    if not path.is_file():
+        check_folder(path, ".npy files")
+    files = [path] if path.is_file() else sorted(file for file in path.glob("*.npy") if not file.name.startswith("."))
+    return _samples(request, {file.stem: partial(open_npy, file) for file in files})
+
+
+def read_safetensors(request: Request) -> Labelled:
+    """Read a .safetensors file."""
+    arrays = open_safetensors(request.path)
+    return _samples(request, {name: partial(arrays.__getitem__, name) for name in arrays})
+
+
+def read_hdf5(request: Request) -> Labelled:
+    """Read an HDF5 or NetCDF-4 file."""
+    file = open_hdf5(request.path)
+    request.cache.depends_on(lambda: file.other_files)
+    return _samples(request, file.arrays, file.axes)
+
+
+def read_zarr(request: Request) -> Labelled:
+    """Read a Zarr folder."""
+    group = open_zarr(request.path)
+    return _samples(request, group.arrays, group.axes)
+
+
+def _samples(request: Request, arrays: Openers, axes: Mapping[str, Sequence[str]] | None = None) -> Labelled:
+    inputs, target, names = _chosen(request, sorted(arrays))
+    order = _same_axes(
+        request,
+        {name: tuple((axes or {}).get(name, ())[1:]) for part in names for name in map(part.get, inputs) if name},
+    )
+    opened = [{base: arrays[name]() for base, name in part.items()} for part in names]
+    parts: list[Part] = []
+    kind = None
+    for part, rows in zip(names, opened, strict=True):
+        first = rows[inputs[0]]
+        for base, other in rows.items():
+            if not other.shape or len(other) != len(first):
+                found = f"{len(other)} of them" if other.shape else "one number"
+                expected = f"{len(first)}, as many as {part[inputs[0]]}" if first.shape else "a row for each sample"
+                raise UsageError(f"{request.path}: {part[base]}: {found}, expected {expected}")
+        joined = _joined(request, {part[base]: _fit_to_shuffle(request, part[base], rows[base]) for base in inputs})
+        stacked, wanted = len(inputs) > 1, () if target is None else rows[target].shape[1:]
+        kind = kind or _kind(request, part[inputs[0]], inputs[0], joined, stacked, wanted)
+        shaped = _with_axes(request, part[inputs[0]], inputs[0], joined, stacked, kind)
+        parts.append(Part(shaped, None))
+        if shaped.shape[1:] != (expected_shape := parts[0].inputs.shape[1:]):
+            raise UsageError(
+                f"{request.path}: {part[inputs[0]]} of shape {shaped.shape}, expected {(-1, *expected_shape)}"
+            )
+    assert kind is not None
+    schema = Schema(kind=kind, inputs=tuple(inputs), axes=order)
+    if target is not None:
+        by_name = {part[target]: rows[target] for part, rows in zip(names, opened, strict=True)}
+        targets, classes, per_position = _targets(request, target, by_name, parts[0].inputs.shape[1:-1])
+        parts = [part._replace(targets=own) for part, own in zip(parts, targets, strict=True)]
+        schema = replace(schema, targets=(target,), classes=classes, per_position=per_position)
+    identity = [names, parts[0].inputs.shape, len(schema.classes), *["per position"] * schema.per_position]
+    return assemble(request, Found(schema, parts, identity, recorded=True))
+
+
+# Which arrays are used.
+
+
+def _split_name(name: str) -> tuple[str, str]:
+    """Return the part that an array is of, and its name without that: ("test", "x") for x_test or test/x."""
+    words = "|".join(sorted(PARTS, key=len, reverse=True))
+    found = re.fullmatch(rf"(?P<part>{words})(?:_set)?[-_/.](?P<base>.+)", name, re.IGNORECASE)
+    found = found or re.fullmatch(rf"(?P<base>.+)[-_/.](?P<part>{words})", name, re.IGNORECASE)
+    return (PARTS[found["part"].lower()], found["base"]) if found else ("train", name)
+
+
+def _chosen(request: Request, names: Sequence[str]) -> tuple[list[str], str | None, list[dict[str, str]]]:
+    """Return the names of the inputs and of the target without their parts, and for each part their full names."""
+    by_part: dict[str, dict[str, str]] = {"train": {}, "val": {}, "test": {}}
+    for name in names:
+        part, base = _split_name(name)
+        by_part[part][base if base not in by_part[part] else name] = name
+    bases = list(dict.fromkeys(base for part in by_part.values() for base in part))
+    options, schema, labelled = request.options, request.schema, request.purpose != "predict"
+    target = _named(request, "--target", options.target, schema.targets if schema else (), TARGETS, bases, labelled)
+    rest = [base for base in bases if base not in target]
+    inputs = _named(request, "--inputs", options.inputs, schema.inputs if schema else (), INPUTS, rest, True)
+    if len(target) > 1:
+        raise UsageError(f"--target {','.join(target)}: expected one array, which may have several columns")
+    wanted = [*inputs, *target] if labelled else inputs
+    there = [part for part in by_part if by_part[part].keys() & set(wanted)]
+    used = there if request.purpose != "train" else ["train", *[part for part in there if part != "train"][:1]]
+    for part in used:
+        if missing := [base for base in wanted if base not in by_part[part]]:
+            raise UsageError(
+                f"{request.path}: no {' and no '.join(missing)} of the part {part}, expected them together with "
+                f"{listed(sorted(names))}"
+            )
+    chosen = [{base: by_part[part][base] for base in wanted} for part in used]
+    taken = {name for part in chosen for name in part.values()}
+    if labelled and (unused := [name for name in names if name not in taken]):
+        request.note(f"{counted(len(unused), 'array')} not used: {listed(unused)}")
+    return inputs, target[0] if labelled else None, chosen
+
+
+def _named(
+    request: Request,
+    option: str,
+    given: Sequence[str],
+    known: Sequence[str],
+    usual: Sequence[str],
+    bases: Sequence[str],
+    needed: bool,
+) -> list[str]:
+    """Return the arrays that an option names; else those `known` from the run; else the one that has a `usual` name."""
+    if given:
+        given = [name if find_name(name, bases) else _split_name(name)[1] for name in given]
+        return resolved(option, given, bases, f"the arrays of {request.path}")
+    if known and all(name in bases for name in known):
+        return list(known)
+    found = [base for base in bases if base.rpartition("/")[2].lower() in usual]
+    if option == "--target" and not found and len(bases) > 1:
+        found = [base for base in bases if base.rpartition("/")[2].lower() in MASKS]
+    if option == "--inputs" and not found and len(bases) == 1:
+        return list(bases)
+    if len(found) != 1 and needed:
+        what = "inputs" if option == "--inputs" else "what is to be predicted"
+        arrays = f"the arrays {listed(found or bases)}" if bases else "no array"
+        raise UsageError(
+            f"{request.path}: {arrays} for {what}, expected one with a name such as {listed(usual[:1])} or "
+            f"{'x' if option == '--inputs' else 'y'}; name it with {option}"
+        )
+    return found[:1]
+
+
+# The inputs.
+
+
+def _same_axes(request: Request, axes: dict[str, tuple[str, ...]]) -> tuple[str, ...]:
+    """Return the names of an input's axes. Raise `UsageError` if an array, or the run, has them in another order."""
+    expected = (request.schema and request.schema.axes) or next(iter(axes.values()))
+    for name, found in axes.items():
+        if all(found) and sorted(found) == sorted(expected) and found != expected:
+            raise UsageError(
+                f"{request.path}: {name} has the axes {', '.join(found)}, expected {', '.join(expected)} like the "
+                f"other inputs of the run; transpose it"
+            )
+    return expected if all(expected) else ()
+
+
+def _fit_to_shuffle(request: Request, name: str, rows: Rows) -> Rows:
+    """Return the array, or a copy if it is stored so that single rows are slow: columns first, or in huge chunks."""
+    if rows.dtype.kind in "SUOT":
+        raise UsageError(f"{request.path}: {name}: strings, expected numbers as inputs; choose others with --inputs")
+    chunked = chunked_in(rows)
+    if chunked is not None:
+        slow = chunked.lanes < FEWEST_LANES
+    else:
+        slow = isinstance(rows, np.ndarray) and not rows.flags.c_contiguous
+    if not slow:
+        return rows
+    if math.prod(rows.shape) * rows.dtype.itemsize <= SMALL:
+        return np.ascontiguousarray(rows[:])
+    fill = ("rows", f"copying {name}", rows.shape, rows.dtype, rows.__getitem__, chunked.rows if chunked else 0)
+    return request.prepared(["rows first", name], lambda draft: draft.fill(*fill)).arrays["rows"]
+
+
+def _joined(request: Request, arrays: dict[str, Rows]) -> Rows:
+    """Return the one array; or several as the channels of one, in the cache."""
+    (first, rows), *others = arrays.items()
+    if not others:
+        return rows
+    for name, other in others:
+        if other.shape != rows.shape:
+            raise UsageError(f"{request.path}: {name} of shape {other.shape}, expected {rows.shape} like {first}")
+    dtype = np.result_type(*(array.dtype for array in arrays.values()))
+
+    def stacked(part: slice) -> np.ndarray:
+        return np.stack([array[part] for array in arrays.values()], axis=-1)
+
+    chunked = chunked_in(rows)
+    fill = ("rows", "joining the arrays", (*rows.shape, len(arrays)), dtype, stacked, chunked.rows if chunked else 0)
+    return request.prepared(["joined", list(arrays)], lambda draft: draft.fill(*fill)).arrays["rows"]
+
+
+def _with_axes(request: Request, name: str, base: str, rows: Rows, stacked: bool, kind: SampleKind) -> Rows:
+    """Return the rows with the channels last. `stacked`: they are last already."""
+    sides, schema = rows.shape[1:], request.schema
+    by_name = KINDS.get(base.rpartition("/")[2].lower())
+    fewest, most = {"images": (2, 3), "series": (1, 2), "features": (0, 1)}[kind]
+    if not fewest <= len(sides) <= most:
+        if schema is not None:
+            return rows  # its shape is reported
+        raise UsageError(
+            f"{request.path}: {name}: {described(rows)}, expected {fewest + 1} or {most + 1} dimensions for {kind}"
+        )
+    if len(sides) == fewest:
+        return _viewed(rows, lambda some: some[..., np.newaxis])
+    if schema is not None and schema.preprocessing is None:  # else its shape is not that of the arrays
+        first = sides[-1] != schema.shape[-1] and sides[0] == schema.shape[-1]
+    elif kind == "images":
+        first = sides[-1] > MOST_COLOURS and sides[0] < min(sides[1:])
+    else:
+        first = kind == "series" and by_name is None and sides[0] <= FEW_CHANNELS and 2 * sides[0] < sides[1]
+    if stacked or not first:
+        return rows
+    request.note(f"{name} of shape {rows.shape} is taken to have its {counted(sides[0], 'channel')} first")
+    return _viewed(rows, lambda some: np.moveaxis(some, 1, -1))
+
+
+def _viewed(rows: Rows, view: Callable[[np.ndarray], np.ndarray]) -> Rows:
+    return view(rows) if isinstance(rows, np.ndarray) else Converted(rows, view)
+
+
+def _kind(request: Request, name: str, base: str, rows: Rows, stacked: bool, target: tuple[int, ...]) -> SampleKind:
+    """Return the kind of the inputs: the run's; else by their name, their shape, that of a `target`, and the model."""
+    if request.schema is not None and request.schema.kind in KINDS:
+        return request.schema.kind
+    if by_name := KINDS.get(base.rpartition("/")[2].lower()):
+        return by_name
+    sides = rows.shape[1:]
+    possible: tuple[SampleKind, ...] = ("features", "series") if len(sides) < 2 else ("images",)
+    if len(sides) == 1 and len(target) == 2 and sides[0] in target:
+        possible = ("series", "features")
+    if len(sides) == 2:
+        per_pixel = len(target) == 3 or (target == sides and min(sides) > FEW_CHANNELS)
+        looks_like_images = not stacked and (rows.dtype == np.uint8 or sides[0] == sides[1] or per_pixel)
+        possible = ("images", "series") if looks_like_images else ("series", "images")
+    taken = [kind for kind in possible if kind in request.kinds]
+    if len(sides) == 2 and (len(target) > 1 or (request.options.per_step and target == sides[:1])):
+        request.note(
+            f"{name} of shape {rows.shape} is taken for {(taken or possible)[0]}; name it {possible[1]} to change that"
+        )
+    elif len(sides) == 2 and not taken:
+        other = "--model wav takes them as series" if possible[0] == "images" else "--model cnn takes them as images"
+        request.note(f"{name} of shape {rows.shape} is taken for {possible[0]}; {other}")
+    return (taken or possible)[0]
+
+
+# The targets.
+
+
+def _blocks(rows: Rows) -> Iterator[tuple[int, np.ndarray]]:
+    step = max(1, AT_ONCE // math.prod(rows.shape[1:]))
+    for start in range(0, len(rows), step):
+        yield start, np.asarray(rows[start : start + step])
+
+
+def _targets(
+    request: Request, base: str, arrays: dict[str, Rows], sides: tuple[int, ...]
+) -> tuple[list[Rows], tuple[str, ...], bool]:
+    """Return the targets of each part, the names of the classes (none for numbers), and whether there is a target for
+    each position. `sides` are the height and width of the images, or the length of the series."""
+    (first_name, first), *others = arrays.items()
+    for name, rows in others:
+        if rows.shape[1:] != first.shape[1:]:
+            raise UsageError(f"{request.path}: {name} of shape {rows.shape}, expected {(-1, *first.shape[1:])}")
+    view, per_position = _values_last(request, base, first_name, first, sides)
+    viewed: dict[str, Rows] = {name: Converted(rows, view) for name, rows in arrays.items()}
+    classes = request.once(lambda: _classes(request, base, viewed, described(first)), "reading the targets")
+    if classes is None:
+        kept = [
+            view(rows) if per_position and _reads_fast(rows) else _kept(request, name, Converted(rows, view))
+            for name, rows in arrays.items()
+        ]
+        return kept, (), per_position
+    numbers = {str(IGNORED): IGNORED} | {name: number for number, name in enumerate(classes)}
+    dtype = np.min_scalar_type(-len(classes)) if per_position else np.dtype(np.int32)  # masks are large
+    encode = partial(_class_numbers, numbers, dtype)
+    kept = [_kept(request, name, Converted(rows, encode), classes) for name, rows in viewed.items()]
+    return kept, tuple(classes), per_position
+
+
+def _values_last(
+    request: Request, base: str, name: str, rows: Rows, sides: tuple[int, ...]
+) -> tuple[Callable[[Any], np.ndarray], bool]:
+    """Return what gives targets the shape (n, values) or (n, *sides, values), and whether it is the second."""
+    shape, strings = tuple(rows.shape[1:]), rows.dtype.kind in "SUOT"
+    if len(shape) <= 1 and not (shape == sides and _are_steps(request, base, name, rows)):
+        if not strings or math.prod(shape) == 1:
+            return lambda some: some.reshape(len(some), math.prod(shape)), False
+    elif sides and shape == sides:
+        return lambda some: some[..., np.newaxis], True
+    elif sides and shape[:-1] == sides and (shape[-1] == 1 or not strings):
+        return np.asarray, True
+    elif sides and shape[1:] == sides and (shape[0] == 1 or not strings):
+        request.note(f"{name} of shape {rows.shape} is taken to have its {counted(shape[0], 'channel')} first")
+        return lambda some: np.moveaxis(some, 1, -1), True
+    each = f", or for each of its {sides_of(sides)} {'steps' if len(sides) == 1 else 'pixels'}" * bool(sides)
+    found = f"{described(rows)}{f', {sides_of(shape)} for a sample' * bool(sides)}"
+    raise UsageError(f"{request.path}: {name}: {found}, expected a class or a row of numbers for each sample{each}")
+
+
+def _are_steps(request: Request, base: str, name: str, rows: Rows) -> bool:
+    """Return whether targets (n, length) of series are one for each step, and not one row for the whole series."""
+    if math.prod(rows.shape[1:]) == 1 or not len(rows):
+        return False
+    if request.schema is not None and not request.schema.per_position:
+        return False
+    if request.schema is not None or rows.dtype.kind in "SUOT":
+        return True
+    if _is_one_hot(next(_blocks(rows))[1]):
+        return False
+    if request.options.per_step or _wanted_as_classes(request, base):
+        return True
+    request.note(f"{name} of shape {rows.shape} is taken for one row of numbers; (n, length, 1) is one for each step")
+    return False
+
+
+def _is_one_hot(block: np.ndarray) -> bool:
+    return bool(((block == 0) | (block == 1)).all() and (block.sum(axis=-1) == 1).all())
+
+
+def _reads_fast(rows: Rows) -> bool:
+    """Return whether single rows are read quickly, so that the array needs no copy."""
+    return isinstance(rows, np.ndarray) and rows.flags.c_contiguous
+
+
+def _kept(request: Request, name: str, rows: Converted, classes: Sequence[str] = ()) -> Rows:
+    """Return converted targets as an array: in memory if it is small, else in the cache."""
+    if max(math.prod(rows.shape) * rows.dtype.itemsize, math.prod(rows.rows.shape)) <= SMALL:
+        return rows[:]
+    step = max(1, AT_ONCE // math.prod(rows.rows.shape[1:]))
+    fill = ("targets", f"reading {name}", rows.shape, rows.dtype, rows.__getitem__, step)
+    return request.prepared(["targets", name, classes, rows.shape], lambda draft: draft.fill(*fill)).arrays["targets"]
+
+
+def _class_names(labels: np.ndarray) -> tuple[list[str], np.ndarray]:
+    """Return the names of the different labels, and for each label, in one row, the place of its name."""
+    values, places = np.unique(labels.ravel(), return_inverse=True)
+    if labels.dtype.kind not in "SUOT":
+        return [
+            number_text(float(value) if labels.dtype.kind not in "iu" else value) for value in values.tolist()
+        ], places
+    texts = (value.decode(errors="replace") if isinstance(value, bytes) else str(value) for value in values.tolist())
+    return [canonical(text) for text in texts], places
+
+
+def _class_numbers(numbers: dict[str, int], dtype: np.dtype[Any], labels: np.ndarray) -> np.ndarray:
+    if labels.shape[-1] > 1:
+        return labels.argmax(axis=-1).astype(dtype)
+    names, places = _class_names(labels)
+    return np.array([numbers[name] for name in names], dtype)[places].reshape(labels.shape[:-1])
+
+
+def _classes(request: Request, base: str, arrays: dict[str, Rows], stored: str) -> list[str] | None:
+    """Check targets (n, ..., values), and return the names of their classes in order; None if they are numbers to
+    predict. `stored` describes them as the file has them."""
+    first = next(iter(arrays.values()))
+    strings, width, per_position = first.dtype.kind in "SUOT", first.shape[-1], len(first.shape) > 2
+    wanted = _wanted_as_classes(request, base) if not strings else True
+    names: set[str] = set()
+    one_hot = width > 1
+    for name, rows in arrays.items():
+        for start, block in _blocks(rows):
+            if (
+                block.dtype.kind == "U"
+                and np.ascontiguousarray(block).view(block.dtype.str[0] + "u4").max() > sys.maxunicode
+            ):
+                raise UsageError(f"{request.path}: {name}: damaged strings, expected Unicode; copy the file again")
+            if not strings:
+                _check_finite(request.path, name, start, block)
+            if width > 1:
+                one_hot = one_hot and _is_one_hot(block)
+            elif wanted is not False and len(names) <= MOST_CLASSES:
+                names.update(_class_names(block)[0])
+    whole = one_hot or (width == 1 and len(names) <= MOST_CLASSES and all(re.fullmatch(r"-?\d+", n) for n in names))
+    if wanted is None:
+        count = sum(map(len, arrays.values()))
+        if per_position:  # the shades of an image are numbered from 0, too
+            wanted = one_hot or (whole and len(names - {str(IGNORED)}) <= FEW_CLASSES)
+        else:
+            wanted = one_hot or (whole and are_classes([int(name) for name in names], count))
+        if whole:
+            taken, other = ("classes", "--numbers") if wanted else ("numbers", "--categories")
+            request.note(f"{base} is taken for {taken} to predict; {other} {base} changes that")
+    if not wanted:
+        return None
+    if len(names) > MOST_CLASSES:
+        raise UsageError(
+            f"{request.path}: {base}: more than {MOST_CLASSES:,} classes; to predict numbers, add --numbers {base}"
+        )
+    if not (whole or strings):
+        raise UsageError(
+            f"{request.path}: {base}: {stored} that are no classes, expected whole numbers, strings or "
+            f"one-hot rows; to predict these numbers, add --numbers {base}"
+        )
+    if per_position and str(IGNORED) in names:
+        names.remove(str(IGNORED))
+        if not names:
+            raise UsageError(
+                f"{request.path}: {base}: all labels are {IGNORED}, which does not count; expected classes"
+            )
+        request.note(f"the label {IGNORED} in {base} does not count for the loss and the score")
+    if one_hot:
+        known = request.schema.classes if request.schema else ()
+        return list(known) if len(known) == width else [str(number) for number in range(width)]
+    from_zero = whole and not strings and not request.rules.numbers_present_classes
+    if from_zero and all(0 <= int(name) < MOST_CLASSES for name in names):
+        return [str(number) for number in range(max(map(int, names)) + 1)]
+    return in_order(names)
+
+
+def _wanted_as_classes(request: Request, base: str) -> bool | None:
+    """Return whether the run, an option or its name says that the target has classes; None if nothing does."""
+    if request.schema is not None:
+        return bool(request.schema.classes)
+    for option, given in (("--numbers", request.options.numbers), ("--categories", request.options.categories)):
+        if resolved(option, [_split_name(name)[1] for name in given], [base], "the targets"):
+            return option == "--categories"
+    short = base.rpartition("/")[2].lower()
+    if short in CLASS_NAMES or short in MASKS:
+        return True
+    return False if short in NUMBERS and not request.rules.guesses_kind_of_targets else None
+
+
+def _check_finite(path: Path, name: str, start: int, block: np.ndarray) -> None:
+    with np.errstate(over="ignore"):  # as large numbers are, too, once they are float32
+        wrong = ~np.isfinite(block.astype(np.float32)).reshape(len(block), -1).all(axis=1)
+    if wrong.any():
+        place = start + int(wrong.argmax())
+        raise UsageError(f"{path}: {name}: the target of sample {place} is not a finite number, expected one")

@@ -1,0 +1,195 @@
+"""What a table is: ratings, chats, texts, UCR's series, or rows of features."""
+
+import re
+
+import numpy as np
+
+from mpitrain.data.loading.assemble import Found, assemble
+from mpitrain.data.loading.fitting import check_kind
+from mpitrain.data.loading.request import Request
+from mpitrain.data.readers.tables.features import read_features
+from mpitrain.data.readers.tables.prepare import Conversion, prepare
+from mpitrain.data.readers.tables.rating_columns import looks_like_ratings
+from mpitrain.data.readers.tables.ratings import read_ratings
+from mpitrain.data.readers.tables.table import Table
+from mpitrain.data.readers.tables.targets import note_lookalikes, parts_of, target_columns, target_names
+from mpitrain.data.samples.labelled import Labelled
+from mpitrain.data.samples.protocols import DescribedSamples, Rows
+from mpitrain.data.samples.schema import Column, Schema
+from mpitrain.data.text.chats import chat_columns, read_chats
+from mpitrain.data.text.corpus import padded, windows
+from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_for
+from mpitrain.data.text.whole_text import framed
+from mpitrain.data.text.windows import Tokens
+from mpitrain.data.wording import counted, folded, listed
+from mpitrain.errors import UsageError
+
+TEXT_NAMES = ("text", "content", "sentence", "review", "body", "document", "message", "comment", "tweet")
+PAIRS = (
+    *(
+        (f"{name}{one}", f"{name}{two}")
+        for name in ("sentence", "question", "text")
+        for one, two in ("12", ("_a", "_b"))
+    ),
+    ("premise", "hypothesis"),
+    ("question", "sentence"),
+    ("text", "text_pair"),
+)
+"""The usual names of two columns whose texts belong together."""
+
+PROSE = 4  # words in a cell, on average
+UCR = re.compile(r".*_(TRAIN|TEST)(\.\w+)*")
+
+
+def read_table(request: Request) -> DescribedSamples:
+    """Read a table, or a folder of tables with the same columns."""
+    if request.takes == "images":
+        check_kind(request, "features")
+    table, kinds = Table(request), request.kinds
+    if not table.source.has_header and (kinds == ("series",) or (not kinds and UCR.fullmatch(table.source.path.name))):
+        return _read_series(table)
+    if kinds == ("table",) or (not kinds and looks_like_ratings(table)):
+        return read_ratings(table)
+    if request.takes == "next token" and (columns := chat_columns(table)) is not None:
+        return read_chats(table, columns)
+    if request.takes == "whole text" and (pair := _pair_of_texts(table)):
+        return _read_texts(table, pair)
+    if (name := _text_column(table)) is not None:
+        return _read_texts(table, [name])
+    check_kind(request, "features")
+    return read_features(table)
+
+
+def _pair_of_texts(table: Table) -> list[str]:
+    """Return the two columns whose texts are one sample with a label; none if there is no such pair."""
+    request, schema = table.request, table.request.schema
+    chosen = table.resolved("--inputs", request.options.inputs)
+    if schema is not None:
+        if chosen and len(chosen) != max(1, len(schema.columns)):
+            expected = counted(max(1, len(schema.columns)), "column")
+            raise UsageError(f"--inputs {listed(chosen)}: expected {expected} of text, as in the run")
+        return (chosen or [column.name for column in schema.columns]) if len(schema.columns) == 2 else []
+    if not target_names(table):
+        return []
+    if len(chosen) > 2:
+        raise UsageError(f"--inputs {listed(chosen)}: expected one column of text, or two that are a pair")
+    if chosen:
+        return chosen if len(chosen) == 2 else []
+    left_out = [*target_names(table), *table.resolved("--ignore", request.options.ignore)]
+    names = [name for name in table.names if name not in left_out and not table.is_index(name)]
+    by_name = {folded(name): name for name in names}
+    usual = ([by_name[name] for name in pair] for pair in PAIRS if by_name.keys() >= set(pair))
+    pair = next(usual, [name for name in names if table.profile(name).words >= PROSE])
+    if len(pair) != 2:
+        return []
+    unused = f"; not used: {listed(others)}" if (others := [name for name in names if name not in pair]) else ""
+    request.note(f"the texts are pairs of {pair[0]} and {pair[1]}{unused}; --inputs chooses other columns")
+    return pair
+
+
+def _text_column(table: Table) -> str | None:
+    """Return the column whose texts are the samples; None if the samples are rows of features."""
+    request, schema = table.request, table.request.schema
+    demanded = bool(request.kinds) and set(request.kinds) <= {"text", "texts"}
+    if request.kinds and not demanded:
+        return None
+    chosen = table.resolved("--inputs", request.options.inputs)
+    if schema is not None and schema.columns and not chosen:
+        return schema.columns[0].name
+    left_out = [*target_names(table), *table.resolved("--ignore", request.options.ignore)]
+    left_out += table.resolved("--categories", request.options.categories)
+    names = chosen or [name for name in table.names if name not in left_out]
+    profiles = {name: table.profile(name) for name in names if not table.is_index(name)}
+    texts = [name for name, profile in profiles.items() if profile.kind == "category"]
+    if len(chosen) == 1 and (
+        demanded or (texts and (profiles[texts[0]].all_different or profiles[texts[0]].words >= PROSE))
+    ):
+        return chosen[0]
+    prose = [name for name in texts if profiles[name].words >= PROSE]
+    named = [name for name in texts if folded(name) in TEXT_NAMES]
+    found = (
+        [name for name in named if folded(name) == "text"]
+        or [name for name in named if name in prose]
+        or prose
+        or named
+    )
+    others = [
+        name
+        for name, profile in profiles.items()
+        if name not in found and profile.filled and not profile.counts_rows and not profile.all_different
+    ]
+    if (
+        not demanded
+        and target_names(table)
+        and others
+        and found[:1] != ["text"]
+        and not set(found) & set(named) & set(prose)
+    ):
+        return None
+    if demanded and not found:
+        table.check_plain()
+    if len(found) > 1 or (demanded and not found):
+        raise UsageError(
+            f"{table.source.path}: {'the columns of text' if found else 'no text among'} {listed(found or names)}, "
+            f"expected one column with the text; name it with --inputs"
+        )
+    if found and (unused := [name for name in profiles if name != found[0] and profiles[name].filled]):
+        request.note(f"the text is the column {found[0]}; not used: {listed(unused)}; --inputs chooses other columns")
+    return found[0] if found else None
+
+
+def _read_texts(table: Table, names: list[str]) -> DescribedSamples:
+    """Return one long text of a column's cells; with a target, each cell, or each pair of two columns, as a sample."""
+    request, tokenizer = table.request, tokenizer_for(table.request)
+    labelled = request.kinds == ("texts",) or (request.kinds != ("text",) and bool(target_names(table)))
+    if request.options.target and not labelled:
+        raise UsageError(f"--target {request.options.target[0]}: expected none for a model that continues text")
+    columns, targets = tuple(table.column(name, "text") for name in names), target_columns(table) if labelled else []
+    if both := [target.name for target in targets if target.name in names]:
+        raise UsageError(f"--target {both[0]}: expected another column than those of --inputs")
+    conversion = Conversion(len(targets), tokenizer, ends=not labelled, pair=len(names) == 2)
+    prepared = prepare(request, table.readings([*columns, *targets]), conversion)
+    for name, missing in zip(names, prepared.missing, strict=False):
+        if missing:
+            request.note(f"{counted(missing, 'row')} with no text in {name}")
+    if not labelled:
+        held = len(prepared.ids) - int(prepared.parts[1][0, 0]) if prepared.parts[1:] else None
+        return windows(request, Tokens([prepared.ids]), tokenizer, held, columns=columns)
+    for target in targets:
+        note_lookalikes(request, target.name, prepared.categories[-1])
+    spans: list[Rows] = [cells[:, : 2 * len(names)] for cells in prepared.parts]
+    if isinstance(tokenizer, ModelTokenizer):
+        texts = iter(framed(request, prepared.ids, spans, tokenizer))
+    else:
+        texts = iter([padded(request, prepared.ids, part, tokenizer, prepared.longest) for part in spans])
+    parts, classes = parts_of(prepared, targets, lambda _: next(texts))
+    numbering = [name for name, profile in zip(table.names, table.profiles, strict=True) if profile.counts_rows]
+    schema = Schema(
+        kind="texts",
+        columns=columns,
+        header=tuple(table.names),
+        identifiers=tuple(numbering),
+        targets=tuple(target.name for target in targets),
+        target_spelling=targets[0].spelling if targets else "",
+        classes=classes,
+        vocabulary=tokenizer.vocabulary,
+        tokenizer=tokenizer.definition,
+    )
+    return assemble(
+        request, Found(schema, parts, prepared.identity, keys=table.keys((request.schema or schema).identifiers))
+    )
+
+
+def _read_series(table: Table) -> Labelled:
+    """Return the series of a file of the UCR archive: each row has a class, and then the values."""
+    request, schema = table.request, table.request.schema
+    request.format = f"UCR series in {request.format}"
+    unlabelled = request.purpose == "predict" and schema is not None and len(table.names) == schema.shape[0]
+    columns = [table.column(name, "number") for name in table.names[0 if unlabelled else 1 :]]
+    if not columns:
+        raise UsageError(f"{table.source.path}: one column, expected a class and the values of a series in each row")
+    has_classes = bool(schema.classes) if schema else table.profiles[0].whole or table.profiles[0].kind == "category"
+    targets = [Column(table.names[0], "category" if has_classes else "number", ".")] * (request.purpose != "predict")
+    prepared = prepare(request, table.readings([*columns, *targets]), Conversion(len(targets)))
+    parts, classes = parts_of(prepared, targets, lambda cells: cells[:, : len(columns), np.newaxis])
+    return assemble(request, Found(Schema(kind="series", classes=classes), parts, prepared.identity))

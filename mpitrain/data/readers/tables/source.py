@@ -1,0 +1,67 @@
+"""What every format of tables offers: names of columns, and batches of their cells."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from mpitrain.data.readers.tables.cells import Cells, as_coded
+from mpitrain.data.samples.schema import Column
+
+MOST_TASKS = 512
+"""A file is shared out in at most so many tasks. Each leaves a file in the cache for a while."""
+
+
+class Batch(NamedTuple):
+    """Some rows. `place(row)` says where one is, such as "line 17"; it may be slow."""
+
+    rows: int
+    cells: Mapping[int, Cells]  # by the place of their column
+    place: Callable[[int], str]
+
+
+Record = tuple[dict[str, Any], Callable[[], str]]
+"""One row: its cells by the names of their columns, and a function that says where it is."""
+
+
+class TableFile:
+    """One file. Its rows are shared out in `tasks`, which members of a team read on their own."""
+
+    path: Path
+    format: str  # in words
+    names: list[str]  # of the columns; "" for one that has none
+    tasks: int
+    has_header = True
+    separator = ""
+    nested: Mapping[int, str] = {}  # the types of the columns that hold no plain cells
+
+    def sample(self) -> Iterator[Batch]:
+        """Yield all rows of a small file; of a large one, some from its start, middle and end."""
+        raise NotImplementedError
+
+    def most_rows(self, task: int) -> int:
+        """Return how many rows a task has at most, without parsing them."""
+        raise NotImplementedError
+
+    def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
+        """Yield the rows of a task, with the cells of the `wanted` columns. Empty rows are left out."""
+        raise NotImplementedError
+
+    def records(self, task: int, names: Sequence[str]) -> Iterator[Record]:
+        """Yield the rows of a task one by one, with these columns. Lists and objects in cells stay what they are."""
+        wanted = {self.names.index(name): Column(name, "text") for name in names}
+        for batch in self.batches(task, wanted):
+            coded = {column.name: as_coded(batch.cells[place]) for place, column in wanted.items()}
+            for row in range(batch.rows):
+                yield {name: one.values[one.codes[row]] for name, one in coded.items()}, partial(batch.place, row)
+
+
+def pieces_of(task: int, pieces: int) -> range:
+    """Return the pieces of a file that a task reads."""
+    tasks = min(pieces, MOST_TASKS)
+    return range(task * pieces // tasks, (task + 1) * pieces // tasks)
+
+
+def sampled(pieces: int) -> list[int]:
+    """Return the first, the middle and the last of so many pieces."""
+    return sorted({0, pieces // 2, pieces - 1}) if pieces else []

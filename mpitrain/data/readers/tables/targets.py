@@ -1,0 +1,104 @@
+"""The columns of a table that are to be predicted: which they are, and whether they hold classes or numbers."""
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+
+from mpitrain.data.loading.assemble import Part
+from mpitrain.data.loading.request import Request
+from mpitrain.data.readers.tables.cells import CLASS_NAMES
+from mpitrain.data.readers.tables.prepare import AS_WRITTEN, Prepared
+from mpitrain.data.readers.tables.table import USUAL, Table
+from mpitrain.data.samples.protocols import Converted, Rows
+from mpitrain.data.samples.schema import Column
+from mpitrain.data.wording import counted, folded, listed
+from mpitrain.errors import UsageError
+
+
+def target_names(table: Table) -> list[str]:
+    """Return the columns to predict: those of --target, of the run, or the one with a usual name; else none."""
+    request = table.request
+    if request.options.target:
+        return table.resolved("--target", request.options.target)
+    if request.schema is not None:
+        return list(request.schema.targets or [name for name in table.names if folded(name) in USUAL][:1])
+    usual = [name for name in table.names if folded(name) in USUAL]
+    return usual if len(usual) == 1 else []
+
+
+def target_columns(table: Table) -> list[Column]:
+    """Return how the columns to predict are read; none to `predict`. Raise `UsageError` if nothing names them."""
+    request, names = table.request, target_names(table)
+    if request.purpose == "predict":
+        return []
+    if not names:
+        table.check_plain()
+        raise UsageError(
+            f"{table.source.path}: a table, expected --target with the column to predict: "
+            f"{listed(filter(None, table.names), 30)}"
+            f"{'' if table.source.has_header else ' (it has no header)'}; to train on it as text, add --model gpt"
+        )
+    table.drop_unlabelled(names)
+    if request.schema is not None:
+        spelling = request.schema.target_spelling
+        if not request.schema.classes:
+            return [table.column(name, "number", spelling) for name in names]
+        return [table.column(name, "category")._replace(spelling=spelling * (spelling == AS_WRITTEN)) for name in names]
+    if not request.options.target:
+        request.note(f"the column {names[0]} is predicted; --target chooses another")
+    columns = [
+        table.column(name, "category" if _has_classes(table, name, len(names) > 1) else "number") for name in names
+    ]
+    if (
+        names[0] in table.resolved("--categories", request.options.categories)
+        and table.profile(names[0]).kind == "category"
+    ):
+        columns[0] = columns[0]._replace(spelling=AS_WRITTEN)
+    if len(columns) > 1 and (classes := [column.name for column in columns if column.kind == "category"]):
+        raise UsageError(
+            f"--target {','.join(names)}: {classes[0]} has classes, expected one such column, or several of numbers"
+        )
+    return columns
+
+
+def _has_classes(table: Table, name: str, several: bool) -> bool:
+    request, profile = table.request, table.profile(name)
+    for option, given in (("--categories", request.options.categories), ("--numbers", request.options.numbers)):
+        if name in table.resolved(option, given):
+            return option == "--categories"
+    if profile.kind == "date":
+        raise UsageError(f"--target {name}: dates, expected classes or numbers to predict")
+    if profile.kind == "number" and profile.whole and not several:
+        classes = profile.classes or folded(name) in CLASS_NAMES
+        if folded(name) not in CLASS_NAMES and profile.distinct > 2:
+            taken, other = ("classes", "--numbers") if classes else ("numbers", "--categories")
+            request.note(f"the whole numbers of {name} are predicted as {taken}; {other} {name} changes that")
+        return classes
+    return profile.kind == "category"
+
+
+def parts_of(
+    prepared: Prepared, targets: Sequence[Column], inputs: Callable[[np.ndarray], Rows]
+) -> tuple[list[Part], tuple[str, ...]]:
+    """Return the parts of a table whose last columns are the `targets`, and the names of its classes."""
+    if not targets:
+        return [Part(inputs(cells), None) for cells in prepared.parts], ()
+    if targets[0].kind == "number":
+        return [Part(inputs(cells), Converted(cells[:, -len(targets) :], np.asarray)) for cells in prepared.parts], ()
+    parts = [
+        Part(inputs(cells), Converted(cells[:, -1], lambda codes: codes.astype(np.int64))) for cells in prepared.parts
+    ]
+    return parts, tuple(prepared.categories[-1])
+
+
+def note_lookalikes(request: Request, name: str, counts: dict[str, int]) -> None:
+    """Note categories that differ only in case, width or punctuation at their ends: one may be a slip."""
+    seen: dict[str, str] = {}
+    for value in counts:
+        other = seen.setdefault(folded(value).strip(".,;:") or value, value)
+        if other != value:
+            request.note(
+                f"column {name}: {other!r} ({counted(counts[other], 'row')}) and {value!r} ({counts[value]:,}) count "
+                f"as different; if they are the same, mend the file"
+            )
+            return

@@ -1,0 +1,8 @@
+"""What training sees of a data set, wherever it came from. Nothing here reads a data file.
+
+protocols.py       what all samples offer          labelled.py    images, series and features with targets
+batch.py           a batch with its masks          adapters.py    a program's own data
+schema.py          what columns and classes mean   report.py      how the data were read, for people
+preprocessing.py   what a published model expects  shuffle.py     which rank gets which sample
+normalise.py, scaling.py, augment.py               what is done to the numbers of a batch
+"""

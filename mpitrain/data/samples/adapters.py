@@ -1,0 +1,202 @@
+"""A program's own data for a `Trainer`: any data set that has items, and batches that each rank makes as it goes."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+
+from mpitrain.data.samples.batch import Batch, as_batch
+from mpitrain.data.samples.protocols import Indices, Samples, positions
+from mpitrain.data.samples.shuffle import epoch_order
+from mpitrain.errors import UsageError
+
+
+def from_dataset(
+    dataset: Any,
+    held_out: Any = 0.1,
+    *,
+    length: int | None = None,
+    collate: Callable[[list[Any]], Any] | None = None,
+    prefetch: bool = False,
+    name: str = "dataset",
+) -> Samples:
+    """Make `Samples` of anything that has `__len__` and `__getitem__`: a list, or a data set of PyTorch.
+
+    Every rank must have the same items in the same order, and reads only those of its share. Nothing is normalised.
+
+    Args:
+        dataset: The items to train on. Each is `(input, target)` or `(input, target, mask)`: arrays, numbers, or what
+            NumPy can convert. An input may be a tuple of arrays.
+        held_out: A second data set to evaluate with; or the share of `dataset` to hold out, always the same items.
+        length: Pad the first axis of each input with zeros to this length, and make the mask. Targets with a label or
+            a row for each position are padded, too, and do not count there.
+        collate: For other kinds of items: a function from a list of items to a `Batch`, or to `(inputs, targets)`.
+        prefetch: Read the next batch in a thread, while the network computes.
+        name: What messages call the data.
+
+    Returns:
+        The samples.
+
+    Raises:
+        UsageError: A data set is empty, or an item has another form than expected.
+    """
+    if length is not None and collate is not None:
+        raise UsageError(f"{name}: length and collate: expected one of them; pad in collate, and return the mask")
+    if isinstance(held_out, int | float):
+        count = round(held_out * len(dataset))
+        if not 0 < held_out < 1 or not 0 < count < len(dataset):
+            raise UsageError(
+                f"{name}: held_out {held_out} of {len(dataset)} items: expected a share between 0 and 1 that leaves "
+                f"items in both parts, or a second data set"
+            )
+        order = epoch_order(len(dataset), 0, 0)
+        train, test = Items(dataset, np.sort(order[count:])), Items(dataset, np.sort(order[:count]))
+    else:
+        train, test = Items(dataset, range(len(dataset))), Items(held_out, range(len(held_out)))
+    if not len(train.numbers) or not len(test.numbers):
+        raise UsageError(f"{name}: no items {'held out' if len(train.numbers) else 'to train on'}, expected some")
+    return DatasetSamples(name, train, test, length, collate, prefetch)
+
+
+@dataclass(frozen=True, eq=False)
+class Items:
+    """The items of a data set that have these `numbers`."""
+
+    dataset: Any
+    numbers: Sequence[int] | np.ndarray
+
+
+@dataclass(frozen=True, eq=False)
+class DatasetSamples:
+    """What `from_dataset` returns."""
+
+    name: str
+    train: Items
+    test: Items
+    length: int | None
+    collate: Callable[[list[Any]], Any] | None
+    streamed: bool
+
+    @property
+    def count(self) -> int:
+        return len(self.train.numbers)
+
+    @property
+    def test_count(self) -> int:
+        return len(self.test.numbers)
+
+    def batch(self, indices: Indices) -> Batch:
+        return self._batch(self.train, indices)
+
+    def test_batch(self, indices: Indices) -> Batch:
+        return self._batch(self.test, indices)
+
+    def _batch(self, items: Items, indices: Indices) -> Batch:
+        numbers = [int(items.numbers[place]) for place in positions(indices, len(items.numbers))]
+        if not numbers:  # a rank without samples needs the shapes
+            return self._batch(self.train, slice(1)).rows(slice(0))
+        if self.collate is not None:
+            return as_batch(self.collate([items.dataset[number] for number in numbers]), self.name)
+        rows = [self._arrays(items.dataset[number], number) for number in numbers]
+        for number, row in zip(numbers, rows, strict=True):
+            if _shapes(row) != self._first_shapes:
+                remedy = "to pad sequences, give from_dataset a length"
+                if self.length is not None:
+                    remedy = "a float for each position needs an axis of its own: target[:, None]"
+                raise UsageError(
+                    f"{self.name}: item {number} has the shapes {_shapes(row)}, expected {self._first_shapes} as the "
+                    f"first; {remedy}"
+                )
+        batch = as_batch(_stacked(rows), self.name)
+        if self.length is not None and batch.targets.ndim == 2 and batch.targets.dtype.kind == "f":
+            return batch._replace(target_mask=np.ones(len(rows), bool))  # they are not padded, whatever their length
+        return batch
+
+    @cached_property
+    def _first_shapes(self) -> Any:
+        number = int(self.train.numbers[0])
+        return _shapes(self._arrays(self.train.dataset[number], number))
+
+    def _arrays(self, item: Any, number: int) -> tuple[Any, ...]:
+        """Return the input, the target and perhaps the mask of one item, padded if there is a length."""
+        if not isinstance(item, tuple | list) or len(item) not in (2, 3):
+            raise UsageError(
+                f"{self.name}: item {number} is {type(item).__name__}, expected (input, target) or (input, target, "
+                f"mask); for other items, give from_dataset a collate function"
+            )
+        several = isinstance(item[0], tuple)
+        inputs = [np.asarray(part) for part in (item[0] if several else item[:1])]
+        target, *masks = (np.asarray(part) for part in item[1:])
+        for array in (*inputs, target, *masks):
+            if array.dtype.kind not in "biuf":
+                raise UsageError(f"{self.name}: item {number} has {array.dtype}, expected numbers; convert it first")
+        if target.dtype.kind in "iu":
+            target = target.astype(np.int64)
+        if self.length is not None:
+            own = inputs[0].shape[:1]
+            by_position = target.ndim > (target.dtype.kind != "i")
+            sequences = [*inputs, *masks, *([target] if by_position else [])]
+            if not own or own[0] > self.length or any(array.shape[:1] != own for array in sequences):
+                raise UsageError(
+                    f"{self.name}: item {number} has the shapes {[array.shape for array in sequences]}, expected "
+                    f"sequences of one length, at most {self.length}; cut it, or raise the length"
+                )
+            inputs = [_padded(array, self.length) for array in inputs]
+            target = _padded(target, self.length) if by_position else target
+            masks = [_padded(masks[0] if masks else np.ones(own, bool), self.length)]
+        return tuple(inputs) if several else inputs[0], target, *masks
+
+
+def _padded(array: np.ndarray, length: int) -> np.ndarray:
+    padded = np.zeros((length, *array.shape[1:]), array.dtype)
+    padded[: len(array)] = array
+    return padded
+
+
+def _shapes(arrays: Any) -> Any:
+    return tuple(map(_shapes, arrays)) if isinstance(arrays, tuple) else arrays.shape
+
+
+def _stacked(rows: Sequence[Any]) -> Any:
+    return tuple(map(_stacked, zip(*rows, strict=True))) if isinstance(rows[0], tuple) else np.stack(rows)
+
+
+@dataclass(frozen=True, eq=False)
+class Stream:
+    """Samples that each rank makes or receives while it trains: from a game, a simulation or a socket.
+
+    Give it to a `Trainer` in place of `Samples`, without a `global_batch`. The batches of all ranks together are the
+    global batch of a step. They may differ in size.
+
+    Attributes:
+        next_batch: Called on every rank with the number of the step, from 0. It returns this rank's `Batch`, or
+            `(inputs, targets)`. All stages of one pipeline must return the same.
+        steps: How many steps count as one epoch.
+        held_out: A batch to evaluate with, the same on all ranks. Without it, a run has only training results.
+        example: Some inputs, from which the trainer learns their shape. Needed if nothing is held out.
+        name: What messages call the data.
+    """
+
+    next_batch: Callable[[int], Any]
+    steps: int
+    _: KW_ONLY
+    held_out: Any = None
+    example: Any = None
+    name: str = "stream"
+
+    def __post_init__(self) -> None:
+        if self.steps < 1:
+            raise UsageError(f"{self.name}: steps {self.steps}: expected 1 or more")
+        if not self.test_count and self.example is None:
+            raise UsageError(f"{self.name}: expected a held_out batch, or an example of inputs that shows their shape")
+
+    @property
+    def test_count(self) -> int:
+        """The number of held-out samples."""
+        return 0 if self.held_out is None else len(self.test_batch(slice(None)).targets)
+
+    def test_batch(self, indices: Indices) -> Batch:
+        """Return the held-out samples at these `indices`."""
+        return as_batch(self.held_out, self.name).rows(indices)

@@ -1,0 +1,117 @@
+"""Inputs to mean 0 and deviation 1, channel by channel (the last axis), by numbers from the training part alone.
+
+They are taken from at most LOOKED_AT bytes: of a larger part, from samples evenly spaced, so that no rank reads
+through a file of which it needs a share. Every rank finds the same numbers. Values that are missing (NaN) do not
+count.
+"""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import numpy as np
+
+from mpitrain.data.samples.protocols import Rows
+from mpitrain.errors import UsageError
+from mpitrain.memory import empty
+
+LOOKED_AT = 1 << 28  # bytes
+AT_ONCE = 1 << 17  # bytes, of which copies are made that are several times larger
+
+
+class Statistics(NamedTuple):
+    """Mean and deviation of each channel, float64 (channels,); the deviation of what is all alike counts as 1."""
+
+    mean: np.ndarray
+    deviation: np.ndarray
+
+    @classmethod
+    def of(cls, rows: Rows) -> "Statistics":
+        return _of_bytes(rows) if rows.dtype == np.uint8 else _of_numbers(rows)
+
+    def normalised(self, rows: np.ndarray, gaps: bool = False) -> np.ndarray:
+        """As float32, in new memory; with `gaps`, NaN is what is missing, and becomes 0, the mean.
+
+        `UsageError` for other numbers that are not finite.
+        """
+        normalised = self._scaled(rows)
+        if rows.dtype.kind in "biu":
+            return normalised
+        if gaps:
+            np.nan_to_num(normalised, copy=False, nan=0.0, posinf=np.inf, neginf=-np.inf)
+        if not np.isfinite(normalised).all():
+            raise UsageError(
+                "some inputs are infinite: expected finite numbers, or NaN if missing"
+                if gaps
+                else "some inputs are NaN or infinite: expected finite numbers"
+            )
+        return normalised
+
+    def _scaled(self, rows: np.ndarray) -> np.ndarray:
+        normalised = empty(rows.shape, np.float32)
+        if np.can_cast(rows.dtype, np.float32):
+            normalised[...] = rows
+        else:  # numbers with more digits, such as times since 1970: what is left of them has fewer
+            np.subtract(rows, self.mean, out=normalised, casting="same_kind")
+            return np.divide(normalised, self.deviation.astype(np.float32), out=normalised)
+        flat = normalised.reshape(*rows.shape[:-2], rows.shape[-2] * rows.shape[-1])  # long rows: NumPy's loops are
+        mean, deviation = self.mean, self.deviation
+        if len(mean) > 1:
+            mean, deviation = np.tile(mean, rows.shape[-2]), np.tile(deviation, rows.shape[-2])
+        flat -= mean.astype(np.float32)
+        flat *= (1 / deviation).astype(np.float32)
+        return normalised
+
+
+def spread(rows: Rows) -> list[float]:
+    """Return the lowest and the highest number of up to 256 evenly spaced rows; zeros if all are missing."""
+    row_bytes = max(1, int(np.prod(rows.shape[1:])) * rows.dtype.itemsize)
+    few = max(1, min(len(rows), 256, 8 * AT_ONCE // row_bytes))
+    some = np.asarray(rows[np.arange(few) * len(rows) // few])
+    return [float(np.nan_to_num(float(extreme.reduce(some, axis=None)))) for extreme in (np.fmin, np.fmax)]
+
+
+def _parts(rows: Rows) -> Iterator[np.ndarray]:
+    """Rows to look at, some at a time, as (values, channels)."""
+    row_bytes = max(1, int(np.prod(rows.shape[1:])) * rows.dtype.itemsize)
+    few = min(len(rows), max(1, LOOKED_AT // row_bytes))
+    looked_at = np.arange(few) * len(rows) // few
+    step = max(1, AT_ONCE // row_bytes)
+    for start in range(0, few, step):
+        yield rows[looked_at[start : start + step]].reshape(-1, rows.shape[-1])
+
+
+def _of_bytes(rows: Rows) -> Statistics:
+    """From the histogram, in whole numbers, so that they are exact and the same everywhere."""
+    channels = rows.shape[-1]
+    histogram = np.zeros((channels, 256), np.int64)
+    for part in _parts(rows):
+        for channel in range(channels):
+            histogram[channel] += np.bincount(part[:, channel], minlength=256)
+    levels = np.arange(256)
+    moments = [(int(counts.sum()), int(counts @ levels), int(counts @ levels**2)) for counts in histogram]
+    mean = [first / count for count, first, _ in moments]
+    variance = [second / count - (first / count) ** 2 for count, first, second in moments]
+    return Statistics(np.array(mean), _deviation(np.array(variance)))
+
+
+def _of_numbers(rows: Rows) -> Statistics:
+    """Moments part by part. T. Chan, G. Golub, R. LeVeque: Updating Formulae and a Pairwise Algorithm, 1979."""
+    channels = rows.shape[-1]
+    count, mean, squares = np.zeros(channels), np.zeros(channels), np.zeros(channels)
+    for part in _parts(rows):
+        values = part.astype(np.float64)
+        if np.isinf(values).any():
+            raise UsageError("the inputs to train on hold infinite numbers: expected finite ones, or NaN if missing")
+        there = ~np.isnan(values)
+        more = there.sum(axis=0)
+        own_mean = np.where(there, values, 0).sum(axis=0) / np.maximum(more, 1)
+        own_squares = np.where(there, values - own_mean, 0)
+        total, apart = np.maximum(count + more, 1), own_mean - mean
+        squares += np.einsum("vc,vc->c", own_squares, own_squares) + apart**2 * count * more / total
+        mean += apart * more / total
+        count += more
+    return Statistics(mean, _deviation(squares / np.maximum(count, 1)))
+
+
+def _deviation(variance: np.ndarray) -> np.ndarray:
+    return np.sqrt(np.where(variance > 0, variance, 1.0))

@@ -1,0 +1,354 @@
+"""What a published model expects of its inputs, read from the files that come with it.
+
+| takes      | files                                                                               | used by       |
+| next token | tokenizer.json, tokenizer_config.json, special_tokens_map.json, chat_template.jinja | chats.py      |
+| whole text | the first three of these                                                            | whole_text.py |
+| images     | preprocessor_config.json; for timm, `pretrained_cfg` in config.json                 | resize.py     |
+| sound      | preprocessor_config.json                                                            | sounds.py     |
+
+A setting that is omitted has the default of the library that wrote the file.
+"""
+
+import json
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field, fields, replace
+from pathlib import Path
+from typing import Any, Literal
+
+from mpitrain.data.samples.protocols import SampleKind
+from mpitrain.data.wording import shortened
+from mpitrain.errors import UsageError
+from mpitrain.files import decoded, parsing, read
+
+Takes = Literal["next token", "whole text", "images", "sound"]
+"""What a model reads: text from left to right, a text as a whole, images, or sound."""
+
+KINDS_TAKEN: dict[Takes, tuple[SampleKind, ...]] = {
+    "next token": ("text",),
+    "whole text": ("texts", "text"),
+    "images": ("images",),
+    "sound": ("series",),
+}
+SPECIAL_TOKENS = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
+FILTERS = ("nearest", "lanczos", "bilinear", "bicubic", "box", "hamming")  # by their numbers in Pillow
+IMAGENET_MEAN = (0.485, 0.456, 0.406)
+IMAGENET_DEVIATION = (0.229, 0.224, 0.225)
+LARGEST_SIDE = 1 << 13  # pixels
+PROCESSOR, WHOLE_PROCESSOR = "preprocessor_config.json", "processor_config.json"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Preprocessing:
+    """What a published model expects of its inputs. `preprocessing_of` makes one, and `load` takes it.
+
+    Args:
+        takes: what the model reads.
+        tokenizer: the content of its tokenizer.json. Empty in a schema, which has a field of its own for it.
+        special_tokens: pairs such as ("eos_token", "</s>").
+        template: its chat template, in Jinja.
+        longest: the number of positions that it has; 0 if there is no limit.
+        vocabulary: the number of rows in its table of tokens; 0 for as many as the tokenizer has.
+        size: the height and width of its images.
+        crop: the share of a scaled image's shorter side that is kept.
+        squash: images are scaled without regard to their proportions.
+        resample: the filter that scales them, such as "bicubic".
+        library: whose rules for scaling and rounding hold, "transformers" or "timm".
+        mean: what is subtracted from each colour, for pixels of 0 to 255.
+        deviation: what each colour is then divided by.
+        rate: the sample rate of its sounds, in Hz.
+        normalise: each sound gets mean 0 and variance 1.
+        padding: the value that follows the end of a short sound.
+        masked: the model is told where that padding is.
+        assumed: the model has no file that says all this, so the usual values are taken.
+    """
+
+    takes: Takes
+    tokenizer: str = field(default="", repr=False)
+    special_tokens: tuple[tuple[str, str], ...] = ()
+    template: str = field(default="", repr=False)
+    longest: int = 0
+    vocabulary: int = 0
+    size: tuple[int, ...] = ()
+    crop: float = 1.0
+    squash: bool = False
+    resample: str = ""
+    library: str = ""
+    mean: tuple[float, ...] = ()
+    deviation: tuple[float, ...] = ()
+    rate: int = 0
+    normalise: bool = False
+    padding: float = 0.0
+    masked: bool = False
+    assumed: bool = False
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields that do not have their default, for JSON."""
+        return {one.name: getattr(self, one.name) for one in fields(self) if getattr(self, one.name) != one.default}
+
+    @classmethod
+    def from_dict(cls, content: dict[str, Any]) -> "Preprocessing":
+        """Return the preprocessing of `content`, which is `to_dict` after a way through JSON."""
+        return cls(**{name: _as_tuples(value) for name, value in content.items()})
+
+
+def _as_tuples(value: Any) -> Any:
+    return tuple(map(_as_tuples, value)) if isinstance(value, list) else value
+
+
+def preprocessing_of(folder: Path, takes: Takes, *, longest: int = 0, vocabulary: int = 0) -> Preprocessing:
+    """Read what a published model expects of its inputs.
+
+    Args:
+        folder: the folder with the model's files.
+        takes: what the model reads: "next token", "whole text", "images" or "sound".
+        longest: the number of positions of a model for text.
+        vocabulary: the number of rows in its table of tokens.
+
+    Returns:
+        The option `preprocessing` of `load`.
+
+    Raises:
+        UsageError: a file is broken, or has a setting that is not implemented.
+    """
+    folder = Path(folder)
+    if takes in ("next token", "whole text"):
+        return _of_text(folder, takes, longest, vocabulary)
+    processor = processor_settings(folder, takes)
+    if takes == "sound":
+        return _of_sound(processor)
+    config = Settings.of(folder / "config.json")
+    if timm := config.get("pretrained_cfg", None, _is(dict), "an object"):
+        return _of_timm(Settings(config.path, timm))
+    return _of_convnext(processor)
+
+
+def processor_settings(folder: Path, takes: Takes) -> "Settings":
+    """Return the settings for images or sound. transformers 5 may save them as a part of processor_config.json."""
+    whole, part = Settings.of(folder / WHOLE_PROCESSOR), "feature_extractor" if takes == "sound" else "image_processor"
+    nested = whole.get(part, None, _is(dict), "an object")
+    return Settings.of(folder / PROCESSOR) if nested is None else Settings(whole.path, nested)
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The settings in a JSON file. One that is null counts as omitted."""
+
+    path: Path
+    content: dict[str, Any]
+
+    @classmethod
+    def of(cls, path: Path) -> "Settings":
+        """Read a file; one that is not there has no settings."""
+        with parsing(f"{path}: not JSON", "expected the model's own file; fetch it again"):
+            content = json.loads(_text_of(path)) if path.exists() else {}
+        if not isinstance(content, dict):
+            raise UsageError(f"{path}: no JSON object, expected the model's own file; fetch it again")
+        return cls(path, content)
+
+    def get(self, name: str, default: Any, valid: Callable[[Any], object], expected: str) -> Any:
+        """Return a setting. Raise `UsageError`, which names it, unless it is `valid`."""
+        value = self.content.get(name)
+        if value is None:
+            return default
+        if not valid(value):
+            raise UsageError(
+                f"{self.path}: {name} {shortened(json.dumps(value))} is not supported, expected {expected}"
+            )
+        return value
+
+    def choice(self, name: str, *supported: Any) -> Any:
+        """Return a setting that must be one of `supported`; the first is its default."""
+        return self.get(name, supported[0], supported.__contains__, " or ".join(map(json.dumps, supported)))
+
+    def colours(self, name: str, default: tuple[float, ...], above: float = -math.inf) -> tuple[float, ...]:
+        """Return a setting that has one number for each colour, or one for all three."""
+
+        def valid(value: Any) -> bool:
+            numbers = value if isinstance(value, list) else [value]
+            return len(numbers) in (1, 3) and all(_is_number(one) and one > above for one in numbers)
+
+        value = self.get(name, list(default), valid, "a number for each of three colours")
+        return tuple(value * (3 // len(value)) if isinstance(value, list) else [value] * 3)
+
+
+def _text_of(path: Path) -> str:
+    content = read(path, "a file of the model")
+    with parsing(f"{path}: not UTF-8", "expected the model's own file; fetch it again"):
+        return decoded(content)
+
+
+def _is(kind: Any) -> Callable[[Any], bool]:
+    return lambda value: isinstance(value, kind)
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, int | float) and abs(value) < 1e300
+
+
+def _is_side(value: Any) -> bool:
+    return isinstance(value, int) and 0 < value <= LARGEST_SIDE
+
+
+def _is_share(value: Any) -> bool:
+    return _is_number(value) and 0.1 <= value <= 1
+
+
+# Text.
+
+
+def _of_text(folder: Path, takes: Takes, longest: int, vocabulary: int) -> Preprocessing:
+    config = Settings.of(folder / "tokenizer_config.json")
+    config.get("auto_map", None, lambda value: not value, "none: a model's own code is never run")
+    config.choice("split_special_tokens", False)
+    if takes == "whole text":  # a model that reads from left to right gives the same for padding on either side
+        config.choice("padding_side", "right")
+        config.choice("truncation_side", "right")
+    sources = [config]
+    if "added_tokens_decoder" not in config.content:  # files that have it make the older map obsolete
+        sources.append(Settings.of(folder / "special_tokens_map.json"))
+    special = {
+        name: token["content"] if isinstance(token, dict) else token
+        for source in sources
+        for name in SPECIAL_TOKENS
+        if (token := source.get(name, None, _is_token, "a token"))
+    }
+    most = config.get("model_max_length", 0, _is_number, "a number")
+    return Preprocessing(
+        takes=takes,
+        tokenizer=_definition(folder / "tokenizer.json", config),
+        special_tokens=tuple(special.items()),
+        template=_template(folder, config) if takes == "next token" else "",
+        longest=longest or (int(most) if 0 < most < 1e9 else 0),
+        vocabulary=vocabulary,
+    )
+
+
+def _is_token(value: Any) -> bool:
+    return isinstance(value.get("content") if isinstance(value, dict) else value, str)
+
+
+OVERRIDES = {
+    "do_lower_case": ("normalizer", "BertNormalizer", "lowercase"),
+    "strip_accents": ("normalizer", "BertNormalizer", "strip_accents"),
+    "tokenize_chinese_chars": ("normalizer", "BertNormalizer", "handle_chinese_chars"),
+    "add_prefix_space": ("pre_tokenizer", "ByteLevel", "add_prefix_space"),
+}
+"""The settings of tokenizer_config.json that win over tokenizer.json: the step, its type, and their name there."""
+
+
+def _definition(path: Path, config: Settings) -> str:
+    """Return the content of a tokenizer.json with the changes that `config` asks for; "" if there is no such file."""
+    if not path.exists():
+        return ""
+    tokenizer, changed = Settings.of(path), False
+    for name, (step, kind, own_name) in OVERRIDES.items():
+        settings = tokenizer.get(step, {}, _is(dict), "an object")
+        wanted = config.get(name, None, _is(bool), "true or false")
+        if settings.get("type") == kind and wanted not in (None, settings.get(own_name)):
+            settings[own_name], changed = wanted, True
+    added = tokenizer.get(
+        "added_tokens", [], lambda some: isinstance(some, list) and all(map(_is(dict), some)), "a list"
+    )
+    known = [token.get("content") for token in added]
+    config.get(
+        "added_tokens_decoder",
+        None,
+        lambda some: (
+            isinstance(some, dict)
+            and all(isinstance(token, dict) and token.get("content") in known for token in some.values())
+        ),
+        f"only tokens that {path.name} has, too; load and save the tokenizer with transformers",
+    )
+    return json.dumps(tokenizer.content) if changed else _text_of(path)
+
+
+def _template(folder: Path, config: Settings) -> str:
+    if (folder / "chat_template.jinja").exists():
+        return _text_of(folder / "chat_template.jinja").replace("\r\n", "\n")
+
+    def default_of(value: Any) -> Any:
+        if isinstance(value, list):
+            named = (one for one in value if isinstance(one, dict) and one.get("name") == "default")
+            return next(named, {}).get("template")
+        return value
+
+    expected = 'a template, or a list with one of the name "default"'
+    return str(default_of(config.get("chat_template", "", lambda value: isinstance(default_of(value), str), expected)))
+
+
+# Images.
+
+
+def _of_convnext(settings: Settings) -> Preprocessing:
+    """Return the preprocessing of transformers' processor for ConvNeXt, which its ResNets use, too."""
+    for name in ("image_processor_type", "feature_extractor_type"):
+        settings.get(name, None, lambda value: str(value).startswith("ConvNext"), "ConvNextImageProcessor")
+    settings.choice("do_resize", True)
+    settings.choice("do_center_crop", False)
+    settings.choice("do_pad", False)
+
+    def side_of(size: Any) -> Any:
+        given = {name: value for name, value in size.items() if value is not None} if isinstance(size, dict) else {}
+        return given["shortest_edge"] if list(given) == ["shortest_edge"] else size
+
+    assumed = not settings.content
+    size = settings.get("size", 224 if assumed else 384, lambda size: _is_side(side_of(size)), "a shortest_edge")
+    mean = settings.colours("image_mean", IMAGENET_MEAN if assumed else (0.5,))
+    deviation = settings.colours("image_std", IMAGENET_DEVIATION if assumed else (0.5,), above=0)
+    if not settings.choice("do_normalize", True, False):
+        mean, deviation = (0, 0, 0), (1, 1, 1)
+    factor = settings.get("rescale_factor", 1 / 255, lambda value: _is_number(value) and value > 0, "a number above 0")
+    factor = factor if settings.choice("do_rescale", True, False) else 1
+    return Preprocessing(
+        takes="images",
+        size=(side_of(size),) * 2,
+        crop=settings.get("crop_pct", 0.875, _is_share, "0.1 to 1"),
+        resample=FILTERS[int(settings.choice("resample", 3, 0, 1, 2, 4, 5))],
+        library="transformers",
+        mean=tuple(value / factor for value in mean),
+        deviation=tuple(value / factor for value in deviation),
+        assumed=assumed,
+    )
+
+
+def _of_timm(settings: Settings) -> Preprocessing:
+    """Return the preprocessing of timm's transform for evaluation, at the size that the model was trained with."""
+
+    def is_rgb(size: Any) -> bool:
+        return isinstance(size, list) and len(size) == 3 and size[0] == 3 and all(map(_is_side, size))
+
+    return Preprocessing(
+        takes="images",
+        size=tuple(settings.get("input_size", [3, 224, 224], is_rgb, "[3, height, width]")[1:]),
+        crop=settings.get("crop_pct", 0.875, _is_share, "0.1 to 1"),
+        squash=settings.choice("crop_mode", "center", "squash") == "squash",
+        resample=settings.choice("interpolation", "bicubic", *(name for name in FILTERS if name != "bicubic")),
+        library="timm",
+        mean=tuple(255 * value for value in settings.colours("mean", IMAGENET_MEAN)),
+        deviation=tuple(255 * value for value in settings.colours("std", IMAGENET_DEVIATION, above=0)),
+    )
+
+
+# Sound.
+
+
+def _of_sound(settings: Settings) -> Preprocessing:
+    settings.choice("feature_extractor_type", "Wav2Vec2FeatureExtractor")
+    settings.choice("feature_size", 1)
+    settings.choice("padding_side", "right")
+    return Preprocessing(
+        takes="sound",
+        rate=settings.get("sampling_rate", 16000, lambda rate: isinstance(rate, int) and 100 <= rate <= 1e6, "Hz"),
+        normalise=bool(settings.choice("do_normalize", True, False)),
+        padding=float(
+            settings.get("padding_value", 0, lambda value: _is_number(value) and abs(value) < 1e30, "a number")
+        ),
+        masked=bool(settings.choice("return_attention_mask", False, True)),
+        assumed=not settings.content,
+    )
+
+
+def for_schema(preprocessing: Preprocessing | None) -> Preprocessing | None:
+    """Return a preprocessing as a schema keeps it: without the tokenizer, which is large and has a field of its own."""
+    return None if preprocessing is None else replace(preprocessing, tokenizer="")

@@ -1,0 +1,45 @@
+"""How the data of a run were scaled: so that `predict` takes inputs, and gives outputs, in their own units."""
+
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.data.samples.normalise import Statistics
+from mpitrain.data.samples.protocols import Form
+from mpitrain.data.samples.schema import Schema
+from mpitrain.errors import UsageError
+
+
+class Scaling(NamedTuple):
+    """Mean and deviation of the inputs, and of the numbers to predict. None: those were not scaled."""
+
+    of_inputs: Statistics | None = None
+    of_targets: Statistics | None = None
+    axes: int = 0  # of one input
+
+    @classmethod
+    def of(cls, form: Form | None, schema: Schema | None) -> "Scaling":
+        """Return the scaling of samples with this form and schema."""
+        scaling = cls()
+        if form is not None and form.mean:
+            scaling = cls(Statistics(np.array(form.mean), np.array(form.deviation)), None, len(form.shape))
+        if schema is not None and (any(schema.target_mean) or any(one != 1 for one in schema.target_deviation)):
+            targets = Statistics(np.array(schema.target_mean), np.array(schema.target_deviation))
+            scaling = scaling._replace(of_targets=targets)
+        return scaling
+
+    def inputs(self, raw: Any) -> Any:
+        """Return a batch as the network got it in training. NaN is missing, and becomes the mean."""
+        if self.of_inputs is None or isinstance(raw, tuple):
+            return raw
+        channels = len(self.of_inputs.mean)
+        if raw.ndim != 1 + self.axes or raw.shape[-1] != channels:
+            raise UsageError(
+                f"predict: inputs of shape {raw.shape[1:]} for each sample, expected {self.axes} "
+                f"ax{'i' if self.axes == 1 else 'e'}s with {channels} on the last, as in training"
+            )
+        return self.of_inputs.normalised(raw, gaps=True)
+
+    def outputs(self, scaled: np.ndarray) -> np.ndarray:
+        """Return outputs or targets of the network in the unit of the data."""
+        return scaled if self.of_targets is None else scaled * self.of_targets.deviation + self.of_targets.mean

@@ -1,0 +1,132 @@
+"""What the columns, classes, ranges and tokens of some data mean.
+
+Training makes a schema, and a run stores it. `eval`, `predict` and `--resume` read data through it, so that a column,
+a class or an id has the same number for the network in every file.
+"""
+
+import json
+from dataclasses import dataclass, field, fields
+from typing import Any, Literal, NamedTuple
+
+from mpitrain.data.samples.preprocessing import Preprocessing
+from mpitrain.data.samples.protocols import Form, SampleKind
+from mpitrain.old_rules import EDITION
+
+ColumnKind = Literal["number", "category", "date", "text"]
+
+
+class Column(NamedTuple):
+    """A column of a table, and how its cells become inputs."""
+
+    name: str
+    kind: ColumnKind
+    spelling: str = ""  # of numbers: the decimal mark; of dates: dmy, mdy or ymd
+    unit: str = ""  # stands beside each number, such as "%"
+    values: tuple[Any, ...] = ()  # the categories or ids that the network knows, in its order
+    counts: tuple[int, ...] = ()  # of ratings: how often each id was trained on
+    gaps: bool = False  # some cells were missing in training, so one more input says which
+
+
+@dataclass(frozen=True, kw_only=True)
+class Schema:
+    """A description of data as a network has learnt them.
+
+    `load(path, schema=samples.schema)` reads other data in the same way.
+
+    Args:
+        kind: the kind of the samples, such as "images".
+        shape: the shape of one input.
+        mean: the mean of each channel of the inputs.
+        deviation: the standard deviation of each channel.
+        value_range: the lowest and the highest value of some inputs.
+        inputs: the names of the arrays that are inputs.
+        axes: the names of the axes of an input, as NetCDF has them.
+        columns: the columns of a table that are inputs.
+        header: all names of a table in order, for files that have no header.
+        identifiers: the columns that only name the rows; `predict` copies them.
+        targets: the names of the columns or of the array to predict.
+        target_spelling: how a table spells the first of them, such as its decimal mark.
+        classes: the names of the classes, by number; none if numbers are predicted.
+        target_mean: the mean of each number to predict. The network learns (number - mean) / deviation.
+        target_deviation: the standard deviation of each.
+        rate: the sample rate of sounds, in Hz.
+        vocabulary: the number of token ids of a text; 0 for bytes.
+        tokenizer: the content of its tokenizer.json.
+        preprocessing: what a published model expects of its inputs; None for other networks.
+        dialogue: "chats" or "pairs" if the text was of prompts and answers.
+        edition: of the rules by which the data were read. A run keeps them when later releases read otherwise.
+        per_position: there is a target for each pixel or step. The inputs may then have any size.
+    """
+
+    kind: SampleKind
+    shape: tuple[int, ...] = ()  # of one input
+    mean: tuple[float, ...] = ()  # of each channel of the inputs
+    deviation: tuple[float, ...] = ()
+    value_range: tuple[float, ...] = ()  # the lowest and the highest of some inputs
+    inputs: tuple[str, ...] = ()  # names of the arrays
+    axes: tuple[str, ...] = ()  # names of the axes of an input, as NetCDF has them
+    columns: tuple[Column, ...] = ()  # of a table: those that are inputs
+    header: tuple[str, ...] = ()  # of a table: all names in order, for files that have no header
+    identifiers: tuple[str, ...] = ()  # of a table: columns that only name the rows; `predict` copies them
+    targets: tuple[str, ...] = ()  # names of the columns or the array to predict
+    target_spelling: str = ""  # of the first of them, in a table
+    classes: tuple[str, ...] = ()  # their names, by number; none if numbers are predicted
+    target_mean: tuple[float, ...] = ()  # the network learns (number - mean) / deviation
+    target_deviation: tuple[float, ...] = ()
+    rate: int = 0  # of sounds, in Hz
+    vocabulary: int = 0  # of text: ids are less than this; 0 for bytes
+    tokenizer: str = field(default="", repr=False)  # the content of its tokenizer.json
+    preprocessing: Preprocessing | None = None
+    dialogue: str = ""
+    edition: int = EDITION
+    per_position: bool = False
+
+    @property
+    def labelled(self) -> str:
+        """What has one target: a "sample", a "pixel" or a "step"."""
+        return "sample" if not self.per_position else "pixel" if self.kind == "images" else "step"
+
+    @classmethod
+    def of_form(cls, form: Form) -> "Schema":
+        """Return as much of a schema as `form` holds, which is all that a checkpoint before format 4 knows."""
+        classes = 0 if form.kind == "text" else form.classes or 0
+        numbers = form.values if form.classes is None else 0
+        return cls(
+            kind=form.kind,
+            shape=form.shape,
+            mean=form.mean,
+            deviation=form.deviation,
+            classes=tuple(map(str, range(classes))),
+            target_mean=(0.0,) * numbers,
+            target_deviation=(1.0,) * numbers,
+            edition=1,
+        )
+
+    def to_json(self) -> str:
+        """Return the schema as JSON, with its edition and the fields that do not have their default."""
+        content = {one.name: getattr(self, one.name) for one in fields(self) if getattr(self, one.name) != one.default}
+        if self.columns:
+            content["columns"] = [column._asdict() for column in self.columns]
+        if self.preprocessing is not None:
+            content["preprocessing"] = self.preprocessing.to_dict()
+        return json.dumps(content | {"edition": self.edition}) + "\n"
+
+    @classmethod
+    def from_json(cls, text: str | bytes) -> "Schema":
+        """Return the schema in `text`, which `to_json` has written."""
+        content = _with_tuples(json.loads(text))
+        content["columns"] = tuple(Column(**_with_tuples(column)) for column in content.get("columns", ()))
+        if "preprocessing" in content:
+            content["preprocessing"] = Preprocessing.from_dict(dict(content["preprocessing"]))
+        content.setdefault("edition", 1 if content.pop("old_rules", False) else 2)  # before format 9
+        return cls(**content)
+
+
+def schema_in(samples: object) -> Schema | None:
+    """Return the schema of samples that `load` has read; None for a program's own."""
+    schema = getattr(samples, "schema", None)
+    return schema if isinstance(schema, Schema) else None
+
+
+def _with_tuples(content: dict[str, Any]) -> dict[str, Any]:
+    return {name: tuple(value) if isinstance(value, list) else value for name, value in content.items()}

@@ -1,0 +1,387 @@
+"""Readers of text: plain files and folders, token files, and texts in a folder for each class.
+
+Plain files are read where they are. What must be unpacked, decoded or tokenized goes to the cache. Texts in the column
+of a table are read by `readers/tables/read.py`.
+
+Token files are those of nanoGPT (uint16, and nothing else) and of llm.c, which have a header of 256 int32: a magic
+number, a version and the number of tokens.
+"""
+
+import hashlib
+import pydoc_data.topics
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from mpitrain.data.loading.assemble import Found, assemble
+from mpitrain.data.loading.cache import Draft
+from mpitrain.data.loading.class_folders import ClassFolder
+from mpitrain.data.loading.fitting import check_kind
+from mpitrain.data.loading.folders import ending, in_parts, note_others, shared_folders, walk
+from mpitrain.data.loading.request import Request
+from mpitrain.data.loading.text_files import (
+    BLOCK,
+    decoded_blocks,
+    encoding_of,
+    head_of,
+    is_packed,
+    is_text,
+    utf8_copy,
+    wide_encoding,
+)
+from mpitrain.data.samples.labelled import Labelled
+from mpitrain.data.samples.preprocessing import for_schema
+from mpitrain.data.samples.protocols import Converted, Rows
+from mpitrain.data.samples.schema import Column, Schema
+from mpitrain.data.text.tokenizer import Bytes, ModelTokenizer, tokenizer_for
+from mpitrain.data.text.whole_text import MaskedText, check_room_for_text, framed
+from mpitrain.data.text.windows import HELD_OUT, SEQUENCE, Files, Memory, Source, Text, Tokens, checked
+from mpitrain.data.wording import counted
+from mpitrain.errors import UsageError
+from mpitrain.files import size
+
+LLM_C = {20240520: "<u2", 20240801: "<u4"}
+"""The magic numbers of llm.c's token files, for GPT-2 and Llama 3, and the type of their tokens."""
+
+LLM_C_HEADER = 1024  # bytes
+LONGEST = {"bytes": 512, "tokens": 256}  # of a text with a label, unless --sequence asks for more
+MODEL_SEQUENCE = 256  # tokens of a window for a published model, unless the text is short
+SHORTEST = 8  # tokens of such a window, unless --sequence asks for fewer
+FEW_FILES = 64  # fewer are tokenized in pieces
+MOST_TOKENS = 1 << 20  # different ones, in a file that comes without a tokenizer
+CUT = re.compile(r"\S(?= \S)|\S\n(?=\w)")
+"""Ends where tokenizers begin a new token anyway, so that a text gives the same tokens in pieces as in one."""
+
+
+def windows(
+    request: Request,
+    source: Source,
+    tokenizer: Bytes,
+    held: int | None = None,
+    vocabulary: int = 0,
+    columns: tuple[Column, ...] = (),
+) -> Text:
+    """Return the samples of a text, whose last `held` ids are held out; by default a tenth."""
+    check_kind(request, "text")
+    schema = request.schema or Schema(
+        kind="text",
+        columns=columns,
+        shape=(_sequence(request, source.size, held),),
+        vocabulary=vocabulary or tokenizer.vocabulary,
+        tokenizer=tokenizer.definition,
+        preprocessing=for_schema(request.preprocessing),
+        edition=request.rules.edition,
+    )
+    (sequence,), how = schema.shape, "the last tenth" if held is None else "as the data come"
+    if request.purpose != "train":
+        held, how = source.size, "all"
+    make: Callable[..., Text] = Text
+    step = sequence
+    if request.takes == "whole text":
+        assert isinstance(tokenizer, ModelTokenizer)
+        check_room_for_text(sequence, tokenizer.frame(1))
+        tokenizer.id_of("mask_token")
+        make, step = partial(MaskedText, tokenizer=tokenizer), sequence - tokenizer.frame(1).added
+    stride = step if request.options.stride is None else request.options.stride
+    text = make(
+        request.name,
+        source,
+        sequence,
+        stride,
+        held=held,
+        schema=schema,
+        report=request.report(how),
+        from_path=request.rules.computes_order,
+    )
+    return checked(text, f"{request.path}: ")
+
+
+def _sequence(request: Request, size: int, held: int | None) -> int:
+    """Return the length of the windows of a text of `size` ids. For a published model, it suits a short text."""
+    if request.preprocessing is None:
+        return request.options.sequence or SEQUENCE
+    usual = request.sequence(MODEL_SEQUENCE)
+    smaller_part = size // HELD_OUT if held is None else min(held, size - held)
+    if request.options.sequence or usual < smaller_part:
+        return usual
+    sequence = min(usual, max(SHORTEST, smaller_part - 1))
+    request.note(f"the text has only {size:,} tokens, so a window has {sequence}; --sequence sets the length")
+    return sequence
+
+
+def identity_of(tokenizer: Bytes) -> str:
+    """Return what stands for a tokenizer in the key of a cache entry."""
+    return hashlib.sha256((tokenizer.definition + tokenizer.settings).encode(errors="replace")).hexdigest()
+
+
+def read_topics(request: Request) -> Text:
+    """Read the help on Python that every Python has, in the order of its headings. Its words change with Python."""
+    check_kind(request, "text")
+    topics, tokenizer = pydoc_data.topics.topics, tokenizer_for(request)
+    text = "".join(topics[name] for name in sorted(topics))
+    if not tokenizer.definition:
+        return windows(request, Memory(text.encode()), tokenizer)
+    return windows(request, Tokens([np.concatenate([tokenizer.begin, *tokenizer.encode([text])])]), tokenizer)
+
+
+def read_text(request: Request) -> Text:
+    """Read a file, or all text files below a folder in the order of their paths, as one text."""
+    check_kind(request, "text")
+    if request.schema is not None and request.schema.vocabulary and not request.schema.tokenizer:
+        raise UsageError(
+            f"{request.path}: text, expected token files: the run was trained on such, without --tokenizer"
+        )
+    parts, plain = request.once(lambda: _text_files(request), "listing the text files")
+    paths, tokenizer = [request.path / name for part in parts for name in part], tokenizer_for(request)
+    if plain and not tokenizer.definition:
+        source = Files(paths)
+        return windows(request, source, tokenizer, source.size - source.ends[len(parts[0]) - 1] if parts[1:] else None)
+
+    def make(draft: Draft) -> list[int]:
+        tasks = [(number, path, None) for number, path in enumerate(paths)]
+        if len(paths) < FEW_FILES and tokenizer.definition:  # each may be large, so the team shares it
+            tasks = [piece for task in tasks for piece in _pieces(request, *task[:2])]
+        groups = [
+            tasks[start : start + 1 + len(tasks) // 1024] for start in range(0, len(tasks), 1 + len(tasks) // 1024)
+        ]
+
+        def encode(number: int) -> tuple[list[int], list[str]]:
+            counts = [0, 0]
+            with draft.writing():
+                file = (draft.scratch / str(number)).open("wb")
+            with file:
+                for index, path, piece in groups[number]:
+                    ids = _ids(request, tokenizer, path, piece, first=index == 0)
+                    for block in ids:
+                        counts[index >= len(parts[0])] += len(block)
+                        with draft.writing():
+                            file.write(block.tobytes())
+            return counts, request.notes
+
+        found = request.team.map("encoding the text", encode, range(len(groups)))
+        for note in (note for _, notes in found for note in notes if len(request.notes) < 10):
+            request.note(note)
+        request.notes = request.once(lambda: request.notes)
+        join_scratch(draft, "ids", tokenizer.dtype, [sum(counts) for counts, _ in found])
+        return [sum(counts[1] for counts, _ in found)]
+
+    entry = request.prepared(["text", parts, identity_of(tokenizer), request.options.encoding], make)
+    return windows(request, Tokens([entry.arrays["ids"]]), tokenizer, entry.about[0] if parts[1:] else None)
+
+
+def join_scratch(draft: Draft, name: str, dtype: Any, counts: Sequence[int], ending: str = "") -> None:
+    """Make one array of the scratch files that tasks 0, 1, ... have written, with so many elements each.
+
+    A file's name is the number of its task, and the `ending`.
+    """
+    starts = np.cumsum([0, *counts]).tolist()
+    draft.allocate(name, (starts[-1],), dtype)
+
+    def copy(number: int) -> None:
+        for start in range(0, counts[number], BLOCK):
+            some = np.fromfile(
+                draft.scratch / f"{number}{ending}", dtype, BLOCK, offset=start * np.dtype(dtype).itemsize
+            )
+            draft.write(name, starts[number] + start, some)
+
+    draft.team.map("joining the pieces", copy, range(len(counts)))
+
+
+def _text_files(request: Request) -> tuple[list[list[str]], bool]:
+    """Return the files of each part, relative to the path, and whether their bytes are the text as they are."""
+    path, as_it_was = request.path, not request.rules.skips_other_files
+    names = [""]
+    if path.is_dir() and as_it_was:
+        names = [str(file.relative_to(path)) for file in sorted(path.rglob("*")) if file.is_file()]
+    elif path.is_dir():
+        found = {name: is_text(head_of(path / name)) for name in walk(path)}
+        names = [name for name in found if found[name]]
+        note_others([name for name in found if not found[name]], "text", request.note)
+        if hidden := [entry.name for entry in path.iterdir() if entry.name.startswith(".")]:
+            request.note(f"hidden files and folders are passed over, such as {min(hidden)}")
+    if not names:
+        raise UsageError(f"{path}: no text files, expected a text file or a folder of text files")
+    if as_it_was:
+        return [names], True
+    plain = not request.options.encoding
+    plain = plain and not any(is_packed(path / name) or wide_encoding(head_of(path / name)) for name in names)
+    shared = shared_folders(names)
+    splits = (
+        request.purpose == "train"
+        and request.rules.splits_text_by_names
+        and all(_is_part(name, shared) for name in names)
+    )
+    return in_parts(names, request.note) if splits else [names], plain
+
+
+def _is_part(name: str, shared: int) -> bool:
+    """Return whether a file is named like a part of a corpus, or only describes one. A test_x.py is neither."""
+    top = name.lower().split("/")[shared]
+    return bool(
+        re.fullmatch(
+            r"(.*[-_.])?(train|val|valid|validation|dev|test)([-_.][^a-z]*)?(txt|raw|tokens)?(\.gz)?|readme.*|licen[cs]e.*",
+            top,
+        )
+    )
+
+
+def _pieces(request: Request, number: int, path: Path) -> list[tuple[int, Path, Any]]:
+    """Return the tasks that tokenize a file: pieces of its text in UTF-8, if it is large."""
+    if size(path, "a text file") <= BLOCK:
+        return [(number, path, None)]
+    if request.once(lambda: is_packed(path) or encoding_of(request, path) != "utf-8", f"looking at {path.name}"):
+        path = utf8_copy(request, path)
+
+    def cut(start: int) -> int:
+        with path.open("rb") as file:
+            file.seek(start)
+            near = file.read(1 << 14).decode(errors="surrogateescape")
+        found = CUT.search(near) or re.search("(?=[^\udc80-\udcbf])|$", near)
+        return start + len(near[: found.end() if found else 0].encode(errors="surrogateescape"))
+
+    nbytes = size(path, "a text file")
+    bounds = request.once(lambda: [0, *map(cut, range(BLOCK, nbytes, BLOCK)), nbytes])
+    return [(number, path, bounds[i : i + 2]) for i in range(len(bounds) - 1)]
+
+
+def _ids(request: Request, tokenizer: Bytes, path: Path, piece: list[int] | None, first: bool) -> Iterator[np.ndarray]:
+    """Yield the ids of a file, or of a piece of one. With a tokenizer, its end of a document comes between files."""
+    if tokenizer.definition and (piece is None or piece[0] == 0):
+        yield tokenizer.begin if first else np.concatenate([tokenizer.end, tokenizer.begin])
+    if piece is None:
+        texts: Iterable[str] = _recut(decoded_blocks(path, encoding_of(request, path)))
+    else:
+        with path.open("rb") as file:
+            file.seek(piece[0])
+            texts = [file.read(piece[1] - piece[0]).decode(errors="replace")]
+    for text in texts:
+        yield from tokenizer.encode([text])
+
+
+def _recut(blocks: Iterable[str]) -> Iterator[str]:
+    """Yield the same text in blocks that end at a `CUT`, where there is one."""
+    left = ""
+    for block in blocks:
+        found = CUT.search(block)
+        if found is None and len(left) < 4 * BLOCK:
+            left += block
+            continue
+        end = found.end() if found else 0
+        yield left + block[:end]
+        left = block[end:]
+    yield left
+
+
+# Token files.
+
+
+def is_llm_c(head: bytes) -> bool:
+    """Return whether a file that begins so is a token file of llm.c."""
+    return int.from_bytes(head[:4], "little") in LLM_C
+
+
+def read_tokens(request: Request) -> Text:
+    """Read a token file, or a folder of such .bin files."""
+    check_kind(request, "text")
+    path, tokenizer = request.path, tokenizer_for(request, for_text=request.takes == "whole text")
+
+    def files() -> list[list[str]]:
+        names = [name for name in walk(path) if ending(name) == ".bin"] if path.is_dir() else [""]
+        return in_parts(names, request.note) if request.purpose == "train" else [names]
+
+    parts = request.once(files)
+    arrays = {name: _mapped_tokens(path / name) for part in parts for name in part}
+
+    def highest(draft: Draft) -> list[Any]:
+        def task(piece: tuple[str, int]) -> tuple[int, str]:
+            return int(arrays[piece[0]][piece[1] : piece[1] + 16 * BLOCK].max()), piece[0]
+
+        pieces = [(name, start) for name, ids in arrays.items() for start in range(0, len(ids), 16 * BLOCK)]
+        return list(max(request.team.map("looking at the tokens", task, pieces)))
+
+    most, name = request.prepared(["highest token", parts], highest).about
+    known = (request.schema.vocabulary or 256) if request.schema else tokenizer.vocabulary
+    whose = "the run's" if request.schema else "the tokenizer's" if known else "a tokenizer's"
+    if request.schema is None and request.preprocessing is not None and request.preprocessing.vocabulary:
+        known, whose = request.preprocessing.vocabulary, "the model's"
+    if most >= (known or MOST_TOKENS):
+        raise UsageError(f"{path / name}: token {most:,}, expected ids below {known or MOST_TOKENS:,}, like {whose}")
+    if not known:
+        request.note(
+            f"the vocabulary is taken to end with token {most:,}, the highest; --tokenizer gives the whole one"
+        )
+    held = sum(len(arrays[name]) for name in parts[1]) if parts[1:] else None
+    return windows(request, Tokens(list(arrays.values())), tokenizer, held, known or most + 1)
+
+
+def _mapped_tokens(path: Path) -> np.ndarray:
+    nbytes, head = size(path, "a token file"), head_of(path, 12).ljust(12, b"\0")
+    if is_llm_c(head):
+        magic, _, count = np.frombuffer(head, "<i4").tolist()
+        dtype, start = np.dtype(LLM_C[magic]), LLM_C_HEADER
+    else:
+        dtype, start, count = np.dtype("<u2"), 0, max(1, nbytes // 2)
+    if count < 1 or nbytes != start + count * dtype.itemsize:
+        raise UsageError(
+            f"{path}: {nbytes:,} bytes, expected {start + count * dtype.itemsize:,} for {counted(count, 'token')} of "
+            f"{dtype.name}; is it a whole token file of nanoGPT or llm.c?"
+        )
+    return np.asarray(np.memmap(path, dtype, "r", start, (count,)))
+
+
+# Texts with labels.
+
+
+def padded(request: Request, ids: np.ndarray, spans: Rows, tokenizer: Bytes, longest: int) -> Converted:
+    """Return texts as rows of one length. `spans` (n, 2) say where each begins and ends in `ids`."""
+    schema = request.schema
+    length = schema.shape[0] if schema else request.options.sequence or max(1, min(longest, LONGEST[tokenizer.unit]))
+    if longest > length:
+        remedy = "" if schema else "; --sequence sets the length"
+        request.note(f"texts are cut after {length:,} {tokenizer.unit} (the longest has {longest:,}){remedy}")
+    return Converted(spans, partial(_padded, ids, length, tokenizer.vocabulary or 256))
+
+
+def _padded(ids: np.ndarray, length: int, filler: int, spans: np.ndarray) -> np.ndarray:
+    rows = np.full((len(spans), length), filler, np.int64)
+    for row, (start, stop) in zip(rows, spans.astype(np.int64).tolist(), strict=True):
+        row[: stop - start] = ids[start : min(stop, start + length)]
+    return rows
+
+
+def read_text_classes(request: Request) -> Labelled:
+    """Read a folder that has a folder of text files for each class. Each file is one text."""
+    check_kind(request, "texts")
+    folder = ClassFolder(request, lambda name: is_text(head_of(request.path / name)), "texts")
+    tokenizer, step = tokenizer_for(request), 64 + folder.count // 1024
+
+    def make(draft: Draft) -> int:
+        def encode(number: int) -> list[int]:
+            paths = folder.paths(slice(number * step, (number + 1) * step))
+            found = tokenizer.encode(
+                ["".join(decoded_blocks(path, request.options.encoding or "utf-8-sig")) for path in paths]
+            )
+            with draft.writing():
+                np.concatenate(found).tofile(draft.scratch / str(number))
+            return [len(ids) for ids in found]
+
+        lengths = request.team.map("encoding the texts", encode, range(-(-folder.count // step)))
+        join_scratch(draft, "ids", tokenizer.dtype, [sum(some) for some in lengths])
+        draft.stream("ends", "", np.int64, lambda: [np.cumsum(np.concatenate([[0], *lengths]))])
+        return max(map(max, lengths))
+
+    identity = ["texts", folder.identity, identity_of(tokenizer), request.options.encoding]
+    entry = request.prepared(identity, make)
+    spans = np.lib.stride_tricks.sliding_window_view(entry.arrays["ends"], 2)
+    if isinstance(tokenizer, ModelTokenizer):
+        (texts,) = framed(request, entry.arrays["ids"], [spans], tokenizer)
+    else:
+        texts = padded(request, entry.arrays["ids"], spans, tokenizer, entry.about)
+    schema = Schema(
+        kind="texts", classes=folder.classes, vocabulary=tokenizer.vocabulary, tokenizer=tokenizer.definition
+    )
+    return assemble(request, Found(schema, folder.parts(texts), identity, keys=folder.keys))
