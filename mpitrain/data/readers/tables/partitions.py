@@ -1,4 +1,4 @@
-"""Columns in the names of a table's folders, as Spark and pandas write it: year=2024/0.parquet."""
+"""Folders as Spark and pandas write them: columns in their names, as in year=2024/0.parquet, and files without rows."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -6,11 +6,42 @@ from urllib.parse import unquote
 
 import numpy as np
 
+from mpitrain.data.loading.folders import ending
+from mpitrain.data.loading.request import Request
+from mpitrain.data.loading.text_files import head_of
 from mpitrain.data.readers.tables.cells import Coded
 from mpitrain.data.readers.tables.source import Batch, Record, TableFile
 from mpitrain.data.samples.schema import Column
+from mpitrain.data.wording import counted, listed
 
 MISSING = "__HIVE_DEFAULT_PARTITION__"
+
+
+def without_spark_files(names: Sequence[str], request: Request) -> list[str]:
+    """Return the files of a folder without empty parts, and without those that Spark and pyarrow skip.
+
+    They skip a file or folder whose name begins with _, such as _SUCCESS and _temporary/, unless it names a column.
+    """
+    names = [
+        name for name in names if not Path(name).name.startswith("part-") or head_of(request.path / name, 64).strip()
+    ]
+    skipped = {name for name in names if any(step[0] == "_" and "=" not in step for step in name.split("/"))}
+    kept = [name for name in names if name not in skipped]
+    endings = set(map(ending, kept)) - {""}
+    if not endings - {".md", ".txt"}:  # nothing else can be the table
+        return names
+    if any(name.startswith("_delta_log/") for name in skipped):
+        request.note(
+            f"{request.path.name} is a Delta table, and its log is not read: rows that were changed or deleted are "
+            f"read, too, until VACUUM has removed their files"
+        )
+    with_rows = [name for name in sorted(skipped) if ending(name) in endings and not name.startswith("_delta_log/")]
+    if with_rows:
+        done = "passed over" if request.rules.skips_spark_files else "read"
+        request.note(
+            f"{counted(len(with_rows), 'file')} {done} that Spark skips for a _ in front: {listed(with_rows, 3)}"
+        )
+    return kept if request.rules.skips_spark_files else names
 
 
 class Partition(TableFile):
