@@ -115,9 +115,9 @@ def _header(content: np.ndarray) -> tuple[int, dict[str, Any], dict[str, Any]]:
             entries = json.loads(content[LENGTH:begin].tobytes())
     except UsageError as fault:
         raise DamagedTensors(str(fault)) from None
-    if not isinstance(entries, dict) or not all(isinstance(entry, dict) for entry in entries.values()):
+    about = (entries.pop("__metadata__", None) or {}) if isinstance(entries, dict) else None  # MLX writes null
+    if not isinstance(about, dict) or not all(isinstance(entry, dict) for entry in entries.values()):
         raise DamagedTensors(f"the header is not a table of tensors, expected {EXPECTED}")
-    about = entries.pop("__metadata__", {})
     return begin, entries, about
 
 

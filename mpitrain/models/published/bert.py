@@ -56,11 +56,11 @@ def network(config: Settings, classes: int | None) -> Sequential:
     }
     if classes is not None:
         return Sequential(**encoder, **_classifier(width, classes, start, head_dropped))
-    if not tied:
-        config.refuse("tie_word_embeddings", "true for masked words")
     transform = Sequential(dense=Linear(width, width, start, activation=activation), norm=LayerNorm(width, eps))
     head = VocabularyHead(width, vocabulary, start, bias=True)
-    return Sequential({"words.weight": "embed.words.weight"}, **encoder, transform=transform, words=head)
+    return Sequential(
+        {"words.weight": "embed.words.weight"} if tied else None, **encoder, transform=transform, words=head
+    )
 
 
 def _classifier(width: int, classes: int, start: Callable[..., Array], dropped: float) -> dict[str, Layer]:
@@ -126,6 +126,7 @@ NAMES = {
     "transform.dense": linear("cls.predictions.transform.dense"),
     "transform.norm": same("cls.predictions.transform.LayerNorm"),
     "words": same("cls.predictions"),
+    "words.weight": same("cls.predictions.decoder.weight"),
 }
 
 BERT = Family(
@@ -138,7 +139,9 @@ BERT = Family(
     for_tokens="BertForMaskedLM",
     for_classes="BertForSequenceClassification",
     head=("transform", "words", "pool", "head"),
+    by_token=("embed.words.weight", "words.weight", "words.bias"),
+    twins=(("cls.predictions.bias", "cls.predictions.decoder.bias"),),
     positions="max_position_embeddings",
-    spare=r".*\.(position|token_type)_ids|bert\.pooler\..*|cls\.predictions\.decoder\..*",
+    spare=r".*\.(position|token_type)_ids|bert\.pooler\..*",
     without_effect=r"directionality|pooler_.*",
 )

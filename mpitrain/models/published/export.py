@@ -17,24 +17,39 @@ from mpitrain.data.samples.preprocessing import (
     processor_settings,
 )
 from mpitrain.data.samples.schema import Schema
+from mpitrain.data.text.chats import end_ids
 from mpitrain.data.text.tokenizer import ModelTokenizer
 from mpitrain.errors import UsageError
 from mpitrain.files import decoded, write_at_once
 from mpitrain.log import logger
-from mpitrain.models.published.files import COMPANIONS, CONFIG, INDEX, WEIGHTS
+from mpitrain.models.published.files import (
+    ADAPTER,
+    COMPANIONS,
+    CONFIG,
+    GENERATION,
+    INDEX,
+    MORE_TEMPLATES,
+    TEMPLATE,
+    TOKENIZER,
+    TOKENIZER_CONFIG,
+    WEIGHTS,
+    files_in,
+    json_table,
+    matches,
+    write_files,
+)
 from mpitrain.models.published.model import LORA_SCALE, Pretrained
-from mpitrain.models.published.names import Stored
+from mpitrain.models.published.names import Stored, same
 from mpitrain.models.published.resnet import TIMM_RESNET
 from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.container import joined, leaves
 from mpitrain.nn.lora import A, B
+from mpitrain.nn.notes import notes_on
 from mpitrain.tensor_files import DamagedTensors, map_safetensors, safetensors
 
 ABOUT = {"format": "pt", "written_by": "mpitrain"}
 
 DTYPES = ("float32", "bfloat16", "float16")
-
-TOKENIZER_CONFIG = "tokenizer_config.json"
 
 USUAL_PROCESSORS: dict[str, dict[str, Any]] = {
     "images": {
@@ -75,7 +90,8 @@ def save_pretrained(
             `mpitrain.load`. Without a run's folder, pass `dict(trainer.weights())`.
         dtype: "float32", "bfloat16" or "float16". Default: each tensor has its published type if that rounds nothing,
             else float32.
-        schema: That of the training data. If they had numbers to predict, the exported head gives them in their unit.
+        schema: That of the training data. With it the export stops where their answers end, and gives numbers to
+            predict in their unit. Default: that of the run from which `mpitrain.load` has taken the weights.
 
     Returns:
         The number of tensors and of bytes, and the type that config.json names.
@@ -89,21 +105,22 @@ def save_pretrained(
         raise UsageError(f"dtype {dtype}: expected one of {', '.join(DTYPES)}")
     import ml_dtypes  # noqa: F401  (NumPy knows bfloat16 from it)
 
+    loaded = notes_on(model).schema
+    if schema is None and loaded is not None and loaded.preprocessing is not None:
+        schema = loaded
     folder, tensors = Path(folder), _Tensors(model, _present(model) if weights is None else weights, schema)
     _check_free(folder, Path(model.published.name))
     kinds, companions = tensors.kinds(dtype), _companions(model, schema)
     types = {kind.name for kind, _ in kinds.values() if "float" in kind.name}
     dtype = types.pop() if len(types) == 1 else "float32"
+    config = _config(model, dtype, schema)
     blocks = (_converted(name, block, kinds[name][0]) for name, block in tensors.blocks())
     try:
         folder.mkdir(parents=True, exist_ok=True)
         write_at_once(folder / WEIGHTS, safetensors(kinds, blocks, ABOUT))
-        for name in COMPANIONS:
-            if name in companions:
-                write_at_once(folder / name, [companions[name]])
-            else:
-                (folder / name).unlink(missing_ok=True)  # of an earlier export
-        write_at_once(folder / CONFIG, [_json(_config(model, dtype, schema))])
+        for name in files_in(folder, COMPANIONS):  # of an earlier export
+            (folder / name).unlink()
+        write_files(folder, companions | {CONFIG: _json(config)})
     except OSError as error:
         raise UsageError(f"{folder}: cannot be written: {error.strerror}; choose another folder") from None
     if schema is not None:
@@ -141,11 +158,22 @@ def _companions(model: Pretrained, schema: Schema | None) -> dict[str, bytes]:
         settings = {"tokenizer_class": "PreTrainedTokenizerFast", **special, "chat_template": own.template or None}
         if own.takes == "whole text":
             settings["model_input_names"] = ["input_ids", "token_type_ids", "attention_mask"]
-        files = {"tokenizer.json": schema.tokenizer.encode(), TOKENIZER_CONFIG: _json(settings)}
+        kept = (GENERATION, TEMPLATE, f"{MORE_TEMPLATES}/*")
+        files = {name: content for name, content in files.items() if matches(name, kept)}
+        files |= {TOKENIZER: schema.tokenizer.encode(), TOKENIZER_CONFIG: _json(settings)}
+    if own.takes == "next token" and GENERATION in files:
+        settings = json_table(model.published.folder / GENERATION, "the settings of generation")
+        files[GENERATION] = _json(settings | _ending(model, schema))
     if schema.kind == "texts" and TOKENIZER_CONFIG in files:  # `predict` cuts texts to this length
         settings = json.loads(decoded(files[TOKENIZER_CONFIG]))
         files[TOKENIZER_CONFIG] = _json(settings | {"model_max_length": schema.shape[0]})
     return files
+
+
+def _ending(model: Pretrained, schema: Schema) -> dict[str, Any]:
+    """Return the setting that makes transformers stop where `mpitrain generate` does. It does not ask the tokenizer."""
+    ends = [*dict.fromkeys([*model.published.end_tokens, *sorted(end_ids(schema) if schema.tokenizer else ())])]
+    return {"eos_token_id": ends[0] if len(ends) == 1 else ends or None}
 
 
 def _json(content: Mapping[str, Any]) -> bytes:
@@ -167,7 +195,11 @@ def _warn_of_differences(folder: Path, model: Pretrained, schema: Schema) -> Non
 
 def _check_free(folder: Path, source: Path) -> None:
     """Raise `UsageError` if the export would overwrite anything but an earlier one."""
-    found = [name for name in (WEIGHTS, INDEX, CONFIG, *COMPANIONS) if (folder / name).exists()]
+    if (folder / ADAPTER).exists():
+        raise UsageError(
+            f"{folder}: it has {ADAPTER}, which transformers would apply to the export; expected a new folder"
+        )
+    found = files_in(folder, (WEIGHTS, INDEX, CONFIG, *COMPANIONS))
     if not found:
         return
     try:
@@ -185,6 +217,13 @@ class _Tensors:
     def __init__(self, model: Pretrained, weights: Mapping[str, Any], schema: Schema | None):
         self._model, self._weights, self._schema = model, weights, schema
         self._entries = list(model.in_files())
+        if not model.ties:  # then transformers wants both of each pair
+            twins = dict(model.published.family.twins)
+            self._entries += [
+                (name, shape, same(twins[stored.names[0]]))
+                for name, shape, stored in self._entries
+                if stored.names[0] in twins
+            ]
         for name, shape in model.shapes().items():
             if name not in weights or tuple(weights[name].shape) != shape:
                 found = tuple(weights[name].shape) if name in weights else "none"
@@ -247,7 +286,8 @@ def _config(model: Pretrained, dtype: str, schema: Schema | None) -> dict[str, A
     """Return the published settings, with the head, the classes and the type of the export."""
     family, classes = model.published.family, model.classes
     stale = ("_name_or_path", "num_labels", "_num_labels", "id2label", "label2id", "problem_type", "label_descriptions")
-    config = {name: value for name, value in model.published.config.items() if name not in stale}
+    config = {name: value for name, value in model.published.settings.items() if name not in stale}
+    config |= _problem_type(model, schema)
     config |= dict(family.exported) | {name: dtype for name in ("dtype", "torch_dtype") if name in config}
     if family is TIMM_RESNET:
         about = config.get("pretrained_cfg", {}) | {"num_classes": len(classes)}
@@ -259,6 +299,16 @@ def _config(model: Pretrained, dtype: str, schema: Schema | None) -> dict[str, A
     if classes:
         config["id2label"] = dict(enumerate(classes))
         config["label2id"] = {name: number for number, name in enumerate(classes)}
-    if schema is not None and schema.target_deviation:
-        config["problem_type"] = "regression"
+    if schema is not None and family.takes == "next token":
+        config |= _ending(model, schema)
     return config
+
+
+def _problem_type(model: Pretrained, schema: Schema | None) -> dict[str, str]:
+    """Return the setting by which a pipeline turns outputs into scores: by softmax, by sigmoid, or not at all."""
+    if not model.classes:
+        return {}
+    if schema is not None:  # for several classes, softmax is the default
+        return {} if schema.classes else {"problem_type": "regression"}
+    published = model.published.config.get("problem_type")
+    return {"problem_type": published} if published and model.has_published_classes else {}

@@ -32,6 +32,10 @@ class Family(NamedTuple):
         for_tokens: The class of transformers that predicts tokens; "" if we train none.
         for_classes: The class that tells classes apart; "" if we train none.
         head: Our layers that are drawn at random if the file lacks them. The last one gives the outputs.
+        by_token: Our parameters with a row for each token: the table, then the weight of the head, which
+            `tie_word_embeddings` ties to it, and perhaps a bias.
+        twins: Other pairs of their tensors that `tie_word_embeddings` ties. If they differ, the second one counts.
+        inputs_first: A pattern of their modules whose weight is (inputs, outputs), unlike that of `torch.nn.Linear`.
         positions: The setting that limits the length of a text.
         freeze: The layers that the recipe freezes, unless the network starts from scratch.
         spare: A pattern of tensors that a file may have, and that no task of ours needs.
@@ -48,6 +52,9 @@ class Family(NamedTuple):
     for_tokens: str = ""
     for_classes: str = ""
     head: tuple[str, ...] = ("head",)
+    by_token: tuple[str, ...] = ()
+    twins: tuple[tuple[str, str], ...] = ()
+    inputs_first: str = ""
     positions: str = ""
     freeze: tuple[str, ...] = ()
     spare: str = ""

@@ -1,20 +1,38 @@
 """The folder of a published model: its settings, and its weights in one or several mapped safetensors files."""
 
+import re
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from mpitrain.errors import UsageError
-from mpitrain.files import decoded, parsing, read, read_json, size
+from mpitrain.files import decoded, parsing, read, read_json, size, write_at_once
 from mpitrain.tensor_files import open_safetensors
 
 CONFIG, WEIGHTS, INDEX = "config.json", "model.safetensors", "model.safetensors.index.json"
 
+ADAPTER, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+ADAPTER_ALONE = "an adapter of PEFT, expected a whole model; save its merge_and_unload()"
+
+GENERATION, TOKENIZER, TOKENIZER_CONFIG = "generation_config.json", "tokenizer.json", "tokenizer_config.json"
+TEMPLATE, MORE_TEMPLATES = "chat_template.jinja", "additional_chat_templates"
+
+TOKENIZER_SETTINGS = (
+    TOKENIZER_CONFIG, "special_tokens_map.json", "added_tokens.json", TEMPLATE, "chat_template.json",
+    f"{MORE_TEMPLATES}/*.jinja",
+)  # fmt: skip
+"""What transformers reads beside a tokenizer.json, as patterns."""
+
+VOCABULARIES = (
+    "vocab.json", "vocab.txt", "merges.txt", "tokenizer.model*", "*piece*.model", "tiktoken.model", "tekken.json",
+)  # fmt: skip
+"""The files from which transformers makes a tokenizer if there is no tokenizer.json."""
+
 COMPANIONS = (
-    "tokenizer.json", "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json", "vocab.json",
-    "vocab.txt", "merges.txt", "tokenizer.model", "chat_template.jinja", "generation_config.json",
-    "preprocessor_config.json", "processor_config.json",
+    TOKENIZER, "tokenizer.*.json", *TOKENIZER_SETTINGS, *VOCABULARIES, GENERATION, "preprocessor_config.json",
+    "processor_config.json",
 )  # fmt: skip
 """The files that describe a model's inputs. They go with it into a run and into its export."""
 
@@ -30,6 +48,24 @@ OLD_ENDINGS = {
 """How the names of tensors end in older files, and how they end today."""
 
 
+def matches(name: str, patterns: Collection[str]) -> bool:
+    """Return whether a path below a model's folder has one of the `patterns`, in which * stands for no slash."""
+    return any(re.fullmatch(re.escape(one).replace(r"\*", r"[^/\\]*"), name) for one in patterns)
+
+
+def files_in(folder: Path, patterns: Collection[str]) -> list[str]:
+    """Return the paths below `folder` of the files that have one of the `patterns`."""
+    found = (path for pattern in patterns for path in sorted(folder.glob(pattern)) if path.is_file())
+    return list(dict.fromkeys(path.relative_to(folder).as_posix() for path in found))
+
+
+def write_files(folder: Path, files: dict[str, bytes]) -> None:
+    """Write each content under its path below `folder`, in their order."""
+    for name, content in files.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        write_at_once(folder / name, [content])
+
+
 def json_table(path: Path, expected: str) -> dict[str, Any]:
     """Return the object in a JSON file. Raise `UsageError`, which says what was `expected`, if there is none."""
     content = read(path, expected)
@@ -43,8 +79,8 @@ def json_table(path: Path, expected: str) -> dict[str, Any]:
 def read_config(folder: Path) -> dict[str, Any]:
     """Return the settings of a model. Raise `UsageError`, with a hint, for a folder that has none."""
     if not (folder / CONFIG).exists():
-        if (folder / "adapter_config.json").exists():
-            raise UsageError(f"{folder}: an adapter of PEFT, expected a whole model; save its merge_and_unload()")
+        if (folder / ADAPTER).exists():
+            raise UsageError(f"{folder}: {ADAPTER_ALONE}")
         if inner := max(folder.glob(f"*/{CONFIG}"), key=lambda path: (len(str(path)), path), default=None):
             raise UsageError(f"{folder}: no {CONFIG}, expected the folder of a model; did you mean {inner.parent}?")
     return json_table(folder / CONFIG, "the settings of a model, as transformers saves them")
@@ -62,26 +98,34 @@ def weight_files(folder: Path) -> list[Path]:
     return [folder / name for name in sorted(set(shards.values()))]
 
 
-def open_tensors(folder: Path, prefix: str) -> dict[str, np.ndarray]:
+def open_tensors(folder: Path, prefix: str, heads: tuple[str, ...]) -> dict[str, np.ndarray]:
     """Map all tensors of a model, by the names that transformers gives them today in a model with a head.
 
-    `prefix` is put before all names if none has it. Raise `UsageError` if a file is missing or damaged.
+    If no name has the `prefix`, it is put before all that do not begin as one of the `heads`. Raise `UsageError` if a
+    file is missing or damaged.
     """
     files = weight_files(folder)
     if files == [folder / WEIGHTS] and not files[0].exists():
+        if (folder / ADAPTER).exists():
+            raise UsageError(f"{folder}: {ADAPTER_ALONE}")
         raise UsageError(
             f"{folder}: no {WEIGHTS}, expected weights as safetensors: pickles such as pytorch_model.bin are never "
             f"read; convert them with save_pretrained of transformers, or use --from-scratch"
         )
-    tensors: dict[str, np.ndarray] = {}
-    for file in files:
-        if file.exists() and size(file, WEIGHTS) < 1024 and read(file, WEIGHTS).startswith(b"version https://git-lfs"):
-            raise UsageError(f"{file}: a pointer of Git LFS, expected the weights themselves; run git lfs pull there")
-        tensors |= open_safetensors(file)
-    tensors = {name.removeprefix("_orig_mod."): tensor for name, tensor in tensors.items()}  # of torch.compile
-    missing = "" if any(name.startswith(prefix) for name in tensors) else prefix
-    return {missing + _renamed(name.removeprefix("timm_model.")): tensor for name, tensor in tensors.items()}
+    tensors = {todays_name(name): tensor for file in files for name, tensor in open_weights(file).items()}
+    if any(name.startswith(prefix) for name in tensors):
+        return tensors
+    return {name if name.startswith(heads) else prefix + name: tensor for name, tensor in tensors.items()}
 
 
-def _renamed(name: str) -> str:
+def open_weights(file: Path) -> dict[str, np.ndarray]:
+    """Map the tensors of one file. Raise `UsageError` if it is missing or damaged, or was not pulled by Git LFS."""
+    if file.exists() and size(file, WEIGHTS) < 1024 and read(file, WEIGHTS).startswith(b"version https://git-lfs"):
+        raise UsageError(f"{file}: a pointer of Git LFS, expected the weights themselves; run git lfs pull there")
+    return open_safetensors(file)
+
+
+def todays_name(name: str) -> str:
+    """Return the name of a tensor without the wrappers of torch.compile and of timm, and with today's ending."""
+    name = name.removeprefix("_orig_mod.").removeprefix("timm_model.")
     return next((name.removesuffix(old) + new for old, new in OLD_ENDINGS.items() if name.endswith(old)), name)

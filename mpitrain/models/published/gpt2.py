@@ -69,6 +69,8 @@ GPT2 = Family(
     takes="next token",
     recipe=FINE_TUNING(lr=1e-4, global_batch=8),
     for_tokens="GPT2LMHeadModel",
+    by_token=("embed.weight", "head.weight"),
+    inputs_first=r".*\.c_(attn|proj|fc)",
     positions="n_positions",
     spare=r".*\.attn\.(masked_)?bias",  # the causal mask
     without_effect=r"n_ctx|n_special|predict_special_tokens|summary_.*|reorder_and_upcast_attn",

@@ -1,12 +1,17 @@
-"""Find a model's folder, or download it from the Hugging Face hub. A model in the cache needs no network."""
+"""Find a model's folder, or download it from the Hugging Face hub. A model that is whole in the cache needs no network.
 
+Other programs fetch only some files of a model. So the cache is held against the list of the files that the hub has for
+that commit. The list never changes, and is kept in the cache, too.
+"""
+
+import json
 import logging
 import os
 import re
 import sys
 import textwrap
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
@@ -14,7 +19,23 @@ from typing import Any
 from mpitrain.data.loading.extras import library
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
-from mpitrain.models.published.files import COMPANIONS, CONFIG, INDEX, WEIGHTS, json_table, weight_files
+from mpitrain.files import write_at_once
+from mpitrain.log import logger
+from mpitrain.models.published.files import (
+    ADAPTER,
+    ADAPTER_WEIGHTS,
+    COMPANIONS,
+    CONFIG,
+    INDEX,
+    TOKENIZER,
+    TOKENIZER_SETTINGS,
+    VOCABULARIES,
+    WEIGHTS,
+    files_in,
+    json_table,
+    matches,
+    weight_files,
+)
 
 TESTED = (
     "distilbert/distilgpt2",
@@ -27,8 +48,12 @@ TESTED = (
 )
 """The models on whose published weights the tests compare us with transformers."""
 
+LISTS = ("trees", "mpitrain")
+"""Where a model's cache has the list of a commit's files: the folder of newer versions of huggingface_hub, and ours."""
 
-TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json")
+NOT_ON_NODE = "not in the cache of this node, expected HF_HOME on a disk that all nodes share"
+
+PATIENCE = 10  # seconds to wait for that list: a compute node's firewall may never answer
 
 
 def is_folder(name: str) -> bool:
@@ -59,67 +84,137 @@ def folder_of(name: str, weights: bool, check: Callable[[Path], object], downloa
             expected = f"expected a folder with {CONFIG}, or a name on the Hugging Face hub such as {TESTED[0]}"
             raise UsageError(f"{name}: {fault}, {expected}{meant(name)}")
         return folder.absolute()
-    hub = library("huggingface_hub", f"{name}: no such folder, and a download")
-    repository, _, revision = name.partition("@")
-    with _explained(name):
-        cached = hub.try_to_load_from_cache(repository, CONFIG, revision=revision or None)
-        if isinstance(cached, str) and _is_complete(Path(cached).parent, weights):
-            return Path(cached).parent
-        if not download:
-            raise UsageError(f"{name}: not in the cache of this node, expected HF_HOME on a disk that all nodes share")
-        folder = Path(hub.hf_hub_download(repository, CONFIG, revision=revision or None)).parent
+    folder = _snapshot(name, CONFIG, download)
     check(folder)
-    with _explained(name):
-        wanted = [*COMPANIONS, *((INDEX, WEIGHTS) if weights else ())]
-        hub.snapshot_download(repository, revision=folder.name, allow_patterns=wanted)
-        if weights and (folder / INDEX).exists():
-            for file in weight_files(folder):
-                hub.hf_hub_download(repository, file.name, revision=folder.name)
+    _complete(name, folder, weights, download)
+    if weights and (folder / ADAPTER).exists():
+        _check_base(name, folder)
     return folder
 
 
 def config_folder(name: str) -> Path:
     """Return a folder with the config.json of a model. Of a model on the hub, no other file is downloaded."""
-    if is_folder(name):
-        return folder_of(name, False, lambda folder: None)
-    hub = library("huggingface_hub", f"{name}: no such folder, and a download")
-    repository, _, revision = name.partition("@")
-    with _explained(name):
-        cached = hub.try_to_load_from_cache(repository, CONFIG, revision=revision or None)
-        file = cached if isinstance(cached, str) else hub.hf_hub_download(repository, CONFIG, revision=revision or None)
-    return Path(file).parent
+    return folder_of(name, False, lambda folder: None) if is_folder(name) else _snapshot(name, CONFIG, True)
 
 
 def tokenizer_folder(name: str, download: bool = True) -> Path | None:
     """Return the folder with all files of the tokenizer that --tokenizer names. None if it is one file alone."""
     path = Path(os.path.expanduser(name))
     if not is_folder(name) and path.suffix != ".json":
-        return folder_of(name, False, lambda folder: None, download)
-    folder = path.parent if path.name == "tokenizer.json" else path
-    return folder.absolute() if all((folder / one).exists() for one in TOKENIZER_FILES) else None
+        folder = _snapshot(name, TOKENIZER, download)
+        _complete(name, folder, False, download)
+        return folder
+    folder = path.parent if path.name == TOKENIZER else path
+    return folder.absolute() if (folder / TOKENIZER).exists() and files_in(folder, TOKENIZER_SETTINGS) else None
 
 
-def _is_complete(folder: Path, weights: bool) -> bool:
-    """Return whether the cache has all that training needs. Other programs fetch only some files of a model."""
-    config = json_table(folder / CONFIG, "the settings of a model")
-    has_text = "vocab_size" in config and "conv_dim" not in config
-    processor = "processor_config.json" if (folder / "processor_config.json").exists() else "preprocessor_config.json"
-    needed = TOKENIZER_FILES if has_text else (processor,)
-    files = [] if "pretrained_cfg" in config else [folder / name for name in needed]
-    return all(file.exists() for file in (*files, *(weight_files(folder) if weights else ())))
+def _hub(name: str) -> Any:
+    return library("huggingface_hub", f"{name}: no such folder, and a download")
+
+
+def _snapshot(name: str, file: str, download: bool) -> Path:
+    """Return the cache's folder for the commit that `name` means, with this one `file` in it."""
+    hub, (repository, _, revision) = _hub(name), name.partition("@")
+    with _explained(name, f"a model with {CONFIG} and safetensors" if file == CONFIG else f"a {file}"):
+        path = hub.try_to_load_from_cache(repository, file, revision=revision or None)
+        if not isinstance(path, str):
+            if not download:
+                raise UsageError(f"{name}: {NOT_ON_NODE}")
+            path = hub.hf_hub_download(repository, file, revision=revision or None)
+    return Path(path).parent
+
+
+def _complete(name: str, folder: Path, weights: bool, download: bool) -> None:
+    """Download the files that the cache's `folder` lacks. If that fails, it may still serve."""
+    listed = _kept_list(folder)
+    try:
+        listed = _fetch_list(name, folder, download) if listed is None else listed
+        while missing := _missing(folder, listed, weights):  # the index names more files
+            if not download:
+                raise UsageError(f"{name}: {NOT_ON_NODE}")
+            with _explained(name, missing[0], f"{missing[0]} is "):
+                _hub(name).hf_hub_download(name.partition("@")[0], missing[0], revision=folder.name)
+            if not (folder / missing[0]).exists():
+                raise UsageError(f"{name}: {missing[0]} is not in {folder} after its download; delete that folder")
+    except UsageError:
+        if not _may_serve(folder, listed, weights):
+            raise
+        if listed is None:
+            logger.warning(
+                "%s: the hub does not say which files the model has, so only those in the cache are used. A chat "
+                "template or other settings may be missing; run this once where there is a network",
+                name,
+            )
+
+
+def _missing(folder: Path, listed: list[str], weights: bool) -> list[str]:
+    """Return those of the `listed` files that are needed, and not in the folder."""
+    needed = [one for one in listed if matches(one, (CONFIG, *COMPANIONS))]
+    if weights:
+        needed += [one for one in (ADAPTER, ADAPTER_WEIGHTS) if one in listed]
+        if WEIGHTS in listed:
+            needed.append(WEIGHTS)
+        elif INDEX in listed:
+            needed += [file.name for file in weight_files(folder)] if (folder / INDEX).exists() else [INDEX]
+    return [one for one in needed if not (folder / one).exists()]
+
+
+def _may_serve(folder: Path, listed: list[str] | None, weights: bool) -> bool:
+    """Return whether the cache has the weights, and is not known to lack a file that changes the model."""
+    if listed is not None:
+        spare = VOCABULARIES if (folder / TOKENIZER).exists() else ()
+        return all(matches(one, spare) for one in _missing(folder, listed, weights))
+    return not weights or all(file.exists() for file in weight_files(folder))
+
+
+def _kept_list(folder: Path) -> list[str] | None:
+    """Return the names of all files that the hub has for the commit of the cache's `folder`; None if not known."""
+    for place in LISTS:
+        with suppress(UsageError):  # a list that is missing or damaged is fetched again
+            files = json_table(folder.parents[1] / place / f"{folder.name}.json", "a list of files").get("files")
+            if isinstance(files, dict | list) and files:
+                return list(map(str, files))
+    return None
+
+
+def _fetch_list(name: str, folder: Path, download: bool) -> list[str]:
+    """Ask the hub for the names of all files of the commit of the cache's `folder`, and keep them."""
+    if not download:
+        raise UsageError(f"{name}: {NOT_ON_NODE}")
+    with _explained(name, "a list of its files"):
+        about = _hub(name).model_info(name.partition("@")[0], revision=folder.name, timeout=PATIENCE)
+        files = [str(file.rfilename) for file in about.siblings]
+    path = folder.parents[1] / LISTS[-1] / f"{folder.name}.json"
+    with suppress(OSError):  # in a cache that is read-only, the hub is asked each time
+        path.parent.mkdir(exist_ok=True)
+        write_at_once(path, [json.dumps({"files": files}).encode()])
+    return files
+
+
+def _check_base(name: str, folder: Path) -> None:
+    """Refuse an adapter on the hub that names another model: the weights beside it may or may not include it."""
+    base = json_table(folder / ADAPTER, "the settings of an adapter of PEFT").get("base_model_name_or_path")
+    if base != name.partition("@")[0] and weight_files(folder)[0].exists():
+        raise UsageError(
+            f"{name}: weights, and an adapter for {one_line(str(base))}, expected one of the two; download the model "
+            f"into a folder: with {ADAPTER} there the adapter is added to the weights, without it they are taken alone"
+        )
 
 
 @contextmanager
-def _explained(name: str) -> Iterator[None]:
-    """Turn the errors of the hub's library into one line. Hide its warnings, and its bars unless on a terminal."""
-    errors, logger = (
+def _explained(name: str, expected: str, subject: str = "") -> Iterator[None]:
+    """Turn the errors of the hub's library into one line. Hide its warnings, and its bars unless on a terminal.
+
+    `expected` is what the hub should have. `subject` stands before "not in the cache", if that is only one file.
+    """
+    errors, theirs = (
         library("huggingface_hub.errors", name),
         library("huggingface_hub.utils.logging", name).get_logger(),
     )
     bars = library("huggingface_hub.utils", name)
-    level, keeps_bars = logger.level, sys.stderr.isatty() or "HF_HUB_DISABLE_PROGRESS_BARS" in os.environ
+    level, keeps_bars = theirs.level, sys.stderr.isatty() or "HF_HUB_DISABLE_PROGRESS_BARS" in os.environ
     silenced = not (keeps_bars or bars.are_progress_bars_disabled())
-    logger.setLevel(logging.CRITICAL)
+    theirs.setLevel(logging.CRITICAL)
     if silenced:
         bars.disable_progress_bars()
     try:
@@ -127,14 +222,14 @@ def _explained(name: str) -> Iterator[None]:
     except UsageError:
         raise
     except Exception as error:  # each version has its own library for HTTP, with its own errors
-        raise UsageError(f"{name}: {_reason(name, error, errors)}") from None
+        raise UsageError(f"{name}: {_reason(name, error, errors, expected, subject)}") from None
     finally:
-        logger.setLevel(level)
+        theirs.setLevel(level)
         if silenced:
             bars.enable_progress_bars()
 
 
-def _reason(name: str, error: BaseException, errors: Any) -> str:
+def _reason(name: str, error: BaseException, errors: Any, expected: str, subject: str) -> str:
     response = getattr(error, "response", getattr(error.__cause__, "response", None))
     status = getattr(response, "status_code", None)
     if isinstance(error, errors.GatedRepoError):
@@ -142,7 +237,7 @@ def _reason(name: str, error: BaseException, errors: Any) -> str:
     if isinstance(error, errors.RevisionNotFoundError):
         return "no such revision, expected a branch, a tag or a commit of the model after the @"
     if isinstance(error, errors.EntryNotFoundError) and not isinstance(error, errors.LocalEntryNotFoundError):
-        return f"a file is missing on the hub, expected a model with {CONFIG} and safetensors{meant(name)}"
+        return f"a file is missing on the hub, expected {expected}{meant(name)}"
     if isinstance(error, errors.RepositoryNotFoundError | errors.HFValidationError) or status in (401, 403, 404):
         remedy = meant(name) or "; check the name, or set HF_TOKEN if the model is private"
         return f"no such folder, and no such model on the Hugging Face hub{remedy}"
@@ -152,6 +247,6 @@ def _reason(name: str, error: BaseException, errors: Any) -> str:
     cause = "HF_HUB_OFFLINE is set" if isinstance(error.__cause__ or error, errors.OfflineModeIsEnabled) else cause
     why = f"answers with status {status}" if status else f"cannot be reached ({cause})"
     return (
-        f"not in the cache, and the Hugging Face hub {why}; run the same command once where there is a network, with "
-        f"HF_HOME on a shared disk, or give a folder{meant(name)}"
+        f"{subject}not in the cache, and the Hugging Face hub {why}; run the same command once where there is a "
+        f"network, with HF_HOME on a shared disk, or give a folder{meant(name)}"
     )

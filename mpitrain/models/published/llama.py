@@ -99,6 +99,7 @@ LLAMA = Family(
     takes="next token",
     recipe=FINE_TUNING(lr=5e-5, global_batch=8),
     for_tokens="LlamaForCausalLM",
+    by_token=("embed.weight", "head.weight"),
     positions="max_position_embeddings",
     spare=r".*\.rotary_emb\.inv_freq",
     without_effect=r"pretraining_tp|is_llama_config",

@@ -5,8 +5,11 @@ import os
 import re
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from copy import copy
 from dataclasses import replace
 from functools import cached_property
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -14,19 +17,36 @@ import numpy as np
 
 from mpitrain.data.samples.preprocessing import Preprocessing, preprocessing_of
 from mpitrain.data.samples.schema import Schema
+from mpitrain.data.text.tokenizer import Tokenizer
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
-from mpitrain.files import read, write_at_once
+from mpitrain.files import read
 from mpitrain.log import logger
+from mpitrain.models.published.adapter import with_adapter
 from mpitrain.models.published.bert import BERT
 from mpitrain.models.published.family import Family
-from mpitrain.models.published.files import COMPANIONS, CONFIG, TYPES, json_table, open_tensors, read_config
+from mpitrain.models.published.files import (
+    ADAPTER,
+    ADAPTER_WEIGHTS,
+    COMPANIONS,
+    CONFIG,
+    GENERATION,
+    TOKENIZER,
+    TOKENIZER_CONFIG,
+    TYPES,
+    files_in,
+    json_table,
+    open_tensors,
+    read_config,
+    write_files,
+)
 from mpitrain.models.published.gpt2 import GPT2
 from mpitrain.models.published.hub import folder_of, tokenizer_folder
 from mpitrain.models.published.llama import LLAMA
 from mpitrain.models.published.names import ImportedArray, Stored, look_up
 from mpitrain.models.published.resnet import RESNET, TIMM_RESNET
 from mpitrain.models.published.settings import Settings
+from mpitrain.models.published.vocabulary import GrownTable, are_equal
 from mpitrain.models.published.wav2vec2 import WAV2VEC2
 from mpitrain.models.recipe import Recipe
 from mpitrain.nn.attention import Attention
@@ -41,6 +61,8 @@ FAMILIES = {"gpt2": GPT2, "llama": LLAMA, "bert": BERT, "resnet": RESNET, "wav2v
 
 LORA_SCALE, LORA_LR, SCRATCH_LR = 2.0, 5e-4, 5e-4
 
+TIED = "tie_word_embeddings"
+
 Classes = int | Sequence[str] | None
 
 
@@ -48,38 +70,118 @@ class Published:
     """The model whose files are in `folder`. Making it checks the settings, and reads no weights.
 
     The files that describe its inputs are in the same folder, or in `inputs`, if another tokenizer is to be used.
+
+    Attributes:
+        config: Its settings. Where `settled` finds that the weights contradict config.json, the weights are right.
+        rows: The number of tokens that the published weights have rows for; 0 for a model without tokens.
+        vocabulary: The number of tokens of the network; more than `rows` for a larger tokenizer.
     """
 
     def __init__(self, folder: Path, name: str = "", inputs: Path | None = None):
         self.folder, self.name, self.inputs = folder, name or str(folder), inputs or folder
-        self.config = read_config(folder)
+        self.config = self._stored_config = read_config(folder)
         self.where = f"{self.name}: {CONFIG}"
+        self.family = _family(self.config, self.where)
         settings = Settings(self.config, self.where)
-        self.family = _family(settings)
         self.family.network(settings, 2 if self.family.for_classes else None)
         self.names, self._sizes = self.family.names(settings), settings.taken
+        self.rows = self.vocabulary = int(self._sizes.get("vocab_size", 0))
 
     @classmethod
     def fetch(cls, name: str, weights: bool = True, download: bool = True, tokenizer: str | None = None) -> "Published":
         """Return the model of a folder or of a name on the hub, perhaps with another `tokenizer`. See `folder_of`."""
         folder = folder_of(name, weights, lambda folder: cls(folder, name), download)
-        return cls(folder, name, None if tokenizer is None else tokenizer_folder(tokenizer, download))
+        return cls(folder, name, None if tokenizer is None else tokenizer_folder(tokenizer, download)).settled(weights)
+
+    def settled(self, weights: bool) -> "Published":
+        """Return the model as all its files make it: its tokenizer, and its `weights` if a network starts from them."""
+        model = self.changed(self._said_by_weights()) if weights else self
+        if self.family.by_token:
+            with suppress(UsageError):  # a network needs no tokenizer; what is wrong with it is said when data are read
+                model = model.grown(Tokenizer(self._preprocessing.tokenizer, self.name).vocabulary)
+        return model
+
+    def changed(self, settings: Mapping[str, Any]) -> "Published":
+        """Return the model with these `settings`, which must not change any size."""
+        model = copy(self)
+        model.config = self.config | dict(settings)
+        return model
+
+    def grown(self, vocabulary: int) -> "Published":
+        """Return the model with a row for each of so many tokens, and at least those that were published."""
+        model = copy(self)
+        model.vocabulary = max(vocabulary, self.rows) if self.family.by_token else 0
+        return model
+
+    def _said_by_weights(self) -> dict[str, Any]:
+        """Return the settings that the weights contradict, or that they add: a head of its own, and a classifier."""
+        found: dict[str, Any] = {}
+        if self._sizes.get(TIED) and self._tables[1] in self.tensors:
+            found[TIED] = False
+        if self.family.for_classes and self.family is not TIMM_RESNET and not self.labels:
+            head = self.tensors.get(look_up(self.names, "head.weight").names[0])
+            adapted = self.has_adapter and json_table(self.folder / ADAPTER, "settings").get("task_type") == "SEQ_CLS"
+            if head is not None and head.shape and (adapted or not self.config.get("architectures")):
+                found["architectures"] = [self.family.for_classes]
+                if len(self.changed(found).labels) != head.shape[0]:
+                    found["id2label"] = {str(number): f"LABEL_{number}" for number in range(head.shape[0])}
+        return found
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """The settings of the network: the `config`, with its `vocabulary`."""
+        return self.config | ({"vocab_size": self.vocabulary} if self.vocabulary > self.rows else {})
+
+    @property
+    def has_adapter(self) -> bool:
+        """Whether an adapter of PEFT lies beside the weights."""
+        return (self.folder / ADAPTER).exists()
+
+    @property
+    def has_own_head(self) -> bool:
+        """Whether the weights have a head of their own, although config.json ties it to the table of tokens."""
+        return bool(self._sizes.get(TIED)) and self.config.get(TIED) is False
 
     @property
     def longest(self) -> int:
         """The number of positions that the model has; 0 if there is no limit."""
         return int(self._sizes.get(self.family.positions, 0))
 
-    @cached_property
+    @property
     def preprocessing(self) -> Preprocessing:
         """What the model expects of its inputs."""
-        vocabulary = self._sizes.get("vocab_size", 0)
-        return preprocessing_of(self.inputs, self.family.takes, longest=self.longest, vocabulary=vocabulary)
+        return replace(self._preprocessing, vocabulary=self.vocabulary)
 
     @cached_property
-    def tensors(self) -> dict[str, np.ndarray]:
-        """The published tensors, mapped from their files."""
-        return open_tensors(self.folder, self.family.prefix)
+    def _preprocessing(self) -> Preprocessing:
+        return preprocessing_of(self.inputs, self.family.takes, longest=self.longest, vocabulary=self.rows)
+
+    @property
+    def _tables(self) -> list[str]:
+        """Their names of the table of tokens, and of the head's weight."""
+        return [look_up(self.names, name).names[0] for name in self.family.by_token[:2]]
+
+    @cached_property
+    def tensors(self) -> dict[str, Any]:
+        """The published tensors, mapped from their files, with the adapter that lies beside them.
+
+        A tied pair may be stored under either name, or under both. As in transformers 5, it is one tensor only if the
+        two do not differ. Then it has the name of the table here.
+        """
+        family, tied = self.family, self._tables if self._sizes.get(TIED) else []
+        modules = (name for stored in self.names.values() for name in stored.names)
+        heads = tuple(f"{name.partition('.')[0]}." for name in modules if not name.startswith(family.prefix))
+        tensors = open_tensors(self.folder, family.prefix, heads)
+        if present := [tensors[name] for name in tied if name in tensors]:
+            tensors = dict.fromkeys(tied, present[0]) | tensors
+        if self.has_adapter:
+            tensors = with_adapter(tensors, self.folder, family)
+        if present and are_equal(*(tensors[name] for name in tied)):
+            del tensors[tied[1]]
+        for name, twin in family.twins:
+            if twin in tensors:
+                tensors[name] = tensors.pop(twin)
+        return tensors
 
     @cached_property
     def types(self) -> dict[str, str]:
@@ -94,7 +196,7 @@ class Published:
         config = self.config
         if self.family is TIMM_RESNET:
             names, count = config.get("label_names"), config.get("num_classes", 0)
-        elif self.family.for_classes in (config.get("architectures") or ()):
+        elif self._is_classifier:
             names, count = config.get("id2label"), config.get("num_labels", 2)
         else:
             return ()
@@ -105,9 +207,15 @@ class Published:
         return tuple(f"LABEL_{number}" for number in range(count if type(count) is int and count < 1 << 24 else 0))
 
     @property
+    def _is_classifier(self) -> bool:
+        """Whether config.json names the family's class for classes, or a class of one's own for the same task."""
+        task, named = self.family.for_classes.partition("For")[2], self.config.get("architectures")
+        return bool(task) and isinstance(named, list) and any(str(one).endswith(task) for one in named)
+
+    @property
     def end_tokens(self) -> tuple[int, ...]:
         """The tokens at which generation stops."""
-        file = self.folder / "generation_config.json"
+        file = self.folder / GENERATION
         found = json_table(file, "the settings of generation").get("eos_token_id") if file.exists() else None
         found = self.config.get("eos_token_id") if found is None else found
         return tuple(token for token in (found if isinstance(found, list) else [found]) if type(token) is int)
@@ -121,24 +229,30 @@ class Published:
 
     def companions(self) -> dict[str, bytes]:
         """Return the content of the files that describe the model's inputs, by name."""
-        paths = [(self.folder if name == "generation_config.json" else self.inputs) / name for name in COMPANIONS]
-        return {path.name: read(path, "a file of the model") for path in paths if path.exists()}
+        paths = {name: self.inputs / name for name in files_in(self.inputs, COMPANIONS) if name != GENERATION}
+        paths |= {name: self.folder / name for name in files_in(self.folder, [GENERATION])}
+        return {name: read(path, "a file of the model") for name, path in paths.items()}
 
     def copy_into(self, folder: Path, with_types: bool) -> None:
-        """Write all of it but the weights into `folder`: enough to build the network again, and to export it."""
-        files = {TYPES: json.dumps(self.types if with_types else {}).encode()}
-        files |= self.companions() | {CONFIG: read(self.folder / CONFIG, "the settings of a model")}
+        """Write all of it but the weights into `folder`: enough to build the network again, and to export it.
+
+        The copy has the settled `config`, with the published `rows`: a run's schema has its vocabulary.
+        """
+        config = read(self.folder / CONFIG, "the settings of a model")
+        if self.config != self._stored_config:
+            config = json.dumps(self.config, indent=2).encode()
+        files = {TYPES: json.dumps(self.types if with_types else {}).encode()} | self.companions() | {CONFIG: config}
         shutil.rmtree(folder, ignore_errors=True)  # of a start that did not come to a checkpoint
-        folder.mkdir()
-        for name, content in files.items():  # the first says that they are ours, the last that all are there
-            write_at_once(folder / name, [content])
+        write_files(folder, files)  # the first says that they are ours, the last that all are there
 
 
-def _family(settings: Settings) -> Family:
-    if "architecture" in settings.content and settings.get("model_type", "timm_wrapper") == "timm_wrapper":
+def _family(config: Mapping[str, Any], where: str) -> Family:
+    """Return the family of a model. It is found first: the other settings of an unknown family mean nothing here."""
+    kind = config.get("model_type")
+    if "architecture" in config and kind in (None, "timm_wrapper"):
         return TIMM_RESNET
-    if not isinstance(kind := settings.get("model_type"), str) or kind not in FAMILIES:
-        settings.refuse("model_type", f"one of {', '.join(FAMILIES)}, or a ResNet of timm")
+    if not isinstance(kind, str) or kind not in FAMILIES:
+        Settings({"model_type": kind}, where).refuse("model_type", f"one of {', '.join(FAMILIES)}, or a ResNet of timm")
     return FAMILIES[kind]
 
 
@@ -170,7 +284,7 @@ class Pretrained(Sequential):
             raise UsageError(f"{published.name}: expected {wanted} for a model of the family {family.title}")
         if count is not None and count < 1:
             raise UsageError(f"{published.name}: {count} classes, expected 1 or more")
-        settings = Settings(published.config, published.where, dropout, batch_norm)
+        settings = Settings(published.settings, published.where, dropout, batch_norm)
         network = family.network(settings, count)
         super().__init__(network.ties, **network.layers)
         self.published, self.notes, self._from_scratch = published, list[str](), True
@@ -183,6 +297,18 @@ class Pretrained(Sequential):
             self.notes.append(f"unknown settings in {CONFIG} have no effect: {one_line(', '.join(unknown))}")
         if lora is not None:
             self._adapt(lora)
+        if self._grown:
+            self.notes.append(
+                f"the table of tokens grows from {published.rows:,} to {published.vocabulary:,} rows, for the "
+                f"tokenizer" + f"; with LoRA, {' and '.join(self._grown)} will learn, too" * (lora is not None)
+            )
+
+    @property
+    def _grown(self) -> list[str]:
+        """The parameters that have more rows than were published."""
+        published = self.published
+        names = published.family.by_token if published.vocabulary > published.rows else ()
+        return [name for name in names if name in self.shapes()]
 
     @property
     def preprocessing(self) -> Preprocessing:
@@ -194,8 +320,16 @@ class Pretrained(Sequential):
         """The names of the outputs; none if the network predicts tokens."""
         return self._classes
 
+    @property
+    def has_published_classes(self) -> bool:
+        """Whether the outputs are those of the published classifier, in any order."""
+        return bool(self._classes and self._head_order)
+
     def _adapt(self, rank: int) -> None:
-        """Give each linear layer and attention of the blocks an adapter. Only these and a classifier will learn."""
+        """Give each linear layer and attention of the blocks an adapter.
+
+        Only these will learn, and a classifier, and tables that have grown: their new tokens all start the same.
+        """
         adapted = [
             one for path, one in leaves(self) if path.startswith("block") and isinstance(one, Linear | Attention)
         ]
@@ -210,7 +344,7 @@ class Pretrained(Sequential):
         for layer in adapted:
             layer.adapter = Adapter(rank, LORA_SCALE)
         head = [name for name in self.published.family.head if name in self.layers and self._classes]
-        self.always_frozen = ("*", f"!*.{A}", f"!*.{B}", *(f"!{name}" for name in head))
+        self.always_frozen = ("*", f"!*.{A}", f"!*.{B}", *(f"!{name}" for name in (*head, *self._grown)))
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
         """Return the shapes of all parameters and buffers, by name."""
@@ -229,17 +363,21 @@ class Pretrained(Sequential):
         """
         published, family = self.published, self.published.family
         tensors, arrays, drawn, used = published.tensors, dict[str, Any](), dict[str, None](), set[str]()
+        grown = self._grown
         for name, shape, stored in self.in_files():
             layer = name.partition(".")[0]
             lacking = any(one not in tensors for one in stored.names)
             if layer in family.head and (lacking or (layer == "head" and self._head_order is None)):
                 drawn[layer] = None
                 continue
-            for theirs, expected in zip(stored.names, stored.shapes(shape), strict=True):
+            found = (published.rows, *shape[1:]) if name in grown else shape
+            for theirs, expected in zip(stored.names, stored.shapes(found), strict=True):
                 _check_tensor(published, theirs, expected)
-            arrays[name] = ImportedArray(stored, [tensors[one] for one in stored.names], shape)
+            array = ImportedArray(stored, [tensors[one] for one in stored.names], found)
+            arrays[name] = GrownTable(array, shape[0]) if name in grown else array
             used.update(stored.names)
-        self._note_unused([name for name in tensors if name not in used and not re.fullmatch(family.spare, name)])
+        self._note_unused(used, list(self.layers)[-1] in drawn)
+        self._note_changes("head.weight" in arrays, schema)
         if drawn and self.always_frozen and not self._classes:
             raise UsageError(
                 f"{published.name}: no head for tokens, expected one, since --lora freezes it; omit --lora"
@@ -255,9 +393,28 @@ class Pretrained(Sequential):
         self._from_scratch = False
         start_from(self, arrays)
 
-    def _note_unused(self, unused: Sequence[str]) -> None:
+    def _note_changes(self, keeps_head: bool, schema: Schema | None) -> None:
+        """Say where the network is not what config.json alone describes."""
+        published = self.published
+        if published.has_adapter:
+            self.notes.append(f"the adapter in {ADAPTER_WEIGHTS} is added to the weights, as transformers does")
+        if published.has_own_head and not self._classes:
+            self.notes.append(f"the head is not tied, despite {TIED}: its weights differ from the table of tokens")
+        kind = published.config.get("problem_type")
+        if (
+            keeps_head
+            and schema is not None
+            and schema.classes
+            and kind in ("multi_label_classification", "regression")
+        ):
+            self.notes.append(
+                f"the published head has the problem_type {kind}; now it learns one class for each sample"
+            )
+
+    def _note_unused(self, used: set[str], new_head: bool) -> None:
         """Refuse tensors of the network's body that have no place in it, and name those of another head."""
         published, family = self.published, self.published.family
+        unused = [name for name in published.tensors if name not in used and not re.fullmatch(family.spare, name)]
         heads = tuple(f"{name}." for name in published.names["head"].names)
         for name in unused:
             if name.startswith(family.prefix) and not name.startswith(heads):
@@ -265,13 +422,21 @@ class Pretrained(Sequential):
                     f"{published.name}: the tensor {name} has no place in the network of its {CONFIG}, expected the "
                     f"weights of a plain {family.title} of that size"
                 )
-        if modules := dict.fromkeys(name.partition(".")[0] for name in unused):
-            self.notes.append(f"the published head is not used: {one_line(', '.join(modules))}")
+        in_use = {module for name in used for module in _modules_of(name)}
+        modules = dict.fromkeys(next((one for one in _modules_of(name) if one not in in_use), name) for name in unused)
+        if modules:
+            what = "the published head is" if new_head else "published layers for another task are"
+            self.notes.append(f"{what} not used: {one_line(', '.join(modules))}")
 
     @property
     def published_types(self) -> Mapping[str, str]:
         """The type of each published tensor that is not float32; none if the network did not start from them."""
         return {} if self._from_scratch and not (self.published.folder / TYPES).exists() else self.published.types
+
+
+def _modules_of(tensor: str) -> Iterator[str]:
+    """Yield the paths of the modules that hold a tensor, the outermost first, and then its own name."""
+    return accumulate(tensor.split("."), "{}.{}".format)
 
 
 def _named(classes: Classes, published: tuple[str, ...]) -> tuple[tuple[str, ...], list[int] | None]:
@@ -284,10 +449,11 @@ def _named(classes: Classes, published: tuple[str, ...]) -> tuple[tuple[str, ...
         names = tuple(map(str, classes))
     if names == published:  # also if some have one name, as in ImageNet
         return names, list(range(len(names)))
-    for spelling in (published, [label.removeprefix("LABEL_") for label in published]):
-        places = {label: place for place, label in enumerate(spelling)}
-        if len(names) == len(published) and set(names) == places.keys():
-            return names, [places[name] for name in names]
+    numbers, folded = list(map(str, range(len(published)))), [name.casefold() for name in names]
+    for ours, theirs in ((names, published), (folded, [label.casefold() for label in published]), (names, numbers)):
+        places = {label: place for place, label in enumerate(theirs)}
+        if len(ours) == len(published) == len(places) and set(ours) == places.keys():
+            return names, [places[name] for name in ours]
     return names, None
 
 
@@ -311,6 +477,7 @@ def pretrained(
     lora: int | None = None,
     from_scratch: bool = False,
     batch_norm: str = "sync",
+    tokenizer: str | os.PathLike[str] | None = None,
 ) -> Pretrained:
     """Build a published GPT-2, Llama, BERT, ResNet or wav2vec 2.0 with its weights. docs/pretrained.md has examples.
 
@@ -325,6 +492,8 @@ def pretrained(
         lora: Add LoRA adapters of this rank. Then a `Trainer` trains only those, and a classifier.
         from_scratch: Take the architecture alone, and start from random weights.
         batch_norm: For a ResNet: "sync" takes the statistics of the global batch, "local" those of each rank.
+        tokenizer: The folder or the name of another tokenizer, which brings its chat template. If a tokenizer has more
+            tokens than the model, the table of tokens grows.
 
     Returns:
         The network. It takes (batch, length) ids, (batch, height, width, 3) images or (batch, samples, 1) sounds.
@@ -334,7 +503,13 @@ def pretrained(
     """
     if lora is not None and from_scratch:
         raise UsageError(f"lora={lora}: expected published weights to adapt, found from_scratch")
-    published = Published.fetch(name if isinstance(name, str) else os.path.abspath(name), not from_scratch)
+    name = name if isinstance(name, str) else os.path.abspath(name)
+    tokenizer = tokenizer if isinstance(tokenizer, str | None) else os.path.abspath(tokenizer)
+    published = Published.fetch(name, not from_scratch, tokenizer=tokenizer)
+    if tokenizer is not None and tokenizer_folder(tokenizer) is None:
+        raise UsageError(
+            f"tokenizer={tokenizer}: expected a folder with {TOKENIZER} and {TOKENIZER_CONFIG}, or a name on the hub"
+        )
     network = Pretrained(published, published.labels or None if classes is None else classes, dropout, lora, batch_norm)
     if from_scratch:
         start_from(network, {})

@@ -118,10 +118,10 @@ class ImportedArray:
 
     def _rows(self, rows: slice, others: Sequence[slice]) -> np.ndarray:
         """Return some rows of the reordered stack, cut to `others` on the remaining axes."""
-        parts = [tensor[:, *others] for tensor in self._tensors]
         order = self._stored.outputs
-        if order is None and len(parts) == 1:
-            return parts[0][rows]
+        if order is None and len(self._tensors) == 1:
+            return self._tensors[0][rows, *others]
+        parts = [tensor[:, *others] for tensor in self._tensors]
         wanted = (np.arange(sum(map(len, parts))) if order is None else order)[rows]
         block, start = np.empty((len(wanted), *parts[0].shape[1:]), self.dtype), 0
         for part in parts:

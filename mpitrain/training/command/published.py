@@ -17,8 +17,8 @@ from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, Model
-from mpitrain.models.published.files import CONFIG
-from mpitrain.models.published.model import Pretrained, Published
+from mpitrain.models.published.files import CONFIG, read_config
+from mpitrain.models.published.model import TIED, Pretrained, Published
 from mpitrain.nn.layer import Layer
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.preparation import Ranks
@@ -56,7 +56,8 @@ class PublishedConfig(Config):
     def build_network(self, form: Form, schema: Schema | None = None) -> Layer:
         names = () if schema is None else schema.classes or schema.targets
         classes = None if form.kind == "text" else names if len(names) == form.outputs else form.outputs
-        return Pretrained(self.published, classes, self.dropout, self.lora, self.recipe.batch_norm)
+        published = self.published if schema is None else self.published.grown(schema.vocabulary)
+        return Pretrained(published, classes, self.dropout, self.lora, self.recipe.batch_norm)
 
     def for_reader(self, **more: Any) -> Any:
         if self.published.inputs != self.published.folder:  # --tokenizer, with all its files
@@ -94,7 +95,7 @@ def with_model(world: World, config: Config, run: Path | None = None, signals: S
     name = config.model
     fetch = partial(Published.fetch, name, config.takes_weights, tokenizer=config.tokenizer)
     if getattr(world, "engine", "") == "virtual":
-        return PublishedConfig.of(config, agreed(world, fetch), world.size)
+        return agreed(world, lambda: _starting(config, fetch(), world.size))
 
     def folders() -> list[str]:
         published = fetch()
@@ -103,9 +104,21 @@ def with_model(world: World, config: Config, run: Path | None = None, signals: S
     folder, inputs = map(Path, Ranks(world, Path(name), config.progress, signals).once(folders, f"fetching {name}"))
 
     def opened() -> Published:
-        return Published(folder, name, inputs) if folder.exists() and inputs.exists() else fetch(download=False)
+        if folder.exists() and inputs.exists():
+            return Published(folder, name, inputs).settled(config.takes_weights)
+        return fetch(download=False)
 
-    return PublishedConfig.of(config, agreed(world, opened), world.size)
+    return agreed(world, lambda: _starting(config, opened(), world.size))
+
+
+def _starting(config: Config, published: Published, ranks: int = 1) -> Config:
+    """Return the options of a new run with their model. With --init-weights, its head is tied if that run's was."""
+    if config.init_weights is not None:
+        path = Path(config.init_weights)
+        earlier = RunFolder(path if path.is_dir() else path.parent).pretrained
+        if (earlier / CONFIG).exists() and read_config(earlier).get(TIED) is False and published.family.by_token:
+            published = published.changed({TIED: False})
+    return PublishedConfig.of(config, published, ranks)
 
 
 def with_model_of(config: Config, run: Path, ranks: int = 1) -> Config:
@@ -127,4 +140,4 @@ def fetched(config: Config) -> Config:
     network = Pretrained(published, classes, config.dropout, config.lora)
     if config.takes_weights:
         network.take_weights()
-    return PublishedConfig.of(config, published)
+    return _starting(config, published)

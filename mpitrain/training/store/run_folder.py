@@ -27,7 +27,7 @@ from typing import Any, TextIO
 
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing, read, write_at_once
-from mpitrain.models.published.files import COMPANIONS, CONFIG, TYPES
+from mpitrain.models.published.files import COMPANIONS, CONFIG, MORE_TEMPLATES, TYPES, matches
 from mpitrain.tensor_files import map_safetensors
 from mpitrain.training.description.options import Options
 from mpitrain.training.store.folder_lock import LOCK, FolderLock
@@ -140,8 +140,10 @@ class RunFolder:
             )
         found = [path for path in (self.weights, self.summary, self.format1) if path.exists()]
         found += [self.best] if self.best.exists() and not about_best(self.best) else []
-        copied = {*COMPANIONS, CONFIG, TYPES} if (self.pretrained / TYPES).exists() else {TYPES}  # written first
-        found += [path for path in self.pretrained.glob("*") if path.name.removesuffix(".unfinished") not in copied]
+        ours = (self.pretrained / TYPES).exists()  # written first
+        copied = (*COMPANIONS, MORE_TEMPLATES, CONFIG, TYPES) if ours else (TYPES,)
+        names = {path: path.relative_to(self.pretrained).as_posix() for path in sorted(self.pretrained.rglob("*"))}
+        found += [path for path, name in names.items() if not matches(name.removesuffix(".unfinished"), copied)]
         below = sorted(self.checkpoints.rglob("*"))
         found += [path for path in below if not UNSEALED.fullmatch(str(path.relative_to(self.checkpoints)))]
         with suppress(FileNotFoundError), self.metrics.open("rb") as file:
