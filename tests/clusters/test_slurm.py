@@ -118,18 +118,20 @@ def test_at_its_limit_a_job_comes_back_on_the_nodes_that_are_left(cluster, submi
     settings = cluster.folder / ".config" / "mpitrain.toml"
     settings.parent.mkdir(exist_ok=True)
     settings.write_text('[submit]\nsignal = "B:USR1@20"\nsetup = "echo set up"\n')
-    job, run, log = submit("--nodes", "2-4", "--time", "1", *LONG[:-2], "--epochs", "3")
+    job, run, log = submit("--nodes", "2-4", "--time", "1", *LONG[:-2], "--epochs", "100")
     settings.unlink()
     cluster.wait(lambda: log.exists() and "preflight: " in log.read_text(), 40, log)
     cluster("scontrol", "update", "nodename=n3", "state=drain", "reason=test")
-    cluster.wait(lambda: (run / "summary.json").exists() or "start 1:" in log.read_text(), 90, log)
-    cluster.wait(lambda: f"{run.parent.name}/{run.name} continues at step" in log.read_text(), 40, log)
-    cluster("scancel", job)
-    cluster("scontrol", "update", "nodename=n3", "state=resume")
+    try:
+        cluster.wait(lambda: "start 1:" in log.read_text(), 90, log)
+        cluster.wait(lambda: f"{run.parent.name}/{run.name} continues at step" in log.read_text(), 40, log)
+    finally:  # the next tests need all nodes
+        cluster("scancel", job)
+        cluster("scontrol", "update", "nodename=n3", "state=resume")
     text = log.read_text()
     assert text.startswith("set up\n") and "preflight: 8 ranks on 4 nodes" in text, text
     saved = re.search(r"mpitrain: saved at step (\d+)", text)[1]
-    assert f"continues at step {saved} of 3000\n" in text and "preflight: 6 ranks on 3 nodes" in text, text
+    assert f"continues at step {saved} of 100000\n" in text and "preflight: 6 ranks on 3 nodes" in text, text
 
 
 def test_after_a_nodes_failure_a_job_goes_on_from_its_last_checkpoint(cluster, submit):
