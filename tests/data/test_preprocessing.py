@@ -99,11 +99,11 @@ def test_a_window_has_256_tokens_unless_the_model_has_fewer_positions(tmp_path):
     ]
 
 
-def test_an_id_beyond_the_models_table_is_named(tmp_path):
-    model, tokens = text_model(tmp_path, "next token")
+def test_a_tokenizer_with_more_tokens_than_the_model_gives_the_vocabulary(tmp_path):
+    model, tokens = text_model(tmp_path, "next token", vocabulary=21)
     path = write_text(tmp_path / "a.txt", 200)
-    load(path, preprocessing=model)  # the cache must not hide it
-    assert refused(load, path, preprocessing=replace(model, vocabulary=len(tokens) - 1)).startswith(
+    assert load(path, preprocessing=model).classes == len(tokens) == 22
+    assert refused(load, "text", path, preprocessing=model).startswith(  # a reader by its name keeps the old rule
         "the model's tokenizer: token 21 ('yes'), expected ids below 21, the rows of the model's table;"
     )
 

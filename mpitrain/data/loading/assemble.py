@@ -21,7 +21,7 @@ from mpitrain.data.loading.resize import resized_arrays
 from mpitrain.data.samples.batch import IGNORED
 from mpitrain.data.samples.labelled import Features, Images, Labelled, Series, Sounds, Texts, WholeTexts
 from mpitrain.data.samples.normalise import LOOKED_AT, Statistics, spread
-from mpitrain.data.samples.preprocessing import PROCESSOR, for_schema
+from mpitrain.data.samples.preprocessing import LONGEST_TEXT, PROCESSOR, for_schema
 from mpitrain.data.samples.protocols import Converted, Joined, Rows
 from mpitrain.data.samples.report import Keys
 from mpitrain.data.samples.schema import Schema
@@ -138,6 +138,10 @@ def _for_model(request: Request, found: Found) -> Found:
             raise UsageError(f"{request.path}: series of {channels} channels, expected sounds of one for this model")
         request.note(f"the series have no sample rate, and are taken for sounds at {preprocessing.rate:,} Hz")
         schema = replace(schema, rate=preprocessing.rate)
+    elif schema.kind == "texts" and not request.rules.tokenizes_as_transformers:
+        preprocessing = preprocessing.as_released()
+    elif schema.kind == "texts" and request.schema is None:
+        preprocessing = replace(preprocessing, cut=request.sequence(preprocessing.longest or LONGEST_TEXT))
     return found._replace(schema=replace(schema, preprocessing=for_schema(preprocessing)))
 
 

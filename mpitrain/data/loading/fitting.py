@@ -61,7 +61,8 @@ def fitted_inputs(request: Request, found: "Found") -> list[Rows]:
 def _in_shape(request: Request, schema: Schema, inputs: Rows) -> Rows:
     shape = tuple(inputs.shape[1:])
     any_size = schema.per_position and len(shape) == len(schema.shape) and shape[-1] == schema.shape[-1]
-    if shape == schema.shape or any_size:
+    any_length = schema.kind == "texts" and schema.preprocessing is not None  # `framed` has cut them
+    if shape == schema.shape or any_size or any_length:
         return inputs
     if schema.kind == "series" and shape[1:] == schema.shape[1:]:
         if shape[0] > schema.shape[0]:

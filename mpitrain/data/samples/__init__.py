@@ -4,5 +4,6 @@ protocols.py       what all samples offer          labelled.py    images, series
 batch.py           a batch with its masks          adapters.py    a program's own data
 schema.py          what columns and classes mean   report.py      how the data were read, for people
 preprocessing.py   what a published model expects  shuffle.py     which rank gets which sample
+settings.py, tokenizer_files.py                    the files from which that is read
 normalise.py, scaling.py, augment.py               what is done to the numbers of a batch
 """

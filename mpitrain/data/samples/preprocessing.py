@@ -1,25 +1,21 @@
 """What a published model expects of its inputs, read from the files that come with it.
 
-| takes      | files                                                                               | used by       |
-| next token | tokenizer.json, tokenizer_config.json, special_tokens_map.json, chat_template.jinja | chats.py      |
-| whole text | the first three of these                                                            | whole_text.py |
-| images     | preprocessor_config.json; for timm, `pretrained_cfg` in config.json                 | resize.py     |
-| sound      | preprocessor_config.json                                                            | sounds.py     |
+| takes      | files                                                               | used by       |
+| next token | those of the tokenizer, and chat templates: see tokenizer_files.py  | chats.py      |
+| whole text | those of the tokenizer                                              | whole_text.py |
+| images     | preprocessor_config.json; for timm, `pretrained_cfg` in config.json | resize.py     |
+| sound      | preprocessor_config.json                                            | sounds.py     |
 
 A setting that is omitted has the default of the library that wrote the file.
 """
 
-import json
-import math
-from collections.abc import Callable
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Literal
 
 from mpitrain.data.samples.protocols import SampleKind
-from mpitrain.data.wording import shortened
-from mpitrain.errors import UsageError
-from mpitrain.files import decoded, parsing, read
+from mpitrain.data.samples.settings import Settings, is_a, is_number
+from mpitrain.data.samples.tokenizer_files import TokenizerFiles
 
 Takes = Literal["next token", "whole text", "images", "sound"]
 """What a model reads: text from left to right, a text as a whole, images, or sound."""
@@ -30,11 +26,11 @@ KINDS_TAKEN: dict[Takes, tuple[SampleKind, ...]] = {
     "images": ("images",),
     "sound": ("series",),
 }
-SPECIAL_TOKENS = ("bos_token", "eos_token", "unk_token", "sep_token", "pad_token", "cls_token", "mask_token")
 FILTERS = ("nearest", "lanczos", "bilinear", "bicubic", "box", "hamming")  # by their numbers in Pillow
 IMAGENET_MEAN = (0.485, 0.456, 0.406)
 IMAGENET_DEVIATION = (0.229, 0.224, 0.225)
 LARGEST_SIDE = 1 << 13  # pixels
+LONGEST_TEXT = 512  # tokens of a whole text, if the model does not say
 PROCESSOR, WHOLE_PROCESSOR = "preprocessor_config.json", "processor_config.json"
 
 
@@ -44,10 +40,14 @@ class Preprocessing:
 
     Args:
         takes: what the model reads.
-        tokenizer: the content of its tokenizer.json. Empty in a schema, which has a field of its own for it.
-        special_tokens: pairs such as ("eos_token", "</s>").
+        tokenizer: a tokenizer.json with all its settings. Empty in a schema, which has a field of its own for it.
+        special_tokens: pairs such as ("eos_token", "</s>"); with "" where the settings say that there is none.
+        end_token: the token at which the model stops, if the tokenizer has no "eos_token".
+        token_types: the model is told to which text of a pair a token belongs.
         template: its chat template, in Jinja.
+        tool_template: the template for chats with tools, if that is another.
         longest: the number of positions that it has; 0 if there is no limit.
+        cut: in a schema, the number of tokens after which new texts are cut; 0 for the schema's shape.
         vocabulary: the number of rows in its table of tokens; 0 for as many as the tokenizer has.
         size: the height and width of its images.
         crop: the share of a scaled image's shorter side that is kept.
@@ -61,13 +61,19 @@ class Preprocessing:
         padding: the value that follows the end of a short sound.
         masked: the model is told where that padding is.
         assumed: the model has no file that says all this, so the usual values are taken.
+        doubts: notes on settings that transformers may follow in another way. Empty in a schema.
+        released: `tokenizer` and `special_tokens` as release 0.3.0 read them. Empty in a schema.
     """
 
     takes: Takes
     tokenizer: str = field(default="", repr=False)
     special_tokens: tuple[tuple[str, str], ...] = ()
+    end_token: str = ""
+    token_types: bool = True
     template: str = field(default="", repr=False)
+    tool_template: str = field(default="", repr=False)
     longest: int = 0
+    cut: int = 0
     vocabulary: int = 0
     size: tuple[int, ...] = ()
     crop: float = 1.0
@@ -81,6 +87,13 @@ class Preprocessing:
     padding: float = 0.0
     masked: bool = False
     assumed: bool = False
+    doubts: tuple[str, ...] = ()
+    released: tuple[Any, ...] = field(default=(), repr=False)
+
+    def as_released(self) -> "Preprocessing":
+        """Return the preprocessing that release 0.3.0 read from the same files."""
+        tokenizer, special = self.released or (self.tokenizer, self.special_tokens)
+        return replace(self, tokenizer=tokenizer, special_tokens=special, end_token="", token_types=True)
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields that do not have their default, for JSON."""
@@ -118,72 +131,16 @@ def preprocessing_of(folder: Path, takes: Takes, *, longest: int = 0, vocabulary
     if takes == "sound":
         return _of_sound(processor)
     config = Settings.of(folder / "config.json")
-    if timm := config.get("pretrained_cfg", None, _is(dict), "an object"):
+    if timm := config.get("pretrained_cfg", None, is_a(dict), "an object"):
         return _of_timm(Settings(config.path, timm))
     return _of_convnext(processor)
 
 
-def processor_settings(folder: Path, takes: Takes) -> "Settings":
+def processor_settings(folder: Path, takes: Takes) -> Settings:
     """Return the settings for images or sound. transformers 5 may save them as a part of processor_config.json."""
     whole, part = Settings.of(folder / WHOLE_PROCESSOR), "feature_extractor" if takes == "sound" else "image_processor"
-    nested = whole.get(part, None, _is(dict), "an object")
+    nested = whole.get(part, None, is_a(dict), "an object")
     return Settings.of(folder / PROCESSOR) if nested is None else Settings(whole.path, nested)
-
-
-@dataclass(frozen=True)
-class Settings:
-    """The settings in a JSON file. One that is null counts as omitted."""
-
-    path: Path
-    content: dict[str, Any]
-
-    @classmethod
-    def of(cls, path: Path) -> "Settings":
-        """Read a file; one that is not there has no settings."""
-        with parsing(f"{path}: not JSON", "expected the model's own file; fetch it again"):
-            content = json.loads(_text_of(path)) if path.exists() else {}
-        if not isinstance(content, dict):
-            raise UsageError(f"{path}: no JSON object, expected the model's own file; fetch it again")
-        return cls(path, content)
-
-    def get(self, name: str, default: Any, valid: Callable[[Any], object], expected: str) -> Any:
-        """Return a setting. Raise `UsageError`, which names it, unless it is `valid`."""
-        value = self.content.get(name)
-        if value is None:
-            return default
-        if not valid(value):
-            raise UsageError(
-                f"{self.path}: {name} {shortened(json.dumps(value))} is not supported, expected {expected}"
-            )
-        return value
-
-    def choice(self, name: str, *supported: Any) -> Any:
-        """Return a setting that must be one of `supported`; the first is its default."""
-        return self.get(name, supported[0], supported.__contains__, " or ".join(map(json.dumps, supported)))
-
-    def colours(self, name: str, default: tuple[float, ...], above: float = -math.inf) -> tuple[float, ...]:
-        """Return a setting that has one number for each colour, or one for all three."""
-
-        def valid(value: Any) -> bool:
-            numbers = value if isinstance(value, list) else [value]
-            return len(numbers) in (1, 3) and all(_is_number(one) and one > above for one in numbers)
-
-        value = self.get(name, list(default), valid, "a number for each of three colours")
-        return tuple(value * (3 // len(value)) if isinstance(value, list) else [value] * 3)
-
-
-def _text_of(path: Path) -> str:
-    content = read(path, "a file of the model")
-    with parsing(f"{path}: not UTF-8", "expected the model's own file; fetch it again"):
-        return decoded(content)
-
-
-def _is(kind: Any) -> Callable[[Any], bool]:
-    return lambda value: isinstance(value, kind)
-
-
-def _is_number(value: Any) -> bool:
-    return isinstance(value, int | float) and abs(value) < 1e300
 
 
 def _is_side(value: Any) -> bool:
@@ -191,90 +148,35 @@ def _is_side(value: Any) -> bool:
 
 
 def _is_share(value: Any) -> bool:
-    return _is_number(value) and 0.1 <= value <= 1
+    return is_number(value) and 0.1 <= value <= 1
 
 
 # Text.
 
 
 def _of_text(folder: Path, takes: Takes, longest: int, vocabulary: int) -> Preprocessing:
-    config = Settings.of(folder / "tokenizer_config.json")
+    files = TokenizerFiles(folder)
+    config = files.config
     config.get("auto_map", None, lambda value: not value, "none: a model's own code is never run")
     config.choice("split_special_tokens", False)
     if takes == "whole text":  # a model that reads from left to right gives the same for padding on either side
         config.choice("padding_side", "right")
         config.choice("truncation_side", "right")
-    sources = [config]
-    if "added_tokens_decoder" not in config.content:  # files that have it make the older map obsolete
-        sources.append(Settings.of(folder / "special_tokens_map.json"))
-    special = {
-        name: token["content"] if isinstance(token, dict) else token
-        for source in sources
-        for name in SPECIAL_TOKENS
-        if (token := source.get(name, None, _is_token, "a token"))
-    }
-    most = config.get("model_max_length", 0, _is_number, "a number")
+    most = config.get("model_max_length", 0, is_number, "a number")
+    template, tool_template = files.templates() if takes == "next token" else ("", "")
     return Preprocessing(
         takes=takes,
-        tokenizer=_definition(folder / "tokenizer.json", config),
-        special_tokens=tuple(special.items()),
-        template=_template(folder, config) if takes == "next token" else "",
+        tokenizer=files.definition(),
+        special_tokens=files.special_tokens(),
+        end_token=files.end_token() if takes == "next token" else "",
+        token_types=takes != "whole text" or files.gives_token_types(),
+        template=template,
+        tool_template=tool_template,
         longest=longest or (int(most) if 0 < most < 1e9 else 0),
         vocabulary=vocabulary,
+        doubts=files.doubts(),
+        released=files.as_released(),
     )
-
-
-def _is_token(value: Any) -> bool:
-    return isinstance(value.get("content") if isinstance(value, dict) else value, str)
-
-
-OVERRIDES = {
-    "do_lower_case": ("normalizer", "BertNormalizer", "lowercase"),
-    "strip_accents": ("normalizer", "BertNormalizer", "strip_accents"),
-    "tokenize_chinese_chars": ("normalizer", "BertNormalizer", "handle_chinese_chars"),
-    "add_prefix_space": ("pre_tokenizer", "ByteLevel", "add_prefix_space"),
-}
-"""The settings of tokenizer_config.json that win over tokenizer.json: the step, its type, and their name there."""
-
-
-def _definition(path: Path, config: Settings) -> str:
-    """Return the content of a tokenizer.json with the changes that `config` asks for; "" if there is no such file."""
-    if not path.exists():
-        return ""
-    tokenizer, changed = Settings.of(path), False
-    for name, (step, kind, own_name) in OVERRIDES.items():
-        settings = tokenizer.get(step, {}, _is(dict), "an object")
-        wanted = config.get(name, None, _is(bool), "true or false")
-        if settings.get("type") == kind and wanted not in (None, settings.get(own_name)):
-            settings[own_name], changed = wanted, True
-    added = tokenizer.get(
-        "added_tokens", [], lambda some: isinstance(some, list) and all(map(_is(dict), some)), "a list"
-    )
-    known = [token.get("content") for token in added]
-    config.get(
-        "added_tokens_decoder",
-        None,
-        lambda some: (
-            isinstance(some, dict)
-            and all(isinstance(token, dict) and token.get("content") in known for token in some.values())
-        ),
-        f"only tokens that {path.name} has, too; load and save the tokenizer with transformers",
-    )
-    return json.dumps(tokenizer.content) if changed else _text_of(path)
-
-
-def _template(folder: Path, config: Settings) -> str:
-    if (folder / "chat_template.jinja").exists():
-        return _text_of(folder / "chat_template.jinja").replace("\r\n", "\n")
-
-    def default_of(value: Any) -> Any:
-        if isinstance(value, list):
-            named = (one for one in value if isinstance(one, dict) and one.get("name") == "default")
-            return next(named, {}).get("template")
-        return value
-
-    expected = 'a template, or a list with one of the name "default"'
-    return str(default_of(config.get("chat_template", "", lambda value: isinstance(default_of(value), str), expected)))
 
 
 # Images.
@@ -298,7 +200,7 @@ def _of_convnext(settings: Settings) -> Preprocessing:
     deviation = settings.colours("image_std", IMAGENET_DEVIATION if assumed else (0.5,), above=0)
     if not settings.choice("do_normalize", True, False):
         mean, deviation = (0, 0, 0), (1, 1, 1)
-    factor = settings.get("rescale_factor", 1 / 255, lambda value: _is_number(value) and value > 0, "a number above 0")
+    factor = settings.get("rescale_factor", 1 / 255, lambda value: is_number(value) and value > 0, "a number above 0")
     factor = factor if settings.choice("do_rescale", True, False) else 1
     return Preprocessing(
         takes="images",
@@ -342,7 +244,7 @@ def _of_sound(settings: Settings) -> Preprocessing:
         rate=settings.get("sampling_rate", 16000, lambda rate: isinstance(rate, int) and 100 <= rate <= 1e6, "Hz"),
         normalise=bool(settings.choice("do_normalize", True, False)),
         padding=float(
-            settings.get("padding_value", 0, lambda value: _is_number(value) and abs(value) < 1e30, "a number")
+            settings.get("padding_value", 0, lambda value: is_number(value) and abs(value) < 1e30, "a number")
         ),
         masked=bool(settings.choice("return_attention_mask", False, True)),
         assumed=not settings.content,
@@ -351,4 +253,4 @@ def _of_sound(settings: Settings) -> Preprocessing:
 
 def for_schema(preprocessing: Preprocessing | None) -> Preprocessing | None:
     """Return a preprocessing as a schema keeps it: without the tokenizer, which is large and has a field of its own."""
-    return None if preprocessing is None else replace(preprocessing, tokenizer="")
+    return None if preprocessing is None else replace(preprocessing, tokenizer="", doubts=(), released=())

@@ -13,7 +13,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from mpitrain.data.text.chat_template import BadChat, Chat, Message
+from mpitrain.data.text.chat_template import REASONING, Chat, Message
+from mpitrain.data.text.sandbox import BadChat
 from mpitrain.data.wording import folded, shortened
 
 USUAL = {
@@ -30,14 +31,16 @@ USUAL = {
 }
 """The usual names of the columns, for each field of `ChatColumns`. The first that a table has is taken."""
 
+CALLING = ("function_call", "tool_call")  # roles of ShareGPT, whose content spells the call
 ROLES = {
     **dict.fromkeys(("user", "human", "prompter"), "user"),
-    **dict.fromkeys(("assistant", "gpt", "chatgpt", "bot", "model", "ai"), "assistant"),
+    **dict.fromkeys(("assistant", "gpt", "chatgpt", "bot", "model", "ai", *CALLING), "assistant"),
     **dict.fromkeys(("system", "developer"), "system"),
-    **dict.fromkeys(("tool", "function", "observation", "ipython"), "tool"),
+    **dict.fromkeys(("tool", "function", "observation", "ipython", "function_response", "tool_response"), "tool"),
 }
 ROLE_KEYS = ("role", "from", "speaker", "author")
 CONTENT_KEYS = ("content", "value", "text", "message", "parts")
+PART_KEYS = ("text", "value", "content")
 EXAMPLE = '{"role": "user", "content": "Hi"}'
 
 
@@ -47,7 +50,7 @@ class ChatColumns(NamedTuple):
     chat: str = ""  # all turns
     prompt: str = ""
     context: str = ""  # follows the prompt, after an empty line
-    answer: str = ""
+    answer: str = ""  # also to a chat that ends without one
     system: str = ""
     history: str = ""  # earlier pairs of prompt and answer
     tools: str = ""
@@ -60,15 +63,20 @@ class ChatColumns(NamedTuple):
             if field not in given:
                 given[field] = next((free.pop(name) for name in usual if name in free), "")
         if not (given["prompt"] and given["answer"]):
-            given |= {"prompt": "", "context": "", "answer": "", "history": ""}
+            given |= {"prompt": "", "context": "", "history": ""} | ({} if given["chat"] else {"answer": ""})
         return cls(**given)
 
 
-def chat_of(record: Mapping[str, Any], columns: ChatColumns, calls_tools: bool) -> Chat:
-    """Return the chat in a row. Raise `BadChat` if it is none. `calls_tools`: the template shows calls of tools."""
+def chat_of(record: Mapping[str, Any], columns: ChatColumns, appends_answer: bool = True) -> Chat:
+    """Return the chat in a row, with all answers that it might teach. Raise `BadChat` if it is none.
+
+    `appends_answer`: a chat that ends without an answer gets that of the column of answers.
+    """
     cells = {field: record.get(name) if name else None for field, name in columns._asdict().items()}
     if cells["chat"] not in (None, ""):
         before, learnt = [], _messages(cells["chat"], columns.chat)
+        if appends_answer and learnt and learnt[-1]["role"] != "assistant" and cells["answer"] not in (None, ""):
+            before, learnt = learnt, _turns(cells["answer"], columns.answer, "assistant")
     else:
         before = _history(cells["history"], columns.history) + _turns(cells["prompt"], columns.prompt, "user")
         learnt = _turns(cells["answer"], columns.answer, "assistant")
@@ -76,26 +84,39 @@ def chat_of(record: Mapping[str, Any], columns: ChatColumns, calls_tools: bool) 
             before[-1]["content"] = "\n\n".join(filter(None, (before[-1]["content"], context)))
         if not any(message["content"].strip() for message in before):
             return Chat([], [])
-        if learnt[: len(before)] == before:  # the answer repeats the prompt, as in some sets of preferences
-            learnt = learnt[len(before) :]
+    if learnt[: len(before)] == before:  # the answer repeats the prompt, as in some sets of preferences
+        learnt = learnt[len(before) :]
     system = _text(cells["system"], columns.system)
     if system.strip() and not any(message["role"] == "system" for message in before + learnt):
         before.insert(0, {"role": "system", "content": system})
     messages = before + learnt
-    answers = [
-        place
-        for place, message in enumerate(messages)
-        if place >= max(1, len(before))
-        and message["role"] == "assistant"
-        and message.get("weight") != 0
-        and (message["content"].strip() or (calls_tools and message.get("tool_calls")))
-    ]
-    return Chat(messages, answers, _parsed(cells["tools"]) or None)
+    answers = [place for place in range(max(1, len(before)), len(messages)) if messages[place]["role"] == "assistant"]
+    return Chat(messages, answers, parsed(cells["tools"]) or None)
 
 
-def _parsed(cell: Any) -> Any:
-    """Return the list that a cell spells in JSON, or in Python as pandas writes it; any other cell as it is."""
-    if isinstance(cell, str) and cell.lstrip().startswith("["):
+def with_plain_line_ends(chat: Chat) -> Chat:
+    """Return a chat without the carriage returns that Windows puts into the cells of a table."""
+    messages = [message | {"content": message["content"].replace("\r\n", "\n")} for message in chat.messages]
+    return chat._replace(messages=messages)
+
+
+def as_in_json(cell: Any) -> Any:
+    """Return a cell of Parquet as it was in JSON: without the nulls that give each object the keys of all others."""
+    if isinstance(cell, list) and cell and all(isinstance(pair, tuple) for pair in cell):  # a map
+        cell = dict(cell)
+    if isinstance(cell, dict):
+        return {key: as_in_json(value) for key, value in cell.items() if value is not None}
+    if isinstance(cell, list):
+        return [as_in_json(value) for value in cell]
+    return cell if cell is None or isinstance(cell, str | bytes | int | float) else str(cell)
+
+
+def parsed(cell: Any, begins: str | tuple[str, ...] = "[") -> Any:
+    """Return the list that a cell spells in JSON, or in Python as pandas writes it; any other cell as it is.
+
+    With "{" among `begins`, it may spell an object.
+    """
+    if isinstance(cell, str) and cell.lstrip().startswith(begins):
         for parse in (partial(json.loads, strict=False), _literal):
             try:
                 with warnings.catch_warnings(action="ignore"):  # of odd backslashes
@@ -111,7 +132,7 @@ def _literal(text: str) -> Any:
 
 def _has_messages(cell: Any) -> bool:
     """Return whether a cell holds a list of messages, or spells one. An answer may well be JSON of another kind."""
-    found = _parsed(cell)
+    found = parsed(cell)
     return isinstance(found, list) and any(isinstance(one, dict) and _role(one) for one in found)
 
 
@@ -124,7 +145,8 @@ def _key(message: Mapping[Any, Any], usual: Sequence[str]) -> Any:
     return next((keys[name] for name in usual if name in keys), None)
 
 
-def _shown(value: Any) -> str:
+def shown(value: Any) -> str:
+    """Return the beginning of a value in JSON, for a message."""
     return shortened(json.dumps(value, ensure_ascii=False, default=str), 50)
 
 
@@ -138,40 +160,62 @@ def _turns(cell: Any, name: str, role: str) -> list[Message]:
 
 
 def _history(cell: Any, name: str) -> list[Message]:
-    pairs = _parsed(cell) or []
+    pairs = parsed(cell) or []
     if _has_messages(pairs):
         return _messages(pairs, name)
     if not isinstance(pairs, list) or not all(isinstance(pair, list | tuple) and len(pair) == 2 for pair in pairs):
-        raise BadChat(f"{name} is {_shown(cell)}, expected a list of [prompt, answer]")
+        raise BadChat(f"{name} is {shown(cell)}, expected a list of [prompt, answer]")
     roles = ("user", "assistant")
     return [{"role": role, "content": _text(pair[at], name)} for pair in pairs for at, role in enumerate(roles)]
 
 
 def _messages(cell: Any, name: str) -> list[Message]:
-    found = _parsed(cell)
+    found = parsed(cell)
     if not isinstance(found, list):
-        raise BadChat(f"{name} is {_shown(cell)}, expected a list of messages such as {EXAMPLE}")
+        raise BadChat(f"{name} is {shown(cell)}, expected a list of messages such as {EXAMPLE}")
     return [_message(one, f"message {number} of {name}") for number, one in enumerate(found, 1)]
 
 
 def _message(found: Any, name: str) -> Message:
     if not isinstance(found, dict) or not (role_key := _key(found, ROLE_KEYS)):
-        raise BadChat(f"{name} is {_shown(found)}, expected one with a role, such as {EXAMPLE}")
+        raise BadChat(f"{name} is {shown(found)}, expected one with a role, such as {EXAMPLE}")
     role, content_key = _role(found), _key(found, CONTENT_KEYS)
     if role is None:
-        raise BadChat(f"{name} has the role {_shown(found[role_key])}, expected system, user, assistant or tool")
-    if content_key is None and not found.keys() & {"tool_calls", *CONTENT_KEYS}:
-        raise BadChat(f"{name} is {_shown(found)}, expected one with a content, such as {EXAMPLE}")
+        raise BadChat(f"{name} has the role {shown(found[role_key])}, expected system, user, assistant or tool")
+    if content_key is None and not found.keys() & {"tool_calls", "function_call", *REASONING, *CONTENT_KEYS}:
+        raise BadChat(f"{name} is {shown(found)}, expected one with a content, such as {EXAMPLE}")
     others = {key: value for key, value in found.items() if key not in (role_key, content_key) and value is not None}
-    return others | {"role": role, "content": _text(found.get(content_key), name)}
+    content = found.get(content_key)
+    if folded(str(found[role_key])) in CALLING:
+        others["function_call"] = True
+        content = json.dumps(content, ensure_ascii=False, default=str) if isinstance(content, dict) else content
+    elif isinstance(content, list) and (thoughts := [part for part in content if _is_reasoning(part)]):
+        content = [part for part in content if not _is_reasoning(part)]
+        others[REASONING[0]] = "".join(str(part.get(_key(part, (*REASONING, *PART_KEYS)), "")) for part in thoughts)
+    elif role == "tool" and isinstance(content, dict):
+        content = json.dumps(content, ensure_ascii=False, default=str)
+    return others | {"role": role, "content": _text(content, name)}
+
+
+def _is_reasoning(part: Any) -> bool:
+    """Return whether a part of a content is reasoning. One under the key "text" counts as text."""
+    return isinstance(part, dict) and part.get("type") in REASONING and part.get("text") is None
+
+
+def _part(part: Any) -> Any:
+    """Return the text in a part of a content; something else if it has none."""
+    if not isinstance(part, dict):
+        return part
+    is_text = part.get("text") is not None or str(part.get("type") or "text").endswith("text")
+    return part.get(_key(part, PART_KEYS)) if is_text else None
 
 
 def _text(cell: Any, name: str) -> str:
-    """Return a cell as text: also a number, or a list of parts that are all text. Windows' line ends become plain."""
+    """Return a cell as text: also a number, or a list of parts that are all text."""
     if isinstance(cell, list):
-        parts = [part.get("text") if isinstance(part, dict) else part for part in cell]
+        parts = [_part(part) for part in cell]
         if all(isinstance(part, str) for part in parts) and (len(cell) < 2 or isinstance(cell[0], dict)):
             cell = "".join(map(str, parts))
     if isinstance(cell, list | dict | bytes):
-        raise BadChat(f"{name} holds {_shown(cell)}, expected one text")
-    return "" if cell is None or cell != cell else str(cell).replace("\r\n", "\n")
+        raise BadChat(f"{name} holds {shown(cell)}, expected one text")
+    return "" if cell is None or cell != cell else str(cell)

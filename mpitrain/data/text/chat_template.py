@@ -1,31 +1,37 @@
-"""A chat as the tokens that a model was trained on, and which of them are answers.
+"""A chat as the tokens that a model gets when it is served, and which of them are answers.
 
     <|im_start|>user  Hi <|im_end|>  <|im_start|>assistant  Hello <|im_end|>
     the template's text of all turns before, and its prompt | the answer, up to its end token
 
-The template comes with the model, so it is a stranger's program. It runs in Jinja's sandbox, with the settings and the
-functions that transformers gives it.
+An answer is never searched for. It is what the template adds to its own prompt when it gets one more message, or what
+it marks as `generation`. What a template writes around a content is learnt from chats that have placeholders in it.
 """
 
 import json
-from collections.abc import Iterator, Sequence
-from datetime import datetime
-from functools import lru_cache
-from typing import Any, NamedTuple, NoReturn
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.data.loading.extras import library
+from mpitrain.data.text.sandbox import BadChat, Rendered, Template
 from mpitrain.data.text.tokenizer import ModelTokenizer
-from mpitrain.errors import UsageError
-from mpitrain.files import parsing
 
 Message = dict[str, Any]
 """One turn: its `role`, its `content`, and whatever else the file says of it."""
 
+Remark = Callable[[str], None]
+"""Takes what the user must hear of a chat, in words that follow "3 rows"."""
 
-class BadChat(Exception):
-    """What is wrong with one chat. Whoever catches it knows the file and the line."""
+ASKED, ANSWERED, NEXT = "7013580001", "7013580002", "7013580003"
+"""Placeholders for contents. Digits stay the same in capitals and in JSON."""
+
+REASONING = ("reasoning_content", "reasoning", "thinking", "thought")
+"""The keys under which a message may have its reasoning."""
+
+Span = tuple[int, int]
 
 
 class Chat(NamedTuple):
@@ -43,111 +49,274 @@ class Sample(NamedTuple):
     answers: np.ndarray
 
 
-class ChatTemplate:
-    """Turns chats into tokens, by the model's `template`. Without one, the turns before the answer are plain text."""
+class Ending(NamedTuple):
+    """How a template ends an answer."""
 
-    def __init__(self, template: str, tokenizer: ModelTokenizer):
-        self.tokenizer = tokenizer
-        self._compiled = _compiled(template) if template else None
+    closing: str  # follows the content, up to the end token
+    surplus: str  # follows that, and is not learnt: a line end, or the header of the next answer
+    missing: str  # the model's end token, if the template writes none
+
+
+def _ignore(remark: str) -> None:
+    """Drop a remark on a chat that is not the user's."""
+
+
+def turn(role: str, content: str, **more: Any) -> Message:
+    """Return a message."""
+    return {"role": role, "content": content, **more}
+
+
+class ChatTemplate:
+    """Turns chats into tokens by a template. `names` are the words in its code, such as the keys that it reads."""
+
+    def __init__(self, source: str, tokenizer: ModelTokenizer):
+        self.tokenizer, self._template = tokenizer, Template(source)
+        self.names = self._template.names
+        self.knows_thinking = "</think>" in source or "<think>" in source
+        self._shown: dict[str, bool] = {}
+
+    def _render(self, messages: Sequence[Message], tools: Any = None, prompt: bool = False) -> Rendered:
+        given = {"messages": list(messages), "tools": tools, "documents": None, "add_generation_prompt": prompt}
+        return self._template.render(self.tokenizer.named | given)
+
+    # What the template does, found by chats with placeholders.
+
+    def _probe(self, *later: Message, prompt: bool = False) -> str:
+        """Return the text of a question and the `later` turns; "" if the template refuses them, even with tools."""
+        for tools in (None, []):
+            with suppress(BadChat):
+                return self._render([turn("user", ASKED), *later], tools, prompt).text
+        return ""
+
+    def _call(self, arguments: Any) -> Message:
+        call = {"id": "a1b2c3d4e", "type": "function", "function": {"name": ANSWERED, "arguments": arguments}}
+        return turn("assistant", "", tool_calls=[call if "function" in self.names else call["function"]])
+
+    @cached_property
+    def shows_calls(self) -> bool:
+        """Whether the calls of tools become text."""
+        return "tool_calls" in self.names or ANSWERED in self._probe(self._call({}))
+
+    @cached_property
+    def takes_text_arguments(self) -> bool:
+        """Whether the arguments of a call may be JSON in a string."""
+        text = json.dumps({"a": NEXT})
+        return text in self._probe(self._call(text))
+
+    @cached_property
+    def takes_object_arguments(self) -> bool:
+        """Whether they may be an object."""
+        return NEXT in self._probe(self._call({"a": NEXT}))
+
+    def shows_role(self, role: str) -> bool:
+        """Return False if the template leaves the messages of a role out."""
+        if role not in self._shown:
+            messages = [turn(role, NEXT), turn("user", ASKED)]
+            if role != "system":
+                messages = [turn("user", ASKED), self._call({}), turn(role, NEXT, tool_call_id="a1b2c3d4e")]
+            try:
+                self._shown[role] = NEXT in self._render(messages, prompt=True).text
+            except BadChat:  # the user hears of it, if the template refuses the real chat, too
+                self._shown[role] = True
+        return self._shown[role]
+
+    @cached_property
+    def _openings(self) -> tuple[str, str]:
+        """What the prompt has at its end, and what stands before a stored answer, without what both begin with."""
+        prompt = self._probe(prompt=True).rpartition(ASKED)[2]
+        stored = self._probe(turn("assistant", ANSWERED)).rpartition(ASKED)[2].partition(ANSWERED)[0]
+        shared = _shared(prompt, stored)
+        if shared not in (prompt, stored):  # <think> and <answer> share no tag
+            shared = re.sub(r"[<\[][^\s>\]]*\Z", "", shared)
+        return prompt[len(shared) :], stored[len(shared) :]
+
+    @cached_property
+    def _ending(self) -> Ending:
+        answer, tokenizer = turn("assistant", ANSWERED), self.tokenizer
+        head, _, last = self._probe(answer).rpartition(ANSWERED)
+        last = last if head else ""
+        between = self._probe(answer, turn("user", NEXT), prompt=True).rpartition(ANSWERED)[2].partition(NEXT)[0]
+        always = _shared(last, between) if between else last  # whether a turn follows or not
+        header = head.rpartition(ASKED)[2]
+        for text, tokens in (
+            (always, [tokenizer.end_text]),
+            (always, tokenizer.special_texts),
+            (last, [tokenizer.end_text]),
+            (last, [token for token in tokenizer.special_texts if token not in header]),
+        ):
+            if found := [(text.index(token), -len(token)) for token in tokens if token.strip() and token in text]:
+                stop = min(found)[0] - min(found)[1]
+                return Ending(last[:stop], last[stop:], "")
+        if always != last:
+            always = re.sub(r"\S+\s*\Z", "", always)  # such as the "### " of the next header
+        if always.rstrip().endswith(tokenizer.added_texts):
+            return Ending(always.rstrip(), last[len(always.rstrip()) :], "")
+        return Ending(always, last[len(always) :], tokenizer.end_text)
+
+    def end_ids(self) -> set[int]:
+        """Return the tokens that end an answer, and a call of a tool."""
+        ends = set()
+        for answer in (turn("assistant", ANSWERED), *([self._call({})] if self.shows_calls else [])):
+            with suppress(BadChat):
+                chat = Chat([turn("user", ASKED), answer], [1])
+                ends |= {int(sample.ids[-1]) for sample in self.samples(chat) if len(sample.ids)}
+        return ends & {*self.tokenizer.added_ids, *self.tokenizer.end.tolist()}
+
+    # Prompts and samples.
 
     def prompt(self, messages: Sequence[Message]) -> np.ndarray:
-        """Return the ids after which the model is to answer these turns."""
-        if self._compiled is not None:
-            return self._encode(self._render(messages, None, prompt=True))
-        text = "\n\n".join(message["content"] for message in messages)
-        return np.concatenate([self.tokenizer.begin, self._encode(text)])
+        """Return the ids that stand before the answer to these turns in a sample.
 
-    def samples(self, chat: Chat) -> Iterator[Sample]:
-        """Yield a chat as one sample, which ends with its last answer.
+        A space at the prompt's end is omitted if the tokenizer joins it to the next word: the answer begins with it.
+        """
+        text = self._prompt_text(messages, None)
+        if not text[-1:].isspace():
+            return self._encode(text)
+        ids = self._encode(f"{text}the")
+        return ids[: self._tokens_in(text, ids)[0]]
+
+    def _prompt_text(self, messages: Sequence[Message], tools: Any) -> str:
+        """Return the template's prompt, without words of an answer that it has begun: another cannot follow them."""
+        text, (opened, _) = self._render(messages, tools, prompt=True).text, self._openings
+        return text.removesuffix(opened) if opened[-1:].isalnum() else text
+
+    def samples(self, chat: Chat, remark: Remark = _ignore, check: Callable[[str], None] = _ignore) -> Iterator[Sample]:
+        """Yield a chat as one sample, which ends with its last answer. `check` sees each text before the tokenizer.
 
         Some templates rewrite earlier turns when one more follows, to drop their reasoning for example. Then there is
         a sample for each answer, so that the model learns it after the text that it will really see.
         """
-        if self._compiled is None:
-            prompt = self.prompt(chat.messages[:-1])
-            ids = np.concatenate([prompt, self._encode(chat.messages[-1]["content"]), self.tokenizer.end])
-            yield Sample(ids, np.arange(len(ids)) >= len(prompt))
-            return
-        text, spans = "", list[tuple[int, int]]()
+        text, spans = "", list[Span]()
         for place in chat.answers:
-            longer, start = self._with_answer(chat, place)
+            longer, more = self._with_answer(chat, place, remark)
+            check(longer)
             if not longer.startswith(text):
                 yield self._sample(text, spans)
                 spans = []
             text = longer
-            spans.append((start, len(text)))
+            spans += more
         yield self._sample(text, spans)
 
-    def _with_answer(self, chat: Chat, place: int) -> tuple[str, int]:
-        """Return the text of a chat up to the end token of the answer at `place`, and where that answer begins."""
-        prompt = self._render(chat.messages[:place], chat.tools, prompt=True)
-        text = self._render(chat.messages[: place + 1], chat.tools, prompt=False)
-        start = len(prompt) if text.startswith(prompt) else text.rfind(chat.messages[place]["content"].strip())
-        if not 0 <= start < len(text):
+    def _with_answer(self, chat: Chat, place: int, remark: Remark) -> tuple[str, list[Span]]:
+        """Return the prompt for the answer at `place`, followed by that answer; and the parts that have a loss."""
+        before, message = chat.messages[:place], chat.messages[place]
+        prompt = self._prompt_text(before, chat.tools)
+        text, marks = self._render([*before, message], chat.tools)
+        answer, content = text[len(prompt) :], _squeezed(message["content"])
+        if not (text.startswith(prompt) and content in _squeezed(answer)):
+            rebuilt = self._rebuilt(chat, place, prompt, text, remark)
+            answer, marks = rebuilt, marks if prompt + rebuilt == text else []
+        if not answer.strip():
             raise BadChat(f"the model's chat template leaves out message {place + 1}, expected it to show each answer")
-        if text.rstrip().endswith(self.tokenizer.special_texts):
-            return text.rstrip(), start
-        end = self.tokenizer.special.get("eos_token", "")
-        if end and (found := text.rfind(end, start)) >= 0:  # the template begins the next turn at once
-            return text[: found + len(end)], start
-        return text + end, start
+        for key in REASONING:
+            if isinstance(message.get(key), str) and _squeezed(message[key]) not in _squeezed(answer):
+                remark(f"with {key} that the model's chat template leaves out")
+        _, surplus, missing = self._ending
+        ended = prompt + (answer.removesuffix(surplus) if answer.endswith(surplus) else answer.rstrip())
+        if missing and not ended.endswith(missing):
+            ended += missing
+        spans = [(start, stop) for start, stop in marks if stop > len(prompt)] or [(len(prompt), len(ended))]
+        if spans[-1][1] > len(ended) and not missing:
+            return text[: spans[-1][1]], spans
+        return ended, [*spans[:-1], (spans[-1][0], len(ended))]  # also if the marks forget the end token
 
-    def _sample(self, text: str, spans: Sequence[tuple[int, int]]) -> Sample:
+    def _rebuilt(self, chat: Chat, place: int, prompt: str, text: str, remark: Remark) -> str:
+        """Return an answer, where `text` does not continue the prompt with all of it. Some templates drop reasoning."""
+        message, (opened, stored) = chat.messages[place], self._openings
+        blank = self._render([*chat.messages[:place], message | {"content": ANSWERED}], chat.tools).text
+        head, shows_content, tail = blank.rpartition(ANSWERED)
+        if not shows_content:
+            if not (message.get("tool_calls") and text.startswith(prompt.removesuffix(opened))):
+                return ""
+            if message["content"].strip():
+                remark("with text beside a call of a tool, which the model's chat template leaves out")
+            return text[len(prompt if text.startswith(prompt) else prompt.removesuffix(opened)) :]
+        whole, start = _squeezed(message["content"]), len(_shared(text, head))
+        shown = _squeezed(text[start:].removesuffix(tail))
+        if len(shown) < len(whole) and (whole.endswith(shown) or whole.startswith(shown)):
+            answer = message["content"] + tail
+        elif text.startswith(prompt):
+            if len(shown) < len(whole):
+                remark("with an answer that the model's chat template shortens")
+            return text[len(prompt) :]
+        elif not opened.strip() or (stored.lstrip().startswith("</") and "</" not in opened):  # it closes a <think>
+            answer = text[min(start, len(head.removesuffix(stored))) :]
+        else:
+            answer = text[start:]
+        if not opened.strip():
+            return answer
+        if answer.lstrip().startswith(opened.strip()):  # the prompt has written <think> already
+            return answer.lstrip().removeprefix(opened.strip()).removeprefix(opened[len(opened.rstrip()) :])
+        if "<think>" in opened and "</think>" not in opened + answer:
+            remark(
+                "without reasoning, though the model's prompt ends with <think>: the answer is learnt right after it"
+            )
+        return answer
+
+    def _sample(self, text: str, spans: Sequence[Span]) -> Sample:
         ids = self._encode(text)
-
-        def tokens_before(place: int) -> int:
-            some = ids if place == len(text) else self._encode(text[:place])[: len(ids)]
-            differing = np.flatnonzero(some != ids[: len(some)])  # a token may reach across the place
-            return int(differing[0]) if len(differing) else len(some)
-
         answers = np.zeros(len(ids), bool)
+        origin = skipped = 0  # a character and its token, before which the text need not be encoded again
+
+        def tokens_before(place: int) -> tuple[int, bool]:
+            if place == len(text):
+                return len(ids), False
+            count, across = self._tokens_in(text[origin:place], ids[skipped:])
+            if count or not origin:
+                return skipped + count, across
+            return self._tokens_in(text[:place], ids)
+
         for start, stop in spans:
-            answers[tokens_before(start) : tokens_before(stop)] = True
+            first, (last, across) = tokens_before(start)[0], tokens_before(stop)
+            answers[first : last + across] = True
+            end = self.tokenizer.added_ids.get(int(ids[last - 1]), "") if last and not across else ""
+            if end and text.endswith(end, 0, stop):
+                origin, skipped = stop - len(end), last - 1
         return Sample(ids, answers)
+
+    def _tokens_in(self, text: str, ids: np.ndarray) -> tuple[int, bool]:
+        """Return how many of `ids`, those of a longer text, lie within `text`; and whether the next begins in it."""
+        own, decode = self._encode(text), self.tokenizer.decode
+        differing = np.flatnonzero(own[: len(ids)] != ids[: len(own)])
+        same = count = int(differing[0]) if len(differing) else min(len(own), len(ids))
+        if same == len(own):
+            return same, False
+        rest = decode(own[same:].tolist())  # such as two line ends, which are one token only at the end of a text
+        while count < len(ids) and rest.startswith(decode(ids[same : count + 1].tolist())):
+            count += 1
+        return count, count == same or decode(ids[same:count].tolist()) != rest
 
     def _encode(self, text: str) -> np.ndarray:
         return self.tokenizer.encode([text])[0]
 
-    def _render(self, messages: Sequence[Message], tools: Any, prompt: bool) -> str:
-        assert self._compiled is not None
-        given = {"messages": list(messages), "tools": tools, "documents": None, "add_generation_prompt": prompt}
-        try:
-            return str(self._compiled.render(given | self.tokenizer.special))
-        except Exception as fault:  # a template can raise anything
-            raise BadChat(
-                f"the model's chat template refuses it ({str(fault)[:200] or type(fault).__name__}), expected a chat "
-                f"that it takes"
-            ) from None
+
+def _shared(one: str, other: str) -> str:
+    """Return the longest text with which both begin."""
+    if one.startswith(other):
+        return other
+    return one[: next((at for at, pair in enumerate(zip(one, other, strict=False)) if pair[0] != pair[1]), len(one))]
 
 
-@lru_cache(maxsize=4)
-def _compiled(template: str) -> Any:
-    sandbox, extensions = (library(f"jinja2.{name}", "the model's chat template") for name in ("sandbox", "ext"))
-
-    class Generation(extensions.Extension):  # type: ignore[name-defined]
-        """The tag with which some templates mark answers. It adds nothing to the text."""
-
-        tags = frozenset(["generation"])
-
-        def parse(self, parser: Any) -> Any:
-            next(parser.stream)
-            return parser.parse_statements(("name:endgeneration",), drop_needle=True)
-
-    environment = sandbox.ImmutableSandboxedEnvironment(
-        trim_blocks=True, lstrip_blocks=True, extensions=[Generation, extensions.loopcontrols]
-    )
-    environment.filters["tojson"] = _to_json
-    environment.globals |= {"raise_exception": _refuse, "strftime_now": lambda form: datetime.now().strftime(form)}
-    with parsing("the model's chat template is broken", "expected one in Jinja; fetch the model again", Exception):
-        return environment.from_string(template)
+def _squeezed(text: str) -> str:
+    return "".join(text.split())
 
 
-def _to_json(
-    value: Any, ensure_ascii: bool = False, indent: Any = None, separators: Any = None, sort_keys: bool = False
-) -> str:
-    """Return JSON for a template. Jinja's own filter is made for HTML, and would escape < and >."""
-    return json.dumps(value, ensure_ascii=ensure_ascii, indent=indent, separators=separators, sort_keys=sort_keys)
+def plain_prompt(messages: Sequence[Message]) -> str:
+    """Return the turns before an answer as one text, for a model without a template."""
+    return "\n\n".join(message["content"] for message in messages)
 
 
-def _refuse(message: str) -> NoReturn:
-    raise UsageError(message)
+def plain_sample(chat: Chat, tokenizer: ModelTokenizer) -> Sample:
+    """Return a pair for a model without a template: prompt, answer and end token, with nothing between them.
+
+    The prompt has the ids that it has alone. The answer gets no space before it, as a text of its own may.
+    """
+    prompt, answer = plain_prompt(chat.messages[:-1]), chat.messages[-1]["content"]
+    first = np.concatenate([tokenizer.begin, *tokenizer.encode([prompt])])
+    for before in (prompt, ".", "\n", ""):  # the first text whose last token the answer leaves alone
+        alone, both = tokenizer.encode([before, before + answer])
+        ends_there = before[-1:].isspace() or answer[:1].isspace() or tokenizer.decode(alone[-1:].tolist()) in before
+        if ends_there and np.array_equal(alone, both[: len(alone)]):
+            break
+    ids = np.concatenate([first, both[len(alone) :], tokenizer.end])
+    return Sample(ids, np.arange(len(ids)) >= len(first))

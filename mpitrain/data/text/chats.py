@@ -4,32 +4,39 @@
     inputs    <user> Hi <end> <assistant> Hello  pad  pad
     targets     -     -   -      Hello    <end>   -    -
 
-`chat_records.py` knows how they are stored, and `chat_template.py` how they become tokens. The cache has the tokens of
-all samples in a row, uncut, with the highest bit set in those of answers.
+`chat_records.py` knows how they are stored, `chat_checks.py` fits them to the model's template, and `chat_template.py`
+turns them into tokens. The cache has the tokens of all samples in a row, uncut, with the highest bit set in those of
+answers.
 """
 
 import re
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from itertools import islice
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
 
+from mpitrain.budget import check_room
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.holdout import Chosen, Subset, by_class
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.batch import IGNORED, Batch
-from mpitrain.data.samples.preprocessing import for_schema
+from mpitrain.data.samples.preprocessing import Preprocessing, for_schema
 from mpitrain.data.samples.protocols import Indices, Rows, SampleKind, in_files
 from mpitrain.data.samples.report import Report
 from mpitrain.data.samples.schema import Column, Schema
-from mpitrain.data.text.chat_records import ChatColumns, chat_of
-from mpitrain.data.text.chat_template import BadChat, Chat, ChatTemplate, Sample
+from mpitrain.data.text.chat_checks import checked
+from mpitrain.data.text.chat_records import ChatColumns, as_in_json, chat_of, with_plain_line_ends
+from mpitrain.data.text.chat_template import Chat, ChatTemplate, Remark, Sample, plain_sample, turn
 from mpitrain.data.text.corpus import identity_of, join_scratch
+from mpitrain.data.text.old_chats import OldChats
+from mpitrain.data.text.sandbox import BadChat
 from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_for, tokenizer_of
+from mpitrain.data.text.whole_text import longest_text
 from mpitrain.data.wording import counted, find_name, listed
 from mpitrain.errors import UsageError
+from mpitrain.old_rules import rules_of
 
 if TYPE_CHECKING:
     from mpitrain.data.readers.tables.source import TableFile
@@ -38,6 +45,8 @@ if TYPE_CHECKING:
 LONGEST = 1024  # tokens of a sample, unless --sequence asks for another length
 ANSWER = 1 << 31
 LOOKED_AT = 20  # rows, to see whether a column holds messages
+MOST_REMARKS = 10  # different ones
+TOKENIZING = 100  # bytes of memory that a tokenizer needs for a character
 
 
 @dataclass(frozen=True, eq=False)
@@ -48,6 +57,7 @@ class Chats:
     tokens: np.ndarray
     train: Rows
     test: Rows
+    length: int  # of a sample, with its padding
     padding: int
     schema: Schema
     report: Report
@@ -58,7 +68,7 @@ class Chats:
     @property
     def shape(self) -> tuple[int, ...]:
         """The number of tokens in a sample, with its padding."""
-        return self.schema.shape
+        return (self.length,)
 
     @property
     def classes(self) -> int:
@@ -137,6 +147,10 @@ def chat_columns(table: "Table") -> ChatColumns | None:
     columns = ChatColumns.among(names, **given | ({"prompt": ""} if request.options.inputs else {}))
     if columns.chat and not request.once(lambda: _holds_lists(table.source, columns.chat)):
         columns = ChatColumns() if inputs else ChatColumns.among(names, chat="")
+    if not (columns.chat or columns.prompt or inputs) and request.rules.tokenizes_as_transformers:
+        chosen = find_name("chosen", names)  # of preferences whose prompt is part of each chat
+        if chosen and request.once(lambda: _holds_lists(table.source, chosen)):
+            columns = ChatColumns.among(names, chat=chosen)
     if columns.chat or columns.prompt:
         return columns
     if schema is not None:
@@ -160,83 +174,136 @@ def read_chats(table: "Table", columns: ChatColumns) -> Chats:
     assert preprocessing is not None and isinstance(tokenizer, ModelTokenizer)
     what = "chats" if columns.chat else "pairs"
     request.format = f"{what if columns.chat else 'pairs of prompt and answer'} in {request.format}"
-    most = request.schema.shape[0] if request.schema else request.sequence(LONGEST)
-    if unused := [name for name in table.names if name not in columns and not table.is_index(name)]:
-        request.note(
-            f"the {what} are in {listed(filter(None, columns))}; not used: {listed(unused)}; --inputs and --target "
-            f"choose other columns"
-        )
+    most = longest_text(request, LONGEST)
+    if not request.rules.tokenizes_as_transformers:
+        preprocessing = preprocessing.as_released()
+    elif request.schema is None:
+        preprocessing = replace(preprocessing, cut=request.options.sequence or max(most, preprocessing.longest))
+        if request.options.tokenizer is not None:  # one file, without settings that name its special tokens
+            tokenizer.named |= tokenizer.special
+            preprocessing = replace(preprocessing, special_tokens=tuple(tokenizer.named.items()))
     files = [
         [str(source.path.relative_to(request.path)), source.format, source.names, held] for source, held in table.files
     ]
     options = request.options.encoding, request.options.header
-    identity = ["chats", files, columns, identity_of(tokenizer), preprocessing.template, options]
-    entry = request.prepared(identity, lambda draft: _tokenize(table, columns, tokenizer, draft))
+    templates = preprocessing.template, preprocessing.tool_template, tokenizer.named
+    identity = ["chats", files, columns, identity_of(tokenizer), templates, options]
+    entry = request.prepared(identity, lambda draft: _tokenize(table, columns, preprocessing, tokenizer, draft))
     spans, kept = _fitting(request, entry.arrays["lengths"].reshape(-1, 2), most, tokenizer.longest)
     train, test, how = _split(request, [identity, most], spans[kept], int(kept[: entry.about].sum()))
+    length = int((spans[kept, 1] - spans[kept, 0]).max()) - 1
     schema = request.schema or Schema(
         kind="text",
-        shape=(int((spans[kept, 1] - spans[kept, 0]).max()) - 1,),
+        shape=(length,),
         columns=tuple(Column(name, "text") for name in ([columns.chat] if columns.chat else columns[1:3]) if name),
         targets=() if columns.chat else (columns.answer,),
         vocabulary=tokenizer.vocabulary,
         tokenizer=tokenizer.definition,
         preprocessing=for_schema(preprocessing),
         dialogue=what,
+        edition=request.rules.edition,
     )
-    return Chats(request.name, entry.arrays["tokens"], train, test, tokenizer.padding, schema, request.report(how))
+    length, tokens = max(length, schema.shape[0]), entry.arrays["tokens"]
+    return Chats(request.name, tokens, train, test, length, tokenizer.padding, schema, request.report(how))
 
 
-def _tokenize(table: "Table", columns: ChatColumns, tokenizer: ModelTokenizer, draft: Draft) -> int:
+class _Encoder:
+    """Turns the rows of a table into samples, by the rules of a request."""
+
+    def __init__(self, request: Request, preprocessing: Preprocessing, tokenizer: ModelTokenizer):
+        self._request, self._tokenizer, self._has_template = request, tokenizer, bool(preprocessing.template)
+        self._old = None if request.rules.tokenizes_as_transformers else OldChats(preprocessing.template, tokenizer)
+        sources = ("", "") if self._old else (preprocessing.template, preprocessing.tool_template)
+        self._template, self._for_tools = (ChatTemplate(text, tokenizer) if text else None for text in sources)
+
+    def chat(self, record: dict[str, Any], columns: ChatColumns, format: str) -> Chat:
+        """Return the chat in a row of a file of this `format`."""
+        if format == "Parquet" and not self._old:
+            record = {name: as_in_json(cell) for name, cell in record.items()}
+        chat = chat_of(record, columns, appends_answer=not self._old)
+        if not self._has_template and (
+            record.get(columns.chat) or sum(one["role"] != "system" for one in chat.messages) > 2
+        ):
+            raise UsageError(
+                f"{self._request.path}: chats, but the model has no chat template; expected pairs such as "
+                f'{{"prompt": ..., "completion": ...}}, or a model for chats, whose name often ends in Instruct'
+            )
+        return with_plain_line_ends(chat) if self._old or not format.startswith(("JSON", "Parquet")) else chat
+
+    def samples(self, chat: Chat, remark: Remark) -> Iterable[Sample]:
+        """Return the samples of a chat."""
+        if self._old:
+            return self._old.samples(chat)
+        template = (chat.tools and self._for_tools) or self._template
+        chat = checked(chat, template, remark)
+        if not chat.answers:
+            return []
+        if template is not None:
+            return template.samples(chat, remark, self._check)
+        self._check("".join(message["content"] for message in chat.messages))
+        return [plain_sample(chat, self._tokenizer)]
+
+    def _check(self, text: str) -> None:
+        if len(text) > 1 << 16:
+            check_room(self._request.path, TOKENIZING * len(text))
+
+
+def _tokenize(
+    table: "Table", columns: ChatColumns, preprocessing: Preprocessing, tokenizer: ModelTokenizer, draft: Draft
+) -> int:
     """Write the tokens of all samples, and for each its length and that of its first prompt.
 
     Return how many samples are from files to train on.
     """
-    request = table.request
-    assert request.preprocessing is not None
-    text = request.preprocessing.template
-    template = ChatTemplate(text, tokenizer)
+    request, encoder = table.request, _Encoder(table.request, preprocessing, tokenizer)
     tasks = [(source, task, held) for source, held in table.files for task in range(source.tasks)]
-
-    def samples_of(record: dict[str, Any], own: ChatColumns) -> list[Sample]:
-        chat = chat_of(record, own, "tool_calls" in text)
-        if not text and (record.get(own.chat) or sum(one["role"] != "system" for one in chat.messages) > 2):
-            raise UsageError(
-                f"{request.path}: chats, but the model has no chat template; expected pairs such as "
-                f'{{"prompt": ..., "completion": ...}}, or a model for chats, whose name often ends in Instruct'
-            )
-        return [one for one in template.samples(chat) if one.answers[1:].any()] if chat.answers else []
+    unanswered = "without a prompt and its answer left out"
 
     def encode(number: int) -> dict[str, Any]:
         source, task, _ = tasks[number]
         own = _columns_in(table, source, columns)
-        found: dict[str, Any] = {"tokens": 0, "samples": 0, "unanswered": 0, "first": ""}
+        found: dict[str, Any] = {"tokens": 0, "samples": 0, "remarks": {}, "answered": False}
         with draft.writing():
             tokens, lengths = ((draft.scratch / f"{number}{ending}").open("wb") for ending in ("", ".lengths"))
         with tokens, lengths:
             for record, place in source.records(task, [name for name in own if name]):
+                remarks, before = dict[str, None](), found["samples"]
                 try:
-                    samples = samples_of(record, own)
-                except BadChat as fault:
-                    raise UsageError(f"{source.path}: {place()}: {fault}; mend or remove it") from None
-                if not samples:
-                    found["unanswered"] += 1
-                    found["first"] = found["first"] or f"{place()} of {source.path.name}"
-                for ids, answers in samples:
-                    with draft.writing():
-                        tokens.write((ids | answers.astype(np.uint32) * np.uint32(ANSWER)).tobytes())
-                        lengths.write(np.array([len(ids), 1 + answers[1:].argmax()], np.int64).tobytes())
-                    found["tokens"] += len(ids)
-                    found["samples"] += 1
+                    chat = encoder.chat(record, own, source.format)
+                    for ids, answers in encoder.samples(chat, remarks.setdefault):
+                        if answers[1:].any():
+                            with draft.writing():
+                                tokens.write((ids | answers.astype(np.uint32) * np.uint32(ANSWER)).tobytes())
+                                lengths.write(np.array([len(ids), 1 + answers[1:].argmax()], np.int64).tobytes())
+                            found["tokens"] += len(ids)
+                            found["samples"] += 1
+                except (BadChat, RecursionError) as fault:
+                    why = fault if isinstance(fault, BadChat) else "brackets are nested too deeply"
+                    raise UsageError(f"{source.path}: {place()}: {why}; mend or remove it") from None
+                if own.chat and own.answer and not (own.prompt or found["answered"]):
+                    found["answered"] = chat != encoder.chat(record, own._replace(answer=""), source.format)
+                for remark in [*remarks, *([unanswered] if found["samples"] == before else [])]:
+                    if remark in found["remarks"]:
+                        found["remarks"][remark][0] += 1
+                    elif len(found["remarks"]) < MOST_REMARKS or remark == unanswered:
+                        found["remarks"][remark] = [1, f"{place()} of {source.path.name}"]
         return found
 
     found = request.team.map("encoding the chats", encode, range(len(tasks)))
     if not any(one["samples"] for one in found):
         expected = 'a message of the role "assistant" after a prompt' if columns.chat else f"text in {columns.answer}"
-        raise UsageError(f"{request.path}: no prompt has an answer, expected {expected}")
-    if unanswered := sum(one["unanswered"] for one in found):
-        first = next(one["first"] for one in found if one["first"])
-        request.note(f"{counted(unanswered, 'row')} without a prompt and its answer left out; the first is {first}")
+        why = "".join(f"; there are rows {remark}" for remark in found[0]["remarks"] if remark != unanswered)
+        raise UsageError(f"{request.path}: no prompt has an answer, expected {expected}{why}")
+    check_room(request.path, 4 * sum(one["tokens"] for one in found), on_disk=True)
+    used = columns if columns.prompt or any(one["answered"] for one in found) else columns._replace(answer="")
+    if unused := [name for name in table.names if name not in used and not table.is_index(name)]:
+        request.note(
+            f"the {'chats' if columns.chat else 'pairs'} are in {listed(filter(None, used))}; not used: "
+            f"{listed(unused)}; --inputs and --target choose other columns"
+        )
+    for remark in islice({remark: None for one in found for remark in one["remarks"]}, 2 * MOST_REMARKS):
+        some = [one["remarks"][remark] for one in found if remark in one["remarks"]]
+        request.note(f"{counted(sum(count for count, _ in some), 'row')} {remark}; the first is {some[0][1]}")
     join_scratch(draft, "tokens", np.uint32, [one["tokens"] for one in found])
     join_scratch(draft, "lengths", np.int64, [2 * one["samples"] for one in found], ".lengths")
     return sum(one["samples"] for one, (_, _, held) in zip(found, tasks, strict=True) if not held)
@@ -300,10 +367,11 @@ def prompt_ids(schema: Schema, prompt: str) -> list[int]:
     plain text, after the token that begins a text if the tokenizer adds one. Raise `UsageError` without a tokenizer.
     """
     tokenizer = tokenizer_of(schema)
-    if not is_dialogue(schema):
+    template = _template_of(schema, tokenizer)
+    if template is None:
         return [*tokenizer.begin.tolist(), *tokenizer.encode([prompt])[0].tolist()]
     try:
-        return list(_template_of(schema, tokenizer).prompt([{"role": "user", "content": prompt}]).tolist())
+        return list(template.prompt([turn("user", prompt)]).tolist())
     except BadChat as fault:
         raise UsageError(f"--prompt: {fault}") from None
 
@@ -311,20 +379,20 @@ def prompt_ids(schema: Schema, prompt: str) -> list[int]:
 def end_ids(schema: Schema) -> set[int]:
     """Return the tokens with which a run's model ends a text or an answer."""
     tokenizer = tokenizer_of(schema)
-    ends = (
-        {int(tokenizer.end[-1])}
-        if isinstance(tokenizer, ModelTokenizer) and "eos_token" in tokenizer.special
-        else set()
-    )
-    if is_dialogue(schema):
-        chat = Chat([{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}], [1])
-        try:
-            ends |= {int(sample.ids[-1]) for sample in _template_of(schema, tokenizer).samples(chat)}
-        except BadChat as fault:
-            raise UsageError(f"--prompt: {fault}") from None
-    return ends
+    template = _template_of(schema, tokenizer)
+    has_end = isinstance(tokenizer, ModelTokenizer) and (tokenizer.end_text or (schema.dialogue and not template))
+    ends = set(tokenizer.end[-1:].tolist() if has_end else ())
+    try:
+        return ends | (template.end_ids() if template else set())
+    except BadChat as fault:
+        raise UsageError(f"--prompt: {fault}") from None
 
 
-def _template_of(schema: Schema, tokenizer: object) -> ChatTemplate:
+def _template_of(schema: Schema, tokenizer: object) -> ChatTemplate | OldChats | None:
+    """Return what has turned a run's chats into tokens; None if it was trained on plain text."""
+    if not is_dialogue(schema):
+        return None
     assert schema.preprocessing is not None and isinstance(tokenizer, ModelTokenizer)
-    return ChatTemplate(schema.preprocessing.template, tokenizer)
+    if not rules_of(schema.edition, by_name=False).tokenizes_as_transformers:
+        return OldChats(schema.preprocessing.template, tokenizer)
+    return ChatTemplate(schema.preprocessing.template, tokenizer) if schema.preprocessing.template else None

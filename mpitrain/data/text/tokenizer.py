@@ -3,6 +3,7 @@
 import json
 import os
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import takewhile
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -29,7 +30,7 @@ USUAL = {
     "sep_token": ("[SEP]",),
     "mask_token": ("[MASK]", "<mask>"),
 }
-"""The special tokens of a published model whose files do not name them."""
+"""The special tokens of a published model whose files say nothing of them. No chat template gets these."""
 
 
 class Bytes:
@@ -98,24 +99,39 @@ class Frame(NamedTuple):
 
 
 class ModelTokenizer(Tokenizer):
-    """The tokenizer of a published model: it knows the model's special tokens, and how many ids the model has."""
+    """The tokenizer of a published model: it knows the model's special tokens, and how many ids the model has.
+
+    The model's table grows to the tokenizer's size, unless its `rows` are fixed already.
+
+    Attributes:
+        named: the special tokens that the settings name, by names such as "eos_token".
+        special: those of `USUAL`: the named one, or else a usual one if the settings say nothing.
+        added_ids: the text of each token that is never split, by its id.
+    """
 
     known = 0  # ids that the tokenizer has; `vocabulary` is the number that the model has
 
-    def __init__(self, definition: str, where: str, preprocessing: Preprocessing):
+    def __init__(self, definition: str, where: str, preprocessing: Preprocessing, rows: int = 0):
         super().__init__(definition, where)
-        self.known, self.vocabulary = self.vocabulary, preprocessing.vocabulary or self.vocabulary
+        self.known, self.vocabulary = self.vocabulary, rows or max(preprocessing.vocabulary, self.vocabulary)
         self.longest, self.settings = preprocessing.longest, repr((preprocessing.takes, self.vocabulary))
-        named = dict(preprocessing.special_tokens)
+        self.token_types = preprocessing.token_types
+        given = dict(preprocessing.special_tokens)
+        self.named = {name: token for name, token in given.items() if token and self._id(token) is not None}
+        given |= {"eos_token": preprocessing.end_token} if preprocessing.end_token else {}
         self.special = {
             name: found[0]
             for name, usual in USUAL.items()
-            if (found := [one for one in (named.get(name), *usual) if one and self._id(one) is not None])
+            if given.get(name) != ""
+            and (found := [one for one in (given.get(name), *usual) if one and self._id(one) is not None])
         }
         content = json.loads(definition)
-        marked = [token["content"] for token in content.get("added_tokens") or () if token.get("special")]
+        added = content.get("added_tokens") or ()
+        marked = [token["content"] for token in added if token.get("special")]
         self.special_texts = tuple(filter(None, dict.fromkeys([*marked, *self.special.values()])))
         self.special_ids = [number for token in self.special_texts if (number := self._id(token)) is not None]
+        self.added_texts = tuple(token["content"] for token in added if token["content"].strip())
+        self.added_ids = {number: token for token in self.added_texts if (number := self._id(token)) is not None}
         with parsing(f"{where}: a post_processor that is not supported", "expected a template", LookupError):
             self._frames = self._frames_of(content.get("post_processor"), preprocessing.takes == "whole text")
         for frame in self._frames:
@@ -125,9 +141,12 @@ class ModelTokenizer(Tokenizer):
             self.begin = np.array([number for piece in before for number in np.ravel(piece)], self.dtype)
         if "eos_token" in self.special:
             self.end = np.array([self.id_of("eos_token")], self.dtype)
+        elif given.get("eos_token") == "" and preprocessing.takes == "next token":
+            self.end = self.encode(["\n"])[0]
+        self.end_text = self.special.get("eos_token", "")
         pads = [self._id(self.special[name]) for name in ("pad_token", "eos_token") if name in self.special]
         self.padding = next((number for number in pads if number is not None and number < self.vocabulary), 0)
-        self.settings += repr(self.special)
+        self.settings += repr((self.special, self.named))
 
     def _id(self, token: str) -> int | None:
         number: int | None = self._tokenizer.token_to_id(token.encode(errors="replace").decode())
@@ -201,7 +220,7 @@ def tokenizer_of(schema: Schema) -> Tokenizer:
     """Return the tokenizer of a run. Raise `UsageError` if it has none."""
     if not schema.tokenizer:
         raise UsageError("the run has no tokenizer, expected one to turn text into tokens; name it with --tokenizer")
-    return _tokenizer(schema.tokenizer, "the run's tokenizer", schema.preprocessing)
+    return _tokenizer(schema.tokenizer, "the run's tokenizer", schema.preprocessing, schema.vocabulary)
 
 
 def tokenizer_for(request: Request, for_text: bool = True) -> Bytes:
@@ -212,16 +231,25 @@ def tokenizer_for(request: Request, for_text: bool = True) -> Bytes:
     schema, name, preprocessing = request.schema, request.options.tokenizer, request.preprocessing
     if schema is not None and schema.tokenizer:
         return tokenizer_of(schema)
+    rows = 0
+    if preprocessing is not None and not request.rules.tokenizes_as_transformers:
+        preprocessing, rows = preprocessing.as_released(), preprocessing.vocabulary
     if schema is None and name is not None:
         definition = request.once(lambda: definition_of(name), "fetching the tokenizer")
-        return _tokenizer(definition, f"--tokenizer {name}", preprocessing)
+        if preprocessing is not None:  # the model's settings are those of another tokenizer
+            preprocessing = replace(preprocessing, special_tokens=tuple(filter(all, preprocessing.special_tokens)))
+        return _tokenizer(definition, f"--tokenizer {name}", preprocessing, rows)
     if preprocessing is not None and preprocessing.tokenizer:
-        return ModelTokenizer(preprocessing.tokenizer, "the model's tokenizer", preprocessing)
+        for doubt in preprocessing.doubts if for_text else ():
+            request.note(doubt)
+        return ModelTokenizer(preprocessing.tokenizer, "the model's tokenizer", preprocessing, rows)
     if preprocessing is not None and for_text:
         remedy = "give token files, as in the run" if schema else "name one with --tokenizer, or give token files"
         raise UsageError(f"{request.path}: the model has no {FILE}, expected one to turn text into tokens; {remedy}")
     return Bytes()
 
 
-def _tokenizer(definition: str, where: str, preprocessing: Preprocessing | None) -> Tokenizer:
-    return Tokenizer(definition, where) if preprocessing is None else ModelTokenizer(definition, where, preprocessing)
+def _tokenizer(definition: str, where: str, preprocessing: Preprocessing | None, rows: int) -> Tokenizer:
+    if preprocessing is None:
+        return Tokenizer(definition, where)
+    return ModelTokenizer(definition, where, preprocessing, rows)

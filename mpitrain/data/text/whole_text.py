@@ -16,6 +16,7 @@ import numpy as np
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.batch import IGNORED, Batch
 from mpitrain.data.samples.labelled import WholeTexts
+from mpitrain.data.samples.preprocessing import LONGEST_TEXT
 from mpitrain.data.samples.protocols import Converted, Indices, Rows, positions
 from mpitrain.data.samples.shuffle import hashed
 from mpitrain.data.text.tokenizer import Frame, ModelTokenizer
@@ -24,7 +25,6 @@ from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
 
 CHOSEN = 0.15
-LONGEST = 512  # tokens of a text, if the model does not say
 AT_ONCE = 1 << 18  # texts whose lengths are looked at together
 
 
@@ -34,13 +34,28 @@ def check_room_for_text(length: int, frame: Frame) -> None:
         raise UsageError(f"--sequence {length}: expected {least} or more, since {frame.added} are special tokens")
 
 
+def longest_text(request: Request, default: int) -> int:
+    """Return the number of tokens after which a sample is cut: `default` in a new training without --sequence.
+
+    A run pads to the longest text that it was trained on, but other texts may be longer than that.
+    """
+    schema = request.schema
+    if schema is None:
+        return request.sequence(default)
+    if request.purpose == "train" or schema.preprocessing is None:
+        return schema.shape[0]
+    return schema.preprocessing.cut or schema.shape[0]
+
+
 def framed(request: Request, ids: np.ndarray, parts: list[Rows], tokenizer: ModelTokenizer) -> list[Converted]:
     """Return texts as the rows of `WholeTexts`. Call it on the whole team.
 
     Each part has a row for each sample: where its text begins and ends in `ids`, and for a pair the same of the second.
     """
     frame = tokenizer.frame(parts[0].shape[1] // 2)
-    most = request.schema.shape[0] if request.schema else request.sequence(tokenizer.longest or LONGEST)
+    if not tokenizer.token_types:
+        frame = Frame(tuple((piece, 0) for piece, _ in frame.pieces))
+    most = longest_text(request, tokenizer.longest or LONGEST_TEXT)
     check_room_for_text(most, frame)
 
     def measure() -> tuple[int, int]:
@@ -54,7 +69,8 @@ def framed(request: Request, ids: np.ndarray, parts: list[Rows], tokenizer: Mode
     if cut:
         remedy = "" if request.schema or most == tokenizer.longest else "; --sequence sets the length"
         request.note(f"{counted(cut, 'text')} cut to {most:,} tokens (the longest has {longest:,}){remedy}")
-    length = most if request.schema or request.options.sequence else min(most, max(longest, frame.added + frame.texts))
+    least = request.schema.shape[0] if request.schema else request.options.sequence or frame.added + frame.texts
+    length = min(most, max(longest, least))
     return [Converted(part, partial(_rows, ids, frame, length, tokenizer.padding)) for part in parts]
 
 
