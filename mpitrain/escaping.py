@@ -46,7 +46,7 @@ def for_sbatch(text: str) -> str:
     return shlex.quote(text.replace("\\", "\\\\"))  # unlike a shell, sbatch takes a backslash as an escape in quotes
 
 
-def csv_text(rows: Iterable[Sequence[Any]]) -> str:
+def csv_text(rows: Iterable[Sequence[Any]], separator: str = ",") -> str:
     """Return the rows as CSV. A text that a spreadsheet would run as a formula gets an apostrophe in front."""
 
     def cell(value: Any) -> Any:
@@ -56,7 +56,7 @@ def csv_text(rows: Iterable[Sequence[Any]]) -> str:
         return "'" * formula + for_terminal(value)
 
     file = io.StringIO()
-    csv.writer(file).writerows([cell(value) for value in row] for row in rows)
+    csv.writer(file, delimiter=separator).writerows([cell(value) for value in row] for row in rows)
     return file.getvalue()
 
 

@@ -4,7 +4,7 @@ import io
 import math
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, count, islice, product
+from itertools import chain, count, product
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -12,13 +12,14 @@ import numpy as np
 from cyclopts import Parameter
 
 from mpitrain.cli.options import with_other_data
+from mpitrain.cli.table_output import WRITERS, OutputTable, write_table
 from mpitrain.data.catalogue import NAMES, notes_of
 from mpitrain.data.samples.report import Keys
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.escaping import csv_text, one_line
+from mpitrain.escaping import one_line
 from mpitrain.files import check_writable, write_asked
 from mpitrain.training.command.flags import FileFlags
 
@@ -45,8 +46,9 @@ def predict(
     inputs
         File or folder of samples, in any format that training takes. They need no classes or targets.
     output
-        Write to this file instead. A .csv gets a table, with a row for each sample, pixel or step, and the probability
-        of each predicted class; any other name a .npy array of the network's outputs: for classes, one number for each.
+        Write to this file instead. A .csv, .tsv, .xlsx, .parquet or .jsonl gets a table, with a row for each sample,
+        pixel or step, and the probability of each predicted class; any other name a .npy array of the network's
+        outputs: for classes, one number for each.
     best
         Use the weights of the run's best evaluation, not its last ones.
     """
@@ -81,10 +83,10 @@ def predict(
         for key, answer in _rows(schema, keys if named else None, blocks):
             shown = one_line(answer[0]) if schema.classes else " ".join(answer)
             print(f"{one_line(key[0])}\t{shown}" if named else shown)
-    elif output.suffix.lower() == ".csv":
-        keys = _keys_of_positions(samples.test_count, positions) if positions else keys
-        write_asked("--output", output, _csv(schema, keys, chain.from_iterable(blocks) if positions else blocks))
-        print(f"{output}: {counted(samples.test_count * math.prod(positions), 'row')}")
+    elif output.suffix.lower() in WRITERS:
+        table = _table(schema, keys, blocks, samples.test_count, positions)
+        write_table(output, table)
+        print(f"{output}: {counted(table.row_count, 'row')}")
     else:
         write_asked("--output", output, _npy(samples.test_count, blocks))
     return 0
@@ -128,7 +130,13 @@ def _rows(schema: Schema, keys: Keys | None, blocks: Iterable[np.ndarray]) -> It
     return zip(keys.rows() if keys else ([number] for number in count(1)), answers, strict=keys is not None)
 
 
-def _csv(schema: Schema, keys: Keys | None, blocks: Iterable[np.ndarray]) -> Iterator[bytes]:
+def _table(
+    schema: Schema, keys: Keys | None, blocks: Iterable[np.ndarray], samples: int, positions: tuple[int, ...]
+) -> OutputTable:
+    """Return the table of predictions: a row for each sample, or for each of its `positions`, that begins with keys."""
+    key_type = str if keys and not positions else int
+    if positions:
+        keys, blocks = _keys_of_positions(samples, positions), chain.from_iterable(blocks)
     names = list(schema.targets)
     if schema.kind == "table":
         names = ["probability_liked"]
@@ -136,10 +144,10 @@ def _csv(schema: Schema, keys: Keys | None, blocks: Iterable[np.ndarray]) -> Ite
         names = [names[0] if schema.columns else "class", "probability"]
     elif len(names) != len(schema.target_mean):
         names = [f"{names[0] if names else 'value'}_{number}" for number in range(1, len(schema.target_mean) + 1)]
-    yield csv_text([[*(name or "index" for name in (keys.names if keys else ["row"])), *names]]).encode()
+    types: list[type] = [str, float] if schema.classes and schema.kind != "table" else [float] * len(names)
+    key_names = [name or "index" for name in (keys.names if keys else ["row"])]
     rows = ([*key, *answer] for key, answer in _rows(schema, keys, blocks))
-    while some := list(islice(rows, 1024)):
-        yield csv_text(some).encode()
+    return OutputTable([*key_names, *names], [key_type] * len(key_names) + types, rows, samples * math.prod(positions))
 
 
 def _npy(samples: int, blocks: Iterable[np.ndarray]) -> Iterator[bytes]:
