@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
 
-from mpitrain.budget import check_room
+from mpitrain.budget import Budget
 from mpitrain.errors import UsageError
 
 GZIP_MAGIC = b"\x1f\x8b"
@@ -43,6 +43,8 @@ def parsing(wrong: str, expected: str, *kinds: type[Exception]) -> Iterator[None
     """
     try:
         yield
+    except UsageError:
+        raise
     except (*FAULTS, *kinds) as fault:
         nested = "brackets are nested too deeply" if isinstance(fault, RecursionError) else ""
         reason = nested or str(fault) or "it ends too early"
@@ -85,10 +87,10 @@ def check_folder(folder: Path, content: str) -> None:
 
 
 class Unpacked(io.RawIOBase):
-    """What a gzipped file holds, as far as `check_room` permits."""
+    """What a gzipped file holds, as far as the budget of memory permits."""
 
     def __init__(self, path: Path):
-        self.path, self.nbytes = path, 0
+        self.path, self.budget = path, Budget(path)
         self.file = gzip.GzipFile(path)
 
     def readable(self) -> bool:
@@ -97,8 +99,7 @@ class Unpacked(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         with parsing(f"{self.path}: broken gzip", "expected a whole file; fetch it again", *BROKEN_GZIP):
             count = self.file.readinto(buffer)
-        self.nbytes += count
-        check_room(self.path, self.nbytes)
+        self.budget.spend(count)
         return count
 
     def close(self) -> None:

@@ -4,15 +4,16 @@ import bz2
 import codecs
 import gzip
 import lzma
+import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
 import numpy as np
 
-from mpitrain.budget import check_room
+from mpitrain.budget import Budget
 from mpitrain.data.loading.request import Request
 from mpitrain.errors import UsageError
 from mpitrain.files import BROKEN_GZIP, GZIP_MAGIC, marked_encoding, parsing, unreadable
@@ -21,6 +22,10 @@ BLOCK = 1 << 20  # bytes
 HEAD = 1 << 13
 CONTROLS = bytes((*range(7), *range(14, 27), *range(28, 32)))  # what no text has; tabs, line ends and escapes it has
 WESTERN = "windows-1252"
+AFTER_LETTERS = "\xa0\xad\u2018\u2019“”«»\u2039\u203a\u2013—…•·†‡®©™°¹²³ºª\xb4šžŠŽœŒ"
+"""The characters of windows-1252 that may follow a letter, and whose bytes continue a character in UTF-8."""
+
+_LIKE_UTF8 = re.compile(rb"[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}")
 
 
 def _packer(head: bytes) -> Any:
@@ -43,24 +48,32 @@ def _open(path: Path) -> IO[bytes]:
         raise unreadable(path, fault, "a text file") from None
 
 
+class _Packed:
+    """A packed file that is read in small steps, so that its position says how much of it has been unpacked."""
+
+    def __init__(self, file: IO[bytes]):
+        self.file, self.size = file, os.fstat(file.fileno()).st_size
+
+    def read(self, nbytes: int) -> bytes:
+        return self.file.read(min(nbytes, max(16, self.size >> 10)))
+
+
 def unpacked_blocks(path: Path, nbytes: int = BLOCK) -> Iterator[bytes]:
-    """Yield the content of a file, unpacked if it is packed, in blocks of `nbytes`."""
+    """Yield the content of a file, unpacked if it is packed, in blocks of `nbytes`. They pass the cache's budget."""
     with _open(path) as file:
         packer = _packer(file.read(10))
         file.seek(0)
         if packer is None:
             yield from iter(partial(file.read, nbytes), b"")
             return
-        name, total, checked = packer.__name__, 0, 0
+        packed, budget = _Packed(file), Budget(path, on_disk=True)
         broken = (*BROKEN_GZIP, lzma.LZMAError, OSError)
         with (
-            parsing(f"{path}: broken {name}", "expected a whole file; fetch it again", *broken),
-            packer.open(file) as inner,
+            parsing(f"{path}: broken {packer.__name__}", "expected a whole file; fetch it again", *broken),
+            packer.open(packed) as inner,
         ):
             for block in iter(partial(inner.read, nbytes), b""):
-                total += len(block)
-                if total > checked + 64 * BLOCK:
-                    check_room(path, checked := total, on_disk=True)
+                budget.spend(len(block), file.tell() / packed.size)
                 yield block
 
 
@@ -101,6 +114,15 @@ def is_utf8(block: bytes) -> bool:
     return True
 
 
+def _is_western(found: re.Match[bytes]) -> bool:
+    """Return whether bytes that are a character in UTF-8 are also usual in windows-1252: a letter, and then marks."""
+    letter, marks = found[0][:1].decode(WESTERN), found[0][1:].decode(WESTERN, "replace")
+    before = found.string[max(0, found.start() - 1) : found.start()]
+    if letter == "Â" or (letter.isupper() and before.islower()) or (letter == "Ã" and not before.isupper()):
+        return False  # as a sign, or a letter with an accent, begins in UTF-8
+    return letter in "ß\xd7Ø" or all(mark in AFTER_LETTERS for mark in marks)
+
+
 def encoding_of(request: Request, path: Path) -> str:
     """Return the encoding of a file: that of --encoding or of its mark, else UTF-8, else Windows' western one."""
     head = head_of(path)
@@ -118,9 +140,8 @@ def encoding_of(request: Request, path: Path) -> str:
         return wide
     if all(map(is_utf8, unpacked_blocks(path))):
         return "utf-8"
-    if not any(
-        re.search(rb"[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}", block) for block in unpacked_blocks(path)
-    ):
+    pairs = (found for block in unpacked_blocks(path) for found in _LIKE_UTF8.finditer(block))
+    if all(request.rules.judges_whole_columns and _is_western(found) for found in pairs):
         request.note(f"{path.name} is not UTF-8, and is read as {WESTERN}; --encoding names another encoding")
         return WESTERN
     return "utf-8"  # a part of it is, and reading names the line that is not
@@ -143,14 +164,17 @@ def decoded_blocks(path: Path, encoding: str) -> Iterator[str]:
         ) from None
 
 
-def utf8_copy(request: Request, path: Path) -> Path:
-    """Return the path of a copy of the file in the cache, unpacked and in UTF-8. Call it on the whole team."""
+def utf8_copy(request: Request, path: Path, passed: Callable[[Iterator[bytes]], Iterator[bytes]] = iter) -> Path:
+    """Return the path of a copy of the file in the cache, unpacked and in UTF-8. Call it on the whole team.
+
+    Its blocks are `passed` through a function that may refuse them.
+    """
 
     def make(draft: Any) -> None:
         encoding = request.once(lambda: encoding_of(request, path), f"looking at {path.name}")
 
         def blocks() -> Iterator[bytes]:
-            return (text.encode(errors="replace") for text in decoded_blocks(path, encoding))
+            return passed(text.encode(errors="replace") for text in decoded_blocks(path, encoding))
 
         draft.stream("text", f"unpacking {path.name}", np.uint8, blocks)
 

@@ -1,17 +1,36 @@
 """A text file cut into pieces of whole rows, which the members of a team parse on their own."""
 
+from collections.abc import Iterator
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
 import numpy as np
 
+from mpitrain.budget import PARSED_BYTE, Budget
+from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.text_files import head_of, is_packed, is_text, is_utf8, utf8_copy, wide_encoding
+from mpitrain.data.loading.text_files import (
+    head_of,
+    is_packed,
+    is_text,
+    is_utf8,
+    unpacked_blocks,
+    utf8_copy,
+    wide_encoding,
+)
 from mpitrain.errors import UsageError
 from mpitrain.files import size
 
 PIECE = 1 << 21  # bytes
+
+
+def check_text(path: Path) -> bytes:
+    """Return the first bytes of a table's file. Raise `UsageError` if they are not text."""
+    head = head_of(path)
+    if not is_text(head):
+        raise UsageError(f"{path}: not text, expected a table in CSV, JSON Lines, Parquet or xlsx")
+    return head
 
 
 class Lines:
@@ -20,21 +39,40 @@ class Lines:
     def __init__(self, request: Request, path: Path, file: Path | None = None, quoted: bool = True):
         """`file` is a copy of `path` in UTF-8, if there is one already."""
         self.path, self.file = path, file or path
-        if file is None and request.once(lambda: self._must_convert(request)):
-            self.file = utf8_copy(request, path)
+        self.is_utf8 = file is not None  # for certain
+        if file is None:
+            self.file = self._plain_copy(request)
         what = ["pieces", str(path.relative_to(request.path)), self.file != path and self.file.parent.name, quoted]
         scan = partial(self._scan, request, quoted)
         small = size(self.file, "a table") <= 8 * PIECE
         self.bounds: list[int] = scan() if small else request.prepared(what, lambda draft: scan()).about
         if not self.bounds:
-            self.file = utf8_copy(request, path)
+            self.file, self.is_utf8 = utf8_copy(request, path), True
             self.bounds = scan()
 
-    def _must_convert(self, request: Request) -> bool:
-        head = head_of(self.path)
-        if not is_text(head):
-            raise UsageError(f"{self.path}: not text, expected a table in CSV, JSON Lines, Parquet or xlsx")
-        return bool(is_packed(self.path) or request.options.encoding or wide_encoding(head) not in (None, "utf-8-sig"))
+    def _plain_copy(self, request: Request) -> Path:
+        """Return the file, or a copy in the cache if it is packed or plainly in another encoding."""
+        path = self.path
+        wide, packed = request.once(lambda: (wide_encoding(check_text(path)), is_packed(path)))
+        if request.options.encoding or wide not in (None, "utf-8-sig"):
+            self.is_utf8 = True
+            return utf8_copy(request, path, self._within_budget)
+        if not packed:
+            return path
+
+        def unpack(draft: Draft) -> None:
+            draft.stream("text", f"unpacking {path.name}", np.uint8, lambda: self._within_budget(unpacked_blocks(path)))
+
+        return request.prepared(["unpacked", str(path.relative_to(request.path))], unpack).folder / "text"
+
+    def _within_budget(self, blocks: Iterator[bytes]) -> Iterator[bytes]:
+        """Yield the blocks of the file, and refuse it at a line that is too long to be parsed."""
+        budget, length = Budget(self.path), 0
+        for block in blocks:
+            end = max(block.rfind(b"\n"), block.rfind(b"\r")) + 1
+            length = len(block) - end + (0 if end else length)
+            budget.check(PARSED_BYTE * length, f"a line of {length >> 20} MiB or more")
+            yield block
 
     def read(self, start: int, stop: int) -> bytes:
         """Return these bytes of the file."""
@@ -68,7 +106,7 @@ class Lines:
 
         starts = range(0, nbytes, PIECE)
         found = request.team.map(f"looking at {self.path.name}", task, starts)
-        if not all(valid for valid, _, _ in found) and self.file == self.path:
+        if not all(valid for valid, _, _ in found) and not self.is_utf8:
             return []
         bounds, inside = [3 if self.read(0, 3) == b"\xef\xbb\xbf" else 0], 0
         for start, (_, odd, ends) in zip(starts, found, strict=True):

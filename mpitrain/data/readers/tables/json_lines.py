@@ -1,0 +1,192 @@
+"""JSON Lines, in pieces that the members of a team parse on their own. JSON of other shapes is made into it first."""
+
+import json
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from mpitrain.budget import CELL, COLUMN, Budget, check_room
+from mpitrain.data.loading.cache import Draft
+from mpitrain.data.loading.request import Request
+from mpitrain.data.loading.text_files import BLOCK, decoded_blocks, encoding_of, head_of, unpacked_blocks, wide_encoding
+from mpitrain.data.readers.tables.cells import Cells, Coded, number_text
+from mpitrain.data.readers.tables.json_shapes import JsonDocument, is_chat
+from mpitrain.data.readers.tables.json_values import not_json
+from mpitrain.data.readers.tables.lines import Lines, check_text
+from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, Record, TableFile, pieces_of, sampled
+from mpitrain.data.samples.schema import Column
+from mpitrain.data.wording import counted, listed, shortened
+from mpitrain.errors import UsageError
+
+NESTED: dict[type, str] = {list: "list", dict: "object"}
+_DECODER = json.JSONDecoder(strict=False)  # tabs may stand in strings
+
+
+class JsonLines(TableFile):
+    """A JSON file, whose columns are the keys of all its rows. Make it on the whole team.
+
+    `known` are names that are expected among them.
+    """
+
+    format = "JSON Lines"
+
+    def __init__(self, request: Request, path: Path, known: Collection[str]):
+        self.path, self.word, file = path, "line", None
+        what: list[Any] = [str(path.relative_to(request.path)), request.options.encoding]
+        if not request.once(lambda: _has_lines(path)):
+            what += [sorted(known), request.options.sheet, request.options.header]
+            entry = request.prepared(["json", what], partial(_convert, request, path, known))
+            self.has_header, key = entry.about
+            self.word, self.format, file = "object", f"JSON, key {key}" if key else "JSON", entry.folder / "lines"
+        self.lines = Lines(request, path, file, quoted=False)
+        self.pieces = len(self.lines.bounds) - 1
+        self.tasks = min(self.pieces, MOST_TASKS)
+        if self.pieces == 1:
+            kinds = self._columns(request)
+        else:
+            kinds = request.prepared(["keys", what], lambda draft: self._columns(request)).about
+        self.names = list(kinds)
+        self.nested = {place: kind for place, kind in enumerate(kinds.values()) if kind}
+
+    def _columns(self, request: Request) -> dict[str, str]:
+        """Return the keys in the order in which they come, each with "list" or "object" if it holds one, else ""."""
+        if request.rules.judges_whole_columns:
+            groups: Sequence[Sequence[int]] = [pieces_of(task, self.pieces) for task in range(self.tasks)]
+        else:
+            groups = [sampled(self.pieces)]
+        kinds: dict[str, str] = {}
+        rows = cells = 0
+        for start in range(0, len(groups), 4 * request.team.size):  # in rounds, to refuse early
+            some = groups[start : start + 4 * request.team.size]
+            for own, more_rows, more_cells in request.team.map(f"looking at {self.path.name}", self._keys, some):
+                kinds |= {key: kind for key, kind in own.items() if kind or key not in kinds}
+                rows, cells = rows + more_rows, cells + more_cells
+            self._check_size(rows, len(kinds), cells)
+        if not rows:
+            raise UsageError(f"{self.path}: empty, expected a JSON object on each line")
+        if not request.rules.judges_whole_columns and self.pieces > 3:
+            found = request.team.map("", self._keys, [pieces_of(task, self.pieces) for task in range(self.tasks)])
+            if late := dict.fromkeys(key for own, _, _ in found for key in own if key not in kinds):
+                request.note(f"{self.path.name}: {counted(len(late), 'key')} of few rows not used: {listed(late)}")
+        return kinds
+
+    def _keys(self, pieces: Sequence[int]) -> tuple[dict[str, str], int, int]:
+        """Return the keys of these pieces, as `_columns` does, and how many rows and cells they have."""
+        kinds: dict[str, str] = {}
+        rows = cells = 0
+        for piece in pieces:
+            records, _ = self._records(piece)
+            kinds |= {key: "" for key in dict.fromkeys(chain.from_iterable(records)) if key not in kinds}
+            if not NESTED.keys().isdisjoint(map(type, chain.from_iterable(map(dict.values, records)))):
+                pairs = chain.from_iterable(map(dict.items, records))
+                kinds |= {key: NESTED[type(value)] for key, value in pairs if type(value) in NESTED}
+            rows, cells = rows + len(records), cells + sum(map(len, records))
+            self._check_size(rows, len(kinds), cells)
+        return kinds, rows, cells
+
+    def _check_size(self, rows: int, keys: int, cells: int) -> None:
+        """Refuse too many keys, and too many cells that the table has and the file has not."""
+        what = f"{counted(rows, 'row')} with {counted(keys, 'different key')}"
+        check_room(self.path, COLUMN * keys + CELL * (rows * keys - cells), what=what)
+
+    def _line(self, piece: int, before: int) -> int:
+        return self.lines.line_at(self.lines.bounds[piece]) + before
+
+    def _place(self, piece: int, before: int) -> str:
+        return f"{self.word} {self._line(piece, before):,}"
+
+    def _records(self, piece: int) -> tuple[list[dict[str, Any]], Sequence[int]]:
+        """Return the rows of a piece, and how many of its lines come before each."""
+        lines = self.lines.read(*self.lines.bounds[piece : piece + 2]).splitlines()
+        places = [before for before, line in enumerate(lines) if line and not line.isspace()]
+        with suppress(ValueError, RecursionError):  # all at once is much faster; the loop below finds the line
+            records = _DECODER.decode((b"[%b]" % b",\n".join(map(lines.__getitem__, places))).decode(errors="replace"))
+            if len(records) == len(places) and set(map(type, records)) <= {dict}:
+                return records, places
+        return [self._record(lines[before].decode(errors="replace"), piece, before) for before in places], places
+
+    def _record(self, line: str, piece: int, before: int) -> dict[str, Any]:
+        try:
+            record = _DECODER.decode(line)
+        except (ValueError, RecursionError) as fault:
+            raise not_json(self.path, fault, self._line(piece, before)) from None
+        if isinstance(record, dict):
+            return record
+        if isinstance(record, list) and record and isinstance(record[0], dict) and record[0].keys() & {"role", "from"}:
+            return {"messages": record}
+        raise UsageError(
+            f"{self.path}: {self._place(piece, before)} is {shortened(line.strip(), 40)!r}, expected a JSON object "
+            f'such as {{"text": "..."}}; mend or remove it'
+        )
+
+    def _batch(self, piece: int, wanted: Mapping[int, Column | None]) -> Batch:
+        records, lines = self._records(piece)
+        cells = {}
+        for place, column in wanted.items():
+            name = self.names[place]
+            cells[place] = _cells([record.get(name) for record in records], column)
+        return Batch(len(records), cells, lambda row: self._place(piece, lines[row]))
+
+    def sample(self) -> Iterator[Batch]:
+        plain = dict.fromkeys(place for place in range(len(self.names)) if place not in self.nested)
+        return (self._batch(piece, plain) for piece in sampled(self.pieces))
+
+    def most_rows(self, task: int) -> int:
+        return sum(self.lines.count(*self.lines.bounds[piece : piece + 2]) for piece in pieces_of(task, self.pieces))
+
+    def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
+        return (self._batch(piece, wanted) for piece in pieces_of(task, self.pieces))
+
+    def records(self, task: int, names: Sequence[str]) -> Iterator[Record]:
+        for piece in pieces_of(task, self.pieces):
+            for record, before in zip(*self._records(piece), strict=True):
+                yield {name: record.get(name) for name in names}, partial(self._place, piece, before)
+
+
+def _has_lines(path: Path) -> bool:
+    """Return whether a file has several lines, and the first is a whole row."""
+    check_text(path)
+    for nbytes in (BLOCK // 16, 4 * BLOCK):
+        head = head_of(path, nbytes)
+        lines = head.decode(wide_encoding(head[:1024]) or "utf-8", "replace").replace("\r", "\n").strip().split("\n")
+        lines = [line for line in lines if line.strip()]
+        if len(lines) > 2 or len(head) < nbytes:
+            break
+    if len(lines) < 2:
+        return False
+    with suppress(ValueError, RecursionError):
+        first = _DECODER.decode(lines[0])
+        return isinstance(first, dict) or is_chat(first)
+    return False
+
+
+def _convert(request: Request, path: Path, known: Collection[str], draft: Draft) -> Any:
+    """Write a JSON file as JSON Lines. Return whether it names its columns, and the key that has its rows."""
+    documents = []
+
+    def lines() -> Iterator[bytes]:
+        budget = Budget(path)
+        for block in unpacked_blocks(path):  # parsing would find the limit much later
+            budget.spend(len(block))
+        documents.append(JsonDocument(request, path, decoded_blocks(path, encoding_of(request, path)), known))
+        return documents[0].lines()
+
+    draft.stream("lines", f"reading {path.name}", np.uint8, lines)
+    return request.once(lambda: (documents[0].has_header, documents[0].key))
+
+
+def _cells(values: list[Any], column: Column | None) -> Cells:
+    """Return the values of a key as numbers if they are, and the `column` would read their text so; else as text."""
+    kinds = set(map(type, values))
+    if kinds == {str}:
+        return Coded.of(values)
+    as_numbers = column is not None and column.kind == "number" and column.spelling in ("", ".")
+    if as_numbers and kinds <= {int, float, type(None)}:
+        with suppress(OverflowError):
+            return np.array(values, np.float64) + 0.0  # without -0.0, as from text
+    return Coded.of(["" if one is None else number_text(one) if type(one) is float else str(one) for one in values])
