@@ -21,6 +21,7 @@ from mpitrain.data.samples.labelled import Images
 from mpitrain.data.samples.protocols import DescribedSamples, SampleKind
 from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
+from mpitrain.escaping import one_line
 from mpitrain.files import unreadable
 from mpitrain.old_rules import EDITION, Rules, rules_of
 
@@ -161,8 +162,8 @@ def as_released(samples: object, edition: int) -> DescribedSamples | None:
 
 
 def notes_of(samples: object) -> tuple[str, ...]:
-    """Return what the reader of these samples has left out, converted or decided."""
-    return tuple(getattr(getattr(samples, "report", None), "notes", ()))
+    """Return what the reader of these samples has left out, converted or decided: a line for each."""
+    return tuple(map(one_line, getattr(getattr(samples, "report", None), "notes", ())))
 
 
 class Wanted(NamedTuple):

@@ -12,7 +12,8 @@ from mpitrain.data.readers import image_files, sounds
 from mpitrain.data.readers.tables import table
 from mpitrain.data.readers.tables.cells import number
 from mpitrain.data.readers.tables.layout import SEPARATORS, SPACES
-from mpitrain.data.text.corpus import is_llm_c
+from mpitrain.data.text.corpus import is_llm_c, not_prose, syntax_in
+from mpitrain.data.text.syntax import ARFF, JSON, LIBSVM, TABLE
 from mpitrain.errors import UsageError
 
 MAGIC = {
@@ -95,15 +96,18 @@ def _of_file(request: Request, path: Path) -> str:
         return "ts"
     if by_ending in ("safetensors", "tokens", "pictures"):  # which may look like text
         return by_ending
-    if _is_table(request, text, by_ending == "table"):
+    syntax = syntax_in(path) if request.rules.checks_task else ""
+    if syntax == LIBSVM or (syntax == ARFF and request.options.header is None):
+        raise not_prose(request, path, syntax)
+    if _is_table(request, text, by_ending == "table" or syntax in (JSON, TABLE)):
         return "table"
     return "text classes" if request.kinds == ("texts",) else "text"
 
 
-def _is_table(request: Request, text: str, by_ending: bool) -> bool:
+def _is_table(request: Request, text: str, plainly: bool) -> bool:
     """Return whether a text file that begins with `text` is a table."""
     options = request.options
-    if options.target or options.inputs or options.separator or by_ending or text.startswith('{"'):
+    if options.target or options.inputs or options.separator or plainly or text.startswith('{"'):
         return True
     if request.kinds:
         return not set(request.kinds) <= {"text", "texts"}

@@ -3,6 +3,7 @@
 import unicodedata
 from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
+from functools import cached_property
 
 from mpitrain.errors import UsageError
 
@@ -29,12 +30,37 @@ def folded(name: str) -> str:
     return unicodedata.normalize("NFKC", name).strip().casefold()
 
 
+def few(notes: Iterable[str], others: str, most: int = 5) -> list[str]:
+    """Return the first `most` notes on columns, and one that says how many more columns `others`."""
+    notes = list(notes)
+    return notes if len(notes) <= most + 1 else [*notes[:most], f"{len(notes) - most:,} more columns {others}"]
+
+
+class Places:
+    """Finds each of many names at once, if need be in another case."""
+
+    def __init__(self, names: Sequence[str]):
+        self.names = names
+        self.exact = {name: place for place, name in reversed(list(enumerate(names)))}
+
+    @cached_property
+    def _loose(self) -> dict[str, int | None]:
+        places: dict[str, int | None] = {}
+        for place, name in enumerate(map(folded, self.names)):
+            places[name] = None if name in places else place
+        return places
+
+    def find(self, name: str) -> int | None:
+        """Return the place of a name; None if it is not there, or several differ from it only in case."""
+        return self.exact[name] if name in self.exact else self._loose.get(folded(name))
+
+
 def find_name(name: str, names: Sequence[str]) -> str | None:
     """Return the one of `names` that is `name`, if need be in another case; None if there is none, or several."""
     if name in names:
         return name
-    alike = [other for other in names if folded(other) == folded(name)]
-    return alike[0] if len(alike) == 1 else None
+    place = Places(names).find(name)
+    return None if place is None else names[place]
 
 
 def resolved(option: str, given: Iterable[str], names: Sequence[str], where: str) -> list[str]:
@@ -42,11 +68,11 @@ def resolved(option: str, given: Iterable[str], names: Sequence[str], where: str
 
     `where` says what has these names, such as "the columns of a.csv". Raise `UsageError` for a name that is not there.
     """
-    found = []
+    found, places = [], Places(names)
     for text in given:
-        for name in [text] if find_name(text, names) else text.split(","):
-            if (match := find_name(name, names)) is None:
+        for name in text.split(",") if places.find(text) is None else [text]:
+            if (place := places.find(name)) is None:
                 near = "".join(f"; did you mean {other}?" for other in get_close_matches(name, names, 1))
                 raise UsageError(f"{option} {name}: expected one of {where}: {listed(names, 30)}{near}")
-            found.append(match)
+            found.append(names[place])
     return list(dict.fromkeys(found))

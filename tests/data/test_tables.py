@@ -130,12 +130,12 @@ def test_a_workbook_with_notes_and_a_table_that_is_moved(tmp_path, expected):
         sheet.append(row)
     book.save(path := tmp_path / "plants.xlsx")
     assert samples(path) == expected
-    book.copy_worksheet(sheet)["C9"] = "tall"
+    book.copy_worksheet(sheet)["C9"] = "9-12"
     book.save(path)
     assert refused(samples, path) == f"{path}: the sheets field, field Copy, expected one; choose it with --sheet"
     assert samples(path, sheet="field") == expected
     assert refused(samples, path, sheet="field copy").startswith(
-        f"{path}: row 9, column height: 'tall', expected a number"
+        f"{path}: row 9, column height: '9-12', expected a number"
     )
 
 
@@ -183,8 +183,8 @@ def test_pyarrow_and_pieces_change_nothing(tmp_path_factory, rows, piece):
 @pytest.mark.parametrize(
     ("wrong", "line"),
     [
-        ("7,#DIV/0!,1,clay,alder",
-         "line 202, column height: '#DIV/0!', expected a number such as 1.5 or an empty cell; mend it, or train with "
+        ("7,<0.5,1,clay,alder",
+         "line 202, column height: '<0.5', expected a number such as 1.5 or an empty cell; mend it, or train with "
          "--ignore height or --categories height"),
         ("7,inf,1,clay,alder",
          "line 202, column height: inf, expected a finite number below 3e38 or an empty cell; mend it"),

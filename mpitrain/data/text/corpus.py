@@ -21,10 +21,11 @@ from mpitrain.data.loading.assemble import Found, assemble
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.class_folders import ClassFolder
 from mpitrain.data.loading.fitting import check_kind
-from mpitrain.data.loading.folders import ending, in_parts, note_others, shared_folders, walk
+from mpitrain.data.loading.folders import ending, in_parts, note_others, shared_folders, texts_come_split, walk
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.text_files import (
     BLOCK,
+    HEAD,
     decoded_blocks,
     encoding_of,
     head_of,
@@ -37,6 +38,7 @@ from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.preprocessing import for_schema
 from mpitrain.data.samples.protocols import Converted, Rows
 from mpitrain.data.samples.schema import Column, Schema
+from mpitrain.data.text.syntax import BINARY, JSON, NUMBERS, TABLE, syntax_of
 from mpitrain.data.text.tokenizer import Bytes, ModelTokenizer, tokenizer_for
 from mpitrain.data.text.whole_text import MaskedText, check_room_for_text, framed
 from mpitrain.data.text.windows import HELD_OUT, SEQUENCE, Files, Memory, Source, Text, Tokens, checked
@@ -205,6 +207,7 @@ def _text_files(request: Request) -> tuple[list[list[str]], bool]:
             request.note(f"hidden files and folders are passed over, such as {min(hidden)}")
     if not names:
         raise UsageError(f"{path}: no text files, expected a text file or a folder of text files")
+    _check_prose(request, names)
     if as_it_was:
         return [names], True
     plain = not request.options.encoding
@@ -213,9 +216,45 @@ def _text_files(request: Request) -> tuple[list[list[str]], bool]:
     splits = (
         request.purpose == "train"
         and request.rules.splits_text_by_names
-        and all(_is_part(name, shared) for name in names)
+        and (all(_is_part(name, shared) for name in names) or texts_come_split(names, request.note, request.rules))
     )
-    return in_parts(names, request.note) if splits else [names], plain
+    return in_parts(names, request.note, request.rules) if splits else [names], plain
+
+
+def _check_prose(request: Request, names: Sequence[str]) -> None:
+    """Refuse files of which most are plainly no prose. Under earlier rules, note it."""
+    some = [
+        request.path / name for name in names[:: 1 + len(names) // 9] if not re.search(r"(?i)readme|licen[cs]e", name)
+    ]
+    found = [(path, syntax) for path in some if (syntax := syntax_in(path))]
+    if 2 * len(found) <= len(some):
+        return
+    path, syntax = found[0]
+    if not request.rules.checks_task or request.schema is not None:
+        request.note(f"{path.name} holds {syntax}, and its bytes are read as text; --data PATH recognises the format")
+        return
+    raise not_prose(request, path, syntax)
+
+
+def syntax_in(path: Path) -> str:
+    """Return what a file plainly is, in words, if it is no prose; else ""."""
+    head = head_of(path, 8 * HEAD)
+    if not is_text(head[:HEAD]):
+        return BINARY
+    return syntax_of(head.decode(wide_encoding(head) or "utf-8", "replace"), whole=len(head) < 8 * HEAD)
+
+
+def not_prose(request: Request, path: Path, syntax: str) -> UsageError:
+    """Return the error for a file that is neither prose nor a table that is read."""
+    remedy = {
+        NUMBERS: "save tokens as uint16 in a .bin file, and a table in a .csv file",
+        JSON: "let its name end in .jsonl or .json",
+        TABLE: "let its name end in .csv, and name a column with --target or --inputs",
+    }.get(syntax, "save it as CSV")
+    return UsageError(
+        f"{path}: {syntax}, expected prose, or a table in CSV, JSON, Parquet or xlsx; {remedy}. To learn its bytes as "
+        f"they are: --data text --data-dir {request.path}"
+    )
 
 
 def _is_part(name: str, shared: int) -> bool:
@@ -291,7 +330,7 @@ def read_tokens(request: Request) -> Text:
 
     def files() -> list[list[str]]:
         names = [name for name in walk(path) if ending(name) == ".bin"] if path.is_dir() else [""]
-        return in_parts(names, request.note) if request.purpose == "train" else [names]
+        return in_parts(names, request.note, request.rules) if request.purpose == "train" else [names]
 
     parts = request.once(files)
     arrays = {name: _mapped_tokens(path / name) for part in parts for name in part}

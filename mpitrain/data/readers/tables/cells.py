@@ -1,11 +1,9 @@
-"""What the text in a cell means: a number, a date or a category, in the spellings that people use."""
+"""What the text in a cell means: a number or a category, in the spellings that people use."""
 
 import math
 import re
 import unicodedata
 from collections.abc import Collection, Iterable, Sequence
-from contextlib import suppress
-from datetime import UTC, datetime
 from typing import NamedTuple
 
 import numpy as np
@@ -87,11 +85,12 @@ def are_classes(values: Collection[float], count: int) -> bool:
     return min(values) in (0, 1) and max(values) - min(values) + 1 == len(values) <= count / 5
 
 
-class BadCell(Exception):
-    """The text at this `place` among the values is not what its column holds."""
+def is_word(text: str) -> bool:
+    """Return whether a cell holds no value that could be lost: it has no digit, or is an error such as #DIV/0!."""
+    return _DIGIT.search(text) is None or (text.startswith("#") and text.endswith("!"))
 
-    def __init__(self, place: int):
-        self.place = place
+
+_DIGIT = re.compile(r"\d")
 
 
 # Numbers.
@@ -105,6 +104,10 @@ _NUMBERS = {
     for mark, other in (".,", ",.")
 }
 _UNIT = re.compile(r"[+-]?(?P<before>[$€£¥₹])? ?[+-]?[\d.,' ]*\d(?P<after> ?[%$€£¥₹]| ?°[CF]?| [^\d\s]{1,6})?")
+_ANY_UNIT = re.compile(
+    r"[+-]?(?:(?P<before>[A-Z]{3} |[A-Z]{0,2}[^\w\s.,'+<>#~-] ?|[A-Z][a-z]{1,2}\. )[+-]?)?[\d.,' ]*\d"
+    r"(?P<after> ?[^\d\s.,:+/-][^\d]{0,15}[23]?)?"
+)
 
 
 def plain(text: str) -> str:
@@ -119,9 +122,13 @@ def is_missing(text: str) -> bool:
     return text.strip().lower() in MISSING
 
 
-def unit_of(text: str) -> str:
-    """Return the currency or unit beside the number in a cell; "" if there is none."""
-    found = _UNIT.fullmatch(plain(text).strip("()"))
+def unit_of(text: str, any_unit: bool = True) -> str:
+    """Return the currency or unit beside the number in a cell; "" if there is none.
+
+    Without `any_unit`, only the usual signs count, and short words after a space.
+    """
+    text = plain(text).strip("()")
+    found = _UNIT.fullmatch(text) or (_ANY_UNIT.fullmatch(text) if any_unit else None)
     return (found["before"] or found["after"] or "").strip() if found else ""
 
 
@@ -151,85 +158,19 @@ def plain_numbers(values: Sequence[str], mark: str = ".") -> np.ndarray | None:
         return None
 
 
-def numbers(values: Sequence[str], mark: str, unit: str) -> np.ndarray:
-    """Return the numbers in cells, with NaN for missing ones. Raise `BadCell` for the first that is neither.
+def numbers(values: Sequence[str], mark: str, unit: str) -> tuple[np.ndarray, list[int]]:
+    """Return the numbers in cells, with NaN for all others; and the places of the others that are not missing ones.
 
     Without a `mark` it is the point, and no cell may have a comma.
     """
-    found = plain_numbers(values, mark)
+    found, others = plain_numbers(values, mark), []
     if found is None:
-        found = np.empty(len(values))
+        found = np.full(len(values), np.nan)
         for place, text in enumerate(values):
             value = math.nan if is_missing(text) else number(text, mark or ".", unit)
             value = TRUTH.get(text.strip().lower()) if value is None else value
             if value is None or (not mark and "," in text):
-                raise BadCell(place)
-            found[place] = value
-    return found
-
-
-# Dates.
-
-_NAMED_MONTHS = ("%d %b %Y", "%d %B %Y", "%b %d, %Y", "%B %d, %Y", "%b %d %Y", "%d-%b-%Y", "%d-%b-%y")
-DATES = {
-    "ymd": ("%Y-%m-%d", "%Y/%m/%d", "%Y.%m.%d", "%Y-%m", *_NAMED_MONTHS),
-    "dmy": ("%d.%m.%Y", "%d/%m/%Y", "%d-%m-%Y", "%d.%m.%y", "%d/%m/%y"),
-    "mdy": ("%m/%d/%Y", "%m-%d-%Y", "%m/%d/%y"),
-}
-"""The formats of each spelling. The first has all that cannot be mistaken."""
-
-_TIMES = ("", " %H:%M:%S", " %H:%M", " %H:%M:%S.%f", " %I:%M:%S %p", " %I:%M %p")
-_ISO = re.compile(r"\d{4}-\d\d-\d\d")
-_DATE_LIKE = re.compile(r"\d{1,4}[-/. ]\w{1,9}[-/. ]\d{1,4}|\d{4}-\d\d$|[A-Za-z]{3,9} \d\d?,? \d{4}")
-DAY = 86400  # seconds
-
-
-class DateReader:
-    """Gives the days since 1970 of the date in a cell, or None. A time without a zone counts as UTC."""
-
-    def __init__(self, spelling: str):
-        self.formats = [day + time for day in DATES[spelling] for time in _TIMES]
-
-    def __call__(self, text: str) -> float | None:
-        text = plain(text)
-        moment = self._moment(text) if _DATE_LIKE.match(text) else None
-        if moment is None:
-            return None
-        return (moment.replace(tzinfo=moment.tzinfo or UTC) - datetime(1970, 1, 1, tzinfo=UTC)).total_seconds() / DAY
-
-    def _moment(self, text: str) -> datetime | None:
-        for place, form in enumerate(["iso", *self.formats] if _ISO.match(text) else self.formats):
-            try:
-                moment = (
-                    datetime.fromisoformat(text.removesuffix(" UTC"))
-                    if form == "iso"
-                    else datetime.strptime(text, form)
-                )
-            except ValueError:
-                continue
-            if place and form != "iso":  # the next cell will be alike
-                self.formats.insert(0, self.formats.pop(self.formats.index(form)))
-            return moment
-        return None
-
-
-def days_of(moments: np.ndarray) -> np.ndarray:
-    """Return the days since 1970 of datetime64, with NaN for NaT."""
-    return np.asarray((moments.astype("datetime64[us]") - np.datetime64(0, "us")) / np.timedelta64(1, "s") / DAY)
-
-
-_ISO_CELLS = re.compile(r"(?:(?:\d{4}-\d\d-\d\d(?:[ T]\d\d:\d\d(?::\d\d(?:\.\d{1,6})?)?)?)?\n)*+")
-
-
-def dates(values: Sequence[str], spelling: str) -> np.ndarray:
-    """Return the days since 1970 of cells, with NaN for missing ones. Raise `BadCell` for the first that is neither."""
-    if _ISO_CELLS.fullmatch("\n".join(values) + "\n"):
-        with suppress(ValueError):  # the loop below finds the cell
-            return days_of(np.array(values, "datetime64[us]"))
-    read, found = DateReader(spelling), np.empty(len(values))
-    for place, text in enumerate(values):
-        value = math.nan if is_missing(text) else read(text)
-        if value is None:
-            raise BadCell(place)
-        found[place] = value
-    return found
+                others.append(place)
+            else:
+                found[place] = value
+    return found, others

@@ -1,32 +1,33 @@
-"""What each column of a table holds, judged by a sample of its cells."""
+"""What a column of a table holds, judged by how often each of its cells occurs."""
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.tables import cells
-from mpitrain.data.readers.tables.source import TableFile
-from mpitrain.data.samples.schema import Column, ColumnKind
-from mpitrain.data.wording import find_name
-from mpitrain.errors import UsageError
+from mpitrain.data.readers.tables import cells, dates
+from mpitrain.data.samples.schema import ColumnKind
+from mpitrain.old_rules import Rules
 
 MOSTLY = 0.8
-"""A column holds numbers or dates if this share of its cells does. Each other cell is then an error."""
+"""A column holds numbers or dates if this share of its cells does, or if all others are a few words."""
 
 NO_NAME = re.compile(r"|Unnamed: \d+(\.\d+)?|__index_level_\d+__|\.\.\.1")
 """What pandas and R call the column of their row numbers."""
 
-ID_NAME = re.compile(r"(?i:(.*[ _.-])?(id|idx|index|key|no|nr|row|#))|.*[a-z](Id|ID)")
+ID_NAME = re.compile(r"(?i:(.*[ _.-])?id)|.*[a-z](Id|ID)")
+NUMBERING_NAME = re.compile(rf"(?i:(.*[ _.-])?(idx|index|key|no|nr|row|#))|{ID_NAME.pattern}")
+MEASURE = re.compile(r"\W{0,3}\d.*|.*(?<![^\W_])(19|20)\d\d(?!\d).*")
+"""A cell that begins with a number or has a year."""
+
 DATES_LOOKED_AT = 2000
 LISTED = 1000  # different cells
 
 
 class Profile(NamedTuple):
-    """What the sample says of one column."""
+    """What is known of one column."""
 
     kind: ColumnKind = "number"
     filled: int = 0  # cells that are not missing
@@ -43,6 +44,9 @@ class Profile(NamedTuple):
     high: float = 0.0
     words: float = 0.0  # in a cell, on average
     values: Sequence[str] = ()  # the different cells in order, if they are few
+    grouped: bool = False  # the point seems to stand between thousands, as in 980 and 1.250
+    measures: bool = False  # categories, of which most look like numbers or dates
+    rows: int = 0  # that were looked at
 
     @property
     def all_different(self) -> bool:
@@ -51,143 +55,180 @@ class Profile(NamedTuple):
         return self.kind == "category" and many and 2 * self.distinct > self.filled
 
 
-def profiles_of(sources: Sequence[TableFile]) -> list[Profile]:
-    """Return the profile of each column of the first file, from the samples of all these files."""
-    names = sources[0].names
-    counts: list[Counter[str]] = [Counter() for _ in names]
-    parsed: list[list[np.ndarray]] = [[] for _ in names]
-    rows = 0
-    for source in sources:
-        places = {
-            source.names.index(found): at
-            for at, name in enumerate(names)
-            if (found := find_name(name, source.names)) is not None
-        }
-        for batch in source.sample():
-            rows += batch.rows
-            for at, some in ((places[place], some) for place, some in batch.cells.items() if place in places):
-                if isinstance(some, np.ndarray) and some.dtype.kind == "f":
-                    parsed[at].append(some)
-                else:
-                    codes, values = cells.as_coded(some)
-                    for value, count in zip(values, np.bincount(codes, minlength=len(values)).tolist(), strict=True):
-                        counts[at][value] += count
-    if rows == 0:
-        below = " below the header" * sources[0].has_header
-        raise UsageError(f"{sources[0].path}: no rows{below}, expected one for each sample")
-    return [
-        _of_numbers(name, *np.unique(np.concatenate(numbers), return_counts=True)) if numbers else _of_text(name, texts)
-        for name, numbers, texts in zip(names, parsed, counts, strict=True)
-    ]
+def counted_cells(parts: Iterable[cells.Cells]) -> Counter[str]:
+    """Return how often each text occurs in some cells of a column."""
+    counts: Counter[str] = Counter()
+    for codes, values in map(cells.as_coded, parts):
+        found = zip(values, np.bincount(codes, minlength=len(values)).tolist(), strict=True)
+        if counts or len(set(values)) < len(values):
+            for value, count in found:
+                counts[value] += count
+        else:
+            dict.update(counts, found)
+    return counts
 
 
-def _of_numbers(name: str, values: np.ndarray, counts: np.ndarray) -> Profile:
-    there = np.isfinite(values)
-    values, filled = np.unique(values[there]), int(counts[there].sum())
-    if not filled:
-        return Profile()
-    whole = bool((values == np.rint(values)).all())
-    dense = len(values) >= 5 and np.mean(np.diff(values) == 1) > 0.99
-    return Profile(
-        filled=filled,
-        distinct=len(values),
-        example=cells.number_text(float(values[0])),
-        whole=whole,
-        codes=whole and bool(abs(values).max() >= 2**53),
-        classes=whole and cells.are_classes(values.tolist(), filled),
-        counts_rows=whole and len(values) == filled > 1 and bool(dense or ID_NAME.fullmatch(name)),
-        low=float(values[0]),
-        high=float(values[-1]),
-        values=[cells.number_text(value) for value in values.tolist()] if len(values) <= LISTED and whole else (),
-    )
+def profile_of_cells(name: str, parts: Sequence[cells.Cells], rules: Rules) -> Profile:
+    """Return the profile of a column with these cells."""
+    parsed = [some for some in parts if isinstance(some, np.ndarray) and some.dtype.kind == "f"]
+    if not parsed:
+        return profile_of(name, counted_cells(parts), rules)
+    values = np.concatenate(parsed)
+    return _in_rows(_of_numbers(name, values[np.isfinite(values)], None, rules), len(values), rules)
 
 
-def _of_text(name: str, counted: Counter[str]) -> Profile:
-    texts = [text for text in counted if not cells.is_missing(text)]
+def profile_of(name: str, counted: Counter[str], rules: Rules) -> Profile:
+    """Return the profile of a column in which each text occurs so often."""
+    texts, rows = [text for text in counted if text.strip().lower() not in cells.MISSING], counted.total()
     if not texts:
-        return Profile()
+        return Profile(rows=rows)
     counts = np.array([counted[text] for text in texts])
-    found = _as_numbers(name, texts, counts) or _as_dates(texts, counts)
+    found = _as_numbers(name, texts, counts, rules) or _as_dates(texts, counts, rules)
     if found is not None:
-        return found._replace(pure=found.filled == counted.total() - counted[""])
+        return _in_rows(found._replace(pure=found.filled == rows - counted[""]), rows, rules)
     words = sum(max(len(text.split()), len(text) // 12) * counted[text] for text in texts) / counts.sum()
     names = set(map(cells.canonical, texts))
     values = cells.in_order(names) if len(names) <= LISTED and words < 4 else ()
-    return Profile("category", int(counts.sum()), len(names), example=texts[0][:60], words=float(words), values=values)
+    measures = [text for text in texts[:LISTED] if MEASURE.fullmatch(text)] if words < 4 else []
+    mostly = 2 * len(measures) > min(len(texts), LISTED)
+    example = (measures if mostly else texts)[0][:60]
+    profile = Profile("category", int(counts.sum()), len(names), example=example, words=float(words), values=values)
+    return profile._replace(measures=mostly, rows=rows)
 
 
-def _as_numbers(name: str, texts: list[str], counts: np.ndarray) -> Profile | None:
-    """Return the profile of cells that are mostly numbers; None for others."""
-    unit, quick = "", cells.plain_numbers(texts)
+def _in_rows(profile: Profile, rows: int, rules: Rules) -> Profile:
+    """Return the profile of a column with so many rows. One that is mostly empty does not number them."""
+    sparse = rules.judges_whole_columns and 2 * profile.filled < rows
+    return profile._replace(rows=rows, counts_rows=profile.counts_rows and not sparse)
+
+
+def _of_numbers(name: str, values: np.ndarray, filled: int | None, rules: Rules) -> Profile:
+    """Return the profile of finite `values`. They stand for so many cells; None: each for one."""
+    if not len(values):
+        return Profile()
+    filled, values = filled or len(values), np.sort(values)
+    values = values[np.concatenate([[True], values[1:] != values[:-1]])]
+    low, high, whole = float(values[0]), float(values[-1]), bool((values == np.rint(values)).all())
+    profile = Profile(filled=filled, distinct=len(values), example=cells.number_text(low), low=low, high=high)
+    if not whole:
+        return profile
+    if rules.judges_whole_columns and low >= 19e6 and len(values) > 2 and _are_packed_dates(values):
+        return Profile("date", filled, len(values), ["ymd"], example=profile.example)
+    few = len(values) <= LISTED and (len(values) <= cells.FEW_CLASSES or 2 * len(values) <= filled)
+    return profile._replace(
+        whole=True,
+        codes=max(-low, high) >= 2**53,
+        classes=cells.are_classes(values.tolist(), filled),
+        counts_rows=_number_rows(name, values, filled, rules),
+        values=[cells.number_text(value) for value in values.tolist()] if few else (),
+    )
+
+
+def _are_packed_dates(values: np.ndarray) -> bool:
+    read = dates.DateReader("ymd")
+    texts = map(cells.number_text, values[:: 1 + len(values) // DATES_LOOKED_AT].tolist())
+    return all(dates.is_packed(text) and read(text) is not None for text in texts)
+
+
+def _number_rows(name: str, values: np.ndarray, filled: int, rules: Rules) -> bool:
+    """Return whether the different whole `values` of `filled` cells only name their rows."""
+    if filled < 2 or len(values) < 0.9 * filled:
+        return False
+    dense = len(values) >= 5 and bool(np.mean(np.diff(values) == 1) > 0.99)
+    named = NUMBERING_NAME.fullmatch(name) is not None
+    if not rules.judges_whole_columns:
+        return len(values) == filled and (dense or named)
+    years = int(values[0]) in dates.YEARS and int(values[-1]) in dates.YEARS
+    nearly_all = len(values) >= 0.98 * filled
+    return (nearly_all and (named or (dense and not years))) or ID_NAME.fullmatch(name) is not None
+
+
+def _are_values(texts: Sequence[str], counts: np.ndarray, fitting: np.ndarray, rules: Rules) -> bool:
+    """Return whether a column holds numbers or dates, given which of its different `texts` are `fitting`."""
+    if counts[fitting].sum() >= MOSTLY * counts.sum():
+        return True
+    if not rules.judges_whole_columns or fitting.sum() <= cells.FEW_CLASSES:
+        return False
+    others = [texts[place] for place in np.flatnonzero(~fitting).tolist()]
+    return len(others) <= cells.FEW_CLASSES / 2 and all(map(cells.is_word, others))
+
+
+def _as_numbers(name: str, texts: list[str], counts: np.ndarray, rules: Rules) -> Profile | None:
+    """Return the profile of cells that are numbers; None for others."""
+    unit, quick, joined = "", cells.plain_numbers(texts), "\n".join(texts)
     if quick is not None:
         read = {".": quick}
-        if "." in "".join(texts) and all(cells.number(text, ",") is not None for text in texts):
-            read[","] = cells.numbers(texts, ",", "")
+        if "." in joined and all(cells.number(text, ",") is not None for text in texts):
+            read[","] = cells.numbers(texts, ",", "")[0]
     else:
         common = [texts[place] for place in np.argsort(-counts, kind="stable")[:50]]
-        unit = Counter(map(cells.unit_of, common)).most_common(1)[0][0]
+        unit = _unit_of(common, texts, rules)
         if all(cells.number(text, mark, unit) is None for text in common for mark in ".,"):
             return None
         read = {mark: np.array([cells.number(text, mark, unit) for text in texts], np.float64) for mark in ".,"}
-    shares = {mark: counts[~np.isnan(values)].sum() / counts.sum() for mark, values in read.items()}
-    if max(shares.values()) < MOSTLY:
-        return None
-    marks = [mark for mark in read if shares[mark] == max(shares.values())]
+    marks = list(read)
+    if quick is None:
+        shares = {mark: counts[~np.isnan(values)].sum() for mark, values in read.items()}
+        marks = [mark for mark in read if shares[mark] == max(shares.values())]
     values = read[marks[0]]
-    profile = _of_numbers(name, values, counts)
-    marked = (
-        text for text, value in zip(texts, values.tolist(), strict=True) if value == value and re.search("[.,]", text)
-    )
-    joined = "\n".join(texts)
-    example = next(marked, None) if "." in joined or "," in joined else None
-    zeros = profile.whole and bool(re.search(r"\n0\d+\n", f"\n{joined}\n"))
-    spellings = () if example is None else marks
-    return profile._replace(spellings=spellings, unit=unit, example=example or texts[0], codes=profile.codes or zeros)
-
-
-def _as_dates(texts: list[str], counts: np.ndarray) -> Profile | None:
-    """Return the profile of cells that are mostly dates; None for others."""
-    some = texts[:: 1 + len(texts) // DATES_LOOKED_AT]
-    readers = {spelling: cells.DateReader(spelling) for spelling in cells.DATES}
-    readers = {
-        spelling: read for spelling, read in readers.items() if any(read(text) is not None for text in some[:20])
-    }
-    days = {spelling: [read(text) for text in some] for spelling, read in readers.items()}
-    fits = {spelling: sum(day is not None for day in found) for spelling, found in days.items()}
-    if not fits or max(fits.values()) < MOSTLY * len(some):
+    finite = np.isfinite(values)
+    if not finite.all() and not _are_values(texts, counts, ~np.isnan(values), rules):
         return None
-    spellings = [spelling for spelling in fits if fits[spelling] == max(fits.values())]
-    first, last = days[spellings[0]], days[spellings[-1]]
-    differing = [text for text, one, other in zip(some, first, last, strict=True) if one != other]
+    profile = _of_numbers(name, values[finite], int(counts[finite].sum()), rules)
+    if profile.kind == "date":
+        return profile
+    zeros = profile.whole and bool(re.search(r"\n0\d+\n", f"\n{joined}\n"))
+    profile = profile._replace(unit=unit, example=texts[0], codes=profile.codes or zeros)
+    if "." not in joined and "," not in joined:
+        return profile
+    numbers = texts if finite.all() else [text for text, value in zip(texts, values, strict=True) if value == value]
+    bare = [text.replace(unit, "").strip() for text in numbers] if unit else numbers
+    example = next((text for text, own in zip(numbers, bare, strict=True) if "." in own or "," in own), None)
+    if example is None:
+        return profile
+    return profile._replace(spellings=marks, example=example, grouped=len(marks) == 2 and _are_grouped(bare))
+
+
+def _unit_of(common: Sequence[str], texts: Sequence[str], rules: Rules) -> str:
+    """Return the unit of the `common` cells. Letters that touch a number are one only if all `texts` have the same."""
+    unit = Counter(cells.unit_of(text, any_unit=False) for text in common).most_common(1)[0][0]
+    if unit or not rules.judges_whole_columns:
+        return unit
+    unit = Counter([cells.unit_of(text) for text in common if not cells.is_word(text)] or [""]).most_common(1)[0][0]
+    fit = (cells.is_word(text) or any(cells.number(text, mark, unit) is not None for mark in ".,") for text in texts)
+    return unit if unit and all(fit) else ""
+
+
+def _are_grouped(texts: Sequence[str]) -> bool:
+    """Return whether numbers with three digits after each point stand among whole ones, as no decimals would.
+
+    A program writes all decimals with equally many digits, or each as short as it can be.
+    """
+    marked = [text for text in texts if "." in text]
+    whole = any("." not in text and text.strip() != "0" for text in texts)
+    return whole and (len(marked) >= 5 or any(text.endswith("0") for text in marked))
+
+
+def _as_dates(texts: list[str], counts: np.ndarray, rules: Rules) -> Profile | None:
+    """Return the profile of cells that are dates; None for others."""
+    step = 1 + len(texts) // DATES_LOOKED_AT
+    some, readers = texts[::step], {one: dates.DateReader(one, rules.judges_whole_columns) for one in dates.COMMON}
+    first = [text for text in some[:100] if not cells.is_word(text)][:20] if rules.judges_whole_columns else some[:20]
+    readers = {spelling: read for spelling, read in readers.items() if any(read(text) is not None for text in first)}
+    days = {spelling: [read(text) for text in some] for spelling, read in readers.items()}
+    fitting = {spelling: np.array([day is not None for day in found]) for spelling, found in days.items()}
+    most = max((fits.sum() for fits in fitting.values()), default=0)
+    spellings = [spelling for spelling, fits in fitting.items() if fits.sum() == most]
+    if not spellings or not _are_values(some, np.ones(len(some)), fitting[spellings[0]], rules):
+        return None
+    differing = [
+        text for text, *two in zip(some, days[spellings[0]], days[spellings[-1]], strict=True) if two[0] != two[1]
+    ]
+    if differing and step > 1 and rules.judges_whole_columns:  # one cell may settle it
+        spellings = [one for one in spellings if all(map(cells.is_word, _unread(readers[one], texts)))] or spellings
     spellings = spellings if differing else spellings[:1]
     return Profile("date", int(counts.sum()), len(texts), spellings, example=(differing or some)[0])
 
 
-def column_for(
-    request: Request, source: TableFile, profiles: Sequence[Profile], place: int, kind: ColumnKind, was: str = ""
-) -> Column:
-    """Return how the cells of a column are to be read as this `kind`. `was` is their spelling in the run, if known.
-
-    Raise `UsageError` if they can be read in two ways, and nothing says which is right.
-    """
-    profile, name = profiles[place], source.names[place]
-    fitting = profile.spellings if profile.kind == kind else ()
-    if kind == "number":
-        certain = {one.spellings[0] for one in profiles if one.kind == "number" and len(one.spellings) == 1}
-        spelling = request.options.decimal or (fitting[0] if len(fitting) == 1 else None)
-        spelling = spelling or (certain.pop() if len(certain) == 1 else None)
-        if spelling is None and not fitting:
-            return Column(name, kind, was, profile.unit)  # only whole numbers: a later cell with a comma is refused
-        if spelling is None and was != "," and "," not in profile.example and source.separator != ";":
-            spelling = "."
-        remedy = "name the decimal mark with --decimal . or --decimal ,"
-    elif kind == "date":
-        spelling = fitting[0] if len(fitting) == 1 else request.options.dates or (None if fitting else was or "ymd")
-        remedy = "say whether the day or the month comes first with --dates dmy or --dates mdy"
-    else:
-        return Column(name, kind, values=tuple(profile.values) if kind == "category" else ())
-    if spelling is None and was not in fitting:
-        raise UsageError(f"{source.path}: column {name}: {profile.example!r} can be read in two ways; {remedy}")
-    if spelling is None:
-        request.note(f"column {name}: {profile.example!r} can be read in two ways, and is read as in the run ({was})")
-    return Column(name, kind, spelling or was, profile.unit)
+def _unread(read: dates.DateReader, texts: Sequence[str]) -> Iterable[str]:
+    return (text for text in texts if read(text) is None)

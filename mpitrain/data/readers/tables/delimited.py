@@ -7,7 +7,7 @@ pieces of a large file that are plain: one row on each line, and the same number
 import csv
 import io
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from importlib.util import find_spec
 from itertools import islice
 from pathlib import Path
@@ -17,10 +17,11 @@ import numpy as np
 
 from mpitrain.data.loading.extras import install_command
 from mpitrain.data.loading.request import Options, Request
-from mpitrain.data.readers.tables.cells import Cells, Coded
+from mpitrain.data.readers.tables.cells import Cells, Coded, number
 from mpitrain.data.readers.tables.layout import SPACES, STAND_IN, Layout, is_empty, layout_of, reader
 from mpitrain.data.readers.tables.lines import PIECE, Lines
 from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, TableFile, pieces_of, sampled
+from mpitrain.data.readers.tables.stray_lines import UsualCells, name_in, notes_below, swallowed_rows
 from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, shortened
 from mpitrain.errors import UsageError
@@ -30,6 +31,11 @@ WHOLE = 1 << 19
 
 SAMPLE = 1 << 16  # bytes from each of three places of a larger one
 HEAD = 1 << 17
+TAIL = 1 << 13
+
+WIDE, MOST_JOINED = 1000, 8
+"""For each so many columns a piece is joined with one more: each column of a piece costs as much as some 500 cells."""
+
 TOTAL = re.compile(r"(grand |sub)?totals?:?|sum(me)?:?|gesamt:?", re.IGNORECASE)
 SEPARATOR_NAMES = {",": "commas", ";": "semicolons", "\t": "tabs", SPACES: "spaces"}
 
@@ -41,6 +47,7 @@ class Delimited(TableFile):
     """
 
     def __init__(self, request: Request, path: Path, known: Collection[str], file: Path | None = None):
+        self.rules, self.sample_has_end = request.rules, request.rules.judges_whole_columns
         self.path, self.lines = path, Lines(request, path, file)
         self.word = "line" if file is None else "row"
         self.layout, start, self.total = request.once(lambda: self._find_table(request, known, file is not None))
@@ -48,7 +55,12 @@ class Delimited(TableFile):
         if not self.layout.quoted and len(self.lines.bounds) > 2:
             self.lines = Lines(request, path, self.lines.file, quoted=False)
         end = self.lines.bounds[-1] - self.total
-        self.bounds = [start, *(bound for bound in self.lines.bounds if start < bound < end), max(start, end)]
+        inner = [bound for bound in self.lines.bounds if start < bound < end]
+        joined = min(MOST_JOINED, 1 + len(self.layout.names) // WIDE)
+        self.bounds = [start, *inner[joined - 1 :: joined], max(start, end)]
+        self._header = [name_in(name) for name in self.layout.names] if self.layout.has_header else []
+        self._header_numbers = [value for name in self._header if (value := number(name)) is not None]
+        self._in_header = set(self._header) - {""}
         self.names, self.has_header, self.separator = self.layout.names, self.layout.has_header, self.layout.separator
         self.tasks = min(len(self.bounds) - 1, MOST_TASKS)
         self.format = f"CSV with {SEPARATOR_NAMES.get(self.separator, repr(self.separator))}"
@@ -58,7 +70,7 @@ class Delimited(TableFile):
             request.note(f"large CSV files are read many times faster with pyarrow: {install_command('pyarrow')}")
 
     def _find_table(self, request: Request, known: Collection[str], workbook: bool) -> tuple[Layout, int, int]:
-        """Return the layout, the byte where the rows begin, and how many bytes a row of totals takes at the end."""
+        """Return the layout, the byte where the rows begin, and how many bytes at the end are no rows."""
         begin, end = self.lines.bounds[0], self.lines.bounds[-1]
         head = self.lines.read(begin, begin + HEAD)
         if head.count(b"\n") < 20:
@@ -70,11 +82,40 @@ class Delimited(TableFile):
             options = Options(header=options.header, separator=",")
         layout = layout_of(self.path, text, options, known, request.notes)
         start = begin + len("".join(islice(io.StringIO(text, newline=""), layout.skipped)).encode())
-        return layout, start, self._row_of_totals(request, layout.separator, start)
+        below = self._notes_below(request, layout, start)
+        return layout, start, below + self._row_of_totals(request, layout.separator, start, end - below)
 
-    def _row_of_totals(self, request: Request, separator: str, start: int) -> int:
-        """Return how many bytes at the end are a row that begins with a word such as Total, which no row above has."""
+    def _last_rows(self, start: int, end: int, layout: Layout) -> int:
+        """Return a byte where some rows before the `end` begin; `start` if there is no later one."""
+        first = end - max(TAIL, 256 * len(layout.names))
+        if first <= start:
+            return start
+        tail, at = self.lines.read(first, end), 0
+        odd = tail.count(b'"') % 2 if layout.quoted else 0  # the file ends outside of quotes
+        for line in tail.splitlines(keepends=True)[:-1]:
+            at, odd = at + len(line), odd ^ (line.count(b'"') % 2 if layout.quoted else 0)
+            if not odd:
+                return first + at
+        return max(start, self.lines.bounds[-2]) if self.lines.bounds[-2] < end else start
+
+    def _notes_below(self, request: Request, layout: Layout, start: int) -> int:
+        """Return how many bytes at the end of the file are notes that are passed over."""
         end = self.lines.bounds[-1]
+        lines = self.lines.read(self._last_rows(start, end, layout), end).splitlines(keepends=True)
+        count = notes_below([line.decode(errors="replace") for line in lines], layout)
+        if not count:
+            return 0
+        first = shortened(lines[-count].decode(errors="replace").strip(f'" \r\n{layout.separator}'), 40)
+        filled = sum(bool(line.strip(b" \r\n" + layout.separator.encode())) for line in lines[-count:])
+        fate = "passed over" if self.rules.leaves_out_rows else "used, but may be notes"
+        request.note(f"{self.path.name}: {counted(filled, self.word)} below the table {fate} ({first!r})")
+        return sum(map(len, lines[-count:])) if self.rules.leaves_out_rows else 0
+
+    def _row_of_totals(self, request: Request, separator: str, start: int, end: int) -> int:
+        """Return how many bytes before `end` are a row that begins with a word such as Total, which no row above has.
+
+        Its numbers need not follow from the other rows. Those that do are found by `totals.py`.
+        """
         tail = self.lines.read(max(start, end - HEAD), end)
         body = tail.rstrip(b"\r\n\t ,;")
         cut = max(body.rfind(b"\n"), body.rfind(b"\r")) + 1
@@ -85,19 +126,26 @@ class Delimited(TableFile):
         request.note(f"{self.path.name}: the last row begins with {word!r}, and is left out as a row of totals")
         return len(tail) - cut
 
+    def has_more_than(self, sampled_rows: int) -> bool:
+        return self.bounds[-1] - self.bounds[0] > WHOLE
+
     def sample(self) -> Iterator[Batch]:
-        everything = range(len(self.names))
-        if self.bounds[-1] - self.bounds[0] <= WHOLE:
-            yield self._parsed(self.bounds[0], self.lines.read(self.bounds[0], self.bounds[-1]), everything)
+        everything, (first, *_, end) = range(len(self.names)), self.bounds
+        if end - first <= WHOLE:
+            yield self._parsed(first, self.lines.read(first, end), everything)
             return
-        pieces = sampled(len(self.bounds) - 1)
+        tail = self._last_rows(first, end, self.layout)
+        bounds = [first, *(bound for bound in self.lines.bounds if first < bound < end), end]
+        pieces = sampled(len(bounds) - 1)
         nbytes = max(SAMPLE * 3 // len(pieces), 512 * len(self.names))
         for piece in pieces:
-            start, stop = self.bounds[piece : piece + 2]
+            start, stop = bounds[piece], min(bounds[piece + 1], tail if self.rules.judges_whole_columns else end)
             content = self.lines.read(start, min(stop, start + nbytes))
             if content.count(b"\n") < 200:  # long rows
                 content = self.lines.read(start, stop)
             yield self._parsed(start, content, everything, cut=start + len(content) < stop)
+        if self.rules.judges_whole_columns:
+            yield self._parsed(tail, self.lines.read(tail, end), everything)
 
     def most_rows(self, task: int) -> int:
         pieces = [self.bounds[piece : piece + 2] for piece in pieces_of(task, len(self.bounds) - 1)]
@@ -110,16 +158,19 @@ class Delimited(TableFile):
             content = self.lines.read(start, self.bounds[piece + 1])
             yield (self.fast and self._by_arrow(start, content, wanted)) or self._parsed(start, content, wanted)
 
-    def _rows(self, start: int, content: bytes, cut: bool = False) -> tuple[list[list[str]], list[int]]:
-        """Return the rows of a piece, and how many of its lines come before each. `cut`: its last row is not whole."""
+    def _rows(self, start: int, content: bytes, cut: bool = False) -> tuple[list[list[str]], list[int], list[str]]:
+        """Return the rows of a piece, the number of its lines before each, and notes. `cut`: it ends in a row."""
         text = content.decode(errors="replace")
         if cut:
             text = text[: max(text.rfind("\n"), text.rfind("\r")) + 1]
         parser, width = reader(text, self.separator, self.layout.quoted), len(self.names)
-        rows, lines, before = [], [], 0
+        rows: list[list[str]] = []
+        lines, before, long = [], 0, {}
         try:
             for row in parser:
                 if not is_empty(row):
+                    if parser.line_num > before + 1:
+                        long[len(rows)] = parser.line_num
                     rows.append(row if len(row) == width else self._of_width(row, start, before))
                     lines.append(before)
                 before = parser.line_num
@@ -127,10 +178,57 @@ class Delimited(TableFile):
             if not (cut and "end of data" in str(fault)):
                 raise UsageError(
                     f"{self.path}: {self._line(start, before)} has a quote that does not end its cell ({fault}), "
-                    f"expected "
-                    f'quotes around whole cells, and "" for a quote inside of one'
+                    f'expected quotes around whole cells, and "" for a quote inside of one'
                 ) from None
-        return rows, lines
+        notes = self._split_swallowed(start, text, rows, lines, long) if long and self.word == "line" else []
+        return rows, lines, notes + self._drop_headers(start, rows, lines)
+
+    def _split_swallowed(
+        self, start: int, text: str, rows: list[list[str]], lines: list[int], long: dict[int, int]
+    ) -> list[str]:
+        """Replace the rows that are several, joined by a lone quote. `long` has the last line of those with several."""
+        texts, found = list(io.StringIO(text, newline="")), []
+        usual = UsualCells([row for at, row in enumerate(rows[:50]) if at not in long])
+        for at, end in reversed(long.items()):
+            if own := swallowed_rows(rows[at], texts[lines[at] : end], self.layout, usual):
+                found.append(lines[at])
+                if self.rules.keeps_cells_whole:
+                    kept = {line: row for line, row in enumerate(own, lines[at]) if not is_empty(row)}
+                    rows[at : at + 1] = [self._of_width(row, start, line) for line, row in kept.items()]
+                    lines[at : at + 1] = kept
+        fate = "is read as a character" if self.rules.keeps_cells_whole else "joins them into one; remove it"
+        return [
+            f"{self.path.name}: the lone quote in {self._line(start, line)} would swallow rows, and {fate}"
+            for line in found[-1:]
+        ]
+
+    def _is_header(self, cells: Iterable[str]) -> bool:
+        """Return whether some cells of a row have only names of columns."""
+        return all(not cell or name_in(cell) in self._in_header for cell in cells)
+
+    def _drop_headers(self, start: int, rows: list[list[str]], lines: list[int]) -> list[str]:
+        """Remove the rows that repeat the header, as in files that were joined. Refuse one in another order."""
+        if len(self._in_header) < 2:
+            return []
+        place = min(at for at, name in enumerate(self._header) if name)
+        firsts = {
+            cell for cell in {row[place] for row in rows} if cell.strip(' "#\ufeff').casefold() in self._in_header
+        }
+        found = [at for at, row in enumerate(rows) if row[place] in firsts] if firsts else []
+        found = [at for at in found if self._is_header(rows[at]) and {*map(name_in, rows[at])} >= self._in_header]
+        if not found:
+            return []
+        note = f"{self.path.name}: the header comes again in {self._line(start, lines[found[0]])}"
+        if not self.rules.leaves_out_rows:
+            return [f"{note}, and is used as a row; remove it"]
+        for at in reversed(found):
+            if list(map(name_in, rows[at])) != self._header:
+                raise UsageError(
+                    f"{self.path}: {self._line(start, lines[at])} is the header in another order, expected one order "
+                    f"in a file; save the rows from there on as a second file, and give the folder of both"
+                )
+            del rows[at], lines[at]
+        return [f"{note}; such rows are left out"]
 
     def _of_width(self, row: list[str], start: int, before: int) -> list[str]:
         """Return a row with as many cells as there are columns, if it differs only by a separator at its end."""
@@ -147,10 +245,10 @@ class Delimited(TableFile):
         return f"{self.word} {self.lines.line_at(start) + before:,}"
 
     def _parsed(self, start: int, content: bytes, wanted: Collection[int], cut: bool = False) -> Batch:
-        rows, lines = self._rows(start, content, cut)
+        rows, lines, notes = self._rows(start, content, cut)
         columns: Sequence[Sequence[str]] = list(zip(*rows, strict=True)) or [()] * len(self.names)
         cells = {place: Coded.of(columns[place]) for place in wanted}
-        return Batch(len(rows), cells, lambda row: self._line(start, lines[row]))
+        return Batch(len(rows), cells, lambda row: self._line(start, lines[row]), notes)
 
     def _by_arrow(self, start: int, content: bytes, wanted: Mapping[int, Column]) -> Batch | None:
         """Return the batch of a plain piece; None if Python's `csv` might read it otherwise."""
@@ -200,9 +298,18 @@ class Delimited(TableFile):
         if has_quotes and table.num_rows != content.count(b"\n") + (content[-1:] != b"\n"):
             return None
         cells = {place: from_arrow(table[str(place)]) for place in wanted}
-        if _has_empty_row(cells.values(), table.num_rows):
+        if _has_empty_row(cells.values(), table.num_rows) or self._may_have_header(cells.values()):
             return None
         return Batch(table.num_rows, cells, lambda row: self._line(start, self._rows(start, original)[1][row]))
+
+    def _may_have_header(self, columns: Iterable[Cells]) -> bool:
+        """Return whether each of these columns has a cell that is a name in the header."""
+        return bool(self._in_header) and all(
+            any(text.strip(' "#\ufeff').casefold() in self._in_header for text in cells.values)
+            if isinstance(cells, Coded)
+            else np.isin(cells, self._header_numbers).any()
+            for cells in columns
+        )
 
 
 def from_arrow(column: Any) -> Cells:

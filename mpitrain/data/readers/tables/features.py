@@ -8,7 +8,7 @@ Numbers and days are normalised; one that is missing becomes the mean.
 """
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 import numpy as np
@@ -17,16 +17,19 @@ from mpitrain.data.loading.assemble import Found, assemble
 from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.fitting import numbers_of
 from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.tables.prepare import Conversion, prepare
+from mpitrain.data.readers.tables.cells import FEW_CLASSES
+from mpitrain.data.readers.tables.columns import ID_NAME, Profile
+from mpitrain.data.readers.tables.prepare import Conversion
 from mpitrain.data.readers.tables.table import Table
-from mpitrain.data.readers.tables.targets import note_lookalikes, parts_of, target_columns
+from mpitrain.data.readers.tables.targets import note_lookalikes, parts_of, prepare_with_targets, target_columns
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.protocols import Converted, Rows
 from mpitrain.data.samples.schema import Column, ColumnKind, Schema
-from mpitrain.data.wording import counted, folded, listed
+from mpitrain.data.wording import counted, few, folded, listed
 from mpitrain.errors import UsageError
 
 MOST_CATEGORIES = 1000  # of a column, unless --categories names it
+RESPELL = "if they are numbers or dates, write them as 1.5 or 2024-01-31"
 PERIODS = np.array([365.2425, 7, 1])  # days
 
 
@@ -48,12 +51,13 @@ def read_features(table: Table) -> Labelled:
                 request.note(
                     f"column {theirs.name} is in {theirs.unit}, and was {was} in training; it is not converted"
                 )
-    prepared = prepare(request, table.readings([*columns, *targets]), Conversion(len(targets)))
+    prepared = prepare_with_targets(table, columns, targets, Conversion(len(targets)))
     for column, counts in zip([*columns, *targets], prepared.categories, strict=True):
         note_lookalikes(request, column.name, counts)
     places = [at for at in range(len(columns)) if schema or prepared.missing[at] < len(prepared.cells)]
-    for column in (column for at, column in enumerate(columns) if at not in places):
-        request.note(f"column {column.name} is left out: it is empty")
+    empty = [columns[at].name for at in sorted(set(range(len(columns))) - set(places))]
+    for note in few((f"column {name} is left out: it is empty" for name in empty), "are empty"):
+        request.note(note)
     if not places:
         why = "".join(f"; {note}" for note in request.notes if "is left out" in note)
         raise UsageError(f"{table.source.path}: no column to learn from, expected one besides the target{why}")
@@ -62,7 +66,11 @@ def read_features(table: Table) -> Labelled:
     if gaps and (schema is None or request.purpose != "train"):
         request.note(f"missing cells: {listed(gaps, 6)}")
     known = schema.columns if schema else tuple(_learnt(table, *about) for about in found)
-    lookups = [_lookup(request, one, counts) for one, (_, counts, _) in zip(known, found, strict=True)]
+    lookups = {
+        at: _lookup(request, one, prepared.categories[at])
+        for one, at in zip(known, places, strict=True)
+        if one.kind == "category"
+    }
     encoder = FeatureEncoder(known, places, lookups)
     parts, classes = parts_of(prepared, targets, partial(kept_if_small, encoder))
     described = Schema(
@@ -87,34 +95,58 @@ def kept_if_small(convert: "FeatureEncoder", cells: np.ndarray) -> Rows:
 def _inputs(table: Table, targets: Sequence[str]) -> tuple[list[Column], list[str]]:
     """Return the columns that are inputs, and those that only name the rows. Note those that are left out."""
     request, options = table.request, table.request.options
-    ignored, chosen = table.resolved("--ignore", options.ignore), table.resolved("--inputs", options.inputs)
+    ignored, chosen = set(table.resolved("--ignore", options.ignore)), set(table.resolved("--inputs", options.inputs))
     kinds: dict[str, ColumnKind] = dict.fromkeys(table.resolved("--numbers", options.numbers), "number")
     kinds |= dict.fromkeys(table.resolved("--categories", options.categories), "category")
-    columns, identifiers = [], []
+    columns, identifiers, left_out, doubts, unsure, predicted = [], [], [], [], [], set(targets)
     for place, name in enumerate(table.names):
         profile, asked = table.profiles[place], name in kinds or name in chosen
         names_rows = profile.filled and (table.is_index(name) or profile.counts_rows or profile.all_different)
-        if name in targets:
+        if name in predicted:
             continue
         if name in ignored or (chosen and name not in chosen):
             identifiers += [name] * bool(names_rows and profile.words < 4)
         elif asked or place in table.source.nested or (profile.filled and not names_rows):
             columns.append(table.column(name, kinds.get(name, profile.kind)))
+            doubts += [doubt] if name not in kinds and (doubt := _doubt(name, profile)) else []
         elif not profile.filled:  # in the sample: all rows will show whether it is empty
             columns += [table.column(name, "number")] * (name not in ("", f"column {place + 1}"))
-        elif table.is_index(name) or profile.counts_rows:
-            identifiers.append(name)
-            remedy = "" if table.is_index(name) else f"; --numbers {name} keeps it"
-            request.note(
-                f"{f'column {name}' if name else 'the first column'} is left out: it only numbers the rows{remedy}"
-            )
         else:
-            identifiers += [name] * (profile.words < 4)
-            request.note(
-                f"column {name} is left out: most of its cells differ, such as {profile.example!r}; --categories "
-                f"{name} keeps it, and --inputs {name} trains on it as text"
-            )
+            identifiers += [name] * (profile.words < 4 or table.is_index(name))
+            left_out.append(_why_left_out(name, profile, table.is_index(name)))
+            unsure += [name] * (profile.words < 4 and profile.distinct < 0.99 * profile.filled)
+    table.make_sure(name for name in unsure if not table.is_index(name))  # few repeats in a sample may be many in all
+    for note in [*few(left_out, "are left out, since they name the rows"), *few(doubts, "may be meant otherwise")]:
+        request.note(note)
     return sorted(columns, key=lambda column: folded(column.name)) if table.source.has_header else columns, identifiers
+
+
+def _why_left_out(name: str, profile: Profile, is_index: bool) -> str:
+    """Return the note on a column that names the rows."""
+    if is_index or profile.counts_rows:
+        remedy = "" if is_index else f"; --numbers {name} keeps it"
+        return f"{f'column {name}' if name else 'the first column'} is left out: it only numbers the rows{remedy}"
+    return (
+        f"column {name} is left out: most of its cells differ, such as {profile.example!r}; --categories {name} keeps "
+        f"it, and --inputs {name} trains on it as text{f'; {RESPELL}' * profile.measures}"
+    )
+
+
+def _doubt(name: str, profile: Profile) -> str:
+    """Return the note on an input that looks like another kind than it is read as; "" if it does not."""
+    if profile.distinct <= FEW_CLASSES:
+        return ""
+    if profile.measures:
+        return (
+            f"column {name} is read as {profile.distinct:,} categories, such as {profile.example!r}; {RESPELL}, and "
+            f"else confirm it with --categories {name}"
+        )
+    if profile.whole and (ID_NAME.fullmatch(name) or profile.codes):
+        return (
+            f"column {name} is read as numbers, but looks like ids; --categories {name} tells them apart, --ignore "
+            f"{name} leaves it out, and --numbers {name} confirms it"
+        )
+    return ""
 
 
 def _note_new_columns(table: Table, schema: Schema, targets: Sequence[Column]) -> None:
@@ -156,15 +188,15 @@ def _lookup(request: Request, column: Column, counts: dict[str, int]) -> np.ndar
 class FeatureEncoder:
     """Turns prepared cells into features (n, width), float64. `places` say where the columns are among the cells."""
 
-    def __init__(self, columns: Sequence[Column], places: Sequence[int], lookups: Sequence[np.ndarray]):
+    def __init__(self, columns: Sequence[Column], places: Sequence[int], lookups: Mapping[int, np.ndarray]):
         self.names: list[str] = []  # of each feature that is normalised; "" for the others
         self.numbers: list[tuple[int, int]] = []  # each is a column and its first feature
         self.gaps: list[tuple[int, int]] = []
         self.dates: list[tuple[int, int]] = []
         self.categories: list[tuple[int, int, np.ndarray]] = []
-        for column, at, lookup in zip(columns, places, lookups, strict=True):
+        for column, at in zip(columns, places, strict=True):
             if column.kind == "category":
-                self.categories.append((at, self._add(len(column.values)), lookup))
+                self.categories.append((at, self._add(len(column.values)), lookups[at]))
                 continue
             self.numbers.append((at, self._add(1, f"column {column.name}")))
             if column.kind == "date":

@@ -19,7 +19,7 @@ SEPARATORS = ("\t", "::", ";", "|", ",")
 
 SPACES = " "
 NAMED_SEPARATORS = {"tab": "\t", "\\t": "\t", "space": SPACES, "comma": ",", "semicolon": ";"}
-LOOKED_AT = 200  # rows
+LOOKED_AT = 200  # rows, and columns at each side
 STAND_IN = "\x1f"  # for a separator of several characters, which parsers do not take
 
 
@@ -87,7 +87,8 @@ def separator_of(text: str, options: Options, spaces: bool) -> str:
         return separator
     if said := re.match(r'"?sep=([^"\r\n\0])"?\r?\n', text):
         return said[1]
-    fits = {separator: max(fit_of(text, separator), fit_of(text, separator, False))[0] for separator in SEPARATORS}
+    quotings = (True, False) if '"' in text else (True,)
+    fits = {one: max(fit_of(text, one, quoted)[0] for quoted in quotings) if one in text else 0 for one in SEPARATORS}
     best, lines = max(SEPARATORS, key=fits.__getitem__), sum(1 for _ in islice(_rows(text, ",", True), LOOKED_AT))
     lines = lines or len(text.splitlines()[:LOOKED_AT])
     if spaces and 2 * fits[best] < lines and fit_of(text, SPACES)[0] > fits[best]:
@@ -131,6 +132,11 @@ def layout_of(path: Path, text: str, options: Options, known: Collection[str], n
     return Layout(separator, quoted, names, True, rows[first].end)
 
 
+def _places_looked_at(width: int) -> Sequence[int]:
+    """Return the places of all columns; of a wide table, the first and the last ones."""
+    return range(width) if width <= 2 * LOOKED_AT else [*range(LOOKED_AT), *range(width - LOOKED_AT, width)]
+
+
 def _are_units(rows: Sequence[Row], width: int) -> bool:
     """Return whether the first of these rows has a short word, or nothing, in each column that has numbers below."""
     body = [row.cells for row in rows[1:21] if len(row.cells) == width]
@@ -138,14 +144,13 @@ def _are_units(rows: Sequence[Row], width: int) -> bool:
         return False
     numeric = [
         at
-        for at in range(width)
+        for at in _places_looked_at(width)
         if any(map(_is_number, column := [row[at] for row in body]))
         and all(_is_number(cell) or is_missing(cell) for cell in column)
     ]
     cells = [rows[0].cells[at] for at in numeric if not is_missing(rows[0].cells[at])]
-    repeated = any(
-        cell and any(cell == row[at] for row in body) for at, cell in enumerate(rows[0].cells) if not is_missing(cell)
-    )
+    first = {at: rows[0].cells[at] for at in _places_looked_at(width)}
+    repeated = any(any(cell == row[at] for row in body) for at, cell in first.items() if not is_missing(cell))
     return (
         bool(cells)
         and not repeated
@@ -174,19 +179,17 @@ def _first_row(path: Path, rows: list[Row], width: int, header: int | None, know
             raise UsageError(f"--header {header}: expected the number of a line of {path}, or 0 for no header")
         return first, header > 0
     body = [row.cells for row in rows[len(rows) // 2 :] if len(row.cells) == width]
-    columns = [[cell for cell in column if not is_missing(cell)] for column in zip(*body, strict=True)]
-    numeric = [place for place, cells in enumerate(columns) if cells and all(map(_is_number, cells[:20]))]
-    used = [place for place, cells in enumerate(columns) if cells]
+    columns = {at: [row[at] for row in body if not is_missing(row[at])] for at in _places_looked_at(width)}
+    numeric = [place for place, cells in columns.items() if cells and all(map(_is_number, cells[:20]))]
+    used = [place for place, cells in columns.items() if cells]
     names = {name for name in known if not name.isdigit()}
     few = {
-        at: set(cells)
-        for at, cells in enumerate(columns)
-        if at not in numeric and 0 < 4 * len(set(cells)) <= len(cells)
+        at: set(cells) for at, cells in columns.items() if at not in numeric and 0 < 4 * len(set(cells)) <= len(cells)
     }
 
     def repeats(place: int) -> list[bool]:
         """Return for each column of a few words whether a later row has the cell that this row has."""
-        later = [row.cells for row in rows[place + 1 :] if len(row.cells) == width]
+        later = [row.cells for row in rows[place + 1 :] if len(row.cells) == width and row.cells != rows[place].cells]
         return [any(row[at] == rows[place].cells[at] for row in later) for at in few]
 
     candidate = None

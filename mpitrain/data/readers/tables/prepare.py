@@ -5,18 +5,23 @@ sorted ones, or -1. A text takes two columns: where its ids begin and end in a s
 
 Each task writes its rows where they belong if every line is a row and the sample has shown all categories. If that
 turns out to be wrong, a second round copies the rows to their right places, with the right numbers of categories.
+
+A word among numbers or dates counts as missing. Any other cell that does not fit its column is a fault. Both are
+reported to the caller, who may have judged the column by a sample.
 """
 
 import json
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
+from itertools import zip_longest
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.budget import check_room
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.tables import cells
+from mpitrain.data.readers.tables import cells, dates
 from mpitrain.data.readers.tables.source import Batch, TableFile
 from mpitrain.data.samples.schema import Column
 from mpitrain.data.text.corpus import identity_of, join_scratch
@@ -26,6 +31,16 @@ from mpitrain.errors import UsageError
 
 LARGEST = float(np.finfo(np.float32).max)
 AT_ONCE = 1 << 18  # cells
+MOST_WORDS, OTHER_WORDS = 20, "..."  # of a column of numbers: those that are counted apart, and the name of all others
+
+EXAMPLES = {
+    "": " such as 1.5",
+    ".": " such as 1.5",
+    ",": " such as 1,5",
+    "dmy": " with the day first",
+    "mdy": " with the month first",
+}
+"""How a message describes each spelling."""
 
 AS_WRITTEN = "as written"
 """The spelling of a target in which NA is a class, and only an empty cell is missing."""
@@ -49,6 +64,9 @@ class Prepared(NamedTuple):
     ids: np.ndarray  # of all texts
     longest: int  # text
     identity: Any
+    words: list[dict[str, int]]  # of each column of numbers or dates: how often some of its words occur
+    faults: list[tuple[int, str]]  # columns with a cell that does not fit, and the message; then there are no rows
+    notes: list[str]
 
     @property
     def parts(self) -> list[np.ndarray]:
@@ -61,13 +79,15 @@ class Conversion(NamedTuple):
     """What is made of a table's columns.
 
     The last `targets` are what is predicted: a row that lacks one is left out. With a `tokenizer` the first is a text,
-    or of a `pair` the first two; with `ends`, each text is marked as a document.
+    or of a `pair` the first two; with `ends`, each text is marked as a document. In files that
+    are held out, a last target of `no_label` is missing.
     """
 
     targets: int
     tokenizer: Bytes | None = None
     ends: bool = False
     pair: bool = False
+    no_label: tuple[str | float, ...] = ()
 
     @property
     def texts(self) -> int:
@@ -75,14 +95,19 @@ class Conversion(NamedTuple):
         return 0 if self.tokenizer is None else 1 + self.pair
 
 
-def prepare(request: Request, readings: Sequence[Reading], conversion: Conversion) -> Prepared:
-    """Return the table in the cache. Call it on the whole team."""
+def identity_of_files(request: Request, readings: Sequence[Reading]) -> list[Any]:
+    """Return all that the cells of these readings depend on besides the source, for the cache."""
     files = [
         [str(source.path.relative_to(request.path)), source.format, source.names, held, list(columns.items())]
         for source, columns, held in readings
     ]
-    tokenizer, options = conversion.tokenizer and identity_of(conversion.tokenizer), request.options
-    identity = ["table", files, conversion.targets, tokenizer, conversion.ends, options.encoding, options.header]
+    return [files, request.options.encoding, request.options.header, request.options.decimal]
+
+
+def prepare(request: Request, readings: Sequence[Reading], conversion: Conversion) -> Prepared:
+    """Return the table in the cache. Call it on the whole team."""
+    tokenizer = conversion.tokenizer and identity_of(conversion.tokenizer)
+    identity = ["table", identity_of_files(request, readings), conversion._replace(tokenizer=None), tokenizer]
     entry = request.prepared(identity, lambda draft: _make(request, readings, conversion, draft))
     return Prepared(entry.arrays["cells"], ids=entry.arrays.get("ids", np.empty(0)), identity=identity, **entry.about)
 
@@ -93,25 +118,35 @@ def _make(request: Request, readings: Sequence[Reading], conversion: Conversion,
     width = len(columns) + conversion.texts
     most = team.map("counting the rows", lambda pair: pair[0].source.most_rows(pair[1]), tasks)
     guessed = np.cumsum([0, *most]).tolist()
+    request.once(lambda: check_room(request.path, 8 * guessed[-1] * width, on_disk=True))
     draft.allocate("cells", (guessed[-1], width), np.float64)
 
     def parse(number: int) -> dict[str, Any]:
         reading, task = tasks[number]
         parser = Parser(draft, conversion, reading, number, range(guessed[number], guessed[number + 1]))
         for batch in reading.source.batches(task, reading.columns):
-            parser.add(batch)
+            parser.add(batch, words_are_missing=request.rules.judges_whole_columns)
         return parser.finish()
 
     found = team.map(f"reading {request.path.name}", parse, range(len(tasks)))
     starts = np.cumsum([0, *(one["rows"] for one in found)]).tolist()
+    faults = [fault for one in found for fault in one["faults"]]
+    words: list[Counter[str]] = [Counter() for _ in columns]
+    for at, counts in (pair for one in found for pair in one["words"]):
+        words[at].update(counts)
+    notes = list(dict.fromkeys(note for one in found for note in one["notes"]))[:2]
+    about = {"words": words, "faults": faults[:1] + list(dict(faults).items()), "notes": notes}
+    if faults:
+        draft.shorten("cells", 0)
+        return about | {"train": 0, "categories": [], "missing": [], "longest": 0}
     if dropped := sum(one["dropped"] for one in found):
         names = " or ".join(column.name for column in columns[-conversion.targets :])
         if starts[-1] == 0:
             raise UsageError(f"{request.path}: no row has a {names}, expected one in each; choose another --target")
         first = next(one["first_dropped"] for one in found if one["dropped"])
-        words = sorted({word for one in found for word in one["no_class"]})
-        kept = f" ({listed(words)} counts as none; --categories {names} makes it a class)" * bool(words)
-        request.note(f"{counted(dropped, 'row')} without {names} left out{kept}; the first is {first}")
+        absent = sorted({word for one in found for word in one["no_class"]})
+        kept = f" ({listed(absent)} counts as none; --categories {names} makes it a class)" * bool(absent)
+        notes.append(f"{counted(dropped, 'row')} without {names} left out{kept}; the first is {first}")
     categories = request.once(lambda: _merged(draft, len(tasks), len(columns)))
     as_sampled = all(list(counts) == list(column.values) for counts, column in zip(categories, columns, strict=True))
     if as_sampled and starts[:-1] == guessed[:-1] and conversion.tokenizer is None:
@@ -120,7 +155,7 @@ def _make(request: Request, readings: Sequence[Reading], conversion: Conversion,
         _move(draft, guessed, starts, categories, [one["ids"] for one in found])
     if conversion.tokenizer is not None:
         join_scratch(draft, "ids", conversion.tokenizer.dtype, [one["ids"] for one in found])
-    return {
+    return about | {
         "train": sum(one["rows"] for one, (reading, _) in zip(found, tasks, strict=True) if not reading.held_out),
         "categories": categories,
         "missing": np.sum([one["missing"] for one in found], axis=0).tolist(),
@@ -138,8 +173,9 @@ def _merged(draft: Draft, tasks: int, columns: int) -> list[dict[str, int]]:
     totals: list[Counter[str]] = [Counter() for _ in range(columns)]
     for task in range(tasks):
         for total, own in zip(totals, _categories_of(draft, task), strict=True):
-            total.update(own)
-    return [{name: total[name] for name in cells.in_order(+total)} for total in totals]
+            if own:
+                total.update(own)
+    return [{name: total[name] for name in cells.in_order(+total)} if total else {} for total in totals]
 
 
 def _move(
@@ -175,45 +211,111 @@ class Parser:
     def __init__(self, draft: Draft, conversion: Conversion, reading: Reading, number: int, room: range):
         self.draft, self.conversion, self.number, self.room = draft, conversion, number, room
         self.source, self.columns = reading.source, reading.columns
+        self.no_label = conversion.no_label if reading.held_out else ()
         # For each column the task's numbers of the categories, and how often it has met each.
         self.known = [{name: at for at, name in enumerate(column.values)} for column in self.columns.values()]
-        self.counts = [np.zeros(len(known), np.int64) for known in self.known]
+        self.counts = {
+            at: np.zeros(0, np.int64) for at, one in enumerate(self.columns.values()) if one.kind == "category"
+        }
         self.missing = np.zeros(len(self.columns), np.int64)
         self.rows = self.ids = self.longest = self.dropped = 0
         self.first_dropped = ""
         self.no_class: list[str] = []  # the words for which rows were dropped
+        self.words: defaultdict[int, Counter[str]] = defaultdict(Counter)
+        self.faults: dict[int, str] = {}
+        self.notes: list[str] = []
 
-    def add(self, batch: Batch) -> None:
+    def add(self, batch: Batch, words_are_missing: bool) -> None:
         """Convert and write a batch."""
-        targets = self.conversion.targets
-        converted = [
-            _converted(self.source, batch, place, column, self.known[at], is_target=at >= len(self.known) - targets)
-            for at, (place, column) in enumerate(self.columns.items())
-        ]
-        gaps = [np.isnan(values) if values.dtype.kind == "f" else values < 0 for values in converted]
-        if targets and (lacking := np.any(gaps[-targets:], axis=0)).any():
-            if not self.dropped:
-                self.first_dropped = f"{batch.place(int(lacking.argmax()))} of {self.source.path.name}"
-            self.dropped += int(lacking.sum())
-            *_, (place, last) = self.columns.items()
-            if last.kind == "category" and last.spelling != AS_WRITTEN and not all(map(str.isdigit, self.known[-1])):
-                words = map(cells.canonical, cells.as_coded(batch.cells[place]).values)
-                self.no_class = sorted({*self.no_class, *cells.NO_CLASS.intersection(words)} - {""})
-            converted, gaps = ([values[~lacking] for values in both] for both in (converted, gaps))
-        self.missing += [np.count_nonzero(gap) for gap in gaps]
-        for at, column in enumerate(self.columns.values()):
-            if column.kind == "category":
-                more = np.bincount(converted[at] + 1, minlength=len(self.known[at]) + 1)[1:]
-                self.counts[at] = more + np.pad(self.counts[at], (0, len(more) - len(self.counts[at])))
+        targets, width = self.conversion.targets, len(self.columns)
+        self.notes = [*self.notes, *batch.notes][:2]
+        block = np.empty((width, batch.rows))  # a row for each column; categories and texts are -1 if missing
+        coded = {}
+        for at, (place, column) in enumerate(self.columns.items()):
+            if column.kind in ("category", "text"):
+                block[at] = coded[at] = self._codes(at, column, cells.as_coded(batch.cells[place]))
+            else:
+                block[at] = self._values(at, column, batch, batch.cells[place], words_are_missing)
+        self._check_range(batch, block)
+        if self.faults:
+            return
+        gaps = np.isnan(block)
+        for at, codes in coded.items():
+            np.less(codes, 0, out=gaps[at])
+        if self.no_label and width - 1 not in coded:
+            gaps[-1] |= np.isin(block[-1], self.no_label)
+        if targets and (lacking := np.asarray(gaps[-targets:].any(axis=0))).any():
+            self._count_dropped(batch, lacking)
+            block, gaps = block[:, ~lacking], gaps[:, ~lacking]
+            coded = {at: codes[~lacking] for at, codes in coded.items()}
+        for at in np.flatnonzero(gaps.any(axis=1)).tolist():
+            self.missing[at] += np.count_nonzero(gaps[at])
+        for at, counts in self.counts.items():
+            self.counts[at] = np.bincount(coded[at] + 1, minlength=len(self.known[at]) + 1)[1:]
+            self.counts[at][: len(counts)] += counts
         if self.conversion.tokenizer is not None:
             spans: list[np.ndarray] = []
-            for place, codes in zip(self.columns, converted[: self.conversion.texts], strict=False):
-                spans += self._spans(self.conversion.tokenizer, cells.as_coded(batch.cells[place]).values, codes)
-            converted[: self.conversion.texts] = spans
-        if self.rows + len(converted[0]) > len(self.room):
+            for at, place in zip(range(self.conversion.texts), self.columns, strict=False):
+                spans += self._spans(self.conversion.tokenizer, cells.as_coded(batch.cells[place]).values, coded[at])
+            block = np.vstack([*spans, block[self.conversion.texts :]])
+        if self.rows + block.shape[1] > len(self.room):
             raise UsageError(f"{self.source.path}: more rows than were counted; if it is being written, start again")
-        self.draft.write("cells", self.room.start + self.rows, np.stack(converted, axis=1, dtype=np.float64))
-        self.rows += len(converted[0])
+        rows = block.T if len(block) > 16 else np.stack(list(block), axis=1)  # which is faster for few columns
+        self.draft.write("cells", self.room.start + self.rows, rows)
+        self.rows += len(rows)
+
+    def _is_target(self, at: int) -> bool:
+        return at >= len(self.columns) - self.conversion.targets
+
+    def _codes(self, at: int, column: Column, coded: cells.Coded) -> np.ndarray:
+        """Return the task's numbers of categories, or the codes of texts; -1 for what is missing."""
+        if column.kind == "text":
+            return np.array([code if text else -1 for code, text in enumerate(coded.values)], np.intp)[coded.codes]
+        absent, own = {""}, self.known[at]
+        if self._is_target(at):
+            absent = {*(absent if column.spelling == AS_WRITTEN else cells.NO_CLASS), *map(str, self.no_label)}
+        names = map(cells.canonical, coded.values)
+        numbers = np.array([-1 if name in absent else own.setdefault(name, len(own)) for name in names], np.intp)
+        return numbers.take(coded.codes)
+
+    def _values(self, at: int, column: Column, batch: Batch, some: cells.Cells, words_are_missing: bool) -> np.ndarray:
+        """Return the numbers or days in some cells of a column. Record its words, and its first fault."""
+        if isinstance(some, np.ndarray) and some.dtype.kind == ("f" if column.kind == "number" else "M"):
+            return some if column.kind == "number" else dates.days_of(some)
+        codes, texts = cells.as_coded(some)
+        if column.kind == "number":
+            values, others = cells.numbers(texts, column.spelling, column.unit)
+        else:
+            values, others = dates.dates(texts, column.spelling)
+        bad = next((code for code in others if not (words_are_missing and cells.is_word(texts[code]))), None)
+        if bad is not None and at not in self.faults:
+            where = batch.place(int(np.argmax(codes == bad)))
+            self.faults[at] = f"{self.source.path}: {where}, {_misfit(column, texts[bad], self._is_target(at))}"
+        elif others:
+            counts, words = np.bincount(codes), self.words[at]
+            for code in others:
+                word = shortened(texts[code].strip(), 40)
+                words[word if word in words or len(words) < MOST_WORDS else OTHER_WORDS] += int(counts[code])
+        return values[codes]
+
+    def _check_range(self, batch: Batch, block: np.ndarray) -> None:
+        if block.size and max(np.fmax.reduce(block, None), -np.fmin.reduce(block, None)) > LARGEST:
+            at, row = np.argwhere(abs(block) > LARGEST)[0].tolist()
+            self.faults.setdefault(
+                at,
+                f"{self.source.path}: {batch.place(row)}, column {list(self.columns.values())[at].name}: "
+                f"{block[at, row]:g}, expected a finite number below 3e38 or an empty cell; mend it",
+            )
+
+    def _count_dropped(self, batch: Batch, lacking: np.ndarray) -> None:
+        """Record the rows that lack a target, and the words that stood for none."""
+        if not self.dropped:
+            self.first_dropped = f"{batch.place(int(lacking.argmax()))} of {self.source.path.name}"
+        self.dropped += int(lacking.sum())
+        place, last = next(reversed(self.columns.items()))
+        if last.kind == "category" and last.spelling != AS_WRITTEN and not all(map(str.isdigit, self.known[-1])):
+            words = map(cells.canonical, cells.as_coded(batch.cells[place]).values)
+            self.no_class = sorted({*self.no_class, *cells.NO_CLASS.intersection(words)} - {""})
 
     def _spans(self, tokenizer: Bytes, texts: list[str], codes: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
         """Write the ids of these texts to the task's scratch file. Return where each begins and ends in it."""
@@ -231,63 +333,26 @@ class Parser:
 
     def finish(self) -> dict[str, Any]:
         """Write the task's categories to a scratch file, and return its counts."""
-        met = [
-            dict(zip(known, counts.tolist(), strict=True))
-            for known, counts in zip(self.known, self.counts, strict=True)
-        ]
+        met: list[dict[str, int]] = [{} for _ in self.known]
+        for at, counts in self.counts.items():
+            met[at] = dict(zip_longest(self.known[at], counts.tolist(), fillvalue=0))  # type: ignore[arg-type]
         with self.draft.writing():
             (self.draft.scratch / f"{self.number}.json").write_text(json.dumps(met))
-        found = {
-            name: getattr(self, name) for name in ("rows", "ids", "longest", "dropped", "first_dropped", "no_class")
+        plain = ("rows", "ids", "longest", "dropped", "first_dropped", "no_class", "notes")
+        return {name: getattr(self, name) for name in plain} | {
+            "missing": self.missing.tolist(),
+            "words": list(self.words.items()),
+            "faults": list(self.faults.items()),
         }
-        return found | {"missing": self.missing.tolist()}
 
 
-def _converted(
-    source: TableFile, batch: Batch, place: int, column: Column, own: dict[str, int], is_target: bool
-) -> np.ndarray:
-    """Return the cells of a column as float64; categories as their numbers in `own`, texts as their codes, or -1."""
-    some = batch.cells[place]
-    if column.kind in ("category", "text"):
-        coded = cells.as_coded(some)
-        if column.kind == "text":
-            return np.array([code if text else -1 for code, text in enumerate(coded.values)], np.intp)[coded.codes]
-        absent = cells.NO_CLASS if is_target and column.spelling != AS_WRITTEN else ("",)
-        names = map(cells.canonical, coded.values)
-        return np.array([-1 if name in absent else own.setdefault(name, len(own)) for name in names], np.intp)[
-            coded.codes
-        ]
-    if isinstance(some, np.ndarray) and some.dtype.kind == ("f" if column.kind == "number" else "M"):
-        values = some if column.kind == "number" else cells.days_of(some)
-    else:
-        coded = cells.as_coded(some)
-        try:
-            if column.kind == "number":
-                values = cells.numbers(coded.values, column.spelling, column.unit)[coded.codes]
-            else:
-                values = cells.dates(coded.values, column.spelling)[coded.codes]
-        except cells.BadCell as bad:
-            where, text = batch.place(int(np.argmax(coded.codes == bad.place))), shortened(coded.values[bad.place], 40)
-            like = {
-                "": " such as 1.5",
-                ".": " such as 1.5",
-                ",": " such as 1,5",
-                "dmy": " with the day first",
-                "mdy": " with the month first",
-            }
-            remedy = (
-                "remove the row" if is_target else f"train with --ignore {column.name} or --categories {column.name}"
-            )
-            if column.kind == "number" and not column.spelling and cells.number(text, ",") is not None:
-                remedy = "name the decimal mark with --decimal . or --decimal ,"
-            raise UsageError(
-                f"{source.path}: {where}, column {column.name}: {text!r}, expected a {column.kind}"
-                f"{like.get(column.spelling, '')} or an empty cell; mend it, or {remedy}"
-            ) from None
-    if len(values) and max(np.fmax.reduce(values), -np.fmin.reduce(values)) > LARGEST:
-        row = int(np.argmax(abs(values) > LARGEST))
-        raise UsageError(
-            f"{source.path}: {batch.place(row)}, column {column.name}: {values[row]:g}, expected a finite number below "
-            f"3e38 or an empty cell; mend it"
-        )
-    return values
+def _misfit(column: Column, text: str, is_target: bool) -> str:
+    """Return what to say of a cell that is not what its column holds."""
+    remedy = "remove the row" if is_target else f"train with --ignore {column.name} or --categories {column.name}"
+    if column.kind == "number" and not column.spelling and cells.number(text, ",") is not None:
+        remedy = "name the decimal mark with --decimal . or --decimal ,"
+    like = EXAMPLES.get(column.spelling, "") + f" {column.unit}" * bool(column.unit)
+    return (
+        f"column {column.name}: {shortened(text, 40)!r}, expected a {column.kind}{like} or an empty cell; mend it, or "
+        f"{remedy}"
+    )

@@ -28,22 +28,41 @@ def _by_name(table: Table) -> list[str] | None:
 
 
 def looks_like_ratings(table: Table) -> bool:
-    """Return whether a table has users, items and their ratings: by its names, or in a layout of MovieLens."""
+    """Return whether a table has users, items and their ratings: by its names, or in a layout of MovieLens.
+
+    Raise `UsageError` if its names say so, but its numbers are no stars, and nothing says what to predict.
+    """
     if table.source.has_header:
         roles = _by_name(table)
         rated = roles and ROLES["rating"].fullmatch(folded(roles[2])) and table.profile(roles[2]).kind == "number"
-        return bool(rated) and not table.request.options.inputs
+        return bool(roles and rated and not table.request.options.inputs and _are_stars(table, roles[2]))
     if table.request.options.target or len(table.names) not in (3, 4):
         return False
     user, item, rating = table.profiles[:3]
     return user.whole and item.whole and rating.kind == "number" and 0 <= rating.low < rating.high <= 5
 
 
+def _are_stars(table: Table, name: str) -> bool:
+    """Return whether a column with the name of ratings is meant as likes."""
+    request, profile = table.request, table.profile(name)
+    in_range, named = profile.low >= 0 and profile.high <= 5, bool(request.options.target)
+    if not request.rules.checks_task or (in_range and not (named and folded(name) == "score")):
+        return True
+    likes = f"--model dlrm predicts whether {name} is 4 or more"
+    if not named:
+        raise UsageError(
+            f"{table.source.path}: {name} from {profile.low:g} to {profile.high:g} beside users and items, expected 1 "
+            f"to 5 for ratings; --target {name} predicts it as it is, and {likes}"
+        )
+    request.note(f"{name} is predicted as it is; {likes}, from the users and items")
+    return False
+
+
 def roles_of(table: Table) -> list[str]:
     """Return the columns of user, item and rating."""
     request, schema = table.request, table.request.schema
     if not table.source.has_header and len(table.names) <= 4 and table.names[0] == "1":
-        table.names[:] = ["user", "item", "rating", "timestamp"][: len(table.names)]
+        table.rename(["user", "item", "rating", "timestamp"][: len(table.names)])
     if schema is not None and schema.columns:
         known = [schema.columns[0].name, schema.columns[1].name, *schema.targets]
         if all(map(table.has, known[: 2 if request.purpose == "predict" else 3])):

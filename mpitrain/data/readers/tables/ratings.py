@@ -23,7 +23,7 @@ from mpitrain.data.loading.cache import SMALL, Draft
 from mpitrain.data.loading.holdout import Chosen, Split, Subset
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.cells import number_text
-from mpitrain.data.readers.tables.prepare import Conversion, Prepared, prepare
+from mpitrain.data.readers.tables.prepare import Conversion, Prepared
 from mpitrain.data.readers.tables.rating_columns import MOST_IDS, columns_of, roles_of
 from mpitrain.data.readers.tables.table import Table
 from mpitrain.data.readers.tables.tally import Tally
@@ -129,7 +129,7 @@ def read_ratings(table: Table) -> Ratings:
         if request.purpose != "predict"
         else []
     )
-    prepared = prepare(request, table.readings([*columns, *targets]), Conversion(len(targets)))
+    prepared = table.prepare([*columns, *targets], Conversion(len(targets)))
     cells = prepared.cells
     split, how = _split(request, prepared)
     trained = split if schema is None else None
@@ -150,6 +150,9 @@ def read_ratings(table: Table) -> Ratings:
                 f"a {roles[2]} of {LIKED:g} or more counts as liked; --model mlp --target {roles[2]} predicts it as it "
                 f"is"
             )
+        if high > 5:
+            share = liked / (split.train_count if split else len(cells))
+            request.note(f"{roles[2]} goes up to {high:g}, not to 5: {share:.0%} of the rows count as liked")
         known = [_learnt(at, column, *present) for at, (column, present) in enumerate(zip(columns, found, strict=True))]
         schema = Schema(
             kind="table",

@@ -7,12 +7,20 @@ import numpy as np
 from mpitrain.data.loading.assemble import Found, assemble
 from mpitrain.data.loading.fitting import check_kind
 from mpitrain.data.loading.request import Request
+from mpitrain.data.readers.tables.cells import FEW_CLASSES
+from mpitrain.data.readers.tables.columns import Profile
 from mpitrain.data.readers.tables.features import read_features
-from mpitrain.data.readers.tables.prepare import Conversion, prepare
+from mpitrain.data.readers.tables.prepare import Conversion
 from mpitrain.data.readers.tables.rating_columns import looks_like_ratings
 from mpitrain.data.readers.tables.ratings import read_ratings
-from mpitrain.data.readers.tables.table import Table
-from mpitrain.data.readers.tables.targets import note_lookalikes, parts_of, target_columns, target_names
+from mpitrain.data.readers.tables.table import Misjudged, Table
+from mpitrain.data.readers.tables.targets import (
+    note_lookalikes,
+    parts_of,
+    prepare_with_targets,
+    target_columns,
+    target_names,
+)
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.protocols import DescribedSamples, Rows
 from mpitrain.data.samples.schema import Column, Schema
@@ -45,7 +53,16 @@ def read_table(request: Request) -> DescribedSamples:
     """Read a table, or a folder of tables with the same columns."""
     if request.takes == "images":
         check_kind(request, "features")
-    table, kinds = Table(request), request.kinds
+    table, notes = Table(request), list(request.notes)
+    while True:  # each round knows more columns by all their cells
+        try:
+            return _read(table)
+        except Misjudged:
+            request.notes[:] = notes
+
+
+def _read(table: Table) -> DescribedSamples:
+    request, kinds = table.request, table.request.kinds
     if not table.source.has_header and (kinds == ("series",) or (not kinds and UCR.fullmatch(table.source.path.name))):
         return _read_series(table)
     if kinds == ("table",) or (not kinds and looks_like_ratings(table)):
@@ -105,6 +122,9 @@ def _text_column(table: Table) -> str | None:
         demanded or (texts and (profiles[texts[0]].all_different or profiles[texts[0]].words >= PROSE))
     ):
         return chosen[0]
+    usable = [name for name, one in profiles.items() if one.filled and not one.counts_rows and not one.all_different]
+    if request.rules.checks_task and not demanded and not chosen:
+        texts = [name for name in texts if not (_is_remark(name, profiles[name]) and usable not in ([], [name]))]
     prose = [name for name in texts if profiles[name].words >= PROSE]
     named = [name for name in texts if folded(name) in TEXT_NAMES]
     found = (
@@ -113,11 +133,7 @@ def _text_column(table: Table) -> str | None:
         or prose
         or named
     )
-    others = [
-        name
-        for name, profile in profiles.items()
-        if name not in found and profile.filled and not profile.counts_rows and not profile.all_different
-    ]
+    others = [name for name in usable if name not in found]
     if (
         not demanded
         and target_names(table)
@@ -133,9 +149,28 @@ def _text_column(table: Table) -> str | None:
             f"{table.source.path}: {'the columns of text' if found else 'no text among'} {listed(found or names)}, "
             f"expected one column with the text; name it with --inputs"
         )
+    numbers = [name for name in others if profiles[name].kind == "number"]
+    if (
+        found
+        and numbers
+        and target_names(table)
+        and request.rules.checks_task
+        and not demanded
+        and folded(found[0]) != "text"
+    ):
+        raise UsageError(
+            f"{table.source.path}: text in {found[0]} and numbers in {listed(numbers, 5)}, expected one of both; "
+            f"--inputs {found[0]} trains on the text, and --ignore {found[0]} on the other columns"
+        )
     if found and (unused := [name for name in profiles if name != found[0] and profiles[name].filled]):
         request.note(f"the text is the column {found[0]}; not used: {listed(unused)}; --inputs chooses other columns")
     return found[0] if found else None
+
+
+def _is_remark(name: str, profile: Profile) -> bool:
+    """Return whether a column of text is too sparse or too uniform to be the samples of a table with other columns."""
+    uniform = profile.distinct <= FEW_CLASSES and 10 * profile.distinct <= profile.filled
+    return 2 * profile.filled < profile.rows or (uniform and folded(name) != "text")
 
 
 def _read_texts(table: Table, names: list[str]) -> DescribedSamples:
@@ -148,7 +183,7 @@ def _read_texts(table: Table, names: list[str]) -> DescribedSamples:
     if both := [target.name for target in targets if target.name in names]:
         raise UsageError(f"--target {both[0]}: expected another column than those of --inputs")
     conversion = Conversion(len(targets), tokenizer, ends=not labelled, pair=len(names) == 2)
-    prepared = prepare(request, table.readings([*columns, *targets]), conversion)
+    prepared = prepare_with_targets(table, columns, targets, conversion)
     for name, missing in zip(names, prepared.missing, strict=False):
         if missing:
             request.note(f"{counted(missing, 'row')} with no text in {name}")
@@ -183,13 +218,13 @@ def _read_texts(table: Table, names: list[str]) -> DescribedSamples:
 def _read_series(table: Table) -> Labelled:
     """Return the series of a file of the UCR archive: each row has a class, and then the values."""
     request, schema = table.request, table.request.schema
-    request.format = f"UCR series in {request.format}"
+    request.format = f"UCR series in {request.format.removeprefix('UCR series in ')}"
     unlabelled = request.purpose == "predict" and schema is not None and len(table.names) == schema.shape[0]
     columns = [table.column(name, "number") for name in table.names[0 if unlabelled else 1 :]]
     if not columns:
         raise UsageError(f"{table.source.path}: one column, expected a class and the values of a series in each row")
     has_classes = bool(schema.classes) if schema else table.profiles[0].whole or table.profiles[0].kind == "category"
     targets = [Column(table.names[0], "category" if has_classes else "number", ".")] * (request.purpose != "predict")
-    prepared = prepare(request, table.readings([*columns, *targets]), Conversion(len(targets)))
+    prepared = table.prepare([*columns, *targets], Conversion(len(targets)))
     parts, classes = parts_of(prepared, targets, lambda cells: cells[:, : len(columns), np.newaxis])
     return assemble(request, Found(Schema(kind="series", classes=classes), parts, prepared.identity))

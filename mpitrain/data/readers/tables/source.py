@@ -5,7 +5,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from mpitrain.data.readers.tables.cells import Cells, as_coded
+import numpy as np
+
+from mpitrain.data.readers.tables.cells import Cells, Coded, as_coded
 from mpitrain.data.samples.schema import Column
 
 MOST_TASKS = 512
@@ -18,6 +20,21 @@ class Batch(NamedTuple):
     rows: int
     cells: Mapping[int, Cells]  # by the place of their column
     place: Callable[[int], str]
+    notes: Sequence[str] = ()  # of lines that were left out or read otherwise
+
+    def only(self, rows: np.ndarray) -> "Batch":
+        """Return these of the rows."""
+        if len(rows) == self.rows:
+            return self
+        cells = {place: _only(some, rows) for place, some in self.cells.items()}
+        return Batch(len(rows), cells, lambda row: self.place(int(rows[row])), self.notes)
+
+
+def _only(cells: Cells, rows: np.ndarray) -> Cells:
+    if not isinstance(cells, Coded):
+        return cells[rows]
+    used, codes = np.unique(cells.codes[rows], return_inverse=True)
+    return Coded(codes, [cells.values[code] for code in used.tolist()])
 
 
 Record = tuple[dict[str, Any], Callable[[], str]]
@@ -34,6 +51,11 @@ class TableFile:
     has_header = True
     separator = ""
     nested: Mapping[int, str] = {}  # the types of the columns that hold no plain cells
+    sample_has_end = False  # the sample of a large file ends with its last rows
+
+    def has_more_than(self, sampled_rows: int) -> bool:
+        """Return whether the file may have more rows than its sample, which has so many."""
+        return self.tasks > len(sampled(self.tasks)) or sampled_rows < sum(map(self.most_rows, range(self.tasks)))
 
     def sample(self) -> Iterator[Batch]:
         """Yield all rows of a small file; of a large one, some from its start, middle and end."""

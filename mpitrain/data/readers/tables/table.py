@@ -1,23 +1,41 @@
-"""A table in one file or several, with what a sample says of its columns. Columns are found by name."""
+"""A table in one file or several, with what is known of its columns. Columns are found by name.
 
+A large table is parsed only once, so its columns are first judged by a sample. Whatever then contradicts the sample, or
+is left open by it, is settled by all cells of that column, and the reader starts again: see `Misjudged`.
+"""
+
+import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from mpitrain.data.loading.folders import ending, in_parts, note_others, walk
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.text_files import head_of
 from mpitrain.data.readers.tables.cells import as_coded
-from mpitrain.data.readers.tables.columns import NO_NAME, Profile, column_for, profiles_of
+from mpitrain.data.readers.tables.columns import MOSTLY, NO_NAME, Profile, profile_of, profile_of_cells
 from mpitrain.data.readers.tables.delimited import Delimited
-from mpitrain.data.readers.tables.formats import JsonLines, Parquet, open_workbook
-from mpitrain.data.readers.tables.partitions import with_partitions
-from mpitrain.data.readers.tables.prepare import Reading
-from mpitrain.data.readers.tables.source import TableFile
+from mpitrain.data.readers.tables.json_lines import JsonLines
+from mpitrain.data.readers.tables.parquet import Parquet
+from mpitrain.data.readers.tables.partitions import with_partitions, without_spark_files
+from mpitrain.data.readers.tables.prepare import Conversion, Prepared, Reading, prepare
+from mpitrain.data.readers.tables.rows import (
+    Finding,
+    LeftOut,
+    WithoutRows,
+    find_summaries,
+    number_columns,
+    sums_of_file,
+)
+from mpitrain.data.readers.tables.source import Batch, TableFile
+from mpitrain.data.readers.tables.spelling import certain_mark, spelling_of
+from mpitrain.data.readers.tables.survey import survey
+from mpitrain.data.readers.tables.workbook import Sheet
 from mpitrain.data.samples.report import Keys
 from mpitrain.data.samples.schema import Column, ColumnKind
-from mpitrain.data.wording import counted, find_name, listed, resolved
+from mpitrain.data.wording import Places, counted, few, find_name, listed, resolved
 from mpitrain.errors import UsageError
 from mpitrain.files import size
 
@@ -30,6 +48,10 @@ USUAL = ("label", "labels", "target", "class", "y")
 
 MOVIELENS = ("ratings.csv", "ratings.dat", "u.data")
 """The file of ratings in a folder of MovieLens, among its others."""
+
+
+class Misjudged(Exception):
+    """The table knows some columns better than when they were chosen. Choose them again."""
 
 
 class Table:
@@ -46,34 +68,145 @@ class Table:
         self.files = [
             (_open(request, request.path / name, known), held) for held, part in enumerate(parts) for name in part
         ]
-        if request.path.is_dir():
-            self.files = with_partitions(request.path, self.files)
-        self.source = self.files[0][0]
-        request.format = self.source.format + (f", {len(self.files):,} files" if len(self.files) > 1 else "")
+        self._places: dict[int, Places] = {}  # by the identity of a list of names
         for source, _ in self.files:
             self._name_columns(source)
-        self.names = self.source.names
-        self.profiles = [Profile(*profile) for profile in request.once(self._profiles)]
-        others = dict.fromkeys(name for source, _ in self.files for name in source.names)
+        self._judge()
+        self.source, self.names = self.files[0][0], self.files[0][0].names
+        request.format = self.source.format + (f", {len(self.files):,} files" if len(self.files) > 1 else "")
+        others = dict.fromkeys(name for source, _ in self.files[1:] for name in source.names)
         if others := dict.fromkeys(name for name in others if not (self.has(name) or self.is_index(name))):
             request.note(
                 f"{counted(len(others), 'column')} not used, since not in {self.source.path.name}: {listed(others)}"
             )
 
-    def _profiles(self) -> list[Profile]:
-        """Return the profiles of the columns, from the samples of some files, the first and the last among them."""
-        last = len(self.files) - 1
-        sources = [self.files[at][0] for at in sorted({step * last // (SAMPLED - 1) for step in range(SAMPLED)})]
-        profiles = profiles_of(sources)
-        if last == 0:
-            return profiles
-        with suppress(UsageError):  # of a first file without rows
-            alone = profiles_of(sources[:1])  # each file may number its rows from 0
-            profiles = [
-                one._replace(counts_rows=one.counts_rows or first.counts_rows)
-                for one, first in zip(profiles, alone, strict=True)
+    def _judge(self) -> None:
+        """Leave out totals, add the columns that folders name, and profile all by the samples of some files."""
+        request, last = self.request, len(self.files) - 1
+        chosen = sorted({step * last // (SAMPLED - 1) for step in range(SAMPLED)})
+        self.source = self.files[0][0]
+
+        def first_look() -> tuple[list[Profile], bool, list[Finding]]:
+            samples = [(self.files[at][0], list(self.files[at][0].sample())) for at in chosen]
+            profiles, large = self._profiles(samples)
+            for note in (note for _, batches in samples for batch in batches for note in batch.notes):
+                request.note(note)
+            return profiles, large, [self._find(*sample, profiles) for sample in samples]
+
+        profiles, large, findings = request.once(first_look)
+        self._set_profiles(profiles, large)
+        changed = any(notes or needs_sums for _, notes, needs_sums in findings) and self._leave_out_summaries()
+        if request.path.is_dir():
+            plain, self.files = self.files, with_partitions(request.path, self.files)
+            changed = changed or any(one[0] is not other[0] for one, other in zip(plain, self.files, strict=True))
+        if changed:
+            sources = [self.files[at][0] for at in chosen]
+            self._set_profiles(*request.once(lambda: self._profiles([(one, list(one.sample())) for one in sources])))
+
+    def _set_profiles(self, profiles: Sequence[Sequence[Any]], large: bool) -> None:
+        self.profiles = [Profile(*profile) for profile in profiles]
+        self._unsure = set(range(len(profiles)) if large and self.request.rules.judges_whole_columns else ())
+        self._certain_mark = certain_mark(self.profiles)
+
+    def _profiles(self, samples: Sequence[tuple[TableFile, Sequence[Batch]]]) -> tuple[list[Profile], bool]:
+        """Return the profiles of the first file's columns, and whether the table has more rows than these samples."""
+        first, rules = samples[0][0], self.request.rules
+        if not any(batch.rows for _, batches in samples for batch in batches):
+            raise UsageError(
+                f"{first.path}: no rows{' below the header' * first.has_header}, expected one for each sample"
+            )
+        profiles = []
+        for name in first.names:
+            places = [self._find_place(source, name) for source, _ in samples]
+            parts = [
+                [batch.cells[place] for batch in batches if place is not None and place in batch.cells]
+                for place, (_, batches) in zip(places, samples, strict=True)
             ]
-        return profiles
+            profile = profile_of_cells(name, [some for part in parts for some in part], rules)
+            if len(samples) > 1 and profile.whole and profile_of_cells(name, parts[0], rules).counts_rows:
+                profile = profile._replace(counts_rows=True)  # each file may number its rows from 0
+            profiles.append(profile)
+        more = (source.has_more_than(sum(batch.rows for batch in batches)) for source, batches in samples)
+        return profiles, len(samples) < len(self.files) or any(more)
+
+    def _own(self, source: TableFile, profiles: Sequence[Profile]) -> dict[int, Profile]:
+        """Return the profiles of the columns that a file has, by their places in it."""
+        places = (self._find_place(source, name) for name in self.source.names)
+        return {place: profile for place, profile in zip(places, profiles, strict=True) if place is not None}
+
+    def _find(
+        self, source: TableFile, sample: Sequence[Batch], profiles: Sequence[Profile], sums: Any = None
+    ) -> Finding:
+        return find_summaries(self.request, source, sample, self._own(source, profiles), sums)
+
+    def _leave_out_summaries(self) -> bool:
+        """Look for totals and means in all files. Return True if any rows are left out."""
+        request, changed = self.request, False
+        notes: list[str] = []
+
+        def look(source: TableFile, sums: Any = None) -> Finding:
+            return self._find(source, list(source.sample()), self.profiles, sums)
+
+        for at, found in enumerate(request.team.map("looking for totals", look, [file for file, _ in self.files])):
+            (source, held), finding = self.files[at], Finding(*found)
+            if finding.needs_sums:
+                sums = sums_of_file(request, source, number_columns(request, source, self._own(source, self.profiles)))
+                finding = Finding(*request.once(partial(look, source, sums)))
+            left_out, notes = LeftOut(*finding.left_out), [*notes, *finding.notes]
+            if left_out.rows or left_out.last:
+                self.files[at], changed = (WithoutRows(source, left_out), held), True
+        for note in notes[:3] + [f"the like holds for {counted(len(notes) - 3, 'more file')}"] * (len(notes) > 3):
+            request.note(note)
+        return changed
+
+    def make_sure(self, names: Iterable[str]) -> None:
+        """Judge these columns by all their cells. Raise `Misjudged` if any was known only from a sample."""
+        places = sorted(self._unsure & {self.place(self.source, name) for name in names})
+        if not places:
+            return
+        found = survey(self.request, self.readings([Column(self.names[place], "text") for place in places]))
+        self._learn(dict(zip(places, found, strict=True)))
+
+    def _learn(self, profiles: Mapping[int, Profile]) -> None:
+        """Take these profiles, which are of all cells. Raise `Misjudged` if there are any."""
+        for place, profile in profiles.items():
+            self.profiles[place] = profile
+        self._unsure -= profiles.keys()
+        self._certain_mark = certain_mark(self.profiles)
+        if profiles:
+            raise Misjudged
+
+    def prepare(self, columns: Sequence[Column], conversion: Conversion) -> Prepared:
+        """Return these columns as numbers in the cache, and note the words that count as missing.
+
+        Raise `Misjudged` if the cells are not what the sample has shown, else `UsageError` if one does not fit.
+        """
+        request = self.request
+        prepared = prepare(request, self.readings(columns), conversion)
+        unforeseen = [
+            column.name
+            for column, words in zip(columns, prepared.words, strict=True)
+            if words and (self.profile(column.name).pure or sum(words.values()) > (1 - MOSTLY) * len(prepared.cells))
+        ]
+        self.make_sure([*(columns[at].name for at, _ in prepared.faults), *unforeseen])
+        if prepared.faults:
+            raise UsageError(prepared.faults[0][1])
+        worded = [(column, words) for column, words in zip(columns, prepared.words, strict=True) if words]
+        for note in [*prepared.notes, *few((_of_words(*pair) for pair in worded), "have words among their numbers")]:
+            request.note(note)
+        return prepared
+
+    def check_categories(self, columns: Sequence[Column], prepared: Prepared) -> None:
+        """Judge the columns of categories by the counts of all their cells. Raise `Misjudged` if any is another."""
+        changed = {}
+        for column, counts in zip(columns, prepared.categories, strict=True):
+            place = self.place(self.source, column.name) if counts else -1
+            if place in self._unsure and len(counts) > self.profiles[place].distinct:
+                before = self.profiles[place]
+                after = profile_of(column.name, Counter(counts), self.request.rules)
+                if any(getattr(before, one) != getattr(after, one) for one in ("kind", "classes", "all_different")):
+                    changed[place] = after._replace(rows=len(prepared.cells))
+        self._learn(changed)
 
     def drop_unlabelled(self, targets: Sequence[str]) -> None:
         """Leave out the files to hold out if they lack the targets, like the test.csv of a competition."""
@@ -102,7 +235,7 @@ class Table:
         if not request.path.is_dir():
             size(request.path, "a table")
             return [[""]]
-        names = list(walk(request.path))
+        names = without_spark_files(list(walk(request.path)), request)
         if rated := [name for name in MOVIELENS if name in names]:
             request.note(f"of {request.path.name}, only {rated[0]} is read")
             return [rated[:1]]
@@ -112,7 +245,7 @@ class Table:
         chosen = max(endings, key=lambda kind: (kind != ".json", endings[kind]))  # .json often only describes the data
         note_others([name for name in names if ending(name) != chosen], f"{chosen} files", request.note)
         names = [name for name in names if ending(name) == chosen]
-        return in_parts(names, request.note) if request.purpose == "train" else [names]
+        return in_parts(names, request.note, request.rules) if request.purpose == "train" else [names]
 
     def _name_columns(self, source: TableFile) -> None:
         """Give a file without a header the run's names, by place. Refuse a name that two columns have."""
@@ -133,13 +266,15 @@ class Table:
 
     def resolved(self, option: str, given: Sequence[str]) -> list[str]:
         """Return the columns that an option names. Raise `UsageError` for one that is not there."""
+        if not given:
+            return []
         where = f"the columns of {self.source.path}{'' if self.source.has_header else ', which has no header'}"
         if self.source.separator and self.source.has_header and any(name.isdigit() for name in given):
             where += " (with --header 0 they are 1, 2, ...)"
         return resolved(option, given, [name for name in self.names if name], where)
 
     def profile(self, name: str) -> Profile:
-        """Return what the sample says of a column."""
+        """Return what is known of a column."""
         return self.profiles[self.place(self.source, name)]
 
     def is_index(self, name: str) -> bool:
@@ -148,11 +283,21 @@ class Table:
 
     def has(self, name: str) -> bool:
         """Return whether the first file has a column of this name."""
-        return find_name(name, self.names) is not None
+        return self._find_place(self.source, name) is not None
+
+    def rename(self, names: Sequence[str]) -> None:
+        """Give the columns of the first file other names."""
+        self.names[:] = names
+        self._places.clear()
+
+    def _find_place(self, source: TableFile, name: str) -> int | None:
+        if id(source.names) not in self._places:
+            self._places[id(source.names)] = Places(source.names)
+        return self._places[id(source.names)].find(name)
 
     def place(self, source: TableFile, name: str) -> int:
         """Return the place of a column in a file. Raise `UsageError` if it has none of that name."""
-        found = find_name(name, source.names)
+        found = self._find_place(source, name)
         if found is None:
             like = "the run was trained with it" if source is self.source else f"{self.source.path.name} has it"
             there = (
@@ -161,7 +306,7 @@ class Table:
                 else f"no header and {len(source.names)} columns"
             )
             raise UsageError(f"{source.path}: no column {name}, expected it since {like}; the file has {there}")
-        return source.names.index(found)
+        return found
 
     def column(self, name: str, kind: ColumnKind, was: str = "") -> Column:
         """Return how a column is to be read as this kind. `was` is its spelling in the run."""
@@ -172,7 +317,15 @@ class Table:
                 f"{self.source.path}: column {name} holds {self.source.nested[place]}, expected numbers, dates or "
                 f"text; leave it out with --ignore {name}"
             )
-        return column_for(self.request, self.source, self.profiles, place, kind, was)
+        profile = self.profiles[place]
+        if kind in ("category", "text"):
+            return Column(self.names[place], kind, values=tuple(profile.values) if kind == "category" else ())
+        try:
+            spelling = spelling_of(self.request, self.source, name, profile, kind, self._certain_mark, was)
+        except UsageError:
+            self.make_sure(name for name, one in zip(self.names, self.profiles, strict=True) if len(one.spellings) > 1)
+            raise
+        return Column(self.names[place], kind, spelling, profile.unit)
 
     def readings(self, columns: Sequence[Column]) -> list[Reading]:
         """Return where these columns are in each file."""
@@ -183,7 +336,7 @@ class Table:
 
     def keys(self, names: Sequence[str]) -> Keys | None:
         """Return those of these columns that all files have, for the output of `predict`; None if there are none."""
-        names = [name for name in names if all(find_name(name, source.names) is not None for source, _ in self.files)]
+        names = [name for name in names if all(self._find_place(one, name) is not None for one, _ in self.files)]
 
         def rows() -> Iterator[Sequence[str]]:
             for source, columns, _ in self.readings([Column(name, "category") for name in names]):
@@ -194,13 +347,22 @@ class Table:
         return Keys(tuple(names), rows) if names else None
 
 
+def _of_words(column: Column, words: Mapping[str, int]) -> str:
+    """Return the note on the words in a column of numbers or dates."""
+    shown = listed((repr(word) for word, _ in Counter(words).most_common()), 3)
+    return (
+        f"column {column.name}: {counted(sum(words.values()), 'cell')} with a word, not a {column.kind}, taken as "
+        f"missing: {shown}; --categories {column.name} reads all cells as categories"
+    )
+
+
 def _open(request: Request, path: Path, known: Sequence[str]) -> TableFile:
     """Return the source for a file, by its content."""
     head = head_of(path, 64)
     if head.startswith(b"PAR1") or (ending(path) in (".parquet", ".pq") and b"," not in head):
-        return Parquet(path)
+        return Parquet(request, path)
     if head.startswith(b"PK\3\4"):
-        return open_workbook(request, path, known)
-    if ending(path) in JSON_ENDINGS or head.removeprefix(b"\xef\xbb\xbf").startswith(b'{"'):
-        return JsonLines(request, path)
+        return Sheet(request, path, known)
+    if ending(path) in JSON_ENDINGS or re.match(rb'(\xef\xbb\xbf)?[\s\[]*\{\s*"', head):
+        return JsonLines(request, path, known)
     return Delimited(request, path, known)

@@ -6,8 +6,8 @@ import numpy as np
 
 from mpitrain.data.loading.assemble import Part
 from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.tables.cells import CLASS_NAMES
-from mpitrain.data.readers.tables.prepare import AS_WRITTEN, Prepared
+from mpitrain.data.readers.tables.cells import CLASS_NAMES, number, number_text
+from mpitrain.data.readers.tables.prepare import AS_WRITTEN, Conversion, Prepared
 from mpitrain.data.readers.tables.table import USUAL, Table
 from mpitrain.data.samples.protocols import Converted, Rows
 from mpitrain.data.samples.schema import Column
@@ -75,6 +75,40 @@ def _has_classes(table: Table, name: str, several: bool) -> bool:
             request.note(f"the whole numbers of {name} are predicted as {taken}; {other} {name} changes that")
         return classes
     return profile.kind == "category"
+
+
+def prepare_with_targets(
+    table: Table, inputs: Sequence[Column], targets: Sequence[Column], how: Conversion
+) -> Prepared:
+    """Return the table as `Table.prepare` does, without the held-out rows whose target only marks it as unknown."""
+    request, columns = table.request, [*inputs, *targets]
+    prepared = table.prepare(columns, how)
+    if request.schema is None:
+        table.check_categories(columns, prepared)
+    if len(targets) != 1:
+        return prepared
+    name, classes = targets[0].name, list(prepared.categories[-1])
+    marks = request.once(lambda: _marks_of_no_label(prepared)) if prepared.parts[1:] else []
+    shown = listed(mark if isinstance(mark, str) else number_text(mark) for mark in marks)
+    if marks and request.rules.leaves_out_rows:
+        request.note(f"{name} {shown} is only in held-out rows, and counts as none; `mpitrain predict` takes such rows")
+        return table.prepare(columns, how._replace(no_label=tuple(marks)))
+    if marks or (classes[:4] == ["-1", "0", "1", "2"] and request.schema is None):
+        request.note(f"{name} {shown or -1} is used like any other; if it stands for no label, empty these cells")
+    return prepared
+
+
+def _marks_of_no_label(prepared: Prepared) -> list[str | float]:
+    """Return the held-out targets that no row to train on has, if they are negative classes or all alike."""
+    (train, held), classes = (cells[:, -1] for cells in prepared.parts), list(prepared.categories[-1])
+    alike = len(held) > 1 and held.min() == held.max()
+    if not classes:
+        unlike = not train.min() <= held[0] <= train.max() or len(held) >= 10
+        return [float(held[0])] if alike and unlike and train.min() < train.max() else []
+    trained = np.bincount(train.astype(np.intp), minlength=len(classes))
+    new = [name for name, count in zip(classes, trained.tolist(), strict=True) if count == 0]
+    negative = {name for name in classes if (number(name) or 0) < 0}
+    return [name for name in new if alike or (name in negative and negative <= set(new))]
 
 
 def parts_of(

@@ -1,0 +1,188 @@
+"""Leave the totals and means of a table's file out of its rows. `totals.py` says which rows those are."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.data.loading.request import Request
+from mpitrain.data.readers.tables import totals
+from mpitrain.data.readers.tables.cells import Cells, Coded, as_coded, is_missing, numbers
+from mpitrain.data.readers.tables.columns import Profile
+from mpitrain.data.readers.tables.source import Batch, Record, TableFile
+from mpitrain.data.readers.tables.totals import Sheet
+from mpitrain.data.samples.schema import Column
+from mpitrain.data.wording import counted, listed, shortened
+from mpitrain.errors import UsageError
+
+LOOKED_AT = 32  # columns at each side of a wide table
+
+
+class LeftOut(NamedTuple):
+    """Rows of a file: by their numbers from its start, and how many at its end."""
+
+    rows: Sequence[int] = ()
+    last: int = 0
+    of_large: bool = False
+
+
+class WithoutRows(TableFile):
+    """A file of which some rows are left out. Only a small one may lose others than its first and last ones."""
+
+    def __init__(self, file: TableFile, left_out: LeftOut):
+        self.file, self.left_out = file, left_out
+        self.path, self.format, self.names = file.path, file.format, file.names
+        self.has_header, self.separator, self.nested = file.has_header, file.separator, file.nested
+        self.tasks = file.tasks if left_out.of_large else 1
+
+    def has_more_than(self, sampled_rows: int) -> bool:
+        return self.left_out.of_large
+
+    def sample(self) -> Iterator[Batch]:
+        return self._without(self.file.sample(), True, True)
+
+    def most_rows(self, task: int) -> int:
+        return sum(map(self.file.most_rows, self._tasks_of(task)))
+
+    def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
+        batches = (batch for own in self._tasks_of(task) for batch in self.file.batches(own, wanted))
+        return self._without(batches, task == 0, task == self.tasks - 1)
+
+    def records(self, task: int, names: Sequence[str]) -> Iterator[Record]:
+        if self.left_out.of_large:  # a CSV file
+            return super().records(task, names)
+        records = (record for own in self._tasks_of(task) for record in self.file.records(own, names))
+        return (record for row, record in enumerate(records) if row not in self.left_out.rows)
+
+    def _tasks_of(self, task: int) -> Sequence[int]:
+        return [task] if self.left_out.of_large else range(self.file.tasks)
+
+    def _without(self, batches: Iterator[Batch], first: bool, last: bool) -> Iterator[Batch]:
+        before, batch = 0, next(batches, None)
+        while batch is not None:
+            following = next(batches, None)
+            kept = ~np.isin(before + np.arange(batch.rows), self.left_out.rows if first else ())
+            if last and following is None:
+                kept[max(0, batch.rows - self.left_out.last) :] = False
+            yield batch.only(np.flatnonzero(kept))
+            before, batch = before + batch.rows, following
+
+
+def number_columns(request: Request, file: TableFile, profiles: Mapping[int, Profile]) -> dict[int, Column]:
+    """Return the columns whose numbers a total would sum up, by their places in the file."""
+    found = [(place, one) for place, one in profiles.items() if one.kind == "number" and one.filled]
+    found = [(place, one) for place, one in found if not one.counts_rows and not one.codes]
+    certain = [one.spellings[0] for _, one in found if len(one.spellings) == 1]
+    mark = request.options.decimal or (certain[0] if certain else ".")
+    return {
+        place: Column(file.names[place], "number", one.spellings[0] if len(one.spellings) == 1 else mark, one.unit)
+        for place, one in _at_the_sides(found)
+    }
+
+
+def _at_the_sides(things: list[Any]) -> list[Any]:
+    return things if len(things) <= 2 * LOOKED_AT else things[:LOOKED_AT] + things[-LOOKED_AT:]
+
+
+def _numbers_in(cells: Cells, column: Column) -> np.ndarray:
+    """Return the numbers of cells, with NaN for all others and for those that no sum could hold."""
+    if not isinstance(cells, np.ndarray) or cells.dtype.kind != "f":
+        codes, values = as_coded(cells)
+        cells = numbers(values, column.spelling, column.unit)[0][codes]
+    return np.where(np.abs(cells) < 1e100, cells, np.nan)
+
+
+def sheet_of(batches: Sequence[Batch], columns: Mapping[int, Column], profiles: Mapping[int, Profile]) -> Sheet:
+    """Return the numbers and the labels of these batches."""
+    values = {
+        place: np.concatenate([_numbers_in(batch.cells[place], column) for batch in batches])
+        for place, column in columns.items()
+    }
+    labels = []
+    for place in _at_the_sides([place for place in profiles if place in batches[0].cells]):
+        if place in values and not np.isnan(values[place]).any():
+            continue
+        coded = [as_coded(batch.cells[place]) for batch in batches]
+        texts = [text for one in coded for text in one.values]
+        if profiles[place].kind != "category":  # all values are one label
+            texts = ["0" if any(map(str.isdigit, text[:2])) else text for text in texts]
+        merged = Coded.of(["" if is_missing(text) else text[:80] for text in texts])
+        starts = np.cumsum([0, *(len(one.values) for one in coded)])
+        codes = np.concatenate([one.codes + start for one, start in zip(coded, starts, strict=False)])
+        labels.append(Coded(merged.codes[codes], merged.values))
+    return Sheet(np.column_stack(list(values.values())), labels)
+
+
+def sums_of_file(request: Request, file: TableFile, columns: Mapping[int, Column]) -> list[list[float]]:
+    """Return `totals.sums_of` all rows of a file. Call it on the whole team."""
+
+    def task(number: int) -> list[list[float]]:
+        sums = np.zeros((2, len(columns)))
+        for batch in file.batches(number, columns):
+            sums += totals.sums_of(np.column_stack([_numbers_in(batch.cells[at], one) for at, one in columns.items()]))
+        return list(sums.tolist())
+
+    def make(draft: object) -> Any:
+        return np.sum(request.team.map(f"summing {file.path.name}", task, range(file.tasks)), axis=0).tolist()
+
+    what = ["sums", str(file.path.relative_to(request.path)), file.format, file.names, list(columns.items())]
+    return list(request.prepared([*what, request.options.encoding, request.options.header], make).about)
+
+
+class Finding(NamedTuple):
+    """What was found in a file. If it `needs_sums`, the search must be repeated with those of the whole file."""
+
+    left_out: LeftOut = LeftOut()
+    notes: Sequence[str] = ()
+    needs_sums: bool = False
+
+
+def find_summaries(
+    request: Request,
+    file: TableFile,
+    sample: Sequence[Batch],
+    profiles: Mapping[int, Profile],
+    sums: Sequence[Sequence[float]] | None = None,
+) -> Finding:
+    """Return the totals and means in a file with this sample. Raise `UsageError` for subtotals in a large one."""
+    columns, sample = number_columns(request, file, profiles), [batch for batch in sample if batch.rows]
+    large = file.has_more_than(sum(batch.rows for batch in sample))
+    if not columns or not sample or (large and not file.sample_has_end):
+        return Finding()
+    sheet = sheet_of(sample, columns, profiles)
+    count, starts = len(sheet.numbers), np.cumsum([0, *(batch.rows for batch in sample)])
+
+    def named(rows: Sequence[int]) -> str:
+        batches = np.searchsorted(starts, rows, side="right") - 1
+        places = [_named(sample[at], int(row - starts[at])) for row, at in zip(rows[:3], batches, strict=False)]
+        return listed(places) + f" and {len(rows) - 3:,} more" * (len(rows) > 3)
+
+    inside = totals.subtotals(sheet.rows(slice(starts[1])) if large else sheet)
+    if large and len(inside) > 1 and request.rules.leaves_out_rows:
+        raise UsageError(
+            f"{file.path}: subtotals in {named(inside)}, expected only samples in so large a table; remove these rows"
+        )
+    inside = [] if large and len(inside) < 2 else inside
+    if large and sums is None and count > 20 and totals.may_end_in_summaries(sheet):
+        return Finding(needs_sums=True)
+    rest = np.setdiff1d(np.arange(count), inside)
+    found = totals.Verdict([], [])
+    if sums is not None or not large:
+        found = totals.summaries(sheet.rows(rest), None if sums is None else np.array(sums))
+    rows, possible = sorted([*inside, *rest[found.certain].tolist()]), rest[found.possible].tolist()
+    if not request.rules.leaves_out_rows:
+        rows, possible = [], sorted([*rows, *possible])
+    notes = [f"{counted(len(rows), 'row')} of totals or means left out: {named(rows)} of {file.path.name}"] * bool(rows)
+    if possible:
+        notes.append(f"{named(possible)} of {file.path.name} may hold totals or means, and is used; if so, remove it")
+    if not large:
+        return Finding(LeftOut(rows), notes)
+    first = [row for row in rows if row < totals.AT_THE_START]
+    return Finding(LeftOut(first, len(rows) - len(first), of_large=True), notes)
+
+
+def _named(batch: Batch, row: int) -> str:
+    """Return the place of a row, with its first word."""
+    texts = (cells.values[cells.codes[row]].strip() for cells in batch.cells.values() if isinstance(cells, Coded))
+    label = next((text for text in texts if any(map(str.isalpha, text))), "")
+    return batch.place(row) + f" ({shortened(label, 24)!r})" * bool(label)

@@ -1,0 +1,85 @@
+"""Lines of a CSV file that are not one row each: notes below it, its header again, and rows in a lone quote."""
+
+import csv
+import re
+from collections.abc import Sequence
+
+from mpitrain.data.readers.tables.cells import canonical, is_missing, number, unit_of
+from mpitrain.data.readers.tables.layout import Layout, is_empty, reader
+from mpitrain.data.wording import folded
+
+MOST_NOTES = 40  # lines below a table
+COMPARED = 200  # columns
+
+
+def name_in(cell: str) -> str:
+    """Return a cell as it is compared with the names of the header, which may follow a byte order mark."""
+    return folded(canonical(cell.removeprefix("\ufeff").strip('"').removeprefix("#")))
+
+
+def _is_value(cell: str) -> bool:
+    """Return whether a cell has a number, or begins like a date."""
+    unit = unit_of(cell)
+    return bool(re.match(r"\s*\d+[-/.:]\d", cell)) or any(number(cell, mark, unit) is not None for mark in ".,")
+
+
+class UsualCells:
+    """What some rows of a table have in each column: values, or a few texts that repeat."""
+
+    def __init__(self, rows: Sequence[Sequence[str]]):
+        columns = [[cell.strip() for cell in column] for column in zip(*(row[:COMPARED] for row in rows), strict=True)]
+        filled = [[cell for cell in column if not is_missing(cell)] for column in columns]
+        self.of_values = [bool(cells) and 5 * sum(map(_is_value, cells)) >= 4 * len(cells) for cells in filled]
+        self.texts = [set(cells) if 2 * len(set(cells)) <= len(cells) else set() for cells in filled]
+        self.fewest = min((sum(bool(cell.strip()) for cell in row) for row in rows), default=0)
+
+    def fit(self, row: Sequence[str]) -> list[bool]:
+        """Return whether each filled cell is like those of its column, for the columns in which that can be told."""
+        return [
+            cell.strip() in texts or (of_values and _is_value(cell))
+            for cell, of_values, texts in zip(row, self.of_values, self.texts, strict=False)
+            if (of_values or texts) and not is_missing(cell)
+        ]
+
+    def is_note(self, row: Sequence[str], width: int) -> bool:
+        """Return whether a row below the table has words, and nothing of what its rows have."""
+        filled, fit = [cell for cell in row if not is_missing(cell)], self.fit(row)
+        if any(fit) or all(map(_is_value, filled)):
+            return False
+        among_values = any(
+            of_values and not is_missing(cell) for cell, of_values in zip(row, self.of_values, strict=False)
+        )
+        sparse = 2 * len(filled) <= width and len(filled) < self.fewest and (width > 2 or bool(fit))
+        return len(row) != width or among_values or sparse
+
+
+def notes_below(lines: Sequence[str], layout: Layout) -> int:
+    """Return how many of the last `lines` of a file are notes, with the empty ones between them."""
+    rows: list[tuple[list[str], int]] = []  # each with the number of lines before it
+    parser, before, width = reader("".join(lines), layout.separator, layout.quoted), 0, len(layout.names)
+    try:
+        for cells in parser:
+            rows += [] if is_empty(cells) else [(cells, before)]
+            before = parser.line_num
+    except csv.Error:
+        return 0
+    above = max(len(rows) - MOST_NOTES, len(rows) // 2)
+    body = [cells for cells, _ in rows[:above] if len(cells) == width][-50:]
+    if width < 2 or len(body) < 3:
+        return 0
+    usual, first = UsualCells(body), len(rows)
+    while first > above and usual.is_note(rows[first - 1][0], width):
+        first -= 1
+    return len(lines) - rows[first][1] if first < len(rows) else 0
+
+
+def swallowed_rows(row: Sequence[str], lines: Sequence[str], layout: Layout, usual: UsualCells) -> list[list[str]]:
+    """Return the `lines` of one row as rows of their own, if that is what they look like; else nothing.
+
+    That happens where nothing is quoted, one cell begins with a quote, and a later one ends with one.
+    """
+    own = [[cell.lstrip(" ") for cell in line.rstrip("\r\n").split(layout.separator)] for line in lines]
+    filled = [cells for cells in own if not is_empty(cells)]
+    fits = [usual.fit(cells) for cells in filled if len(cells) == len(row)]
+    like_rows = sum(all(fit) and (bool(fit) or layout.separator == "\t") for fit in fits)
+    return own if len(row) > 1 and like_rows >= max(2, 0.8 * len(filled)) else []
