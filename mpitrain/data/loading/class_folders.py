@@ -1,21 +1,36 @@
-"""Files in a folder for each class, perhaps below train/ and val/. Their list is kept in the cache."""
+"""Files in a folder for each class, which may come split. Their list is kept in the cache.
+
+    cat/1.png                 train/cat/1.png  val/cat/2.png                 cat/train/1.png  cat/val/2.png
+
+A class may be named train, too. So the names of the folders do not decide alone: what is inside them does.
+"""
 
 import os
 import unicodedata
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.data.loading.assemble import Part
 from mpitrain.data.loading.cache import Draft
-from mpitrain.data.loading.folders import in_parts, note_others, part_named, shared_folders, walk
+from mpitrain.data.loading.folders import (
+    HELD,
+    chosen_parts,
+    is_only_a_part,
+    note_others,
+    part_named,
+    shared_folders,
+    walk,
+)
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.protocols import Converted, Rows
 from mpitrain.data.samples.report import Keys
-from mpitrain.data.wording import counted, listed
+from mpitrain.data.wording import counted, folded, listed
 from mpitrain.errors import UsageError
+from mpitrain.old_rules import Rules
 
 
 class ClassFolder:
@@ -80,44 +95,170 @@ class ClassFolder:
         if request.purpose == "predict":
             found |= {"names": [os.fsencode(name) for name in names], "labels": [0] * len(names)}
             return [], len(names)
-        top, split = _layout(names) if request.rules.splits_class_folders else (0, False)
-        depths = {name: _class_depth(name.split("/"), top, split) for name in names}
-        loose = [name for name in names if depths[name] is None]
+        places = _places(request, names)
+        loose = [name for name in names if name not in places]
         if len(loose) == len(names):
             raise UsageError(f"{self.path}: {what} without classes, {expected}; move them into such folders")
         if loose:
             request.note(f"{counted(len(loose), 'file')} not used, since in no folder of a class: {listed(loose, 3)}")
-        parts = [[name for name in names if depths[name] is not None]]
-        if split and request.purpose == "train":
-            parts = in_parts(parts[0], request.note, lambda name: (part_named(step := name.split("/")[top]), step))
+        parts = [list(places)]
+        if request.purpose == "train":
+            parts = chosen_parts({name: (place.part, place.folder) for name, place in places.items()}, request.note)
         names = [name for part in parts for name in part]
-        labels = [unicodedata.normalize("NFC", name.split("/")[depths[name] or 0]) for name in names]
+        labels = [places[name].label for name in names]
         numbers = {label: number for number, label in enumerate(sorted(set(labels)))}
         found |= {"names": [os.fsencode(name) for name in names], "labels": [numbers[label] for label in labels]}
         return list(numbers), len(parts[0])
 
 
-def _layout(names: Sequence[str]) -> tuple[int, bool]:
-    """Return how many folders only wrap all files, as unpacking leaves them, and whether the next ones are parts.
+class Place(NamedTuple):
+    """Where a file is: its class; and its part with the folder that names it, if the data come split."""
 
-    A class may be named train, too: parts have folders inside, and there is one to hold out or nothing beside them.
-    """
-    top = max(0, min(shared_folders(names), min(name.count("/") for name in names) - 1))
-    folders = {
-        (part_named(steps[top]), len(steps) > top + 2) for name in names if len(steps := name.split("/")) > top + 1
+    label: str
+    part: str = ""
+    folder: str = ""
+
+
+def _places(request: Request, names: Sequence[str]) -> dict[str, Place]:
+    """Return the place of each file that has a class. Raise `UsageError` if the folders can be meant in two ways."""
+    rules = request.rules
+    top = max(0, min(shared_folders(names), min(name.count("/") for name in names) - 1))  # as unpacking wraps them
+    top *= rules.splits_class_folders
+    folder_of = {name: name.rpartition("/")[0] for name in names}
+    folders = {folder: folder.split("/")[top:] for folder in dict.fromkeys(folder_of.values()) if folder}
+    folders = {folder: steps for folder, steps in folders.items() if steps}
+    if rules.splits_at_any_level:
+        places = _by_structure(request.path, folders, request.note)
+    else:
+        above = rules.splits_class_folders and _has_parts_above(folders, rules)
+        places = _parts_above(folders, rules) if above else _without_parts(folders)
+        try:
+            same = places == _by_structure(request.path, folders, lambda text: None)
+        except UsageError:
+            same = False
+        if not same:
+            classes = listed(sorted({place.label for place in places.values()}), 5)
+            request.note(
+                f"some folders are named like parts, and are read as in earlier releases, with the classes {classes}; "
+                f"a new run with --data {request.path} holds out by their names"
+            )
+    return {name: places[folder] for name, folder in folder_of.items() if folder in places}
+
+
+Folders = dict[str, list[str]]
+"""The folders that hold files, each with the steps of its path after those that all have."""
+
+
+def _by_structure(path: Path, folders: Folders, note: Callable[[str], None]) -> dict[str, Place]:
+    """Return the place of each folder that has a class, wherever the parts are named."""
+    if _has_parts_above(folders, Rules()):
+        return _matched(path, _parts_above(folders, Rules()), note)
+    _check_classes(path, folders)
+    below = {
+        folder: next((at for at, step in enumerate(steps) if at and part_named(step)), 0)
+        for folder, steps in folders.items()
     }
-    parts = {part for part, _ in folders}
-    return top, any(part and deep for part, deep in folders) and ("" not in parts or len(parts) > 2)
+    parts, inner = defaultdict(set), defaultdict(set)  # of each class; and the classes that have a folder of a name
+    for folder, steps in folders.items():
+        at = below[folder]
+        parts[steps[0]].add(part_named(steps[at]) if at else "")
+        if at and steps[at + 1 :]:
+            inner[steps[at + 1]].add(steps[0])
+    tested = [label for label in parts if parts[label] & set(HELD)]
+    if not any("train" in parts[label] for label in tested) and (len(tested) < 2 or 2 * len(tested) < len(parts)):
+        named = (steps[: at + 1] for steps, at in zip(folders.values(), below.values(), strict=True) if at)
+        if odd := ["/".join(steps) for steps in named if is_only_a_part(steps[-1]) and part_named(steps[-1]) in HELD]:
+            note(f"{listed(dict.fromkeys(odd), 3)} is trained on like the rest: most classes have no such folder")
+        return _without_parts(folders)
+    if len(common := [name for name in inner if len(inner[name]) > 1]) > 1:
+        raise UsageError(
+            f"{path}: folders above and below the parts, expected classes in one place; if the classes are "
+            f"{listed(common, 3)}, give one folder, such as {path / tested[0]}; if they are {listed(parts, 3)}, move "
+            f"their files up into the parts"
+        )
+    places = _without_parts(folders)
+    for folder, steps in folders.items():
+        named_by = steps[below[folder]] if below[folder] else "train"
+        places[folder] = Place(places[folder].label, part_named(named_by), f"*/{named_by}")
+    return places
 
 
-def _class_depth(steps: Sequence[str], top: int, split: bool) -> int | None:
-    """Return which of the steps of a file's path is its class; None if it has none."""
-    at = top
-    if split:
-        part = part_named(steps[top])
-        if not part:
-            return None
-        at += 1
-        while at < len(steps) - 2 and steps[at] == steps[top]:  # as in seg_train/seg_train/forest
-            at += 1
-    return at if at < len(steps) - 1 else None
+def _label(step: str) -> str:
+    return unicodedata.normalize("NFC", step)
+
+
+def _without_parts(folders: Folders) -> dict[str, Place]:
+    return {folder: Place(_label(steps[0])) for folder, steps in folders.items()}
+
+
+def _has_parts_above(folders: Folders, rules: Rules) -> bool:
+    """Return whether the first folders are parts: with folders inside, and one to hold out or nothing beside."""
+    tops = {(part_named(steps[0], rules), len(steps) > 1) for steps in folders.values()}
+    parts = {part for part, _ in tops}
+    if rules.splits_at_any_level and all(any(map(is_only_a_part, steps[1:])) for steps in folders.values()):
+        return all(is_only_a_part(steps[0]) for steps in folders.values())  # else as in test_tube/train
+    return any(part and deep for part, deep in tops) and ("" not in parts or len(parts) > 2)
+
+
+def _parts_above(folders: Folders, rules: Rules) -> dict[str, Place]:
+    places = {}
+    for folder, (first, *rest) in folders.items():
+        if rest and (part := part_named(first, rules)):
+            label = next((step for step in rest if step != first), first)  # as in seg_train/seg_train/forest
+            places[folder] = Place(_label(label), part, first)
+    return places
+
+
+def _check_classes(path: Path, folders: Folders) -> None:
+    """Raise `UsageError` if the first folders, which are to be classes, look as much like parts."""
+    inside: dict[str, set[str]] = defaultdict(set)
+    for first, *rest in folders.values():
+        inside[first] |= {folded(step) for step in rest[:1] if not part_named(step)}
+    named = [first for first in inside if is_only_a_part(first)]
+    parts = {part_named(first) for first in (inside if all(map(part_named, inside)) else named)}
+    if "train" in parts and len(parts) > 1:
+        shown = listed((first for first in inside if part_named(first)), 3)
+        raise UsageError(
+            f"{path}: {shown} have no folders inside, expected one for each class; if they are parts, move their "
+            f"files into such folders; if they are classes, rename them"
+        )
+    for first in filter(part_named, inside):
+        others = [other for other in inside if other != first]
+        alike = [other for other in others if len(inside[first] & inside[other]) > 1]
+        if len(inside[first]) > 1 and (alike or len(others) == 1) and (first in named or len(others) == 1):
+            other, missing = (alike or others)[0], "val" if part_named(first) == "train" else "train"
+            raise UsageError(
+                f"{path}: {first} is beside {other}, expected two parts or two classes; if they are parts with the "
+                f"classes {listed(sorted(inside[first]), 3)}, rename {other} to {missing}; if they are classes, "
+                f"rename {first}"
+            )
+
+
+def _matched(path: Path, places: dict[str, Place], note: Callable[[str], None]) -> dict[str, Place]:
+    """Return the places with classes spelt as for training, and without parts whose one folder is no class."""
+    classes, spellings = defaultdict(set), defaultdict(set)
+    for place in places.values():
+        classes[place.part].add(place.label)
+    trained = classes.pop("train", set())
+    for label in trained:
+        spellings[_unspelt(label)].add(label)
+    held = sorted({label for labels in classes.values() for label in labels} - trained)
+    renamed = {label: min(same) for label in held if len(same := spellings[_unspelt(label)]) == 1}
+    if renamed:
+        note(f"held-out classes are spelt as for training: {listed((f'{a} is {b}' for a, b in renamed.items()), 3)}")
+    places = {folder: place._replace(label=renamed.get(place.label, place.label)) for folder, place in places.items()}
+    foreign = [part for part in HELD if trained and classes[part] and not classes[part] & (trained | renamed.keys())]
+    places = {f: place for f, place in places.items() if place.part not in foreign or len(classes[place.part]) > 1}
+    first = next((part for part in HELD if any(place.part == part for place in places.values())), None)
+    if first in foreign:
+        folder = next(place.folder for place in places.values() if place.part == first)
+        raise UsageError(
+            f"{path}: {folder} has the classes {listed(sorted(classes[first]), 3)}, expected some of those to train "
+            f"on: {listed(sorted(trained), 3)}; rename them alike, or move {folder} away"
+        )
+    return places
+
+
+def _unspelt(label: str) -> str:
+    """Return a class without its case, and without the differences between spaces, hyphens and underscores."""
+    return folded(label).replace("_", " ").replace("-", " ")

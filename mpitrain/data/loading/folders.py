@@ -3,11 +3,13 @@
 import os
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path, PurePosixPath
 
 from mpitrain.data.wording import counted, listed
+from mpitrain.errors import UsageError
+from mpitrain.old_rules import Rules
 
 PARTS = {
     **dict.fromkeys(("train", "training"), "train"),
@@ -15,6 +17,15 @@ PARTS = {
     **dict.fromkeys(("test", "testing"), "test"),
 }
 """The words by which names say that data come split."""
+
+MORE_PARTS = {**dict.fromkeys(("eval", "evaluation"), "eval"), **dict.fromkeys(("holdout", "heldout"), "holdout")}
+"""Such words that count only where none of the others is, and not by the rules of releases up to 0.3.0."""
+
+HELD = ("val", "eval", "test", "holdout")
+"""The parts that are not trained on. The first that is there is held out."""
+
+FILLERS = frozenset(("", "set", "sets", "data", "dataset", "split", "images", "txt", "raw", "tokens", "gz"))
+TODAY = Rules()
 
 PACKED = (".gz", ".bz2", ".xz")
 
@@ -57,12 +68,29 @@ def ending(name: str | Path) -> str:
     return os.path.splitext(stem)[1] if suffix in PACKED else suffix
 
 
+def _words(name: str) -> list[str]:
+    spaced = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower()
+    return re.split(r"[^a-z]+", re.sub(r"(hold|held)[-_ ]out", r"\1out", spaced))
+
+
+def part_named(name: str, rules: Rules = TODAY) -> str:
+    """Return train, or one of `HELD`, if the name of a file or folder says so, as test_set and fraudTrain.csv do."""
+    return _part_named(name, rules.splits_at_any_level)
+
+
 @lru_cache(maxsize=4096)
-def part_named(name: str) -> str:
-    """Return train, val or test if the name of a file or folder says so, as test_set and fraudTrain.csv do; else ""."""
-    words = re.split(r"[^a-z]+", re.sub(r"(?<=[a-z])(?=[A-Z])", " ", name).lower())
+def _part_named(name: str, more: bool) -> str:
+    words = _words(name)
     found = {PARTS[word] for word in words if word in PARTS}
+    if more and not found:
+        found = {MORE_PARTS[word] for word in words if word in MORE_PARTS}
     return found.pop() if len(found) == 1 else ""
+
+
+@lru_cache(maxsize=4096)
+def is_only_a_part(name: str) -> bool:
+    """Return whether a name says a part and nothing else, as test_set does, and test_tube does not."""
+    return bool(part_named(name)) and sum(word not in FILLERS for word in _words(name)) == 1
 
 
 def shared_folders(names: Sequence[str]) -> int:
@@ -70,35 +98,83 @@ def shared_folders(names: Sequence[str]) -> int:
     return len(PurePosixPath(os.path.commonpath([os.path.dirname(name) for name in names])).parts)
 
 
-def _part_and_place(name: str, shared: int) -> tuple[str, str]:
+def _part_and_place(name: str, shared: int, rules: Rules) -> tuple[str, str]:
     """Return the part that the first name after the `shared` folders says, and the path up to that name."""
     steps = name.split("/")
-    at = next((at for at in range(shared, len(steps)) if part_named(steps[at])), shared)
-    return part_named(steps[at]), "/".join(steps[: at + 1])
+    at = next((at for at in range(shared, len(steps)) if part_named(steps[at], rules)), shared)
+    return part_named(steps[at], rules), "/".join(steps[: at + 1]) + "/" * (at < len(steps) - 1)
 
 
-def in_parts(
-    names: Sequence[str], note: Callable[[str], None], part_of: Callable[[str], tuple[str, str]] | None = None
-) -> list[list[str]]:
+def in_parts(names: Sequence[str], note: Callable[[str], None], rules: Rules = TODAY) -> list[list[str]]:
     """Return the files to train on and those held out, if their names say so; else all files as one part.
 
-    `part_of` gives the part of a file and the name that says it, in the place of the usual rule.
+    Raise `UsageError` for a folder train beside one other folder, whose name does not say what it is for.
     """
-    parts: dict[str, list[str]] = {"train": [], "val": [], "test": [], "": []}
-    places: dict[str, dict[str, None]] = {part: {} for part in parts}
     shared = shared_folders(names)
-    for name in names:
-        part, place = _part_and_place(name, shared) if part_of is None else part_of(name)
+    found = {name: _part_and_place(name, shared, rules) for name in names}
+    places: dict[str, list[str]] = {part: [] for part in ("train", *HELD, "")}
+    for part, place in dict.fromkeys(found.values()):
+        places[part].append(place)
+    held, others = [place for part in HELD for place in places[part]], places[""]
+    if not rules.splits_at_any_level:
+        if not held and any(_part_and_place(name, shared, TODAY)[0] in HELD for name in names):
+            note("only val and test name a part to hold out, as in earlier releases; a new run also takes eval")
+    elif places["train"] and others and not held:
+        train = listed((place.rstrip("/") for place in places["train"]), 3)
+        if len(others) == 1 and others[0].endswith("/") and all(map(_is_folder_of_a_part, places["train"])):
+            raise UsageError(
+                f"{train} is beside {others[0][:-1]}, expected a name that says what that is for; to hold it out, "
+                f"rename it to val; to train on it too, move it into {train}"
+            )
+        note(f"all files are read as one data set: nothing beside {train} is named val or test")
+    elif others and held and not places["train"] and all(map(_is_folder_of_a_part, held)):
+        note(f"nothing is named train, so all that is not in {listed(held, 3)} is trained on")
+        found = {name: (part or "train", place) for name, (part, place) in found.items()}
+    return chosen_parts(found, note)
+
+
+def _is_folder_of_a_part(place: str) -> bool:
+    return place.endswith("/") and is_only_a_part(place.split("/")[-2])
+
+
+def chosen_parts(found: Mapping[str, tuple[str, str]], note: Callable[[str], None]) -> list[list[str]]:
+    """Return the files to train on and those held out, or all as one part. `found`: each one's part, and its place."""
+    parts: dict[str, list[str]] = {part: [] for part in ("train", *HELD, "")}
+    places: dict[str, dict[str, None]] = {part: {} for part in parts}
+    for name, (part, place) in found.items():
         parts[part].append(name)
-        places[part][place] = None
-    held, shown = parts["val"] or parts["test"], {part: listed(found, 3) for part, found in places.items()}
+        places[part][place.rstrip("/")] = None
+    held = [part for part in HELD if parts[part]]
     if not parts["train"] or (not held and parts[""]):
-        return [list(names)]
-    if parts["val"] and parts["test"]:
-        note(f"{shown['val']} is held out; {shown['test']} is not used: score it with `mpitrain eval`")
+        return [list(found)]
+    if unused := [place for part in held[1:] for place in places[part]]:
+        shown = listed(places[held[0]], 3)
+        note(f"{shown} is held out; {listed(unused, 3)} is not used: score it with `mpitrain eval`")
     if parts[""]:
-        note(f"{counted(len(parts['']), 'file')} beside the parts for training and testing not used: {shown['']}")
-    return [parts["train"], held] if held else [parts["train"]]
+        shown = listed(places[""], 3)
+        note(f"{counted(len(parts['']), 'file')} beside the parts for training and testing not used: {shown}")
+    return [parts[part] for part in ("train", *held[:1])]
+
+
+def texts_come_split(names: Sequence[str], note: Callable[[str], None], rules: Rules) -> bool:
+    """Return whether a corpus consists of parts, at any level. Source code with a folder test in it does not."""
+    shared = shared_folders(names)
+    paths = [name.split("/")[shared:] for name in names]
+    places = [next((step for step in steps if is_only_a_part(step)), "") for steps in paths]
+    parts = Counter(map(part_named, places))
+    tops = {steps[0] for steps in paths if len(steps) > 1}
+    both = bool(parts["train"]) and any(parts[part] for part in HELD)
+    plainly = both and parts[""] <= max(1, len(names) // 10)
+    if rules.splits_at_any_level and (plainly or (not both and len(tops) == 2 and any(map(_is_train, tops)))):
+        return True
+    if both:
+        named = listed(dict.fromkeys(filter(None, places)), 3)
+        note(f"{named} are read as one text with the other files; to hold out by name, give only train and val")
+    return False
+
+
+def _is_train(name: str) -> bool:
+    return is_only_a_part(name) and part_named(name) == "train"
 
 
 def note_others(others: Sequence[str], expected: str, note: Callable[[str], None]) -> None:
