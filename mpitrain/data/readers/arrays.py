@@ -12,13 +12,16 @@
 | x_train, test_images, val/y, ... | the same, of data that come split                                      |
 
 Targets that have the height and width of the images, or the length of the series, are one for each pixel or step.
-`--inputs` and `--target` name other arrays. The files are opened by `npy_files.py` and `chunked.py`.
+`--inputs` and `--target` name other arrays. The files are opened by `npy_files.py` and `stores.py`.
+
+Samples whose target is NaN are left out. So are held-out samples with a mark in its place, as competitions have: a
+label that no training sample has, and that is negative, a word for "missing", or the same for all held-out samples.
 """
 
 import math
 import re
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -28,12 +31,22 @@ import numpy as np
 
 from mpitrain.data.loading.assemble import Found, Part, assemble
 from mpitrain.data.loading.cache import SMALL
-from mpitrain.data.loading.chunked import FEWEST_LANES, Openers, chunked_in, open_hdf5, open_zarr
-from mpitrain.data.loading.folders import PARTS
+from mpitrain.data.loading.chunked import FEWEST_LANES, chunked_in
+from mpitrain.data.loading.folders import HELD, MORE_PARTS, PARTS, is_only_a_part
 from mpitrain.data.loading.request import Request
+from mpitrain.data.loading.stores import Store, open_hdf5, open_zarr
+from mpitrain.data.loading.unlabelled import AT_ONCE, places_where, without
 from mpitrain.data.readers.mnist_cifar import MOST_CLASSES
-from mpitrain.data.readers.npy_files import open_npy, open_npz
-from mpitrain.data.readers.tables.cells import CLASS_NAMES, FEW_CLASSES, are_classes, canonical, in_order, number_text
+from mpitrain.data.readers.npy_files import check_members, open_npy, open_npz
+from mpitrain.data.readers.tables.cells import (
+    CLASS_NAMES,
+    FEW_CLASSES,
+    are_classes,
+    canonical,
+    in_order,
+    is_missing,
+    number_text,
+)
 from mpitrain.data.samples.batch import IGNORED
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.protocols import Converted, Rows, SampleKind, described, sides_of
@@ -48,14 +61,16 @@ INPUTS = (*KINDS, "x", "inputs", "input", "data")
 NUMBERS = ("targets", "angles")
 TARGETS = ("labels", "label", *NUMBERS, "target", "y")
 MASKS = ("masks", "mask")
+AT_AN_END = (r"(?P<before>)(?P<part>{})(?:_set)?[-_/.](?P<after>.+)", r"(?P<before>.+)[-_/.](?P<part>{})(?P<after>)")
+BETWEEN_GROUPS = r"(?P<before>.+/)(?P<part>{})/(?P<after>.+)"
 MOST_COLOURS = 4
 FEW_CHANNELS = 16  # of series: so few, before a much longer axis, are taken for the channels
-AT_ONCE = 1 << 18  # targets looked at together
+NO_LABEL = ("unknown", "unlabeled", "unlabelled")  # beside the words for a missing cell of a table
 
 
 def read_npz(request: Request) -> Labelled:
     """Read a .npz archive."""
-    return _samples(request, open_npz(request.path, request))
+    return _samples(request, Store(open_npz(request.path, request), partial(check_members, request.path)))
 
 
 def read_npy(request: Request) -> Labelled:
@@ -64,35 +79,37 @@ def read_npy(request: Request) -> Labelled:
     if not path.is_file():
         check_folder(path, ".npy files")
     files = [path] if path.is_file() else sorted(file for file in path.glob("*.npy") if not file.name.startswith("."))
-    return _samples(request, {file.stem: partial(open_npy, file) for file in files})
+    named = {file.stem: file for file in files}
+    if not named:
+        inside = (file for file in sorted(path.glob("*/[!.]*.npy")) if is_only_a_part(file.parent.name))
+        named = {f"{file.parent.name}/{file.stem}": file for file in inside}
+    return _samples(request, Store({name: partial(open_npy, file) for name, file in named.items()}))
 
 
 def read_safetensors(request: Request) -> Labelled:
     """Read a .safetensors file."""
     arrays = open_safetensors(request.path)
-    return _samples(request, {name: partial(arrays.__getitem__, name) for name in arrays})
+    return _samples(request, Store({name: partial(arrays.__getitem__, name) for name in arrays}))
 
 
 def read_hdf5(request: Request) -> Labelled:
     """Read an HDF5 or NetCDF-4 file."""
-    file = open_hdf5(request.path)
-    request.cache.depends_on(lambda: file.other_files)
-    return _samples(request, file.arrays, file.axes)
+    return _samples(request, open_hdf5(request))
 
 
 def read_zarr(request: Request) -> Labelled:
     """Read a Zarr folder."""
-    group = open_zarr(request.path)
-    return _samples(request, group.arrays, group.axes)
+    return _samples(request, open_zarr(request))
 
 
-def _samples(request: Request, arrays: Openers, axes: Mapping[str, Sequence[str]] | None = None) -> Labelled:
-    inputs, target, names = _chosen(request, sorted(arrays))
-    order = _same_axes(
-        request,
-        {name: tuple((axes or {}).get(name, ())[1:]) for part in names for name in map(part.get, inputs) if name},
-    )
-    opened = [{base: arrays[name]() for base, name in part.items()} for part in names]
+def _samples(request: Request, store: Store) -> Labelled:
+    inputs, target, names = _chosen(request, store)
+    store.check([name for part in names for name in part.values()])
+    axes = {part[base]: tuple(store.axes(part[base])[1:]) for part in names for base in inputs}
+    order = _same_axes(request, axes)
+    if target is not None and request.rules.checks_task:
+        _same_axes(request, axes | {part[target]: tuple(store.axes(part[target])[1:]) for part in names})
+    opened = [{base: store.arrays[name]() for base, name in part.items()} for part in names]
     parts: list[Part] = []
     kind = None
     for part, rows in zip(names, opened, strict=True):
@@ -115,8 +132,7 @@ def _samples(request: Request, arrays: Openers, axes: Mapping[str, Sequence[str]
     schema = Schema(kind=kind, inputs=tuple(inputs), axes=order)
     if target is not None:
         by_name = {part[target]: rows[target] for part, rows in zip(names, opened, strict=True)}
-        targets, classes, per_position = _targets(request, target, by_name, parts[0].inputs.shape[1:-1])
-        parts = [part._replace(targets=own) for part, own in zip(parts, targets, strict=True)]
+        parts, classes, per_position = _with_targets(request, target, by_name, parts)
         schema = replace(schema, targets=(target,), classes=classes, per_position=per_position)
     identity = [names, parts[0].inputs.shape, len(schema.classes), *["per position"] * schema.per_position]
     return assemble(request, Found(schema, parts, identity, recorded=True))
@@ -125,25 +141,36 @@ def _samples(request: Request, arrays: Openers, axes: Mapping[str, Sequence[str]
 # Which arrays are used.
 
 
-def _split_name(name: str) -> tuple[str, str]:
+def _split_name(request: Request, name: str) -> tuple[str, str]:
     """Return the part that an array is of, and its name without that: ("test", "x") for x_test or test/x."""
-    words = "|".join(sorted(PARTS, key=len, reverse=True))
-    found = re.fullmatch(rf"(?P<part>{words})(?:_set)?[-_/.](?P<base>.+)", name, re.IGNORECASE)
-    found = found or re.fullmatch(rf"(?P<base>.+)[-_/.](?P<part>{words})", name, re.IGNORECASE)
-    return (PARTS[found["part"].lower()], found["base"]) if found else ("train", name)
+    spellings: list[tuple[dict[str, str], tuple[str, ...]]] = [(PARTS, AT_AN_END)]
+    if request.rules.splits_at_any_level:
+        spellings += [(MORE_PARTS, AT_AN_END), (PARTS | MORE_PARTS, (BETWEEN_GROUPS,))]
+    for parts, patterns in spellings:
+        for pattern in patterns:
+            if found := re.fullmatch(pattern.format("|".join(parts)), name, re.IGNORECASE | re.ASCII):
+                return parts[found["part"].lower()], found["before"] + found["after"]
+    return "train", name
 
 
-def _chosen(request: Request, names: Sequence[str]) -> tuple[list[str], str | None, list[dict[str, str]]]:
+def _chosen(request: Request, store: Store) -> tuple[list[str], str | None, list[dict[str, str]]]:
     """Return the names of the inputs and of the target without their parts, and for each part their full names."""
-    by_part: dict[str, dict[str, str]] = {"train": {}, "val": {}, "test": {}}
+    names = sorted(store.arrays)
+    by_part: dict[str, dict[str, str]] = {part: {} for part in ("train", *HELD)}
     for name in names:
-        part, base = _split_name(name)
+        part, base = _split_name(request, name)
         by_part[part][base if base not in by_part[part] else name] = name
     bases = list(dict.fromkeys(base for part in by_part.values() for base in part))
+    objects: dict[str, object] = {}  # of the arrays that are taken without being named: not coordinates
+    for part in by_part:
+        for base, name in by_part[part].items():
+            if name not in store.coordinates:
+                objects.setdefault(base, store.objects.get(name, name))
     options, schema, labelled = request.options, request.schema, request.purpose != "predict"
-    target = _named(request, "--target", options.target, schema.targets if schema else (), TARGETS, bases, labelled)
+    known = schema.targets if schema else ()
+    target = _named(request, "--target", options.target, known, TARGETS, bases, objects, labelled)
     rest = [base for base in bases if base not in target]
-    inputs = _named(request, "--inputs", options.inputs, schema.inputs if schema else (), INPUTS, rest, True)
+    inputs = _named(request, "--inputs", options.inputs, schema.inputs if schema else (), INPUTS, rest, objects, True)
     if len(target) > 1:
         raise UsageError(f"--target {','.join(target)}: expected one array, which may have several columns")
     wanted = [*inputs, *target] if labelled else inputs
@@ -156,8 +183,9 @@ def _chosen(request: Request, names: Sequence[str]) -> tuple[list[str], str | No
                 f"{listed(sorted(names))}"
             )
     chosen = [{base: by_part[part][base] for base in wanted} for part in used]
-    taken = {name for part in chosen for name in part.values()}
-    if labelled and (unused := [name for name in names if name not in taken]):
+    taken = {store.objects.get(name, name) for part in chosen for name in part.values()}
+    unused = [name for name in names if store.objects.get(name, name) not in taken and name not in store.coordinates]
+    if labelled and unused:
         request.note(f"{counted(len(unused), 'array')} not used: {listed(unused)}")
     return inputs, target[0] if labelled else None, chosen
 
@@ -169,20 +197,25 @@ def _named(
     known: Sequence[str],
     usual: Sequence[str],
     bases: Sequence[str],
+    objects: dict[str, object],
     needed: bool,
 ) -> list[str]:
-    """Return the arrays that an option names; else those `known` from the run; else the one that has a `usual` name."""
+    """Return the arrays that an option names; else those `known` from the run; else the one that has a `usual` name.
+
+    That must be one of `objects`, where names with the same value are links to one array.
+    """
     if given:
-        given = [name if find_name(name, bases) else _split_name(name)[1] for name in given]
+        given = [name if find_name(name, bases) else _split_name(request, name)[1] for name in given]
         return resolved(option, given, bases, f"the arrays of {request.path}")
     if known and all(name in bases for name in known):
         return list(known)
+    bases = sorted((base for base in bases if base in objects), key=lambda base: base.count("/"))
     found = [base for base in bases if base.rpartition("/")[2].lower() in usual]
     if option == "--target" and not found and len(bases) > 1:
         found = [base for base in bases if base.rpartition("/")[2].lower() in MASKS]
     if option == "--inputs" and not found and len(bases) == 1:
         return list(bases)
-    if len(found) != 1 and needed:
+    if len({objects[base] for base in found}) != 1 and needed:
         what = "inputs" if option == "--inputs" else "what is to be predicted"
         arrays = f"the arrays {listed(found or bases)}" if bases else "no array"
         raise UsageError(
@@ -305,16 +338,103 @@ def _blocks(rows: Rows) -> Iterator[tuple[int, np.ndarray]]:
         yield start, np.asarray(rows[start : start + step])
 
 
-def _targets(
-    request: Request, base: str, arrays: dict[str, Rows], sides: tuple[int, ...]
-) -> tuple[list[Rows], tuple[str, ...], bool]:
-    """Return the targets of each part, the names of the classes (none for numbers), and whether there is a target for
-    each position. `sides` are the height and width of the images, or the length of the series."""
+def _with_targets(
+    request: Request, base: str, arrays: dict[str, Rows], parts: list[Part]
+) -> tuple[list[Part], tuple[str, ...], bool]:
+    """Return the parts with their targets, the names of the classes (none for numbers), and whether there is a target
+    for each position. `arrays` has the targets of each part."""
     (first_name, first), *others = arrays.items()
     for name, rows in others:
         if rows.shape[1:] != first.shape[1:]:
             raise UsageError(f"{request.path}: {name} of shape {rows.shape}, expected {(-1, *first.shape[1:])}")
-    view, per_position = _values_last(request, base, first_name, first, sides)
+    for name, rows in arrays.items():
+        if chunked_in(rows) is not None and math.prod(rows.shape) * rows.dtype.itemsize <= SMALL:
+            arrays[name] = rows[:]  # they are read several times
+    view, per_position = _values_last(request, base, first_name, first, parts[0].inputs.shape[1:-1])
+    parts = [part._replace(targets=rows) for part, rows in zip(parts, arrays.values(), strict=True)]
+    labelled = _labelled(request, dict(zip(arrays, parts, strict=True)), per_position)
+    arrays = {name: part.targets for name, part in labelled.items() if part.targets is not None}
+    targets, classes = _targets(request, base, arrays, view, per_position)
+    return [Part(part.inputs, own) for part, own in zip(labelled.values(), targets, strict=True)], classes, per_position
+
+
+def _labelled(request: Request, parts: dict[str, Part], per_position: bool) -> dict[str, Part]:
+    """Return the parts, by the names of their targets, without the samples that have none. Collective."""
+    arrays = {name: part.targets for name, part in parts.items() if part.targets is not None}
+    first_name, first = next(iter(arrays.items()))
+    has_training = _split_name(request, first_name)[0] == "train" and (len(arrays) > 1 or request.purpose == "train")
+
+    def known() -> Collection[str]:
+        return _labels(first) if has_training else request.schema.classes if request.schema else ()
+
+    def lacking(name: str) -> np.ndarray:
+        rows, places = arrays[name], np.empty(0, np.int64)
+        if rows.dtype.kind == "f" and request.rules.decodes_as_xarray and not per_position:
+            places = places_where(rows, lambda block: np.isnan(block).any(axis=1))
+            if len(places):
+                request.note(f"{counted(len(places), 'sample')} left out, since {name} is missing")
+        if has_training and name == first_name:
+            return places
+        if per_position and len(_labels(rows[:1])) > 1:
+            return places
+        marks = _marks(_labels(rows), known, all_alike=has_training and len(rows) > 1)
+        marked = places_where(rows, partial(_have_only, marks)) if marks else places[:0]
+        if has_training and _is_one_hot_array(first) and rows.dtype.kind not in "SUOT":
+            marks, marked = marks or ["0"], places_where(rows, lambda block: (block <= 0).all(axis=1))
+        if len(marked := np.setdiff1d(marked, places)):
+            how = "are left out" if request.rules.checks_task else "count all the same, as in earlier releases"
+            shown = listed(map(repr, marks), 3)
+            request.note(f'{name}: {shown} stands for "no label"; these {counted(len(marked), "sample")} {how}')
+        return np.union1d(places, marked) if request.rules.checks_task else places
+
+    if not request.once(lambda: any([len(lacking(name)) for name in arrays]), "reading the targets"):
+        return parts
+    return without(request, parts, {name: lacking(name) for name in arrays})
+
+
+def _labels(rows: Rows) -> set[str]:
+    """Return the names of the different labels; of more than `MOST_CLASSES`, some."""
+    names: set[str] = set()
+    for _, block in _blocks(rows):
+        names.update(_class_names(block.ravel()[: 2 * MOST_CLASSES] if _has_fractions(block) else block)[0])
+        if len(names) > MOST_CLASSES or _has_fractions(block):
+            break
+    return names
+
+
+def _has_fractions(block: np.ndarray) -> bool:
+    return block.dtype.kind == "f" and bool((np.trunc(block) < block).any())
+
+
+def _marks(held: Collection[str], known: Callable[[], Collection[str]], all_alike: bool = False) -> list[str]:
+    """Return those of the `held`-out labels that stand for "no label". `known` gives the labels to train on.
+
+    With `all_alike`, any label does that all held-out samples have.
+    """
+    alike = all_alike and len(held) == 1
+    words = {label for label in held if alike or is_missing(label) or label.lower() in NO_LABEL}
+    negative = {label for label in held if re.fullmatch(r"-\d+", label)}
+    if not (words or negative) or not (trained := set(known())):
+        return []
+    signed = any(re.match(r"-\d|\d+\.\d", label) for label in trained)
+    return sorted((words if signed else words | negative) - trained)
+
+
+def _have_only(marks: Collection[str], block: np.ndarray) -> np.ndarray:
+    names, places = _class_names(block)
+    return np.array([name in marks for name in names])[places].reshape(block.shape).all(axis=1)
+
+
+def _is_one_hot_array(rows: Rows) -> bool:
+    wide = len(rows.shape) == 2 and rows.shape[1] > 1 and rows.dtype.kind not in "SUOT"
+    return wide and _is_one_hot(next(_blocks(rows))[1])
+
+
+def _targets(
+    request: Request, base: str, arrays: dict[str, Rows], view: Callable[[Any], np.ndarray], per_position: bool
+) -> tuple[list[Rows], tuple[str, ...]]:
+    """Return the targets of each part, and the names of the classes; none for numbers. `view` gives their shape."""
+    first = next(iter(arrays.values()))
     viewed: dict[str, Rows] = {name: Converted(rows, view) for name, rows in arrays.items()}
     classes = request.once(lambda: _classes(request, base, viewed, described(first)), "reading the targets")
     if classes is None:
@@ -322,12 +442,12 @@ def _targets(
             view(rows) if per_position and _reads_fast(rows) else _kept(request, name, Converted(rows, view))
             for name, rows in arrays.items()
         ]
-        return kept, (), per_position
-    numbers = {str(IGNORED): IGNORED} | {name: number for number, name in enumerate(classes)}
+        return kept, ()
+    numbers = {name: number for number, name in enumerate(classes)}
     dtype = np.min_scalar_type(-len(classes)) if per_position else np.dtype(np.int32)  # masks are large
     encode = partial(_class_numbers, numbers, dtype)
     kept = [_kept(request, name, Converted(rows, encode), classes) for name, rows in viewed.items()]
-    return kept, tuple(classes), per_position
+    return kept, tuple(classes)
 
 
 def _values_last(
@@ -399,7 +519,7 @@ def _class_numbers(numbers: dict[str, int], dtype: np.dtype[Any], labels: np.nda
     if labels.shape[-1] > 1:
         return labels.argmax(axis=-1).astype(dtype)
     names, places = _class_names(labels)
-    return np.array([numbers[name] for name in names], dtype)[places].reshape(labels.shape[:-1])
+    return np.array([numbers.get(name, IGNORED) for name in names], dtype)[places].reshape(labels.shape[:-1])
 
 
 def _classes(request: Request, base: str, arrays: dict[str, Rows], stored: str) -> list[str] | None:
@@ -409,7 +529,8 @@ def _classes(request: Request, base: str, arrays: dict[str, Rows], stored: str) 
     strings, width, per_position = first.dtype.kind in "SUOT", first.shape[-1], len(first.shape) > 2
     wanted = _wanted_as_classes(request, base) if not strings else True
     names: set[str] = set()
-    one_hot = width > 1
+    one_hot, trained = width > 1, None
+    has_gaps = per_position and width == 1 and request.rules.decodes_as_xarray  # which classes may have
     for name, rows in arrays.items():
         for start, block in _blocks(rows):
             if (
@@ -418,11 +539,14 @@ def _classes(request: Request, base: str, arrays: dict[str, Rows], stored: str) 
             ):
                 raise UsageError(f"{request.path}: {name}: damaged strings, expected Unicode; copy the file again")
             if not strings:
-                _check_finite(request.path, name, start, block)
+                _check_finite(request.path, name, start, block, has_gaps and wanted is not False)
             if width > 1:
                 one_hot = one_hot and _is_one_hot(block)
             elif wanted is not False and len(names) <= MOST_CLASSES:
                 names.update(_class_names(block)[0])
+        trained = set(names) if trained is None else trained
+    gaps = {""} & names if has_gaps and not strings else set()
+    names -= gaps
     whole = one_hot or (width == 1 and len(names) <= MOST_CLASSES and all(re.fullmatch(r"-?\d+", n) for n in names))
     if wanted is None:
         count = sum(map(len, arrays.values()))
@@ -434,7 +558,18 @@ def _classes(request: Request, base: str, arrays: dict[str, Rows], stored: str) 
             taken, other = ("classes", "--numbers") if wanted else ("numbers", "--categories")
             request.note(f"{base} is taken for {taken} to predict; {other} {base} changes that")
     if not wanted:
+        for name, rows in arrays.items() if gaps else ():
+            for start, block in _blocks(rows):
+                _check_finite(request.path, name, start, block)
         return None
+    if per_position and request.rules.checks_task:
+        known = request.schema.classes if request.schema else trained or ()
+        gaps |= set(_marks(names - {str(IGNORED)}, lambda: set(known) - {str(IGNORED)}))
+    if gaps:
+        if not (names := names - gaps):
+            raise UsageError(f"{request.path}: {base}: all labels are missing, expected classes")
+        shown = listed(label or "NaN" for label in sorted(gaps))
+        request.note(f"{shown} in {base} is a missing label, and does not count for the loss and the score")
     if len(names) > MOST_CLASSES:
         raise UsageError(
             f"{request.path}: {base}: more than {MOST_CLASSES:,} classes; to predict numbers, add --numbers {base}"
@@ -465,7 +600,7 @@ def _wanted_as_classes(request: Request, base: str) -> bool | None:
     if request.schema is not None:
         return bool(request.schema.classes)
     for option, given in (("--numbers", request.options.numbers), ("--categories", request.options.categories)):
-        if resolved(option, [_split_name(name)[1] for name in given], [base], "the targets"):
+        if resolved(option, [_split_name(request, name)[1] for name in given], [base], "the targets"):
             return option == "--categories"
     short = base.rpartition("/")[2].lower()
     if short in CLASS_NAMES or short in MASKS:
@@ -473,9 +608,11 @@ def _wanted_as_classes(request: Request, base: str) -> bool | None:
     return False if short in NUMBERS and not request.rules.guesses_kind_of_targets else None
 
 
-def _check_finite(path: Path, name: str, start: int, block: np.ndarray) -> None:
-    with np.errstate(over="ignore"):  # as large numbers are, too, once they are float32
-        wrong = ~np.isfinite(block.astype(np.float32)).reshape(len(block), -1).all(axis=1)
+def _check_finite(path: Path, name: str, start: int, block: np.ndarray, but_nan: bool = False) -> None:
+    with np.errstate(over="ignore"):  # large numbers are infinite, too, once they are float32
+        numbers = block.astype(np.float32).reshape(len(block), -1)
+    wrong = (np.isinf(numbers) if but_nan else ~np.isfinite(numbers)).any(axis=1)
     if wrong.any():
         place = start + int(wrong.argmax())
-        raise UsageError(f"{path}: {name}: the target of sample {place} is not a finite number, expected one")
+        remedy = "; fill the gaps, as xarray's fillna does" * bool(block.ndim > 2 and np.isnan(numbers).any())
+        raise UsageError(f"{path}: {name}: the target of sample {place} is not a finite number, expected one{remedy}")

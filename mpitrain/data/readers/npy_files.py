@@ -10,7 +10,7 @@ import math
 import struct
 import zipfile
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from tokenize import TokenError
@@ -57,6 +57,12 @@ def open_npz(path: Path, request: Request | None = None) -> dict[str, Callable[[
     return {member.filename.removesuffix(".npy"): partial(_member, path, member, request) for member in members}
 
 
+def check_members(path: Path, names: Sequence[str]) -> None:
+    """Raise `UsageError` if these arrays of an archive together unpack to too many bytes."""
+    with _archive(path) as archive:
+        check_room(path, sum(archive.getinfo(f"{name}.npy").file_size for name in names), on_disk=True)
+
+
 def _archive(path: Path) -> zipfile.ZipFile:
     try:
         with parsing(f"{path}: broken archive", "expected a .npz; fetch it again", *BROKEN_ZIP):
@@ -67,26 +73,25 @@ def _archive(path: Path) -> zipfile.ZipFile:
 
 def _member(path: Path, member: zipfile.ZipInfo, request: Request | None) -> np.ndarray:
     where = f"{path}: {member.filename}"
-    if member.compress_type == zipfile.ZIP_STORED:
-        with path.open("rb") as file:
-            file.seek(member.header_offset)
-            name, extra = struct.unpack_from("<HH", file.read(LOCAL_HEADER).ljust(LOCAL_HEADER, b"\0"), 26)
-            begin = member.header_offset + LOCAL_HEADER + name + extra
-            file.seek(begin)
-            return _mapped(where, path, file, min(begin + member.file_size, path.stat().st_size))
+    with path.open("rb") as file:
+        file.seek(member.header_offset)
+        name, extra = struct.unpack_from("<HH", file.read(LOCAL_HEADER).ljust(LOCAL_HEADER, b"\0"), 26)
+        start = file.seek(member.header_offset + LOCAL_HEADER + name + extra)
+        if member.compress_type == zipfile.ZIP_STORED:
+            return _mapped(where, path, file, min(start + member.file_size, path.stat().st_size))
     if member.compress_type != zipfile.ZIP_DEFLATED:  # the only one that unpacks no more than it is asked for
         raise UsageError(f"{where} has an unknown compression, expected a file from np.savez or np.savez_compressed")
 
     def blocks() -> Iterator[bytes]:
         broken = parsing(f"{where}: broken", "expected a file from np.savez_compressed; fetch it again", *BROKEN_ZIP)
-        with _archive(path) as archive, broken, archive.open(member) as unpacked:
-            yield from iter(partial(unpacked.read, SMALL), b"")
+        with path.open("rb") as file, broken:  # to open the archive again would read the names of all members
+            file.seek(start)
+            yield from iter(partial(zipfile.ZipExtFile(file, "r", member).read, SMALL), b"")
 
     if request is None or member.file_size <= SMALL:
         check_room(path, member.file_size)
         content = np.frombuffer(b"".join(blocks()), np.uint8)
     else:
-        check_room(path, member.file_size, on_disk=True)
         unpack = ("npy", f"unpacking {member.filename}", np.uint8, blocks)
         content = request.prepared(["npz", member.filename], lambda draft: draft.stream(*unpack)).arrays["npy"]
     shape, dtype, order, begin = _npy_header(where, io.BytesIO(content[:LONGEST_HEADER].tobytes()), len(content))

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.budget import check_room
+from mpitrain.budget import PARSED_BYTE, Budget, check_room
 from mpitrain.data.loading.assemble import Found, Part, assemble
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
@@ -27,6 +27,8 @@ from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.files import check_folder, decoded, read
 
+LINE_ENDS = b"\n\r\v\f\x1c\x1d\x1e"
+OBJECT = 300  # bytes that Python takes for a line, or for the array of a channel
 COMMENTS = ("#", "%")
 KNOWN = ("classlabel", "targetlabel", "data", "dimension", "dimensions", "equallength", "missing", "problemname",
          "serieslength", "timestamps", "univariate")  # fmt: skip
@@ -80,7 +82,8 @@ def read_series(request: Request) -> Labelled:
 
 def _parse(paths: list[Path], labelled: bool, arrays: dict[str, np.ndarray]) -> dict[str, Any]:
     """Put the series and targets of the files into `arrays`. Return their classes, counts and shape."""
-    files = [read_ts(path, labelled) for path in paths]
+    budget = Budget(paths[0].parent if len(paths) > 1 else paths[0])
+    files = [read_ts(path, labelled, budget) for path in paths]
     for what, ours, theirs in (
         ("classes", files[0].header.classes, files[-1].header.classes),
         ("channels", files[0].channels, files[-1].channels),
@@ -94,15 +97,13 @@ def _parse(paths: list[Path], labelled: bool, arrays: dict[str, np.ndarray]) -> 
     return {"classes": files[0].header.classes, "counts": counts, "shape": (length, files[0].channels)}
 
 
-def read_ts(path: Path, labelled: bool = True) -> Cases:
+def read_ts(path: Path, labelled: bool = True, budget: Budget | None = None) -> Cases:
     """What is in one file. UsageError, naming file and line, for what is not of this format."""
-    try:
-        lines = decoded(read(path, "a .ts file")).splitlines()
-    except UnicodeDecodeError as fault:
-        raise UsageError(f"{path}: not text ({fault.reason} at byte {fault.start}), expected a .ts file") from None
+    lines = _lines(path, budget or Budget(path))
     begin, header = _header(path, lines, labelled)
+    numbers = None if header.classes is None else {name: number for number, name in enumerate(header.classes)}
     cases = [
-        _case(f"{path}: line {number}", line.strip(), header)
+        _case(f"{path}: line {number}", line.strip(), header, numbers)
         for number, line in enumerate(lines[begin:], begin + 1)
         if line.strip() and not line.lstrip().startswith(COMMENTS)
     ]
@@ -118,6 +119,21 @@ def read_ts(path: Path, labelled: bool = True) -> Cases:
     if header.classes is None:
         return Cases(header, series, targets.astype(np.float32)[:, np.newaxis])
     return Cases(header, series, targets.astype(np.int64))
+
+
+def _lines(path: Path, budget: Budget) -> list[str]:
+    """Return the lines of a file, and spend the memory that they and their numbers will take."""
+    content = read(path, "a .ts file")
+    objects = content.count(b":") + sum(content.count(end) for end in LINE_ENDS if end in content)
+    budget.spend((2 if content.isascii() else 8) * len(content) + 4 * content.count(b",") + OBJECT * objects)
+    try:
+        text = decoded(content)
+    except UnicodeDecodeError as fault:
+        raise UsageError(f"{path}: not text ({fault.reason} at byte {fault.start}), expected a .ts file") from None
+    del content
+    lines = text.splitlines()
+    budget.check(PARSED_BYTE * max(map(len, lines), default=0))
+    return lines
 
 
 def _find(folder: Path, part: str) -> Path:
@@ -165,13 +181,13 @@ def _described(path: Path, said: dict[str, list[str]], labelled: bool) -> Header
     return Header(tuple(classes[1:]), channels)
 
 
-def _case(where: str, line: str, header: Header) -> tuple[list[np.ndarray], float]:
+def _case(where: str, line: str, header: Header, classes: dict[str, int] | None) -> tuple[list[np.ndarray], float]:
     *channels, label = line.split(":") + ([] if header.labelled else ["0"])
     if len(channels) != (header.channels or len(channels)) or not channels:
         raise UsageError(
             f"{where}: {len(channels)} channels and a label, expected {header.channels or 'some'}; is it complete?"
         )
-    return [_numbers(where, channel) for channel in channels], _target(where, label.strip(), header.classes)
+    return [_numbers(where, channel) for channel in channels], _target(where, label.strip(), classes)
 
 
 def _numbers(where: str, text: str) -> np.ndarray:
@@ -184,11 +200,11 @@ def _numbers(where: str, text: str) -> np.ndarray:
     return numbers
 
 
-def _target(where: str, label: str, classes: tuple[str, ...] | None) -> float:
+def _target(where: str, label: str, classes: dict[str, int] | None) -> float:
     if classes is not None:
         if label not in classes:
             raise UsageError(f"{where}: class {label!r}, expected one of {', '.join(classes)}")
-        return classes.index(label)
+        return classes[label]
     try:
         target = float(label)
     except ValueError:

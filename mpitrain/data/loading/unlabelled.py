@@ -1,0 +1,52 @@
+"""Find samples of arrays by their targets, and leave out those that have none."""
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from mpitrain.data.loading.assemble import Part
+from mpitrain.data.loading.chunked import chunked_in
+from mpitrain.data.loading.holdout import Chosen, Subset
+from mpitrain.data.loading.request import Request
+from mpitrain.data.samples.protocols import Rows
+from mpitrain.data.wording import counted
+from mpitrain.errors import UsageError
+
+AT_ONCE = 1 << 18  # targets looked at together
+
+
+def places_where(targets: Rows, test: Callable[[np.ndarray], Any]) -> np.ndarray:
+    """Return the places of the samples for which `test` is true. It gets their targets as (n, values)."""
+    step = max(1, AT_ONCE // math.prod(targets.shape[1:]))
+    blocks = (np.asarray(targets[start : start + step]) for start in range(0, len(targets), step))
+    return np.flatnonzero(np.concatenate([test(block.reshape(len(block), -1)) for block in blocks]))
+
+
+def without(request: Request, parts: dict[str, Part], places: dict[str, np.ndarray]) -> dict[str, Part]:
+    """Return the parts, by the names of their targets, without the samples at `places`. Collective.
+
+    A held-out part that is then empty goes. Raise `UsageError` if nothing is left to train on, or to score.
+    """
+    kept = {
+        name: Part(*(_without(request, name, rows, places[name]) for rows in part if rows is not None))
+        for name, part in parts.items()
+        if len(places[name]) < len(part.inputs)
+    }
+    first = next(iter(parts))
+    if not kept or (request.purpose == "train" and first not in kept):
+        count = counted(len(places[first]), "sample")
+        raise UsageError(f"{request.path}: {first}: no target for any of {count}, expected some; check --target")
+    return kept
+
+
+def _without(request: Request, target: str, rows: Rows, places: np.ndarray) -> Rows:
+    if not len(places):
+        return rows
+    kept = Subset(rows, Chosen(len(rows), places - np.arange(len(places))), held_out=False)
+    if (chunked := chunked_in(rows)) is None or rows.dtype.kind in "OT":
+        return kept
+    fill = ("rows", "copying the samples that have a target", kept.shape, kept.dtype, kept.__getitem__)
+    identity = ["with targets", target, chunked.where, kept.shape, int(places.sum())]
+    return request.prepared(identity, lambda draft: draft.fill(*fill)).arrays["rows"]
