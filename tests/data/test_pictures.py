@@ -1,12 +1,16 @@
 """Folders of images: classes, parts, modes, EXIF and augmentation."""
 
+import json
+
 import numpy as np
 import pytest
+from deep_images import png_bytes, tiff_bytes
 from own_files import write_photos
 from PIL import Image
 from refusals import refused
 
-from mpitrain.data import load
+from mpitrain.data import load, preprocessing_of
+from mpitrain.data.catalogue import as_released
 from mpitrain.data.samples.augment import crop_and_flip
 
 PIXELS = np.random.default_rng(0).integers(256, size=(8, 6, 3), dtype=np.uint8)
@@ -108,3 +112,98 @@ def test_augmented_images_are_crops_and_flips_that_depend_on_the_sample_alone():
     np.testing.assert_array_equal(crop_and_flip(images[:3], samples[[9, 4, 7]], 1, 0), found[[9, 4, 7]])
     for seed, epoch in ((2, 0), (1, 1)):
         assert (crop_and_flip(images, samples, seed, epoch) == found).all(axis=(1, 2, 3)).mean() < 0.1
+
+
+# More than 8 bits, and more than one page.
+
+DEEP = np.random.default_rng(0).integers(1 << 16, size=(8, 6, 4), dtype=np.uint16)
+GREY, RGB = DEEP[..., :1], DEEP[..., :3]
+ON_WHITE = 65535 + (DEEP - 65535.0) * (DEEP[..., 3:] / 65535)
+
+
+def copies(folder, ending, content):
+    for number in range(10):
+        (folder / "ab"[number % 2]).mkdir(exist_ok=True, parents=True)
+        (folder / "ab"[number % 2] / f"{number}{ending}").write_bytes(content)
+    return folder
+
+
+WHOLE = {
+    "grey.png": (png_bytes(GREY), GREY),
+    "rgb.png": (png_bytes(RGB), RGB),
+    "rgba.png": (png_bytes(DEEP), ON_WHITE[..., :3]),
+    "grey and alpha.png": (png_bytes(DEEP[..., [0, 3]]), ON_WHITE[..., [0, 0, 0]]),
+    "10 bits.ppm": (b"P6 6 8 1023\n" + (RGB >> 6).astype(">u2").tobytes(), (RGB >> 6) * (65535 / 1023)),
+    "planes.tif": (tiff_bytes(RGB, planes=True), RGB),
+    "unsigned.tif": (tiff_bytes(GREY.astype("u4") << 16), GREY * 65536.0),
+    "signed bytes.tif": (tiff_bytes(GREY.astype("i1")), GREY.astype("i1") * 257.0),
+} | {
+    f"{numbers.dtype} {order} {packed}.tif": (tiff_bytes(numbers, order, packed), numbers * times)
+    for numbers, times in ((RGB, 1), (GREY.astype("i2"), 1), (-GREY.astype("i4"), 1), (GREY.astype("f4"), 257))
+    for order in "<>"
+    for packed in (False, True)
+}
+
+
+@pytest.mark.parametrize("name", WHOLE)
+def test_all_bits_are_read(tmp_path, name):
+    content, expected = WHOLE[name]
+    data = load(copies(tmp_path, name, content))
+    np.testing.assert_allclose(data.train_inputs[:1][0] * 257.0, expected, rtol=1e-6, atol=0.02)
+    assert len(data.report.notes) == (name == "unsigned.tif")
+
+
+def test_earlier_releases_keep_the_high_byte_and_say_so(tmp_path):
+    old = as_released(load(copies(tmp_path, ".png", png_bytes(RGB))), 2)
+    np.testing.assert_array_equal(old.train_inputs[:1][0], RGB >> 8)
+    assert old.report.notes[0].startswith("10 images whose numbers are cut to 8 bits")
+
+
+@pytest.mark.parametrize("ending", [".tif", ".gif", ".png", ".webp", ".avif"])
+def test_further_pages_are_named(tmp_path, ending):
+    first, second = Image.fromarray(PIXELS), Image.fromarray(~PIXELS)
+    first.save(tmp_path / f"one{ending}")
+    first.save(tmp_path / f"two{ending}", save_all=True, append_images=[second])
+    one, two = (
+        load(copies(tmp_path / name, ending, (tmp_path / f"{name}{ending}").read_bytes())) for name in ("one", "two")
+    )
+    assert one.report.notes == () and two.report.notes[0].startswith("10 images with several pages or frames")
+
+
+def test_what_cannot_be_read_of_a_tiff_is_named(tmp_path):
+    for name, content in (("only 8", tiff_bytes(RGB, packed=True, planes=True)), ("more channels", tiff_bytes(DEEP))):
+        assert name in load(copies(tmp_path / name, ".tif", content)).report.notes[0]
+    floats = copies(tmp_path / "floats", ".tif", tiff_bytes(RGB.astype("f4")))
+    assert "0.tif: a TIFF that Pillow cannot read" in refused(load, floats)
+
+
+@pytest.mark.parametrize(
+    ("pixels", "expected"),
+    [
+        (np.float32(0.2), 51),
+        (np.float32(51), 51),
+        (np.int32(51), 51),
+        (np.uint16(51 * 257), 51),
+        (np.uint16(1023), "the model sees them almost black"),
+        (np.float32(300), "from 300 to 300, expected 0 to 255 or 0 to 1"),
+        (np.int16(-5), "from -5 to -5, expected 0 to 65535"),
+    ],
+)
+def test_a_published_model_gets_pixels_of_0_to_255(tmp_path, pixels, expected):
+    (tmp_path / "preprocessor_config.json").write_text(json.dumps({"size": 4}))
+    folder = copies(tmp_path / "photos", ".tif", tiff_bytes(np.full((8, 6, 1), pixels)))
+    options = {"preprocessing": preprocessing_of(tmp_path, "images")}
+    if expected == 51:
+        np.testing.assert_allclose(load(folder, **options).train_inputs[:], 51, rtol=1e-5)
+    else:
+        assert expected in (
+            refused(load, folder, **options) if "," in expected else load(folder, **options).report.notes[1]
+        )
+
+
+def test_a_small_file_of_many_pixels_is_refused_before_it_is_decoded(tmp_path):
+    content = bytearray(tiff_bytes(GREY))
+    for side in (b"\0\1\3\0\1\0\0\0", b"\1\1\3\0\1\0\0\0"):
+        at = content.index(side) + len(side)
+        content[at : at + 2] = (9000).to_bytes(2, "little")
+    assert "0.tif: would take more than 256 MiB of memory" in refused(load, copies(tmp_path, ".tif", content))

@@ -1,6 +1,8 @@
 """Sounds from WAV files: one real sound in several widths, and every fault word by word."""
 
+import io
 import shutil
+import struct
 import wave
 from pathlib import Path
 
@@ -129,3 +131,55 @@ def test_whole_numbers_need_no_extra_and_others_say_which(folder, without):
     assert refused(load, folder) == (
         f'{folder}/{PATH}: no WAV file of whole numbers, so it needs soundfile: pip install "mpitrain[audio]"'
     )
+
+
+def written(**how):
+    file = io.BytesIO()
+    soundfile.write(file, real_sound() / 32768, 11025, **how)
+    return bytearray(file.getvalue())
+
+
+def as_the_ninth(folder, name, content, **options):
+    """Return what becomes of a file in the place of `PATH`, and the notes."""
+    (folder / PATH).unlink()
+    (folder / "string" / name).write_bytes(content)
+    whole = load(folder, schema=load(folder, **options).schema)
+    return whole.test_inputs[8], whole.report.notes
+
+
+@pytest.mark.parametrize("subtype", ["PCM_16", "PCM_24", "FLOAT"])
+@pytest.mark.parametrize("size", [0xFFFFFFFF, 0x7FFFF000, 0, 1200], ids=["ffmpeg", "sox", "zero", "first block"])
+def test_wav_from_a_pipe(folder, size, subtype):
+    content = written(format="WAV", subtype=subtype)
+    at = content.index(b"data") + 4
+    struct.pack_into("<I", content, 4, min(size + at - 4, 0xFFFFFFFF))
+    struct.pack_into("<I", content, at, size)
+    sound, notes = as_the_ninth(folder, "2.wav", content)
+    np.testing.assert_allclose(sound, real_sound() / 32768, atol=1 / 32768)
+    assert notes == ()
+    assert any("as in earlier releases" in note for note in load("wav", folder).report.notes) == (size == 1200)
+
+
+@pytest.mark.parametrize(
+    ("name", "form", "lengths"), [("2.wav", "RF64", slice(20, 44)), ("2.flac", "FLAC", slice(22, 42))]
+)
+def test_other_formats_from_a_pipe(folder, name, form, lengths):
+    content = written(format=form, subtype="PCM_16")
+    content[lengths] = bytes(lengths.stop - lengths.start)
+    np.testing.assert_allclose(as_the_ninth(folder, name, content)[0], real_sound() / 32768, atol=1 / 32768)
+
+
+def test_mp3_from_a_pipe_is_read_to_its_end(folder):
+    """It begins loud, so that a decoder which guesses from the first frame takes it for short."""
+    noise = np.random.default_rng(0).normal(0, 0.2, (4000, 2))
+    soundfile.write(file := io.BytesIO(), np.r_[noise, np.zeros((30000, 2)), noise], 11025, format="MP3")
+    content = file.getvalue()
+    content = content[content.index(content[:2], content.index(b"Xing")) :]
+    assert soundfile.info(io.BytesIO(content)).frames < 30000
+    sound, _ = as_the_ninth(folder, "2.mp3", content, sequence=40000)
+    assert sound[35500:38000].std() > 0.1 > sound[10000:30000].std()
+
+
+def test_tags_after_the_sound_are_no_sound(folder):
+    sound, _ = as_the_ninth(folder, "2.wav", written(format="WAV") + b"TAG" + b"x" * 125, sequence=4000)
+    assert np.isnan(sound[LENGTH:]).all()

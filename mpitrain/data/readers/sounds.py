@@ -4,17 +4,18 @@
 
 Python's `wave` reads WAV files of whole numbers; soundfile reads all others, and soxr changes rates. All sounds get the
 rate and the channels that most have. Those that are shorter than the longest end in NaN, which the network sees as 0.
-For a published model they get its rate and one channel.
+For a published model they get its rate and one channel. `piped_sounds.py` finds the length where a header lacks it.
 """
 
 import re
 import wave
+from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
 
-from mpitrain.budget import check_room
+from mpitrain.budget import Budget, check_room
 from mpitrain.data.loading.assemble import Found, assemble
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.class_folders import ClassFolder
@@ -22,6 +23,7 @@ from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.fitting import check_kind
 from mpitrain.data.loading.folders import ending
 from mpitrain.data.loading.request import Request
+from mpitrain.data.readers.piped_sounds import with_length
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted, listed
@@ -39,6 +41,7 @@ OUTLIER = 4
 LONGEST = 1 << 16  # samples, unless --sequence asks for more
 RATES = range(100, 1_000_001)  # Hz, that can be converted
 FILES_A_TASK = 64
+UNKNOWN = (1 << 63) - 1  # libsndfile's length of FLAC that was written into a pipe
 
 
 class Sound(NamedTuple):
@@ -48,6 +51,8 @@ class Sound(NamedTuple):
     rate: int
     width: int
     length: int
+    piped: bool = False  # the header has another length than the sound
+    cut: bool = False  # and it is believed, as in earlier releases
 
 
 def read_sounds(request: Request) -> Labelled:
@@ -59,12 +64,15 @@ def read_sounds(request: Request) -> Labelled:
 
     def survey(draft: Draft) -> None:
         def rows(part: slice) -> np.ndarray:
-            return np.array([_header(path) for path in folder.paths(part)])
+            return np.array([_header(path, request.rules.keeps_image_depth) for path in folder.paths(part)])
 
-        draft.fill("headers", "looking at the sounds", (folder.count, 4), np.int64, rows, 4 * FILES_A_TASK)
+        draft.fill(
+            "headers", "looking at the sounds", (folder.count, len(Sound._fields)), np.int64, rows, 4 * FILES_A_TASK
+        )
 
-    headers = request.prepared(["sound headers", folder.identity], survey).arrays["headers"]
+    headers = request.prepared(["sound survey", folder.identity], survey).arrays["headers"]
     length, channels, rate = _common(request, folder, headers)
+    check_room(request.path, 4 * length * channels)
     check_room(request.path, 4 * folder.count * length * channels, on_disk=True)
 
     def decode(draft: Draft) -> None:
@@ -95,7 +103,7 @@ def _is_wav(path: Path) -> bool:
 
 def _common(request: Request, folder: ClassFolder, headers: np.ndarray) -> tuple[int, int, int]:
     """Return the length, the channels and the rate that all sounds get, and note those that are changed for it."""
-    schema, (all_channels, rates, _, lengths) = request.schema, headers.T
+    schema, (all_channels, rates, _, lengths, _, cut) = request.schema, headers.T
 
     def most_common(numbers: np.ndarray) -> int:
         values, counts = np.unique(numbers, return_counts=True)
@@ -119,6 +127,7 @@ def _common(request: Request, folder: ClassFolder, headers: np.ndarray) -> tuple
     else:
         usual = int(lengths[lengths <= OUTLIER * np.quantile(lengths, 0.9, method="lower")].max())
         length = request.options.sequence or (usual if request.rules.cuts_sounds == "outliers" else min(usual, LONGEST))
+    note(cut != 0, "read only as far as a wrong header says, as in earlier releases")
     note(rates != rate, f"converted from another rate to {rate:,} Hz")
     note(all_channels != channels, f"converted to {counted(channels, 'channel')}")
     remedy = "" if schema else "; --sequence sets the length"
@@ -126,19 +135,17 @@ def _common(request: Request, folder: ClassFolder, headers: np.ndarray) -> tuple
     return length, channels, rate
 
 
-def _header(path: Path) -> Sound:
+def _header(path: Path, reads_to_the_end: bool) -> Sound:
+    """Return what a file's header says; with its real length if that is 0 or too long, or if it `reads_to_the_end`."""
     try:
         with path.open("rb") as file:
-            try:
-                with wave.open(file) as sound:
-                    begin = file.tell()  # of the sound itself
-                    header = Sound(sound.getnchannels(), sound.getframerate(), sound.getsampwidth(), sound.getnframes())
-            except (wave.Error, RuntimeError, EOFError, ValueError):
-                header = _other_header(path)
-            else:
-                nbytes, expected = file.seek(0, 2) - begin, header.length * header.channels * header.width
-                if nbytes < expected:
-                    raise _truncated(path, nbytes, expected)
+            mended = with_length(file)
+            header = _parsed_header(path, mended or file)._replace(piped=mended is not None)
+            if mended and not reads_to_the_end:
+                with suppress(UsageError):
+                    file.seek(0)
+                    released = _parsed_header(path, file)
+                    header = released._replace(cut=released.length < header.length) if released.length else header
     except OSError as fault:
         raise unreadable(path, fault, "a sound") from None
     if not (0 < header.length < 1 << 48 and header.width <= 4 and header.rate > 0):
@@ -148,20 +155,47 @@ def _header(path: Path) -> Sound:
     return header
 
 
+def _parsed_header(path: Path, file: BinaryIO) -> Sound:
+    try:
+        with wave.open(file) as sound:
+            begin = file.tell()  # of the sound itself
+            header = Sound(sound.getnchannels(), sound.getframerate(), sound.getsampwidth(), sound.getnframes())
+    except (wave.Error, RuntimeError, EOFError, ValueError):
+        return _other_header(path, file)
+    nbytes, expected = file.seek(0, 2) - begin, header.length * header.channels * header.width
+    if nbytes < expected:
+        raise _truncated(path, nbytes, expected)
+    return header
+
+
 def _truncated(path: Path, nbytes: int, expected: int) -> UsageError:
     return UsageError(
         f"{path}: truncated, {nbytes} bytes of sound, expected {expected} as in the header; fetch it again"
     )
 
 
-def _other_header(path: Path) -> Sound:
+def _other_header(path: Path, file: BinaryIO) -> Sound:
     soundfile = library("soundfile", f"{path}: no WAV file of whole numbers, so it")
-    with parsing(f"{path}: no sound", EXPECTED, soundfile.SoundFileError, TypeError), path.open("rb") as file:
-        about = soundfile.info(file)
-    cut = re.search(r"^data : (\d+) \(should be (\d+)\)", about.extra_info, re.MULTILINE)  # libsndfile only logs it
-    if cut and int(cut[2]) < int(cut[1]) < (1 << 31) - 1:  # larger sizes stand for "unknown"
-        raise _truncated(path, int(cut[2]), int(cut[1]))
-    return Sound(about.channels, about.samplerate, 0, about.frames)
+    with parsing(f"{path}: no sound", EXPECTED, soundfile.SoundFileError, TypeError), _opened(soundfile, file) as sound:
+        cut = re.search(r"^data : (\d+) \(should be (\d+)\)", sound.extra_info, re.MULTILINE)  # it only logs this
+        if cut and int(cut[2]) < int(cut[1]) < (1 << 31) - 1:  # larger sizes stand for "unknown"
+            raise _truncated(path, int(cut[2]), int(cut[1]))
+        length = sound.frames
+        if length == UNKNOWN:
+            length, budget = 0, Budget(path)
+            while len(block := sound.read(LONGEST, "float32")):
+                budget.spend(block.nbytes)
+                length += len(block)
+        return Sound(sound.channels, sound.samplerate, 0, length)
+
+
+def _opened(soundfile: Any, file: BinaryIO) -> Any:
+    """Open a sound to read it from its start. soundfile seeks after each read, which fails if the length is unknown."""
+    file.seek(0)
+    sound = soundfile.SoundFile(file)
+    if sound.frames == UNKNOWN:
+        sound.seekable = lambda: False
+    return sound
 
 
 def _converted(path: Path, header: Sound, length: int, channels: int, rate: int) -> np.ndarray:
@@ -181,12 +215,15 @@ def _converted(path: Path, header: Sound, length: int, channels: int, rate: int)
 
 
 def _read(path: Path, header: Sound, length: int) -> np.ndarray:
-    if not header.width:
+    check_room(path, 4 * length * header.channels)
+    with path.open("rb") as stored:
+        file = (header.piped and with_length(stored)) or stored
+        if header.width:
+            with parsing(f"{path}: no whole sound", EXPECTED, *BROKEN), wave.open(file) as sound:
+                return _decoded(sound.readframes(length), header.width).reshape(length, header.channels)
         soundfile = library("soundfile", str(path))
-        with parsing(f"{path}: no whole sound", EXPECTED, soundfile.SoundFileError), path.open("rb") as file:
-            return np.asarray(soundfile.read(file, length, dtype="float32", always_2d=True)[0])
-    with parsing(f"{path}: no whole sound", EXPECTED, *BROKEN), path.open("rb") as file, wave.open(file) as sound:
-        return _decoded(sound.readframes(length), header.width).reshape(length, header.channels)
+        with parsing(f"{path}: no whole sound", EXPECTED, soundfile.SoundFileError), _opened(soundfile, file) as other:
+            return np.asarray(other.read(length, "float32", always_2d=True))
 
 
 def _decoded(content: bytes, width: int) -> np.ndarray:
