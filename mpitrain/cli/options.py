@@ -26,7 +26,7 @@ from mpitrain.parallel.pipeline_schedules import named
 from mpitrain.training.command.build import check_suited
 from mpitrain.training.command.config import Config, as_typed
 from mpitrain.training.command.config_file import options_of, read_options
-from mpitrain.training.command.published import fetched
+from mpitrain.training.command.published import PublishedConfig, fetched
 from mpitrain.training.command.resuming import without_obsolete
 from mpitrain.training.description.fields import OnResume, flag
 from mpitrain.training.description.options import AUTO, OPTIONS, DataOptions, FileOptions, Options, unused_options
@@ -189,7 +189,8 @@ def check_data(asked: Asked) -> None:
     if continues and config.is_published:
         return
     config = fetched(config)
-    if config.tokenizer is not None and not continues:
+    has_tokenizer = isinstance(config, PublishedConfig) and config.published.other_tokenizer is not None
+    if config.tokenizer is not None and not continues and not has_tokenizer:
         definition_of(config.tokenizer)
     if source is None or not source.exists() or (not continues and _is_small(source)):
         samples = config.load(runs=None if run is None else run.absolute().parent)

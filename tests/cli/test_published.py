@@ -2,9 +2,12 @@
 
 import hashlib
 import json
+import os
 import re
 import shutil
 import socket
+import subprocess
+import sys
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -12,11 +15,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 from own_files import write_photos
-from published import write_data, write_model
-from safetensors.numpy import load_file
+from published import TEMPLATE, VOCABULARY, add_tokens, write_data, write_model
+from safetensors.numpy import load_file, save_file
 
 from mpitrain.data import load
-from mpitrain.models import pretrained
+from mpitrain.models import pretrained, save_pretrained
 
 
 @pytest.fixture
@@ -85,6 +88,76 @@ def test_another_tokenizer_brings_its_chat_template(command, tmp_path):
     command("--model tiny --tokenizer tiny-plan --data chats.jsonl --steps 1 --folder run")
     command("checkpoint export run -o mine")
     assert Path("mine/tokenizer_config.json").read_bytes() == Path("tiny-plan/tokenizer_config.json").read_bytes()
+
+
+def test_all_files_of_the_tokenizer_reach_the_export_and_leave_it_again(command, tmp_path):
+    add_files(write_model(tmp_path / "tiny", "llama"), MORE_FILES)
+    shutil.copytree("tiny-plan", "run/pretrained")  # as a start leaves it that did not come to a checkpoint
+    add_files(Path("run/pretrained"), MORE_FILES | {"types.json": "{}"})
+    command("--model tiny --data chats.jsonl --steps 1 --folder run")
+    command("checkpoint export run -o mine")
+    assert all(Path("mine", name).exists() for name in MORE_FILES)
+    save_pretrained(pretrained("tiny-plan", from_scratch=True), "mine")
+    assert not any(Path("mine", name).exists() for name in MORE_FILES)
+
+
+@pytest.mark.parametrize(
+    ("name", "options"),
+    [
+        ("llama, untied", "--tokenizer tiny-plan --data chats.jsonl --lora 2"),
+        pytest.param("gpt2", "--tokenizer larger.json --data letters.txt", marks=pytest.mark.thorough),
+        pytest.param("gpt2", "--tokenizer tiny-plan --data letters.txt --from-scratch", marks=pytest.mark.thorough),
+        pytest.param("bert, masked words", "--tokenizer larger.json --data letters.txt", marks=pytest.mark.thorough),
+        pytest.param(
+            "bert", "--tokenizer larger.json --data reviews.csv --target stars --lora 2", marks=pytest.mark.thorough
+        ),
+    ],
+)
+def test_a_run_with_a_larger_tokenizer_learns_its_tokens_continues_and_exports(command, tmp_path, name, options):
+    write_model(tmp_path / "tiny", name)
+    add_tokens(tmp_path / "tiny-plan", "the tea", "the soup")
+    shutil.copy("tiny-plan/tokenizer.json", "larger.json")
+    options = f"--model tiny {options} --epochs 1 --global-batch 16" + " --inputs text" * ("stars" in options)
+    assert "the table of tokens grows from 53 to 55 rows" in command(f"{options} --folder whole")
+    command(f"{options} --folder run --steps 1")
+    shutil.rmtree("tiny")
+    command("--resume run")
+    assert Path("run/weights.safetensors").read_bytes() == Path("whole/weights.safetensors").read_bytes()
+    command("eval run")
+    command("checkpoint export run -o mine")
+    tables = [table for table in load_file("mine/model.safetensors").values() if len(table) == VOCABULARY + 2]
+    assert tables and not any(np.array_equal(*table[VOCABULARY:]) for table in tables)
+    assert not any("grows" in note for note in pretrained("mine").notes)
+
+
+def add_own_head(folder):
+    tensors = load_file(folder / "model.safetensors")
+    head = tensors["model.embed_tokens.weight"][::-1].copy()
+    save_file(tensors | {"lm_head.weight": head}, folder / "model.safetensors")
+    return head
+
+
+def test_a_run_keeps_the_head_that_the_weights_have_despite_their_settings(command, tmp_path):
+    head = add_own_head(write_model(tmp_path / "tiny", "llama"))
+    assert "the head is not tied" in command("--model tiny --data letters.txt --lora 2 --steps 1 --folder run")
+    command("--model tiny --data letters.txt --lora 2 --init-weights run --steps 1 --folder later")
+    shutil.rmtree("tiny")
+    command("--resume later --steps 2")
+    command("checkpoint export later -o mine")
+    assert np.array_equal(load_file("mine/model.safetensors")["lm_head.weight"], head)
+    assert json.loads(Path("mine/config.json").read_text())["tie_word_embeddings"] is False
+
+
+def test_a_stored_run_keeps_its_network_whatever_the_models_files_say_today(command, tmp_path):
+    write_model(tmp_path / "tiny", "llama")
+    command("--model tiny --data letters.txt --steps 1 --folder run")
+    add_own_head(tmp_path / "tiny")
+    for folder in ("tiny", "run/pretrained"):  # as release 0.3.0 left a run whose tokenizer had unused tokens
+        add_tokens(Path(folder), "<pad>")
+    command("--resume run --steps 2")
+    command("checkpoint export run -o mine")
+    tensors = load_file("mine/model.safetensors")
+    assert "lm_head.weight" not in tensors and len(tensors["model.embed_tokens.weight"]) == VOCABULARY
 
 
 def test_a_new_head_is_named_and_predicts_by_name(command, tmp_path):
@@ -164,8 +237,10 @@ class Hub(BaseHTTPRequestHandler):
     """A hub with the models `our/tiny`, which is the server's folder, and `our/gated`."""
 
     def do_GET(self):
-        files, path = {file.name: file for file in self.server.folder.iterdir()}, self.path.partition("?")[0]
-        name = path.rpartition("/")[2]
+        folder, path = self.server.folder, self.path.partition("?")[0]
+        files = {file.relative_to(folder).as_posix(): file for file in folder.rglob("*") if file.is_file()}
+        name = path.partition("/resolve/")[2].partition("/")[2]
+        self.server.asked.append(path)
         if "our/tiny" not in path:
             return self.answer(401, **{"X-Error-Code": "GatedRepo" if "our/gated" in path else "RepoNotFound"})
         if "/tree/" in path:
@@ -176,6 +251,8 @@ class Hub(BaseHTTPRequestHandler):
         if path.startswith("/api/"):
             about = {"id": "our/tiny", "sha": COMMIT, "siblings": [{"rfilename": one} for one in files]}
             return self.answer(200, json.dumps(about).encode())
+        if name not in files:
+            return self.answer(404, **{"X-Repo-Commit": COMMIT, "X-Error-Code": "EntryNotFound"})
         if self.command == "GET":
             self.server.sent.append(name)
         return self.answer(200, files[name].read_bytes(), **{"X-Repo-Commit": COMMIT, "ETag": digest(name)})
@@ -199,7 +276,7 @@ def hub(tmp_path):
     write_data(tmp_path)
     with ThreadingHTTPServer(("127.0.0.1", 0), Hub) as server, socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        server.folder, server.sent = write_model(tmp_path / "served", "gpt2"), []
+        server.folder, server.sent, server.asked = write_model(tmp_path / "served", "gpt2"), [], []
         (server.folder / "pytorch_model.bin").write_text("never to be fetched")
         common = {
             "HF_HOME": str(tmp_path / "cache"),
@@ -224,6 +301,74 @@ def test_one_rank_downloads_and_then_the_cache_serves_without_a_network(hub, mpi
     assert code == 0, err
     assert sorted(hub.sent) == ["config.json", "model.safetensors", "tokenizer.json", "tokenizer_config.json"]
     assert mpitrain("--model", "our/tiny", *TRAINING, **hub.no_network)[0] == 0
+
+
+MORE_FILES = {
+    "chat_template.jinja": TEMPLATE,
+    "additional_chat_templates/tool_use.jinja": TEMPLATE,
+    "chat_template.json": json.dumps({"chat_template": TEMPLATE}),
+    "added_tokens.json": "{}",
+    "generation_config.json": '{"eos_token_id": 2}',
+}
+
+
+def add_files(folder, files):
+    for name, text in files.items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(text)
+
+
+def fetch_as_another_program(hub, call):
+    code = f"import huggingface_hub as hub; {call}"
+    subprocess.run([sys.executable, "-c", code], env=os.environ | hub.variables, check=True, capture_output=True)
+
+
+SOME_FILES = (
+    "[hub.hf_hub_download('our/tiny', name) for name in ('config.json', 'model.safetensors', 'tokenizer.json')]"
+)
+
+
+@pytest.mark.jobs
+@pytest.mark.parametrize(
+    "call", [SOME_FILES, "hub.snapshot_download('our/tiny', allow_patterns=['*.json', '*.safetensors'])"]
+)
+def test_a_cache_that_lacks_a_file_is_completed_and_then_asks_nobody(hub, mpitrain, tmp_path, call):
+    add_files(hub.folder, MORE_FILES)
+    fetch_as_another_program(hub, call)
+    assert mpitrain("--model", "our/tiny", *TRAINING, "--folder", "run", **hub.variables)[0] == 0
+    assert {name: (tmp_path / "run/pretrained" / name).read_text() for name in MORE_FILES} == MORE_FILES
+    hub.asked.clear()
+    code, out, err = mpitrain("--model", "our/tiny", "--tokenizer", "our/tiny", *TRAINING, **hub.variables)
+    assert (code, hub.asked) == (0, []) and "hub" not in out + err
+
+
+@pytest.mark.jobs
+def test_without_a_network_a_file_that_may_be_missing_is_said_and_one_that_is_missing_is_refused(
+    hub, mpitrain, tmp_path
+):
+    add_files(hub.folder, MORE_FILES)
+    fetch_as_another_program(hub, SOME_FILES)
+    code, out, err = mpitrain("--model", "our/tiny", *TRAINING, **hub.no_network)
+    assert code == 0 and "only those in the cache are used" in out + err
+    assert mpitrain("--model", "our/tiny", *TRAINING, **hub.variables)[0] == 0
+    next(tmp_path.glob("cache/hub/*/snapshots/*/chat_template.jinja")).unlink()
+    code, _, err = mpitrain("--model", "our/tiny", *TRAINING, **hub.no_network | {"HF_HUB_OFFLINE": "1"})
+    assert code == 2 and "our/tiny: chat_template.jinja is not in the cache, and the Hugging Face hub cannot" in err
+
+
+@pytest.mark.jobs
+def test_an_adapter_on_the_hub_that_names_another_model_is_refused(hub, mpitrain):
+    add_files(hub.folder, {"adapter_config.json": '{"base_model_name_or_path": "our/base"}'})
+    code, _, err = mpitrain("--model", "our/tiny", *TRAINING, **hub.variables)
+    assert code == 2 and "our/tiny: weights, and an adapter for our/base, expected one of the two" in err
+
+
+@pytest.mark.jobs
+def test_a_tokenizer_on_the_hub_needs_no_model_beside_it(hub, mpitrain, tmp_path):
+    shutil.copytree(hub.folder, tmp_path / "tiny")
+    (hub.folder / "config.json").unlink()
+    code, _, err = mpitrain("--model", "tiny", "--tokenizer", "our/tiny", *TRAINING, **hub.variables)
+    assert (code, sorted(hub.sent)) == (0, ["tokenizer.json", "tokenizer_config.json"]), err
 
 
 @pytest.mark.jobs

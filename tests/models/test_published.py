@@ -1,6 +1,7 @@
 """Published models without transformers: what is refused, slices, LoRA, meshes, and the export's care."""
 
 import json
+import shutil
 from itertools import islice
 
 import numpy as np
@@ -18,6 +19,7 @@ from mpitrain.nn.container import leaves
 from mpitrain.nn.lora import Adapter
 from mpitrain.nn.notes import notes_on
 from mpitrain.parallel import ShardedParameters
+from mpitrain.tensor_files import open_safetensors
 from mpitrain.testing import check_gradients
 
 
@@ -53,6 +55,50 @@ def test_a_setting_that_is_not_implemented_is_refused_by_name(folders, tmp_path,
     config = json.loads((folders[name] / "config.json").read_text())
     (tmp_path / "config.json").write_text(json.dumps(config | {setting: value}))
     assert f"config.json: {setting} = {json.dumps(value)} is not supported, expected " in refused(pretrained, tmp_path)
+
+
+def test_another_family_is_refused_as_such_whatever_its_settings(tmp_path):
+    (tmp_path / "config.json").write_text('{"model_type": "whisper", "is_encoder_decoder": true}')
+    assert 'model_type = "whisper" is not supported, expected one of gpt2, llama' in refused(pretrained, tmp_path)
+
+
+def test_only_the_layers_that_are_not_used_are_called_so(tmp_path):
+    file = write_model(tmp_path / "tiny", "bert, masked words") / "model.safetensors"
+    save_file(load_file(file) | {"cls.seq_relationship.bias": np.ones(2, np.float32)}, file)
+    assert pretrained(file.parent).notes[-1] == "published layers for another task are not used: cls.seq_relationship"
+    assert pretrained(file.parent, classes=2).notes[-1] == "the published head is not used: cls"
+
+
+def test_metadata_may_be_null(tmp_path):
+    header = b'{"__metadata__": null, "x": {"dtype": "U8", "shape": [1], "data_offsets": [0, 1]}}'
+    (file := tmp_path / "x.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + b"\7")
+    assert open_safetensors(file)["x"].tolist() == load_file(file)["x"].tolist() == [7]
+
+
+Q = "base_model.model.model.layers.0.self_attn.q_proj"
+
+
+@pytest.mark.parametrize(
+    ("settings", "shapes", "told"),
+    [
+        ({}, None, "adapter_config.json without adapter_model.safetensors, expected the adapter as safetensors"),
+        ({"peft_type": "IA3"}, {}, 'adapter_config.json: peft_type = "IA3" is not supported, expected "LORA"; save'),
+        ({"lora_alpha": "8"}, {}, 'lora_alpha = "8" is not supported, expected a number above 0'),
+        ({"new_in_peft": 1}, {}, "new_in_peft = 1 is not supported, expected plain LoRA"),
+        ({}, {f"{Q}.lora_A.weight": (2, 24)}, "for model.layers.0.self_attn.q_proj fit no weight of the model"),
+        ({}, {f"{Q}.lora_A.weight": (2, 24), f"{Q}.lora_B.weight": (25, 2)}, "fit no weight of the model"),
+        ({}, {f"{Q}.lora_magnitude_vector": (24,)}, "lora_magnitude_vector has no place in the network"),
+        ({"alpha_pattern": {"(": 2}}, {f"{Q}.lora_A.weight": (2, 24), f"{Q}.lora_B.weight": (24, 2)}, "alpha_pattern"),
+    ],
+)
+def test_an_adapter_that_cannot_be_applied_is_refused(folders, tmp_path, settings, shapes, told):
+    folder = shutil.copytree(folders["llama"], tmp_path / "tiny")
+    (folder / "adapter_config.json").write_text(json.dumps({"peft_type": "LORA"} | settings))
+    if shapes is not None:
+        tensors = {name: np.ones(shape, np.float32) for name, shape in shapes.items()}
+        save_file(tensors, folder / "adapter_model.safetensors")
+    assert told in refused(pretrained, folder)
+    assert "would apply to the export" in refused(save_pretrained, pretrained(folder, from_scratch=True), folder)
 
 
 def test_what_is_left_out_or_unknown_is_named(tmp_path):
@@ -125,7 +171,9 @@ def test_rounded_copies_of_weights_are_not_exported(folders, tmp_path):
         assert "pass dict(trainer.weights())" in refused(save_pretrained, model, tmp_path)
 
 
-@pytest.mark.parametrize("classes", [["LABEL_2", "LABEL_0", "LABEL_1"], ["2", "0", "1"]])
+@pytest.mark.parametrize(
+    "classes", [["LABEL_2", "LABEL_0", "LABEL_1"], ["label_2", "label_0", "label_1"], ["2", "0", "1"]]
+)
 def test_a_head_is_kept_for_its_classes_in_any_order(folders, classes):
     batch = batch_for("Bert")
     usual, other = (pretrained(folders["bert"], classes=one).predict(batch.inputs) for one in (None, classes))

@@ -101,6 +101,15 @@ def write_tokenizer(folder, family):
     (folder / "tokenizer_config.json").write_text(json.dumps(SPECIAL | {"chat_template": TEMPLATE}))
 
 
+def add_tokens(folder, *tokens):
+    """Give the tokenizer in a folder more special tokens."""
+    from tokenizers import Tokenizer
+
+    tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
+    tokenizer.add_special_tokens(list(tokens))
+    tokenizer.save(str(folder / "tokenizer.json"))
+
+
 def write_data(folder):
     """Write letters.txt, chats.jsonl, reviews.csv and sounds/, in the words of the tiny tokenizer."""
     generator = np.random.default_rng(0)

@@ -16,6 +16,7 @@ class Scaling(NamedTuple):
     of_inputs: Statistics | None = None
     of_targets: Statistics | None = None
     axes: int = 0  # of one input
+    schema: Schema | None = None  # of those data, for the export of a published model
 
     @classmethod
     def of(cls, form: Form | None, schema: Schema | None) -> "Scaling":
@@ -26,7 +27,7 @@ class Scaling(NamedTuple):
         if schema is not None and (any(schema.target_mean) or any(one != 1 for one in schema.target_deviation)):
             targets = Statistics(np.array(schema.target_mean), np.array(schema.target_deviation))
             scaling = scaling._replace(of_targets=targets)
-        return scaling
+        return scaling._replace(schema=schema)
 
     def inputs(self, raw: Any) -> Any:
         """Return a batch as the network got it in training. NaN is missing, and becomes the mean."""

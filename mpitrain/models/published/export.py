@@ -18,7 +18,7 @@ from mpitrain.data.samples.preprocessing import (
 )
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.text.chats import end_ids
-from mpitrain.data.text.tokenizer import ModelTokenizer
+from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_of
 from mpitrain.errors import UsageError
 from mpitrain.files import decoded, write_at_once
 from mpitrain.log import logger
@@ -34,7 +34,6 @@ from mpitrain.models.published.files import (
     TOKENIZER_CONFIG,
     WEIGHTS,
     files_in,
-    json_table,
     matches,
     write_files,
 )
@@ -91,7 +90,7 @@ def save_pretrained(
         dtype: "float32", "bfloat16" or "float16". Default: each tensor has its published type if that rounds nothing,
             else float32.
         schema: That of the training data. With it the export stops where their answers end, and gives numbers to
-            predict in their unit. Default: that of the run from which `mpitrain.load` has taken the weights.
+            predict in their unit. Default: that of the model's last `Trainer`, or of the run that was loaded into it.
 
     Returns:
         The number of tensors and of bytes, and the type that config.json names.
@@ -105,15 +104,17 @@ def save_pretrained(
         raise UsageError(f"dtype {dtype}: expected one of {', '.join(DTYPES)}")
     import ml_dtypes  # noqa: F401  (NumPy knows bfloat16 from it)
 
-    loaded = notes_on(model).schema
-    if schema is None and loaded is not None and loaded.preprocessing is not None:
-        schema = loaded
+    scaling = notes_on(model).scaling
+    if schema is None and scaling is not None and scaling.schema is not None and scaling.schema.preprocessing:
+        schema = scaling.schema
     folder, tensors = Path(folder), _Tensors(model, _present(model) if weights is None else weights, schema)
     _check_free(folder, Path(model.published.name))
-    kinds, companions = tensors.kinds(dtype), _companions(model, schema)
+    kinds, companions, ending = tensors.kinds(dtype), _companions(model, schema), _ending(model, schema)
     types = {kind.name for kind, _ in kinds.values() if "float" in kind.name}
     dtype = types.pop() if len(types) == 1 else "float32"
-    config = _config(model, dtype, schema)
+    config = _config(model, dtype, schema) | ending
+    if ending and GENERATION in companions:
+        companions[GENERATION] = _json(json.loads(decoded(companions[GENERATION])) | ending)
     blocks = (_converted(name, block, kinds[name][0]) for name, block in tensors.blocks())
     try:
         folder.mkdir(parents=True, exist_ok=True)
@@ -153,26 +154,54 @@ def _companions(model: Pretrained, schema: Schema | None) -> dict[str, bytes]:
         return files | {PROCESSOR: _json(settings)}
     if schema is None:
         return files
-    if schema.tokenizer not in ("", own.tokenizer):  # --tokenizer FILE
-        special = ModelTokenizer(schema.tokenizer, "the run's tokenizer", own).special
-        settings = {"tokenizer_class": "PreTrainedTokenizerFast", **special, "chat_template": own.template or None}
-        if own.takes == "whole text":
-            settings["model_input_names"] = ["input_ids", "token_type_ids", "attention_mask"]
+    if schema.tokenizer and schema.preprocessing is not None and not _describe_tokenizer(files, model, schema):
         kept = (GENERATION, TEMPLATE, f"{MORE_TEMPLATES}/*")
-        files = {name: content for name, content in files.items() if matches(name, kept)}
-        files |= {TOKENIZER: schema.tokenizer.encode(), TOKENIZER_CONFIG: _json(settings)}
-    if own.takes == "next token" and GENERATION in files:
-        settings = json_table(model.published.folder / GENERATION, "the settings of generation")
-        files[GENERATION] = _json(settings | _ending(model, schema))
-    if schema.kind == "texts" and TOKENIZER_CONFIG in files:  # `predict` cuts texts to this length
-        settings = json.loads(decoded(files[TOKENIZER_CONFIG]))
-        files[TOKENIZER_CONFIG] = _json(settings | {"model_max_length": schema.shape[0]})
+        files = {name: content for name, content in files.items() if matches(name, kept)} | _plain_tokenizer(schema)
+    if schema.kind == "texts" and TOKENIZER in files:  # `predict` cuts texts to this length
+        settings = json.loads(decoded(files.get(TOKENIZER_CONFIG, b"{}")))
+        files[TOKENIZER_CONFIG] = _json(settings | {"model_max_length": trained.cut or schema.shape[0]})
     return files
 
 
-def _ending(model: Pretrained, schema: Schema) -> dict[str, Any]:
+def _describe_tokenizer(files: Mapping[str, bytes], model: Pretrained, schema: Schema) -> bool:
+    """Return whether transformers makes the tokenizer of the training of these `files`, beside the model's config.json.
+
+    It does not after --tokenizer FILE, nor always for the runs of earlier releases.
+    """
+    own, trained = model.preprocessing, schema.preprocessing or model.preprocessing
+    has_class = json.loads(decoded(files.get(TOKENIZER_CONFIG, b"{}"))).get("tokenizer_class")
+    if model.published.other_tokenizer and not has_class:  # then the model's family gives the class
+        return False
+    return (schema.tokenizer, trained.token_types) == (own.tokenizer, own.token_types)
+
+
+def _plain_tokenizer(schema: Schema) -> dict[str, bytes]:
+    """Return the files of a run's tokenizer, for the class that uses tokenizer.json as it is."""
+    tokenizer, trained, definition = tokenizer_of(schema), schema.preprocessing, json.loads(schema.tokenizer)
+    assert isinstance(tokenizer, ModelTokenizer) and trained is not None
+    settings: dict[str, Any] = {"tokenizer_class": "PreTrainedTokenizerFast", **tokenizer.named, **tokenizer.special}
+    if trained.tool_template:
+        templates = {"default": trained.template, "tool_use": trained.tool_template}
+        settings["chat_template"] = [{"name": name, "template": text} for name, text in templates.items()]
+    elif trained.template:
+        settings["chat_template"] = trained.template
+    if trained.takes == "whole text":
+        settings["model_input_names"] = ["input_ids", *["token_type_ids"] * trained.token_types, "attention_mask"]
+        if not definition.get("post_processor") and tokenizer.frame(1).added:
+            ends = {one: [tokenizer.special[f"{one}_token"], tokenizer.id_of(f"{one}_token")] for one in ("sep", "cls")}
+            definition["post_processor"] = {"type": "BertProcessing", **ends}
+    return {TOKENIZER: json.dumps(definition).encode(), TOKENIZER_CONFIG: _json(settings)}
+
+
+def _ending(model: Pretrained, schema: Schema | None) -> dict[str, Any]:
     """Return the setting that makes transformers stop where `mpitrain generate` does. It does not ask the tokenizer."""
-    ends = [*dict.fromkeys([*model.published.end_tokens, *sorted(end_ids(schema) if schema.tokenizer else ())])]
+    if schema is None or model.published.family.takes != "next token":
+        return {}
+    ends = list(model.published.end_tokens)
+    try:
+        ends += sorted(end_ids(schema).difference(ends)) if schema.tokenizer else []
+    except UsageError:
+        logger.warning("the chat template does not show how an answer ends: check eos_token_id in the export")
     return {"eos_token_id": ends[0] if len(ends) == 1 else ends or None}
 
 
@@ -299,8 +328,6 @@ def _config(model: Pretrained, dtype: str, schema: Schema | None) -> dict[str, A
     if classes:
         config["id2label"] = dict(enumerate(classes))
         config["label2id"] = {name: number for number, name in enumerate(classes)}
-    if schema is not None and family.takes == "next token":
-        config |= _ending(model, schema)
     return config
 
 

@@ -72,6 +72,7 @@ class Published:
     The files that describe its inputs are in the same folder, or in `inputs`, if another tokenizer is to be used.
 
     Attributes:
+        other_tokenizer: `inputs`, if they were given; else None.
         config: Its settings. Where `settled` finds that the weights contradict config.json, the weights are right.
         rows: The number of tokens that the published weights have rows for; 0 for a model without tokens.
         vocabulary: The number of tokens of the network; more than `rows` for a larger tokenizer.
@@ -79,6 +80,7 @@ class Published:
 
     def __init__(self, folder: Path, name: str = "", inputs: Path | None = None):
         self.folder, self.name, self.inputs = folder, name or str(folder), inputs or folder
+        self.other_tokenizer = inputs
         self.config = self._stored_config = read_config(folder)
         self.where = f"{self.name}: {CONFIG}"
         self.family = _family(self.config, self.where)
@@ -506,7 +508,7 @@ def pretrained(
     name = name if isinstance(name, str) else os.path.abspath(name)
     tokenizer = tokenizer if isinstance(tokenizer, str | None) else os.path.abspath(tokenizer)
     published = Published.fetch(name, not from_scratch, tokenizer=tokenizer)
-    if tokenizer is not None and tokenizer_folder(tokenizer) is None:
+    if tokenizer is not None and published.other_tokenizer is None:
         raise UsageError(
             f"tokenizer={tokenizer}: expected a folder with {TOKENIZER} and {TOKENIZER_CONFIG}, or a name on the hub"
         )

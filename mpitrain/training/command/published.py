@@ -60,7 +60,7 @@ class PublishedConfig(Config):
         return Pretrained(published, classes, self.dropout, self.lora, self.recipe.batch_norm)
 
     def for_reader(self, **more: Any) -> Any:
-        if self.published.inputs != self.published.folder:  # --tokenizer, with all its files
+        if self.published.other_tokenizer is not None:  # --tokenizer, with all its files
             more["tokenizer"] = None
         return super().for_reader(**more, preprocessing=self.published.preprocessing)
 
@@ -99,13 +99,13 @@ def with_model(world: World, config: Config, run: Path | None = None, signals: S
 
     def folders() -> list[str]:
         published = fetch()
-        return [str(published.folder), str(published.inputs)]
+        return [str(path) for path in (published.folder, published.other_tokenizer) if path is not None]
 
-    folder, inputs = map(Path, Ranks(world, Path(name), config.progress, signals).once(folders, f"fetching {name}"))
+    folder, *inputs = map(Path, Ranks(world, Path(name), config.progress, signals).once(folders, f"fetching {name}"))
 
     def opened() -> Published:
-        if folder.exists() and inputs.exists():
-            return Published(folder, name, inputs).settled(config.takes_weights)
+        if all(path.exists() for path in (folder, *inputs)):
+            return Published(folder, name, *inputs).settled(config.takes_weights)
         return fetch(download=False)
 
     return agreed(world, lambda: _starting(config, opened(), world.size))
