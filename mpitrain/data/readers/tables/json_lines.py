@@ -1,7 +1,8 @@
 """JSON Lines, in pieces that the members of a team parse on their own. JSON of other shapes is made into it first."""
 
 import json
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -23,6 +24,7 @@ from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, listed, shortened
 from mpitrain.errors import UsageError
 
+CELLS_AT_ONCE = 1 << 22
 NESTED: dict[type, str] = {list: "list", dict: "object"}
 _DECODER = json.JSONDecoder(strict=False)  # tabs may stand in strings
 
@@ -124,23 +126,27 @@ class JsonLines(TableFile):
             f'such as {{"text": "..."}}; mend or remove it'
         )
 
-    def _batch(self, piece: int, wanted: Mapping[int, Column | None]) -> Batch:
-        records, lines = self._records(piece)
-        cells = {}
-        for place, column in wanted.items():
-            name = self.names[place]
-            cells[place] = _cells([record.get(name) for record in records], column)
-        return Batch(len(records), cells, lambda row: self._place(piece, lines[row]))
+    def _batches(self, pieces: Sequence[int], wanted: Mapping[int, Column | None]) -> Iterator[Batch]:
+        step, names = 1 + CELLS_AT_ONCE // max(1, len(wanted)), [self.names[place] for place in wanted]
+        for piece in pieces:
+            records, lines = self._records(piece)
+            for start in range(0, len(records), step):
+                some = records[start : start + step]
+                cells = dict(zip(wanted, _columns_of(some, names, wanted.values()), strict=True))
+                yield Batch(len(some), cells, partial(self._place_of_row, piece, lines[start : start + step]))
+
+    def _place_of_row(self, piece: int, lines: Sequence[int], row: int) -> str:
+        return self._place(piece, lines[row])
 
     def sample(self) -> Iterator[Batch]:
         plain = dict.fromkeys(place for place in range(len(self.names)) if place not in self.nested)
-        return (self._batch(piece, plain) for piece in sampled(self.pieces))
+        return self._batches(sampled(self.pieces), plain)
 
     def most_rows(self, task: int) -> int:
         return sum(self.lines.count(*self.lines.bounds[piece : piece + 2]) for piece in pieces_of(task, self.pieces))
 
     def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
-        return (self._batch(piece, wanted) for piece in pieces_of(task, self.pieces))
+        return self._batches(pieces_of(task, self.pieces), wanted)
 
     def records(self, task: int, names: Sequence[str]) -> Iterator[Record]:
         for piece in pieces_of(task, self.pieces):
@@ -178,6 +184,24 @@ def _convert(request: Request, path: Path, known: Collection[str], draft: Draft)
 
     draft.stream("lines", f"reading {path.name}", np.uint8, lines)
     return request.once(lambda: (documents[0].has_header, documents[0].key))
+
+
+def _columns_of(records: list[dict[str, Any]], names: list[str], columns: Iterable[Column | None]) -> Iterator[Cells]:
+    """Yield the cells of these keys. If most rows lack most of them, only those that are there are looked at."""
+    if 4 * sum(map(len, records)) > len(records) * len(names):
+        for name, column in zip(names, columns, strict=True):
+            yield _cells([record.get(name) for record in records], column)
+        return
+    rows_with = defaultdict(list)
+    for row, record in enumerate(records):
+        for name in record:
+            rows_with[name].append(row)
+    for name, column in zip(names, columns, strict=True):
+        rows = rows_with[name]
+        cells = _cells([*(records[row][name] for row in rows), *[None] * (len(rows) < len(records))], column)
+        places = np.full(len(records), len(rows))
+        places[rows] = range(len(rows))
+        yield Coded(cells.codes[places], cells.values) if isinstance(cells, Coded) else cells[places]
 
 
 def _cells(values: list[Any], column: Column | None) -> Cells:

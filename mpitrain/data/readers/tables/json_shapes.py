@@ -16,6 +16,7 @@ from itertools import chain, islice, repeat
 from pathlib import Path
 from typing import Any
 
+from mpitrain.budget import COLUMN, Budget
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.json_values import JsonValues
 from mpitrain.data.wording import counted, folded, listed, resolved, shortened
@@ -82,11 +83,15 @@ class JsonDocument:
         if isinstance(first[0], list) or (isinstance(first[0], dict) and not is_chat([first[0]])):
             yield from chain([first], elements)
             return
-        whole = [first[0]]
+        whole, budget = [first[0]], Budget(self.path, what="a list that is one row")
         for value, text in elements:
-            self.values.budget.spend(64 + 8 * len(text))
+            budget.spend(COLUMN + 8 * len(text))
             whole.append(value)
-        self.values.budget.spent = 0
+        if is_first and not isinstance(whole[0], dict) and not self.values.peek():
+            raise UsageError(
+                f"{self.path}: a list of plain values ({listed(whole, 3)}), expected an object for each row, such as "
+                f'{{"text": "...", "label": "a"}}'
+            )
         is_all = is_first and is_chat(whole) and (end := self.values.line_here()) and not self.values.peek()
         if is_all and (end > start or self._knows(whole[0]) or "label" in whole[0]):  # columns such as role and text
             yield from ((row, "") for row in whole)

@@ -1,7 +1,6 @@
 """Workbooks in xlsx, which openpyxl parses. A sheet is read as a CSV file in the cache, with a line for each row."""
 
 import marshal
-import re
 import warnings
 import zipfile
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -29,7 +28,7 @@ from mpitrain.files import parsing
 NEWLINE, RETURN = "\v", "\f"
 """What stands for line ends in the CSV file. They count as spaces, and XML cannot hold them."""
 
-_NEEDS_QUOTES = re.compile(r'[,"]|^ ')
+TAG = 500  # bytes of memory for a tag of XML in a tree
 
 
 class Sheet(Delimited):
@@ -78,7 +77,7 @@ class _Archive(zipfile.ZipFile):
 
     def open(self, name: Any, *arguments: Any, **options: Any) -> IO[bytes]:
         part = name if isinstance(name, zipfile.ZipInfo) else self.getinfo(name)
-        if part.filename not in self.checked and not self.budget.has_room(PARSED_BYTE * part.file_size):
+        if part.filename not in self.checked and not self.budget.has_room(TAG // len("<c/>") * part.file_size):
             with super().open(part) as file:
                 self.budget.check(_memory_for(file), f"its part {part.filename}")
             self.checked.add(part.filename)
@@ -88,12 +87,12 @@ class _Archive(zipfile.ZipFile):
 def _memory_for(part: IO[bytes]) -> int:
     """Return about how many bytes openpyxl needs for a part: it holds one row or string as a tree, and all strings."""
     stretch = longest = rows = strings = nbytes = 0
-    for block in iter(partial(part.read, BLOCK), b""):
+    for block in iter(partial(part.read, BLOCK // 8), b""):
         more_rows, more_strings = block.count(b"row>"), block.count(b"si>")
-        stretch = 0 if more_rows or more_strings else stretch + len(block)
+        stretch = 0 if more_rows or more_strings else stretch + 8 * len(block) + TAG * block.count(b"<")
         longest, nbytes = max(longest, stretch), nbytes + len(block)
         rows, strings = rows + more_rows, strings + more_strings
-    return PARSED_BYTE * longest + 100 * (rows + strings) + (3 * nbytes if strings > rows else 0)
+    return longest + 100 * (rows + strings) + (3 * nbytes if strings > rows else 0)
 
 
 def _faults(path: Path) -> AbstractContextManager[None]:
@@ -147,13 +146,15 @@ def _text(value: Any) -> str:
 
 def _field(value: Any, whole: bool) -> str:
     """Return a cell as it stands in the CSV file. Unless it is kept `whole`, its line ends become spaces."""
+    if type(value) is float or type(value) is int:
+        return number_text(value)
     text = _text(value)
     if not whole:
         text = " ".join(text.splitlines())
         text = text if "," in text or '"' in text else text.lstrip(" ")
     elif isinstance(value, str):
         text = text.replace("\n", NEWLINE).replace("\r", RETURN).replace("_x000D_", RETURN)  # as Excel writes it
-    return '"{}"'.format(text.replace('"', '""')) if _NEEDS_QUOTES.search(text) else text
+    return '"{}"'.format(text.replace('"', '""')) if "," in text or '"' in text or text[:1] == " " else text
 
 
 def _filled(row: Sequence[Any], width: int) -> Sequence[Any]:
@@ -172,6 +173,8 @@ def _as_csv(path: Path, title: str, draft: Draft, whole: bool) -> Iterator[bytes
         for number, row in enumerate(_rows(path, sheets[title]), 1):
             if not whole and number <= 1000:  # cells that have only a format count as columns
                 width = max(width, len(row))
+            if not row and number % 1024:
+                continue
             if row := _filled(row, width):
                 length = sum(len(value) for value in row if type(value) is str)
                 text_budget.spend(length)
