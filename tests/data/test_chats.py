@@ -3,16 +3,21 @@
 import csv
 import gzip
 import json
+import re
 from dataclasses import replace
+from itertools import count, groupby
 
 import numpy as np
 import pyarrow as pa
 import pytest
+import tokenizers
+from chat_templates import PROMPT, STYLES, marked, plain, turns
 from model_inputs import MARKS, TURNS, WORDS, chat, sentences, write_json, write_lines, write_text_model
 from pyarrow import parquet
 from refusals import refused
 
 from mpitrain.data import IGNORED, Form, Schema, load, preprocessing_of
+from mpitrain.data.catalogue import as_released
 from mpitrain.data.readers.tables import lines
 from mpitrain.data.text.chats import end_ids, is_dialogue, prompt_ids
 
@@ -232,3 +237,188 @@ def test_a_prompt_is_a_turn_only_after_training_on_chats(model, tmp_path):
     assert " ".join(TOKENS[number] for number in prompt_ids(chats, "why")) == "<s> <user> why </s> <assistant>"
     assert " ".join(TOKENS[number] for number in prompt_ids(documents, "why")) == "<s> why"
     assert end_ids(chats) == end_ids(documents) == {TOKENS.index("</s>")}
+
+
+# With a token for each byte, so that a sample can be read as text.
+
+CHATML = plain(STYLES["ChatML"])
+THINKING = CHATML.replace("assistant\n{% endif %}", "assistant\n<think>\n{% endif %}")
+DROPPING = "m.content.split('</think>')[-1]"
+CALL = {"type": "function", "function": {"name": "tide", "arguments": {"port": "Brest"}}}
+CALLED = '<call>tide {"port": "Brest"}</call><|im_end|>'
+
+
+@pytest.fixture
+def read(tmp_path):
+    """Return a function that reads records by a template. It returns the texts, with « and » around what is learnt."""
+    letters = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.BPE({one: at for at, one in enumerate(letters)}, []))
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
+    tokenizer.decoder = tokenizers.decoders.ByteLevel()
+    tokenizer.add_special_tokens(["<|endoftext|>", "<|im_start|>", "<|im_end|>"])
+    tokenizer.save(str(tmp_path / "tokenizer.json"))
+    numbers = count()
+
+    def read(template, *records, ending=".jsonl", edition=None):
+        write_json(tmp_path / "tokenizer_config.json", {"eos_token": "<|im_end|>", "chat_template": template})
+        path = tmp_path / f"{next(numbers)}{ending}"
+        FORMATS[f"a{ending}"](path, [*records, *records])
+        read.samples = load(path, preprocessing=preprocessing_of(tmp_path, "next token"))
+        read.samples = as_released(read.samples, edition) if edition else read.samples
+        read.notes = [note.partition("; the first")[0] for note in read.samples.report.notes]
+        batch, texts = load(path, schema=Schema.from_json(read.samples.schema.to_json())).test_batch(slice(None)), []
+        for inputs, targets, mask, counts in zip(*batch, strict=True):
+            tokens = zip([*inputs[mask], targets[mask][-1]], [False, *counts[mask]], strict=True)
+            parts = [([int(one) for one, _ in some], loss) for loss, some in groupby(tokens, lambda token: token[1])]
+            texts.append(
+                "".join(("«{}»" if loss else "{}").format(tokenizer.decode(ids, False)) for ids, loss in parts)
+            )
+        return texts[: len(texts) // 2]
+
+    return read
+
+
+def learnt(texts):
+    return [answer for text in texts for answer in re.findall("«(.*?)»", text, re.DOTALL)]
+
+
+def answered(**more):
+    return {"messages": [*chat("Q"), {"role": "assistant", "content": "A"} | more]}
+
+
+@pytest.mark.parametrize("template", [CHATML, THINKING, plain(STYLES["Phi"]), plain(STYLES["always a header"])])
+def test_an_answer_may_be_any_text_that_the_template_has_too(template, read):
+    answers = ["d", "assistant", "<", "Q", "<|im_start|>assistant\nQ", "7013580002"]
+    found = learnt(
+        read(template.replace("<|end|>", "<|endoftext|>"), *({"messages": chat("Q", one)} for one in answers))
+    )
+    assert found == [one + ("<|endoftext|>" if "<|end|>" in template else "<|im_end|>") for one in answers]
+
+
+@pytest.mark.parametrize(
+    ("template", "more"),
+    [
+        (THINKING.replace("m.content", DROPPING), {"content": "<think>\nR\n</think>\n\nA"}),
+        (THINKING.replace("m.content", DROPPING), {"content": "R\n</think>\n\nA"}),
+        (THINKING.replace("m.content", DROPPING), {"reasoning": "R"}),
+        (THINKING, {"content": [{"type": "thinking", "thinking": "R"}, {"type": "text", "text": "A"}]}),
+        (CHATML.replace("m.content", DROPPING), {"content": "<think>\nR\n</think>\n\nA"}),
+        (plain(STYLES["reasoning of the last turn"]), {"thinking": "R"}),
+    ],
+)
+def test_reasoning_is_learnt_after_the_templates_prompt(template, more, read):
+    (text,) = read(template, answered(**more))
+    assert text.replace("«", "").endswith("assistant\n<think>\nR\n</think>\n\nA<|im_end|>»") and not read.notes
+    assert len(prompt_ids(read.samples.schema, "Q")) == read.samples.batch(slice(1)).target_mask.argmax() + 1
+
+
+def test_marks_say_what_is_learnt_and_the_end_token_is_added(read):
+    template = marked(turns("{{ m.content }}", "").replace("«", "Well: «").replace("»", "»<|im_end|>")) + PROMPT
+    assert learnt(read(template, {"messages": chat("Q", "A", "Q", "B")})) == ["A<|im_end|>", "B<|im_end|>"]
+
+
+@pytest.mark.parametrize("switch", [{"weight": "0"}, {"training": False}, {"Train": "false"}, {"masked": True}])
+def test_a_key_may_switch_the_loss_off(switch, read):
+    messages = [*answered(**switch)["messages"], *answered(content="B", loss=1)["messages"]]
+    assert learnt(read(CHATML, {"messages": messages})) == ["B<|im_end|>"] and not read.notes
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        {"tool_calls": [CALL]},
+        {"tool_calls": json.dumps([CALL])},
+        {"tool_calls": [{"id": "a", "function": {"name": "tide", "arguments": '{"port":"Brest"}'}}]},
+        {"tool_calls": [CALL["function"]]},
+        {"function_call": CALL["function"]},
+        {"role": "function_call", "content": json.dumps(CALL["function"])},
+    ],
+)
+def test_every_way_to_store_a_call_gives_the_same(more, read):
+    assert learnt(read(plain(STYLES["tools"]), answered(**{"content": None} | more))) == [CALLED] and not read.notes
+
+
+def test_arguments_become_text_for_a_template_that_takes_only_that(read):
+    template = plain(STYLES["tools"]).replace("call.function.arguments | tojson", "'' + call.function.arguments")
+    assert learnt(read(template, answered(content="", tool_calls=[CALL]))) == [CALLED]
+
+
+def test_parquet_gives_what_json_gives(read):
+    other = {"type": "function", "function": {"name": "rate", "arguments": {"coin": "yen"}}}
+    records = [
+        answered(content="", tool_calls=[call]) | {"tools": [{"name": "f", "about": {key: "text"}}]}
+        for call, key in ((CALL, "port"), (other, "coin"))
+    ]
+    template = plain(STYLES["tools"])
+    assert read(template, *records, ending=".parquet") == read(template, *records) and not read.notes
+
+
+def test_a_chat_without_its_last_answer_gets_the_chosen_one(read):
+    record = {"conversations": chat("Q", "A", "Q"), "chosen": {"from": "gpt", "value": "B"}, "rejected": "C"}
+    assert learnt(read(CHATML, record)) == ["B<|im_end|>"]
+    assert read.notes[0].startswith("the chats are in conversations, chosen; not used: rejected;")
+    assert (
+        learnt(read(CHATML, answered() | {"answer": "42"})) == ["A<|im_end|>"] and "not used: answer" in read.notes[0]
+    )
+    assert learnt(read(CHATML, {"chosen": chat("Q", "A"), "rejected": chat("Q", "B")})) == ["A<|im_end|>"]
+
+
+@pytest.mark.parametrize(
+    ("template", "record", "note"),
+    [
+        (CHATML, answered(score=3), 'with the key "score" in a message, which is not understood and has no effect'),
+        (CHATML, answered(weight=0.5), "with a weight other than 0 or 1 in a message, which counts as 1"),
+        (CHATML, answered(tool_calls=[CALL]), "with calls of tools, which the model's chat template leaves out"),
+        (
+            CHATML,
+            answered() | {"tools": [{"name": "f"}]},
+            "with tools, which the model's chat template leaves out",
+        ),
+        (CHATML, answered(reasoning="R"), "with reasoning that is not learnt: the model has no chat template that"),
+        (THINKING, answered(), "without reasoning, though the model's prompt ends with <think>: the answer is learnt"),
+        (
+            CHATML.replace("in messages", "in messages if m.role != 'system'"),
+            answered() | {"system": "S"},
+            "with a message of the role system, which the model's chat template leaves out",
+        ),
+    ],
+)
+def test_what_has_no_effect_is_named(template, record, note, read):
+    assert learnt(read(template, record)) == ["A<|im_end|>"]
+    assert len(read.notes) == 1 and read.notes[0].startswith(f"2 rows {note}")
+
+
+@pytest.mark.parametrize(
+    ("record", "why"),
+    [
+        (answered(train="perhaps"), 'a message has train "perhaps", expected true or false'),
+        (answered(tool_calls="tide"), 'message 2 has the tool_calls "tide", expected a list of objects'),
+        (answered(tool_calls=[{"id": 1}]), 'message 2 has the call {"id": 1}, expected one with a name and arguments'),
+        (
+            answered(tool_calls=[{"name": "f", "arguments": "{a"}]),
+            'message 2 has the arguments "{a", expected an object of JSON',
+        ),
+        (answered() | {"tools": "none"}, 'the tools are "none", expected a list of objects'),
+    ],
+)
+def test_a_fault_in_a_message_does_not_reach_the_template(record, why, read):
+    assert refused(read, plain(STYLES["tools"]), record).endswith(f"line 1: {why}; mend or remove it")
+
+
+def test_a_run_of_release_0_3_keeps_its_tokens_and_losses(read):
+    """The expected texts are what that release gave."""
+    records = [answered(content="d", training=False), answered(content="a\r\nb")]
+    before = "<|endoftext|><|im_start|>user\nQ<|im_end|>\n<|im_start|>assistant\n"
+    assert read(THINKING, *records, edition=2) == [f"{before}d«<|im_end|>»", f"{before}«a\nb<|im_end|>»"]
+    assert prompt_ids(read.samples.schema, "Q")[0] == 256 and read.samples.schema.edition == 2
+    assert read(THINKING, *records) == [f"{before.removeprefix('<|endoftext|>')}<think>\n«a\r\nb<|im_end|>»"]
+
+
+def test_new_chats_are_cut_where_the_model_ends_or_where_the_user_said(model, tmp_path):
+    short = write_lines(tmp_path / "a.jsonl", [{"messages": chat("why", "good")}] * 2)
+    long = write_lines(tmp_path / "b.jsonl", [{"messages": chat("why", "very " * words)} for words in (30, 90)])
+    for sequence, lengths in ((None, [35, 64]), (20, [20, 20])):
+        schema = Schema.from_json(load(short, preprocessing=model, sequence=sequence).schema.to_json())
+        assert (
+            schema.shape == (6,) and load(long, schema=schema).test_batch(slice(None)).mask.sum(1).tolist() == lengths
+        )

@@ -11,6 +11,7 @@ from refusals import refused
 
 from mpitrain import Trainer, init, virtual
 from mpitrain.data import IGNORED, Form, Schema, load, preprocessing_of
+from mpitrain.data.catalogue import as_released
 from mpitrain.data.samples.labelled import WholeTexts
 from mpitrain.data.text.chats import Chats
 from mpitrain.nn import Attention, Dropout, Embedding, GlobalAveragePool, Linear, Sequential
@@ -64,6 +65,26 @@ def test_a_template_in_its_own_file_wins(tmp_path):
     write_text_model(tmp_path)
     (tmp_path / "chat_template.jinja").write_text("mine")
     assert preprocessing_of(tmp_path, "next token").template == "mine"
+
+
+def test_a_class_of_tokenizers_that_is_not_known_is_named(tmp_path):
+    write_text_model(tmp_path, tokenizer_class="OddTokenizerFast")
+    assert load(
+        write_text(tmp_path / "a.txt", 2600), preprocessing=preprocessing_of(tmp_path, "next token")
+    ).report.notes == (
+        "tokenizer.json is used as it is, but transformers may give other ids with its class OddTokenizer; set "
+        "tokenizer_class in tokenizer_config.json to TokenizersBackend",
+    )
+
+
+def test_without_an_eos_token_documents_end_where_the_model_stops(tmp_path):
+    tokens = write_text_model(tmp_path, eos_token=None)
+    write_json(tmp_path / "config.json", {"eos_token_id": [tokens.index("<tool>")]})
+    path = write_lines(tmp_path / "a.jsonl", [{"text": "a good film"}] * 40)
+    inputs, _ = load(path, preprocessing=preprocessing_of(tmp_path, "next token"), inputs="text", sequence=6).batch(
+        slice(1)
+    )
+    assert [tokens[number] for number in inputs[0]] == ["<s>", "a", "good", "film", "<tool>", "<s>"]
 
 
 def test_data_of_another_kind_are_refused(tmp_path):
@@ -150,6 +171,20 @@ def test_a_pair_has_token_types_and_loses_the_end_of_its_longer_text(tmp_path):
     assert refused(load, other, preprocessing=model, target="stars", sequence=4) == (
         "--sequence 4: expected 5 or more, since 3 are special tokens"
     )
+
+
+def test_a_new_text_is_cut_where_the_model_ends_or_where_the_user_said(tmp_path):
+    model, _ = text_model(tmp_path, "whole text", longest=40)
+    short = write_reviews(tmp_path / "a.jsonl", text=3)
+    long = write_lines(tmp_path / "b.jsonl", [{"text": "good " * words, "stars": 1} for words in (20, 50)])
+
+    def lengths(schema):
+        return load(long, schema=schema).test_batch(slice(None)).mask.sum(axis=1).tolist()
+
+    samples = load(short, preprocessing=model, target="stars", inputs="text")
+    assert samples.shape == (5,) and lengths(stored(samples)) == [22, 40]
+    assert lengths(stored(load(short, preprocessing=model, target="stars", inputs="text", sequence=9))) == [9, 9]
+    assert lengths(stored(as_released(samples, 2))) == [5, 5]
 
 
 def test_folders_of_texts_are_classes_and_one_folder_is_a_text(tmp_path):

@@ -94,7 +94,7 @@ class TokenizerFiles:
         padding = self._file.get("padding", {}, is_a(dict), "an object")
         if self._class is None and _is_token(padding.get("pad_token")):
             found["pad_token"] = padding["pad_token"]
-        own = {}
+        own: dict[str, Any] = {}
         for source in self._sources:
             given = source.content
             found |= {name: source.get(name, None, _is_token, "a token") for name in SPECIAL_TOKENS if name in given}
@@ -225,8 +225,8 @@ class TokenizerFiles:
         def by_name(value: Any) -> dict[str, str]:
             if isinstance(value, list):
                 value = {str(one.get("name")): one.get("template") for one in value if isinstance(one, dict)}
-            value = value if isinstance(value, dict) else {"default": value}
-            return {name: text for name, text in value.items() if isinstance(text, str)}
+            named = value if isinstance(value, dict) else {"default": value}
+            return {name: text for name, text in named.items() if isinstance(text, str)}
 
         expected = 'a template, or a list with one of the name "default"'
         found = by_name(self.config.get("chat_template", "", lambda value: "default" in by_name(value), expected))

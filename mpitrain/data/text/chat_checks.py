@@ -42,7 +42,7 @@ def checked(chat: Chat, template: ChatTemplate | None, remark: Remark) -> Chat:
         messages.append(message)
     tools = _tools(chat.tools)
     if tools and "tools" not in names:
-        remark("with tools, which are left out: the model has no chat template that shows them")
+        remark("with tools, which the model's chat template leaves out")
     return Chat(messages, answers, tools)
 
 
@@ -89,7 +89,7 @@ def _with_calls(message: Message, place: int, template: ChatTemplate | None, rem
     calls = _objects(given)
     if template is None or not template.shows_calls:
         if given is not True and calls != []:
-            remark("with calls of tools, which are left out: the model has no chat template that shows them")
+            remark("with calls of tools, which the model's chat template leaves out")
         return others
     if given is True:  # a turn of ShareGPT's role function_call, whose content may spell the calls
         calls = _objects(message["content"])

@@ -177,6 +177,9 @@ def _messages(cell: Any, name: str) -> list[Message]:
 
 
 def _message(found: Any, name: str) -> Message:
+    is_plain = isinstance(found, dict) and len(found) == 2 and isinstance(found.get("content"), str)
+    if is_plain and found.get("role") in ("user", "assistant", "system"):  # most are, and this is quick
+        return {"role": found["role"], "content": found["content"]}
     if not isinstance(found, dict) or not (role_key := _key(found, ROLE_KEYS)):
         raise BadChat(f"{name} is {shown(found)}, expected one with a role, such as {EXAMPLE}")
     role, content_key = _role(found), _key(found, CONTENT_KEYS)

@@ -52,8 +52,7 @@ class Sample(NamedTuple):
 class Ending(NamedTuple):
     """How a template ends an answer."""
 
-    closing: str  # follows the content, up to the end token
-    surplus: str  # follows that, and is not learnt: a line end, or the header of the next answer
+    surplus: str  # follows the end token, and is not learnt: a line end, or the header of the next answer
     missing: str  # the model's end token, if the template writes none
 
 
@@ -83,7 +82,7 @@ class ChatTemplate:
 
     def _probe(self, *later: Message, prompt: bool = False) -> str:
         """Return the text of a question and the `later` turns; "" if the template refuses them, even with tools."""
-        for tools in (None, []):
+        for tools in (None, list[Any]()):
             with suppress(BadChat):
                 return self._render([turn("user", ASKED), *later], tools, prompt).text
         return ""
@@ -121,13 +120,16 @@ class ChatTemplate:
         return self._shown[role]
 
     @cached_property
+    def _header(self) -> str:
+        """What follows the user's words in a prompt."""
+        return self._probe(prompt=True).rpartition(ASKED)[2]
+
+    @cached_property
     def _openings(self) -> tuple[str, str]:
         """What the prompt has at its end, and what stands before a stored answer, without what both begin with."""
-        prompt = self._probe(prompt=True).rpartition(ASKED)[2]
+        prompt = self._header
         stored = self._probe(turn("assistant", ANSWERED)).rpartition(ASKED)[2].partition(ANSWERED)[0]
-        shared = _shared(prompt, stored)
-        if shared not in (prompt, stored):  # <think> and <answer> share no tag
-            shared = re.sub(r"[<\[][^\s>\]]*\Z", "", shared)
+        shared = _shared_tags(prompt, stored)
         return prompt[len(shared) :], stored[len(shared) :]
 
     @cached_property
@@ -146,21 +148,28 @@ class ChatTemplate:
         ):
             if found := [(text.index(token), -len(token)) for token in tokens if token.strip() and token in text]:
                 stop = min(found)[0] - min(found)[1]
-                return Ending(last[:stop], last[stop:], "")
+                return Ending(last[stop:], "")
         if always != last:
             always = re.sub(r"\S+\s*\Z", "", always)  # such as the "### " of the next header
         if always.rstrip().endswith(tokenizer.added_texts):
-            return Ending(always.rstrip(), last[len(always.rstrip()) :], "")
-        return Ending(always, last[len(always) :], tokenizer.end_text)
+            return Ending(last[len(always.rstrip()) :], "")
+        return Ending(last[len(always) :], tokenizer.end_text)
+
+    @cached_property
+    def _added(self) -> list[tuple[str, int]]:
+        """The added tokens that stand around turns, with their ids."""
+        text = self._probe(turn("assistant", ANSWERED))
+        return [(one, number) for number, one in self.tokenizer.added_ids.items() if one in text]
 
     def end_ids(self) -> set[int]:
         """Return the tokens that end an answer, and a call of a tool."""
-        ends = set()
+        ends = set[int]()
         for answer in (turn("assistant", ANSWERED), *([self._call({})] if self.shows_calls else [])):
             with suppress(BadChat):
                 chat = Chat([turn("user", ASKED), answer], [1])
-                ends |= {int(sample.ids[-1]) for sample in self.samples(chat) if len(sample.ids)}
-        return ends & {*self.tokenizer.added_ids, *self.tokenizer.end.tolist()}
+                for ids, answers in self.samples(chat):  # marks may go on to a line end
+                    ends |= {*[one for one in ids[answers].tolist() if one in self.tokenizer.added_ids][-1:]}
+        return ends
 
     # Prompts and samples.
 
@@ -190,7 +199,7 @@ class ChatTemplate:
         for place in chat.answers:
             longer, more = self._with_answer(chat, place, remark)
             check(longer)
-            if not longer.startswith(text):
+            if spans and not longer.startswith(text[: spans[-1][1]]):
                 yield self._sample(text, spans)
                 spans = []
             text = longer
@@ -202,7 +211,11 @@ class ChatTemplate:
         before, message = chat.messages[:place], chat.messages[place]
         prompt = self._prompt_text(before, chat.tools)
         text, marks = self._render([*before, message], chat.tools)
-        answer, content = text[len(prompt) :], _squeezed(message["content"])
+        if not (text.startswith(prompt) or self._openings[0]):
+            shared = _shared_tags(prompt, text)
+            if len(prompt) - len(shared) < len(self._header):  # reasoning fills the prompt's <think></think>
+                prompt = shared
+        answer, content = text[len(prompt) :], _squeezed(_after(prompt, message["content"]))
         if not (text.startswith(prompt) and content in _squeezed(answer)):
             rebuilt = self._rebuilt(chat, place, prompt, text, remark)
             answer, marks = rebuilt, marks if prompt + rebuilt == text else []
@@ -211,13 +224,13 @@ class ChatTemplate:
         for key in REASONING:
             if isinstance(message.get(key), str) and _squeezed(message[key]) not in _squeezed(answer):
                 remark(f"with {key} that the model's chat template leaves out")
-        _, surplus, missing = self._ending
+        surplus, missing = self._ending
         ended = prompt + (answer.removesuffix(surplus) if answer.endswith(surplus) else answer.rstrip())
         if missing and not ended.endswith(missing):
             ended += missing
         spans = [(start, stop) for start, stop in marks if stop > len(prompt)] or [(len(prompt), len(ended))]
         if spans[-1][1] > len(ended) and not missing:
-            return text[: spans[-1][1]], spans
+            return text, spans
         return ended, [*spans[:-1], (spans[-1][0], len(ended))]  # also if the marks forget the end token
 
     def _rebuilt(self, chat: Chat, place: int, prompt: str, text: str, remark: Remark) -> str:
@@ -243,44 +256,38 @@ class ChatTemplate:
             answer = text[min(start, len(head.removesuffix(stored))) :]
         else:
             answer = text[start:]
-        if not opened.strip():
-            return answer
-        if answer.lstrip().startswith(opened.strip()):  # the prompt has written <think> already
-            return answer.lstrip().removeprefix(opened.strip()).removeprefix(opened[len(opened.rstrip()) :])
         if "<think>" in opened and "</think>" not in opened + answer:
-            remark(
-                "without reasoning, though the model's prompt ends with <think>: the answer is learnt right after it"
-            )
-        return answer
+            remark("without reasoning, though the model's prompt ends with <think>: the answer is learnt after that")
+        return _after(prompt, answer)
 
     def _sample(self, text: str, spans: Sequence[Span]) -> Sample:
         ids = self._encode(text)
-        answers = np.zeros(len(ids), bool)
-        origin = skipped = 0  # a character and its token, before which the text need not be encoded again
-
-        def tokens_before(place: int) -> tuple[int, bool]:
-            if place == len(text):
-                return len(ids), False
-            count, across = self._tokens_in(text[origin:place], ids[skipped:])
-            if count or not origin:
-                return skipped + count, across
-            return self._tokens_in(text[:place], ids)
-
+        answers, end = np.zeros(len(ids), bool), 0
         for start, stop in spans:
-            first, (last, across) = tokens_before(start)[0], tokens_before(stop)
-            answers[first : last + across] = True
-            end = self.tokenizer.added_ids.get(int(ids[last - 1]), "") if last and not across else ""
-            if end and text.endswith(end, 0, stop):
-                origin, skipped = stop - len(end), last - 1
-        return Sample(ids, answers)
+            end = sum(self._tokens_before(text, stop, ids))
+            answers[self._tokens_before(text, start, ids)[0] : end] = True
+        return Sample(ids[:end], answers[:end])
+
+    def _tokens_before(self, text: str, place: int, ids: np.ndarray) -> tuple[int, bool]:
+        """Return `_tokens_in` for the text before a place. Only its part from the last added token on is encoded."""
+        if place == len(text):
+            return len(ids), False
+        found = ((text.rfind(one, 0, place), one, number) for one, number in self._added)
+        origin, token, number = max(found, default=(-1, "", 0))
+        if origin >= 0 and len(places := np.flatnonzero(ids == number)) == text.count(token):
+            skipped = int(places[text.count(token, 0, origin)])
+            count, across = self._tokens_in(text[origin:place], ids[skipped:])
+            if count:
+                return skipped + count, across
+        return self._tokens_in(text[:place], ids)
 
     def _tokens_in(self, text: str, ids: np.ndarray) -> tuple[int, bool]:
         """Return how many of `ids`, those of a longer text, lie within `text`; and whether the next begins in it."""
         own, decode = self._encode(text), self.tokenizer.decode
+        if own.tobytes() == ids[: len(own)].tobytes():
+            return len(own), False
         differing = np.flatnonzero(own[: len(ids)] != ids[: len(own)])
-        same = count = int(differing[0]) if len(differing) else min(len(own), len(ids))
-        if same == len(own):
-            return same, False
+        same = count = int(differing[0]) if len(differing) else len(ids)
         rest = decode(own[same:].tolist())  # such as two line ends, which are one token only at the end of a text
         while count < len(ids) and rest.startswith(decode(ids[same : count + 1].tolist())):
             count += 1
@@ -295,6 +302,21 @@ def _shared(one: str, other: str) -> str:
     if one.startswith(other):
         return other
     return one[: next((at for at, pair in enumerate(zip(one, other, strict=False)) if pair[0] != pair[1]), len(one))]
+
+
+def _shared_tags(one: str, other: str) -> str:
+    """Return the text with which both begin, without the "<" that <think> and <answer> share."""
+    shared = _shared(one, other)
+    return shared if shared in (one, other) else re.sub(r"[<\[][^\s<>\[\]]*\Z", "", shared)
+
+
+def _after(prompt: str, answer: str) -> str:
+    """Return an answer without its first tag, such as <think>, if the prompt ends with that."""
+    is_tagged = answer.lstrip().startswith(("<", "["))
+    found = re.search(r"(<[^<>]+>|\[[^\[\]]+\])(\s*)\Z", prompt[-40:]) if is_tagged else None
+    if found and answer.lstrip().startswith(found[1]):
+        return answer.lstrip().removeprefix(found[1]).removeprefix(found[2])
+    return answer
 
 
 def _squeezed(text: str) -> str:
@@ -315,7 +337,7 @@ def plain_sample(chat: Chat, tokenizer: ModelTokenizer) -> Sample:
     first = np.concatenate([tokenizer.begin, *tokenizer.encode([prompt])])
     for before in (prompt, ".", "\n", ""):  # the first text whose last token the answer leaves alone
         alone, both = tokenizer.encode([before, before + answer])
-        ends_there = before[-1:].isspace() or answer[:1].isspace() or tokenizer.decode(alone[-1:].tolist()) in before
+        ends_there = before[-1:].isspace() or answer[:1].isspace() or tokenizer.unknown not in alone[-1:].tolist()
         if ends_there and np.array_equal(alone, both[: len(alone)]):
             break
     ids = np.concatenate([first, both[len(alone) :], tokenizer.end])

@@ -9,6 +9,7 @@ turns them into tokens. The cache has the tokens of all samples in a row, uncut,
 answers.
 """
 
+import math
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -46,6 +47,7 @@ LONGEST = 1024  # tokens of a sample, unless --sequence asks for another length
 ANSWER = 1 << 31
 LOOKED_AT = 20  # rows, to see whether a column holds messages
 MOST_REMARKS = 10  # different ones
+FORESEEN_BY = 32  # samples, which show whether a template adds more text to all chats than the cache may take
 TOKENIZING = 100  # bytes of memory that a tokenizer needs for a character
 
 
@@ -245,7 +247,7 @@ class _Encoder:
 
     def _check(self, text: str) -> None:
         if len(text) > 1 << 16:
-            check_room(self._request.path, TOKENIZING * len(text))
+            check_room(self._request.path, TOKENIZING * len(text), what="the text of a chat")
 
 
 def _tokenize(
@@ -265,6 +267,7 @@ def _tokenize(
         found: dict[str, Any] = {"tokens": 0, "samples": 0, "remarks": {}, "answered": False}
         with draft.writing():
             tokens, lengths = ((draft.scratch / f"{number}{ending}").open("wb") for ending in ("", ".lengths"))
+        added = math.inf  # the fewest tokens that the template has added to a chat
         with tokens, lengths:
             for record, place in source.records(task, [name for name in own if name]):
                 remarks, before = dict[str, None](), found["samples"]
@@ -277,9 +280,13 @@ def _tokenize(
                                 lengths.write(np.array([len(ids), 1 + answers[1:].argmax()], np.int64).tobytes())
                             found["tokens"] += len(ids)
                             found["samples"] += 1
+                            added = min(added, len(ids) - sum(len(one["content"]) for one in chat.messages))
                 except (BadChat, RecursionError) as fault:
                     why = fault if isinstance(fault, BadChat) else "brackets are nested too deeply"
                     raise UsageError(f"{source.path}: {place()}: {why}; mend or remove it") from None
+                if before < FORESEEN_BY <= found["samples"] and added > 4 * LONGEST:
+                    rows = sum(source.most_rows(task) for source, task, _ in tasks)
+                    check_room(request.path, 4 * int(added) * rows, on_disk=True, what="the text of the chats")
                 if own.chat and own.answer and not (own.prompt or found["answered"]):
                     found["answered"] = chat != encoder.chat(record, own._replace(answer=""), source.format)
                 for remark in [*remarks, *([unanswered] if found["samples"] == before else [])]:
@@ -294,7 +301,6 @@ def _tokenize(
         expected = 'a message of the role "assistant" after a prompt' if columns.chat else f"text in {columns.answer}"
         why = "".join(f"; there are rows {remark}" for remark in found[0]["remarks"] if remark != unanswered)
         raise UsageError(f"{request.path}: no prompt has an answer, expected {expected}{why}")
-    check_room(request.path, 4 * sum(one["tokens"] for one in found), on_disk=True)
     used = columns if columns.prompt or any(one["answered"] for one in found) else columns._replace(answer="")
     if unused := [name for name in table.names if name not in used and not table.is_index(name)]:
         request.note(

@@ -27,6 +27,8 @@ LONGEST, TIMES = 1 << 16, 4
 ITEM = 16  # characters that make a step, and that an item of a list counts as
 LONGEST_TEMPLATE = 1 << 17  # characters; the longest of published models have 20,000
 BITS = 1 << 12  # of a whole number
+OF_DICT = frozenset(dir(dict))
+LIST_ITERATOR = type(iter(list[Any]()))
 
 FREE = {"length", "count", "first", "last", "default", "d"}
 """Filters that do not read all of a value."""
@@ -86,6 +88,7 @@ class Template:
             }
             _insert_counting(tree, nodes)
             self._compiled = environment.from_string(tree.set_environment(environment))
+        self._compiled.globals = dict(self._compiled.globals)  # a ChainMap is slow to copy, for each rendering
 
     def render(self, variables: dict[str, Any]) -> Rendered:
         """Return the text for these `variables`. Raise `BadChat` if the template refuses them, or reaches a limit."""
@@ -253,7 +256,7 @@ def _jinja(module: str) -> Any:
 
 def _listed(value: Any) -> Any:
     """Return the items of an iterator as a list, which has a size; any other value as it is."""
-    return list(value) if type(value) is type(iter([])) else value
+    return list(value) if type(value) is LIST_ITERATOR else value
 
 
 def _environment(meter: _Meter, marks: bool) -> Any:
@@ -275,6 +278,11 @@ def _environment(meter: _Meter, marks: bool) -> Any:
 
     class Environment(sandbox.ImmutableSandboxedEnvironment):  # type: ignore[name-defined]
         intercepted_binops = frozenset(("+", "-", "*", "**", "%"))
+
+        def getattr(self, value: Any, name: str) -> Any:
+            if type(value) is dict and name in value and name not in OF_DICT:  # the same as Jinja's, but quicker
+                return value[name]
+            return super().getattr(value, name)
 
         def call_binop(self, context: Any, operator: str, left: Any, right: Any) -> Any:
             if operator == "+" and type(left) is str:
@@ -299,6 +307,8 @@ def _environment(meter: _Meter, marks: bool) -> Any:
 
         @wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
+            if name == "trim" and len(args) == 1 and not kwargs:  # the most common one, which only shortens
+                return function(meter.counted(args[0]))
             subject = _listed(args[first])
             if name not in IN_C and isinstance(subject, Sized):
                 meter.spend(len(subject))

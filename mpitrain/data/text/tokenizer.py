@@ -106,6 +106,7 @@ class ModelTokenizer(Tokenizer):
     Attributes:
         named: the special tokens that the settings name, by names such as "eos_token".
         special: those of `USUAL`: the named one, or else a usual one if the settings say nothing.
+        unknown: the id of text that the vocabulary lacks; None if there is none.
         added_ids: the text of each token that is never split, by its id.
     """
 
@@ -126,6 +127,8 @@ class ModelTokenizer(Tokenizer):
             and (found := [one for one in (given.get(name), *usual) if one and self._id(one) is not None])
         }
         content = json.loads(definition)
+        unknown = content["model"].get("unk_token")
+        self.unknown = self._id(unknown) if unknown else content["model"].get("unk_id")
         added = content.get("added_tokens") or ()
         marked = [token["content"] for token in added if token.get("special")]
         self.special_texts = tuple(filter(None, dict.fromkeys([*marked, *self.special.values()])))
