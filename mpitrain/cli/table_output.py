@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from mpitrain.data.loading.extras import library
+from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
 from mpitrain.escaping import csv_text, for_terminal
 from mpitrain.files import write_asked
@@ -78,8 +79,8 @@ def _workbook(table: OutputTable, path: Path) -> Iterator[bytes]:
     openpyxl = library("openpyxl", f"--output {path}: xlsx")
     if table.row_count >= SHEET_ROWS or len(table.names) > SHEET_COLUMNS:
         raise UsageError(
-            f"--output {path}: {table.row_count:,} rows of {len(table.names):,} columns, expected at most "
-            f"{SHEET_ROWS - 1:,} of {SHEET_COLUMNS:,} for a workbook; write .csv or .parquet"
+            f"--output {path}: {counted(table.row_count, 'row')} of {counted(len(table.names), 'column')}, expected "
+            f"at most {SHEET_ROWS - 1:,} of {SHEET_COLUMNS:,} for a workbook; write .csv or .parquet"
         )
     book = openpyxl.Workbook(write_only=True)
     sheet = book.create_sheet("predictions")

@@ -5,11 +5,13 @@ wrong with which. A traceback, or more memory than MEMORY, is a bug; the command
 """
 
 import argparse
+import bz2
 import contextlib
 import gzip
 import io
 import json
 import logging
+import lzma
 import os
 import re
 import resource
@@ -53,6 +55,7 @@ from mpitrain.tuning.measured import PlaceTable, as_text, read_tables
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 from own_files import HEADER, plants, write_photos, write_table, write_tokenizer
+from own_files import as_text as as_csv
 
 MEMORY = 1 << 30  # bytes, beside what the program takes before it reads anything
 NUMBERS = (
@@ -167,10 +170,85 @@ def _workbook(path: Path) -> None:
     book.save(path)
 
 
-def _in_pieces(path: Path) -> None:
+def _in_pieces(path: Path, target: str = "species") -> None:
     """Read a small CSV file as a large one is: by pyarrow."""
     with mock.patch.object(lines, "PIECE", 300), mock.patch.object(delimited, "WHOLE", 0):
-        _own(path, target="species")
+        _own(path, target=target)
+
+
+COLUMNS = {name: [record[name] for record in RECORDS] for name in RECORDS[0]}
+JSON_SHAPES = {
+    "a list": RECORDS,
+    "under a key": {"version": 2, "result": {"records": RECORDS}},
+    "lists": COLUMNS,
+    "columns": {name: dict(enumerate(cells)) for name, cells in COLUMNS.items()},
+    "index": {f"plant {number}": record for number, record in enumerate(RECORDS)},
+    "split": {"columns": TABLE[0], "index": list(range(1, len(TABLE))), "data": TABLE[1:]},
+    "values": TABLE,
+}
+
+REPORT = [
+    ["Plants of 2024"],
+    ["day", "price", "mass", "height", "species"],
+    *(
+        [
+            f"{1 + n % 28} March 2024",
+            f"${1000 + 37 * n:,}",
+            f"{n % 7}.5 kg",
+            "unknown" if n == 9 else n % 11,
+            "ab"[n % 2],
+        ]
+        for n in range(30)
+    ),
+]
+COUNTS = [["name", "x", "y", "label"], *([f"n{n % 4}", n * 7 % 30, n % 11, "ab"[n % 2]] for n in range(30))]
+WITH_TOTALS = [
+    *COUNTS[:16],
+    COUNTS[0],
+    *COUNTS[16:],
+    ["Summa", *(sum(row[at] for row in COUNTS[1:]) for at in (1, 2)), ""],
+    [],
+    ["Source: made up"],
+]
+ARFF = "% made up\n@relation a\n@attribute x numeric\n@attribute class {a,b}\n@data\n" + "1.5,a\n?,b\n3,b\n" * 9
+LIBSVM = "+1 1:0.5 3:2 # one\n-1 qid:2 2:1e-3\n" * 15
+
+
+def _text(
+    name: str, text: str, pack: Callable[[bytes], bytes] = bytes, encoding: str = "utf-8", **options: object
+) -> Reader:
+    """The reader of one file with this text."""
+    return _file(name, lambda path: path.write_bytes(pack(text.encode(encoding))), **options)
+
+
+def _parquet_of_many_types(path: Path) -> None:
+    numbers = np.arange(30)
+    columns = {
+        "id": pa.ExtensionArray.from_storage(pa.uuid(), pa.array([bytes([n]) * 16 for n in range(30)], pa.binary(16))),
+        "time": pa.array(numbers.astype(np.int32) % 3).cast(pa.time32("ms")),
+        "half": numbers.astype(np.float16) / 4,
+        "nothing": pa.nulls(30),
+        "lists": [[{"word": "a" * n}] for n in range(30)],
+        "long": ["word " * 40000, "other"] * 15,
+        "label": numbers % 2,
+    }
+    parquet.write_table(pa.table(columns), path, compression="zstd")
+
+
+def _spark(folder: Path) -> None:
+    for name in ("year=1/part-0.csv", "year=2/part-0.csv", "_temporary/0/part-0.csv"):
+        (folder / name).parent.mkdir(parents=True)
+        write_table(folder / name, COUNTS)
+    for name in ("_SUCCESS", "year=2/part-1.csv", "year=2/.part-1.csv.crc"):
+        (folder / name).touch()
+
+
+def _workbook_with_line_ends(path: Path) -> None:
+    book = openpyxl.Workbook()
+    for row in WITH_TOTALS:
+        book.active.append([cell.replace("n", "n\n") if isinstance(cell, str) else cell for cell in row])
+    book.active["XFD1"].font = book.active["A2000"].font = openpyxl.styles.Font(bold=True)
+    book.save(path)
 
 
 def _hdf5(path: Path) -> None:
@@ -430,6 +508,29 @@ READERS = {
         inputs="soil",
         kinds=("texts",),
     ),
+    **{
+        f"json, {shape}": _text("a.json", json.dumps(value, indent=1), target="species")
+        for shape, value in JSON_SHAPES.items()
+    },
+    "json, indented objects": _text(
+        "a.jsonl.gz", "".join(json.dumps(one, indent=1) for one in RECORDS), packed, target="species"
+    ),
+    "csv with totals": _text("a.csv", as_csv(WITH_TOTALS), target="label"),
+    "csv with totals, in pieces": Reader(
+        lambda folder: write_table(folder / "a.csv", WITH_TOTALS),
+        "*",
+        lambda folder: _in_pieces(folder / "a.csv", "label"),
+    ),
+    "csv with units and dates": _text("a.csv", as_csv(REPORT), target="species"),
+    "csv, windows-1252": _text(
+        "a.csv.bz2", as_csv(COUNTS).replace("n1", "„groß“"), bz2.compress, "windows-1252", target="label"
+    ),
+    "csv, xz": _text("a.csv.xz", as_csv(COUNTS), lzma.compress, target="label"),
+    "arff": _text("a.arff", ARFF),
+    "libsvm": _text("a.txt", LIBSVM),
+    "parquet, many types": _file("a.parquet", _parquet_of_many_types, ignore="lists", target="label"),
+    "spark": Reader(_spark, "**/*.csv", partial(_own, target="label")),
+    "xlsx with line ends": _file("a.xlsx", _workbook_with_line_ends, target="label"),
     "movielens": _file(
         "ratings.dat", lambda path: path.write_text("".join(f"{n % 7}::{n % 9}::{n % 5 + 1}::{n}\n" for n in range(60)))
     ),

@@ -117,8 +117,9 @@ def is_utf8(block: bytes) -> bool:
 def _is_western(found: re.Match[bytes]) -> bool:
     """Return whether bytes that are a character in UTF-8 are also usual in windows-1252: a letter, and then marks."""
     letter, marks = found[0][:1].decode(WESTERN), found[0][1:].decode(WESTERN, "replace")
-    before = found.string[max(0, found.start() - 1) : found.start()]
-    if letter == "Â" or (letter.isupper() and before.islower()) or (letter == "Ã" and not before.isupper()):
+    before, after = found.string[max(0, found.start() - 1) : found.start()], found.string[found.end() : found.end() + 1]
+    in_a_word = letter.isupper() and (before.islower() or (after.islower() and not marks.isalpha()))
+    if in_a_word or letter == "Â" or (letter == "Ã" and (marks == "©" or not before.isupper())):
         return False  # as a sign, or a letter with an accent, begins in UTF-8
     return letter in "ß\xd7Ø" or all(mark in AFTER_LETTERS for mark in marks)
 
