@@ -44,6 +44,7 @@ from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.container import joined, leaves
 from mpitrain.nn.lora import A, B
 from mpitrain.nn.notes import notes_on
+from mpitrain.old_rules import rules_of
 from mpitrain.tensor_files import DamagedTensors, map_safetensors, safetensors
 
 ABOUT = {"format": "pt", "written_by": "mpitrain"}
@@ -154,7 +155,7 @@ def _companions(model: Pretrained, schema: Schema | None) -> dict[str, bytes]:
         return files | {PROCESSOR: _json(settings)}
     if schema is None:
         return files
-    if schema.tokenizer and schema.preprocessing is not None and not _describe_tokenizer(files, model, schema):
+    if schema.tokenizer and schema.preprocessing is not None and not _describe_trained_tokenizer(files, model, schema):
         kept = (GENERATION, TEMPLATE, f"{MORE_TEMPLATES}/*")
         files = {name: content for name, content in files.items() if matches(name, kept)} | _plain_tokenizer(schema)
     if schema.kind == "texts" and TOKENIZER in files:  # `predict` cuts texts to this length
@@ -163,8 +164,8 @@ def _companions(model: Pretrained, schema: Schema | None) -> dict[str, bytes]:
     return files
 
 
-def _describe_tokenizer(files: Mapping[str, bytes], model: Pretrained, schema: Schema) -> bool:
-    """Return whether transformers makes the tokenizer of the training of these `files`, beside the model's config.json.
+def _describe_trained_tokenizer(files: Mapping[str, bytes], model: Pretrained, schema: Schema) -> bool:
+    """Return whether transformers, given these `files` and the model's config.json, tokenizes as the training did.
 
     It does not after --tokenizer FILE, nor always for the runs of earlier releases.
     """
@@ -172,14 +173,19 @@ def _describe_tokenizer(files: Mapping[str, bytes], model: Pretrained, schema: S
     has_class = json.loads(decoded(files.get(TOKENIZER_CONFIG, b"{}"))).get("tokenizer_class")
     if model.published.other_tokenizer and not has_class:  # then the model's family gives the class
         return False
-    return (schema.tokenizer, trained.token_types) == (own.tokenizer, own.token_types)
+    same_steps = (schema.tokenizer, trained.token_types) == (own.tokenizer, own.token_types)
+    return same_steps and set(trained.special_tokens) <= set(own.special_tokens)
 
 
 def _plain_tokenizer(schema: Schema) -> dict[str, bytes]:
     """Return the files of a run's tokenizer, for the class that uses tokenizer.json as it is."""
     tokenizer, trained, definition = tokenizer_of(schema), schema.preprocessing, json.loads(schema.tokenizer)
     assert isinstance(tokenizer, ModelTokenizer) and trained is not None
-    settings: dict[str, Any] = {"tokenizer_class": "PreTrainedTokenizerFast", **tokenizer.named, **tokenizer.special}
+    settings: dict[str, Any] = {"tokenizer_class": "PreTrainedTokenizerFast", **tokenizer.named}
+    if not (schema.dialogue and rules_of(schema.edition, by_name=False).tokenizes_as_transformers):
+        settings |= tokenizer.special  # today's chat templates see only the named ones
+    if trained.longest:
+        settings["model_max_length"] = trained.longest
     if trained.tool_template:
         templates = {"default": trained.template, "tool_use": trained.tool_template}
         settings["chat_template"] = [{"name": name, "template": text} for name, text in templates.items()]
