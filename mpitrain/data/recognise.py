@@ -96,7 +96,7 @@ def _of_file(request: Request, path: Path) -> str:
         return "ts"
     if by_ending in ("safetensors", "tokens", "pictures"):  # which may look like text
         return by_ending
-    syntax = syntax_in(path) if request.rules.checks_task else ""
+    syntax = syntax_in(path) if request.rules.checks_task and by_ending != "table" else ""
     if syntax == LIBSVM or (syntax == ARFF and request.options.header is None):
         raise not_prose(request, path, syntax)
     if _is_table(request, text, by_ending == "table" or syntax in (JSON, TABLE)):

@@ -5,7 +5,7 @@ import re
 
 _NUMBER = r"[-+]?(\d+[.,]?\d*|\.\d+)(e[-+]?\d+)?"
 _LIBSVM = re.compile(rf"{_NUMBER}(,\d+)*(\s+qid:\d+)?(\s+\d+:{_NUMBER})*\s*(#.*)?", re.IGNORECASE)
-FEWEST = 3  # lines
+FEWEST, LOOKED_AT = 3, 100  # lines
 
 LIBSVM, ARFF, JSON = "a table in the format of libsvm", "a table in the format ARFF", "JSON"
 NUMBERS, TABLE, BINARY = "numbers, such as the ids of tokens", "a table", "binary data, such as a token file"
@@ -18,18 +18,18 @@ def syntax_of(head: str, whole: bool) -> str:
     """
     lines = head.removeprefix("\ufeff").splitlines()
     lines = [line.strip() for line in (lines if whole or len(lines) < 2 else lines[:-1]) if line.strip()]
-    rows = [line for line in lines if not line.startswith(("#", "%"))]
+    rows = [line for line in lines if not line.startswith(("#", "%"))][:LOOKED_AT]
     if not rows:
         return ""
     if re.match(r"(?i)@relation\s", rows[0]):
         return ARFF
-    if len(rows) >= FEWEST and all(map(_is_json, rows[:50])):
+    if len(rows) >= FEWEST and all(map(_is_json, rows)):
         return JSON
     if re.match(r'\[?\s*\{\s*"[^"\n]*"\s*:', "\n".join(rows[:3])):
         return JSON
     if any(re.search(r"\s\d+:", row) for row in rows) and all(_is_libsvm(row, len(rows) == 1) for row in rows):
         return LIBSVM
-    words = re.findall(r"[^\s,;\[\]]+", " ".join(rows))
+    words = re.findall(r"[^\s,;\[\]]+", " ".join(rows)[:8192])
     if len(words) >= 20 and sum(bool(re.fullmatch(_NUMBER, word, re.IGNORECASE)) for word in words) >= 0.95 * len(
         words
     ):

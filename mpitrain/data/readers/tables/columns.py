@@ -71,7 +71,7 @@ def counted_cells(parts: Iterable[cells.Cells]) -> Counter[str]:
 def profile_of_cells(name: str, parts: Sequence[cells.Cells], rules: Rules) -> Profile:
     """Return the profile of a column with these cells."""
     parsed = [some for some in parts if isinstance(some, np.ndarray) and some.dtype.kind == "f"]
-    if not parsed:
+    if len(parsed) < max(1, len(parts)):
         return profile_of(name, counted_cells(parts), rules)
     values = np.concatenate(parsed)
     return _in_rows(_of_numbers(name, values[np.isfinite(values)], None, rules), len(values), rules)
@@ -89,8 +89,9 @@ def profile_of(name: str, counted: Counter[str], rules: Rules) -> Profile:
     words = sum(max(len(text.split()), len(text) // 12) * counted[text] for text in texts) / counts.sum()
     names = set(map(cells.canonical, texts))
     values = cells.in_order(names) if len(names) <= LISTED and words < 4 else ()
-    measures = [text for text in texts[:LISTED] if MEASURE.fullmatch(text)] if words < 4 else []
-    mostly = 2 * len(measures) > min(len(texts), LISTED)
+    some = texts[:: 1 + len(texts) // 100]
+    measures = [text for text in some if len(text) <= 40 and MEASURE.fullmatch(text)]
+    mostly = 2 * len(measures) > len(some)
     example = (measures if mostly else texts)[0][:60]
     profile = Profile("category", int(counts.sum()), len(names), example=example, words=float(words), values=values)
     return profile._replace(measures=mostly, rows=rows)
@@ -108,19 +109,22 @@ def _of_numbers(name: str, values: np.ndarray, filled: int | None, rules: Rules)
         return Profile()
     filled, values = filled or len(values), np.sort(values)
     values = values[np.concatenate([[True], values[1:] != values[:-1]])]
-    low, high, whole = float(values[0]), float(values[-1]), bool((values == np.rint(values)).all())
-    profile = Profile(filled=filled, distinct=len(values), example=cells.number_text(low), low=low, high=high)
-    if not whole:
-        return profile
-    if rules.judges_whole_columns and low >= 19e6 and len(values) > 2 and _are_packed_dates(values):
-        return Profile("date", filled, len(values), ["ymd"], example=profile.example)
-    few = len(values) <= LISTED and (len(values) <= cells.FEW_CLASSES or 2 * len(values) <= filled)
-    return profile._replace(
-        whole=True,
-        codes=max(-low, high) >= 2**53,
-        classes=cells.are_classes(values.tolist(), filled),
-        counts_rows=_number_rows(name, values, filled, rules),
-        values=[cells.number_text(value) for value in values.tolist()] if few else (),
+    low, high, distinct = float(values[0]), float(values[-1]), len(values)
+    whole = low.is_integer() and high.is_integer() and bool((values == np.rint(values)).all())
+    if whole and rules.judges_whole_columns and low >= 19e6 and distinct > 2 and _are_packed_dates(values):
+        return Profile("date", filled, distinct, ["ymd"], example=cells.number_text(low))
+    classes = whole and cells.are_classes(values.tolist(), filled)
+    return Profile(
+        filled=filled,
+        distinct=distinct,
+        example=cells.number_text(low),
+        whole=whole,
+        codes=whole and max(-low, high) >= 2**53,
+        classes=classes,
+        counts_rows=whole and _number_rows(name, values, filled, rules),
+        low=low,
+        high=high,
+        values=[cells.number_text(value) for value in values.tolist()] if classes and distinct <= LISTED else (),
     )
 
 
@@ -134,7 +138,7 @@ def _number_rows(name: str, values: np.ndarray, filled: int, rules: Rules) -> bo
     """Return whether the different whole `values` of `filled` cells only name their rows."""
     if filled < 2 or len(values) < 0.9 * filled:
         return False
-    dense = len(values) >= 5 and bool(np.mean(np.diff(values) == 1) > 0.99)
+    dense = len(values) >= 5 and bool(np.count_nonzero(values[1:] - values[:-1] == 1) > 0.99 * (len(values) - 1))
     named = NUMBERING_NAME.fullmatch(name) is not None
     if not rules.judges_whole_columns:
         return len(values) == filled and (dense or named)

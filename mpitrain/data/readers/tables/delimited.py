@@ -17,7 +17,7 @@ import numpy as np
 
 from mpitrain.data.loading.extras import install_command
 from mpitrain.data.loading.request import Options, Request
-from mpitrain.data.readers.tables.cells import Cells, Coded, number
+from mpitrain.data.readers.tables.cells import Cells, Coded, number, plain_numbers
 from mpitrain.data.readers.tables.layout import SPACES, STAND_IN, Layout, is_empty, layout_of, reader
 from mpitrain.data.readers.tables.lines import PIECE, Lines
 from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, TableFile, pieces_of, sampled
@@ -37,6 +37,7 @@ WIDE, MOST_JOINED = 1000, 8
 """For each so many columns a piece is joined with one more: each column of a piece costs as much as some 500 cells."""
 
 TOTAL = re.compile(r"(grand |sub)?totals?:?|sum(me)?:?|gesamt:?", re.IGNORECASE)
+DECIMAL_POINT = re.compile(rb"\.(?<=\d\.)(\d\d?(?![\d.])|\d{4})")  # one that cannot stand between thousands
 SEPARATOR_NAMES = {",": "commas", ";": "semicolons", "\t": "tabs", SPACES: "spaces"}
 
 
@@ -58,8 +59,13 @@ class Delimited(TableFile):
         inner = [bound for bound in self.lines.bounds if start < bound < end]
         joined = min(MOST_JOINED, 1 + len(self.layout.names) // WIDE)
         self.bounds = [start, *inner[joined - 1 :: joined], max(start, end)]
+        self._whole: Batch | None = None  # all rows of a small file, once they have been its sample
         self._header = [name_in(name) for name in self.layout.names] if self.layout.has_header else []
-        self._header_numbers = [value for name in self._header if (value := number(name)) is not None]
+        self._header_numbers = [
+            value
+            for name in self._header
+            if name[-1:].isdigit() and not name[0].isalpha() and (value := number(name)) is not None
+        ]
         self._in_header = set(self._header) - {""}
         self.names, self.has_header, self.separator = self.layout.names, self.layout.has_header, self.layout.separator
         self.tasks = min(len(self.bounds) - 1, MOST_TASKS)
@@ -87,10 +93,11 @@ class Delimited(TableFile):
 
     def _last_rows(self, start: int, end: int, layout: Layout) -> int:
         """Return a byte where some rows before the `end` begin; `start` if there is no later one."""
-        first = end - max(TAIL, 256 * len(layout.names))
+        first, at = end - max(TAIL, 32 * len(layout.names)), 0
+        while first > start and (tail := self.lines.read(first, end)).count(b"\n") < 24 and len(tail) < 16 * HEAD:
+            first -= len(tail)
         if first <= start:
             return start
-        tail, at = self.lines.read(first, end), 0
         odd = tail.count(b'"') % 2 if layout.quoted else 0  # the file ends outside of quotes
         for line in tail.splitlines(keepends=True)[:-1]:
             at, odd = at + len(line), odd ^ (line.count(b'"') % 2 if layout.quoted else 0)
@@ -132,7 +139,8 @@ class Delimited(TableFile):
     def sample(self) -> Iterator[Batch]:
         everything, (first, *_, end) = range(len(self.names)), self.bounds
         if end - first <= WHOLE:
-            yield self._parsed(first, self.lines.read(first, end), everything)
+            self._whole = self._whole or self._parsed(first, self.lines.read(first, end), everything)
+            yield self._whole
             return
         tail = self._last_rows(first, end, self.layout)
         bounds = [first, *(bound for bound in self.lines.bounds if first < bound < end), end]
@@ -143,9 +151,12 @@ class Delimited(TableFile):
             content = self.lines.read(start, min(stop, start + nbytes))
             if content.count(b"\n") < 200:  # long rows
                 content = self.lines.read(start, stop)
-            yield self._parsed(start, content, everything, cut=start + len(content) < stop)
+            yield self._parsed(start, content, everything, cut=start + len(content) < stop, sampling=True)
         if self.rules.judges_whole_columns:
-            yield self._parsed(tail, self.lines.read(tail, end), everything)
+            yield self._parsed(tail, self.lines.read(tail, end), everything, sampling=True)
+
+    def forget_sample(self) -> None:
+        self._whole = None
 
     def most_rows(self, task: int) -> int:
         pieces = [self.bounds[piece : piece + 2] for piece in pieces_of(task, len(self.bounds) - 1)]
@@ -153,6 +164,9 @@ class Delimited(TableFile):
         return sum(min(self.lines.count(start, stop), 1 + (stop - start) // shortest) for start, stop in pieces)
 
     def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
+        if self._whole is not None and self.tasks == 1:
+            yield self._whole
+            return
         for piece in pieces_of(task, len(self.bounds) - 1):
             start = self.bounds[piece]
             content = self.lines.read(start, self.bounds[piece + 1])
@@ -244,11 +258,22 @@ class Delimited(TableFile):
     def _line(self, start: int, before: int) -> str:
         return f"{self.word} {self.lines.line_at(start) + before:,}"
 
-    def _parsed(self, start: int, content: bytes, wanted: Collection[int], cut: bool = False) -> Batch:
+    def _parsed(
+        self, start: int, content: bytes, wanted: Collection[int], cut: bool = False, sampling: bool = False
+    ) -> Batch:
         rows, lines, notes = self._rows(start, content, cut)
         columns: Sequence[Sequence[str]] = list(zip(*rows, strict=True)) or [()] * len(self.names)
-        cells = {place: Coded.of(columns[place]) for place in wanted}
+        convert = _numbers_or_text if sampling and self._has_plain_numbers(content) else Coded.of
+        cells = {place: convert(columns[place]) for place in wanted}
         return Batch(len(rows), cells, lambda row: self._line(start, lines[row]), notes)
+
+    def _has_plain_numbers(self, content: bytes) -> bool:
+        """Return whether a table is so wide that its sample should be numbers, and their texts would tell no more."""
+        if len(self.names) < WIDE or not self.rules.judges_whole_columns:
+            return False
+        points = content.count(b".")
+        each_has_one = points >= 0.9 * content.count(self.separator.encode()) and self.separator != ";"
+        return not points or each_has_one or DECIMAL_POINT.search(content) is not None
 
     def _by_arrow(self, start: int, content: bytes, wanted: Mapping[int, Column]) -> Batch | None:
         """Return the batch of a plain piece; None if Python's `csv` might read it otherwise."""
@@ -297,7 +322,7 @@ class Delimited(TableFile):
             return None
         if has_quotes and table.num_rows != content.count(b"\n") + (content[-1:] != b"\n"):
             return None
-        cells = {place: from_arrow(table[str(place)]) for place in wanted}
+        cells = {place: from_arrow(column) for place, column in zip(wanted, table.columns, strict=True)}
         if _has_empty_row(cells.values(), table.num_rows) or self._may_have_header(cells.values()):
             return None
         return Batch(table.num_rows, cells, lambda row: self._line(start, self._rows(start, original)[1][row]))
@@ -310,6 +335,11 @@ class Delimited(TableFile):
             else np.isin(cells, self._header_numbers).any()
             for cells in columns
         )
+
+
+def _numbers_or_text(cells: Sequence[str]) -> Cells:
+    found = plain_numbers(["" if cell == "NA" else cell for cell in cells] if "NA" in cells else cells)
+    return Coded.of(cells) if found is None else found
 
 
 def from_arrow(column: Any) -> Cells:

@@ -61,6 +61,9 @@ class TableFile:
         """Yield all rows of a small file; of a large one, some from its start, middle and end."""
         raise NotImplementedError
 
+    def forget_sample(self) -> None:
+        """Free the memory of a sample that was kept for `batches`."""
+
     def most_rows(self, task: int) -> int:
         """Return how many rows a task has at most, without parsing them."""
         raise NotImplementedError

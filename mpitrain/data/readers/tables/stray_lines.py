@@ -2,7 +2,7 @@
 
 import csv
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from mpitrain.data.readers.tables.cells import canonical, is_missing, number, unit_of
 from mpitrain.data.readers.tables.layout import Layout, is_empty, reader
@@ -27,30 +27,35 @@ class UsualCells:
     """What some rows of a table have in each column: values, or a few texts that repeat."""
 
     def __init__(self, rows: Sequence[Sequence[str]]):
-        columns = [[cell.strip() for cell in column] for column in zip(*(row[:COMPARED] for row in rows), strict=True)]
-        filled = [[cell for cell in column if not is_missing(cell)] for column in columns]
-        self.of_values = [bool(cells) and 5 * sum(map(_is_value, cells)) >= 4 * len(cells) for cells in filled]
-        self.texts = [set(cells) if 2 * len(set(cells)) <= len(cells) else set() for cells in filled]
-        self.fewest = min((sum(bool(cell.strip()) for cell in row) for row in rows), default=0)
+        self.rows, self.width = rows, min(map(len, rows), default=0)
+        self.fewest = min((sum(bool(cell.strip()) for cell in row[:COMPARED]) for row in rows), default=0)
+        self._columns: dict[int, tuple[bool, set[str]]] = {}
 
-    def fit(self, row: Sequence[str]) -> list[bool]:
-        """Return whether each filled cell is like those of its column, for the columns in which that can be told."""
-        return [
-            cell.strip() in texts or (of_values and _is_value(cell))
-            for cell, of_values, texts in zip(row, self.of_values, self.texts, strict=False)
-            if (of_values or texts) and not is_missing(cell)
-        ]
+    def column(self, at: int) -> tuple[bool, set[str]]:
+        """Return whether a column has values, and its texts if they repeat."""
+        if at not in self._columns:
+            cells = [row[at].strip() for row in self.rows if not is_missing(row[at])]
+            of_values = bool(cells) and 5 * sum(map(_is_value, cells[-10:])) >= 4 * len(cells[-10:])
+            self._columns[at] = of_values, set(cells) if 2 * len(set(cells)) <= len(cells) else set()
+        return self._columns[at]
+
+    def _filled(self, row: Sequence[str]) -> Iterator[tuple[str, bool, set[str]]]:
+        cells = enumerate(row[: min(self.width, COMPARED)])
+        return ((cell.strip(), *self.column(at)) for at, cell in cells if not is_missing(cell))
+
+    def fit(self, row: Sequence[str]) -> Iterator[bool]:
+        """Yield whether each filled cell is like those of its column, for the columns in which that can be told."""
+        for cell, of_values, texts in self._filled(row):
+            if of_values or texts:
+                yield cell in texts or (of_values and _is_value(cell))
 
     def is_note(self, row: Sequence[str], width: int) -> bool:
         """Return whether a row below the table has words, and nothing of what its rows have."""
-        filled, fit = [cell for cell in row if not is_missing(cell)], self.fit(row)
-        if any(fit) or all(map(_is_value, filled)):
+        if any(self.fit(row)) or all(is_missing(cell) or _is_value(cell) for cell in row):
             return False
-        among_values = any(
-            of_values and not is_missing(cell) for cell, of_values in zip(row, self.of_values, strict=False)
-        )
-        sparse = 2 * len(filled) <= width and len(filled) < self.fewest and (width > 2 or bool(fit))
-        return len(row) != width or among_values or sparse
+        written = sum(bool(cell.strip()) for cell in row)
+        sparse = 2 * written <= width and written < self.fewest and (width > 2 or bool(list(self.fit(row))))
+        return len(row) != width or sparse or any(of_values for _, of_values, _ in self._filled(row))
 
 
 def notes_below(lines: Sequence[str], layout: Layout) -> int:
@@ -80,6 +85,6 @@ def swallowed_rows(row: Sequence[str], lines: Sequence[str], layout: Layout, usu
     """
     own = [[cell.lstrip(" ") for cell in line.rstrip("\r\n").split(layout.separator)] for line in lines]
     filled = [cells for cells in own if not is_empty(cells)]
-    fits = [usual.fit(cells) for cells in filled if len(cells) == len(row)]
+    fits = [list(usual.fit(cells)) for cells in filled if len(cells) == len(row)]
     like_rows = sum(all(fit) and (bool(fit) or layout.separator == "\t") for fit in fits)
     return own if len(row) > 1 and like_rows >= max(2, 0.8 * len(filled)) else []

@@ -145,7 +145,9 @@ class Table:
         notes: list[str] = []
 
         def look(source: TableFile, sums: Any = None) -> Finding:
-            return self._find(source, list(source.sample()), self.profiles, sums)
+            sample = list(source.sample())
+            source.forget_sample()
+            return self._find(source, sample, self.profiles, sums)
 
         for at, found in enumerate(request.team.map("looking for totals", look, [file for file, _ in self.files])):
             (source, held), finding = self.files[at], Finding(*found)

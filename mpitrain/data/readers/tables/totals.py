@@ -11,6 +11,7 @@ import math
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
@@ -64,11 +65,9 @@ def sums_of(numbers: np.ndarray) -> np.ndarray:
 
 def _rounding(numbers: np.ndarray) -> np.ndarray:
     """Return half a unit of each number's last decimal."""
-    half = np.abs(numbers) * 1e-7  # as in a float32
-    for decimals in range(7, -1, -1):
-        exact = np.abs(np.round(numbers, decimals) - numbers) <= np.abs(numbers) * 1e-14
-        half = np.where(exact, np.maximum(0.5001 * 10.0**-decimals, np.abs(numbers) * 1e-7), half)
-    return half
+    size, scaled = np.abs(numbers), np.abs(numbers)[..., np.newaxis] * 10.0 ** np.arange(8)
+    decimals = np.count_nonzero(np.abs(scaled - np.rint(scaled)) > scaled * 1e-14, axis=-1)
+    return np.asarray(np.maximum(0.5001 * 10.0**-decimals * (decimals < 8), size * 1e-7))  # the last as in a float32
 
 
 class Ordinary:
@@ -77,11 +76,16 @@ class Ordinary:
     def __init__(self, sheet: Sheet):
         self.numbers, self.count = sheet.numbers, len(sheet.numbers)
         self.low, self.high = (one.reduce(sheet.numbers, initial=np.nan) for one in (np.fmin, np.fmax))
-        self.rounding = np.fmin.reduce(_rounding(sheet.numbers[:50]), initial=0.5)
-        self.labels = [np.bincount(codes, minlength=len(values)) for codes, values in sheet.labels]
+        self.rounding = np.fmin.reduce(_rounding(sheet.numbers[:20]), initial=0.5)
+        self._labels = sheet.labels
 
-    def match(self, row: np.ndarray, sums: np.ndarray) -> Match:
-        """Return how well the numbers of a row follow from the `sums_of` other rows."""
+    @cached_property
+    def labels(self) -> list[np.ndarray]:
+        """How often each label occurs, for each column."""
+        return [np.bincount(codes, minlength=len(values)) for codes, values in self._labels]
+
+    def match(self, row: np.ndarray, sums: np.ndarray, group: np.ndarray | None = None) -> Match:
+        """Return how well the numbers of a row follow from the `sums_of` other rows: of all, or of a `group`."""
         total, count = sums
         own = _rounding(row)
         summed = np.minimum(self.rounding * np.sqrt(count), 2e-3 * np.abs(total))  # the cells may be rounded, too
@@ -89,6 +93,8 @@ class Ordinary:
         is_mean = (np.abs(row - total / np.maximum(count, 1)) <= own + summed / np.maximum(count, 1)) & (count > 0)
         within = own + np.where(is_sum, summed, 0)
         near = (np.abs(self.numbers - row) <= within).sum(axis=0) / max(1, self.count)
+        if group is not None and len(group):  # such as a year, which the whole group has
+            near = np.maximum(near, (np.abs(group - row) <= within).mean(axis=0))
         span = np.fmax(np.fmax(self.high, row) - np.fmin(self.low, row), within)
         outside = (row > self.high) | (row < self.low)
         chance = np.maximum(near, 2 * within / np.maximum(span, 1e-300) / np.where(outside, 1 + self.count, 1))
@@ -168,11 +174,11 @@ def _below_their_rows(sheet: Sheet) -> list[int]:
         ordinary, found, logarithm, start = Ordinary(sheet.rows(others[:2000])), [], 0.0, 0
         for tried, row in enumerate(marked.tolist(), 1):
             group = numbers[start:row] if start < row else numbers[others]  # the total of all
-            chance = ordinary.match(numbers[row], sums_of(group)).chance
+            chance = ordinary.match(numbers[row], sums_of(group), group).chance
             if chance < 1:
                 found.append(row)
                 logarithm += math.log(max(chance, 1e-300))
-            elif tried > 3 and 2 * len(found) < tried:
+            elif 2 * len(found) < tried:
                 break
             start = row + 1
         if len(found) >= 0.7 * len(marked) and logarithm < math.log(CERTAIN_INSIDE):
@@ -186,12 +192,18 @@ def _candidates(sheet: Sheet) -> Iterator[np.ndarray]:
     there = ~np.isnan(numbers)
     values = np.where(there, numbers, 0)
     total, count = np.cumsum(values, axis=0) - values, np.cumsum(there, axis=0) - there
-    near = [np.abs(values - one) <= 0.5 + 2e-3 * np.abs(one) for one in (total, total / np.maximum(count, 1))]
-    hits = (there & (count > 1) & (near[0] | near[1])).sum(axis=1)
-    firsts = np.flatnonzero((2 * hits >= there.sum(axis=1)) & (hits > 0))
-    for codes, texts in sheet.labels:
-        first_places = np.unique(codes, return_index=True)[1]
-        starts = np.intersect1d(firsts, first_places)[:20].tolist()
+    mean = total / np.maximum(count, 1)
+    sums = (np.abs(values - total) <= 0.5 + 2e-3 * np.abs(total)) & (values != 0)
+    near = there & (count > 1) & (sums | (np.abs(values - mean) <= 0.5 + 2e-3 * np.abs(mean)))
+    firsts = np.flatnonzero((2 * near.sum(axis=1) >= there.sum(axis=1)) & near.any(axis=1))[:2000]
+    exact = np.abs(values[firsts] - mean[firsts]) <= _rounding(values[firsts]) + 2e-3 * np.abs(mean[firsts])
+    varied = (np.fmax.accumulate(numbers) > np.fmin.accumulate(numbers))[firsts]
+    hits = near[firsts] & (sums[firsts] | exact)
+    firsts = firsts[(2 * hits.sum(axis=1) >= there[firsts].sum(axis=1)) & (hits & varied).any(axis=1)]
+    for codes, texts in sheet.labels if len(firsts) else ():
+        first_places = np.full(len(texts), len(codes))
+        np.minimum.at(first_places, codes, np.arange(len(codes)))
+        starts = firsts[first_places[codes[firsts]] == firsts][:8].tolist()
         if not starts:
             continue
         sharing = defaultdict(list)
