@@ -19,7 +19,7 @@ from refusals import refused
 from mpitrain.data import load
 from mpitrain.data.readers.tables import lines
 from mpitrain.data.readers.tables.json_values import JsonValues
-from mpitrain.data.readers.tables.parquet_pages import largest_page
+from mpitrain.data.readers.tables.parquet_pages import page_sizes
 
 ROWS = [[None if cell == "" else cell for cell in row] for row in plants(40)]
 RECORDS = [dict(zip(HEADER, row, strict=True)) for row in ROWS]
@@ -175,12 +175,12 @@ def test_parquet_with_columns_of_any_type(tmp_path):
 
 
 @pytest.mark.parametrize("version", ["1.0", "2.0"])
-def test_the_largest_page(version, tmp_path):
+def test_the_sizes_of_pages(version, tmp_path):
     """A plain page has the bytes of its texts, and four for the length of each."""
     table = pa.table({"text": ["a"] * 3 + ["b" * 5000]}, pa.schema([pa.field("text", pa.string(), nullable=False)]))
     options = {"use_dictionary": False, "data_page_size": 1, "write_batch_size": 1, "data_page_version": version}
     parquet.write_table(table, path := tmp_path / "a.parquet", **options)
-    assert largest_page(path, parquet.read_metadata(path).row_group(0).column(0)) == 5004
+    assert list(page_sizes(path, parquet.read_metadata(path).row_group(0).column(0))) == [5, 5, 5, 5004]
 
 
 @pytest.mark.parametrize("ending", ["snappy.parquet", "csv", "csv.gz", "jsonl"])

@@ -15,7 +15,7 @@ from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.cells import Cells, Coded, canonical
 from mpitrain.data.readers.tables.delimited import from_arrow
-from mpitrain.data.readers.tables.parquet_pages import largest_page
+from mpitrain.data.readers.tables.parquet_pages import page_sizes
 from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, Record, TableFile, pieces_of, sampled
 from mpitrain.data.samples.schema import Column
 from mpitrain.files import parsing
@@ -111,25 +111,27 @@ class Parquet(TableFile):
         in_lists = 2 * CELL * sum(max(0, chunk.num_values - rows) for chunk in chunks)
         budget.check(nbytes + in_lists)
         if not budget.has_room(COPIES * nbytes):
-            budget.check(COPIES * sum(largest_page(self.path, chunk) for chunk in texts))
+            budget.check(COPIES * sum(max(page_sizes(self.path, chunk), default=0) for chunk in texts))
         row_bytes = (nbytes + in_lists) / rows
-        for chunk in texts:  # a dictionary stores a text once, and each row may have the longest
-            if chunk.has_dictionary_page and chunk.total_uncompressed_size * min(rows, most_rows) > BYTES_AT_ONCE // 8:
-                row_bytes += self._longest_entry(group, chunk) * chunk.num_values / rows
         budget.check(PARSED_BYTE * row_bytes, "a row")
+        for chunk in texts:  # a dictionary stores a text once, and each row may have the longest
+            dictionary = next(page_sizes(self.path, chunk), 0) if chunk.has_dictionary_page else 0
+            if dictionary * min(rows, most_rows) > BYTES_AT_ONCE // 8:
+                longest = self._longest_entry(group, chunk) or dictionary
+                row_bytes += longest * chunk.num_values / rows
+                budget.check(max(PARSED_BYTE * longest, COPIES * row_bytes), "a row")
         return max(1, min(most_rows, int(BYTES_AT_ONCE / max(1, row_bytes))))
 
     def _longest_entry(self, group: int, chunk: Any) -> int:
-        """Return the bytes of the longest text in the dictionary of a stored column."""
+        """Return the bytes of the longest text in the dictionary of a stored column; 0 if pyarrow does not show it."""
         with self._open(read_dictionary=[chunk.path_in_schema]) as file:
             leaf = file.reader.column_name_idx(chunk.path_in_schema)
             batch = next(file.reader.iter_batches(1, [group], [leaf], use_threads=False), None)
-            width = self.metadata.schema.column(leaf).length
         array = batch.column(0) if batch is not None else None
         while array is not None and self.arrow.types.is_nested(array.type):
             array = array.field(0) if self.arrow.types.is_struct(array.type) else array.values
         if array is None or not self.arrow.types.is_dictionary(array.type) or not len(array.dictionary):
-            return int(max(0, width))
+            return int(self.metadata.schema.column(leaf).length)
         entries = array.dictionary.cast(self.arrow.large_binary())
         return int(np.diff(np.frombuffer(entries.buffers()[1], np.int64, len(entries) + 1)).max())
 

@@ -4,6 +4,7 @@ A page begins with a struct in Thrift's compact protocol, whose fields 2 and 3 a
 Formats: PageHeader in Apache Parquet's parquet.thrift, and thrift-compact-protocol.md of Apache Thrift.
 """
 
+from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any
 
@@ -11,19 +12,20 @@ TRUE, FALSE, I16, I32, I64, BINARY, STRUCT = 1, 2, 4, 5, 6, 8, 12
 """The types of fields that the header of a page has."""
 
 
-def largest_page(path: Path, chunk: Any) -> int:
-    """Return the unpacked bytes of the largest page of a column in a group of rows. `ValueError` if one is broken."""
+def page_sizes(path: Path, chunk: Any) -> Iterator[int]:
+    """Yield the unpacked bytes of each page of a column in a group of rows, its dictionary first.
+
+    Raise `ValueError` or `EOFError` for a broken one.
+    """
     start = chunk.dictionary_page_offset or chunk.data_page_offset
-    largest = 0
     with path.open("rb") as file:
         file.seek(start)
         while file.tell() < start + chunk.total_compressed_size:
             header = _struct(file)
             if min(header.get(2, -1), header.get(3, -1)) < 0:
                 raise ValueError("a page has no size")
-            largest = max(largest, header[2])
+            yield header[2]
             file.seek(header[3], 1)
-    return largest
 
 
 def _struct(file: IO[bytes]) -> dict[int, int]:
