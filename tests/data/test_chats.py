@@ -367,6 +367,7 @@ def test_a_chat_without_its_last_answer_gets_the_chosen_one(read):
     ("template", "record", "note"),
     [
         (CHATML, answered(score=3), 'with the key "score" in a message, which is not understood and has no effect'),
+        (CHATML, {"messages": chat(None, "A")}, "with an empty message of the user"),
         (CHATML, answered(weight=0.5), "with a weight other than 0 or 1 in a message, which counts as 1"),
         (CHATML, answered(tool_calls=[CALL]), "with calls of tools, which the model's chat template leaves out"),
         (

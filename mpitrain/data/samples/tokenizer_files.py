@@ -225,7 +225,7 @@ class TokenizerFiles:
         def by_name(value: Any) -> dict[str, str]:
             if isinstance(value, list):
                 value = {str(one.get("name")): one.get("template") for one in value if isinstance(one, dict)}
-            named = value if isinstance(value, dict) else {"default": value}
+            named: Any = value if isinstance(value, dict) else {"default": value}
             return {name: text for name, text in named.items() if isinstance(text, str)}
 
         expected = 'a template, or a list with one of the name "default"'

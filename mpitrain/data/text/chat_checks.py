@@ -38,6 +38,8 @@ def checked(chat: Chat, template: ChatTemplate | None, remark: Remark) -> Chat:
         if template and message["role"] in ("system", "tool") and not template.shows_role(message["role"]):
             remark(f"with a message of the role {message['role']}, which the model's chat template leaves out")
         said = message["content"].strip() or message.get("tool_calls") or any(map(message.get, REASONING))
+        if not said and message["role"] == "user":
+            remark("with an empty message of the user")
         answers += [place] if learnt and said else []
         messages.append(message)
     tools = _tools(chat.tools)

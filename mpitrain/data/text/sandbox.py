@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from mpitrain.budget import MAX_MIB, ROOM, allowed_bytes
 from mpitrain.data.loading.extras import library
+from mpitrain.data.wording import counted
 from mpitrain.errors import UsageError
 from mpitrain.files import parsing
 
@@ -102,9 +103,10 @@ class Template:
                 length += len(part)
             meter.check(length)
         except _Exhausted as limit:
+            messages = counted(len(variables["messages"]), "message")
             raise UsageError(
-                f"the model's chat template {limit} for a chat of {len(variables['messages']):,} messages, expected "
-                f"less; if it is the right template, raise {MAX_MIB}"
+                f"the model's chat template {limit} for a chat of {messages}, expected less; if it is the right "
+                f"template, raise {MAX_MIB}"
             ) from None
         except Exception as fault:  # a template can raise anything
             why = " ".join(str(fault)[:200].split()) or type(fault).__name__
@@ -340,7 +342,7 @@ def _insert_counting(node: Any, nodes: Any) -> int:
     def through(method: str, value: Any) -> Any:
         return nodes.Filter(value, f"meter {method}", [], [], None, None, lineno=node.lineno)
 
-    def counted(value: Any, method: str = "counted") -> Any:
+    def metered(value: Any, method: str = "counted") -> Any:
         if isinstance(value, nodes.Const | nodes.TemplateData | nodes.Slice):
             return value
         return through(method, value)
@@ -349,7 +351,7 @@ def _insert_counting(node: Any, nodes: Any) -> int:
         if isinstance(child, nodes.Getitem) and isinstance(child.arg, nodes.Slice):
             return through("copied", child)
         is_literal = isinstance(child, nodes.List | nodes.Dict | nodes.Tuple) and getattr(child, "ctx", "") != "store"
-        return counted(child) if is_literal and child.items else child
+        return metered(child) if is_literal and child.items else child
 
     steps = 1 + sum(_insert_counting(child, nodes) for child in node.iter_child_nodes())
     if isinstance(node, nodes.Const | nodes.TemplateData):
@@ -357,14 +359,14 @@ def _insert_counting(node: Any, nodes: Any) -> int:
     for name, value in node.iter_fields():
         setattr(node, name, [*map(changed, value)] if isinstance(value, list) else changed(value))
     if isinstance(node, nodes.Output | nodes.Concat):
-        node.nodes = [*map(counted, node.nodes)]
+        node.nodes = [*map(metered, node.nodes)]
     elif isinstance(node, nodes.Getitem):
-        node.arg = counted(node.arg)
+        node.arg = metered(node.arg)
     elif isinstance(node, nodes.Compare):
         if not (node.ops[0].op in ("eq", "ne") and isinstance(node.ops[0].expr, nodes.Const)):
-            node.expr = counted(node.expr)
+            node.expr = metered(node.expr)
         for operand in node.ops:
-            operand.expr = counted(operand.expr, "searched" if operand.op in ("in", "notin") else "counted")
+            operand.expr = metered(operand.expr, "searched" if operand.op in ("in", "notin") else "counted")
     elif isinstance(node, nodes.For | nodes.Macro | nodes.CallBlock | nodes.Block):
         spend = partial(through, "spend", nodes.Const(steps))
         if getattr(node, "test", None) is not None:
