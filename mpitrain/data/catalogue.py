@@ -115,6 +115,7 @@ def load(
     sequence: int | None = None,
     stride: int | None = None,
     schema: Schema | None = None,
+    edition: int = EDITION,
     old_rules: bool = False,
     **options: Any,
 ) -> DescribedSamples:
@@ -126,7 +127,8 @@ def load(
         sequence: Bytes or tokens in a sample of text (default: 128), or the length of sounds.
         stride: Bytes or tokens between the beginnings of two samples of text to train on. Default: `sequence`.
         schema: The `schema` of other samples. These are read alike, and all of them count as held out.
-        old_rules: Read the data of a name as 0.2.0 did, also where that was wrong.
+        edition: Of the rules for reading: 2 reads as 0.3.0 did, and 1 as 0.2.0 did, also where that was wrong.
+        old_rules: The same as `edition=1`.
         **options: The command line's options for data, such as `target`, `ignore`, `image_size` or `tokenizer`.
             With `preprocessing`, from `preprocessing_of`, the data are read as a published model expects them.
 
@@ -142,9 +144,11 @@ def load(
         if one.default == () and (value := options.get(one.name, ())) != ():
             several = isinstance(value, Sequence) and not isinstance(value, str)
             options[one.name] = () if value is None else tuple(value) if several else (value,)
+    if edition not in range(1, EDITION + 1):
+        raise UsageError(f"edition={edition!r}: expected 1 to {EDITION}; omit it for today's rules")
     given = Options(sequence=sequence, stride=stride, **options)
     purpose: Purpose = "train" if schema is None else "score"
-    samples = read(name, path, given, schema=schema, purpose=purpose, edition=1 if old_rules else EDITION)
+    samples = read(name, path, given, schema=schema, purpose=purpose, edition=1 if old_rules else edition)
     if schema is None and not old_rules:
         _AS_RELEASED[samples] = partial(read, name, path, given)
     for note in notes_of(samples):
@@ -156,9 +160,15 @@ _AS_RELEASED = WeakKeyDictionary[object, Callable[..., DescribedSamples]]()
 
 
 def as_released(samples: object, edition: int) -> DescribedSamples | None:
-    """Return samples that `load` has read, read again by the rules of an earlier `edition`. None for others."""
+    """Return samples that `load` has read, read again by the rules of an earlier `edition`.
+
+    Return None for other samples, and if those rules refuse the data.
+    """
     again = next((again for loaded, again in list(_AS_RELEASED.items()) if loaded is samples), None)
-    return None if again is None else again(edition=edition)
+    try:
+        return None if again is None else again(edition=edition)
+    except UsageError:
+        return None
 
 
 def notes_of(samples: object) -> tuple[str, ...]:

@@ -143,6 +143,8 @@ def _of_folder(request: Request) -> str:
     names = list(islice(walk(path), LOOKED_AT))
     if not names:
         raise UsageError(f"{path}: no files, expected data")
+    if request.rules.skips_spark_files and any(name.rpartition("/")[2].startswith("part-") for name in names):
+        names = [name for name in names if not name.rpartition("/")[2].startswith("_")]  # such as _SUCCESS
     data = [
         name for name in names if not re.match(r"(?i)readme|licen[cs]e|meta\.pkl|dataset_info", name.rpartition("/")[2])
     ]

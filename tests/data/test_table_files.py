@@ -183,14 +183,14 @@ def test_the_sizes_of_pages(version, tmp_path):
     assert list(page_sizes(path, parquet.read_metadata(path).row_group(0).column(0))) == [5, 5, 5, 5004]
 
 
-@pytest.mark.parametrize("ending", ["snappy.parquet", "csv", "csv.gz", "jsonl"])
+@pytest.mark.parametrize("ending", ["snappy.parquet", "csv", "csv.gz", "jsonl", "json"])
 def test_a_folder_of_spark(ending, tmp_path, expected):
     folder = tmp_path / "plants"
     (folder / "_temporary/0").mkdir(parents=True)
     parts = {"part-0": FRAME[:0], "part-1": FRAME[:25], "part-3": FRAME[25:], "_temporary/0/part-1": FRAME[:25]}
     for name, frame in parts.items():
         path = folder / f"{name}-c000.{ending}"
-        if ending == "jsonl":
+        if "json" in ending:
             frame.to_json(path, orient="records", lines=True)
         else:
             (frame.to_csv if "csv" in ending else frame.to_parquet)(path, index=False)
@@ -200,6 +200,8 @@ def test_a_folder_of_spark(ending, tmp_path, expected):
     assert samples(folder) == expected
     skipped = f"that Spark skips for a _ in front: _temporary/0/part-1-c000.{ending}"
     assert f"1 file passed over {skipped}" in load(folder, target="species").report.notes
+    for name in ("_SUCCESS", "_committed_7"):  # which counted as texts
+        (folder / name).unlink()
     old = load(folder, target="species", old_rules=True)
     assert old.count + old.test_count == 65 and f"1 file read {skipped}" in old.report.notes
 

@@ -51,6 +51,8 @@ RECIPES = {
     "numbers": Recipe(2, 13, f"--hidden 8 --data arrays --data-dir inputs/numbers.npz --batch 10 --lr 0.01 {SHORT}"),
     "table": Recipe(2, 13, f"--hidden 8 --data inputs/plants.csv --target species --global-batch 10 {SHORT}"),
     "prices": Recipe(3, 13, f"--hidden 8 --data inputs/plants.csv --target height --global-batch 10 {SHORT}"),
+    "harvest": Recipe(2, 13, f"--hidden 8 --data inputs/harvest.csv --target harvest --global-batch 10 {SHORT}"),
+    "fit_harvest": Recipe(2, 13, "inputs/harvest.py"),
     "frozen": Recipe(2, 10, f"{MLP} --freeze fc1 fc2.bias --eval-every 5 --patience 9"),
     "published": Recipe(2, 4, "--model tiny/llama --data inputs/chats.jsonl --lora 2 --save-every 4 --lr 0.01"),
     "reproducible": Recipe(3, 13, f"{TINY} --reproducible --reproducible-parts 4 --clip 1"),

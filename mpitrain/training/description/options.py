@@ -128,7 +128,9 @@ class FileOptions:
         "Whether the day (dmy) or the month (mdy) comes first in dates such as 01/02/2024.",
         choices=("dmy", "mdy"),
     )
-    sheet: str | None = option(FILES, None, "Sheet of an xlsx file.", UTF8)
+    sheet: str | None = option(
+        FILES, None, "Sheet of an xlsx file, or the key of a JSON file that holds the table.", UTF8
+    )
 
     def for_reader(self, **more: Any) -> request.Options:
         """Return the options that are given here, and `more`, as a reader takes them."""

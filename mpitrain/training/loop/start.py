@@ -147,12 +147,25 @@ def _keep_released_split(trainer: Trainer, saved: Checkpoint) -> None:
     world, today = trainer.world, trainer.samples
     schema = agreed(world, lambda: read_schema(saved))
     edition = 1 if schema is None else schema.edition
-    if edition < EDITION and _data_differ(trainer, saved.origin):
-        samples = agreed(world, lambda: as_released(today, edition))
-        if samples is not None:
-            trainer.use(samples)
-            if _data_differ(trainer, saved.origin):
-                trainer.use(today)
+    if edition == EDITION or not _data_differ(trainer, saved.origin):
+        return
+    samples = agreed(world, lambda: as_released(today, edition))
+    if samples is None:
+        return
+    trainer.use(samples)
+    if _data_differ(trainer, saved.origin):
+        trainer.use(today)
+    elif _sizes_for_network(samples) != _sizes_for_network(today):
+        raise UsageError(  # the program has built its network for today's
+            f"{saved.path}: its data were read by earlier rules, which give other inputs or classes than today's; to "
+            f"continue this run, call load(..., edition={edition})",
+            agreed=True,
+        )
+
+
+def _sizes_for_network(samples: Any) -> tuple[Any, ...]:
+    """Return the sizes of samples on which any network depends. A length need not be among them."""
+    return samples.classes, samples.shape[-1:] if samples.kind not in ("text", "texts") else ()
 
 
 def _keep_scaling(trainer: Trainer, saved: Checkpoint) -> None:

@@ -8,8 +8,10 @@
     6    the same, with the files of a published model in pretrained/, and its preprocessing in the schema
     7    the same, with the instruction set of a reproducible run in the manifest, and with experts
     8    the same, with the description of the run in the manifest, in the place of a text
+    9    the same, with the edition of the rules that read the data, and more of a tokenizer's settings, in the schema
 
 Migrations work in memory: to open a run never changes its files. Each format has stored samples in tests/released/.
+`mpitrain/old_rules.py` has the rules by which the runs of earlier formats read their data.
 """
 
 import math
@@ -32,7 +34,7 @@ from mpitrain.training.description.options import RECIPE_OPTIONS, unused_options
 
 Manifest = dict[str, Any]
 
-FORMAT = 8
+FORMAT = 9
 """The format that this version writes, and the newest that it reads."""
 
 UNNUMBERED = 2
@@ -80,6 +82,11 @@ def _add_description(manifest: Manifest) -> Manifest:
     return rest | {"description": {"caller": "program", "text": text}, "data": checksum}
 
 
+def _add_edition(manifest: Manifest) -> Manifest:
+    """Change only the number: `Schema.from_json` knows the edition of a schema that names none."""
+    return manifest | {"format": 9}
+
+
 def migrate_epoch(sums: np.ndarray, predictions: int) -> np.ndarray:
     """Return an epoch's sums as format 5 has them. Before, the losses were weighted by samples, not by targets."""
     if sums.shape != (4,):
@@ -95,6 +102,7 @@ MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     5: _add_published,
     6: _add_instruction_set,
     7: _add_description,
+    8: _add_edition,
 }
 """For each older format, the function that turns its manifest into one of the next format."""
 

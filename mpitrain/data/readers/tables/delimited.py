@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.budget import COLUMN, check_room
 from mpitrain.data.loading.extras import install_command
 from mpitrain.data.loading.request import Options, Request
 from mpitrain.data.readers.tables.cells import Cells, Coded, number, plain_numbers
@@ -53,6 +54,7 @@ class Delimited(TableFile):
         self.word = "line" if file is None else "row"
         self.layout, start, self.total = request.once(lambda: self._find_table(request, known, file is not None))
         self.layout = Layout(*self.layout)
+        check_room(path, COLUMN * len(self.layout.names))
         if not self.layout.quoted and len(self.lines.bounds) > 2:
             self.lines = Lines(request, path, self.lines.file, quoted=False)
         end = self.lines.bounds[-1] - self.total
