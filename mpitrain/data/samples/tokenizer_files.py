@@ -180,7 +180,7 @@ class TokenizerFiles:
             return ""
         content = self._file.content
         with self._faults():
-            steps = {"added_tokens": self._added} | (self._class.steps(self) if self._class else {})
+            steps: Steps = {"added_tokens": self._added} | (self._class.steps(self) if self._class else {})
             if "model" in steps:
                 model = content["model"]
                 same = all((model.get(name) or None) == (value or None) for name, value in steps["model"].items())
@@ -225,8 +225,8 @@ class TokenizerFiles:
         def by_name(value: Any) -> dict[str, str]:
             if isinstance(value, list):
                 value = {str(one.get("name")): one.get("template") for one in value if isinstance(one, dict)}
-            named: Any = value if isinstance(value, dict) else {"default": value}
-            return {name: text for name, text in named.items() if isinstance(text, str)}
+            pairs = value.items() if isinstance(value, dict) else [("default", value)]
+            return {name: text for name, text in pairs if isinstance(text, str)}
 
         expected = 'a template, or a list with one of the name "default"'
         found = by_name(self.config.get("chat_template", "", lambda value: "default" in by_name(value), expected))

@@ -198,8 +198,8 @@ class _Meter:
 
     def counted(self, value: Any) -> Any:
         """Count the reading of a value, and return it."""
-        if type(value) is str and len(value) <= self._longest and len(value) <= self._left:  # most are; this is quick
-            self._left -= len(value) // ITEM
+        if type(value) is str and (size := len(value)) <= self._longest and size <= self._left:  # most are; it is quick
+            self._left -= size // ITEM
         elif not (type(value) is range or (type(value) is int and value.bit_length() < 64)):
             self.size(value)
         return value
@@ -309,8 +309,8 @@ def _environment(meter: _Meter, marks: bool) -> Any:
 
         @wraps(function)
         def call(*args: Any, **kwargs: Any) -> Any:
-            if name == "trim" and len(args) == 1 and not kwargs:  # the most common one, which only shortens
-                return function(meter.counted(args[0]))
+            if name == "trim" and len(args) == 1 and not kwargs and type(args[0]) is str:  # the most common one
+                return meter.counted(args[0]).strip()
             subject = _listed(args[first])
             if name not in IN_C and isinstance(subject, Sized):
                 meter.spend(len(subject))
@@ -343,7 +343,7 @@ def _insert_counting(node: Any, nodes: Any) -> int:
         return nodes.Filter(value, f"meter {method}", [], [], None, None, lineno=node.lineno)
 
     def metered(value: Any, method: str = "counted") -> Any:
-        if isinstance(value, nodes.Const | nodes.TemplateData | nodes.Slice):
+        if isinstance(value, nodes.Const | nodes.TemplateData | nodes.Slice | nodes.Add):  # a sum is counted already
             return value
         return through(method, value)
 
