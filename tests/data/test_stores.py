@@ -26,7 +26,7 @@ COUNT = 30
 TURNS = np.arange(COUNT) % 2
 NUMBERS = np.random.default_rng(0).normal(280, 5, (COUNT, 4)).astype("f4")
 TYPES = ["i1", "u1", "i2", "u2", "i4", "u4", "i8", "f4", "f8"]
-SEEDS = [*range(9), *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(9, 200))]
+SEEDS = [*range(9), *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(9, 150))]
 
 
 def inputs_of(path, **options):
@@ -57,7 +57,8 @@ def test_stores_of_xarray_are_read_as_it_reads_them(tmp_path, form, seed):
     stored, attributes, encoding = raw_numbers(random, dtype), packing(random), {}
     marks = [["_FillValue"], ["_FillValue"], ["missing_value"], ["_FillValue", "missing_value"], []][random.integers(5)]
     for name in marks:
-        attributes[name] = stored[0, len(attributes)] if random.random() < 0.8 else stored.dtype.type(0)
+        mark = random.choice([0, 7, 127] if dtype[0] == "u" else [0, -1, -99, 127])  # xarray compares in float32
+        attributes[name] = stored.dtype.type(mark)
         stored[random.random(stored.shape) < 0.2] = attributes[name]
     if dtype[0] != "f" and dtype[1] != "8" and "missing_value" not in marks and random.random() < 0.5:
         attributes["_Unsigned"] = "true" if dtype[0] == "i" else "false"

@@ -52,11 +52,13 @@ class Coding(NamedTuple):
         stored = stored.astype(self.dtype, copy=False)
         if not self.gives_floats:
             return stored
-        values = stored.astype(np.result_type(stored.dtype, np.float32))
-        for mark in self.missing:
-            values[stored == mark] = np.nan
+        values = stored.astype(np.result_type(stored.dtype, np.float32), copy=False)
+        masks = [stored == mark for mark in self.missing]
         if self.valid:
-            values[outside(stored, self.valid)] = np.nan
+            masks.append((stored < self.valid[0]) | (stored > self.valid[1]))
+        for missing in masks:
+            if missing.any():
+                values = np.where(missing, np.nan, values)
         return values * self.scale + self.offset if self.scale != 1 or self.offset != 0 else values
 
 
@@ -151,11 +153,6 @@ class Described(NamedTuple):
         if low is None and high is None:
             return None
         return -np.inf if low is None else low, np.inf if high is None else high
-
-
-def outside(numbers: np.ndarray, valid: tuple[Any, Any]) -> np.ndarray:
-    """Return where `numbers` are not in the `valid` range."""
-    return (numbers < valid[0]) | (numbers > valid[1])
 
 
 def _text(value: Any) -> str:

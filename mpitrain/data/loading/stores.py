@@ -57,7 +57,7 @@ def open_hdf5(request: Request) -> Store:
     path = request.path
     h5py = library("h5py", f"{path}: HDF5")
     with library_faults(str(path)):
-        file = h5py.File(path, "r", locking=False, rdcc_nbytes=0)
+        file = _open_file(h5py, path)
         objects, coordinates, broken = _hdf5_names(h5py, file)
         if not request.rules.decodes_as_xarray:
             visited: list[str] = []
@@ -109,6 +109,16 @@ def open_hdf5(request: Request) -> Store:
             return ["" if scale is None else scales[scale.id] for scale in attached]
 
     return Store({name: partial(opened, name) for name in [*objects, *broken]}, check, axes, coordinates, objects)
+
+
+def _open_file(h5py: Any, path: Path) -> Any:
+    """Open a file without a lock, which Lustre may not have; with one if this process has it open so already."""
+    try:
+        return h5py.File(path, "r", locking=False, rdcc_nbytes=0)
+    except OSError as fault:
+        if "locking" not in str(fault):
+            raise
+        return h5py.File(path, "r", rdcc_nbytes=0)
 
 
 def _closing(array: Any) -> Any:
@@ -187,7 +197,7 @@ def _files_behind(request: Request, h5py: Any, name: str, array: Any, seen: set[
         found = Path(array.file.filename) if other == "." else _find(other, array)
         if (found, inner) in seen:
             continue
-        source = found and h5py.File(found, "r", locking=False, rdcc_nbytes=0).get(inner)
+        source = found and _open_file(h5py, found).get(inner)
         if isinstance(source, h5py.Dataset):
             yield from _files_behind(request, h5py, name, _closing(source), seen, depth + 1)
         elif request.rules.decodes_as_xarray:
@@ -262,7 +272,7 @@ def open_zarr(request: Request) -> Store:
 def _check_arrays(path: Path, arrays: Mapping[str, Any], behind: int = 0) -> None:
     """Raise `UsageError` for arrays that cannot be samples, or unpack to too much for `path` and the bytes `behind` it.
 
-    The chunks that hold the same rows are in memory together, and all arrays may be copied to the cache.
+    Strings, and the chunks that hold the same rows, are in memory together. All arrays may be copied to the cache.
     """
     at_once = total = 0
     for name, array in arrays.items():
@@ -271,7 +281,7 @@ def _check_arrays(path: Path, arrays: Mapping[str, Any], behind: int = 0) -> Non
             raise UsageError(f"{path}: {name}: no elements, expected at least one sample")
         if dtype.kind not in "biufSUOT":
             raise UsageError(f"{path}: {name}: elements of {array.dtype}, expected numbers or strings")
-        rows = min(chunks[0], array.shape[0]) * math.prod(array.shape[1:])
+        rows = min(array.shape[0] if dtype.kind in "SU" else chunks[0], array.shape[0]) * math.prod(array.shape[1:])
         at_once = max(at_once, max(rows, math.prod(chunks)) * dtype.itemsize)
         total += math.prod(array.shape) * dtype.itemsize
     check_room(path, total - TIMES * behind, on_disk=True)

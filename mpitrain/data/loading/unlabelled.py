@@ -21,7 +21,8 @@ def places_where(targets: Rows, test: Callable[[np.ndarray], Any]) -> np.ndarray
     """Return the places of the samples for which `test` is true. It gets their targets as (n, values)."""
     step = max(1, AT_ONCE // math.prod(targets.shape[1:]))
     blocks = (np.asarray(targets[start : start + step]) for start in range(0, len(targets), step))
-    return np.flatnonzero(np.concatenate([test(block.reshape(len(block), -1)) for block in blocks]))
+    found = [test(block.reshape(len(block), -1)) for block in blocks]
+    return np.flatnonzero(np.concatenate([np.empty(0, bool), *found]))
 
 
 def without(request: Request, parts: dict[str, Part], places: dict[str, np.ndarray]) -> dict[str, Part]:

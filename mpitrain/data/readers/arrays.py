@@ -61,6 +61,7 @@ INPUTS = (*KINDS, "x", "inputs", "input", "data")
 NUMBERS = ("targets", "angles")
 TARGETS = ("labels", "label", *NUMBERS, "target", "y")
 MASKS = ("masks", "mask")
+ANY_PART = re.compile("|".join(PARTS | MORE_PARTS), re.IGNORECASE)
 AT_AN_END = (r"(?P<before>)(?P<part>{})(?:_set)?[-_/.](?P<after>.+)", r"(?P<before>.+)[-_/.](?P<part>{})(?P<after>)")
 BETWEEN_GROUPS = r"(?P<before>.+/)(?P<part>{})/(?P<after>.+)"
 MOST_COLOURS = 4
@@ -143,6 +144,8 @@ def _samples(request: Request, store: Store) -> Labelled:
 
 def _split_name(request: Request, name: str) -> tuple[str, str]:
     """Return the part that an array is of, and its name without that: ("test", "x") for x_test or test/x."""
+    if not ANY_PART.search(name):
+        return "train", name
     spellings: list[tuple[dict[str, str], tuple[str, ...]]] = [(PARTS, AT_AN_END)]
     if request.rules.splits_at_any_level:
         spellings += [(MORE_PARTS, AT_AN_END), (PARTS | MORE_PARTS, (BETWEEN_GROUPS,))]
@@ -333,7 +336,7 @@ def _kind(request: Request, name: str, base: str, rows: Rows, stacked: bool, tar
 
 
 def _blocks(rows: Rows) -> Iterator[tuple[int, np.ndarray]]:
-    step = max(1, AT_ONCE // math.prod(rows.shape[1:]))
+    step = max(1, AT_ONCE // (math.prod(rows.shape[1:]) * max(1, rows.dtype.itemsize // 16)))  # strings may be long
     for start in range(0, len(rows), step):
         yield start, np.asarray(rows[start : start + step])
 
@@ -369,10 +372,10 @@ def _labelled(request: Request, parts: dict[str, Part], per_position: bool) -> d
 
     def lacking(name: str) -> np.ndarray:
         rows, places = arrays[name], np.empty(0, np.int64)
-        if rows.dtype.kind == "f" and request.rules.decodes_as_xarray and not per_position:
+        has_floats = rows.dtype.kind == "f" and request.rules.decodes_as_xarray and not per_position
+        if has_floats and any(np.isnan(block.min()) for _, block in _blocks(rows)):
             places = places_where(rows, lambda block: np.isnan(block).any(axis=1))
-            if len(places):
-                request.note(f"{counted(len(places), 'sample')} left out, since {name} is missing")
+            request.note(f"{counted(len(places), 'sample')} left out, since {name} is missing")
         if has_training and name == first_name:
             return places
         if per_position and len(_labels(rows[:1])) > 1:

@@ -8,6 +8,7 @@
 
 import io
 import mmap
+import os
 import re
 import struct
 from typing import Any, BinaryIO
@@ -49,11 +50,11 @@ class _NewHead(io.RawIOBase):
 
 
 def with_length(file: BinaryIO) -> BinaryIO | None:
-    """Return the file with its length in the header; None if the header needs no change."""
-    size = file.seek(0, 2)
-    file.seek(0)
-    head = file.read(12)
-    if head[:4] in (b"RIFF", b"RF64") and head[8:] == b"WAVE":
+    """Return a file that was just opened with its length in the header; None if the header needs no change."""
+    size, head = os.fstat(file.fileno()).st_size, file.read(44)
+    if head[36:] == b"data" + (size - 44).to_bytes(8, "little", signed=True)[:4]:  # most WAV files
+        found = None
+    elif head[:4] in (b"RIFF", b"RF64") and head[8:12] == b"WAVE":
         found = _wav_head(file, bytearray(head + file.read(HEAD)), size)
     else:
         found = _mp3_head(file, head) if head.startswith((b"ID3", b"\xff")) and size > 12 else None

@@ -140,7 +140,7 @@ def _header(path: Path, reads_to_the_end: bool) -> Sound:
     try:
         with path.open("rb") as file:
             mended = with_length(file)
-            header = _parsed_header(path, mended or file)._replace(piped=mended is not None)
+            header = _parsed_header(path, mended)._replace(piped=True) if mended else _parsed_header(path, file)
             if mended and not reads_to_the_end:
                 with suppress(UsageError):
                     file.seek(0)
@@ -215,7 +215,8 @@ def _converted(path: Path, header: Sound, length: int, channels: int, rate: int)
 
 
 def _read(path: Path, header: Sound, length: int) -> np.ndarray:
-    check_room(path, 4 * length * header.channels)
+    if length * header.channels > 2 * LONGEST:
+        check_room(path, 4 * length * header.channels)
     with path.open("rb") as stored:
         file = (header.piped and with_length(stored)) or stored
         if header.width:

@@ -25,7 +25,7 @@ from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
-from mpitrain.files import check_folder, decoded, read
+from mpitrain.files import check_folder, marked_encoding, unpacked
 
 LINE_ENDS = b"\n\r\v\f\x1c\x1d\x1e"
 OBJECT = 300  # bytes that Python takes for a line, or for the array of a channel
@@ -102,11 +102,14 @@ def read_ts(path: Path, labelled: bool = True, budget: Budget | None = None) -> 
     lines = _lines(path, budget or Budget(path))
     begin, header = _header(path, lines, labelled)
     numbers = None if header.classes is None else {name: number for number, name in enumerate(header.classes)}
-    cases = [
-        _case(f"{path}: line {number}", line.strip(), header, numbers)
-        for number, line in enumerate(lines[begin:], begin + 1)
-        if line.strip() and not line.lstrip().startswith(COMMENTS)
+    rows = [
+        (number, line)
+        for number, line in enumerate(map(str.strip, lines[begin:]), begin + 1)
+        if line and not line.startswith(COMMENTS)
     ]
+    if rows:  # each is filled up to the longest
+        check_room(path, 4 * len(rows) * max((line for _, line in rows), key=len).count(","))
+    cases = [_case(f"{path}: line {number}", line, header, numbers) for number, line in rows]
     if not cases:
         raise UsageError(f"{path}: no cases after @data, expected one in each line; fetch it again")
     channels = {len(channels) for channels, _ in cases}
@@ -123,11 +126,14 @@ def read_ts(path: Path, labelled: bool = True, budget: Budget | None = None) -> 
 
 def _lines(path: Path, budget: Budget) -> list[str]:
     """Return the lines of a file, and spend the memory that they and their numbers will take."""
-    content = read(path, "a .ts file")
-    objects = content.count(b":") + sum(content.count(end) for end in LINE_ENDS if end in content)
-    budget.spend((2 if content.isascii() else 8) * len(content) + 4 * content.count(b",") + OBJECT * objects)
+    content = bytearray()
+    with unpacked(path, "a .ts file") as file:
+        while block := file.read(1 << 20):
+            objects = block.count(b":") + sum(block.count(end) for end in LINE_ENDS if end in block)
+            budget.spend((2 if block.isascii() else 8) * len(block) + 4 * block.count(b",") + OBJECT * objects)
+            content += block
     try:
-        text = decoded(content)
+        text = content.decode(marked_encoding(bytes(content[:4])) or "utf-8")
     except UnicodeDecodeError as fault:
         raise UsageError(f"{path}: not text ({fault.reason} at byte {fault.start}), expected a .ts file") from None
     del content
