@@ -42,18 +42,20 @@ class Rules(NamedTuple):
     guesses_kind_of_targets: bool = True  # an array named `targets` may hold classes
     decodes_as_xarray: bool = True  # fill values, packing, unsigned types and links of NetCDF, Zarr and HDF5
     keeps_image_depth: bool = True  # 16 bits of colour, and the range of floats
+    reads_past_sound_headers: bool = True  # where a header states less than the file holds
     cuts_sounds: Literal["never", "outliers", "long ones"] = "long ones"
 
     # Tables.
     leaves_out_rows: bool = True  # totals, notes and repeated headers, by their content
     judges_whole_columns: bool = True  # not a sample; with units, words among numbers and any spelling of dates
-    keeps_cells_whole: bool = True  # line ends in a workbook's cells; a lone quote joins no rows
+    keeps_cells_whole: bool = True  # line ends in a workbook, any bytes in Parquet; a lone quote joins no rows
     skips_spark_files: bool = True  # those whose name or folder begins with _
     finds_rating_columns: bool = True  # by their names; not the first three
     drops_rating_columns: Literal["none", "index", "useless"] = "useless"
     reads_rating_dates: bool = True
 
     # Text.
+    weighs_encodings: bool = True  # windows-1252 is read although some of its bytes look like UTF-8
     tokenizes_as_transformers: bool = True  # special tokens, pairs, messages, and answers found by structure
 
 
@@ -63,6 +65,8 @@ BEFORE_EDITION: dict[int, dict[str, Any]] = {
         "checks_task": False,
         "decodes_as_xarray": False,
         "keeps_image_depth": False,
+        "reads_past_sound_headers": False,
+        "weighs_encodings": False,
         "leaves_out_rows": False,
         "judges_whole_columns": False,
         "keeps_cells_whole": False,

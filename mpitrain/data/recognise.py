@@ -9,7 +9,7 @@ from mpitrain.data.loading.folders import ending, part_named, walk
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.text_files import head_of, is_text, wide_encoding
 from mpitrain.data.readers import image_files, sounds
-from mpitrain.data.readers.tables import table
+from mpitrain.data.readers.tables import opening
 from mpitrain.data.readers.tables.cells import number
 from mpitrain.data.readers.tables.layout import SEPARATORS, SPACES
 from mpitrain.data.text.corpus import is_llm_c, not_prose, syntax_in
@@ -27,7 +27,7 @@ MAGIC = {
 """How the files of each reader begin."""
 
 BY_ENDING = {
-    **dict.fromkeys(table.ENDINGS, "table"),
+    **dict.fromkeys(opening.ENDINGS, "table"),
     **dict.fromkeys(image_files.ENDINGS, "pictures"),
     **dict.fromkeys(sounds.ENDINGS, "sounds"),
     **dict.fromkeys((".h5", ".hdf5", ".hdf", ".nc", ".nc4", ".mat"), "hdf5"),
@@ -134,7 +134,7 @@ def _of_folder(request: Request) -> str:
         (path / name).stat().st_size % 3074 == 0 for name in ("train.bin", "test.bin")
     ):
         return "cifar100"
-    if top & set(table.MOVIELENS):
+    if top & set(opening.MOVIELENS):
         return "table"
     if any(re.fullmatch(r".*_TRAIN\.ts(\.gz)?", name) for name in top):
         return "ts"
@@ -157,7 +157,7 @@ def _of_folder(request: Request) -> str:
     )
     if found == "text" and (request.kinds == ("texts",) or request.options.target == ("folder",)):
         return "text classes"
-    if found == "text" and request.kinds == ("texts", "text") and request.takes and _in_classes(path, data or names):
+    if found == "text" and request.kinds == ("texts", "text") and request.takes and _in_classes(request, data or names):
         request.note("each folder of texts is a class; to train on masked words, put all files into one folder")
         return "text classes"
     if found == "text" and request.options.target:
@@ -171,11 +171,13 @@ def _of_folder(request: Request) -> str:
     return found
 
 
-def _in_classes(path: Path, names: list[str]) -> bool:
+def _in_classes(request: Request, names: list[str]) -> bool:
     """Return whether a file in the middle is below a folder that has others beside it, and is no part such as train."""
     for folder in Path(names[len(names) // 2]).parents[:-1]:
-        beside = (entry for entry in (path / folder).parent.iterdir() if not entry.name.startswith((".", "__")))
-        if not part_named(folder.name) and any(entry.name != folder.name and entry.is_dir() for entry in beside):
+        beside = (entry for entry in (request.path / folder).parent.iterdir() if not entry.name.startswith((".", "__")))
+        if not part_named(folder.name, request.rules) and any(
+            entry.name != folder.name and entry.is_dir() for entry in beside
+        ):
             return True
     return False
 

@@ -32,6 +32,7 @@ from random import Random
 from typing import NamedTuple
 from unittest import mock
 
+import array_samples
 import h5py
 import numpy as np
 import openpyxl
@@ -566,6 +567,10 @@ READERS = {
     "runs": Reader(_mlp, "run/*.*", lambda folder: _command("runs", folder)),
     "report": Reader(_mlp, "run/*.*", lambda folder: _command("report", folder / "run")),
     "generate": Reader(_gpt, "run/config.toml", lambda folder: _command("generate", folder / "run", "--nbytes", "2")),
+}
+READERS |= {
+    name: Reader(write, damaged, lambda folder, path=path: _own(folder / path, sequence=None))
+    for name, (write, damaged, path) in array_samples.SAMPLES.items()
 }
 
 

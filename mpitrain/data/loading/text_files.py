@@ -142,7 +142,7 @@ def encoding_of(request: Request, path: Path) -> str:
     if all(map(is_utf8, unpacked_blocks(path))):
         return "utf-8"
     pairs = (found for block in unpacked_blocks(path) for found in _LIKE_UTF8.finditer(block))
-    if all(request.rules.judges_whole_columns and _is_western(found) for found in pairs):
+    if all(request.rules.weighs_encodings and _is_western(found) for found in pairs):
         request.note(f"{path.name} is not UTF-8, and is read as {WESTERN}; --encoding names another encoding")
         return WESTERN
     return "utf-8"  # a part of it is, and reading names the line that is not

@@ -64,7 +64,7 @@ def read_sounds(request: Request) -> Labelled:
 
     def survey(draft: Draft) -> None:
         def rows(part: slice) -> np.ndarray:
-            return np.array([_header(path, request.rules.keeps_image_depth) for path in folder.paths(part)])
+            return np.array([_header(path, request.rules.reads_past_sound_headers) for path in folder.paths(part)])
 
         draft.fill(
             "headers", "looking at the sounds", (folder.count, len(Sound._fields)), np.int64, rows, 4 * FILES_A_TASK

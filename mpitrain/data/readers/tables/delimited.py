@@ -30,7 +30,10 @@ from mpitrain.errors import UsageError
 WHOLE = 1 << 19
 """A file of up to so many bytes is its own sample, and is parsed sooner than pyarrow is imported."""
 
-SAMPLE = 1 << 16  # bytes from each of three places of a larger one
+SAMPLE, UNCHECKED_SAMPLE = 1 << 14, 1 << 16
+"""Bytes from each of three places of a larger one; and under the rules that judged columns by the sample alone."""
+
+SAMPLED_LINES = 200  # from each place, at least
 HEAD = 1 << 17
 TAIL = 1 << 13
 
@@ -147,12 +150,16 @@ class Delimited(TableFile):
         tail = self._last_rows(first, end, self.layout)
         bounds = [first, *(bound for bound in self.lines.bounds if first < bound < end), end]
         pieces = sampled(len(bounds) - 1)
-        nbytes = max(SAMPLE * 3 // len(pieces), 512 * len(self.names))
+        nbytes = max(
+            (SAMPLE if self.rules.judges_whole_columns else UNCHECKED_SAMPLE) * 3 // len(pieces), 512 * len(self.names)
+        )
         for piece in pieces:
             start, stop = bounds[piece], min(bounds[piece + 1], tail if self.rules.judges_whole_columns else end)
-            content = self.lines.read(start, min(stop, start + nbytes))
-            if content.count(b"\n") < 200:  # long rows
-                content = self.lines.read(start, stop)
+            content = self.lines.read(start, stop)
+            if self.rules.judges_whole_columns:
+                content = content[: max(nbytes, sum(map(len, islice(io.BytesIO(content), SAMPLED_LINES))))]
+            elif content.count(b"\n", 0, nbytes) >= SAMPLED_LINES:
+                content = content[:nbytes]
             yield self._parsed(start, content, everything, cut=start + len(content) < stop, sampling=True)
         if self.rules.judges_whole_columns:
             yield self._parsed(tail, self.lines.read(tail, end), everything, sampling=True)

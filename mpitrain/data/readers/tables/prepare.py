@@ -31,6 +31,7 @@ from mpitrain.errors import UsageError
 
 LARGEST = float(np.finfo(np.float32).max)
 AT_ONCE = 1 << 18  # cells
+KEPT_FREE = 1 << 23  # bytes
 MOST_WORDS, OTHER_WORDS = 20, "..."  # of a column of numbers: those that are counted apart, and the name of all others
 
 EXAMPLES = {
@@ -128,6 +129,7 @@ def _make(request: Request, readings: Sequence[Reading], conversion: Conversion,
             parser.add(batch, words_are_missing=request.rules.judges_whole_columns)
         return parser.finish()
 
+    np.empty(KEPT_FREE, np.uint8)  # after it has freed this, glibc keeps the buffers of a batch for the next one
     found = team.map(f"reading {request.path.name}", parse, range(len(tasks)))
     starts = np.cumsum([0, *(one["rows"] for one in found)]).tolist()
     faults = [fault for one in found for fault in one["faults"]]
@@ -229,27 +231,27 @@ class Parser:
         """Convert and write a batch."""
         targets, width = self.conversion.targets, len(self.columns)
         self.notes = [*self.notes, *batch.notes][:2]
-        block = np.empty((width, batch.rows))  # a row for each column; categories and texts are -1 if missing
-        coded = {}
+        rows, coded = np.empty((batch.rows, width)), {}  # categories and texts are -1 if missing
+        lacking = np.zeros(batch.rows, bool)
         for at, (place, column) in enumerate(self.columns.items()):
             if column.kind in ("category", "text"):
-                block[at] = coded[at] = self._codes(at, column, cells.as_coded(batch.cells[place]))
+                values = coded[at] = self._codes(at, column, cells.as_coded(batch.cells[place]))
             else:
-                block[at] = self._values(at, column, batch, batch.cells[place], words_are_missing)
-        self._check_range(batch, block)
+                values = self._values(at, column, batch, batch.cells[place], words_are_missing)
+            rows[:, at] = values
+            if at >= width - targets:
+                lacking |= values < 0 if at in coded else np.isnan(values)
+        self._check_range(batch, rows)
         if self.faults:
             return
-        gaps = np.isnan(block)
-        for at, codes in coded.items():
-            np.less(codes, 0, out=gaps[at])
         if self.no_label and width - 1 not in coded:
-            gaps[-1] |= np.isin(block[-1], self.no_label)
-        if targets and (lacking := np.asarray(gaps[-targets:].any(axis=0))).any():
+            lacking |= np.isin(rows[:, -1], self.no_label)
+        if lacking.any():
             self._count_dropped(batch, lacking)
-            block, gaps = block[:, ~lacking], gaps[:, ~lacking]
-            coded = {at: codes[~lacking] for at, codes in coded.items()}
-        for at in np.flatnonzero(gaps.any(axis=1)).tolist():
-            self.missing[at] += np.count_nonzero(gaps[at])
+            rows, coded = rows[~lacking], {at: codes[~lacking] for at, codes in coded.items()}
+        self.missing += np.bincount(np.flatnonzero(np.isnan(rows)) % width, minlength=width)
+        for at, codes in coded.items():
+            self.missing[at] += np.count_nonzero(codes < 0)
         for at, counts in self.counts.items():
             self.counts[at] = np.bincount(coded[at] + 1, minlength=len(self.known[at]) + 1)[1:]
             self.counts[at][: len(counts)] += counts
@@ -257,10 +259,9 @@ class Parser:
             spans: list[np.ndarray] = []
             for at, place in zip(range(self.conversion.texts), self.columns, strict=False):
                 spans += self._spans(self.conversion.tokenizer, cells.as_coded(batch.cells[place]).values, coded[at])
-            block = np.vstack([*spans, block[self.conversion.texts :]])
-        if self.rows + block.shape[1] > len(self.room):
+            rows = np.column_stack([*spans, rows[:, self.conversion.texts :]])
+        if self.rows + len(rows) > len(self.room):
             raise UsageError(f"{self.source.path}: more rows than were counted; if it is being written, start again")
-        rows = block.T if len(block) > 16 else np.stack(list(block), axis=1)  # which is faster for few columns
         self.draft.write("cells", self.room.start + self.rows, rows)
         self.rows += len(rows)
 
@@ -276,7 +277,7 @@ class Parser:
             absent = {*(absent if column.spelling == AS_WRITTEN else cells.NO_CLASS), *map(str, self.no_label)}
         names = map(cells.canonical, coded.values)
         numbers = np.array([-1 if name in absent else own.setdefault(name, len(own)) for name in names], np.intp)
-        return numbers.take(coded.codes)
+        return numbers.take(coded.codes, mode="wrap")  # which is faster than checking
 
     def _values(self, at: int, column: Column, batch: Batch, some: cells.Cells, words_are_missing: bool) -> np.ndarray:
         """Return the numbers or days in some cells of a column. Record its words, and its first fault."""
@@ -298,13 +299,13 @@ class Parser:
                 words[word if word in words or len(words) < MOST_WORDS else OTHER_WORDS] += int(counts[code])
         return values[codes]
 
-    def _check_range(self, batch: Batch, block: np.ndarray) -> None:
-        if block.size and max(np.fmax.reduce(block, None), -np.fmin.reduce(block, None)) > LARGEST:
-            at, row = np.argwhere(abs(block) > LARGEST)[0].tolist()
+    def _check_range(self, batch: Batch, rows: np.ndarray) -> None:
+        if rows.size and max(np.fmax.reduce(rows, None), -np.fmin.reduce(rows, None)) > LARGEST:
+            row, at = np.argwhere(abs(rows) > LARGEST)[0].tolist()
             self.faults.setdefault(
                 at,
                 f"{self.source.path}: {batch.place(row)}, column {list(self.columns.values())[at].name}: "
-                f"{block[at, row]:g}, expected a finite number below 3e38 or an empty cell; mend it",
+                f"{rows[row, at]:g}, expected a finite number below 3e38 or an empty cell; mend it",
             )
 
     def _count_dropped(self, batch: Batch, lacking: np.ndarray) -> None:

@@ -4,22 +4,16 @@ A large table is parsed only once, so its columns are first judged by a sample. 
 is left open by it, is settled by all cells of that column, and the reader starts again: see `Misjudged`.
 """
 
-import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-from mpitrain.data.loading.folders import ending, in_parts, note_others, walk
 from mpitrain.data.loading.request import Request
-from mpitrain.data.loading.text_files import head_of
 from mpitrain.data.readers.tables.cells import as_coded
 from mpitrain.data.readers.tables.columns import MOSTLY, NO_NAME, Profile, profile_of, profile_of_cells
-from mpitrain.data.readers.tables.delimited import Delimited
-from mpitrain.data.readers.tables.json_lines import JsonLines
-from mpitrain.data.readers.tables.parquet import Parquet
-from mpitrain.data.readers.tables.partitions import with_partitions, without_spark_files
+from mpitrain.data.readers.tables.opening import open_files
+from mpitrain.data.readers.tables.partitions import with_partitions
 from mpitrain.data.readers.tables.prepare import Conversion, Prepared, Reading, prepare
 from mpitrain.data.readers.tables.rows import (
     Finding,
@@ -32,22 +26,15 @@ from mpitrain.data.readers.tables.rows import (
 from mpitrain.data.readers.tables.source import Batch, TableFile
 from mpitrain.data.readers.tables.spelling import certain_mark, spelling_of
 from mpitrain.data.readers.tables.survey import survey
-from mpitrain.data.readers.tables.workbook import Sheet
 from mpitrain.data.samples.report import Keys
 from mpitrain.data.samples.schema import Column, ColumnKind
 from mpitrain.data.wording import Places, counted, few, find_name, listed, resolved
 from mpitrain.errors import UsageError
-from mpitrain.files import size
 
-JSON_ENDINGS = frozenset((".jsonl", ".ndjson", ".json"))
-ENDINGS = frozenset((".csv", ".tsv", ".tab", ".psv", ".parquet", ".pq", ".xlsx", ".xlsm", *JSON_ENDINGS))
 SAMPLED = 8  # files of a folder
 
 USUAL = ("label", "labels", "target", "class", "y")
 """A column of such a name is the target if --target names none."""
-
-MOVIELENS = ("ratings.csv", "ratings.dat", "u.data")
-"""The file of ratings in a folder of MovieLens, among its others."""
 
 
 class Misjudged(Exception):
@@ -58,19 +45,8 @@ class Table:
     """The files of a request. `names` are those of the first. Make it on the whole team."""
 
     def __init__(self, request: Request):
-        self.request, schema, options = request, request.schema, request.options
-        known = [
-            name for names in (options.target, options.inputs) for given in names for name in (given, *given.split(","))
-        ]
-        if schema is not None:
-            known += [*schema.targets, *(column.name for column in schema.columns)]
-        parts = request.once(self._files)
-        self.files = [
-            (_open(request, request.path / name, known), held) for held, part in enumerate(parts) for name in part
-        ]
+        self.request, self.files = request, open_files(request)
         self._places: dict[int, Places] = {}  # by the identity of a list of names
-        for source, _ in self.files:
-            self._name_columns(source)
         self._judge()
         self.source, self.names = self.files[0][0], self.files[0][0].names
         request.format = self.source.format + (f", {len(self.files):,} files" if len(self.files) > 1 else "")
@@ -232,40 +208,6 @@ class Table:
                 f"files in a folder for each class"
             )
 
-    def _files(self) -> list[list[str]]:
-        request = self.request
-        if not request.path.is_dir():
-            size(request.path, "a table")
-            return [[""]]
-        names = without_spark_files(list(walk(request.path)), request)
-        if rated := [name for name in MOVIELENS if name in names]:
-            request.note(f"of {request.path.name}, only {rated[0]} is read")
-            return [rated[:1]]
-        endings = Counter(ending(name) for name in names if ending(name) in ENDINGS or "_TRAIN" in name)
-        if not endings:
-            raise UsageError(f"{request.path}: no tables, expected CSV, JSON Lines, Parquet or xlsx files")
-        chosen = max(endings, key=lambda kind: (kind != ".json", endings[kind]))  # .json often only describes the data
-        note_others([name for name in names if ending(name) != chosen], f"{chosen} files", request.note)
-        names = [name for name in names if ending(name) == chosen]
-        return in_parts(names, request.note, request.rules) if request.purpose == "train" else [names]
-
-    def _name_columns(self, source: TableFile) -> None:
-        """Give a file without a header the run's names, by place. Refuse a name that two columns have."""
-        schema = self.request.schema
-        if not source.has_header and schema is not None and schema.header:
-            without = [name for name in schema.header if name not in schema.targets]
-            fitting = [names for names in (schema.header, without) if len(names) == len(source.names)]
-            if fitting:
-                source.names = list(fitting[0])
-        if twice := [name for name, count in Counter(source.names).items() if count > 1 and name]:
-            raise UsageError(
-                f"{source.path}: two columns are named {twice[0]!r}, expected a name of its own for each; rename one, "
-                f"or say with --header which line has the names (0: none)"
-            )
-        source.names = [
-            name or ("" if place == 0 else f"column {place + 1}") for place, name in enumerate(source.names)
-        ]
-
     def resolved(self, option: str, given: Sequence[str]) -> list[str]:
         """Return the columns that an option names. Raise `UsageError` for one that is not there."""
         if not given:
@@ -356,15 +298,3 @@ def _of_words(column: Column, words: Mapping[str, int]) -> str:
         f"column {column.name}: {counted(sum(words.values()), 'cell')} with a word, not a {column.kind}, taken as "
         f"missing: {shown}; --categories {column.name} reads all cells as categories"
     )
-
-
-def _open(request: Request, path: Path, known: Sequence[str]) -> TableFile:
-    """Return the source for a file, by its content."""
-    head = head_of(path, 64)
-    if head.startswith(b"PAR1") or (ending(path) in (".parquet", ".pq") and b"," not in head):
-        return Parquet(request, path)
-    if head.startswith(b"PK\3\4"):
-        return Sheet(request, path, known)
-    if ending(path) in JSON_ENDINGS or re.match(rb'(\xef\xbb\xbf)?[\s\[]*\{\s*"', head):
-        return JsonLines(request, path, known)
-    return Delimited(request, path, known)
