@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 import tokenizers
-from chat_templates import PROMPT, STYLES, marked, plain, turns
+from chat_templates import CALLS, PROMPT, STYLES, marked, plain, turns
 from model_inputs import MARKS, TURNS, WORDS, chat, sentences, write_json, write_lines, write_text_model
 from pyarrow import parquet
 from refusals import refused
@@ -343,6 +343,107 @@ def test_arguments_become_text_for_a_template_that_takes_only_that(read):
     assert learnt(read(template, answered(content="", tool_calls=[CALL]))) == [CALLED]
 
 
+EMPTY_BLOCK = plain(
+    turns("{% if m.reasoning %}[mind]{{ m.reasoning }}[/mind]{% endif %}" + CALLS + "{{ m.content }}")
+) + PROMPT.replace("assistant\n", "assistant\n[mind][/mind]")
+
+
+@pytest.mark.parametrize(
+    ("more", "end"),
+    [
+        ({}, "[mind][/mind]«A<|im_end|>»"),
+        ({"content": "", "tool_calls": [CALL]}, f"[mind][/mind]«{CALLED}»"),
+        ({"tool_calls": [CALL]}, f"[mind][/mind]«{CALLED.replace('</call>', '</call>A')}»"),
+        ({"reasoning": "R"}, "[mind]«R[/mind]A<|im_end|>»"),
+        ({"content": "", "reasoning": "R", "tool_calls": [CALL]}, f"[mind]«R[/mind]{CALLED}»"),
+    ],
+)
+def test_calls_and_reasoning_are_learnt_if_the_prompt_ends_with_an_empty_block(more, end, read):
+    (text,) = read(EMPTY_BLOCK, answered(**more))
+    assert text == f"<|im_start|>user\nQ<|im_end|>\n<|im_start|>assistant\n{end}" and not read.notes
+
+
+def test_reasoning_is_learnt_whole_if_the_template_rewrites_earlier_turns(read):
+    answer = "{% if m.reasoning and loop.last %}[to]self {{ m.reasoning }}{% endif %}[to]user {{ m.content }}"
+    messages = [*answered(reasoning="R")["messages"], *answered(content="B", reasoning="S")["messages"]]
+    template = "{{ 'Go on. ' if add_generation_prompt }}" + plain(turns(answer)) + PROMPT
+    assert learnt(read(template, {"messages": messages})) == [
+        "[to]self R[to]user A<|im_end|>",
+        "[to]self S[to]user B<|im_end|>",
+    ]
+
+
+def test_a_call_is_learnt_or_counted_if_the_template_is_particular(read):
+    def calls(template, **more):
+        first = answered(**{"content": "", "tool_calls": [CALL]} | more)["messages"]
+        found = learnt(read(plain(turns(template)) + PROMPT, {"messages": first + chat("Q", "B")}))
+        return found[:-1], [note.removesuffix(", which the model's chat template leaves out") for note in read.notes]
+
+    only_null = "{# <think> #}{% if m.content is none %}" + CALLS + "{% else %}{{ m.content }}{% endif %}"
+    left_out = ["2 rows with calls of tools"]
+    assert calls(only_null) == calls(only_null, content=None) == ([CALLED], [])
+    assert calls(only_null, content="A") == (["A<|im_end|>"], left_out)
+    assert calls(only_null, reasoning="R") == ([CALLED], ["2 rows with reasoning beside a call of a tool"])
+    assert calls("{{ m.content }}{% if tools %}" + CALLS + "{% endif %}") == ([], left_out)
+    only_first = "{{ m.content }}" + CALLS.replace("m.tool_calls or []", "(m.tool_calls or [])[:1]")
+    assert calls(only_first, tool_calls=[CALL, CALL]) == ([CALLED], left_out)
+
+
+def part(text, **more):
+    return {"type": "text", "text": text} | more
+
+
+@pytest.mark.parametrize(
+    "more",
+    [
+        {"content": [part("A", train=False), part("C", weight=0)]},
+        {"content": [part("A", train=False), part("C")], "train": False},
+        {"content": "", "tool_calls": [CALL | {"train": False}]},
+    ],
+)
+def test_parts_and_calls_may_switch_the_loss_off(more, read):
+    messages = answered(**more)["messages"] + chat([part("Q", train=False), part("?")], [part("B", train=True)])
+    assert learnt(read(plain(STYLES["tools"]), {"messages": messages})) == ["B<|im_end|>"] and not read.notes
+
+
+@pytest.mark.parametrize("ending", [".jsonl", ".csv", ".parquet"])
+def test_a_column_that_marks_bad_answers_is_named(ending, read):
+    records = [
+        {"id": at, "prompt": "Q", "completion": "A", "label": at > 0, "weight": at // 2 * 0.5, "seen": True}
+        for at in range(3)
+    ]
+    assert len(read(CHATML, *records, ending=ending)) == 3
+    assert read.notes[1:] == [
+        f"{rows} false or 0: the column has no effect, and their answers are learnt like all others; remove the rows "
+        f"whose answers are not to be learnt"
+        for rows in ("2 rows with label", "4 rows with weight")
+    ]
+
+
+def test_a_string_is_messages_only_on_evidence(read):
+    odd, standard = json.dumps([{"author": "AI", "text": "A"}]), json.dumps(chat("Q", "A")[1:])
+    for ending in (".jsonl", ".parquet"):
+        assert learnt(read(CHATML, {"prompt": "Q", "completion": odd}, ending=ending)) == [f"{odd}<|im_end|>"]
+        assert not read.notes
+    assert odd in read(CHATML, {"prompt": odd, "completion": "B"})[0] and not read.notes
+    assert learnt(read(CHATML, {"prompt": "Q", "completion": standard})) == [f"{standard}<|im_end|>"]
+    assert read.notes == [
+        "2 rows whose completion spells messages, but is taken as text; store a list if messages are meant"
+    ]
+    for record, ending in (
+        ({"prompt": chat("Q"), "completion": standard}, ".jsonl"),
+        ({"prompt": "Q", "completion": odd}, ".csv"),
+    ):
+        assert learnt(read(CHATML, record, ending=ending)) == ["A<|im_end|>"]
+        assert read.notes == ["2 rows whose completion is a text that spells messages, and is read as these messages"]
+
+
+def test_release_0_3_took_such_a_string_for_messages_and_learnt_all_parts(read):
+    answers = [json.dumps([{"author": "AI", "text": "A"}]), [part("B", train=False)]]
+    found = read(CHATML, *({"prompt": "Q", "completion": one} for one in answers), edition=2)
+    assert learnt(found) == ["A<|im_end|>", "B<|im_end|>"]
+
+
 def test_parquet_gives_what_json_gives(read):
     other = {"type": "function", "function": {"name": "rate", "arguments": {"coin": "yen"}}}
     records = [
@@ -367,6 +468,18 @@ def test_a_chat_without_its_last_answer_gets_the_chosen_one(read):
     ("template", "record", "note"),
     [
         (CHATML, answered(score=3), 'with the key "score" in a message, which is not understood and has no effect'),
+        (CHATML, answered(content=[part("A", tone="x")]), 'with the key "tone" in a part of a message, which is not'),
+        (CHATML, {"prompt": "Q", "completion": [part("A", tone="x")]}, 'with the key "tone" in a part of a message'),
+        (
+            CHATML,
+            answered(label=False),
+            'with the key "label" in a message, which is not understood and has no effect on the loss; train: false',
+        ),
+        (
+            marked(turns().replace("«", "{{ m.reasoning }}«")) + PROMPT,
+            answered(reasoning="R"),
+            "with reasoning that the model's chat template does not mark as generation",
+        ),
         (CHATML, {"messages": chat(None, "A")}, "with an empty message of the user"),
         (CHATML, answered(weight=0.5), "with a weight other than 0 or 1 in a message, which counts as 1"),
         (CHATML, answered(tool_calls=[CALL]), "with calls of tools, which the model's chat template leaves out"),
@@ -393,6 +506,10 @@ def test_what_has_no_effect_is_named(template, record, note, read):
     ("record", "why"),
     [
         (answered(train="perhaps"), 'a message has train "perhaps", expected true or false'),
+        (
+            answered(content=[part("A", train=False), part("B")]),
+            "message 2 has a loss for only some of its parts, expected one for all or for none",
+        ),
         (answered(tool_calls="tide"), 'message 2 has the tool_calls "tide", expected a list of objects'),
         (answered(tool_calls=[{"id": 1}]), 'message 2 has the call {"id": 1}, expected one with a name and arguments'),
         (

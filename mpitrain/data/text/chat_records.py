@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from mpitrain.data.text.chat_template import REASONING, Chat, Message
+from mpitrain.data.text.chat_template import REASONING, Chat, Message, Remark
 from mpitrain.data.text.sandbox import BadChat
 from mpitrain.data.wording import folded, shortened
 
@@ -41,6 +41,9 @@ ROLES = {
 ROLE_KEYS = ("role", "from", "speaker", "author")
 CONTENT_KEYS = ("content", "value", "text", "message", "parts")
 PART_KEYS = ("text", "value", "content")
+PARTS = "keys of the parts"
+"""Under this key a message lists, for each part of its content, what the part has beside its type and its text."""
+
 EXAMPLE = '{"role": "user", "content": "Hi"}'
 
 
@@ -67,23 +70,33 @@ class ChatColumns(NamedTuple):
         return cls(**given)
 
 
-def chat_of(record: Mapping[str, Any], columns: ChatColumns, appends_answer: bool = True) -> Chat:
+def chat_of(
+    record: Mapping[str, Any], columns: ChatColumns, remark: Remark, has_lists: bool, as_released: bool = False
+) -> Chat:
     """Return the chat in a row, with all answers that it might teach. Raise `BadChat` if it is none.
 
-    `appends_answer`: a chat that ends without an answer gets that of the column of answers.
+    `has_lists`: the file's format can store a list, so it need not spell one in a text.
+    `as_released`: as in release 0.3.0, a chat never gets the column of answers, and a part is only its text.
     """
     cells = {field: record.get(name) if name else None for field, name in columns._asdict().items()}
+    unspelt = partial(_unspelt, has_lists=has_lists, remark=remark)
     if cells["chat"] not in (None, ""):
         before, learnt = [], _messages(cells["chat"], columns.chat)
-        if appends_answer and learnt and learnt[-1]["role"] != "assistant" and cells["answer"] not in (None, ""):
-            before, learnt = learnt, _turns(cells["answer"], columns.answer, "assistant")
+        if not as_released and learnt and learnt[-1]["role"] != "assistant" and cells["answer"] not in (None, ""):
+            answer = unspelt(cells["answer"], columns.answer, may_be_turns=True)
+            before, learnt = learnt, _turns(answer, columns.answer, "assistant")
     else:
-        before = _history(cells["history"], columns.history) + _turns(cells["prompt"], columns.prompt, "user")
-        learnt = _turns(cells["answer"], columns.answer, "assistant")
+        prompt = unspelt(cells["prompt"], columns.prompt, may_be_turns=True)
+        answer = unspelt(cells["answer"], columns.answer, may_be_turns=not isinstance(prompt, str))
+        before = _history(cells["history"], columns.history) + _turns(prompt, columns.prompt, "user")
+        learnt = _turns(answer, columns.answer, "assistant")
         if before and (context := _text(cells["context"], columns.context)).strip():
             before[-1]["content"] = "\n\n".join(filter(None, (before[-1]["content"], context)))
         if not any(message["content"].strip() for message in before):
             return Chat([], [])
+    if as_released:
+        for message in before + learnt:
+            message.pop(PARTS, None)
     if learnt[: len(before)] == before:  # the answer repeats the prompt, as in some sets of preferences
         learnt = learnt[len(before) :]
     system = _text(cells["system"], columns.system)
@@ -131,9 +144,30 @@ def _literal(text: str) -> Any:
 
 
 def _has_messages(cell: Any) -> bool:
-    """Return whether a cell holds a list of messages, or spells one. An answer may well be JSON of another kind."""
-    found = parsed(cell)
-    return isinstance(found, list) and any(isinstance(one, dict) and _role(one) for one in found)
+    return isinstance(cell, list) and any(isinstance(one, dict) and _role(one) for one in cell)
+
+
+def _unspelt(cell: Any, name: str, may_be_turns: bool, has_lists: bool, remark: Remark) -> Any:
+    """Return the messages that the text of a prompt or an answer spells, if they are meant as such; else the cell.
+
+    A model may well be taught to read or write JSON. So in a format that `has_lists`, a text stays text unless all its
+    messages have the standard keys and `may_be_turns` holds. A choice that may be wrong gets a remark.
+    """
+    if not isinstance(cell, str) or not _has_messages(found := parsed(cell)):
+        return cell
+    is_standard = all(
+        isinstance(one, dict)
+        and _role(one)
+        and any(one.keys() >= keys for keys in ({"role", "content"}, {"role", "tool_calls"}, {"from", "value"}))
+        for one in found
+    )
+    if has_lists and not (is_standard and may_be_turns):
+        if is_standard:
+            remark(f"whose {name} spells messages, but is taken as text; store a list if messages are meant")
+        return cell
+    if has_lists or not is_standard:
+        remark(f"whose {name} is a text that spells messages, and is read as these messages")
+    return found
 
 
 def _role(message: Mapping[Any, Any]) -> str | None:
@@ -156,7 +190,7 @@ def _turns(cell: Any, name: str, role: str) -> list[Message]:
         cell = [cell]
     if _has_messages(cell):
         return _messages(cell, name)
-    return [{"role": role, "content": _text(cell, name)}]
+    return [{"role": role, "content": _text(cell, name)} | _keys_of_parts(cell)]
 
 
 def _history(cell: Any, name: str) -> list[Message]:
@@ -189,6 +223,8 @@ def _message(found: Any, name: str) -> Message:
         raise BadChat(f"{name} is {shown(found)}, expected one with a content, such as {EXAMPLE}")
     others = {key: value for key, value in found.items() if key not in (role_key, content_key) and value is not None}
     content = found.get(content_key)
+    others.pop(PARTS, None)
+    others |= _keys_of_parts(content)
     if folded(str(found[role_key])) in CALLING:
         others["function_call"] = True
         content = json.dumps(content, ensure_ascii=False, default=str) if isinstance(content, dict) else content
@@ -198,6 +234,16 @@ def _message(found: Any, name: str) -> Message:
     elif role == "tool" and isinstance(content, dict):
         content = json.dumps(content, ensure_ascii=False, default=str)
     return others | {"role": role, "content": _text(content, name)}
+
+
+def _keys_of_parts(content: Any) -> Message:
+    """Return the entry `PARTS` of a message with this content; {} if no part has more than a type and a text."""
+    found = []
+    for part in content if isinstance(content, list) else ():
+        keys = part if isinstance(part, dict) else {}
+        read = "type", _key(keys, (*REASONING, *PART_KEYS) if _is_reasoning(part) else PART_KEYS)
+        found.append({key: value for key, value in keys.items() if key not in read and value is not None})
+    return {PARTS: found} if any(found) else {}
 
 
 def _is_reasoning(part: Any) -> bool:

@@ -31,6 +31,8 @@ ASKED, ANSWERED, NEXT = "7013580001", "7013580002", "7013580003"
 REASONING = ("reasoning_content", "reasoning", "thinking", "thought")
 """The keys under which a message may have its reasoning."""
 
+CALLS_LEFT_OUT = "with calls of tools, which the model's chat template leaves out"
+
 Span = tuple[int, int]
 
 
@@ -56,8 +58,8 @@ class Ending(NamedTuple):
     missing: str  # the model's end token, if the template writes none
 
 
-def _ignore(remark: str) -> None:
-    """Drop a remark on a chat that is not the user's."""
+def _ignore(text: str) -> None:
+    """Do nothing with a text. This is the default for the callbacks of `ChatTemplate.samples`."""
 
 
 def turn(role: str, content: str, **more: Any) -> Message:
@@ -73,9 +75,16 @@ class ChatTemplate:
         self.names = self._template.names
         self.knows_thinking = "</think>" in source or "<think>" in source
         self._shown: dict[str, bool] = {}
+        self._no_text: str | None = ""  # the content of a message that only calls tools
+        if "tool_calls" in self.names and not self._shows_a_call():
+            self._no_text = None  # as in OpenAI's format
+            self._no_text = None if self._shows_a_call() else ""
 
     def _render(self, messages: Sequence[Message], tools: Any = None, prompt: bool = False) -> Rendered:
-        given = {"messages": list(messages), "tools": tools, "documents": None, "add_generation_prompt": prompt}
+        messages = [
+            one | {"content": self._no_text} if "tool_calls" in one and not one["content"] else one for one in messages
+        ]
+        given = {"messages": messages, "tools": tools, "documents": None, "add_generation_prompt": prompt}
         return self._template.render(self.tokenizer.named | given)
 
     # What the template does, found by chats with placeholders.
@@ -91,10 +100,26 @@ class ChatTemplate:
         call = {"id": "a1b2c3d4e", "type": "function", "function": {"name": ANSWERED, "arguments": arguments}}
         return turn("assistant", "", tool_calls=[call if "function" in self.names else call["function"]])
 
+    def _shows_a_call(self) -> bool:
+        return any(ANSWERED in self._probe(self._call(arguments)) for arguments in (dict[str, Any](), "{}"))
+
     @cached_property
-    def shows_calls(self) -> bool:
-        """Whether the calls of tools become text."""
-        return "tool_calls" in self.names or ANSWERED in self._probe(self._call({}))
+    def reads_calls(self) -> bool:
+        """Whether the template looks at the calls of tools. It may still leave some out."""
+        return "tool_calls" in self.names or self._shows_a_call()
+
+    def count_shown_calls(self, message: Message, tools: Any) -> int:
+        """Return how many of a message's calls become text. Some templates show only one, or none beside a content."""
+        names = [f"{ANSWERED}{number}{NEXT}" for number in range(len(message["tool_calls"]))]
+        calls = [
+            call | ({"function": call["function"] | {"name": name}} if "function" in call else {"name": name})
+            for call, name in zip(message["tool_calls"], names, strict=True)
+        ]
+        try:
+            text = self._render([turn("user", ASKED), message | {"tool_calls": calls}], tools).text
+        except BadChat:  # the user hears of it, if the template refuses the real chat, too
+            return len(names)
+        return sum(name in text for name in names)
 
     @cached_property
     def takes_text_arguments(self) -> bool:
@@ -164,7 +189,7 @@ class ChatTemplate:
     def end_ids(self) -> set[int]:
         """Return the tokens that end an answer, and a call of a tool."""
         ends = set[int]()
-        for answer in (turn("assistant", ANSWERED), *([self._call({})] if self.shows_calls else [])):
+        for answer in (turn("assistant", ANSWERED), *([self._call({})] if self.reads_calls else [])):
             with suppress(BadChat):
                 chat = Chat([turn("user", ASKED), answer], [1])
                 for ids, answers in self.samples(chat):  # marks may go on to a line end
@@ -211,9 +236,10 @@ class ChatTemplate:
         before, message = chat.messages[:place], chat.messages[place]
         prompt = self._prompt_text(before, chat.tools)
         text, marks = self._render([*before, message], chat.tools)
-        if not (text.startswith(prompt) or self._openings[0]):
+        if not text.startswith(prompt):
             shared = _shared_tags(prompt, text)
-            if len(prompt) - len(shared) < len(self._header):  # reasoning fills the prompt's <think></think>
+            is_filled = not self._openings[0] or _fills(prompt[len(shared) :], text[len(shared) :], message)
+            if is_filled and len(prompt) - len(shared) < len(self._header):  # reasoning in the prompt's <think></think>
                 prompt = shared
         answer, content = text[len(prompt) :], _squeezed(_after(prompt, message["content"]))
         if not (text.startswith(prompt) and content in _squeezed(answer)):
@@ -221,14 +247,13 @@ class ChatTemplate:
             answer, marks = rebuilt, marks if prompt + rebuilt == text else []
         if not answer.strip():
             raise BadChat(f"the model's chat template leaves out message {place + 1}, expected it to show each answer")
-        for key in REASONING:
-            if isinstance(message.get(key), str) and _squeezed(message[key]) not in _squeezed(answer):
-                remark(f"with {key} that the model's chat template leaves out")
         surplus, missing = self._ending
         ended = prompt + (answer.removesuffix(surplus) if answer.endswith(surplus) else answer.rstrip())
         if missing and not ended.endswith(missing):
             ended += missing
         spans = [(start, stop) for start, stop in marks if stop > len(prompt)] or [(len(prompt), len(ended))]
+        if len(message) > 2 or marks:
+            _name_unlearnt(message, answer, "".join((prompt + answer)[start:stop] for start, stop in spans), remark)
         if spans[-1][1] > len(ended) and not missing:
             return text, spans
         return ended, [*spans[:-1], (spans[-1][0], len(ended))]  # also if the marks forget the end token
@@ -246,16 +271,22 @@ class ChatTemplate:
             return text[len(prompt if text.startswith(prompt) else prompt.removesuffix(opened)) :]
         whole, start = _squeezed(message["content"]), len(_shared(text, head))
         shown = _squeezed(text[start:].removesuffix(tail))
+        begin, header = start, head  # of the answer, which may have reasoning and calls before its content
+        if len(message) > 2:
+            bare = self._render([*chat.messages[:place], turn("assistant", ANSWERED)], chat.tools).text
+            bare = bare.rpartition(ANSWERED)[0]
+            if bare != head and len(bare) - len(shared := _shared_tags(text, bare)) <= len(self._header + stored):
+                begin, header = min(start, len(prompt if text.startswith(prompt) else shared)), bare
         if len(shown) < len(whole) and (whole.endswith(shown) or whole.startswith(shown)):
-            answer = message["content"] + tail
+            answer = text[begin:start] + message["content"] + tail
         elif text.startswith(prompt):
             if len(shown) < len(whole):
                 remark("with an answer that the model's chat template shortens")
             return text[len(prompt) :]
         elif not opened.strip() or (stored.lstrip().startswith("</") and "</" not in opened):  # it closes a <think>
-            answer = text[min(start, len(head.removesuffix(stored))) :]
+            answer = text[min(begin, len(header.removesuffix(stored))) :]
         else:
-            answer = text[start:]
+            answer = text[begin:]
         if "<think>" in opened and "</think>" not in opened + answer:
             remark("without reasoning, though the model's prompt ends with <think>: the answer is learnt after that")
         return _after(prompt, answer)
@@ -308,6 +339,26 @@ def _shared_tags(one: str, other: str) -> str:
     """Return the text with which both begin, without the "<" that <think> and <answer> share."""
     shared = _shared(one, other)
     return shared if shared in (one, other) else re.sub(r"[<\[][^\s<>\[\]]*\Z", "", shared)
+
+
+def _name_unlearnt(message: Message, answer: str, learnt: str, remark: Remark) -> None:
+    """Remark on the reasoning and calls of a message that are missing from the `learnt` part of its `answer`."""
+    thought, closed, _ = message["content"].partition("</think>")
+    pieces = {key: message[key] for key in REASONING if isinstance(message.get(key), str)}
+    pieces |= {"reasoning": thought.replace("<think>", "")} if closed and not pieces else {}
+    for key, piece in pieces.items():
+        if _squeezed(piece) not in _squeezed(learnt):
+            why = "does not mark as generation" if _squeezed(piece) in _squeezed(answer) else "leaves out"
+            remark(f"with {key} that the model's chat template {why}")
+    if any(call.get("function", call)["name"] not in learnt for call in message.get("tool_calls", ())):
+        remark(CALLS_LEFT_OUT)
+
+
+def _fills(prompt_end: str, addition: str, message: Message) -> bool:
+    """Return whether the template's `addition` has a message's reasoning where the prompt ends an empty block."""
+    reasoning = next((_squeezed(message[key]) for key in REASONING if isinstance(message.get(key), str)), "")
+    end = _squeezed(prompt_end)
+    return bool(reasoning and end) and reasoning + end in _squeezed(addition)
 
 
 def _after(prompt: str, answer: str) -> str:

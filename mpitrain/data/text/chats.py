@@ -27,7 +27,7 @@ from mpitrain.data.samples.preprocessing import Preprocessing, for_schema
 from mpitrain.data.samples.protocols import Indices, Rows, SampleKind, in_files
 from mpitrain.data.samples.report import Report
 from mpitrain.data.samples.schema import Column, Schema
-from mpitrain.data.text.chat_checks import checked
+from mpitrain.data.text.chat_checks import SWITCHES, as_number, checked
 from mpitrain.data.text.chat_records import ChatColumns, as_in_json, chat_of, with_plain_line_ends
 from mpitrain.data.text.chat_template import Chat, ChatTemplate, Remark, Sample, plain_sample, turn
 from mpitrain.data.text.corpus import identity_of, join_scratch
@@ -35,7 +35,7 @@ from mpitrain.data.text.old_chats import OldChats
 from mpitrain.data.text.sandbox import BadChat
 from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_for, tokenizer_of
 from mpitrain.data.text.whole_text import longest_text
-from mpitrain.data.wording import counted, find_name, listed
+from mpitrain.data.wording import counted, find_name, folded, listed
 from mpitrain.errors import UsageError
 from mpitrain.old_rules import rules_of
 
@@ -218,11 +218,12 @@ class _Encoder:
         sources = ("", "") if self._old else (preprocessing.template, preprocessing.tool_template)
         self._template, self._for_tools = (ChatTemplate(text, tokenizer) if text else None for text in sources)
 
-    def chat(self, record: dict[str, Any], columns: ChatColumns, format: str) -> Chat:
+    def chat(self, record: dict[str, Any], columns: ChatColumns, format: str, remark: Remark) -> Chat:
         """Return the chat in a row of a file of this `format`."""
         if format == "Parquet" and not self._old:
             record = {name: as_in_json(cell) for name, cell in record.items()}
-        chat = chat_of(record, columns, appends_answer=not self._old)
+        has_lists = not self._old and format.startswith(("JSON", "Parquet"))
+        chat = chat_of(record, columns, remark, has_lists, as_released=bool(self._old))
         if not self._has_template and (
             record.get(columns.chat) or sum(one["role"] != "system" for one in chat.messages) > 2
         ):
@@ -230,7 +231,7 @@ class _Encoder:
                 f"{self._request.path}: chats, but the model has no chat template; expected pairs such as "
                 f'{{"prompt": ..., "completion": ...}}, or a model for chats, whose name often ends in Instruct'
             )
-        return with_plain_line_ends(chat) if self._old or not format.startswith(("JSON", "Parquet")) else chat
+        return chat if has_lists else with_plain_line_ends(chat)
 
     def samples(self, chat: Chat, remark: Remark) -> Iterable[Sample]:
         """Return the samples of a chat."""
@@ -260,6 +261,7 @@ def _tokenize(
     request, encoder = table.request, _Encoder(table.request, preprocessing, tokenizer)
     tasks = [(source, task, held) for source, held in table.files for task in range(source.tasks)]
     unanswered = "without a prompt and its answer left out"
+    possible_flags = {source.path: _possible_flags(table, source, columns) for source, _ in table.files}
 
     def encode(number: int) -> dict[str, Any]:
         source, task, _ = tasks[number]
@@ -268,11 +270,13 @@ def _tokenize(
         with draft.writing():
             tokens, lengths = ((draft.scratch / f"{number}{ending}").open("wb") for ending in ("", ".lengths"))
         added = math.inf  # the fewest tokens that the template has added to a chat
+        flags = [name for name in possible_flags[source.path] if name not in own]
+        found["off"] = dict.fromkeys(flags, 0)  # rows that are learnt though the column is false; -1 if it is no flag
         with tokens, lengths:
-            for record, place in source.records(task, [name for name in own if name]):
+            for record, place in source.records(task, [name for name in (*own, *flags) if name]):
                 remarks, before = dict[str, None](), found["samples"]
                 try:
-                    chat = encoder.chat(record, own, source.format)
+                    chat = encoder.chat(record, own, source.format, remarks.setdefault)
                     for ids, answers in encoder.samples(chat, remarks.setdefault):
                         if answers[1:].any():
                             with draft.writing():
@@ -288,7 +292,13 @@ def _tokenize(
                     rows = sum(source.most_rows(task) for source, task, _ in tasks)
                     check_room(request.path, 4 * int(added) * rows, on_disk=True, what="the text of the chats")
                 if own.chat and own.answer and not (own.prompt or found["answered"]):
-                    found["answered"] = chat != encoder.chat(record, own._replace(answer=""), source.format)
+                    without = own._replace(answer="")
+                    found["answered"] = chat != encoder.chat(record, without, source.format, remarks.setdefault)
+                for name in flags:
+                    if (is_off := _is_off(name, record[name])) is None:
+                        found["off"][name] = -1
+                    elif is_off and found["samples"] > before and found["off"][name] >= 0:
+                        found["off"][name] += 1
                 for remark in [*remarks, *([unanswered] if found["samples"] == before else [])]:
                     if remark in found["remarks"]:
                         found["remarks"][remark][0] += 1
@@ -307,12 +317,40 @@ def _tokenize(
             f"the {'chats' if columns.chat else 'pairs'} are in {listed(filter(None, used))}; not used: "
             f"{listed(unused)}; --inputs and --target choose other columns"
         )
+    for name in islice({name: None for one in found for name, count in one["off"].items() if count > 0}, MOST_REMARKS):
+        if min(counts := [one["off"].get(name, 0) for one in found]) >= 0:
+            value = "false or 0" if SWITCHES.get(folded(name), True) else "true or 1"
+            request.note(
+                f"{counted(sum(counts), 'row')} with {name} {value}: the column has no effect, and their answers are "
+                f"learnt like all others; remove the rows whose answers are not to be learnt"
+            )
     for remark in islice({remark: None for one in found for remark in one["remarks"]}, 2 * MOST_REMARKS):
         some = [one["remarks"][remark] for one in found if remark in one["remarks"]]
         request.note(f"{counted(sum(count for count, _ in some), 'row')} {remark}; the first is {some[0][1]}")
     join_scratch(draft, "tokens", np.uint32, [one["tokens"] for one in found])
     join_scratch(draft, "lengths", np.int64, [2 * one["samples"] for one in found], ".lengths")
     return sum(one["samples"] for one, (_, _, held) in zip(found, tasks, strict=True) if not held)
+
+
+def _possible_flags(table: "Table", source: "TableFile", columns: ChatColumns) -> list[str]:
+    """Return the unused columns whose first rows are true or false, such as the `label` that marks bad answers."""
+    if not table.request.rules.tokenizes_as_transformers:
+        return []
+    names = [name for at, name in enumerate(source.names) if name and name not in columns and at not in source.nested]
+    if not names or not source.tasks:
+        return []
+    rows = [row for row, _ in islice(source.records(0, names), LOOKED_AT)]
+    return [name for name in names if all(_is_off(name, row[name]) is not None for row in rows)]
+
+
+def _is_off(name: str, cell: Any) -> bool | None:
+    """Return whether the cell of a column may say that its row is not to be learnt; None if it is no flag."""
+    if cell in (None, "") or cell != cell:
+        return False
+    number, wanted = as_number(cell), SWITCHES.get(folded(name))
+    if number is None or (wanted is None and number not in (0, 1)):
+        return None
+    return bool(number) == (wanted is False)
 
 
 def _columns_in(table: "Table", source: "TableFile", columns: ChatColumns) -> ChatColumns:

@@ -184,7 +184,10 @@ class _Meter:
         return size
 
     def size(self, value: Any) -> int:
-        """Count the reading of a value, and return its size."""
+        """Return about how many characters a value has when written out, and spend the steps for reading them.
+
+        Raise `_Exhausted` if the value is too long, or if the template has no steps left.
+        """
         if type(value) is str:
             size = len(value)
         elif type(value) is range:
