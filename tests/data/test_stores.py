@@ -79,6 +79,63 @@ def test_stores_of_xarray_are_read_as_it_reads_them(tmp_path, form, seed):
     assert all("fill value 0" in note for note in load(path).report.notes)
 
 
+GAPS = np.arange(COUNT) % 10 == 3
+HOURS = np.where(GAPS, np.timedelta64("NaT", "h"), (np.arange(COUNT) ** 2).astype("m8[h]"))
+TIMES = {"durations": HOURS.astype("m8[ns]"), "dates": np.datetime64("2020-01-01", "ns") + HOURS}
+
+
+@pytest.mark.parametrize("form", ["NetCDF", "Zarr 2", "Zarr 3"])
+@pytest.mark.parametrize("kind", TIMES)
+@pytest.mark.parametrize("encoding", [{}, {"dtype": "f8"}, {"dtype": "i4", "_FillValue": -1}])
+def test_times_of_xarray_are_missing_where_it_says_so(tmp_path, form, kind, encoding):
+    import xarray
+
+    data = xarray.Dataset({"features": (("n", "k"), NUMBERS), "labels": ("n", TURNS), "when": ("n", TIMES[kind])})
+    path, how = tmp_path / "a", {} if form == "NetCDF" else {"consolidated": False}
+    if form == "NetCDF":
+        data.to_netcdf(path, engine="netcdf4", encoding={"when": encoding})
+    else:
+        data.to_zarr(path, zarr_format=int(form[-1]), encoding={"when": encoding}, **how)
+    theirs = xarray.load_dataset(path, engine="zarr" if how else "netcdf4", decode_timedelta=True, **how)["when"].values
+    hours = (theirs - theirs[0]) / np.timedelta64(1, "h")
+    np.testing.assert_array_equal(np.isnan(hours), GAPS)
+    np.testing.assert_array_equal(inputs_of(path, inputs="when")[:, 0], hours)
+    today = load(path, target="when")
+    assert today.count + today.test_count == (~GAPS).sum()
+    if not encoding:
+        old = as_released(today, 2)
+        assert old.count + old.test_count == COUNT and "as in earlier releases" in " ".join(old.report.notes)
+
+
+@pytest.mark.filterwarnings("ignore:.*Zarr V3 specification")
+@pytest.mark.parametrize("form", ["npz", "HDF5", "Zarr 2", "Zarr 3"])
+@pytest.mark.parametrize("dtype", ["m8[ns]", "m8[15m]", "M8[ns]", "M8[s]", "M8[M]", "i8"])
+def test_times_of_numpy_are_seconds_or_days_and_nat_is_missing(tmp_path, form, dtype):
+    times, path = TIMES["dates" if dtype[0] == "M" else "durations"].astype(dtype), tmp_path / "a"
+    if form == "npz":
+        np.savez(path := tmp_path / "a.npz", features=times, labels=TURNS)
+    elif form == "HDF5":
+        to_hdf5(path, features=times if dtype == "i8" else times.astype(h5py.opaque_dtype(times.dtype)), labels=TURNS)
+    else:
+        group = zarr.open_group(path, mode="w", zarr_format=int(form[-1]))
+        group["features"], group["labels"] = times, TURNS
+    if dtype[0] == "M":
+        expected, said = (times - np.datetime64(0, "s")) / np.timedelta64(1, "D"), "days since 1970"
+    else:
+        expected, said = (
+            HOURS / np.timedelta64(1, "ns" if dtype == "i8" else "s"),
+            "NaT" if dtype == "i8" else "seconds",
+        )
+    np.testing.assert_allclose(inputs_of(path)[:, 0], expected, rtol=1e-7)
+    assert said in load(path).report.notes[0]
+
+
+def test_nat_is_missing_in_netcdf_without_units(tmp_path):
+    with h5py.File(to_hdf5(tmp_path / "a.nc", features=HOURS.astype("i8"), labels=TURNS), "a") as file:
+        file.attrs["_NCProperties"] = "version=2"
+    np.testing.assert_array_equal(inputs_of(tmp_path / "a.nc")[:, 0], HOURS / np.timedelta64(1, "h"))
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_files_of_netcdf4_are_read_as_it_reads_them(tmp_path, seed):
     import netCDF4

@@ -4,10 +4,11 @@
 
 Missing are `_FillValue` and `missing_value`. In Zarr 2, xarray keeps the first as the array's own fill value. In
 NetCDF, netCDF4 also masks the type's default fill value and all that is outside the valid range, and xarray masks
-neither. These count as missing here, with a note.
+neither. These count as missing here, with a note. A missing time has no attribute: xarray stores NumPy's `NAT`.
 """
 
 import base64
+import re
 import struct
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -28,7 +29,12 @@ DEFAULT_FILLS = {
 """What NetCDF stores where nothing was written, if a variable has no _FillValue. Bytes have no number to spare."""
 
 MARKS = ("_FillValue", "missing_value")
-ATTRIBUTES = (*MARKS, "scale_factor", "add_offset", "_Unsigned", "valid_range", "valid_min", "valid_max")
+ATTRIBUTES = (*MARKS, "scale_factor", "add_offset", "_Unsigned", "valid_range", "valid_min", "valid_max", "units")
+
+NAT = np.iinfo(np.int64).min
+"""The whole number that stands for "not a time" in datetime64 and timedelta64."""
+
+TIME_UNITS = re.compile(r"\bsince\b|^(day|hour|minute|(milli|micro|nano)?second)s?$", re.IGNORECASE)
 
 Convention = Literal["NetCDF", "xarray's Zarr 2", "none"]
 
@@ -81,6 +87,8 @@ class Described(NamedTuple):
             marks.append(self.fill)
         if self._has_default_fill() and dtype == self.dtype:
             marks.append(DEFAULT_FILLS[dtype.str[1:]])
+        if dtype.name == "int64" and TIME_UNITS.search(_text(self.attributes.get("units", "")).strip()):
+            marks.append(NAT)
         missing = tuple(typed for mark in marks if (typed := self._typed(mark, dtype)) is not None)
         scale, offset = [*self._numbers("scale_factor"), 1][0], [*self._numbers("add_offset"), 0][0]
         return Coding(dtype, missing, scale, offset, self._valid(dtype) if self.convention == "NetCDF" else None)

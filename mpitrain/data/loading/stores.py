@@ -279,7 +279,7 @@ def _check_arrays(path: Path, arrays: Mapping[str, Any], behind: int = 0) -> Non
         dtype, chunks = np.dtype(array.dtype), array.chunks or (1,)
         if 0 in array.shape:
             raise UsageError(f"{path}: {name}: no elements, expected at least one sample")
-        if dtype.kind not in "biufSUOT":
+        if dtype.kind not in "biufmMSUOT":
             raise UsageError(f"{path}: {name}: elements of {array.dtype}, expected numbers or strings")
         rows = min(array.shape[0] if dtype.kind in "SU" else chunks[0], array.shape[0]) * math.prod(array.shape[1:])
         at_once = max(at_once, max(rows, math.prod(chunks)) * dtype.itemsize)
@@ -295,7 +295,7 @@ def _decoded(request: Request, name: str, rows: Rows, described: Described) -> R
     doubts = list(described.doubts()) if request.rules.decodes_as_xarray else []
 
     def look() -> None:
-        some = _some_cells(rows, small)
+        some = some_cells(rows, small)
         for found, text in doubts:
             if (np.isnan(found.decode(some)) & ~np.isnan(some) & ~_marked(today, found, some)).any():
                 request.note(f"{name}: {text}")
@@ -317,12 +317,12 @@ def _marked(coding: Coding, doubt: Coding, stored: np.ndarray) -> np.ndarray:
     return np.isin(stored.astype(coding.dtype), [mark for mark in coding.missing if mark not in doubt.missing])
 
 
-def _some_cells(rows: Rows, all_of_them: bool) -> np.ndarray:
+def some_cells(rows: Rows, all_of_them: bool) -> np.ndarray:
     """Return all stored numbers; or those of the first, the middle and the last chunk, or a piece as large."""
     if all_of_them:
         return np.ravel(rows[:])
     if not isinstance(rows, Chunked):
-        flat = np.ravel(rows[:])
+        flat = np.ravel(rows[:], order="K")
         return np.concatenate([flat[(len(flat) - SMALL // 32) * at // 2 :][: SMALL // 32] for at in range(3)])
     box = rows.array.chunks or (1, *rows.shape[1:])
     corners = {

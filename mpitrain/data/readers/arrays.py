@@ -35,6 +35,7 @@ from mpitrain.data.loading.chunked import FEWEST_LANES, chunked_in
 from mpitrain.data.loading.folders import HELD, MORE_PARTS, PARTS, is_only_a_part
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.stores import Store, open_hdf5, open_zarr
+from mpitrain.data.loading.times import without_times
 from mpitrain.data.loading.unlabelled import AT_ONCE, places_where, without
 from mpitrain.data.readers.mnist_cifar import MOST_CLASSES
 from mpitrain.data.readers.npy_files import check_members, open_npy, open_npz
@@ -110,7 +111,9 @@ def _samples(request: Request, store: Store) -> Labelled:
     order = _same_axes(request, axes)
     if target is not None and request.rules.checks_task:
         _same_axes(request, axes | {part[target]: tuple(store.axes(part[target])[1:]) for part in names})
-    opened = [{base: store.arrays[name]() for base, name in part.items()} for part in names]
+    opened = [
+        {base: without_times(request, name, store.arrays[name]()) for base, name in part.items()} for part in names
+    ]
     parts: list[Part] = []
     kind = None
     for part, rows in zip(names, opened, strict=True):

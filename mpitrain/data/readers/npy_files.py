@@ -121,7 +121,7 @@ def _npy_header(where: str, file: BinaryIO, end: int) -> tuple[tuple[int, ...], 
             f"{where}: Python objects, which are never unpickled, expected numbers or strings; save array.astype(str), "
             f"or array.astype(float)"
         )
-    if dtype.kind not in "biufSU":
+    if dtype.kind not in "biufmMSU":
         raise UsageError(f"{where}: elements of {dtype.name}, expected numbers or strings")
     expected = math.prod(shape) * dtype.itemsize
     check_size(where, end - begin, expected, shape, dtype)
