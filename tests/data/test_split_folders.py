@@ -47,6 +47,9 @@ SPLIT = [
     "cat/train/tabby dog/train/pug cat/val/tabby dog/val/pug cat/test dog/test",
     "train/cat train/dog val/Cat val/DOG",
     "train/cat train/dog val/unknown test/cat test/dog",
+    "trainset/cat trainset/dog testset/cat testset/dog",
+    "cat/traindata dog/traindata cat/valdata dog/valdata",
+    "trainval/cat trainval/dog test/cat test/dog",
 ]
 
 
@@ -64,6 +67,10 @@ def test_classes_come_split_at_either_level(tmp_path, folders, write):
     [
         ("bullet_train test_tube cat", "bullet_train cat test_tube"),
         ("car plane train/steam train/diesel", "car plane train"),
+        ("trainset doll contest", "contest doll trainset"),
+        ("cat/tabby cat/manx dog/pug dog/collie", "cat dog"),
+        ("cat cat/old cat/new dog dog/old dog/new", "cat dog"),
+        ("train/cat/day1 train/cat/day2 train/dog/day1 train/dog/day2", "cat dog"),
         ("lab/test_tube lab/flask road/train road/car", "lab road"),
     ],
 )
@@ -87,6 +94,35 @@ def test_two_readings_are_refused_with_the_remedy_for_each(tmp_path, folders, re
     assert refused(load, tree(tmp_path, folders)).endswith(remedy)
 
 
+@pytest.mark.parametrize(
+    "folders",
+    [
+        "entrenamiento/cat entrenamiento/dog prueba/cat prueba/dog",
+        "学習/images/cat 学習/images/dog 学習/images/fox 評価/Cat 評価/Dog",
+        "lernen lernen/cat lernen/dog prüfen/cat prüfen/dog abgabe",
+    ],
+)
+def test_the_same_folders_in_a_few_others_may_be_the_classes(tmp_path, folders):
+    assert refused(load, tree(tmp_path, folders)).endswith(
+        "have the same folders inside, expected names that tell parts from classes; if they are parts with the classes "
+        "cat, dog, rename them to train, val or test; if they are classes, move or link them into a folder named train"
+    )
+    old = load(tmp_path, edition=2)
+    assert set(old.schema.classes) == {folder.split("/")[0] for folder in folders.split()}
+    assert "as in earlier releases" in old.report.notes[0]
+
+
+def test_classes_may_have_a_folder_for_each_source(tmp_path):
+    tree(tmp_path / "photos", "cat/web cat/phone dog/web dog/phone")
+    (tmp_path / "train").symlink_to("photos")
+    schema = load(tmp_path / "train").schema
+    assert schema.classes == ("cat", "dog") and load(tmp_path / "photos", schema=schema).test_count == 24
+    many = load(tree(tmp_path / "many", " ".join(f"{label}/web {label}/phone" for label in "abcde")))
+    assert many.report.notes == (
+        "a, b, c and 2 more are taken for the classes, not the folders inside them: phone, web",
+    )
+
+
 @pytest.mark.parametrize(("layout", "classes"), [(0, "eval train"), (2, "cat dog"), (5, "Cat DOG cat dog")])
 def test_earlier_releases_read_as_they_did_and_say_so(tmp_path, layout, classes):
     old = as_released(load(tree(tmp_path, SPLIT[layout])), 2)
@@ -94,7 +130,7 @@ def test_earlier_releases_read_as_they_did_and_say_so(tmp_path, layout, classes)
     assert "as in earlier releases" in old.report.notes[0]
 
 
-@pytest.mark.parametrize("folders", ["train holdout", "2023/train 2024/eval", "2023 2023/test"])
+@pytest.mark.parametrize("folders", ["train holdout", "trainset testset", "2023/train 2024/eval", "2023 2023/test"])
 def test_tables_come_split(tmp_path, folders):
     data = load(tree(tmp_path, folders, table))
     assert (data.count, data.test_count) == (6, 6)

@@ -2,13 +2,14 @@
 
     cat/1.png                 train/cat/1.png  val/cat/2.png                 cat/train/1.png  cat/val/2.png
 
-A class may be named train, too. So the names of the folders do not decide alone: what is inside them does.
+A class may be named train, too. So the names of the folders do not decide alone: what is inside them does. A few
+folders that have the same folders inside may be parts in any language, or classes with a folder for each source.
 """
 
 import os
 import unicodedata
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 from typing import Any, NamedTuple
 
@@ -32,6 +33,8 @@ from mpitrain.data.wording import counted, folded, listed
 from mpitrain.errors import UsageError
 from mpitrain.old_rules import Rules
 
+MOST_PARTS = 4  # more folders than these are classes, whatever is inside them
+
 
 class ClassFolder:
     """The files that `takes` accepts, with their classes; those to train on come first. Make it on the whole team.
@@ -42,6 +45,7 @@ class ClassFolder:
     def __init__(self, request: Request, takes: Callable[[str], bool], what: str):
         self.request, self.path = request, request.path
         self.identity = [what, request.purpose]
+        known = request.schema.classes if request.schema else ()
 
         def make(draft: Draft) -> Any:
             found: dict[str, Any] = {}  # on the member that lists them
@@ -51,7 +55,7 @@ class ClassFolder:
             draft.stream("labels", "", np.int32, lambda: [np.array(found["labels"])])
             return about
 
-        entry = request.prepared(["files", self.identity], make)
+        entry = request.prepared(["files", self.identity, known], make)
         self._names, self._ends, self.labels = (entry.arrays[name] for name in ("names", "ends", "labels"))
         self.classes, self._train = tuple(entry.about[0]), entry.about[1]
         self.count = len(self.labels)
@@ -127,20 +131,25 @@ def _places(request: Request, names: Sequence[str]) -> dict[str, Place]:
     folder_of = {name: name.rpartition("/")[0] for name in names}
     folders = {folder: folder.split("/")[top:] for folder in dict.fromkeys(folder_of.values()) if folder}
     folders = {folder: steps for folder, steps in folders.items() if steps}
+    around = [os.path.basename(os.path.abspath(request.path)), *names[0].split("/")[:top]][-1]
+    known = set(request.schema.classes if request.schema else ())
+    are_classes = folded(around) == "train" or any(_label(steps[0]) in known for steps in folders.values())
     if rules.splits_at_any_level:
-        places = _by_structure(request.path, folders, request.note)
+        places = _by_structure(request.path, folders, are_classes, request.note)
     else:
         above = rules.splits_class_folders and _has_parts_above(folders, rules)
-        places = _parts_above(folders, rules) if above else _without_parts(folders)
+        parts = {steps[0]: part_named(steps[0], rules) for steps in folders.values()}
+        places = _parts_above(folders, parts) if above else _without_parts(folders)
         try:
-            same = places == _by_structure(request.path, folders, lambda text: None)
+            same = places == _by_structure(request.path, folders, are_classes, lambda text: None)
+            today = "" if same else "holds out by their names"
         except UsageError:
-            same = False
-        if not same:
+            today = "says how to tell parts from classes"
+        if today:
             classes = listed(sorted({place.label for place in places.values()}), 5)
             request.note(
-                f"some folders are named like parts, and are read as in earlier releases, with the classes {classes}; "
-                f"a new run with --data {request.path} holds out by their names"
+                f"some folders look like parts, and are read as in earlier releases, with the classes {classes}; "
+                f"a new run with --data {request.path} {today}"
             )
     return {name: places[folder] for name, folder in folder_of.items() if folder in places}
 
@@ -149,11 +158,28 @@ Folders = dict[str, list[str]]
 """The folders that hold files, each with the steps of its path after those that all have."""
 
 
-def _by_structure(path: Path, folders: Folders, note: Callable[[str], None]) -> dict[str, Place]:
-    """Return the place of each folder that has a class, wherever the parts are named."""
+def _by_structure(path: Path, folders: Folders, are_classes: bool, note: Callable[[str], None]) -> dict[str, Place]:
+    """Return the place of each folder that has a class, wherever the parts are named.
+
+    `are_classes`: the first folders are known to be classes, unless their names say otherwise.
+    """
+    tops = {steps[0]: part_named(steps[0]) for steps in folders.values()}
+    alike, shared = ([], []) if are_classes else _alike(folders)
+    if 0 < len(alike) <= MOST_PARTS and "train" not in tops.values():
+        begun = [top for top in alike if folded(top).startswith("train")]  # as trainval does
+        if len(begun) == 1 and all(tops[top] for top in alike if top not in begun):
+            return _matched(path, _parts_above(folders, tops | {begun[0]: "train"}), note)
     if _has_parts_above(folders, Rules()):
-        return _matched(path, _parts_above(folders, Rules()), note)
+        return _matched(path, _parts_above(folders, tops), note)
     _check_classes(path, folders)
+    if alike and len(tops) <= MOST_PARTS:
+        raise UsageError(
+            f"{path}: {listed(alike)} have the same folders inside, expected names that tell parts from classes; if "
+            f"they are parts with the classes {listed(shared, 3)}, rename them to train, val or test; if they are "
+            f"classes, move or link them into a folder named train"
+        )
+    if alike:
+        note(f"{listed(tops, 3)} are taken for the classes, not the folders inside them: {listed(shared, 3)}")
     below = {
         folder: next((at for at, step in enumerate(steps) if at and part_named(step)), 0)
         for folder, steps in folders.items()
@@ -183,6 +209,28 @@ def _by_structure(path: Path, folders: Folders, note: Callable[[str], None]) -> 
     return places
 
 
+def _alike(folders: Folders) -> tuple[list[str], list[str]]:
+    """Return the first folders that have their files in the same few folders, and the names of those.
+
+    Return none unless at least half of the first folders are such.
+    """
+    below = defaultdict(list)
+    for first, *rest in folders.values():
+        below[first].append(rest)
+    inside = {}
+    for first, paths in below.items():
+        wrapped = shared_folders(["/".join([*steps, ""]) for steps in paths if steps] or [""])  # as prueba/images/cat
+        names = {
+            steps[wrapped] for steps in paths if steps[wrapped:] and not any(map(part_named, steps[: wrapped + 1]))
+        }
+        inside[first] = set(map(_unspelt, names))
+    shared = {name for name, count in Counter(name for own in inside.values() for name in own).items() if count > 1}
+    alike = [first for first, own in inside.items() if len(own & shared) >= max(2, len(own) / 2)]
+    if 2 * len(alike) < max(4, len(inside)) or all([] in below[first] for first in alike):
+        return [], []
+    return alike, sorted(shared)
+
+
 def _label(step: str) -> str:
     return unicodedata.normalize("NFC", step)
 
@@ -200,10 +248,10 @@ def _has_parts_above(folders: Folders, rules: Rules) -> bool:
     return any(part and deep for part, deep in tops) and ("" not in parts or len(parts) > 2)
 
 
-def _parts_above(folders: Folders, rules: Rules) -> dict[str, Place]:
+def _parts_above(folders: Folders, parts: Mapping[str, str]) -> dict[str, Place]:
     places = {}
     for folder, (first, *rest) in folders.items():
-        if rest and (part := part_named(first, rules)):
+        if rest and (part := parts[first]):
             label = next((step for step in rest if step != first), first)  # as in seg_train/seg_train/forest
             places[folder] = Place(_label(label), part, first)
     return places

@@ -25,6 +25,7 @@ HELD = ("val", "eval", "test", "holdout")
 """The parts that are not trained on. The first that is there is held out."""
 
 FILLERS = frozenset(("", "set", "sets", "data", "dataset", "split", "images", "txt", "raw", "tokens", "gz"))
+JOINED = re.compile("({0})({1})({0})".format("|".join(sorted(FILLERS)), "|".join(PARTS | MORE_PARTS)))
 TODAY = Rules()
 
 PACKED = (".gz", ".bz2", ".xz")
@@ -73,6 +74,12 @@ def _words(name: str) -> list[str]:
     return re.split(r"[^a-z]+", re.sub(r"(hold|held)[-_ ]out", r"\1out", spaced))
 
 
+def _taken_apart(word: str) -> list[str]:
+    """Return the words in such as trainset and rawtest; any other word alone."""
+    found = JOINED.fullmatch(word)
+    return list(found.groups()) if found else [word]
+
+
 def part_named(name: str, rules: Rules = TODAY) -> str:
     """Return train, or one of `HELD`, if the name of a file or folder says so, as test_set and fraudTrain.csv do."""
     return _part_named(name, rules.splits_at_any_level)
@@ -84,13 +91,16 @@ def _part_named(name: str, more: bool) -> str:
     found = {PARTS[word] for word in words if word in PARTS}
     if more and not found:
         found = {MORE_PARTS[word] for word in words if word in MORE_PARTS}
+    if more and not found:
+        found = {part for word in words for piece in _taken_apart(word) if (part := (PARTS | MORE_PARTS).get(piece))}
     return found.pop() if len(found) == 1 else ""
 
 
 @lru_cache(maxsize=4096)
 def is_only_a_part(name: str) -> bool:
     """Return whether a name says a part and nothing else, as test_set does, and test_tube does not."""
-    return bool(part_named(name)) and sum(word not in FILLERS for word in _words(name)) == 1
+    pieces = (piece for word in _words(name) for piece in _taken_apart(word))
+    return bool(part_named(name)) and sum(piece not in FILLERS for piece in pieces) == 1
 
 
 def shared_folders(names: Sequence[str]) -> int:
