@@ -5,6 +5,8 @@ import datetime
 import decimal
 import gzip
 import json
+import subprocess
+import sys
 import uuid
 
 import numpy as np
@@ -17,9 +19,11 @@ from pyarrow import parquet
 from refusals import refused
 
 from mpitrain.data import load
+from mpitrain.data.catalogue import as_released
 from mpitrain.data.readers.tables import lines
 from mpitrain.data.readers.tables.json_values import JsonValues
 from mpitrain.data.readers.tables.parquet_pages import page_sizes
+from mpitrain.data.readers.tables.periods import FREQUENCY, beginnings
 
 ROWS = [[None if cell == "" else cell for cell in row] for row in plants(40)]
 RECORDS = [dict(zip(HEADER, row, strict=True)) for row in ROWS]
@@ -55,6 +59,11 @@ SHAPES = {
     "objects in one line": "".join(map(json.dumps, RECORDS)),
     "two lists": f"{json.dumps(RECORDS[:9])}\n{json.dumps(RECORDS[9:])}",
     "lists with a header": json.dumps({"range": "A1:E41", "values": [HEADER, *ROWS]}),
+    "columns and rows": json.dumps({"columns": HEADER, "rows": ROWS}),
+    "names in any language": json.dumps({"zeilen": ROWS, "spalten": HEADER, "tags": ["a"]}),
+    "names beside types": json.dumps({"result": {"types": ["text"] * len(HEADER), "header": HEADER, "values": ROWS}}),
+    "described columns": json.dumps({"meta": [{"name": name, "type": "text"} for name in HEADER], "data": ROWS}),
+    "described columns of a split": json.dumps({"columns": [{"name": name} for name in HEADER], "data": ROWS}),
     "a list on each line": "\n".join(map(json.dumps, [HEADER, *ROWS])),
 }
 
@@ -62,6 +71,17 @@ SHAPES = {
 @pytest.mark.parametrize("shape", SHAPES)
 def test_json_of_each_shape(shape, tmp_path, expected):
     assert samples(written(tmp_path / "a.json", SHAPES[shape])) == expected
+
+
+def test_json_with_as_many_rows_as_columns(tmp_path):
+    schema = load(write_table(tmp_path / "a.csv", [HEADER, *ROWS]), target="species").schema
+    path = written(tmp_path / "a.json", json.dumps({"columns": HEADER, "rows": ROWS[: len(HEADER)]}))
+    assert load(path, schema=schema).test_count == len(HEADER)
+
+
+def test_json_with_too_few_names_is_refused(tmp_path):
+    path = written(tmp_path / "a.json", json.dumps({"columns": HEADER[1:], "rows": ROWS}))
+    assert refused(load, path).endswith("expected a list of 4 cells; mend or remove it")
 
 
 def test_json_without_names_has_numbers_for_them(tmp_path):
@@ -157,7 +177,6 @@ TYPES = {
     "half": (pa.array(np.array([1, 2], np.float16)), ["1", "2"]),
     "decimal": (pa.array([decimal.Decimal(1), decimal.Decimal(2)], pa.decimal256(50, 3)), ["1", "2"]),
     "long": (pa.array([2**64 - 2, 2**64 - 1], pa.uint64()), [str(2**64 - 2), str(2**64 - 1)]),
-    "period": (pa.array(pd.period_range("1970-02", periods=2, freq="M")), ["1", "2"]),
 }
 
 
@@ -172,6 +191,29 @@ def test_parquet_with_columns_of_any_type(tmp_path):
         name: values for name, (_, values) in TYPES.items()
     }
     assert "column tensor holds extension<arrow.fixed_shape_tensor" in refused(load, path)
+
+
+@pytest.mark.filterwarnings("ignore:.*(BDay|PeriodDtype.B.).* deprecated")
+@pytest.mark.parametrize(
+    "frequency", ["Y", "Y-JUN", "Q", "Q-MAR", "M", "2M", "W", "W-WED", "B", "D", "h", "min", "s", "ms", "us", "ns"]
+)
+def test_periods_begin_where_pandas_says(frequency):
+    periods = pd.period_range("1969-12-20", periods=99, freq=frequency).insert(3, pd.NaT)
+    found = beginnings(periods.asi8, FREQUENCY.fullmatch(periods.freqstr))
+    np.testing.assert_array_equal(found, periods.start_time.to_numpy().astype("datetime64[us]"))
+
+
+def test_periods_in_parquet_are_dates(tmp_path):
+    months = pd.period_range("2000-01", periods=len(FRAME) - 1, freq="M").insert(3, pd.NaT)
+    FRAME.assign(month=months).to_parquet(path := tmp_path / "a.parquet")
+    FRAME.assign(month=months.start_time).to_parquet(tmp_path / "b.parquet")
+    assert samples(path) == samples(tmp_path / "b.parquet")
+    old = as_released(load(path, target="species"), 2)
+    assert "date" not in [column.kind for column in old.schema.columns if column.name == "month"]
+    columns = f"mpitrain.data.load({str(path)!r}, target='species').schema.columns"
+    program = f"import mpitrain.data; print(*(one.kind for one in {columns} if one.name == 'month'))"
+    without_pandas = subprocess.run([sys.executable, "-c", program], check=True, capture_output=True, text=True)
+    assert without_pandas.stdout == "date\n"
 
 
 @pytest.mark.parametrize("version", ["1.0", "2.0"])

@@ -7,10 +7,12 @@
 {"x": {"0": 1, "1": 2}}                               columns
 {"0": {"x": 1}, "1": {"x": 2}}                        index
 {"columns": ["x"], "data": [[1], [2]]}                split, tight
+{"fields": [{"name": "x"}], "rows": [[1], [2]]}       the same under any keys, as databases answer
 [[1], [2]]                                            values; also with the names in front, or a list on each line
 """
 
 import json
+import re
 from collections.abc import Collection, Iterable, Iterator
 from itertools import chain, islice, repeat
 from pathlib import Path
@@ -24,6 +26,8 @@ from mpitrain.errors import UsageError
 
 LOOKED_AT = 200  # rows
 DEEPEST = 4  # keys above the rows
+
+NAMES_KEY = re.compile(r"(col|column|field|header|heading)s?([-_ ]?names)?|names", re.IGNORECASE)
 
 Row = tuple[Any, str]
 """A value, and its text in the file if it has one."""
@@ -155,7 +159,7 @@ class JsonDocument:
     def _of_frame(self, frame: dict[str, Any]) -> Iterable[Any] | None:
         """Return the rows of an object that is a table itself; None if it is none."""
         if _is_split(frame):
-            return _with_index(frame.get("index"), self._with_names(frame["columns"], frame["data"]))
+            return _with_index(frame.get("index"), self._with_names(_names_of(frame["columns"]), frame["data"]))
         if columns := _columns_in(frame):
             if others := [name for name in frame if name not in columns]:
                 self.request.note(f"{self.path.name}: not used, since they have no cell for each row: {listed(others)}")
@@ -207,12 +211,41 @@ def _is_split(frame: dict[str, Any]) -> bool:
     return isinstance(frame.get("columns"), list) and isinstance(data, list) and all(type(row) is list for row in data)
 
 
+def _names_of(columns: list[Any]) -> list[Any]:
+    """Return the names in a list of columns, each of which is a name or an object that has one."""
+    keys = ("name", "id", "label", "title", "text")
+    return [next((one[key] for key in keys if key in one), one) if isinstance(one, dict) else one for one in columns]
+
+
+def _names_beside(parent: dict[str, Any]) -> dict[str, str]:
+    """Return, for each key that has rows which are lists, the key that names their cells, if there is one."""
+    lists = {key: value for key, value in parent.items() if isinstance(value, list) and value}
+    words = {key: value for key, value in lists.items() if all(isinstance(name, str) for name in _names_of(value))}
+    words = dict(islice(words.items(), LOOKED_AT))
+    return {key: names for key, rows in lists.items() if (names := _key_of_names(words, rows)) is not None}
+
+
+def _key_of_names(words: dict[str, list[Any]], rows: list[Any]) -> str | None:
+    """Return the key of the only list of `words` that can name the cells of `rows`. A usual key has priority."""
+    if not isinstance(rows[0], list) or is_chat(rows[0]):
+        return None
+    fitting = [key for key, names in words.items() if len(names) == len(rows[0])]
+    found = [key for key in fitting if NAMES_KEY.fullmatch(key)]
+    if not found and len(rows) != len(rows[0]):  # else the words may be a column
+        found = fitting
+    if not fitting:  # so that the misfit is reported
+        found = [key for key, names in words.items() if NAMES_KEY.fullmatch(key) and len(names) != len(rows)]
+    return found[0] if len(found) == 1 else None
+
+
 def _columns_in(frame: dict[str, Any]) -> dict[str, list[Any]]:
     """Return the lists of an object if they are the columns of a table: several, as long, and not all of rows."""
     lists = {key: value for key, value in frame.items() if isinstance(value, list)}
     records = [key for key, value in lists.items() if _is_rows(value) and isinstance(value[0], dict)]
     enough = len(lists) > 1 or (len(lists) == len(frame) and not any(map(_is_rows, lists.values())))
-    return lists if enough and len(set(map(len, lists.values()))) == 1 and len(records) < len(lists) else {}
+    if not enough or len(set(map(len, lists.values()))) > 1 or len(records) == len(lists):
+        return {}
+    return {} if _names_beside(frame) else lists
 
 
 def _is_grid(frame: dict[str, Any]) -> bool:
@@ -225,11 +258,16 @@ def _is_grid(frame: dict[str, Any]) -> bool:
 
 def _tables_in(parent: dict[str, Any], above: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
     """Yield the tables below an object, each with its keys, as in result.records."""
+    names = _names_beside(parent)
     for key, value in parent.items():
         name = ".".join((*above, key))
-        if key == "schema" and "data" in parent:  # it describes the columns
+        if (key == "schema" and "data" in parent) or key in names.values():  # it describes the columns
             continue
-        if _is_rows(value) or (isinstance(value, dict) and (_is_split(value) or _columns_in(value) or _is_grid(value))):
+        if key in names:
+            yield name, {"columns": parent[names[key]], "data": value}
+        elif _is_rows(value) or (
+            isinstance(value, dict) and (_is_split(value) or _columns_in(value) or _is_grid(value))
+        ):
             yield name, value
         elif isinstance(value, dict) and len(above) < DEEPEST:
             yield from _tables_in(value, (*above, key))
@@ -237,7 +275,7 @@ def _tables_in(parent: dict[str, Any], above: tuple[str, ...] = ()) -> Iterator[
 
 def _names_in(table: Any) -> Iterable[str]:
     """Return what may be the names of a table's columns."""
-    return map(str, table[0] if isinstance(table, list) else table["columns"] if _is_split(table) else table)
+    return map(str, table[0] if isinstance(table, list) else _names_of(table["columns"]) if _is_split(table) else table)
 
 
 def _with_index(labels: Any, rows: Iterable[dict[str, Any]]) -> Iterable[dict[str, Any]]:

@@ -1,5 +1,6 @@
 """Parquet, which pyarrow parses. A column of any type gives cells, or is nested."""
 
+import re
 import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -11,11 +12,13 @@ from typing import Any
 import numpy as np
 
 from mpitrain.budget import CELL, PARSED_BYTE, Budget, check_room
+from mpitrain.data.loading.cf_conventions import NAT
 from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.request import Request
 from mpitrain.data.readers.tables.cells import Cells, Coded, canonical
 from mpitrain.data.readers.tables.delimited import from_arrow
 from mpitrain.data.readers.tables.parquet_pages import page_sizes
+from mpitrain.data.readers.tables.periods import FREQUENCY, beginnings
 from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, Record, TableFile, pieces_of, sampled
 from mpitrain.data.samples.schema import Column
 from mpitrain.files import parsing
@@ -38,6 +41,8 @@ class Parquet(TableFile):
             self.metadata, self.fields = file.metadata, list(file.schema_arrow)
             self.starts = np.cumsum([0, *(self.metadata.row_group(i).num_rows for i in range(file.num_row_groups))])
             self.names = [canonical(field.name) for field in self.fields]
+            as_dates = self.fields if request.rules.judges_whole_columns else ()
+            self.periods = {field.name: found for field in as_dates if (found := _frequency(field))}
             self.leaves: dict[str, list[int]] = {}  # the stored columns of each field; a nested one may have several
             for leaf, steps in enumerate(file.reader.column_paths):
                 self.leaves.setdefault(steps[0], []).append(leaf)
@@ -85,7 +90,10 @@ class Parquet(TableFile):
         for first, batch in self._read(groups, names, max(256, CELLS_AT_ONCE // max(4, len(places)))):
             with self._faults():
                 arrays = dict(zip(batch.schema.names, batch.columns, strict=True))
-                cells = {place: self._cells(arrays[name]) for place, name in zip(places, names, strict=True)}
+                cells = {
+                    place: self._dates(arrays[name], name) if name in self.periods else self._cells(arrays[name])
+                    for place, name in zip(places, names, strict=True)
+                }
             yield Batch(batch.num_rows, cells, lambda row, first=first: f"row {first + row:,}")  # type: ignore[misc]
 
     def _read(self, groups: Sequence[int], names: list[str], most_rows: int) -> Iterator[tuple[int, Any]]:
@@ -135,6 +143,11 @@ class Parquet(TableFile):
         entries = array.dictionary.cast(self.arrow.large_binary())
         return int(np.diff(np.frombuffer(entries.buffers()[1], np.int64, len(entries) + 1)).max())
 
+    def _dates(self, array: Any, name: str) -> Cells:
+        """Return the beginnings of the periods in a column."""
+        numbers = getattr(array, "storage", array).to_pylist()  # to_numpy would import pandas
+        return beginnings(np.array([NAT if one is None else one for one in numbers], np.int64), self.periods[name])
+
     def _cells(self, array: Any) -> Cells:
         pa, kinds = self.arrow, self.arrow.types
         if kinds.is_dictionary(array.type):
@@ -161,3 +174,14 @@ class Parquet(TableFile):
         if "binary" in str(kind):
             return Coded.of([(value or b"").decode(errors=self.bad_bytes) for value in array.to_pylist()])
         return from_arrow(pa.chunked_array([array.cast(pa.large_string()).dictionary_encode()]))
+
+
+def _frequency(field: Any) -> re.Match[str] | None:
+    """Return the frequency of a field that holds periods. pyarrow knows their type only once pandas has told it."""
+    about = field.metadata or {}
+    if getattr(field.type, "extension_name", "") == "pandas.period":
+        return FREQUENCY.fullmatch(field.type.freq)
+    if about.get(b"ARROW:extension:name") == b"pandas.period" and str(field.type) == "int64":
+        found = re.search(rb'"freq": *"([-\w]+)"', about.get(b"ARROW:extension:metadata", b""))
+        return FREQUENCY.fullmatch(found[1].decode()) if found else None
+    return None
