@@ -96,7 +96,7 @@ NAMES = (*EMBEDDED, *READERS)
 TAKEN_BY = {
     "target": ("table", "npy", "npz", "safetensors", "hdf5", "zarr", "text classes"),
     **dict.fromkeys(("inputs", "categories", "numbers"), ("table", "npy", "npz", "safetensors", "hdf5", "zarr")),
-    **dict.fromkeys(("ignore", "separator", "decimal", "header", "dates", "sheet"), ("table",)),
+    **dict.fromkeys(("ignore", "separator", "decimal", "header", "dates", "sheet", "keep_rows"), ("table",)),
     "encoding": ("table", "text", "text classes"),
     "image_size": ("pictures",),
     "tokenizer": ("table", "text", "text classes", "tokens", "topics"),
@@ -218,6 +218,8 @@ def read(
         return _embedded(Wanted(name, embedded.path, embedded.format, options, schema, purpose, rules))
     wanted = _wanted(name, path, options)
     rules = rules_of(edition, wanted.format is not None, to_train=purpose == "train")
+    if options.keep_rows:
+        rules = rules._replace(leaves_out_rows=False)
     wanted = wanted._replace(schema=schema, purpose=purpose, rules=rules)
     stamp = Stamp(*team.once(lambda: stamp_of(wanted.path), f"looking at {wanted.path.name}"))
     small = wanted.format is not None and stamp.nbytes <= SMALL  # by a name, and as quickly read as found again
@@ -262,7 +264,7 @@ def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> Desc
         for option, formats in TAKEN_BY.items():
             if option == "image_size" and request.takes == "images":  # then arrays are scaled, too
                 continue
-            if getattr(wanted.options, option) not in (None, ()) and format not in formats:
+            if getattr(wanted.options, option) != getattr(Options, option) and format not in formats:
                 raise UsageError(
                     f"--{option.replace('_', '-')}: expected none for {wanted.name}, whose format "
                     f"({FORMATS[format][1] or format}) has no use for it"

@@ -6,6 +6,7 @@ import json
 from collections import Counter
 
 import numpy as np
+import pandas as pd
 import pytest
 from own_files import write_table
 from refusals import refused
@@ -55,6 +56,10 @@ def test_numbers_with_a_unit(tmp_path, form):
         lambda n: f"{n % 50}-{n % 50 + 9}",
         lambda n: f"{'<' * (n % 3 == 0)}{n % 50}",
         lambda n: f"{n % 2 + 1},{n % 50 + 10},000",
+        lambda n: f"{n % 50 + 1}.5K" if n % 3 else f"{900 + n % 50}",
+        lambda n: f"tensor(0.{n % 50})",
+        lambda n: f"{10 + n % 3}-{40 + n % 50}",
+        lambda n: f"{('Jan', 'Mar', 'May', 'Jul')[n % 4]}-{n % 31 + 1:02}",
         lambda n: f"März {1950 + n % 50}",
         lambda n: f"{n % 24}:{n % 2 * 30:02}",
     ],
@@ -106,6 +111,16 @@ def test_what_lacks_a_year_is_no_date(tmp_path, cells):
     assert one_column(tmp_path, cells * 20)[0].schema.columns[0].kind == "category"
 
 
+@pytest.mark.parametrize("zone", ["GMT+0100 (CET)", "UTC+01:00", "+0100"])
+def test_an_offset_is_applied(tmp_path, zone):
+    _, days, _ = one_column(tmp_path, [f"Jan {n + 1:02} 1971 07:00:00 {zone}" for n in range(20)])
+    assert days.tolist() == [365.25 + n for n in range(20)]
+
+
+def test_with_points_the_day_comes_first(tmp_path):
+    assert one_column(tmp_path, ["01.02.1970", "02.02.1970"] * 9)[1][:2].tolist() == [31, 32]
+
+
 def test_years_are_inputs_and_ids_are_not(tmp_path):
     _, years, notes = one_column(tmp_path, range(1900, 2020), "Jahr")
     assert years.tolist() == list(range(1900, 2020)) and notes == ()
@@ -124,6 +139,7 @@ LATE = {
     "one word": lambda n: "n.d." if n == 300 else n % 40,
     "a day above 12": lambda n: f"{13 if n == 300 else n % 12 + 1}/0{n % 7 + 1}/2024",
     "decimal commas": lambda n: "1,5" if n == 300 else n % 40,
+    "numbers that repeat": lambda n: n % 450 + 1,
     "names that repeat": lambda n: f"shop {n % 170}",
     "names that differ": lambda n: f"shop {n}" if 100 < n < 350 or 550 < n < 850 else "none yet",
 }
@@ -143,6 +159,31 @@ def test_a_large_table_is_read_as_a_small_one(tmp_path, cell, request, monkeypat
 def test_a_target_is_judged_by_all_its_cells(tmp_path, large):
     rows = [[n % 7, n / 8 if 100 < n < 350 else n % 2] for n in range(900)]
     assert load(write_table(tmp_path / "a.csv", [["x", "y"], *rows])).classes is None
+
+
+def test_classes_and_thousands_that_the_sample_lacks(tmp_path, large):
+    rows = [[n % 7, n * 37 % 150] for n in range(900)]
+    assert load(write_table(tmp_path / "a.csv", [["x", "y"], *rows])).classes == 150
+    cells = [f"2.{n}" if 200 < n < 300 else 100 + n % 50 for n in range(900)]
+    assert "can be read in two ways" in refused(one_column, tmp_path, cells, separator=";")
+
+
+def test_a_second_round_keeps_the_notes(tmp_path, large):
+    write_table(
+        tmp_path / "train.csv", [["x", "y"], *(["none yet" if n == 300 else n % 40, "pq"[n % 2]] for n in range(900))]
+    )
+    write_table(tmp_path / "test.csv", [["x", "z"], *([n, n] for n in range(20))])
+    assert "test.csv has no y, and is not used" in "".join(load(tmp_path).report.notes)
+
+
+@pytest.mark.parametrize(("separator", "decimal"), [(",", "."), (";", ",")])
+def test_a_wide_table_has_the_numbers_of_pandas(tmp_path, monkeypatch, separator, decimal):
+    monkeypatch.setattr(delimited, "WIDE", 60)
+    monkeypatch.setattr(delimited, "WHOLE", 0)
+    numbers = np.random.default_rng(0).lognormal(size=(60, 80)).round(3)
+    frame = pd.DataFrame(numbers, columns=[f"g{k:02}" for k in range(80)]).assign(y=["p", "q"] * 30)
+    frame.to_csv(path := tmp_path / "a.csv", sep=separator, decimal=decimal, index=False)
+    np.testing.assert_array_equal(load(path, schema=load(path).schema).test_inputs[:], numbers)
 
 
 def test_thinned_counts_keep_the_proportions():
@@ -200,6 +241,8 @@ def test_scores_are_not_turned_into_likes(tmp_path, highest):
 NO_PROSE = {
     "libsvm": "".join(f"{'+-'[n % 2]}1 1:0.{n} {2 + n % 5}:1 {'9:3' * (n % 3 == 0)}\n" for n in range(200)),
     "ARFF": "% about\n" * 2000 + "@RELATION r\n@attribute v numeric\n@data\n" + "0.5,a\n" * 99,
+    "fastText": "".join(f"__label__{n % 2} a text of some words\n" for n in range(99)),
+    "HTML": pd.DataFrame({"a": range(99), "b": "x"}).to_html(),
     "ids of tokens": "".join(" ".join(map(str, range(n, 2 * n))) + "\n" for n in range(5, 99)),
 }
 

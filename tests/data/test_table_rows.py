@@ -4,6 +4,7 @@ import json
 from dataclasses import replace
 
 import numpy as np
+import pandas as pd
 import pyarrow as pa
 import pytest
 from own_files import as_text, write_table
@@ -63,7 +64,7 @@ def test_what_ends_a_table_is_no_sample(tmp_path, any_size, end):
 def test_a_total_in_the_first_row(tmp_path, any_size):
     found, notes = targets(write_table(tmp_path / "a.csv", [HEADER, ["Insgesamt", *SUM], *ROWS]))
     assert found == sorted(NUMBERS[:, 2])
-    assert notes == ("1 row of totals or means left out: line 2 ('Insgesamt') of a.csv",)
+    assert notes == ("1 row of totals or means left out: line 2 ('Insgesamt') of a.csv; --keep-rows keeps them",)
 
 
 @pytest.mark.parametrize("label", ["{} Ergebnis", "{}小计", ""])
@@ -202,3 +203,73 @@ def test_a_stored_run_keeps_its_rows_and_hears_of_them(tmp_path):
     for edition, count in ((2, 241), (3, 240)):
         data = read(path, None, Options(), schema=replace(schema, edition=edition))
         assert data.count + data.test_count == count and "Gesamtergebnis" in data.report.notes[0]
+
+
+NAMED = [[f"place {n}", *row[1:]] for n, row in enumerate(ROWS[:60])]
+
+
+def total(label, rows):
+    return [label, *np.array([row[1:] for row in rows]).sum(axis=0).round(2).tolist()]
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [*NAMED, total("Land", NAMED), total("West", NAMED[:55]), total("Ost", NAMED[55:])],
+        [total("World", NAMED), total("Europe", NAMED[:20]), total("Asia", NAMED[20:]), *NAMED],
+        [total("north", NAMED[:25]), *NAMED[:25], total("south", NAMED[25:]), *NAMED[25:], total("all", NAMED)],
+        [*NAMED[:57], total("union", NAMED[:57]), *NAMED[57:]],
+        [*NAMED, total("the first ones", NAMED[:55])],
+        [*NAMED, [], ["Last updated", "2024-01-05"], ["Rows", None, None, 60]],
+    ],
+)
+def test_only_the_sums_go_where_each_row_has_a_name(tmp_path, rows):
+    path = write_table(tmp_path / "a.csv", [HEADER, *rows])
+    assert targets(path)[0] == sorted(NUMBERS[:60, 2])
+    if [] not in rows:
+        assert len(targets(path, keep_rows=True)[0]) == len(rows)
+
+
+def test_a_total_with_secret_cells_and_the_margin_of_a_pivot_table_are_named(tmp_path):
+    rows = [*NAMED[:3], ["place 3", ".", ".", "."], *NAMED[4:], total("Ensemble", NAMED)]
+    assert "Ensemble" in "".join(targets(write_table(tmp_path / "a.csv", [HEADER, *rows]))[1])
+    random = np.random.default_rng(0)
+    sales = pd.DataFrame({"shop": random.choice([f"s{n}" for n in range(30)], 900), "q": random.choice([*"xyz"], 900)})
+    sales.assign(v=random.random(900)).pivot_table("v", "shop", "q", margins=True).to_csv(tmp_path / "b.csv")
+    assert "line 32 ('All')" in "".join(targets(tmp_path / "b.csv")[1])
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [[f"size {n}", 2**n, 2**n * 8, n * 1.5] for n in range(22)],
+        [*ROWS[:100], *[["d", "unknown", "not measured", 1.5]] * 12],
+        [*ROWS[:100], *[["centre", *NUMBERS[:100].mean(axis=0).round(2)]] * 5],
+    ],
+)
+def test_samples_that_look_like_totals_or_notes_stay(tmp_path, rows):
+    assert len(targets(write_table(tmp_path / "a.csv", [HEADER, *rows]))[0]) == len(rows)
+
+
+def test_a_total_in_any_file_of_many(tmp_path):
+    for n in range(12):
+        rows = ROWS[20 * n : 20 * n + 20]
+        write_table(tmp_path / f"{n:02}.csv", [HEADER, *rows, *[total("Yhteensä", rows)] * (n == 5)])
+    assert targets(tmp_path)[0] == sorted(NUMBERS[:, 2])
+
+
+@pytest.mark.parametrize(
+    ("separator", "cell", "every"),
+    [("\t", "def f(x):\n\ty = x\n\treturn y", 1), ("\t", "if x:\n\ty = x", 9), (",", "good\n5,000 miles later", 99)],
+)
+def test_what_pandas_has_quoted_stays_one_cell(tmp_path, separator, cell, every):
+    texts = [f"text number {n} is {cell if n % every == 0 else 'here'}" for n in range(60)]
+    pd.DataFrame({"label": [1, 5] * 30, "text": texts}).to_csv(tmp_path / "a.csv", sep=separator, index=False)
+    data = load(tmp_path / "a.csv")
+    assert data.count + data.test_count == 60
+
+
+def test_a_lone_quote_before_a_category(tmp_path):
+    rows = [list(row) for row in ROWS]
+    rows[60][0], rows[66][0] = '"a', 'a"'
+    assert targets(write_table(tmp_path / "a.csv", [HEADER, *rows]))[0] == sorted(NUMBERS[:, 2])

@@ -8,6 +8,7 @@ _LIBSVM = re.compile(rf"{_NUMBER}(,\d+)*(\s+qid:\d+)?(\s+\d+:{_NUMBER})*\s*(#.*)
 FEWEST, LOOKED_AT = 3, 100  # lines
 
 LIBSVM, ARFF, JSON = "a table in the format of libsvm", "a table in the format ARFF", "JSON"
+RECORDS, MARKUP = "records as fastText or Python writes them", "a table in XML or HTML"
 NUMBERS, TABLE, BINARY = "numbers, such as the ids of tokens", "a table", "binary data, such as a token file"
 
 
@@ -27,6 +28,11 @@ def syntax_of(head: str, whole: bool) -> str:
         return JSON
     if re.match(r'\[?\s*\{\s*"[^"\n]*"\s*:', "\n".join(rows[:3])):
         return JSON
+    if all(re.match(r"__label__|\{'[^']*': ", row) for row in rows):
+        return RECORDS
+    markup = "".join(rows)
+    if re.match(r"<(\?xml|table)\b", markup) and 3 * len(re.sub(r"<[^>]*>", "", markup)) < len(markup):
+        return MARKUP
     if any(re.search(r"\s\d+:", row) for row in rows) and all(_is_libsvm(row, len(rows) == 1) for row in rows):
         return LIBSVM
     words = re.findall(r"[^\s,;\[\]]+", " ".join(rows)[:8192])

@@ -131,6 +131,9 @@ class FileOptions:
     sheet: str | None = option(
         FILES, None, "Sheet of an xlsx file, or the key of a JSON file that holds the table.", UTF8
     )
+    keep_rows: bool | None = option(
+        FILES, None, "Use the rows of a table that look like totals, notes or a header, too."
+    )
 
     def for_reader(self, **more: Any) -> request.Options:
         """Return the options that are given here, and `more`, as a reader takes them."""

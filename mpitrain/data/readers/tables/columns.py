@@ -19,8 +19,8 @@ NO_NAME = re.compile(r"|Unnamed: \d+(\.\d+)?|__index_level_\d+__|\.\.\.1")
 
 ID_NAME = re.compile(r"(?i:(.*[ _.-])?id)|.*[a-z](Id|ID)")
 NUMBERING_NAME = re.compile(rf"(?i:(.*[ _.-])?(idx|index|key|no|nr|row|#))|{ID_NAME.pattern}")
-MEASURE = re.compile(r"\W{0,3}\d.*|.*(?<![^\W_])(19|20)\d\d(?!\d).*")
-"""A cell that begins with a number or has a year."""
+MEASURE = re.compile(r"\W{0,3}\d.*|.*(\d[.,]\d|(?<![^\W_])(19|20)\d\d(?!\d)).*")
+"""A cell that begins with a number, or has a decimal or a year."""
 
 DATES_LOOKED_AT = 2000
 LISTED = 1000  # different cells
@@ -176,6 +176,8 @@ def _as_numbers(name: str, texts: list[str], counts: np.ndarray, rules: Rules) -
         marks = [mark for mark in read if shares[mark] == max(shares.values())]
     values = read[marks[0]]
     finite = np.isfinite(values)
+    if unit.isalpha() and rules.judges_whole_columns and _is_factor(unit, texts, values):
+        return None
     if not finite.all() and not _are_values(texts, counts, ~np.isnan(values), rules):
         return None
     profile = _of_numbers(name, values[finite], int(counts[finite].sum()), rules)
@@ -203,6 +205,13 @@ def _unit_of(common: Sequence[str], texts: Sequence[str], rules: Rules) -> str:
     return unit if unit and all(fit) else ""
 
 
+def _is_factor(unit: str, texts: Sequence[str], values: np.ndarray) -> bool:
+    """Return whether the numbers without the unit are of another size than those with it, as 950 beside 1.2K."""
+    has_unit, there = np.array([unit in text for text in texts]), np.isfinite(values) & (values != 0)
+    sizes = [np.median(np.abs(values[there & which])) for which in (has_unit, ~has_unit) if (there & which).any()]
+    return len(sizes) == 2 and bool(max(sizes) > 3 * min(sizes))
+
+
 def _are_grouped(texts: Sequence[str]) -> bool:
     """Return whether numbers with three digits after each point stand among whole ones, as no decimals would.
 
@@ -223,8 +232,14 @@ def _as_dates(texts: list[str], counts: np.ndarray, rules: Rules) -> Profile | N
     fitting = {spelling: np.array([day is not None for day in found]) for spelling, found in days.items()}
     most = max((fits.sum() for fits in fitting.values()), default=0)
     spellings = [spelling for spelling, fits in fitting.items() if fits.sum() == most]
-    if not spellings or not _are_values(some, np.ones(len(some)), fitting[spellings[0]], rules):
+    if (
+        not spellings
+        or dates.may_lack_years(some)
+        or not _are_values(some, np.ones(len(some)), fitting[spellings[0]], rules)
+    ):
         return None
+    if "dmy" in spellings and re.match(r"\s*\d+\.", first[0] if first else ""):  # with points the day comes first
+        spellings = ["dmy"]
     differing = [
         text for text, *two in zip(some, days[spellings[0]], days[spellings[-1]], strict=True) if two[0] != two[1]
     ]

@@ -35,8 +35,9 @@ _ISO = re.compile(r"\d{4}-\d\d-\d\d")
 _ISO_CELLS = re.compile(r"(?:(?:\d{4}-\d\d-\d\d(?:[ T]\d\d:\d\d(?::\d\d(?:\.\d{1,6})?)?)?)?\n)*+")
 _COMMON = re.compile(r"\d{1,4}[-/. ]\w{1,9}[-/. ]\d{1,4}|\d{4}-\d\d$|[A-Za-z]{3,9} \d\d?,? \d{4}")
 _CLOCK = re.compile(r"(?<![\d+])(\d\d?):([0-5]\d)(?::([0-5]\d(?:[.,]\d+)?))?", re.ASCII)
-_MONTH_AND_YEAR = re.compile(r"([A-Za-z]{3,9})[-/ ]'?(\d\d)", re.ASCII)  # as Excel writes Jan-21
+_MONTH_AND_YEAR = re.compile(r"([A-Za-z]{3,9})(?:-| ?')(\d\d)", re.ASCII)  # as Excel writes Jan-21
 _YEAR_LAST = re.compile(r"(?:[A-Za-z]+\.?,? )?(\d\d?)([-/. ]) ?(\d\d?)\2 ?(?:\d\d|\d{4})(?!\d)", re.ASCII)
+_NAMED_OFFSET = re.compile(r" ?(?:GMT|UTC)([-+]\d[\d:]*)(?: \(.*\))?")  # dateutil would reverse its sign, as POSIX does
 _PACKED = re.compile(r"(19|20)\d{6}(\d{4}|\d{6})?", re.ASCII)
 
 
@@ -77,8 +78,9 @@ def _by_format(text: str, form: str) -> datetime | None:
 
 def _by_library(text: str, spelling: str) -> datetime | None:
     """Return what dateutil reads. It gets the full hour only, so that most answers are remembered."""
-    if len(text) > 60 or (text.isdigit() and not is_packed(text)):
+    if len(text) > 80 or (text.isdigit() and not is_packed(text)):
         return None
+    text = _NAMED_OFFSET.sub(r" \1", text)
     clock = _CLOCK.search(text)
     if clock is None:
         return _parsed(text, spelling)
@@ -91,6 +93,8 @@ def _parsed(text: str, spelling: str) -> datetime | None:
     """Return the moment in a text that has a year and a month. dateutil alone would make a date of "5" or "May"."""
     if short := _MONTH_AND_YEAR.fullmatch(text):
         text = f"{short[1]} {_full_year(int(short[2]))}"
+    if re.fullmatch(r"\d{1,3}\W+\d{1,3}", text):  # such as the range 10-49
+        return None
     day_first, ordered = spelling == "dmy", _YEAR_LAST.match(text)
     try:
         moment, other = (
@@ -126,6 +130,12 @@ def _parser() -> Any:
             return year if year >= 100 or century_specified else _full_year(year)
 
     return parser.parser(Rules())
+
+
+def may_lack_years(texts: Sequence[str]) -> bool:
+    """Return whether cells such as Jan-21 run through the days of a month, so that they may be no years."""
+    numbers = {int(found[2]) for text in texts if (found := _MONTH_AND_YEAR.fullmatch(text.strip()))}
+    return len(numbers) >= 20 and numbers <= set(range(1, 32))
 
 
 def is_packed(text: str) -> bool:

@@ -22,7 +22,7 @@ from mpitrain.data.readers.tables.cells import Cells, Coded, number, plain_numbe
 from mpitrain.data.readers.tables.layout import SPACES, STAND_IN, Layout, is_empty, layout_of, reader
 from mpitrain.data.readers.tables.lines import PIECE, Lines
 from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, TableFile, pieces_of, sampled
-from mpitrain.data.readers.tables.stray_lines import UsualCells, name_in, notes_below, swallowed_rows
+from mpitrain.data.readers.tables.stray_lines import MANY_LINES, UsualCells, name_in, notes_below, swallowed_rows
 from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, shortened
 from mpitrain.errors import UsageError
@@ -41,7 +41,7 @@ WIDE, MOST_JOINED = 1000, 8
 """For each so many columns a piece is joined with one more: each column of a piece costs as much as some 500 cells."""
 
 TOTAL = re.compile(r"(grand |sub)?totals?:?|sum(me)?:?|gesamt:?", re.IGNORECASE)
-DECIMAL_POINT = re.compile(rb"\.(?<=\d\.)(\d\d?(?![\d.])|\d{4})")  # one that cannot stand between thousands
+DECIMAL = r"{0}(?<=\d{0})(\d\d?(?!\d|{0})|\d{{4}}|(?<=\D0{0}))"  # a mark that cannot stand between thousands
 SEPARATOR_NAMES = {",": "commas", ";": "semicolons", "\t": "tabs", SPACES: "spaces"}
 
 
@@ -133,7 +133,7 @@ class Delimited(TableFile):
         cut = max(body.rfind(b"\n"), body.rfind(b"\r")) + 1
         cells = (cell.strip('" ') for cell in body[cut:].decode(errors="replace").split(separator))
         word = next(filter(None, cells), "")
-        if not cut or not TOTAL.fullmatch(word) or word.encode() in tail[:cut]:
+        if request.options.keep_rows or not cut or not TOTAL.fullmatch(word) or word.encode() in tail[:cut]:
             return 0
         request.note(f"{self.path.name}: the last row begins with {word!r}, and is left out as a row of totals")
         return len(tail) - cut
@@ -210,20 +210,27 @@ class Delimited(TableFile):
         self, start: int, text: str, rows: list[list[str]], lines: list[int], long: dict[int, int]
     ) -> list[str]:
         """Replace the rows that are several, joined by a lone quote. `long` has the last line of those with several."""
-        texts, found = list(io.StringIO(text, newline="")), []
+        texts = list(io.StringIO(text, newline=""))
         usual = UsualCells([row for at, row in enumerate(rows[:50]) if at not in long])
-        for at, end in reversed(long.items()):
-            if own := swallowed_rows(rows[at], texts[lines[at] : end], self.layout, usual):
-                found.append(lines[at])
-                if self.rules.keeps_cells_whole:
-                    kept = {line: row for line, row in enumerate(own, lines[at]) if not is_empty(row)}
-                    rows[at : at + 1] = [self._of_width(row, start, line) for line, row in kept.items()]
-                    lines[at : at + 1] = kept
-        fate = "is read as a character" if self.rules.keeps_cells_whole else "joins them into one; remove it"
-        return [
-            f"{self.path.name}: the lone quote in {self._line(start, line)} would swallow rows, and {fate}"
-            for line in found[-1:]
-        ]
+        found = {
+            at: own for at, end in long.items() if (own := swallowed_rows(texts[lines[at] : end], self.layout, usual))
+        }
+        if not found or 2 * len(found) < len(long):  # the file does have cells of several lines
+            return []
+        first, joined = self._line(start, lines[min(found)]), False
+        for at, own in reversed(found.items()):
+            if self.rules.keeps_cells_whole and (len(own) >= MANY_LINES or self.separator == "\t"):
+                kept = {line: row for line, row in enumerate(own, lines[at]) if not is_empty(row)}
+                rows[at : at + 1] = [self._of_width(row, start, line) for line, row in kept.items()]
+                lines[at : at + 1] = kept
+            else:
+                joined = True
+        if joined:
+            return [
+                f"{self.path.name}: the quote in {first} makes one cell of lines that look like rows; if they are, "
+                f"remove it"
+            ]
+        return [f"{self.path.name}: the lone quote in {first} would swallow rows, and is read as a character"]
 
     def _is_header(self, cells: Iterable[str]) -> bool:
         """Return whether some cells of a row have only names of columns."""
@@ -272,17 +279,22 @@ class Delimited(TableFile):
     ) -> Batch:
         rows, lines, notes = self._rows(start, content, cut)
         columns: Sequence[Sequence[str]] = list(zip(*rows, strict=True)) or [()] * len(self.names)
-        convert = _numbers_or_text if sampling and self._has_plain_numbers(content) else Coded.of
-        cells = {place: convert(columns[place]) for place in wanted}
+        mark = self._plain_mark(content) if sampling else None
+        cells = {  # the first columns stay text, and tell the table's decimal mark
+            place: _numbers_or_text(columns[place], mark) if mark and place >= 50 else Coded.of(columns[place])
+            for place in wanted
+        }
         return Batch(len(rows), cells, lambda row: self._line(start, lines[row]), notes)
 
-    def _has_plain_numbers(self, content: bytes) -> bool:
-        """Return whether a table is so wide that its sample should be numbers, and their texts would tell no more."""
+    def _plain_mark(self, content: bytes) -> str | None:
+        """Return the decimal mark of a table so wide that its sample should be numbers, if it is certain."""
         if len(self.names) < WIDE or not self.rules.judges_whole_columns:
-            return False
-        points = content.count(b".")
-        each_has_one = points >= 0.9 * content.count(self.separator.encode()) and self.separator != ";"
-        return not points or each_has_one or DECIMAL_POINT.search(content) is not None
+            return None
+        marks = [mark for mark in ".," if mark != self.separator and mark.encode() in content]
+        if certain := [mark for mark in marks if re.search(DECIMAL.format(re.escape(mark)).encode(), content)]:
+            return certain[0] if len(certain) == 1 else None
+        each_has_one = content.count(b".") >= 0.9 * content.count(self.separator.encode()) and self.separator != ";"
+        return "." if not marks or each_has_one else None
 
     def _by_arrow(self, start: int, content: bytes, wanted: Mapping[int, Column]) -> Batch | None:
         """Return the batch of a plain piece; None if Python's `csv` might read it otherwise."""
@@ -346,8 +358,8 @@ class Delimited(TableFile):
         )
 
 
-def _numbers_or_text(cells: Sequence[str]) -> Cells:
-    found = plain_numbers(["" if cell == "NA" else cell for cell in cells] if "NA" in cells else cells)
+def _numbers_or_text(cells: Sequence[str], mark: str) -> Cells:
+    found = plain_numbers(["" if cell == "NA" else cell for cell in cells] if "NA" in cells else cells, mark)
     return Coded.of(cells) if found is None else found
 
 

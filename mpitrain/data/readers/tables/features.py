@@ -17,7 +17,7 @@ from mpitrain.data.loading.assemble import Found, assemble
 from mpitrain.data.loading.cache import SMALL
 from mpitrain.data.loading.fitting import numbers_of
 from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.tables.cells import FEW_CLASSES
+from mpitrain.data.readers.tables.cells import FEW_CLASSES, is_word
 from mpitrain.data.readers.tables.columns import ID_NAME, Profile
 from mpitrain.data.readers.tables.prepare import Conversion
 from mpitrain.data.readers.tables.table import Table
@@ -136,7 +136,7 @@ def _doubt(name: str, profile: Profile) -> str:
     """Return the note on an input that looks like another kind than it is read as; "" if it does not."""
     if profile.distinct <= FEW_CLASSES:
         return ""
-    if profile.measures:
+    if profile.measures or (profile.kind == "category" and profile.distinct > 100 and not is_word(profile.example)):
         return (
             f"column {name} is read as {profile.distinct:,} categories, such as {profile.example!r}; {RESPELL}, and "
             f"else confirm it with --categories {name}"

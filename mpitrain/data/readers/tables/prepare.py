@@ -68,6 +68,7 @@ class Prepared(NamedTuple):
     words: list[dict[str, int]]  # of each column of numbers or dates: how often some of its words occur
     faults: list[tuple[int, str]]  # columns with a cell that does not fit, and the message; then there are no rows
     notes: list[str]
+    fractions: list[int]  # the columns without a decimal mark that have other numbers than whole ones
 
     @property
     def parts(self) -> list[np.ndarray]:
@@ -137,7 +138,8 @@ def _make(request: Request, readings: Sequence[Reading], conversion: Conversion,
     for at, counts in (pair for one in found for pair in one["words"]):
         words[at].update(counts)
     notes = list(dict.fromkeys(note for one in found for note in one["notes"]))[:2]
-    about = {"words": words, "faults": faults[:1] + list(dict(faults).items()), "notes": notes}
+    about: dict[str, Any] = {"words": words, "faults": faults[:1] + list(dict(faults).items()), "notes": notes}
+    about["fractions"] = sorted({at for one in found for at in one["fractions"]})
     if faults:
         draft.shorten("cells", 0)
         return about | {"train": 0, "categories": [], "missing": [], "longest": 0}
@@ -226,6 +228,10 @@ class Parser:
         self.words: defaultdict[int, Counter[str]] = defaultdict(Counter)
         self.faults: dict[int, str] = {}
         self.notes: list[str] = []
+        self.fractions: list[int] = []
+        # The columns of a text file that have had only whole numbers.
+        self._whole = [at for at, one in enumerate(self.columns.values()) if one.kind == "number" and not one.spelling]
+        self._whole *= bool(self.source.separator)
 
     def add(self, batch: Batch, words_are_missing: bool) -> None:
         """Convert and write a batch."""
@@ -244,6 +250,10 @@ class Parser:
         self._check_range(batch, rows)
         if self.faults:
             return
+        if self._whole:
+            some = rows[:, self._whole]
+            found = {self._whole[at] for at in np.flatnonzero((np.floor(some) < some).any(axis=0)).tolist()}
+            self.fractions, self._whole = [*self.fractions, *found], [at for at in self._whole if at not in found]
         if self.no_label and width - 1 not in coded:
             lacking |= np.isin(rows[:, -1], self.no_label)
         if lacking.any():
@@ -339,7 +349,7 @@ class Parser:
             met[at] = dict(zip_longest(self.known[at], counts.tolist(), fillvalue=0))  # type: ignore[arg-type]
         with self.draft.writing():
             (self.draft.scratch / f"{self.number}.json").write_text(json.dumps(met))
-        plain = ("rows", "ids", "longest", "dropped", "first_dropped", "no_class", "notes")
+        plain = ("rows", "ids", "longest", "dropped", "first_dropped", "no_class", "notes", "fractions")
         return {name: getattr(self, name) for name in plain} | {
             "missing": self.missing.tolist(),
             "words": list(self.words.items()),

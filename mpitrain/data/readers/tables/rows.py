@@ -10,19 +10,20 @@ from mpitrain.data.readers.tables import totals
 from mpitrain.data.readers.tables.cells import Cells, Coded, as_coded, is_missing, numbers
 from mpitrain.data.readers.tables.columns import Profile
 from mpitrain.data.readers.tables.source import Batch, Record, TableFile
-from mpitrain.data.readers.tables.totals import Sheet
+from mpitrain.data.readers.tables.totals import Excerpt
 from mpitrain.data.samples.schema import Column
 from mpitrain.data.wording import counted, listed, shortened
 from mpitrain.errors import UsageError
 
+KEEP = "--keep-rows keeps them"
 LOOKED_AT = 32  # columns at each side of a wide table
 
 
 class LeftOut(NamedTuple):
-    """Rows of a file: by their numbers from its start, and how many at its end."""
+    """Rows of a file: by their numbers from its start, and from its end, where the last is 1."""
 
     rows: Sequence[int] = ()
-    last: int = 0
+    last: Sequence[int] = ()
     of_large: bool = False
 
 
@@ -63,7 +64,7 @@ class WithoutRows(TableFile):
             following = next(batches, None)
             kept = ~np.isin(before + np.arange(batch.rows), self.left_out.rows if first else ())
             if last and following is None:
-                kept[max(0, batch.rows - self.left_out.last) :] = False
+                kept &= ~np.isin(batch.rows - np.arange(batch.rows), self.left_out.last)
             yield batch.only(np.flatnonzero(kept))
             before, batch = before + batch.rows, following
 
@@ -92,7 +93,7 @@ def _numbers_in(cells: Cells, column: Column) -> np.ndarray:
     return np.where(np.abs(cells) < 1e100, cells, np.nan)
 
 
-def sheet_of(batches: Sequence[Batch], columns: Mapping[int, Column], profiles: Mapping[int, Profile]) -> Sheet:
+def excerpt_of(batches: Sequence[Batch], columns: Mapping[int, Column], profiles: Mapping[int, Profile]) -> Excerpt:
     """Return the numbers and the labels of these batches."""
     values = {
         place: np.concatenate([_numbers_in(batch.cells[place], column) for batch in batches])
@@ -110,14 +111,14 @@ def sheet_of(batches: Sequence[Batch], columns: Mapping[int, Column], profiles: 
         starts = np.cumsum([0, *(len(one.values) for one in coded)])
         codes = np.concatenate([one.codes + start for one, start in zip(coded, starts, strict=False)])
         labels.append(Coded(merged.codes[codes], merged.values))
-    return Sheet(np.column_stack(list(values.values())), labels)
+    return Excerpt(np.column_stack(list(values.values())), labels)
 
 
 def sums_of_file(request: Request, file: TableFile, columns: Mapping[int, Column]) -> list[list[float]]:
     """Return `totals.sums_of` all rows of a file. Call it on the whole team."""
 
     def task(number: int) -> list[list[float]]:
-        sums = np.zeros((2, len(columns)))
+        sums = np.zeros((3, len(columns)))
         for batch in file.batches(number, columns):
             sums += totals.sums_of(np.column_stack([_numbers_in(batch.cells[at], one) for at, one in columns.items()]))
         return list(sums.tolist())
@@ -147,38 +148,41 @@ def find_summaries(
     """Return the totals and means in a file with this sample. Raise `UsageError` for subtotals in a large one."""
     columns, sample = number_columns(request, file, profiles), [batch for batch in sample if batch.rows]
     large = file.has_more_than(sum(batch.rows for batch in sample))
-    if not columns or not sample or (large and not file.sample_has_end):
+    if not columns or not sample or request.kinds == ("text",) or (large and not file.sample_has_end):
         return Finding()
-    sheet = sheet_of(sample, columns, profiles)
-    count, starts = len(sheet.numbers), np.cumsum([0, *(batch.rows for batch in sample)])
+    excerpt = excerpt_of(sample, columns, profiles)
+    count, starts = len(excerpt.numbers), np.cumsum([0, *(batch.rows for batch in sample)])
 
     def named(rows: Sequence[int]) -> str:
         batches = np.searchsorted(starts, rows, side="right") - 1
         places = [_named(sample[at], int(row - starts[at])) for row, at in zip(rows[:3], batches, strict=False)]
         return listed(places) + f" and {len(rows) - 3:,} more" * (len(rows) > 3)
 
-    inside = totals.subtotals(sheet.rows(slice(starts[1])) if large else sheet)
+    inside = totals.subtotals(excerpt.rows(slice(starts[1])) if large else excerpt)
     if large and len(inside) > 1 and request.rules.leaves_out_rows:
         raise UsageError(
-            f"{file.path}: subtotals in {named(inside)}, expected only samples in so large a table; remove these rows"
+            f"{file.path}: subtotals in {named(inside)}, expected only samples in so large a table; remove these rows, "
+            f"or use them with --keep-rows"
         )
     inside = [] if large and len(inside) < 2 else inside
-    if large and sums is None and count > 20 and totals.may_end_in_summaries(sheet):
+    if large and sums is None and count > 20 and totals.may_end_in_summaries(excerpt):
         return Finding(needs_sums=True)
     rest = np.setdiff1d(np.arange(count), inside)
     found = totals.Verdict([], [])
     if sums is not None or not large:
-        found = totals.summaries(sheet.rows(rest), None if sums is None else np.array(sums))
+        found = totals.summaries(excerpt.rows(rest), None if sums is None else np.array(sums))
     rows, possible = sorted([*inside, *rest[found.certain].tolist()]), rest[found.possible].tolist()
     if not request.rules.leaves_out_rows:
         rows, possible = [], sorted([*rows, *possible])
-    notes = [f"{counted(len(rows), 'row')} of totals or means left out: {named(rows)} of {file.path.name}"] * bool(rows)
+    notes = [
+        f"{counted(len(rows), 'row')} of totals or means left out: {named(rows)} of {file.path.name}; {KEEP}"
+    ] * bool(rows)
     if possible:
         notes.append(f"{named(possible)} of {file.path.name} may hold totals or means, and is used; if so, remove it")
     if not large:
         return Finding(LeftOut(rows), notes)
     first = [row for row in rows if row < totals.AT_THE_START]
-    return Finding(LeftOut(first, len(rows) - len(first), of_large=True), notes)
+    return Finding(LeftOut(first, [count - row for row in rows if row not in first], of_large=True), notes)
 
 
 def _named(batch: Batch, row: int) -> str:

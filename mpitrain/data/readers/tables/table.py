@@ -7,6 +7,7 @@ is left open by it, is settled by all cells of that column, and the reader start
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import compress
 from typing import Any
 
 from mpitrain.data.loading.request import Request
@@ -30,8 +31,10 @@ from mpitrain.data.samples.report import Keys
 from mpitrain.data.samples.schema import Column, ColumnKind
 from mpitrain.data.wording import Places, counted, few, find_name, listed, resolved
 from mpitrain.errors import UsageError
+from mpitrain.files import size
 
 SAMPLED = 8  # files of a folder
+KEPT = 1 << 23  # bytes of small files that stay parsed after they were searched for totals
 
 USUAL = ("label", "labels", "target", "class", "y")
 """A column of such a name is the target if --target names none."""
@@ -47,6 +50,7 @@ class Table:
     def __init__(self, request: Request):
         self.request, self.files = request, open_files(request)
         self._places: dict[int, Places] = {}  # by the identity of a list of names
+        self._unlabelled: list[TableFile] = []
         self._judge()
         self.source, self.names = self.files[0][0], self.files[0][0].names
         request.format = self.source.format + (f", {len(self.files):,} files" if len(self.files) > 1 else "")
@@ -71,7 +75,8 @@ class Table:
 
         profiles, large, findings = request.once(first_look)
         self._set_profiles(profiles, large)
-        changed = any(notes or needs_sums for _, notes, needs_sums in findings) and self._leave_out_summaries()
+        unseen = len(chosen) <= last and bool(self.source.separator)  # people add totals to CSV files and workbooks
+        changed = (unseen or any(notes or sums for _, notes, sums in findings)) and self._leave_out_summaries()
         if request.path.is_dir():
             plain, self.files = self.files, with_partitions(request.path, self.files)
             changed = changed or any(one[0] is not other[0] for one, other in zip(plain, self.files, strict=True))
@@ -119,10 +124,12 @@ class Table:
         """Look for totals and means in all files. Return True if any rows are left out."""
         request, changed = self.request, False
         notes: list[str] = []
+        keep = request.once(lambda: sum(size(file.path, "a table") for file, _ in self.files) <= KEPT)
 
         def look(source: TableFile, sums: Any = None) -> Finding:
             sample = list(source.sample())
-            source.forget_sample()
+            if not keep:
+                source.forget_sample()
             return self._find(source, sample, self.profiles, sums)
 
         for at, found in enumerate(request.team.map("looking for totals", look, [file for file, _ in self.files])):
@@ -166,6 +173,7 @@ class Table:
             for column, words in zip(columns, prepared.words, strict=True)
             if words and (self.profile(column.name).pure or sum(words.values()) > (1 - MOSTLY) * len(prepared.cells))
         ]
+        unforeseen += [name for name in (columns[at].name for at in prepared.fractions) if self.profile(name).whole]
         self.make_sure([*(columns[at].name for at, _ in prepared.faults), *unforeseen])
         if prepared.faults:
             raise UsageError(prepared.faults[0][1])
@@ -175,7 +183,13 @@ class Table:
         return prepared
 
     def check_categories(self, columns: Sequence[Column], prepared: Prepared) -> None:
-        """Judge the columns of categories by the counts of all their cells. Raise `Misjudged` if any is another."""
+        """Judge the columns of categories by the counts of all their cells. Raise `Misjudged` if any is another.
+
+        So it does for a column that seemed to number the rows, and has too few numbers for that.
+        """
+        few_numbers = (one.counts_rows and one.high - one.low < 0.9 * len(prepared.cells) for one in self.profiles)
+        if len(self.files) == 1:
+            self.make_sure(name for name in compress(self.names, few_numbers) if not self.is_index(name))
         changed = {}
         for column, counts in zip(columns, prepared.categories, strict=True):
             place = self.place(self.source, column.name) if counts else -1
@@ -188,8 +202,9 @@ class Table:
 
     def drop_unlabelled(self, targets: Sequence[str]) -> None:
         """Leave out the files to hold out if they lack the targets, like the test.csv of a competition."""
-        held = [source for source, held in self.files if held]
+        held = self._unlabelled or [source for source, held in self.files if held]
         if held and not any(find_name(name, source.names) for source in held for name in targets):
+            self._unlabelled = held  # the reader may start again, and must hear it again
             self.request.note(
                 f"{held[0].path.name} has no {targets[0]}, and is not used: give it to `mpitrain predict`"
             )

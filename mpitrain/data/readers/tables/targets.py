@@ -69,6 +69,8 @@ def _has_classes(table: Table, name: str, several: bool) -> bool:
     if profile.kind == "date":
         raise UsageError(f"--target {name}: dates, expected classes or numbers to predict")
     if profile.kind == "number" and profile.whole and not several:
+        if not profile.classes and 0 <= profile.low <= profile.high / 20 <= 500:  # a sample may lack some classes
+            table.make_sure([name])
         classes = profile.classes or folded(name) in CLASS_NAMES
         if folded(name) not in CLASS_NAMES and profile.distinct > 2:
             taken, other = ("classes", "--numbers") if classes else ("numbers", "--categories")
