@@ -136,7 +136,7 @@ def _label_chance(excerpt: Excerpt, row: int, ordinary: int) -> float | None:
 
 
 def summaries(excerpt: Excerpt, sums: np.ndarray | None = None) -> Verdict:
-    """Return the totals and means in the first and last rows of an excerpt. `sums` are of its file, if that has more."""
+    """Return the totals and means at both ends of an excerpt. `sums` are those of its file, if that has more rows."""
     sums, rows = sums_of(excerpt.numbers) if sums is None else sums, len(excerpt.numbers)
     last = _at_the_end(excerpt, sums, AT_THE_END)
     rest = rows - len(last.certain)
