@@ -1,6 +1,6 @@
 """How fast data of a path are ready, and what they cost a rank: the figures of docs/data.md.
 
-    python benchmarks/reading.py [csv] [memory] [photos] [--folder FOLDER]
+    python benchmarks/reading.py [csv] [wide] [memory] [photos] [--folder FOLDER]
 
 Needs pandas, and the extras tables and images. The made-up files take about 1 GB in FOLDER, and are kept there.
 """
@@ -48,6 +48,16 @@ def table(folder: Path, name: str, rows: int) -> Path:
             "species": np.array(["alder", "birch", "cedar"])[kind],
         }
     pd.DataFrame(columns).to_csv(path, index=False)
+    return path
+
+
+def genes(folder: Path, columns: int) -> Path:
+    """Write a CSV file of 200 rows with so many columns of numbers, unless it is there."""
+    import pandas as pd
+
+    path, numbers = folder / f"genes-{columns}.csv", np.random.default_rng(0).lognormal(1, 1, (200, columns)).round(4)
+    if not path.exists():
+        pd.DataFrame(numbers).add_prefix("gene").assign(label=["a", "b"] * 100).to_csv(path, index=False)
     return path
 
 
@@ -183,6 +193,9 @@ def main(parts: list[str], folder: Path) -> None:
             print(
                 f"  {ranks} ranks: {first:.2f} s, {ratio:.2f} times as long; from the cache {again:.2f} s", flush=True
             )
+    for columns in (2000, 20_000) if "wide" in parts else ():
+        turns = [job(1, folder, "ready", "--data", genes(folder, columns))["seconds"] for _ in range(3)]
+        print(f"200 rows of {columns:,} columns, 1 rank: {statistics.median(turns):.2f} s", flush=True)
     for name in TARGETS if "memory" in parts else ():
         peaks = [
             job(2, folder, "memory", *options_for(table(folder, name, n), name))["MiB"] for n in (ROWS // 10, ROWS)
@@ -201,7 +214,7 @@ if __name__ == "__main__":
         as_rank(*sys.argv[2:])
     else:
         parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-        parser.add_argument("parts", nargs="*", default=["csv", "memory", "photos"])
+        parser.add_argument("parts", nargs="*", default=["csv", "wide", "memory", "photos"])
         parser.add_argument("--folder", type=Path, default=Path(tempfile.gettempdir()) / "mpitrain-data")
         asked = parser.parse_args()
         main(asked.parts, asked.folder)
