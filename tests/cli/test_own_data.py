@@ -215,7 +215,7 @@ def test_ranks_share_a_table_agree_on_its_first_fault_and_do_not_stall(launch, t
 
     write_table(tmp_path / "plants.csv", [HEADER, *ROWS[:100], [], *ROWS[100:]])
     write_table(
-        tmp_path / "wrong.csv", [HEADER, *([n, "tall" if n in (130, 170, 290) else h, *rest] for n, h, *rest in ROWS)]
+        tmp_path / "wrong.csv", [HEADER, *([n, "<0.5" if n in (130, 170, 290) else h, *rest] for n, h, *rest in ROWS)]
     )
     job = launch(3, "-c", PIECES)
     _, err = job.communicate(timeout=60)
@@ -224,6 +224,6 @@ def test_ranks_share_a_table_agree_on_its_first_fault_and_do_not_stall(launch, t
     for rank in range(3):
         features, wrong, gone, workers = json.loads((tmp_path / f"{rank}.json").read_text())
         assert features == load(tmp_path / "plants.csv", target="species").batch(slice(None))[0].tolist()
-        assert wrong.startswith("wrong.csv: line 132, column height: 'tall'")
+        assert wrong.startswith("wrong.csv: line 132, column height: '<0.5'")
         assert gone.startswith("gone.csv: no such file") and gone.endswith("(on rank 1 of 3)")
         assert workers == [0, 1, 2, 0]
