@@ -56,7 +56,7 @@ class TokenizerFiles:
 
     @cached_property
     def _class(self) -> "TokenizerClass | None":
-        """That class; None also if it is unknown, or made for another kind of vocabulary."""
+        """The tokenizer class that the settings name; None unless it is known and fits the kind of vocabulary."""
         found, model = CLASSES.get(self._class_name), self._file.get("model", {}, is_a(dict), "an object")
         return found if found is not None and model.get("type", found.model) == found.model and model else None
 
