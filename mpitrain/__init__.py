@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from mpitrain.interconnect import Network
     from mpitrain.pages.film import play
     from mpitrain.programs.run import on_ranks
+    from mpitrain.tape.grad import grad, value_and_grad
     from mpitrain.training.command.trained import load
     from mpitrain.training.loop import fit
     from mpitrain.training.trainer import Trainer
@@ -53,19 +54,21 @@ _HOMES = {
     "World": "world",
     "draw": "analysis.draw",
     "fit": "training.loop",
+    "grad": "tape.grad",
     "init": "engines.init",
     "load": "training.command.trained",
     "on_ranks": "programs.run",
     "play": "pages.film",
     "price": "analysis.price",
     "prove": "analysis.prove",
+    "value_and_grad": "tape.grad",
 }
 _MODULES = ("callbacks", "data", "models", "nn", "optim", "parallel", "testing", "virtual")
 
 __all__ = [
     "Algorithm", "CollectiveMismatch", "Communicator", "Computation", "Diverged", "Event", "Network", "Op",
     "Optimisation", "Parallelism", "Plan", "Proof", "Schedule", "ScheduleError", "Trainer", "UsageError", "Work",
-    "World", "draw", "fit", "init", "load", "on_ranks", "play", "price", "prove", "virtual",
+    "World", "draw", "fit", "grad", "init", "load", "on_ranks", "play", "price", "prove", "value_and_grad", "virtual",
 ]  # fmt: skip
 
 

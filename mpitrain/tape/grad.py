@@ -1,0 +1,146 @@
+"""The gradient of a function of arrays, as a function. Calls may be nested, for higher derivatives."""
+
+from collections.abc import Callable, Sequence
+from functools import wraps
+from typing import Any
+
+import numpy as np
+
+from mpitrain.array import Array, namespace
+from mpitrain.tape.backward import Backward
+from mpitrain.tape.primitive import copied, zeros
+from mpitrain.tape.refusals import refusal
+from mpitrain.tape.tape import Tape
+from mpitrain.tape.traced import (
+    Operand,
+    Traced,
+    alias,
+    constant,
+    flattened,
+    is_array,
+    is_inexact,
+    mapped,
+    plain,
+    resolved,
+    watch,
+)
+
+
+def value_and_grad(
+    function: Callable[..., Any], argnums: int | Sequence[int] = 0, has_aux: bool = False
+) -> Callable[..., Any]:
+    """Make a function that returns the result of `function` and its gradient.
+
+        >>> value, gradient = mpitrain.value_and_grad(lambda x: (x**2).sum())(np.array([1.0, 2.0]))
+        >>> print(value, gradient)
+        5.0 [2. 4.]
+
+    The function may use NumPy, layers, collectives, and `grad` itself. docs/modules.md lists what has a gradient.
+
+    Args:
+        function: Returns one real number.
+        argnums: The position of the argument whose gradient is wanted, or several positions. Such an argument is an
+            array of floats, a number, or tuples, lists and dicts of those.
+        has_aux: The function returns a pair: that number, and anything else that is to be handed on.
+
+    Returns:
+        A function with the same arguments. It returns the result, and a gradient that is shaped like the argument; for
+        several positions, a tuple of them. A complex z has the gradient d/d(Re z) + i d/d(Im z), as in PyTorch.
+
+    Raises:
+        UsageError: The result is not one real number, an argument has integers, or a gradient would be lost.
+    """
+
+    @wraps(function, updated=())
+    def both(*arguments: Any, **options: Any) -> tuple[Any, Any]:
+        positions = _positions(argnums, len(arguments))
+        given, nested = flattened([arguments[position] for position in positions])
+        wrapped = any(isinstance(x, Operand) for x in given)
+        with Tape().opened() as tape:
+            inputs = [watch(_checked_input(x), tape) for x in given]
+            chosen = dict(zip(positions, nested(map(alias, inputs)), strict=True))
+            result = function(*(chosen.get(at, argument) for at, argument in enumerate(arguments)), **options)
+            y = _checked_result(result, has_aux)
+            result = mapped(lambda x: _without(tape, x, wrapped), result)
+        backward = Backward(tape)
+        if type(y) is Traced and y.tape is tape:
+            backward.add(y.place, namespace(plain(y)).ones(y.shape, y.dtype))
+        backward.run_to()
+        gradients = nested(_finished(backward.take(x.place), x, wrapped) for x in inputs)
+        return result, gradients[0] if isinstance(argnums, int) else tuple(gradients)
+
+    return both
+
+
+def grad(function: Callable[..., Any], argnums: int | Sequence[int] = 0, has_aux: bool = False) -> Callable[..., Any]:
+    """Make a function that returns the gradient of `function`.
+
+        >>> print(mpitrain.grad(mpitrain.grad(lambda x: x**3))(2.0))
+        12.0
+
+    Args:
+        function: Returns one real number. It may use NumPy, layers, collectives, and `grad` itself.
+        argnums: The position of the argument whose gradient is wanted, or several positions; see `value_and_grad`.
+        has_aux: The function returns a pair: that number, and anything else. The new one returns the gradient and that.
+
+    Raises:
+        UsageError: The result is not one real number, an argument has integers, or a gradient would be lost.
+    """
+    both = value_and_grad(function, argnums, has_aux)
+
+    @wraps(function, updated=())
+    def gradient(*arguments: Any, **options: Any) -> Any:
+        result, found = both(*arguments, **options)
+        return (found, result[1]) if has_aux else found
+
+    return gradient
+
+
+def _positions(argnums: int | Sequence[int], count: int) -> list[int]:
+    given = [argnums] if isinstance(argnums, int) else list(argnums)
+    if not all(-count <= at < count for at in given) or len({at % count for at in given}) < len(given):
+        raise refusal(
+            f"grad: argnums={argnums}, expected different positions among the {count} arguments without a name"
+        )
+    return [at % count for at in given]
+
+
+def _checked_input(x: Any) -> Array:
+    x = np.asarray(x)[()] if isinstance(x, float | complex) else resolved(x)
+    if not is_array(x) or not is_inexact(x.dtype):
+        found = f"an array of {x.dtype}" if is_array(x) else f"a {type(x).__name__}"
+        raise refusal(f"grad: the argument has {found}, expected arrays of floats, or numbers such as 2.0")
+    return x
+
+
+def _checked_result(result: Any, has_aux: bool) -> Array:
+    if has_aux and not (isinstance(result, tuple | list) and len(result) == 2):
+        raise refusal(f"grad: the function returns a {type(result).__name__}, expected a pair, since has_aux is set")
+    y = resolved(result[0] if has_aux else result)
+    y = np.asarray(y) if isinstance(y, int | float) else y
+    if not is_array(y) or y.size != 1 or y.dtype.kind == "c":
+        found = f"{y.dtype} of shape {y.shape}" if is_array(y) else f"a {type(y).__name__}"
+        raise refusal(f"grad: the function returns {found}, expected one real number; sum it, or set has_aux for more")
+    return alias(y)
+
+
+def _without(tape: Tape, x: Any, wrapped: bool) -> Any:
+    """Return a result as the caller of the function sees it. It stays traced if the arguments were `wrapped` so."""
+    if not isinstance(x, Traced):
+        return x
+    x = x.resolved()
+    x = alias(x.value) if type(x) is Traced and x.tape is tape else x
+    return constant(x) if wrapped and type(x) is not Traced else x
+
+
+def _finished(gradient: Array | None, x: Traced, wrapped: bool) -> Array:
+    """Return the gradient of an input as an array of its own."""
+    if gradient is None:
+        gradient = zeros(x.shape, x.dtype, namespace(plain(x)))
+    if x.dtype.kind == "c":
+        gradient = np.conjugate(gradient)
+    if type(gradient) is Traced:
+        return alias(gradient)
+    if wrapped:
+        return constant(gradient)
+    return copied(gradient)[()] if isinstance(plain(x), np.generic) else copied(gradient)

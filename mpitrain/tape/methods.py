@@ -1,0 +1,119 @@
+"""The operators and methods of traced arrays. Each calls the function of NumPy that does the same."""
+
+from collections.abc import Callable, Iterator
+from operator import attrgetter
+from typing import Any
+
+import numpy as np
+
+from mpitrain.array import Array
+from mpitrain.tape.refusals import refusal
+from mpitrain.tape.rules import elementwise, fourier, indexing, products, reductions, shapes  # noqa: F401
+from mpitrain.tape.traced import FUNCTIONS, Operand, Traced, call_function, overwrite, plain
+
+ARITHMETIC = {
+    "add": np.add,
+    "sub": np.subtract,
+    "mul": np.multiply,
+    "truediv": np.true_divide,
+    "floordiv": np.floor_divide,
+    "mod": np.remainder,
+    "pow": np.power,
+    "matmul": np.matmul,
+    "and": np.bitwise_and,
+    "or": np.bitwise_or,
+    "xor": np.bitwise_xor,
+    "lshift": np.left_shift,
+    "rshift": np.right_shift,
+}
+COMPARISONS = {
+    "lt": np.less,
+    "le": np.less_equal,
+    "gt": np.greater,
+    "ge": np.greater_equal,
+    "eq": np.equal,
+    "ne": np.not_equal,
+}
+UNARY = {"neg": np.negative, "pos": np.positive, "abs": np.absolute, "invert": np.invert}
+METHODS = """
+    all any argmax argmin argsort astype clip copy cumprod cumsum diagonal dot max mean min nonzero prod ravel repeat
+    round squeeze std sum swapaxes take trace var
+""".split()  # noqa: SIM905
+FACTS = ("shape", "dtype", "ndim", "size", "itemsize", "nbytes")
+
+
+def _reflected(function: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda x, other: function(other, x)
+
+
+def _in_place(function: Callable[..., Any]) -> Callable[..., Any]:
+    def operator(x: Any, other: Any) -> Any:
+        y = function(_writable(x), other)
+        if y.shape != x.shape or not np.can_cast(_kind(y), _kind(x), "same_kind"):
+            raise ValueError(f"a result of {y.dtype} {y.shape} cannot be written into {x.dtype} {x.shape}")
+        overwrite(x, elementwise.astype(y, x.dtype, copy=False))
+        return x
+
+    return operator
+
+
+def _kind(x: Array) -> Any:
+    return np.float32 if x.dtype.name == "bfloat16" else x.dtype
+
+
+def _writable(x: Any) -> Traced:
+    if type(x) is not Traced:
+        raise refusal("a weight is changed in place, expected only its optimiser to change it; write y = weight + ...")
+    return x
+
+
+def _method(function: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda *arguments, **options: call_function(function, arguments, options)
+
+
+def _packed(sizes: tuple[Any, ...]) -> Any:
+    """Return the sizes of `x.reshape(2, 3)` and of `x.reshape((2, 3))` alike."""
+    return sizes[0] if len(sizes) == 1 else sizes
+
+
+def _rows(x: Any) -> Iterator[Array]:
+    return (x[row] for row in range(len(x)))
+
+
+def _sort(x: Any, axis: int = -1, kind: Any = None) -> None:
+    overwrite(_writable(x), np.sort(x, axis))
+
+
+def _define() -> None:
+    own: dict[str, Any] = {
+        "__getitem__": indexing.getitem,
+        "__setitem__": lambda x, index, value: indexing.setitem(_writable(x), index, value),
+        "__iter__": _rows,
+        "__len__": lambda x: len(plain(x)),
+        "__copy__": lambda x: np.copy(x),
+        "reshape": lambda x, *shape, order="C": shapes.reshape(x, _packed(shape), order),
+        "transpose": lambda x, *axes: shapes.transpose(x, _packed(axes) if axes else None),
+        "flatten": lambda x: np.copy(np.ravel(x)),
+        "conj": FUNCTIONS[np.conjugate],
+        "conjugate": FUNCTIONS[np.conjugate],
+        "fill": lambda x, value: indexing.setitem(_writable(x), ..., value),
+        "sort": _sort,
+        "T": property(shapes.transpose),
+        "mT": property(FUNCTIONS[np.matrix_transpose]),
+        "real": property(FUNCTIONS[np.real]),
+        "imag": property(FUNCTIONS[np.imag]),
+    }
+    for name, ufunc in ARITHMETIC.items():
+        function = FUNCTIONS[ufunc]
+        own |= {f"__{name}__": function, f"__r{name}__": _reflected(function), f"__i{name}__": _in_place(function)}
+    own |= {f"__{name}__": FUNCTIONS[ufunc] for name, ufunc in (COMPARISONS | UNARY).items()}
+    own |= {name: _method(getattr(np, name)) for name in METHODS}
+    own |= {"astype": elementwise.astype, "sum": reductions.sum_method}
+    Traced.__copy__ = own.pop("__copy__")  # type: ignore[attr-defined]
+    for name, method in own.items():
+        setattr(Operand, name, method)
+    for name in FACTS:
+        setattr(Traced, name, property(attrgetter(f"value.{name}")))
+
+
+_define()

@@ -1,0 +1,35 @@
+"""Errors for what would lose a gradient. Each begins with the line of the user's program."""
+
+import sys
+import sysconfig
+from traceback import walk_stack
+
+from mpitrain.errors import UsageError
+
+_LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
+
+CUT_IT = "if no gradient is wanted, use nn.stop_gradient(x)"
+
+
+def users_line() -> str:
+    """Return the file and the line that is running in the user's own code, such as `model.py:12`."""
+    frames = [
+        (frame.f_code.co_filename, line)
+        for frame, line in walk_stack(sys._getframe())
+        if frame.f_globals.get("__name__", "").partition(".")[0] not in ("mpitrain", "numpy", "cupy", "contextlib")
+    ]
+    own = [(name, line) for name, line in frames if not name.startswith((*_LIBRARIES, "<frozen"))]
+    return "{}:{}".format(*(own or frames or [("mpitrain", 0)])[0])
+
+
+def refusal(text: str) -> UsageError:
+    """Return an error with the user's line before the `text`."""
+    return UsageError(f"{users_line()}: {text}")
+
+
+def no_rule(name: str) -> UsageError:
+    """Return the error for a function that the tape cannot differentiate."""
+    return refusal(
+        f"{name} has no gradient, expected a function that docs/modules.md lists; give it a rule with "
+        f"nn.custom_gradient; {CUT_IT}"
+    )

@@ -1,0 +1,399 @@
+"""Rules for functions of single elements: arithmetic, NumPy's ufuncs, `where` and `clip`, complex parts, types.
+
+Where a derivative does not exist, the rules choose what PyTorch chooses.
+"""
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from mpitrain.array import Array, namespace
+from mpitrain.memory import SMALLEST, empty
+from mpitrain.native import compiled
+from mpitrain.ops.bias_activation import activation_backward, bias_activation
+from mpitrain.ops.cast import add as add_into
+from mpitrain.ops.cast import cast, is_half
+from mpitrain.tape.primitive import Function, Rule, copied, implements, prepared, primitive
+from mpitrain.tape.tape import Pull
+from mpitrain.tape.traced import (
+    FUNCTIONS,
+    Operand,
+    Traced,
+    as_view,
+    computed_plainly,
+    constant,
+    is_array,
+    is_inexact,
+    plain,
+)
+
+_SMALL = SMALLEST // 16  # elements: NumPy itself finds the memory for such a result
+
+
+def _pooled(ufunc: np.ufunc) -> Function:
+    """Return the ufunc with large results in the pool's memory."""
+
+    def compute(*values: Any) -> Array:
+        arrays = [x for x in values if type(x) not in (int, float)]
+        if not arrays or any(type(x) is not np.ndarray or x.dtype != arrays[0].dtype for x in arrays):
+            return ufunc(*values)
+        largest = max(arrays, key=np.size)
+        if largest.nbytes < SMALLEST or not largest.flags.c_contiguous or not is_inexact(largest.dtype):
+            return ufunc(*values)
+        if ufunc is np.absolute and largest.dtype.kind == "c":
+            return ufunc(*values)
+        out = empty(np.broadcast_shapes(*(x.shape for x in arrays)), largest.dtype)
+        return add_into(values[0], values[1], out) if ufunc is np.add else ufunc(*values, out=out)
+
+    return compute
+
+
+def _unary(ufunc: np.ufunc, rule: Rule) -> Function:
+    """Enter a ufunc of one operand into the table. A small array of the host takes a short way."""
+    general = primitive(_pooled(ufunc), (rule,))
+
+    def function(a: Any) -> Array:
+        if type(a) is Traced and (tape := a.tape).recording and type(x := a.value) is np.ndarray and x.size < _SMALL:
+            y, entries = ufunc(x), tape.entries
+            entries.append((y.shape, y.dtype, a.place, rule(y, x)))
+            return Traced(y, tape, len(entries) - 1)
+        return general(a)
+
+    return implements(ufunc)(function)
+
+
+def _binary(ufunc: np.ufunc, left: Rule, right: Rule, keeps: bool = True) -> Function:
+    """Enter a ufunc of two operands into the table. Small arrays of the host take a short way."""
+    general = primitive(_pooled(ufunc), (left, right), keeps)
+
+    def function(a: Any, b: Any) -> Array:
+        if type(a) is Traced and (tape := a.tape).recording and type(x := a.value) is np.ndarray and x.size < _SMALL:
+            entries = tape.entries
+            if type(b) is Traced:
+                if b.tape is tape and type(z := b.value) is np.ndarray and z.size < _SMALL and z.dtype is x.dtype:
+                    y = ufunc(x, z)
+                    entries.append((y.shape, y.dtype, a.place, left(y, x, z), b.place, right(y, x, z)))
+                    return Traced(y, tape, len(entries) - 1)
+            elif type(b) is float or type(b) is int:
+                y = ufunc(x, b)
+                entries.append((y.shape, y.dtype, a.place, left(y, x, b)))
+                return Traced(y, tape, len(entries) - 1)
+        return general(a, b)
+
+    return implements(ufunc)(function)
+
+
+def same(dy: Array) -> Array:
+    """Return the gradient unchanged: the pull of an operand that passes through."""
+    return dy
+
+
+def passes(*_: Any, **__: Any) -> Pull:
+    """Return `same`: the rule of an operand that passes through."""
+    return same
+
+
+def _times(slope: Callable[[Array], Array]) -> Rule:
+    """Return the rule of a function whose derivative is `slope` of its operand."""
+    return lambda y, x: lambda dy: multiply(dy, slope(x))
+
+
+def _times_of_result(slope: Callable[[Array], Array]) -> Rule:
+    """Return the rule of a function whose derivative is `slope` of its result."""
+    return lambda y, x: lambda dy: multiply(dy, slope(y))
+
+
+def _chosen(mask: Array) -> Pull:
+    return lambda dy: where(mask, dy, 0)
+
+
+def _share(a: Array, b: Array, wins: Any) -> Pull:
+    """Return the pull of `a` in a maximum or a minimum. A tie gives it half, and NaN all."""
+    a, b = plain(a), plain(b)
+    loses, ties = wins(b, a), a == b
+    return lambda dy: where(loses, 0, where(ties, dy / 2, dy))
+
+
+def _base_rule(y: Array, a: Array, b: Array) -> Pull:
+    if not is_array(b):
+        return lambda dy: multiply(dy, b * _power(a, b - 1)) if b else dy * 0
+    return lambda dy: dy * b * _power(a, where(plain(b) == 0, 1, b - 1))
+
+
+def _exponent_rule(y: Array, a: Array, b: Array) -> Pull:
+    if not is_array(a):
+        return lambda dy: dy * y * (np.log(a).item() if a else 0.0)
+    return lambda dy: dy * y * log(where(plain(a) == 0, 1, a))
+
+
+def _absolute_rule(y: Array, x: Array) -> Pull:
+    if x.dtype.kind == "c":
+        return lambda dy: dy * np.conjugate(x) / where(plain(y) == 0, 1, y)
+    return lambda dy: multiply(dy, np.sign(plain(x)))
+
+
+def _over(a: Array, b: Array) -> Array:
+    """Return a / b, and 0 where b is 0."""
+    is_zero = plain(b) == 0
+    return where(is_zero, 0, a / where(is_zero, 1, b))
+
+
+negative: Function = _unary(np.negative, lambda y, x: negative)
+add: Function = _binary(np.add, passes, passes, keeps=False)
+subtract: Function = _binary(np.subtract, passes, lambda y, a, b: negative, keeps=False)
+multiply: Function = _binary(
+    np.multiply, lambda y, a, b: lambda dy: multiply(dy, b), lambda y, a, b: lambda dy: multiply(dy, a)
+)
+divide: Function = _binary(
+    np.true_divide,
+    lambda y, a, b: lambda dy: divide(dy, b),
+    lambda y, a, b: lambda dy: multiply(dy, divide(y, negative(b) if is_array(b) else -b)),
+)
+_power: Function = _binary(np.power, _base_rule, _exponent_rule)
+_maximum: Function = _binary(
+    np.maximum, lambda y, a, b: _share(a, b, np.greater), lambda y, a, b: _share(b, a, np.greater)
+)
+_binary(np.minimum, lambda y, a, b: _share(a, b, np.less), lambda y, a, b: _share(b, a, np.less))
+_binary(np.remainder, passes, lambda y, a, b: lambda dy: -dy * np.floor_divide(plain(a), plain(b)))
+_binary(np.hypot, lambda y, a, b: lambda dy: _over(dy * a, y), lambda y, a, b: lambda dy: _over(dy * b, y))
+_binary(
+    np.arctan2,
+    lambda y, a, b: lambda dy: _over(dy * b, a * a + b * b),
+    lambda y, a, b: lambda dy: _over(-dy * a, a * a + b * b),
+)
+_binary(np.logaddexp, lambda y, a, b: lambda dy: dy * exp(a - y), lambda y, a, b: lambda dy: dy * exp(b - y))
+
+exp: Function = _unary(np.exp, lambda y, x: lambda dy: multiply(dy, y))
+log: Function = _unary(np.log, lambda y, x: lambda dy: divide(dy, x))
+square: Function = _unary(np.square, lambda y, x: lambda dy: multiply(multiply(dy, 2), x))
+_unary(np.positive, passes)
+_unary(np.conjugate, lambda y, x: np.conjugate)
+_unary(np.absolute, _absolute_rule)
+_unary(np.fabs, _absolute_rule)
+_unary(np.sqrt, lambda y, x: lambda dy: divide(dy, multiply(y, 2)))
+_unary(np.cbrt, _times_of_result(lambda y: 1 / (3 * y * y)))
+_unary(np.reciprocal, _times_of_result(lambda y: -y * y))
+_unary(np.exp2, _times_of_result(lambda y: y * math.log(2)))
+_unary(np.expm1, _times_of_result(lambda y: y + 1))
+_unary(np.log2, _times(lambda x: 1 / (x * math.log(2))))
+_unary(np.log10, _times(lambda x: 1 / (x * math.log(10))))
+_unary(np.log1p, _times(lambda x: 1 / (x + 1)))
+sin: Function = _unary(np.sin, _times(lambda x: cos(x)))
+cos: Function = _unary(np.cos, _times(lambda x: negative(sin(x))))
+_unary(np.tan, _times_of_result(lambda y: 1 + y * y))
+_unary(np.arcsin, _times(lambda x: 1 / np.sqrt(1 - x * x)))
+_unary(np.arccos, _times(lambda x: -1 / np.sqrt(1 - x * x)))
+_unary(np.arctan, _times(lambda x: 1 / (1 + x * x)))
+_unary(np.sinh, _times(np.cosh))
+_unary(np.cosh, _times(np.sinh))
+_unary(np.arcsinh, _times(lambda x: 1 / np.sqrt(x * x + 1)))
+_unary(np.arccosh, _times(lambda x: 1 / (np.sqrt(x - 1) * np.sqrt(x + 1))))
+_unary(np.arctanh, _times(lambda x: 1 / (1 - x * x)))
+_unary(np.deg2rad, _times(lambda x: math.pi / 180))
+_unary(np.rad2deg, _times(lambda x: 180 / math.pi))
+FUNCTIONS[np.radians], FUNCTIONS[np.degrees] = FUNCTIONS[np.deg2rad], FUNCTIONS[np.rad2deg]
+
+
+@implements(np.power)
+def power(a: Any, b: Any) -> Array:
+    """Return a ** b. A square needs no general power."""
+    return square(a) if type(b) is int and b == 2 and a.dtype.kind != "b" else _power(a, b)
+
+
+# Activations whose derivative follows from their result y. One kernel multiplies a gradient by it.
+
+_SLOPES: dict[str, Function] = {"tanh": lambda y: 1 - y * y, "sigmoid": lambda y: y * (1 - y), "relu": lambda y: y > 0}
+_BENDS: dict[str, Function] = {"tanh": lambda y: multiply(y, -2), "sigmoid": lambda y: 1 - 2 * y, "relu": lambda y: 0}
+
+
+def has_kernel(*arrays: Array) -> bool:
+    """Return whether an elementwise kernel of ops/ serves these arrays of one shape and type."""
+    first = arrays[0]
+    if namespace(first) is np:
+        return bool(first.ndim and compiled(*arrays))
+    return bool(first.size and first.dtype.kind != "c" and all(x.dtype == first.dtype for x in arrays))
+
+
+def _compute_through(dy: Array, y: Array, activation: str) -> Array:
+    if not has_kernel(dy, y):
+        return dy * _SLOPES[activation](y)
+    dx = empty(y.shape, y.dtype, namespace(y))
+    activation_backward(y, dy, activation, dx)
+    return dx
+
+
+through: Function = primitive(
+    _compute_through,
+    (
+        lambda dx, dy, y, activation: lambda ddx: through(ddx, y, activation=activation),
+        lambda dx, dy, y, activation: lambda ddx: multiply(multiply(ddx, dy), _BENDS[activation](y)),
+    ),
+)
+"""Returns `dy` times the derivative of an `activation` whose result was `y`."""
+
+
+def _compute_relu(x: Array) -> Array:
+    if not (is_inexact(x.dtype) and has_kernel(x)):
+        return np.maximum(x, 0)
+    y = empty(x.shape, x.dtype, namespace(x))
+    bias_activation(x, None, "relu", y)
+    return y
+
+
+tanh: Function = _unary(np.tanh, lambda y, x: lambda dy: through(dy, y, activation="tanh"))
+relu: Function = primitive(_compute_relu, (lambda y, x: lambda dy: through(dy, y, activation="relu"),))
+
+
+@implements(np.maximum)
+def maximum(a: Any, b: Any) -> Array:
+    """Return the larger of each pair. With the number 0 it is the ReLU, whose derivative at 0 is 0."""
+    for x, other in ((a, b), (b, a)):
+        if type(other) in (int, float) and other == 0 and is_inexact(x.dtype):
+            return relu(x)
+    return _maximum(a, b)
+
+
+# Choices
+
+
+def _compute_where(a: Any, b: Any, mask: Array) -> Array:
+    xp = next((module for module in map(namespace, (mask, a, b)) if module is not np), np)
+    return xp.where(*(xp.asarray(x) if isinstance(x, np.ndarray) else x for x in (mask, a, b)))
+
+
+_where: Function = primitive(
+    _compute_where,
+    (lambda y, a, b, mask: _chosen(mask), lambda y, a, b, mask: lambda dy: where(mask, 0, dy)),
+    keeps=False,
+)
+
+
+@implements(np.where)
+def where(condition: Any, *choices: Any) -> Array:
+    """Return the first choice where the `condition` holds, else the second. Without choices: where it holds."""
+    if not choices:
+        return computed_plainly(np.nonzero, (condition,), {})
+    mask = plain(condition)
+    if isinstance(condition, Operand):
+        y = _where(*choices, mask=mask)
+        return y if isinstance(y, Operand) else constant(y)
+    if any(isinstance(x, Operand) for x in choices):
+        mask = mask.copy() if is_array(mask) else np.array(mask)
+    return _where(*choices, mask=mask)
+
+
+@implements(np.clip)
+def clip(a: Any, a_min: Any = None, a_max: Any = None, *, min: Any = None, max: Any = None) -> Array:
+    """Return `a` within the bounds. An element on a bound keeps its gradient."""
+    low, high = a_min if min is None else min, a_max if max is None else max
+    y = a if low is None else where(np.less(a, low), low, a)
+    y = y if high is None else where(np.greater(y, high), high, y)
+    return copy(a) if y is a else y
+
+
+@implements(np.nan_to_num)
+def nan_to_num(x: Any, copy: bool = True, nan: float = 0.0, posinf: Any = None, neginf: Any = None) -> Array:
+    """Return `x` with numbers in the place of NaN and the infinities."""
+    finite = where(np.isfinite(x), x, constant(np.nan_to_num(plain(x), True, nan, posinf, neginf)))
+    if not copy:
+        x[...] = finite
+    return finite if copy else x
+
+
+# Types and the parts of complex numbers
+
+
+def _compute_astype(x: Array, dtype: np.dtype[Any]) -> Array:
+    is_real = all(kind.kind == "f" or is_half(kind) for kind in (x.dtype, dtype))
+    if is_real and x.nbytes >= SMALLEST and x.flags.c_contiguous:
+        return cast(x, empty(x.shape, dtype, namespace(x)))
+    return x.astype(dtype)
+
+
+_astype: Function = primitive(_compute_astype, (passes,))
+_copy: Function = primitive(lambda x: copied(x) if x.ndim else x, (passes,))
+_real: Function = primitive(lambda x: x.real, (passes,))
+_imag: Function = primitive(lambda x: x.imag, (lambda y, x: lambda dy: multiply(dy, -1j),))
+_angle: Function = primitive(np.angle, (lambda y, x: lambda dy: _over(dy * -1j, x),))
+
+
+@implements(np.astype)
+def astype(x: Any, dtype: Any, copy: bool = True) -> Array:
+    """Return `x` in another type. Integers and truth values have no gradient."""
+    dtype = np.dtype(dtype)
+    if dtype == x.dtype and not copy:
+        return x
+    return _astype(x, dtype=dtype) if is_inexact(dtype) else constant(plain(x).astype(dtype))
+
+
+@implements(np.copy)
+def copy(x: Any, order: str = "K") -> Array:
+    """Return a contiguous copy."""
+    return _copy(x)
+
+
+@implements(np.real)
+def real(x: Any) -> Array:
+    """Return a view of the real part."""
+    return as_view(_real(x), x)
+
+
+@implements(np.imag)
+def imag(x: Any) -> Array:
+    """Return a view of the imaginary part."""
+    return as_view(_imag(x), x) if x.dtype.kind == "c" else np.zeros_like(x)
+
+
+@implements(np.angle)
+def angle(z: Any) -> Array:
+    """Return the angle of complex numbers, in radians."""
+    return _angle(z)
+
+
+# Functions that are constant between their jumps, or do not read the numbers at all: their gradient is zero.
+
+
+def _without_gradient(function: Any) -> Function:
+    return lambda *arguments, **options: computed_plainly(function, arguments, options)
+
+
+def _compared(ufunc: np.ufunc) -> Function:
+    """Return a comparison that rounds a plain operand as arithmetic does."""
+
+    def function(a: Any, b: Any) -> Array:
+        if not all(is_array(x) or isinstance(x, int | float | complex | list | tuple) for x in (a, b)):
+            return NotImplemented
+        if all(is_array(x) and is_inexact(x.dtype) for x in (a, b)):
+            a, b = prepared((a, b))
+        return computed_plainly(ufunc, (a, b), {})
+
+    return function
+
+
+FUNCTIONS.update(
+    (getattr(np, name), _without_gradient(getattr(np, name)))
+    for name in """
+        around bitwise_and bitwise_or bitwise_xor ceil empty_like fix floor floor_divide invert left_shift ones_like
+        right_shift rint round trunc zeros_like
+    """.split()  # noqa: SIM905
+)
+FUNCTIONS.update(
+    (ufunc, _compared(ufunc))
+    for ufunc in (np.equal, np.not_equal, np.less, np.less_equal, np.greater, np.greater_equal)
+)
+
+
+@implements(np.sign)
+def sign(x: Any) -> Array:
+    """Return the sign of real numbers, or z / |z| of complex ones."""
+    return _over(x, np.absolute(x)) if x.dtype.kind == "c" else constant(np.sign(plain(x)))
+
+
+@implements(np.full_like)
+def full_like(a: Any, fill_value: Any, dtype: Any = None, *, shape: Any = None) -> Array:
+    """Return an array like `a` with this value everywhere."""
+    y = computed_plainly(np.zeros_like, (a,), {"dtype": dtype, "shape": shape})
+    y[...] = fill_value
+    return y

@@ -1,0 +1,218 @@
+"""Rules for taking and setting elements by index: slices, masks and integers, which may repeat.
+
+The gradient of `x[index]` is zero almost everywhere. So its pull returns only the values and their index, and the
+backward adds them into one array, however many parts of x were taken.
+"""
+
+import math
+from typing import Any, NamedTuple
+from weakref import ref
+
+import numpy as np
+from numpy.lib.array_utils import normalize_axis_index
+
+from mpitrain.array import Array, namespace
+from mpitrain.memory import empty
+from mpitrain.ops.embedding import scatter_add
+from mpitrain.tape.primitive import Function, copied, implements, primitive, zeros
+from mpitrain.tape.rules.elementwise import astype, where
+from mpitrain.tape.tape import Pull
+from mpitrain.tape.traced import (
+    Operand,
+    Overwritten,
+    Traced,
+    as_view,
+    constant,
+    is_array,
+    overwrite,
+    plain,
+)
+
+Index = tuple[Any, ...]
+
+
+class Scattered(NamedTuple):
+    """A gradient that is zero, except for these `values` at an `index`."""
+
+    values: Array
+    index: Index  # type: ignore[assignment]
+
+    def add_to(self, total: Array) -> None:
+        """Add the values into a contiguous array, in a fixed order. Where the index repeats, they add up."""
+        if not _may_repeat(self.index):
+            total[self.index] += self.values
+            return
+        xp, (ids, *others) = namespace(total), self.index
+        if _is_integers(ids) and all(other is Ellipsis or _is_whole(other) for other in others):
+            rows, width = len(total), math.prod(total.shape[1:])
+            ids = ids % max(rows, 1) if xp is not np or ids.min(initial=0) < 0 else ids
+        else:
+            rows, width, ids = total.size, 1, _positions(total.shape, self.index, xp)
+        table, values = total.reshape(rows, width), xp.ascontiguousarray(self.values).reshape(ids.size, width)
+        if total.dtype.kind == "c":
+            table, values = table.view(total.real.dtype), values.view(total.real.dtype)
+        if values.size:
+            scatter_add(table, ids.reshape(-1), values, accumulate=True)
+
+    def dense(self, shape: tuple[int, ...]) -> Array:
+        """Return the whole gradient, as an operation that an outer tape records."""
+        return scatter(self.values, index=self.index, shape=shape)
+
+
+def along(axis: int, part: Any) -> Index:
+    """Return the index that takes this `part` of one axis."""
+    return (*(slice(None),) * axis, part)
+
+
+def _is_whole(part: Any) -> bool:
+    return type(part) is slice and part == slice(None)
+
+
+def _is_integers(part: Any) -> bool:
+    return is_array(part) and part.dtype.kind in "iu"
+
+
+def _may_repeat(index: Index) -> bool:
+    return any(map(_is_integers, index))
+
+
+def _positions(shape: tuple[int, ...], index: Index, xp: Any) -> Array:
+    """Return for each element that the index takes its position in the flat array."""
+    return xp.arange(math.prod(shape)).reshape(shape)[index]
+
+
+def _as_index(given: Any, x: Any) -> Index:
+    """Return an index as a tuple, whose arrays are on the device of `x`, and which the user cannot change any more."""
+    parts, xp = [], namespace(plain(x))
+    for part in given if isinstance(given, tuple) else (given,):
+        if isinstance(part, np.integer):
+            part = int(part)
+        elif isinstance(part, Operand):
+            part = xp.asarray(plain(part))
+        elif isinstance(part, list | tuple | range):
+            part = xp.asarray(np.array(part, None if len(part) else np.intp))
+        elif is_array(part):
+            part = xp.array(part) if isinstance(x, Operand) else xp.asarray(part)
+        parts.append(part)
+    return tuple(parts)
+
+
+def _compute_getitem(x: Array, index: Index) -> Array:
+    ids: Any = index[0] if len(index) == 1 else None
+    takes_rows = type(x) is np.ndarray and type(ids) is np.ndarray and ids.dtype.kind == "i" and x.ndim > 1
+    if takes_rows and ids.size and x.flags.c_contiguous and 0 <= ids.min() <= ids.max() < len(x):
+        return np.take(x, ids, axis=0, out=empty((*ids.shape, *x.shape[1:]), x.dtype), mode="clip")
+    return x[index]
+
+
+def _compute_scatter(values: Array, index: Index, shape: tuple[int, ...]) -> Array:
+    total = zeros(shape, values.dtype, namespace(values))
+    Scattered(values, index).add_to(total)
+    return total
+
+
+def _getitem_rule(y: Array, x: Array, index: Index) -> Pull:
+    return lambda dy: Scattered(dy, index)
+
+
+_getitem = primitive(_compute_getitem, (_getitem_rule,))
+scatter = primitive(_compute_scatter, (lambda y, values, index, shape: lambda dy: _getitem(dy, index=index),))
+"""Returns zeros of a `shape`, to which the values are added at an `index`."""
+
+
+def getitem(x: Any, given: Any) -> Array:
+    """Return `x[given]`."""
+    if type(x) is Traced and (tape := x.tape).recording and type(given) is slice and type(x.value) is np.ndarray:
+        y, entries = x.value[given], tape.entries
+        entries.append((y.shape, y.dtype, x.place, lambda dy: Scattered(dy, (given,))))
+        view = Traced(y, tape, len(entries) - 1)
+    else:
+        index = _as_index(given, x)
+        view = _getitem(x, index=index)
+        if type(x) is not Traced or not view.ndim or any(map(is_array, index)):
+            return view
+    view.origin = ref(x), given
+    return as_view(view, x)
+
+
+def _compute_replace(x: Array, values: Any, index: Index) -> Array:
+    y = copied(x)
+    y[index] = values
+    return y
+
+
+_replace: Function = primitive(
+    _compute_replace,
+    (
+        lambda y, x, values, index: lambda dy: _replace(dy, 0, index=index),
+        lambda y, x, values, index: lambda dy: _getitem(dy, index=index),
+    ),
+    keeps=False,
+)
+
+
+def setitem(x: Traced, given: Any, values: Any) -> None:
+    """Do `x[given] = values`. Where integers repeat, the value that stays gets the gradient."""
+    origin, tape = getattr(values, "origin", None), x.tape
+    if type(tape) is Overwritten and tape.by is values and origin and origin[0]() is x and origin[1] is given:
+        x.tape = tape.earlier  # the second half of `x[given] += ...`
+    index = _as_index(given, x)
+    if isinstance(values, list | tuple):
+        values = np.stack(values) if any(isinstance(one, Operand) for one in values) else np.array(values)
+    if isinstance(values, Operand):
+        if x.dtype.kind in "biu" and values.dtype.kind not in "biu":
+            values._numbers(f"a write of x into an array of {x.dtype}")
+        values = astype(values, x.dtype, copy=False)
+        if _may_repeat(index):
+            values, index = _without_repeats(x, index, values)
+    overwrite(x, _replace(x, values, index=index))
+
+
+def _without_repeats(x: Traced, index: Index, values: Array) -> tuple[Array, Index]:
+    """Return the values and a mask as their index, for the same write with one value for each element."""
+    xp = namespace(plain(x))
+    positions = _positions(x.shape, index, xp)
+    source = xp.full(x.size, -1)
+    source[positions.reshape(-1)] = xp.arange(positions.size)
+    is_written = source >= 0
+    lead = values.shape[: max(0, values.ndim - positions.ndim)]
+    each = np.ravel(np.broadcast_to(values, (*lead, *positions.shape)))
+    return getitem(each, constant(source[is_written])), (is_written.reshape(x.shape),)
+
+
+@implements(np.take)
+def take(a: Any, indices: Any, axis: int | None = None) -> Array:
+    """Return the elements with these numbers along an axis."""
+    a, axis = (np.ravel(a), 0) if axis is None else (a, normalize_axis_index(axis, a.ndim))
+    return getitem(_beside(a, indices), along(axis, indices if is_array(indices) else np.asarray(indices, np.intp)))
+
+
+def _beside(a: Any, indices: Any) -> Any:
+    """Return a plain array as a constant on the device of traced `indices`."""
+    if isinstance(a, Operand) or not isinstance(indices, Operand):
+        return a
+    return constant(namespace(plain(indices)).array(a))
+
+
+@implements(np.take_along_axis)
+def take_along_axis(arr: Any, indices: Any, axis: int | None = -1) -> Array:
+    """Return for each position of `indices` the element with that number along the axis."""
+    arr, axis = (np.ravel(arr), 0) if axis is None else (arr, normalize_axis_index(axis, arr.ndim))
+    if indices.ndim != arr.ndim:
+        raise ValueError(f"np.take_along_axis: expected indices with {arr.ndim} axes, found shape {indices.shape}")
+    others = np.indices(arr.shape, sparse=True)
+    return getitem(_beside(arr, indices), (*others[:axis], indices, *others[axis + 1 :]))
+
+
+@implements(np.sort)
+def _sort(a: Any, axis: int | None = -1, kind: Any = None, *, stable: Any = None) -> Array:
+    a, axis = (np.ravel(a), 0) if axis is None else (a, axis)
+    keys = plain(a).astype(np.float32) if a.dtype.name == "bfloat16" else plain(a)
+    return take_along_axis(a, constant(namespace(keys).argsort(keys, axis, kind="stable")), axis)
+
+
+@implements(np.select)
+def _select(condlist: Any, choicelist: Any, default: Any = 0) -> Array:
+    for condition, choice in reversed(list(zip(condlist, choicelist, strict=True))):
+        default = where(condition, choice, default)
+    return default

@@ -1,0 +1,77 @@
+"""The tape: what was computed from what, in order. It holds rules and what they need, never results.
+
+Each traced array has a place on it. The entry at that place is a plain tuple, since one is made for every operation:
+
+    (shape, dtype)                                  an input, or a result of the `Step` before it
+    (shape, dtype, place, pull, place, pull, ...)   a result, and for each traced operand its place and its pull
+
+A pull takes the gradient of the result, and returns that operand's share of it.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from itertools import count
+from types import ModuleType
+from typing import Any, NamedTuple
+
+from mpitrain.array import Array
+
+Pull = Callable[[Array], Array]
+
+OPEN: ContextVar[tuple["Tape", ...]] = ContextVar("open tapes", default=())
+"""The tapes that record now, the outermost first. Each thread and each virtual rank has its own."""
+
+_NUMBERS = count()
+
+
+class Step(NamedTuple):
+    """An entry for an operation with a backward of its own, such as a layer. Its results have the next places.
+
+    Attributes:
+        inputs: The place of each input; None for one that is not on this tape.
+        outputs: The shape, the dtype and the array module of each result.
+        pull: Takes the gradients of the results and the `sink` of the backward. It returns one gradient, or None, for
+            each input.
+    """
+
+    inputs: Sequence[int | None]
+    outputs: Sequence[tuple[tuple[int, ...], Any, ModuleType]]
+    pull: Callable[[list[Array], Any], Sequence[Array | None]]
+
+
+class Tape:
+    """The operations of one forward.
+
+    Attributes:
+        number: Of two open tapes, the inner one has the higher number.
+        recording: Whether it takes entries now.
+        waiting: Whether its backward is still to come, although it does not record.
+        always: The places that the backward visits even if no gradient reaches them, with their array module.
+        collectives: Those of them at which ranks communicate.
+    """
+
+    __slots__ = ("always", "collectives", "entries", "number", "recording", "waiting")
+
+    def __init__(self) -> None:
+        self.entries: list[Any] = []
+        self.number = next(_NUMBERS)
+        self.recording = False
+        self.waiting = False
+        self.always: dict[int, ModuleType | None] = {}
+        self.collectives: list[int] = []
+
+    @contextmanager
+    def opened(self) -> Iterator["Tape"]:
+        """Record while this lasts, inside the tapes that are open already."""
+        token = OPEN.set((*OPEN.get(), self))
+        self.recording = True
+        try:
+            yield self
+        finally:
+            self.recording = False
+            OPEN.reset(token)
+
+
+CONSTANT = Tape()
+"""The tape of traced arrays that have no gradient. It never records."""

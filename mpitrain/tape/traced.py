@@ -1,0 +1,292 @@
+"""A traced array: the numbers of a NumPy or CuPy array, and their place on a tape.
+
+NumPy hands every call with such an array to `__array_ufunc__` or `__array_function__`, which look it up in `FUNCTIONS`.
+Inside a nested `grad`, the value of a traced array is itself a traced array of an outer tape.
+
+A write in place never changes memory, which a rule may still need. It gives the traced array a new value and a new
+place. Its views would have changed with it in NumPy, so they become unusable.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Any, NoReturn
+from weakref import ref
+
+import numpy as np
+
+from mpitrain.array import Array, namespace, to_host
+from mpitrain.tape.refusals import CUT_IT, no_rule, refusal, users_line
+from mpitrain.tape.tape import CONSTANT, Tape
+
+FUNCTIONS: dict[Any, Callable[..., Any]] = {}
+"""For each function or ufunc of NumPy that has a rule: what is called instead. The files of rules/ fill it."""
+
+WRITING = frozenset((np.copyto, np.fill_diagonal, np.place, np.put, np.put_along_axis, np.putmask))
+"""The functions of NumPy that change their first argument."""
+
+ASSIGN_INSTEAD = "write y = f(x) or y[...] = f(x), where y is traced, such as y = np.zeros_like(x, shape=...)"
+
+
+class Operand:
+    """Takes part in NumPy's functions as the array that `resolved` returns. methods.py adds operators and methods."""
+
+    __slots__ = ()
+
+    shape: tuple[int, ...]
+    dtype: Any
+    size: Any
+
+    def resolved(self) -> Array:
+        """Return a traced array whose tape records now, or a plain array."""
+        raise NotImplementedError
+
+    def __array_ufunc__(self, ufunc: Any, method: str, *operands: Any, **options: Any) -> Any:
+        if method == "__call__" and not options and (function := FUNCTIONS.get(ufunc)) is not None:
+            return function(*operands)
+        if method == "at":
+            if any_traced(operands) or isinstance(operands[0], Operand):
+                raise refusal(f"np.{ufunc.__name__}.at writes in place, expected a new array; use nn.segment_sum")
+            return ufunc.at(*_plain_values(operands))
+        if method == "__call__" and ufunc in FUNCTIONS and options.keys() == {"dtype"}:
+            return FUNCTIONS[ufunc](*operands).astype(options["dtype"])
+        if (ufunc, method) in FUNCTIONS and "out" not in options:
+            return FUNCTIONS[ufunc, method](*operands, **{"axis": 0} | options)
+        name = ufunc.__name__ if method == "__call__" else f"{ufunc.__name__}.{method}"
+        return without_rule(getattr(ufunc, method), f"np.{name}", operands, options)
+
+    def __array_function__(self, function: Any, types: Any, arguments: tuple[Any, ...], options: Any) -> Any:
+        return call_function(function, arguments, options)
+
+    def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
+        array = np.array(to_host(self._numbers("np.asarray(x), np.array([x]) or plain[...] = x")), dtype, copy=copy)
+        if copy:
+            return array
+        array = array.view()
+        array.flags.writeable = False  # a rule may still need these numbers
+        return array
+
+    def __float__(self) -> float:
+        return float(self._numbers("float(x), math.exp(x) or plain[i] = x"))
+
+    def __complex__(self) -> complex:
+        return complex(self._numbers("complex(x)"))
+
+    def item(self, *index: int) -> Any:
+        """Return one element as a Python number. It is refused if the array has a gradient."""
+        return self._numbers("x.item()").item(*index)
+
+    def tolist(self) -> Any:
+        """Return all elements as Python numbers. It is refused if the array has a gradient."""
+        return self._numbers("x.tolist()").tolist()
+
+    def _numbers(self, way: str) -> Array:
+        """Return the plain array. Raise `UsageError` if taking it in this `way` would lose a gradient."""
+        if type(array := self.resolved()) is Traced:
+            raise refusal(
+                f"{way} would lose the gradient of x: expected NumPy's functions on x itself; to join arrays use "
+                f"np.stack, to fill one np.zeros_like(x, shape=...); {CUT_IT}"
+            )
+        return array
+
+    def __bool__(self) -> bool:
+        return bool(plain(self))
+
+    def __int__(self) -> int:
+        return int(plain(self))
+
+    def __index__(self) -> int:
+        if (array := plain(self)).ndim or array.dtype.kind not in "iu":
+            raise TypeError(f"expected one integer as an index, found an array of {array.dtype}, shape {array.shape}")
+        return int(array)
+
+    def __format__(self, form: str) -> str:
+        return format(to_host(plain(self))[()], form) if form else str(self)
+
+
+class Traced(Operand):
+    """An array whose operations are recorded. On the tape `CONSTANT` it has no gradient, and nothing is recorded."""
+
+    __slots__ = ("__weakref__", "origin", "place", "tape", "value", "views")
+
+    origin: tuple[Any, Any]  # of `x[index]`: a weak reference to x, and the index
+    views: list[Any]  # weak references to all traced arrays that share their memory; unset if there are no others
+
+    def __init__(self, value: Array, tape: Tape, place: int):
+        self.value = value
+        self.tape = tape
+        self.place = place
+
+    def resolved(self) -> Array:
+        tape = self.tape
+        if tape.recording:
+            return self
+        if type(tape) is Overwritten:
+            raise refusal(
+                f"this array shares its memory with one that was changed in place at {tape.line}, expected one "
+                f"without views; there, write a = a + b instead of a += b, or change a copy"
+            )
+        if tape.waiting:
+            raise refusal(
+                f"this array was left in a variable by another forward, where its gradient cannot follow: expected "
+                f"it as an argument or a result, or a term of the loss in self.add_loss; {CUT_IT}"
+            )
+        return self.value.resolved() if type(self.value) is Traced else self.value
+
+    def __repr__(self) -> str:
+        return f"Traced({self.value!r})"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Let a module that has kept a result of its forward be pickled and copied."""
+        return np.array, (to_host(self._numbers("a pickle or a deep copy of x")),)
+
+
+class Overwritten(Tape):
+    """Stands for the tape of an array that is out of date: the view `by` of its memory was changed at this `line`."""
+
+    __slots__ = ("by", "earlier", "line")
+
+    def __init__(self, earlier: Tape, by: Traced):
+        super().__init__()
+        self.earlier, self.by, self.line = earlier, by, users_line()
+
+
+def overwrite(x: Traced, new: Array) -> None:
+    """Make `x` the array `new`, as a write in place does. Other views of its memory cannot be used from now on."""
+    for reference in getattr(x, "views", ()):
+        if (view := reference()) is not None and view is not x and type(view.tape) is not Overwritten:
+            view.tape = Overwritten(view.tape, x)
+    new = new if type(new) is Traced else constant(new)
+    x.value, x.tape, x.place, x.views = new.value, new.tape, new.place, [ref(x)]
+
+
+def as_view(view: Array, of: Any) -> Array:
+    """Take note that `view` shares its memory with the array `of`, and return it."""
+    if type(of) is Traced and view is not of:
+        views = getattr(of, "views", None)
+        if views is None:
+            views = of.views = [ref(of)]
+        views.append(ref(view))
+        view.views = views
+    return view
+
+
+def constant(value: Array) -> Traced:
+    """Return a plain array as a traced one without a gradient."""
+    return Traced(value, CONSTANT, 0)
+
+
+def watch(value: Array, tape: Tape) -> Traced:
+    """Return an array as a new input of the tape."""
+    tape.entries.append((value.shape, value.dtype))
+    return Traced(alias(value), tape, len(tape.entries) - 1)
+
+
+def alias(x: Array) -> Array:
+    """Return a traced array as an object of its own, which no later write in place reaches."""
+    return Traced(x.value, x.tape, x.place) if type(x) is Traced else x
+
+
+def resolved(x: Any) -> Any:
+    """Return a traced array that is on a recording tape as it is, and any other as a plain array."""
+    return x.resolved() if isinstance(x, Operand) else x
+
+
+def plain(x: Any) -> Any:
+    """Return the numbers of an array, without any tape. What is not traced stays as it is."""
+    x = resolved(x)
+    while type(x) is Traced:
+        x = x.value
+    return x
+
+
+def tapes_of(x: Any) -> Iterator[Tape]:
+    """Yield the tapes on which a resolved array has a place, the innermost first."""
+    while type(x) is Traced:
+        yield x.tape
+        x = x.value
+
+
+def is_array(x: Any) -> bool:
+    """Return whether this is an array of any device, or a number of NumPy."""
+    return isinstance(x, np.ndarray | np.generic | Operand) or namespace(x) is not np
+
+
+def is_inexact(dtype: np.dtype[Any]) -> bool:
+    """Return whether numbers of this type can have a gradient: floats, bfloat16 too, and complex numbers."""
+    return dtype.kind in "fc" or dtype.name == "bfloat16"
+
+
+def flattened(tree: Any) -> tuple[list[Any], Callable[[Any], Any]]:
+    """Return all that lies in nested tuples, lists and dicts, and a function that nests as many others alike."""
+    found: list[Any] = []
+    outline = mapped(found.append, tree)
+
+    def nested(others: Any) -> Any:
+        rest = iter(others)
+        return mapped(lambda _: next(rest), outline)
+
+    return found, nested
+
+
+def mapped(function: Callable[[Any], Any], tree: Any) -> Any:
+    """Return the same nested tuples, lists and dicts, with the `function` of everything else in them."""
+    if isinstance(tree, dict):
+        return {key: mapped(function, part) for key, part in tree.items()}
+    if isinstance(tree, tuple | list):
+        parts = [mapped(function, part) for part in tree]
+        return tree._make(parts) if hasattr(tree, "_make") else tuple(parts) if isinstance(tree, tuple) else parts
+    return function(tree)
+
+
+def any_traced(tree: Any) -> bool:
+    """Return whether one of these nested arrays has a gradient."""
+    return any(type(resolved(x)) is Traced for x in flattened(tree)[0])
+
+
+def call_function(function: Any, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    """Call a function of NumPy, some of whose arguments are traced."""
+    own = FUNCTIONS.get(function)
+    name = f"{function.__module__.replace('numpy', 'np')}.{function.__name__}"
+    if function in WRITING and (any_traced((arguments, options)) or isinstance(arguments[0], Operand)):
+        _refuse_writing(name)
+    if own is None or options.get("out") is not None:
+        return without_rule(function, name, arguments, options)
+    try:
+        return own(*arguments, **{key: value for key, value in options.items() if key != "out"})
+    except TypeError as error:
+        if error.__traceback__ is None or error.__traceback__.tb_next is not None:
+            raise
+    # Our function lacks an argument that NumPy's has.
+    return without_rule(function, f"{name} with these arguments", arguments, options)
+
+
+def without_rule(function: Any, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    """Call a function on the plain numbers. Raise `UsageError` if its result would have needed a gradient."""
+    traced, out = any_traced((arguments, options)), flattened(options.get("out"))[0]
+    if any(isinstance(x, Operand) or (traced and x is not None) for x in out):
+        _refuse_writing(f"{name} with out=, or plain += x,")
+    result = computed_plainly(function, arguments, options)
+    if traced and any(_may_have_gradient(x) for x in flattened(result)[0]):
+        keywords = " with " + ", ".join(f"{key}=" for key in options) if function.__name__ == "__call__" else ""
+        raise no_rule(name + keywords * bool(options))
+    return result if out == [None] else plain(result)
+
+
+def computed_plainly(function: Any, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
+    """Call a function on the plain numbers of its arguments, and return its arrays as constants."""
+    result = function(*_plain_values(arguments), **mapped(plain, options))
+    return mapped(lambda x: constant(x) if is_array(x) else x, result)
+
+
+def _plain_values(arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Return the plain numbers of all arguments. If one is on a device, those on the host are copied there."""
+    values, nested = flattened(mapped(plain, arguments))
+    xp = next((module for module in map(namespace, values) if module is not np), np)
+    return nested(xp.asarray(x) if xp is not np and isinstance(x, np.ndarray) else x for x in values)
+
+
+def _may_have_gradient(result: Any) -> bool:
+    return isinstance(result, float | complex) or (is_array(result) and is_inexact(result.dtype))
+
+
+def _refuse_writing(name: str) -> NoReturn:
+    raise refusal(f"{name} writes into an array, which would lose the gradient: expected a result; {ASSIGN_INSTEAD}")
