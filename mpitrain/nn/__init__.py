@@ -1,4 +1,4 @@
-"""Neural network layers in explicit form: numbers bound from outside, forward and backward with nothing in between."""
+"""Neural networks: modules, of which you write the forward, and layers with an explicit backward, which they call."""
 
 from mpitrain.nn import initialise
 from mpitrain.nn.activation import GELU, ExactGELU, ReLU, Sigmoid, SiLU, SwiGLU, Tanh
@@ -12,15 +12,25 @@ from mpitrain.nn.experts import MixtureOfExperts
 from mpitrain.nn.group_norm import GroupNorm
 from mpitrain.nn.layer import Buffer, Call, Layer, Parameter
 from mpitrain.nn.layer_norm import LayerNorm, RMSNorm
-from mpitrain.nn.layout import Layout, Slot, load_weights
+from mpitrain.nn.layout import Layout, Slot, init_weights, load_weights
 from mpitrain.nn.linear import Linear, VocabularyHead
 from mpitrain.nn.loss import Scored, binary_cross_entropy, huber, mean_squared_error, softmax_cross_entropy
+from mpitrain.nn.module import Module, Weight
 from mpitrain.nn.pooling import AveragePool1d, AveragePool2d, GlobalAveragePool, MaxPool1d, MaxPool2d
 from mpitrain.nn.recurrent import GRU, LSTM
 from mpitrain.nn.shape import Flatten
 from mpitrain.nn.skip import Skip, Upsample
 from mpitrain.nn.torch_export import in_torch
 from mpitrain.old_names import add_old_names
+from mpitrain.tape.functions import (
+    custom_gradient,
+    log_softmax,
+    logsumexp,
+    segment_sum,
+    sigmoid,
+    softmax,
+    stop_gradient,
+)
 
 __all__ = [
     "GELU",
@@ -52,6 +62,7 @@ __all__ = [
     "MaxPool1d",
     "MaxPool2d",
     "MixtureOfExperts",
+    "Module",
     "Parameter",
     "RMSNorm",
     "ReLU",
@@ -67,14 +78,23 @@ __all__ = [
     "Tanh",
     "Upsample",
     "VocabularyHead",
+    "Weight",
     "WeightNormConv1d",
     "binary_cross_entropy",
+    "custom_gradient",
     "huber",
     "in_torch",
+    "init_weights",
     "initialise",
     "load_weights",
+    "log_softmax",
+    "logsumexp",
     "mean_squared_error",
+    "segment_sum",
+    "sigmoid",
+    "softmax",
     "softmax_cross_entropy",
+    "stop_gradient",
 ]
 
 

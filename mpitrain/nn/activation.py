@@ -17,8 +17,8 @@ from mpitrain.ops.swiglu import swiglu, swiglu_backward
 class Activation(Layer):
     """The base class of activation layers: one function of the table in ops/bias_activation.py.
 
-    The context is the result, which the next layer keeps anyway, or the derivative for GELU and SiLU. Outside training
-    no derivative is kept.
+    The context is the result, which the next layer keeps anyway, or the derivative for GELU and SiLU. If no backward
+    can follow, no derivative is kept.
 
     Args:
         in_place: Overwrite the input. This is right only if nobody else needs it: after a convolution, a pool or a
@@ -129,6 +129,6 @@ def activated(x: Array, bias: Array | None, function: str, call: Call, out: Arra
     if not keeps_slope(function):
         bias_activation(x, bias, function, out)
         return out, out
-    slope = empty(x.shape, x.dtype, namespace(x)) if call.training else None
+    slope = empty(x.shape, x.dtype, namespace(x)) if call.training or not call.forgetting else None
     bias_activation(x, bias, function, out, slope)
     return out, slope

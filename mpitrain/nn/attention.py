@@ -104,6 +104,9 @@ class Attention(Layer):
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
         return math.prod(x_shape) * (4 + 4 / self.queries_a_key) * self.width + self.attending_flops(x_shape)
 
+    def communicates(self, call: Call) -> bool:
+        return call.positions is not None
+
     def attending_flops(self, x_shape: tuple[int, ...]) -> float:
         """Return the operations of a forward between the two projections, for an input of the shape `x_shape`."""
         return 4 * math.prod(x_shape) * ((x_shape[1] + 1) / 2 if self.causal else x_shape[1])

@@ -106,6 +106,9 @@ class SyncBatchNorm(BatchNorm):
     def _reduce(self, call: Call) -> Reduce | None:
         return call.reduce
 
+    def communicates(self, call: Call) -> bool:
+        return call.training and call.reduce is not None
+
 
 # Batch normalisation over the rows of all ranks, or of each rank alone: the models that normalise take either.
 

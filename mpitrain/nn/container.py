@@ -65,7 +65,10 @@ class Container(Layer):
             found = [(path, one) for path, one in descendants(layer, name) if id(one) in first]
             first = {id(one): path for path, one in descendants(layer, name)} | first
             if found:
-                self.layers[name], self._repeated = copied(layer), (*self._repeated, layer)
+                self.layers[name], self._repeated = (
+                    _unshared(layer, {id(one) for _, one in found}),
+                    (*self._repeated, layer),
+                )
             for path, one in found:
                 if one.buffers():
                     raise ValueError(
@@ -86,7 +89,7 @@ class Container(Layer):
 
     def __repr__(self) -> str:
         """Return a line for each layer and each tie."""
-        lines = [f"{name}: {layer!r}".replace("\n", "\n    ") for name, layer in self.layers.items()]
+        lines = [f"{name}: {layer!r}".replace("\n", "\n    ") for name, layer in self.children().items()]
         tied = [f"{user} is {owner}" for user, owner in self.ties.items()]
         return "\n    ".join([described(self), *lines, *tied])
 
@@ -99,23 +102,23 @@ class Container(Layer):
     def buffers(self) -> tuple[Buffer, ...]:
         return tuple(
             buffer._replace(name=f"{name}.{buffer.name}")
-            for name, layer in self.layers.items()
+            for name, layer in self.children().items()
             for buffer in layer.buffers()
         )
 
     def is_trainable(self) -> bool:
         own = type(self).parameters is not Container.parameters and super().is_trainable()
-        return own or any(layer.is_trainable() for layer in self.layers.values())
+        return own or any(layer.is_trainable() for layer in self.children().values())
 
     def place(self, path: str) -> None:
         self.path = path
-        for name, layer in self.layers.items():
+        for name, layer in self.children().items():
             layer.place(joined(path, name))
 
     def units(self) -> Iterator[tuple[str, tuple[Parameter, ...]]]:
-        for name, layer in reversed(self.layers.items()):
+        for name, layer in reversed(list(self.children().items())):
             for unit, parameters in layer.units():
-                named = (parameter._replace(name=f"{name}.{parameter.name}") for parameter in parameters)
+                named = (parameter._replace(name=joined(name, parameter.name)) for parameter in parameters)
                 if own := tuple(parameter for parameter in named if parameter.name not in self.ties):
                     yield joined(name, unit), own
 
@@ -125,14 +128,14 @@ class Container(Layer):
         values, gradients = (
             {**arrays, **{user: arrays[owner] for user, owner in self.ties.items()}} for arrays in (values, gradients)
         )
-        for name, layer in self.layers.items():
+        for name, layer in self.children().items():
             rebind(layer, _below(name, values), _below(name, gradients), _below(name, running))
         if self.ties:
             mark_ties(self)
 
     def backward_weights(self, context: object, dy: Array, accumulate: bool = False) -> None:
         """Run the backward of all layers again, since the weights of each need the `dy` that the next one gives."""
-        self.backward(_copied(context), dy, accumulate, input_gradient=False)
+        self.backward(own_lists(context), dy, accumulate, input_gradient=False)
 
     def _reports(self, finished: Finished | None, name: str) -> Finished | None:
         """What the layer of that name is to call: `finished`, with its name before the unit's."""
@@ -149,9 +152,9 @@ class Container(Layer):
         return frozenset(unit for unit, _ in self.units())
 
     def _all_parameters(self) -> Iterator[Parameter]:
-        for name, layer in self.layers.items():
+        for name, layer in self.children().items():
             for parameter in layer.parameters():
-                yield parameter._replace(name=f"{name}.{parameter.name}")
+                yield parameter._replace(name=joined(name, parameter.name))
 
     def _check_tie(self, user: str, owner: str) -> None:
         shapes = {parameter.name: parameter.shape for parameter in self._all_parameters()}
@@ -162,9 +165,20 @@ class Container(Layer):
             raise ValueError(f"ties: {owner} is tied itself, use {self.ties[owner]} instead")
         if shapes[user] != shapes[owner]:
             raise ValueError(f"ties: {user} has shape {shapes[user]}, expected that of {owner}, {shapes[owner]}")
-        order = list(self.layers)
+        order = list(self.children())
         if order.index(owner.partition(".")[0]) >= order.index(user.partition(".")[0]):
             raise ValueError(f"ties: {owner} does not come before {user}, expected it in an earlier layer")
+
+    def _with_layers(self, layers: Mapping[str, Layer]) -> "Container":
+        """Do the work of `with_layers`."""
+        found = copy(self)
+        found.layers = dict(layers)
+        vars(found).pop("_own_units", None)
+        for attribute, value in vars(self).items():
+            for name, layer in self.layers.items():
+                if value is layer:
+                    setattr(found, attribute, layers[name])
+        return found
 
     def at(self, path: str) -> Layer:
         """Return the layer at `path`, such as `block1.conv2`. Raise KeyError if there is none."""
@@ -250,21 +264,22 @@ def _knows_later(backward: Callable[..., Any]) -> bool:
 
 def with_layers(container: Container, layers: Mapping[str, Layer]) -> Any:
     """A copy of the container that has these layers by the same names, also where its own code calls them."""
-    found = copy(container)
-    found.layers = dict(layers)
-    vars(found).pop("_own_units", None)
-    for attribute, value in vars(container).items():
-        for name, layer in container.layers.items():
-            if value is layer:
-                setattr(found, attribute, layers[name])
-    return found
+    return container._with_layers(layers)
 
 
 def copied(layer: Layer) -> Layer:
     """The same network, whose layers may be changed: the other's stay as they are."""
     if not isinstance(layer, Container):
         return copy(layer)
-    return with_layers(layer, {name: copied(child) for name, child in layer.layers.items()})
+    return with_layers(layer, {name: copied(child) for name, child in layer.children().items()})
+
+
+def _unshared(layer: Layer, repeated: Collection[int]) -> Layer:
+    """Return the same network with copies of the `repeated` objects, and of the containers around them."""
+    if id(layer) in repeated or not isinstance(layer, Container):
+        return copied(layer) if any(id(one) in repeated for _, one in descendants(layer)) else layer
+    layers = {name: _unshared(child, repeated) for name, child in layer.children().items()}
+    return layer if all(layers[name] is one for name, one in layer.children().items()) else with_layers(layer, layers)
 
 
 def leaves(layer: Layer, path: str = "") -> Iterator[tuple[str, Layer]]:
@@ -280,19 +295,21 @@ def joined(*names: str) -> str:
     return ".".join(name for name in names if name)
 
 
-def _copied(context: Any) -> Any:
-    """The same contexts of layers in lists of their own, for a backward to empty."""
+def own_lists(context: Any) -> Any:
+    """Return the same contexts of layers in lists of their own, for a backward to empty."""
     if isinstance(context, list):
-        return [_copied(part) for part in context]
+        return [own_lists(part) for part in context]
     if isinstance(context, dict):
-        return {name: _copied(part) for name, part in context.items()}
-    return tuple(_copied(part) for part in context) if type(context) is tuple else context
+        return {name: own_lists(part) for name, part in context.items()}
+    if hasattr(context, "with_own_tape"):  # a module's
+        return context.with_own_tape()
+    return tuple(own_lists(part) for part in context) if type(context) is tuple else context
 
 
 def _below(name: str, arrays: Mapping[str, Array]) -> dict[str, Array]:
     """The arrays of the layer of this name, by the names it gave them itself."""
     prefix = f"{name}."
-    return {key.removeprefix(prefix): array for key, array in arrays.items() if key.startswith(prefix)}
+    return {key[len(prefix) :]: array for key, array in arrays.items() if key.startswith(prefix) or key == name}
 
 
 # Layers one after the other, themselves a layer.

@@ -12,6 +12,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import Loan
 from mpitrain.nn.container import leaves
 from mpitrain.nn.layer import Call, Layer
+from mpitrain.tape.traced import flattened
 
 # Looking on while layers work, to count what they cost and keep.
 
@@ -64,13 +65,19 @@ def try_forward(model: Layer, x: Any, call: Call) -> Array:
 class Cost(NamedTuple):
     """`backward` has the units in the order in which they are finished, and what each costs since the one before;
     `weights` are what of that is for the parameters of a unit, and `input` is what the gradient of the model's input
-    costs besides. `layers` are those of the first level, and what the forward of each costs."""
+    costs besides. `layers` are those of the first level, and what the forward of each costs;
+    `leaves` all that are no containers."""
 
     forward: float
     backward: Mapping[str, float]
     weights: Mapping[str, float]
     input: float
     layers: Mapping[str, float]
+    leaves: Mapping[str, float]
+
+    def within(self, path: str) -> float:
+        """Return what the forward of the layer at this `path` costs, with all layers in it."""
+        return sum(flops for own, flops in self.leaves.items() if f"{own}.".startswith(f"{path}."))
 
 
 def cost(model: Layer, x: Any, ranks: int = 1, flops_of: Callable[..., float] | None = None) -> Cost:
@@ -81,7 +88,7 @@ def cost(model: Layer, x: Any, ranks: int = 1, flops_of: Callable[..., float] | 
     flops: dict[str, float] = defaultdict(float)  # by path of layer, in forward order
 
     def count(path: str, x: Any, y: Array, context: Any) -> None:
-        shapes = _shape(x), y.shape
+        shapes = _shape(x), _shape(flattened(y)[0][0])
         flops[path] += layers[path].flops(*shapes) if flops_of is None else flops_of(layers[path], *shapes)
 
     with watching(layers, count), np.errstate(all="ignore"):  # the weights may all be zero
@@ -96,7 +103,14 @@ def cost(model: Layer, x: Any, ranks: int = 1, flops_of: Callable[..., float] | 
     for path, number in flops.items():
         tops[path.partition(".")[0]] += number / samples
     weights = {path: flops[path] / samples for path in backward}
-    return Cost(sum(flops.values()) / samples, backward, weights, since / samples, tops)
+    return Cost(
+        sum(flops.values()) / samples,
+        backward,
+        weights,
+        since / samples,
+        tops,
+        {path: number / samples for path, number in flops.items()},
+    )
 
 
 def _shape(x: Any) -> Any:

@@ -17,6 +17,7 @@ layer is free as soon as its backward is done; the halves leave it as it is, for
 
 import math
 from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -158,6 +159,25 @@ class _Unbound(dict[str, Array]):
         raise LookupError(f"no {name} yet; bind vectors to the model with Layout.bind")
 
 
+UNBOUND = _Unbound()
+
+RECORDING: ContextVar[Any] = ContextVar("recording", default=None)
+"""The `Recording` of the module whose own code runs now; see recording.py. Each virtual rank has its own."""
+
+
+class _Values:
+    """The attribute `values` of a layer. A module's code gets them traced, so that it cannot lose their gradient."""
+
+    def __get__(self, layer: "Layer | None", kind: type | None = None) -> Mapping[str, Array]:
+        if layer is None:
+            return UNBOUND
+        recording = RECORDING.get()
+        return layer.__dict__.get("values", UNBOUND) if recording is None else recording.values_of(layer)
+
+    def __set__(self, layer: "Layer", values: Mapping[str, Array]) -> None:
+        layer.__dict__["values"] = values
+
+
 class Guarded(Mapping[str, Array]):
     """Values that a layer may read only while `open`, a list that others fill and empty, has an entry.
 
@@ -196,22 +216,33 @@ def is_plain(value: object) -> bool:
 
 
 class Layer:
-    """The base class of all layers. docs/library.md shows how to write one.
+    """The base class of all layers. Derive from it to write a backward of your own; else see `Module`.
 
     A subclass defines `forward` and `backward_input`. If it learns, it also defines `parameters` and
     `backward_weights`, and reads its parameters from `self.values`. It keeps nothing between calls.
     `mpitrain.testing.check_gradients` checks all of this.
     """
 
-    values: Mapping[str, Array] = _Unbound()
-    gradients: Mapping[str, Array] = _Unbound()
-    running: Mapping[str, Array] = _Unbound()
+    values = _Values()
+    gradients: Mapping[str, Array] = UNBOUND
+    running: Mapping[str, Array] = UNBOUND
     path = ""  # of names, from the model down to this layer; see `place`
     always_frozen: tuple[str, ...] = ()  # of a whole network: patterns that stand before those of a trainer's `freeze`
     positionwise = False  # it computes each position of a sequence alone, wherever that is: see `Call.positions`
 
     def __repr__(self) -> str:
         return described(self)
+
+    def __call__(self, *inputs: Any, mask: Any = ...) -> Any:
+        """Compute the layer's result in a `Module`, in `mpitrain.grad`, or by itself as in an evaluation.
+
+        Args:
+            *inputs: A batch. A layer that takes a tuple also takes its parts one by one.
+            mask: Its padding mask, or None. Default: that of the module's batch.
+        """
+        from mpitrain.nn.recording import call_layer  # which needs containers
+
+        return call_layer(self, inputs[0] if len(inputs) == 1 else inputs, mask)
 
     def parameters(self) -> tuple[Parameter, ...]:
         """Return a `Parameter` for each array that the layer learns, such as `weight`. By default none."""
@@ -238,6 +269,13 @@ class Layer:
         """
         return math.prod(y_shape)
 
+    def communicates(self, call: Call) -> bool:
+        """Return whether a forward with this `call`, or its backward, exchanges data with other ranks. By default not.
+
+        A module checks that all ranks call such layers alike.
+        """
+        return False
+
     def units(self) -> Iterator[tuple[str, tuple[Parameter, ...]]]:
         """Yield the name and the parameters of each unit, in the order in which `backward` finishes them.
 
@@ -248,7 +286,7 @@ class Layer:
             yield "", parameters
 
     def bind(
-        self, values: Mapping[str, Array], gradients: Mapping[str, Array], running: Mapping[str, Array] = _Unbound()
+        self, values: Mapping[str, Array], gradients: Mapping[str, Array], running: Mapping[str, Array] = UNBOUND
     ) -> None:
         """Make the layer use these arrays from now on. `Layout.bind` calls this with views of the flat vectors.
 

@@ -10,22 +10,24 @@ shards and checkpoints. On a device, zeros may lie between them (`aligned`). Wha
 """
 
 import hashlib
+import inspect
 import math
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from difflib import get_close_matches
 from functools import cached_property, partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.array import Array, assign, namespace
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import BLOCK, Box, read_part
-from mpitrain.nn.container import Sequential, check_repeats, owners_of
+from mpitrain.nn.container import Sequential, check_repeats, descendants, owners_of
 from mpitrain.nn.initialise import normal, ones, uniform, zeros
 from mpitrain.nn.layer import Buffer, Cut, Layer, Parameter
 from mpitrain.nn.notes import annotate, rebind
+from mpitrain.nn.outline import blocks_of, divided_modules
 
 ON_DEVICES = 8
 """The alignment there: kernels read 16 bytes at a time, which are 8 numbers of a half type."""
@@ -65,6 +67,7 @@ class Layout:
         in_turn: The model's layers run one after the other.
         tied: The parameters that several layers use.
         alignment: Every parameter begins at a multiple of this many elements.
+        inner_blocks: The paths of the blocks into which modules are divided.
     """
 
     slots: tuple[Slot, ...]
@@ -73,6 +76,7 @@ class Layout:
     in_turn: bool = False
     tied: frozenset[str] = frozenset()
     alignment: int = 1
+    inner_blocks: frozenset[str] = frozenset()
 
     @classmethod
     def of(cls, model: Layer) -> "Layout":
@@ -88,6 +92,7 @@ class Layout:
             ValueError: If one layer object works at two places where each needs its own.
         """
         check_repeats(model)
+        _check_forwards(model)
         model.place("")
         slots, named, offset = [], dict[str, Parameter](), 0
         for unit, parameters in model.units():
@@ -96,7 +101,9 @@ class Layout:
                 named[parameter.name] = parameter
                 offset = slots[-1].span.stop
         tied = owners_of(model).values()
-        return cls(tuple(slots), named, model.buffers(), isinstance(model, Sequential), frozenset(tied))
+        inner = (path for name, module in divided_modules(model).items() for path, _ in blocks_of(module, name))
+        in_turn = isinstance(model, Sequential)
+        return cls(tuple(slots), named, model.buffers(), in_turn, frozenset(tied), inner_blocks=frozenset(inner))
 
     @property
     def count(self) -> int:
@@ -159,11 +166,17 @@ class Layout:
         blocks: dict[str, slice] = {}
         for unit, span in self.units.items():
             last = next(reversed(blocks), None)
-            if last is None or (self.in_turn and unit.partition(".")[0] != last.partition(".")[0]):
+            if last is None or self.block_of(unit) != self.block_of(last):
                 blocks[unit] = span
             else:
                 blocks[unit] = slice(blocks.pop(last).start, span.stop)
         return blocks
+
+    def block_of(self, path: str) -> str:
+        """Return the path of the block in which the layer at this `path` lies; "" if the network is one block."""
+        names = path.split(".")
+        outer = (".".join(names[:depth]) for depth in range(1, len(names) + 1))
+        return next((one for one in outer if one in self.inner_blocks), names[0] if self.in_turn else "")
 
     @property
     def buffer_count(self) -> int:
@@ -351,6 +364,32 @@ def load_weights(model: Layer, weights: Mapping[str, Array]) -> None:
     layout.initialise(values, 0)
     layout.bind(model, values, np.empty_like(values))
     annotate(model, loaded=True)
+
+
+def init_weights(model: Layer, seed: int = 0, dtype: Any = np.float32) -> None:
+    """Bind a model to its initial weights, on the host, to call it or to take gradients without a trainer.
+
+    Args:
+        model: The network.
+        seed: The weights are those with which a trainer of this seed starts.
+        dtype: The type in which it is to compute.
+    """
+    layout = Layout.of(model)
+    values = np.empty(layout.count, dtype)
+    layout.initialise(values, seed)
+    layout.bind(model, values, np.zeros_like(values))
+
+
+def _check_forwards(model: Layer) -> None:
+    """Raise `UsageError` for a layer whose `forward` takes only a batch, as in PyTorch."""
+    for _, layer in descendants(model):
+        code = getattr(layer.forward, "__code__", None) if inspect.ismethod(layer.forward) else None
+        if code is not None and code.co_argcount < 3 and not code.co_flags & inspect.CO_VARARGS:
+            raise UsageError(
+                f"{code.co_filename}:{code.co_firstlineno}: {type(layer).__name__}.forward takes only a batch, "
+                f"expected forward(self, x, call) in a Layer; to write no backward, derive from nn.Module, and name "
+                f"it __call__"
+            )
 
 
 def _stable_hash(name: str) -> int:

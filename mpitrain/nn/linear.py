@@ -68,7 +68,8 @@ class Linear(Layer):
         y = empty((*x.shape[:-1], self.outputs), x.dtype, namespace(x))
         weight = self._weight()
         bias = self.values["bias"] if self.bias else None
-        slope = empty(y.shape, y.dtype, namespace(y)) if call.training and keeps_slope(self.activation) else None
+        has_slope = keeps_slope(self.activation) and (call.training or not call.forgetting)
+        slope = empty(y.shape, y.dtype, namespace(y)) if has_slope else None
         rows, slopes = as_rows(y), None if slope is None else as_rows(slope)
         if self.adapter is None:
             linear(as_rows(x), weight, bias, self.activation, rows, slopes)

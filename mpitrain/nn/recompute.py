@@ -5,6 +5,7 @@ from typing import Any
 from mpitrain.array import Array
 from mpitrain.nn.container import Sequential, Wrapper, with_layers
 from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.outline import Inlined, blocks_of, divided_modules, with_conditions
 
 
 class Recomputed(Wrapper):
@@ -19,9 +20,24 @@ class Recomputed(Wrapper):
         return self.layer.backward(again, dy, *how, **options)
 
 
+def recomputed_blocks(network: Layer) -> list[str]:
+    """Return the paths of the blocks that are worth recomputing: those that have layers of their own."""
+    layers = network.children() if isinstance(network, Sequential) else {}
+    found = {name: [name] for name, layer in layers.items() if layer.children()}
+    for name, module in divided_modules(network).items():
+        found[name] = [path for path, block in blocks_of(module, name) if block.children()] or found.get(name, [])
+    return [path for paths in found.values() for path in paths]
+
+
 def recomputed(network: Layer) -> Layer:
-    """The same network, of whose layers on the first level each that has layers itself is `Recomputed`."""
+    """Return the same network, in which each of the `recomputed_blocks` keeps only its input."""
+    paths = frozenset(recomputed_blocks(network))
+    if isinstance(network, Inlined):
+        return with_conditions(network, recomputed=paths)
     if not isinstance(network, Sequential):
         return network
-    layers = {name: Recomputed(layer) if layer.children() else layer for name, layer in network.layers.items()}
+    layers = {name: Recomputed(layer) if name in paths else layer for name, layer in network.layers.items()}
+    for name, module in divided_modules(network).items():
+        if name not in paths:
+            layers[name] = with_conditions(module, recomputed=paths)
     return with_layers(network, layers)

@@ -26,7 +26,7 @@ from mpitrain.errors import UsageError
 from mpitrain.memory import empty
 from mpitrain.nn.container import Container, joined, leaves, with_layers
 from mpitrain.nn.experts import Dispatch, MixtureOfExperts
-from mpitrain.nn.layer import Layer
+from mpitrain.nn.layer import Call, Layer
 from mpitrain.ops.embedding import gather
 from mpitrain.world import World
 
@@ -75,6 +75,9 @@ class ExpertParallel(MixtureOfExperts):
         vars(self).update(vars(layer))
         self._held, self._world = share(layer.experts, world.rank, world.size), world
 
+    def communicates(self, call: Call) -> bool:
+        return True
+
     def _dispatch(self, loads: np.ndarray) -> Dispatch:
         return AlltoallDispatch(self._world, loads)
 
@@ -93,7 +96,7 @@ def _dealt(layer: Layer, world: World) -> Layer:
         return layer
     if tied := sorted(experts_in(layer) & {*layer.ties, *layer.ties.values()}):
         raise UsageError(f"expert: {tied[0]} is tied, expected experts that are used at one place", agreed=True)
-    return with_layers(layer, {name: _dealt(child, world) for name, child in layer.layers.items()})
+    return with_layers(layer, {name: _dealt(child, world) for name, child in layer.children().items()})
 
 
 def mixtures(model: Layer) -> dict[str, MixtureOfExperts]:

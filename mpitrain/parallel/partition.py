@@ -17,6 +17,7 @@ from mpitrain.nn.cost import cost
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.expert import check_frozen_alike, expert, experts_in
+from mpitrain.parallel.lockstep import Lockstep
 from mpitrain.parallel.mesh import OWN_PARAMETERS, Mesh, meshes, nearest
 from mpitrain.parallel.pieces import ParameterOwners
 from mpitrain.parallel.pipeline import PipelineSplit, PipelineStage
@@ -49,6 +50,7 @@ class ModelPartition:
         groups = {side: mesh[side] for side in ("expert", "sequence", "tensor")}
         self.ring = groups["sequence"] if groups["sequence"].size > 1 else None
         self.embeddings = {path for path, layer in leaves(model) if isinstance(layer, Embedding)}  # in all stages
+        self.lockstep: Lockstep | None = None  # for modules; a trainer sets it, which knows the strategy
         self.tied: dict[str, World] = {}  # parameters that other stages have, too
         entry, parts = named(pipeline if stages.size > 1 else "1f1b"), [model]
         if groups["expert"].size > 1:
@@ -102,6 +104,8 @@ class ModelPartition:
             unobserve()
         for world in self.tied.values():
             world.close()
+        if self.lockstep is not None:
+            self.lockstep.close()
 
     def _heard(self, event: Event) -> None:
         if event.ended is not None and event.awaited is not None:

@@ -305,7 +305,7 @@ def _shared(layer: Layer, group: TensorParallelGroup) -> Layer:
     if not isinstance(layer, Container):
         return layer
     tied = {name.partition(".")[0] for tie in layer.ties.items() if not _is_vocabulary(layer, tie) for name in tie}
-    layers = {name: child if name in tied else _shared(child, group) for name, child in layer.layers.items()}
+    layers = {name: child if name in tied else _shared(child, group) for name, child in layer.children().items()}
     return with_layers(layer, _paired(layers, tied, group) if isinstance(layer, Sequential) else layers)
 
 

@@ -67,9 +67,9 @@ def test_tiles_change_nothing(bench, layer, monkeypatch):
     np.testing.assert_array_equal(one.layer.backward(context, x), slope)
 
 
-def test_without_training_no_slope_is_kept():
+def test_without_a_backward_no_slope_is_kept():
     for layer in FORMULAS:
-        y, context = layer().forward(np.ones(3), Call(training=False))
+        y, context = layer().forward(np.ones(3), Call(False, forgetting=True))
         assert context is (None if layer in (GELU, ExactGELU, SiLU) else y)
 
 

@@ -68,7 +68,7 @@ def spread(array):
 
 def test_every_layer_is_asked():
     kinds = {name for name, kind in vars(nn).items() if inspect.isclass(kind) and issubclass(kind, Layer)}
-    assert kinds - {"Layer", "Container"} <= set(LAYERS)
+    assert kinds - {"Layer", "Container", "Module", "Weight"} <= set(LAYERS)
 
 
 @EVERY

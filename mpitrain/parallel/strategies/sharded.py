@@ -19,6 +19,8 @@ Both together send what an allreduce sends. Each bucket has a part of every rank
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import cached_property
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -30,6 +32,7 @@ from mpitrain.memory import give_back
 from mpitrain.nn.container import Sequential, Wrapper, leaves, with_layers
 from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.layout import Layout
+from mpitrain.nn.outline import Inlined, divided_modules, with_conditions
 from mpitrain.ops.cast import add_up
 from mpitrain.parallel.fixed_tree import TreeSum
 from mpitrain.parallel.pieces import Shard, pieces
@@ -272,6 +275,23 @@ class ShardedGradients(ShardedOptimiser):
     _passes = 0  # of this step that have been exchanged
     tree: TreeSum | None = None  # adds the sums of the passes, if they must have one order
 
+    @cached_property
+    def bucket_of(self) -> dict[str, int]:
+        """The number of the bucket of each unit."""
+        starts = [bucket.span.start for bucket in self.buckets]
+        return {unit: bisect_right(starts, span.start) - 1 for unit, span in self.layout.units.items()}
+
+    def asking(self, network: Layer) -> Layer:
+        modules = {name: self._told(module) for name, module in divided_modules(network).items()}
+        if "" in modules or not modules:
+            return modules.get("", network)
+        assert isinstance(network, Sequential)
+        return with_layers(network, network.layers | modules)
+
+    def _told(self, module: Inlined) -> Layer:
+        """Return a module that spans several buckets, and knows that only one of them has memory at a time."""
+        return with_conditions(module, bucket_of=self.bucket_of.get)
+
     def finished(self, unit: str) -> None:
         """Start a bucket if it is complete, and wait for the one before it, whose buffer the next one needs."""
         super().finished(unit)
@@ -322,15 +342,40 @@ class ShardedParameters(ShardedGradients):
         self._staying = staying(layout, self.buckets)
 
     def asking(self, network: Layer) -> Layer:
+        divided = divided_modules(network)
+        if "" in divided:
+            return self._told(divided[""])
         if not self.layout.in_turn:
             return GatherOnUse(network, self, 0)
         assert isinstance(network, Sequential)
         layers, number = dict(network.layers), 0
         for name, layer in reversed(list(network.children().items())):
             if layer.is_trainable():
-                layers[name] = GatherOnUse(layer, self, number)
-                number += name == self.buckets[number].last_unit.partition(".")[0]
+                layers[name] = self._told(divided[name]) if name in divided else GatherOnUse(layer, self, number)
+                number += sum(name == bucket.last_unit.partition(".")[0] for bucket in self.buckets)
         return with_layers(network, layers)
+
+    def _told(self, module: Inlined) -> Layer:
+        """Return a module that gathers the parameters of each layer that its code calls."""
+        present = _guard(module)
+        buckets = {path: number for unit, number in self.bucket_of.items() for path in _outer_paths(unit)}
+
+        def gather(path: str, onwards: int) -> AbstractContextManager[None]:
+            if path in buckets:
+                return self._holding(buckets[path], onwards, present)
+            return self._holding(min(self._staying), 0, present)  # all its parameters are tied to those of others
+
+        return with_conditions(module, bucket_of=self.bucket_of.get, gather=gather)
+
+    @contextmanager
+    def _holding(self, number: int, onwards: int, present: list[int]) -> Iterator[None]:
+        """Have the parameters of a bucket while this lasts, and say so in `present`. The rest is as for `need`."""
+        self.need(number, onwards)
+        present.append(number)
+        try:
+            yield
+        finally:
+            present.clear()
 
     def need(self, number: int, onwards: int) -> None:
         """Wait for the parameters of a bucket, and start to gather those of the next one (prefetching).
@@ -378,29 +423,36 @@ class GatherOnUse(Wrapper):
     def __init__(self, layer: Layer, of: ShardedParameters, bucket: int):
         super().__init__(layer)
         self._of, self._bucket = of, bucket
-        self._present: list[int] = []  # the bucket, while the layer works
-        for leaf in _working_layers(layer):
-            leaf.values = Guarded(leaf.values, self._present, "the parameters of this network are sharded")
+        self._present = _guard(layer)
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
-        return self._with_parameters(-1, self.layer.forward, x, call)
+        with self._of._holding(self._bucket, -1, self._present):
+            return self.layer.forward(x, call)
 
     def backward(self, context: Any, dy: Array, *how: Any, **options: Any) -> Array | None:
-        return self._with_parameters(1, self.layer.backward, context, dy, *how, **options)
+        with self._of._holding(self._bucket, 1, self._present):
+            return self.layer.backward(context, dy, *how, **options)
 
-    def _with_parameters(self, onwards: int, work: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
-        self._of.need(self._bucket, onwards)
-        self._present.append(self._bucket)
-        try:
-            return work(*arguments, **options)
-        finally:
-            self._present.clear()
+
+def _guard(layer: Layer) -> list[int]:
+    """Return a list that must have an entry whenever the parameters of this layer are read."""
+    present: list[int] = []
+    for leaf in _working_layers(layer):
+        leaf.values = Guarded(leaf.values, present, "the parameters of this network are sharded")
+    return present
+
+
+def _outer_paths(path: str) -> Iterator[str]:
+    """Yield a path, and those of the layers around it."""
+    while path:
+        yield path
+        path = path.rpartition(".")[0]
 
 
 def _working_layers(layer: Layer) -> Iterator[Layer]:
-    """Yield the layers that have parameters, also those inside an `Wrapper`."""
+    """Yield the layers that learn, also those inside a `Wrapper`."""
     for _, leaf in leaves(layer):
         if isinstance(leaf, Wrapper):
             yield from _working_layers(leaf.layer)
-        elif leaf.parameters():
+        elif leaf.is_trainable():
             yield leaf

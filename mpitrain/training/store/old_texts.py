@@ -131,7 +131,9 @@ def _as_text(layer: Layer, exceptions: Collection[tuple[type, str]]) -> str:
         return text
     lines = [_first_line(layer, exceptions)]
     if isinstance(layer, Container):
-        lines += [f"{name}: {_as_text(one, exceptions)}".replace("\n", "\n    ") for name, one in layer.layers.items()]
+        lines += [
+            f"{name}: {_as_text(one, exceptions)}".replace("\n", "\n    ") for name, one in layer.children().items()
+        ]
         lines += [f"{user} is {owner}" for user, owner in layer.ties.items()]
     return "\n    ".join(lines)
 

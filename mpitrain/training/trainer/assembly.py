@@ -18,16 +18,19 @@ from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.models.task import Task
 from mpitrain.native import kernel_path
+from mpitrain.nn.container import descendants
 from mpitrain.nn.cost import InputMismatch
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import ON_DEVICES
+from mpitrain.nn.module import Module
 from mpitrain.nn.predict import checked_inputs, rows_of
 from mpitrain.nn.selection import select
 from mpitrain.optim import Optimiser
 from mpitrain.optim.groups import ParameterGroup
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.footprint import unwrapped
-from mpitrain.parallel.mesh import REPLICAS, Mesh
+from mpitrain.parallel.lockstep import Lockstep
+from mpitrain.parallel.mesh import REPLICAS, SIDES, Mesh
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.strategies.strategy import Strategy
 from mpitrain.parallel.update import GroupSettings, Update
@@ -129,7 +132,7 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         run = _with_made(run, making, strategy)
         agreed(world, lambda: rules.check(run))  # a function may have hidden their classes
         replica = Replica(partition, task_for(given.task, samples), strategy.values, device, options.seed)
-        _bind(replica, strategy, own_part(first.inputs, mesh), options.recompute)
+        _bind(replica, strategy, mesh, model, own_part(first.inputs, mesh), options.recompute)
     except InputMismatch as error:
         raise UsageError(f"the network does not take {name_of(samples)}: {error}", agreed=True) from error
     passes = _kind_of_passes(run, making)(options, mesh, replica, strategy, first.padded_length)
@@ -246,14 +249,18 @@ def _strategy(options: Options, given: Ingredients, mesh: Mesh, device: Device, 
     return strategy
 
 
-def _bind(replica: Replica, strategy: Strategy, sample: Inputs, recompute: bool) -> None:
+def _bind(replica: Replica, strategy: Strategy, mesh: Mesh, whole: Layer, sample: Inputs, recompute: bool) -> None:
     """Bind the layers to the strategy's vectors, and wrap them as the options and the strategy need it."""
     replica.bind(strategy.gradients, sample)
+    partition = replica.partition
+    sides = tuple(side for side in SIDES if side != "pipeline" and not (side == "data" and strategy.of_own_samples))
+    if mesh.size(sides) > 1 and any(isinstance(layer, Module) for _, layer in descendants(whole)):
+        partition.lockstep = Lockstep(mesh[sides], mesh.world)
+        replica.supervise(lockstep=partition.lockstep)
     if recompute:
         replica.recompute()
     replica.forget_below_lowest()
-    stage = replica.partition.stage
-    stage.parts = [strategy.asking(part) for part in stage.parts]
+    partition.stage.parts = [strategy.asking(part) for part in partition.stage.parts]
 
 
 def frozen_parameters(model: Layer, freeze: Sequence[str]) -> frozenset[str]:

@@ -19,9 +19,11 @@ from mpitrain.nn.cost import cost
 from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.loss import Scored, softmax_cross_entropy
+from mpitrain.nn.module import Module
 from mpitrain.nn.notes import annotate, notes_on, rebind
+from mpitrain.nn.outline import all_with_conditions, with_conditions
 from mpitrain.nn.positions import Positions
-from mpitrain.nn.recompute import recomputed
+from mpitrain.nn.recompute import recomputed, recomputed_blocks
 from mpitrain.ops.cast import cast, wide_type
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.partition import ModelPartition
@@ -87,6 +89,8 @@ class Forgetting(Wrapper):
 
 def _forgetting_below_lowest(network: Layer) -> Layer:
     """Return the same network, in which frozen layers before the first that learns keep nothing for the backward."""
+    if isinstance(network, Module):
+        return with_conditions(network, input_gradient=False)
     if type(network) is not Sequential or not network.is_trainable():
         return network
     layers = dict(network.layers)
@@ -96,6 +100,10 @@ def _forgetting_below_lowest(network: Layer) -> Layer:
             break
         layers[name] = Forgetting(layer)
     return with_layers(network, layers)
+
+
+def _has_module(network: Layer) -> bool:
+    return any(isinstance(layer, Module) for _, layer in descendants(network))
 
 
 def check_outputs(shape: tuple[int, ...], counted: np.ndarray) -> None:
@@ -326,21 +334,24 @@ class Replica:
         """Keep no contexts of frozen layers that the backward does not reach."""
         stage = self.partition.stage
         for number, part in enumerate(parts := list(stage.parts)):
-            if self.partition.frozen.slots and stage.place(number) == stage.lowest:
+            if stage.place(number) == stage.lowest and (self.partition.frozen.slots or _has_module(part)):
                 parts[number] = _forgetting_below_lowest(part)
         stage.parts = parts
+
+    def supervise(self, **conditions: Any) -> None:
+        """Give all modules of the network these fields of their `Conditions`."""
+        stage = self.partition.stage
+        stage.parts = [all_with_conditions(part, **conditions) for part in stage.parts]
 
     def recompute(self) -> None:
         """Each block keeps its input alone: before its backward comes its forward, once more."""
         stage = self.partition.stage
         for number, (part, found) in enumerate(zip(stage.parts, self.costs, strict=True)):
-            again = {name for name, layer in part.children().items() if layer.children()}
+            again = {path: found.within(path) for path in recomputed_blocks(part)}
             if stage.splits:
-                self.input_flops[number] += sum(found.layers[name] for name in again)
+                self.input_flops[number] += sum(again.values())
                 continue
             for unit in found.backward:
-                name = unit.partition(".")[0]
-                if name in again:
-                    again.remove(name)
-                    self.unit_flops[unit] += found.layers[name]
+                if block := next((path for path in again if f"{unit}.".startswith(f"{path}.")), ""):
+                    self.unit_flops[unit] += again.pop(block)
         stage.parts = [recomputed(part) for part in stage.parts]

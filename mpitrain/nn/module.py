@@ -1,0 +1,323 @@
+"""Layers of which the user writes only the forward, in plain NumPy. The tape finds the backward.
+
+    module.py             what a user writes: `Module` and `Weight`; how attributes become layers
+    recording.py          one forward: the module's code runs on traced arrays, and each layer is one step of the tape
+    module_backward.py    its backward: where gradients of parameters go, and when a unit is reported
+    outline.py            what both must know of the layers in a module; its blocks
+
+Only the outermost module of a forward has a tape. The modules and `Sequential`s in it record on that one.
+"""
+
+import inspect
+from collections.abc import Callable, Iterator, Mapping
+from copy import copy
+from functools import cache, partial, wraps
+from typing import Any, Self
+
+import numpy as np
+
+from mpitrain.array import Array
+from mpitrain.errors import UsageError
+from mpitrain.nn.container import Container, own_lists
+from mpitrain.nn.layer import RECORDING, Call, Finished, Later, Layer, Parameter
+from mpitrain.nn.module_backward import run_backward
+from mpitrain.nn.outline import Conditions, Group, Inlined, Outline
+from mpitrain.nn.random_numbers import RandomNumbers
+from mpitrain.nn.recording import Recording, call_module, present_recording
+from mpitrain.tape.refusals import refusal
+from mpitrain.tape.traced import Operand, plain
+
+LONG = 256
+"""Items. A longer list or dict that begins with a number or a text is data, and is not searched for layers."""
+
+ARRAYS = ("values", "gradients", "running")
+OWN_METHODS = frozenset(
+    """
+    adds at backward backward_input backward_weights bind buffers children is_trainable parameters place
+    prepare_backward store_gradient units
+    """.split()  # noqa: SIM905
+)
+"""What mpitrain calls on every layer, so that a module cannot have something else by these names."""
+
+
+class Weight(Layer, Operand):
+    """A parameter of a module's own. In the module's code it is an array: `x * self.gain`, `self.table[ids]`.
+
+        self.gain = Weight(np.ones(width))
+        self.table = Weight((count, width), initialise.normal(0.02))
+
+    Its name is that of the attribute. Its numbers are real; make complex ones as `w[0] + 1j * w[1]`.
+
+    Args:
+        start: The initial values; or, with `initialise`, the shape.
+        initialise: Draws the initial values from the run's seed; see `mpitrain.nn.initialise`.
+
+    Raises:
+        UsageError: A shape comes without `initialise`, or the values are not real numbers.
+    """
+
+    positionwise = True
+
+    def __init__(self, start: Any, initialise: Callable[..., Array] | None = None):
+        if initialise is None:
+            array = np.array(start)
+            if array.dtype.kind not in "biuf" or (isinstance(start, tuple) and array.dtype.kind in "iu"):
+                found = start if isinstance(start, tuple) else f"values of {array.dtype}"
+                raise refusal(
+                    f"Weight({found}): expected real initial values, such as np.zeros((3, 4)), or a shape and a "
+                    f"function that draws them, such as Weight((3, 4), nn.initialise.normal(0.02))"
+                )
+            start, initialise = array.shape, partial(_given, array)
+        self.shape: tuple[int, ...] = tuple(map(int, start)) if np.ndim(start) else (int(start),)
+        self.initialise = initialise
+
+    def parameters(self) -> tuple[Parameter, ...]:
+        return (Parameter("", self.shape, self.initialise),)
+
+    def resolved(self) -> Array:
+        """Return the present values: traced in a module's code, else plain."""
+        value = self.values[""]
+        return value.resolved() if isinstance(value, Operand) else value
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """The type in which the network computes."""
+        return np.dtype(plain(self).dtype)
+
+    @property
+    def ndim(self) -> int:
+        """The number of axes."""
+        return len(self.shape)
+
+    @property
+    def size(self) -> int:
+        """The number of elements."""
+        return int(np.prod(self.shape))
+
+    def __bool__(self) -> bool:
+        return True
+
+
+def _given(array: np.ndarray, generator: Any, shape: tuple[int, ...]) -> np.ndarray:
+    return array
+
+
+class _OfForward:
+    """A property of the forward that runs now. A module may still have an attribute of its own by that name."""
+
+    def __init__(self, function: Callable[..., Any]):
+        self._function, self.__doc__ = function, function.__doc__
+
+    def __get__(self, module: Any, kind: type | None = None) -> Any:
+        return self if module is None else self._function(module)
+
+
+class Module(Inlined):
+    """The base class of layers of which you write only the forward: `__call__`, in plain NumPy.
+
+        class Block(nn.Module):
+            def __init__(self, width):
+                self.norm = nn.LayerNorm(width)
+                self.up, self.down = nn.Linear(width, 4 * width), nn.Linear(4 * width, width)
+
+            def __call__(self, x):
+                return x + self.down(np.tanh(self.up(self.norm(x))))
+
+    Its layers and its `Weight`s are its attributes, also in lists, tuples and dicts. It may call them in any order,
+    many times or never. Buckets go out earliest if the attributes are set in the order of their use. A batch that is a
+    tuple becomes several arguments, and several results are a tuple. docs/modules.md has the rest.
+
+    Attributes:
+        ties: Tied weights, as for `Container`: `self.ties = {"head.weight": "embed.weight"}`.
+    """
+
+    __parts: Container | None = None  # the layers as they were last found, with those that repeat copied and tied
+    __found: tuple[tuple[str, Any], ...] = ()
+    __ties: Mapping[str, str] = {}
+    __source: "Module | None" = None
+    __outline: Outline | None = None
+    _conditions = Conditions()
+
+    def __init__(self) -> None:
+        pass
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        super().__init_subclass__(**options)
+        if "forward" in vars(cls):
+            raise refusal(f"{cls.__name__} defines forward, expected __call__(self, x) in a Module; rename it")
+        if taken := sorted(OWN_METHODS & vars(cls).keys()):
+            raise refusal(
+                f"{cls.__name__} defines {taken[0]}, which a Module has of its own: expected another name; for a "
+                f"backward of your own, derive from nn.Layer, or use nn.custom_gradient"
+            )
+        if cls.__call__ is not Module.__call__ and not hasattr(cls.__call__, "own_code"):
+            cls.__call__ = _entered(cls.__call__)  # type: ignore[method-assign]
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        has_layers = name in (*ARRAYS, "path", "forward") and any(_layers_in(name, value))
+        is_no_method = name in OWN_METHODS and (isinstance(value, Layer) or not callable(value))
+        if has_layers or is_no_method or (name in ARRAYS and not isinstance(value, Mapping)):
+            raise refusal(f"self.{name}: every layer has an attribute of this name, expected another; rename it")
+        if isinstance(value, Parameter):
+            raise refusal(f"self.{name} is a Parameter, expected nn.Weight(shape, initialise) in a Module")
+        super().__setattr__(name, value)
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Leave out the outline, which knows layers by their addresses."""
+        return {name: value for name, value in vars(self).items() if name != "_Module__outline"}
+
+    def __call__(self, *arguments: Any, **options: Any) -> Any:
+        """Compute the module's result. A subclass defines this."""
+        raise UsageError(f"{self.path or type(self).__name__} has no __call__, expected __call__(self, x) in a Module")
+
+    # What its code can ask for
+
+    @_OfForward
+    def training(self) -> bool:
+        """True in a training step; False in evaluation and inference."""
+        return present_recording().call.training
+
+    @_OfForward
+    def mask(self) -> Array | None:
+        """The padding mask of the batch, (batch, length): True at the real positions. None if all are real."""
+        return present_recording().mask()
+
+    @_OfForward
+    def random(self) -> RandomNumbers:
+        """Random numbers that do not depend on the ranks: `self.random.normal(x.shape)`."""
+        return present_recording().random_numbers(self)
+
+    def add_loss(self, name: str, term: Array) -> None:
+        """Add a term to the loss, such as a KL divergence. Its mean over the global batch counts, and is logged.
+
+        Args:
+            name: What the logs call it. Terms of one name are added up.
+            term: One number for each sample, (batch,); or one number that holds for each of them.
+
+        Raises:
+            UsageError: The term has another shape.
+        """
+        present_recording().add_loss(name, term)
+
+    # Its layers
+
+    @property
+    def _source(self) -> "Module":
+        """The module whose code this one runs: itself, unless it is a copy with other layers."""
+        return self if self.__source is None else self.__source
+
+    def children(self) -> Mapping[str, Layer]:
+        return self._parts().layers
+
+    @property
+    def ties(self) -> dict[str, str]:
+        """The tied weights: those that were given, and those of layers that two of its modules share."""
+        return self._parts().ties
+
+    @ties.setter
+    def ties(self, ties: Mapping[str, str]) -> None:
+        self.__ties, self.__parts = dict(ties), None
+
+    def _parts(self) -> Container:
+        """Return the layers that the attributes hold now."""
+        if self.__source is None:
+            own = (pair for pair in vars(self).items() if not pair[0].startswith("_Module__") and pair[0] not in ARRAYS)
+            first: dict[int, tuple[str, Layer]] = {}  # a layer under several names is known by the first
+            for name, value in own:
+                for path, layer in _layers_in(name, value):
+                    first.setdefault(id(layer), (path, layer))
+            found = tuple(first.values())
+            if self.__parts is None or [(p, id(x)) for p, x in found] != [(p, id(x)) for p, x in self.__found]:
+                self.__parts, self.__found = Container(_grouped(found), self.__ties), found
+        assert self.__parts is not None
+        return self.__parts
+
+    def _with_layers(self, layers: Mapping[str, Layer]) -> Self:
+        """Return a copy that runs this module's code, with its attributes as they are then, on other layers."""
+        parts, found = self._parts()._with_layers(layers), copy(self)
+        found.__parts, found.__source = parts, self._source
+        return found
+
+    def place(self, path: str) -> None:
+        self.__outline = None
+        super().place(path)
+
+    def _outline(self) -> Outline:
+        """Return what a forward must know of the layers."""
+        if self.__outline is None:
+            self.__outline = Outline(self)
+        return self.__outline
+
+    # As a layer
+
+    def _apply(self, x: Any) -> Any:
+        """Call the module's code with a batch. A tuple becomes several arguments, if it takes several."""
+        return self._source(*x) if isinstance(x, tuple) and _takes_several(type(self).__call__) else self._source(x)
+
+    def forward(self, x: Any, call: Call) -> tuple[Any, Any]:
+        return Recording.of_forward(self._outline(), self._apply, x, call, self._conditions)
+
+    def backward(
+        self,
+        context: Any,
+        dy: Any,
+        accumulate: bool = False,
+        finished: Finished | None = None,
+        input_gradient: bool = True,
+        later: Later | None = None,
+    ) -> Any:
+        """Go back through the tape of one forward, and empty it. Arguments: see `Layer.backward`."""
+        gradients = [dy]  # so that the tape alone holds it, and can free it early
+        del dy
+        return run_backward(context, gradients, accumulate, finished, input_gradient, later)
+
+    def backward_input(self, context: Any, dy: Any) -> Any:
+        return run_backward(own_lists(context), [dy], weights=False)
+
+
+def _entered(code: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a module's `__call__` so that the recording hears of each call, or begins with it."""
+
+    @wraps(code)
+    def entered(module: Module, *arguments: Any, **options: Any) -> Any:
+        recording = RECORDING.get()
+        is_outermost = getattr(type(module).__call__, "own_code", None) is code  # else a subclass has called it
+        if not is_outermost or not (recording is None or recording.conditions.recomputed):
+            return code(module, *arguments, **options)
+        return call_module(module, lambda given: code(module, *given[0], **given[1]), (arguments, options))
+
+    entered.own_code = code  # type: ignore[attr-defined]
+    return entered
+
+
+@cache
+def _takes_several(code: Callable[..., Any]) -> bool:
+    kinds = [parameter.kind for parameter in inspect.signature(code).parameters.values()][1:]
+    positions = sum(kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD for kind in kinds)
+    return positions > 1 or inspect.Parameter.VAR_POSITIONAL in kinds
+
+
+def _layers_in(path: str, value: Any) -> Iterator[tuple[str, Layer]]:
+    """Yield the layers in an attribute with their paths, through lists, tuples and dicts."""
+    if isinstance(value, Layer):
+        yield path, value
+    elif isinstance(value, list | tuple | dict) and value and not isinstance(value, Conditions):
+        items = value.values() if isinstance(value, dict) else value
+        if len(value) > LONG and isinstance(next(iter(items)), str | int | float):
+            return
+        for key, item in zip(value if isinstance(value, dict) else range(len(value)), items, strict=True):
+            if not isinstance(item, Layer | list | tuple | dict):
+                continue
+            for pair in _layers_in(f"{path}.{key}", item):
+                if "." in str(key) or key == "":
+                    raise UsageError(f"{path}: a layer has the key {key!r}, expected a name without a dot")
+                yield pair
+
+
+def _grouped(found: tuple[tuple[str, Layer], ...]) -> dict[str, Layer]:
+    """Return layers by the first name of their paths: those of one list or dict as one `Group`."""
+    names: dict[str, list[tuple[str, Layer]]] = {}
+    for path, layer in found:
+        name, _, rest = path.partition(".")
+        names.setdefault(name, []).append((rest, layer))
+    return {name: Group(_grouped(tuple(own))) if own[0][0] else own[0][1] for name, own in names.items()}

@@ -1,0 +1,203 @@
+"""The backward of a module: where the gradients of its parameters go, and when each unit is reported.
+
+A module may call its layers in any order, many times or never, and differently on each rank. But all ranks must send
+the same buckets. So the units are reported in their declared order:
+
+    declared, last first     d    c    b    a         c was never called: its gradient is zero
+    the tape, from its end   d    a    b    a         a is early, and is called twice
+    reported                 d c       b    a
+
+A unit is complete once the backward has passed its first use. If layers communicate, the ranks also agree on which of
+those each unit follows, since all must start their collectives in one order.
+"""
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from mpitrain.array import Array, namespace
+from mpitrain.nn.container import SPENT, joined, own_lists
+from mpitrain.nn.layer import Finished, Later, Layer
+from mpitrain.nn.notes import notes_on
+from mpitrain.nn.outline import Holder, Member
+from mpitrain.nn.recording import Recording
+from mpitrain.ops.cast import add
+from mpitrain.tape.primitive import copied, zeros
+from mpitrain.tape.traced import flattened
+
+Gradients = dict[int, Array]
+"""Gradients of parameters by the address of their arrays, which tied parameters have in common."""
+
+
+def run_backward(
+    recording: Recording | None,
+    gradients: list[Any],
+    accumulate: bool = False,
+    finished: Finished | None = None,
+    input_gradient: bool = True,
+    later: Later | None = None,
+    weights: bool = True,
+) -> Any:
+    """Go back through a `recording` from the one item of `gradients`, and return the gradient of its input.
+
+    The gradients of the parameters are written only if `weights` is set. The other arguments
+    are those of `Layer.backward`.
+    """
+    if recording is None or recording.tape is None or recording.outline is None or not recording.tape.waiting:
+        raise ValueError(f"the module has no tape: {SPENT}")
+    sink = ParameterGradients(recording, accumulate, later, input_gradient, weights)
+    units = [(unit, own) for unit, holders in recording.outline.units if weights and (own := _learning(holders))]
+    places = _places_of_reports(recording, [own for _, own in units])
+    backward = recording.begin_backward(sink, flattened(gradients.pop())[0])
+    bucket_of = recording.conditions.bucket_of or (lambda unit: None)
+    buckets = [bucket_of(joined(recording.outline.root.path, unit)) for unit, _ in units]
+    sink.buckets = {key: bucket for (_, own), bucket in zip(units, buckets, strict=True) for key in own}
+    for number, ((unit, own), place) in enumerate(zip(units, places, strict=True)):
+        if recording.conditions.bucket_of is not None:
+            sink.bucket = next((bucket for bucket in buckets[number:] if bucket is not None), None)
+        backward.run_to(place)
+        sink.finish(own, None if finished is None else partial(finished, unit))
+    backward.run_to()
+    found = recording.end_backward(backward)
+    if not input_gradient:
+        return None
+    return recording.nested_inputs(map(_whole, found, recording.blanks))
+
+
+def _whole(dx: Array | None, blank: tuple[Any, ...] | None) -> Array | None:
+    """Return the gradient of an input as layers take it: without gaps, and zero if nothing depends on the input."""
+    if dx is None:
+        return None if blank is None else zeros(*blank)
+    return dx if dx.flags.c_contiguous else copied(dx)
+
+
+def _learning(holders: Sequence[Holder]) -> Gradients:
+    """Return the gradients of those parameters that are not frozen."""
+    arrays = (layer.gradients[name] for layer, name in holders if name not in notes_on(layer).frozen)
+    return {id(array): array for array in arrays}
+
+
+def _places_of_reports(recording: Recording, units: list[Gradients]) -> list[int]:
+    """Return for each unit the place on the tape back to which the backward goes before it is reported."""
+    assert recording.tape is not None
+    first_uses: dict[int, int] = {}
+    for place, holders in recording.uses:
+        for layer, name in holders:
+            first_uses.setdefault(id(layer.gradients[name]), place)
+    # Ranks do not compare the collectives that a module's code calls itself. So no bucket starts between those.
+    latest = min(recording.tape.collectives, default=len(recording.tape.entries))
+    places = [min(latest, *(first_uses.get(key, latest) for key in own)) for own in units]
+    if recording.is_checked and recording.conditions.lockstep is not None and units:
+        exchanges = recording.exchanges
+        after = recording.conditions.lockstep.highest([len(exchanges) - bisect_left(exchanges, at) for at in places])
+        places = [min(at, exchanges[-count]) if count else at for at, count in zip(places, after, strict=True)]
+    return places
+
+
+class ParameterGradients:
+    """The sink of a module's backward: it writes the gradients of the parameters, in whatever order they come.
+
+    The first to come overwrites, unless the backward accumulates or a later layer shares the parameter. A gradient
+    whose memory cannot be written yet is summed in a spare array, until its unit is finished.
+
+    Attributes:
+        buckets: The bucket of each gradient, if only one has memory at a time; else None for each.
+        bucket: The one that has memory now.
+    """
+
+    def __init__(
+        self, recording: Recording, accumulate: bool, later: Later | None, input_gradient: bool, weights: bool
+    ):
+        assert recording.outline is not None
+        self.input_gradient, self._later, self._weights = input_gradient, later, weights
+        self._keep = recording.is_kept
+        self.buckets: dict[int, int | None] = {}
+        self.bucket: int | None = None
+        fresh = [] if accumulate else recording.outline.whole.holders
+        self._unwritten = set(_learning([(one, name) for one, name in fresh if name not in notes_on(one).shared]))
+        self._spare: Gradients = {}
+
+    def through(self, member: Member, context: Any, dy: Any, learns: bool, input_gradient: bool) -> Any:
+        """Run the backward of a layer, and return the gradient of its input if that is wanted."""
+        layer = member.layer
+        if not (learns and self._weights):
+            return layer.backward_input(*layer.prepare_backward(context, dy)) if input_gradient else None
+        context, own = own_lists(context) if self._keep else context, _learning(member.holders)
+        is_prompt = self._later is not None and not member.knows_later
+        spare = {key: self._spare_for(array) for key, array in own.items() if is_prompt or self._is_early(key)}
+        overwrites = not spare and own.keys() <= self._unwritten
+        overwrites = overwrites and not any(notes_on(holder).shared for holder, _ in member.holders)
+        for key in own.keys() & self._unwritten - spare.keys():
+            self._unwritten.remove(key)
+            if not overwrites:
+                self._in_turn(partial(own[key].fill, 0))
+        put_off: Later = []
+        options = {} if self._later is None or is_prompt else {"later": put_off}
+        with _redirected(member.holders, spare):
+            dx = layer.backward(context, dy, not overwrites, None, input_gradient, **options)
+        if put_off:
+            self._in_turn(partial(_compute_all, put_off, member.holders, spare))
+        return dx
+
+    def add(self, layer: Layer, name: str, part: Array) -> None:
+        """Take a part of the gradient of a parameter that a module's code has read itself."""
+        if not self._weights:
+            return
+        gradient = layer.gradients[name]
+        if self._is_early(id(gradient)):
+            gradient = self._spare_for(gradient)
+        self._write(gradient, part)
+
+    def finish(self, own: Gradients, report: Callable[[], None] | None) -> None:
+        """Complete the gradients of a unit, and `report` it."""
+        for key, gradient in own.items():
+            if key in self._spare:
+                self._write(gradient, self._spare.pop(key))
+            elif key in self._unwritten:
+                self._unwritten.remove(key)
+                self._in_turn(partial(gradient.fill, 0))
+        if report is not None:
+            self._in_turn(report)
+
+    def _write(self, gradient: Array, part: Array) -> None:
+        if id(gradient) in self._unwritten:
+            self._unwritten.remove(id(gradient))
+            self._in_turn(partial(gradient.__setitem__, ..., part))
+        else:
+            self._in_turn(partial(add, gradient, part, gradient))
+
+    def _is_early(self, key: int) -> bool:
+        return self.buckets.get(key) not in (None, self.bucket)
+
+    def _spare_for(self, gradient: Array) -> Array:
+        if id(gradient) not in self._spare:
+            self._spare[id(gradient)] = zeros(gradient.shape, gradient.dtype, namespace(gradient))
+        return self._spare[id(gradient)]
+
+    def _in_turn(self, write: Callable[[], Any]) -> None:
+        """Touch the memory of gradients now; or after all that was put off before."""
+        if self._later is None:
+            write()
+        else:
+            self._later.append(write)
+
+
+def _compute_all(put_off: Later, holders: Sequence[Holder], spare: Gradients) -> None:
+    with _redirected(holders, spare):
+        for compute in put_off:
+            compute()
+
+
+@contextmanager
+def _redirected(holders: Sequence[Holder], spare: Gradients) -> Iterator[None]:
+    """Let these layers write some gradients into `spare` arrays, while this lasts."""
+    bound = {id(layer): (layer, layer.gradients) for layer, _ in holders if spare}.values()
+    for layer, gradients in bound:
+        layer.gradients = {name: spare.get(id(array), array) for name, array in gradients.items()}
+    try:
+        yield
+    finally:
+        for layer, gradients in bound:
+            layer.gradients = gradients

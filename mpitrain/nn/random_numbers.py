@@ -1,0 +1,96 @@
+"""Random numbers for a module's code that do not depend on the ranks, the microbatches or a recomputation.
+
+As for dropout (ops/dropout.py), each number is a function of what it is for: the run's seed, the module's path, the
+number of the draw in this forward, the step, the sample, and its position in the sample.
+"""
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+
+from mpitrain.array import Array, namespace
+from mpitrain.nn.layer import Call
+from mpitrain.ops.cast import wide_type
+from mpitrain.ops.dropout import philox, philox_key
+from mpitrain.tape.refusals import refusal
+from mpitrain.tape.rules.shapes import as_shape
+from mpitrain.tape.traced import constant
+
+
+class RandomNumbers:
+    """What `Module.random` is. The first axis of each shape counts the samples of the batch.
+
+    A sample gets the same numbers on any rank. Each draw gives new ones, and so does each training step. Outside a
+    training they repeat from one forward to the next.
+    """
+
+    def __init__(self, call: Call, next_name: Callable[[], str], like: Array | None):
+        self._call, self._next_name = call, next_name
+        self._like = np.empty(0, np.float32) if like is None else like
+
+    def uniform(self, shape: Any) -> Array:
+        """Draw numbers between 0 and 1, in the network's type.
+
+        Args:
+            shape: (batch, ...).
+        """
+        return self._drawn(shape, self._fractions)
+
+    def normal(self, shape: Any) -> Array:
+        """Draw normal numbers with mean 0 and variance 1, in the network's type.
+
+        Args:
+            shape: (batch, ...).
+        """
+
+        def box_muller(words: np.ndarray) -> np.ndarray:
+            fractions = self._fractions(words)
+            radius, angle = np.sqrt(-2 * np.log(fractions[:2])), 2 * math.pi * fractions[2:]
+            return np.concatenate([radius * np.cos(angle), radius * np.sin(angle)])
+
+        return self._drawn(shape, box_muller)
+
+    def integers(self, high: int, shape: Any) -> Array:
+        """Draw integers from 0 to `high` - 1.
+
+        Args:
+            high: Their number, at most 2^32.
+            shape: (batch, ...).
+        """
+        if not 0 < high <= 1 << 32:
+            raise refusal(f"random.integers({high}, ...): expected from 1 to 2^32 different integers")
+        return self._drawn(shape, lambda words: (words * np.uint64(high) >> np.uint64(32)).astype(np.int64))
+
+    def shared(self) -> np.random.Generator:
+        """Return a generator that gives the same numbers for all samples of a step, such as which layer to skip."""
+        return np.random.default_rng([*philox_key(self._call.seed, self._next_name()), self._call.step])
+
+    def _fractions(self, words: np.ndarray) -> np.ndarray:
+        """Return words of 32 bits as numbers that lie strictly between 0 and 1."""
+        dtype = wide_type(self._like.dtype)
+        bits = min(32, np.finfo(dtype).nmant)
+        return ((words >> np.uint64(32 - bits)).astype(dtype) + 0.5) * 2.0**-bits
+
+    def _drawn(self, shape: Any, convert: Callable[[np.ndarray], np.ndarray]) -> Array:
+        """Return an array of this shape. `convert` makes numbers of words, both (4, n)."""
+        shape, call = as_shape(shape), self._call
+        samples = np.arange(shape[0] if shape else 0) if call.samples is None else call.samples
+        if shape[:1] != (len(samples),):
+            raise refusal(
+                f"random numbers of shape {shape}: expected the batch's {len(samples)} samples on the first axis; for "
+                f"numbers that all samples share, use self.random.shared()"
+            )
+        is_part = call.positions is not None and shape[1:2] == (sum(map(len, call.positions.pieces)),)
+        whole = (len(samples), call.positions.length, *shape[2:]) if call.positions and is_part else shape
+        each = math.prod(whole[1:])
+        blocks = -(-each // 4)
+        counter = np.empty((4, len(samples), blocks), np.uint64)
+        ids = np.asarray(samples).astype(np.uint64)[:, np.newaxis]
+        counter[0], counter[1], counter[2], counter[3] = np.arange(blocks), ids & 0xFFFFFFFF, ids >> 32, call.step
+        numbers = convert(philox(counter.reshape(4, -1), philox_key(call.seed, self._next_name())))
+        numbers = numbers.T.reshape(len(samples), 4 * blocks)[:, :each].reshape(whole)
+        numbers = call.positions.take(numbers) if call.positions and is_part else numbers
+        dtype = self._like.dtype if numbers.dtype.kind == "f" else numbers.dtype
+        return constant(namespace(self._like).asarray(np.ascontiguousarray(numbers, dtype)))

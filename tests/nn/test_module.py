@@ -1,0 +1,296 @@
+"""Modules: how attributes become layers, what their code may ask for, and that no gradient is lost in silence."""
+
+import copy
+import gc
+import math
+import pickle
+import weakref
+
+import numpy as np
+import pytest
+
+import mpitrain
+from mpitrain import UsageError, grad, nn
+from mpitrain.testing import check_gradients
+
+X = np.random.default_rng(0).standard_normal((5, 4))
+TRAINING = nn.Call(True, samples=np.arange(5))
+
+
+def module_of(code, **attributes):
+    """A bound module in float64 whose `__call__` is `code`."""
+    model = type("Own", (nn.Module,), {"__call__": code})()
+    for name, value in attributes.items():
+        setattr(model, name, value)
+    nn.init_weights(model, dtype=np.float64)
+    return model
+
+
+def input_gradient(model, x=X, call=TRAINING):
+    y, context = model.forward(x, call)
+    return model.backward(context, np.ones_like(y))
+
+
+class Tower(nn.Module):
+    def __init__(self, shared):
+        self.shared, self.own = shared, nn.Linear(4, 4)
+
+    def __call__(self, x):
+        return self.own(np.sin(self.shared(x)))
+
+
+class Nested(nn.Module):
+    def __init__(self):
+        shared = nn.Linear(4, 4)
+        self.layers = [nn.Linear(4, 4), None, (Tower(shared), Tower(shared))]
+        self.heads = {"a": nn.Linear(4, 2), "scale": 2.0}
+        self.alias = self.heads["a"]
+        self.gain = nn.Weight([1.0, 2.0])
+        self.words = [str(number) for number in range(1000)]
+
+    def __call__(self, x):
+        x = self.layers[0](x)
+        return self.heads["scale"] * self.alias(self.layers[2][1](x) * self.layers[2][0](x)) * self.gain
+
+
+def test_layers_and_weights_are_named_as_pytorch_names_them():
+    names = [
+        parameter.name.removesuffix(".weight") for parameter in Nested().parameters() if "bias" not in parameter.name
+    ]
+    assert names == ["layers.0", "layers.2.0.shared", "layers.2.0.own", "layers.2.1.own", "heads.a", "gain"]
+
+
+def test_a_layer_that_two_modules_share_gets_both_gradients():
+    check_gradients(Nested(), X)
+
+
+def test_a_module_survives_a_copy_and_a_pickle_after_a_forward():
+    model = Nested()
+    nn.init_weights(model)
+    expected = model.predict(X)
+    for other in (copy.deepcopy(model), pickle.loads(pickle.dumps(model))):
+        np.testing.assert_array_equal(other.predict(X), expected)
+        np.testing.assert_array_equal(other(X), expected)
+
+
+def test_a_layer_that_is_set_later_counts():
+    model = Nested()
+    nn.init_weights(model)
+    model.layers[0] = nn.Linear(7, 4)
+    nn.init_weights(model)
+    assert model.predict(np.ones((2, 7))).shape == (2, 2)
+
+
+def test_several_inputs_and_outputs():
+    model = module_of(lambda self, a, ids, b: (a * b, self.table[ids] + a), table=nn.Weight(np.eye(4)))
+    (product, _), context = model.forward((X, np.array([0, 0, 3, 1, 0]), 2 * X), TRAINING)
+    np.testing.assert_allclose(product, 2 * X * X)
+    da, dids, db = model.backward(context, (np.ones_like(X), np.full_like(X, 3)))
+    np.testing.assert_allclose(da, 2 * X + 3)
+    np.testing.assert_allclose(db, X)
+    assert dids is None
+    np.testing.assert_array_equal(model.table.gradients[""][:, 0], [9, 3, 0, 3])
+
+
+def test_units_are_reported_in_declared_order_and_during_the_backward():
+    events = []
+
+    class Seen(nn.Linear):
+        def backward_weights(self, *arguments):
+            events.append(f"backward {self.path}")
+            super().backward_weights(*arguments)
+
+    layers = {name: Seen(4, 4) for name in "abcd"}
+    model = module_of(lambda self, x: self.d(self.a(self.b(self.a(x)))), **layers)
+    y, context = model.forward(X, TRAINING)
+    model.backward(context, y, finished=events.append)
+    assert events == ["backward d", "d", "c", "backward a", "backward b", "b", "backward a", "a"]
+
+
+def test_each_call_of_a_dropout_has_its_own_mask():
+    model = module_of(lambda self, x: (self.drop(x), self.drop(x)), drop=nn.Dropout(0.5))
+    (first, second), _ = model.forward(np.ones((5, 4000)), TRAINING)
+    assert abs(np.corrcoef(first.ravel(), second.ravel())[0, 1]) < 0.03
+
+
+def test_random_numbers_belong_to_the_sample_and_have_their_distribution():
+    def draws(self, x):
+        shape = (len(x), 3, 1667)
+        return (
+            self.random.normal(shape),
+            self.random.normal(shape),
+            self.random.uniform(shape),
+            self.random.integers(3, shape),
+        )
+
+    model = module_of(draws)
+    (normal, again, uniform, integers), _ = model.forward(X, TRAINING)
+    part, _ = model.forward(X[:2], nn.Call(True, samples=np.array([4, 1])))
+    np.testing.assert_array_equal(part[0], normal[[4, 1]])
+    assert not np.isin(model.forward(X, TRAINING._replace(step=1))[0][0], normal).any()
+    assert abs(np.corrcoef(normal.ravel(), again.ravel())[0, 1]) < 0.03
+    moments = [np.mean(normal**power) for power in (1, 2, 4)]
+    np.testing.assert_allclose(
+        [*moments, uniform.mean(), uniform.var()], [0, 1, 3, 1 / 2, 1 / 12], rtol=0.05, atol=0.02
+    )
+    np.testing.assert_allclose(np.bincount(integers.ravel()) / integers.size, [1 / 3] * 3, atol=0.02)
+
+
+def test_its_code_sees_the_mask_and_whether_it_trains():
+    model = module_of(lambda self, x: x * self.mask * (2 if self.training else 3))
+    mask = X > 0
+    np.testing.assert_array_equal(model.forward(X, TRAINING._replace(mask=mask))[0], 2 * X * mask)
+    np.testing.assert_allclose(model.predict(X, mask), 3 * X * mask, rtol=1e-6)
+
+
+def test_an_added_term_has_the_gradient_of_its_mean():
+    def code(self, x):
+        self.add_loss("each", (x**2).sum(axis=1))
+        self.add_loss("all", self.weight.sum())
+        return 0 * x
+
+    model = module_of(code, weight=nn.Weight(np.ones(2)))
+    np.testing.assert_allclose(input_gradient(model, call=TRAINING._replace(sample_weight=1 / 5)), 2 * X / 5)
+    np.testing.assert_allclose(model.weight.gradients[""], [1, 1])
+
+
+def test_constants_keep_the_type_and_an_empty_batch_reshapes():
+    model = module_of(lambda self, x: (x / np.sqrt(4) + np.arange(4)).reshape(len(x), 2, -1))
+    y, _ = model.forward(np.empty((0, 4), np.float32), nn.Call(True))
+    assert (y.shape, y.dtype) == ((0, 2, 2), np.float32)
+
+
+def test_a_layer_that_works_in_place_leaves_the_modules_array_alone():
+    model = module_of(lambda self, x: self.relu(y := np.tanh(x)) + y, relu=nn.ReLU(in_place=True))
+    np.testing.assert_allclose(input_gradient(model), (1 + (X > 0)) / np.cosh(X) ** 2)
+
+
+def test_the_tape_keeps_only_what_a_rule_needs_and_frees_it():
+    seen = {}
+
+    def code(self, x):
+        total = x + 1
+        result = np.exp(total)
+        seen.update(total=weakref.ref(total.value), result=weakref.ref(result.value))
+        return result - 1
+
+    model = module_of(code)
+    gc.disable()
+    try:
+        y, context = model.forward(X, TRAINING)
+        assert (seen["total"]() is None, seen["result"]() is None) == (True, False)
+        model.backward(context, y)
+        assert seen["result"]() is None
+        assert model.forward(X, nn.Call(False, forgetting=True))[1] is None
+        assert seen["result"]() is None
+    finally:
+        gc.enable()
+
+
+def into_plain(self, x):
+    y = np.zeros(x.shape)
+    y[:] = x
+    return y
+
+
+def added_to_plain(self, x):
+    y = np.zeros(x.shape)
+    y += x
+    return y
+
+
+def through_a_view(self, x):
+    y = 2 * x
+    row = y[0]
+    row *= 3
+    return y
+
+
+LOSING = {
+    "np.asarray": (lambda self, x: np.asarray(x), 0, "np.asarray(x), np.array([x]) or plain[...] = x would lose"),
+    "float": (lambda self, x: x * float(x.sum()), 0, "float(x), math.exp(x) or plain[i] = x would lose"),
+    "math": (lambda self, x: x * math.exp(x[0, 0]), 0, "float(x), math.exp(x) or plain[i] = x would lose"),
+    "item": (lambda self, x: x * x.sum().item(), 0, "x.item() would lose"),
+    "out": (lambda self, x: np.exp(x, out=np.empty(x.shape)), 0, "np.exp with out=, or plain += x, writes"),
+    "no rule": (lambda self, x: np.i0(x), 0, "np.i0 has no gradient"),
+    "no argument": (lambda self, x: np.sum(x, where=x > 0), 0, "np.sum with these arguments has no gradient"),
+    "plain[:] =": (into_plain, 2, "np.asarray(x), np.array([x]) or plain[...] = x would lose"),
+    "plain +=": (added_to_plain, 2, "np.add with out=, or plain += x, writes"),
+    "no attribute": (lambda self, x: nn.Linear(4, 4)(x), 0, "this Linear is no layer of Own, so it cannot learn"),
+}
+
+
+@pytest.mark.parametrize("name", LOSING)
+def test_what_would_lose_a_gradient_is_refused_with_its_line(name):
+    code, later, text = LOSING[name]
+    with pytest.raises(UsageError) as caught:
+        input_gradient(module_of(code))
+    assert str(caught.value).startswith(f"{__file__}:{code.__code__.co_firstlineno + later}: {text}")
+
+
+def test_a_write_through_a_view_is_refused_with_its_line():
+    line = through_a_view.__code__.co_firstlineno + 3
+    with pytest.raises(UsageError, match=f"changed in place at {__file__}:{line}, expected one without views"):
+        input_gradient(module_of(through_a_view))
+
+
+def test_writes_in_place_have_the_right_gradient():
+    def code(self, x):
+        factor, y = np.full(4, 2.0), np.zeros_like(x)
+        y[:, :2] = np.exp(x[:, 2:])
+        y[:, 1:] += x[:, 1:] ** 2
+        y *= factor
+        factor[:] = 100  # the product has kept its own
+        return y
+
+    expected = 2 * (np.exp(X) * [0, 0, 1, 1] + 2 * X * [0, 1, 1, 1])
+    np.testing.assert_allclose(input_gradient(module_of(code)), expected)
+
+
+def test_an_array_that_another_forward_has_left_is_refused():
+    first = module_of(lambda self, x: setattr(self, "kept", 2 * x) or x)
+    model = nn.Sequential(first, module_of(lambda self, x, kept=lambda: first.kept: x + kept()))
+    with pytest.raises(UsageError, match="left in a variable by another forward"):
+        model.forward(X, TRAINING)
+
+
+@pytest.mark.parametrize("base", [nn.Module, nn.Layer])
+def test_a_forward_in_pytorchs_manner_is_refused_with_the_remedy(base):
+    with pytest.raises(UsageError, match=rf"{__file__}:\d+: Own.*forward.*__call__"):
+        nn.init_weights(type("Own", (base,), {"forward": lambda self, x: x})())
+
+
+@pytest.mark.parametrize(("name", "value"), [("units", 64), ("values", nn.ReLU()), ("children", [nn.ReLU()])])
+def test_names_that_every_layer_has_are_refused(name, value):
+    with pytest.raises(UsageError, match=f"self.{name}: every layer has an attribute of this name"):
+        module_of(lambda self, x: x, **{name: value})
+
+
+class Curvature(nn.Module):
+    def __init__(self, *layers):
+        self.net = nn.Sequential(nn.Linear(4, 3), *layers, nn.Linear(3, 1))
+
+    def __call__(self, x):
+        slope = grad(lambda at: self.net(at).sum())
+        return self.net(x) + slope(x) * grad(lambda at: (slope(at) ** 2).sum())(x)
+
+
+@pytest.mark.parametrize("layer", [nn.Tanh, nn.Sigmoid, nn.SiLU, nn.GELU, nn.ExactGELU])
+def test_second_derivatives_through_layers_are_differentiated_once_more(layer):
+    check_gradients(Curvature(nn.Residual(nn.Sequential(nn.Linear(3, 3), layer())), layer()), X[:2])
+
+
+def test_other_layers_refuse_a_second_derivative_by_name():
+    model = Curvature(nn.LayerNorm(3))
+    nn.init_weights(model, dtype=np.float64)
+    with pytest.raises(UsageError, match=rf"{__file__}:\d+: net.1 \(LayerNorm\) has no second derivative"):
+        input_gradient(model)
+
+
+def test_grad_passes_through_any_layer_without_a_trainer():
+    model = nn.Sequential(nn.Linear(4, 3, activation="gelu"), nn.LayerNorm(3), Tower(nn.Linear(3, 4)))
+    nn.init_weights(model, dtype=np.float64)
+    value, found = mpitrain.value_and_grad(lambda x: (model(x) ** 2).sum())(X)
+    step = 1e-6 * np.random.default_rng(1).standard_normal(X.shape)
+    assert value == pytest.approx((model(X) ** 2).sum())
+    assert (found * step).sum() == pytest.approx(((model(X + step) ** 2).sum() - (model(X - step) ** 2).sum()) / 2)
