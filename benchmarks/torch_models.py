@@ -65,3 +65,84 @@ class ResNet(nn.Module):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         x = self.blocks(nn.functional.relu(self.norm(self.conv(x)), inplace=True))
         return self.head(x.mean((2, 3)))
+
+
+class VAE(nn.Module):
+    """It returns the logits, and the mean KL divergence."""
+
+    def __init__(self, pixels: int, hidden: int, latent: int):
+        super().__init__()
+        self.encode, self.decode = nn.Linear(pixels, hidden), nn.Linear(latent, hidden)
+        self.mean, self.log_variance = nn.Linear(hidden, latent), nn.Linear(hidden, latent)
+        self.logits = nn.Linear(hidden, pixels)
+
+    def forward(self, x: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        h = torch.relu(self.encode(x))
+        mean, log_variance = self.mean(h), self.log_variance(h)
+        divergence = (mean**2 + log_variance.exp() - 1 - log_variance).sum() / (2 * len(x))
+        z = mean + (log_variance / 2).exp() * torch.randn_like(mean)
+        return self.logits(torch.relu(self.decode(z))), divergence
+
+
+class FourierLayer(nn.Module):
+    """Channels come first, so that the transforms take the last axes (Li et al. 2021)."""
+
+    def __init__(self, width: int, modes: int):
+        super().__init__()
+        self.modes, self.local = modes, nn.Conv2d(width, width, 1)
+        self.real = nn.Parameter(torch.empty(2 * modes, modes, width, width))
+        self.imag = nn.Parameter(torch.empty(2 * modes, modes, width, width))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        spectrum, weight, modes = torch.fft.rfft2(x), torch.complex(self.real, self.imag), self.modes
+        mixed = torch.zeros_like(spectrum)
+        for rows, own in ((slice(modes), weight[:modes]), (slice(-modes, None), weight[modes:])):
+            mixed[:, :, rows, :modes] = torch.einsum("bixy,xyio->boxy", spectrum[:, :, rows, :modes], own)
+        return nn.functional.gelu(torch.fft.irfft2(mixed, x.shape[2:]) + self.local(x))
+
+
+class FourierOperator(nn.Module):
+    def __init__(self, width: int, layers: int, modes: int):
+        super().__init__()
+        self.lift, self.project = nn.Linear(1, width), nn.Linear(width, 1)
+        self.layers = nn.Sequential(*(FourierLayer(width, modes) for _ in range(layers)))
+
+    def forward(self, fields: torch.Tensor) -> torch.Tensor:
+        return self.project(self.layers(self.lift(fields).permute(0, 3, 1, 2).contiguous()).permute(0, 2, 3, 1))
+
+
+class GraphLayer(nn.Module):
+    def __init__(self, width: int):
+        super().__init__()
+        self.sender, self.receiver, self.update = (nn.Linear(width, width) for _ in range(3))
+
+    def forward(self, nodes: torch.Tensor, senders: torch.Tensor, receivers: torch.Tensor) -> torch.Tensor:
+        messages = self.sender(nodes).index_select(0, senders) + self.receiver(nodes).index_select(0, receivers)
+        return nodes + self.update(torch.zeros_like(nodes).index_add_(0, receivers, messages.relu_()))
+
+
+class GraphNetwork(nn.Module):
+    def __init__(self, width: int, layers: int):
+        super().__init__()
+        self.layers, self.head = nn.ModuleList(GraphLayer(width) for _ in range(layers)), nn.Linear(width, 1)
+
+    def forward(self, nodes: torch.Tensor, senders: torch.Tensor, receivers: torch.Tensor) -> torch.Tensor:
+        x = nodes[0]
+        for layer in self.layers:
+            x = layer(x, senders[0], receivers[0])
+        return self.head(x).T
+
+
+class HeatResidual(nn.Module):
+    def __init__(self, width: int, layers: int):
+        super().__init__()
+        self.layers = nn.ModuleList(nn.Linear(width if number else 2, width) for number in range(layers))
+        self.head = nn.Linear(width, 1)
+
+    def forward(self, points: torch.Tensor) -> torch.Tensor:
+        x = points = points.detach().requires_grad_()
+        for layer in self.layers:
+            x = torch.tanh(layer(x))
+        (first,) = torch.autograd.grad(self.head(x).sum(), points, create_graph=True)
+        (second,) = torch.autograd.grad(first[:, 1].sum(), points, create_graph=True)
+        return first[:, :1] - second[:, 1:]

@@ -1,0 +1,254 @@
+"""What the tape costs: modules beside today's explicit networks, and beside PyTorch. One core, float32, in turns.
+
+    python benchmarks/modules.py                    all of it
+    python benchmarks/modules.py --only vae graph
+
+A step is the forward, the backward and the update. Both sides start from the same values, and their first losses are
+compared. Times are medians of the processor's time; a ratio above 1 says how many times faster the module is.
+"""
+
+import time
+import timeit
+import tracemalloc
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import cyclopts
+import module_networks as ours
+import numpy as np
+import torch
+import torch_models as theirs
+from rich.console import Console
+from rich.table import Table
+
+import mpitrain
+from mpitrain import memory, nn
+from mpitrain.engines.cores import limit_threads
+from mpitrain.files import write_json
+from mpitrain.models import CLASSES, Task, gpt, resnet
+from mpitrain.models.recipe import SIZES
+from mpitrain.optim import SGD, AdamW
+from mpitrain.world import World
+
+LR = 1e-3
+CHECKED_STEPS = 3
+rng = np.random.default_rng(0)
+
+
+class OneBatch:
+    """Samples that are one batch, which every step takes whole."""
+
+    def __init__(self, inputs: Any, targets: np.ndarray):
+        self.inputs, self.targets = inputs, targets
+        self.count = self.test_count = len(targets)
+
+    def batch(self, indices: Any) -> tuple[Any, np.ndarray]:
+        if isinstance(self.inputs, tuple):
+            return tuple(part[indices] for part in self.inputs), self.targets[indices]
+        return self.inputs[indices], self.targets[indices]
+
+    test_batch = batch
+
+
+def floats(*shape: int) -> np.ndarray:
+    return rng.standard_normal(shape, np.float32)
+
+
+def trainer_of(world: World, model: nn.Layer, task: Task, samples: OneBatch, optimiser: Any, **options: Any) -> Any:
+    return mpitrain.Trainer(
+        world, model, task, samples, optimiser, lr=LR, global_batch=samples.count, epochs=10**6, **options
+    )
+
+
+def in_turns(ways: Sequence[Callable[[], object]], rounds: int, calls: int) -> list[float]:
+    """Return the median seconds of a call of each way. The first call of a turn finds another's data in the caches."""
+    seconds = np.empty((rounds, len(ways)))
+    for row in seconds:
+        for number, way in enumerate(ways):
+            if calls > 1:
+                way()
+            began = time.process_time()
+            for _ in range(calls):
+                way()
+            row[number] = (time.process_time() - began) / calls
+    return list(np.median(seconds, axis=0).tolist())
+
+
+def check(name: str, steps: Sequence[Callable[[], float]], tolerance: float) -> None:
+    """Raise ArithmeticError if the losses of the first steps differ."""
+    for number in range(1, CHECKED_STEPS + 1):
+        found, expected = (step() for step in steps)
+        if not abs(found - expected) <= tolerance * abs(expected):
+            raise ArithmeticError(f"{name}, step {number}: the module has a loss of {found}, expected {expected}")
+
+
+# Beside today's networks
+
+
+def peak_bytes(step: Callable[[], object]) -> int:
+    """Return the most memory that a step takes at once besides what stays: NumPy's arrays, and the pool's."""
+    memory.pool.trim()
+    before = memory.pool.figures().used
+    highest, take = 0, memory.pool.take
+
+    def counted(nbytes: int) -> tuple[int, int]:
+        nonlocal highest
+        taken = take(nbytes)
+        highest = max(highest, memory.pool.figures().used - before + tracemalloc.get_traced_memory()[0])
+        return taken
+
+    memory.pool.take = counted
+    tracemalloc.start()
+    try:
+        step()
+        return max(highest, tracemalloc.get_traced_memory()[1])
+    finally:
+        tracemalloc.stop()
+        del memory.pool.take
+
+
+def beside_explicit(world: World, name: str, rounds: int) -> dict[str, Any]:
+    if name == "gpt":
+        ids = rng.integers(0, 256, (16, 129))
+        explicit, module, optimiser = gpt(SIZES["nano"]), ours.GPT(SIZES["nano"]), AdamW
+        samples = OneBatch(ids[:, :-1], ids[:, 1:])
+    else:
+        explicit, module, optimiser = resnet(20, (28, 28, 1), 10, "local"), ours.ResNet20(1, 10), SGD
+        samples = OneBatch(floats(64, 28, 28, 1), rng.integers(0, 10, 64))
+    today = trainer_of(world, explicit, CLASSES, samples, optimiser)
+    values = dict(today.weights())
+    pairs = zip((*explicit.parameters(), *explicit.buffers()), (*module.parameters(), *module.buffers()), strict=True)
+    taped = trainer_of(world, module, CLASSES, samples, optimiser, initial={b.name: values[a.name] for a, b in pairs})
+    check(name, [lambda: taped.step().loss, lambda: today.step().loss], 1e-4)
+    seconds = in_turns([taped.step, today.step], rounds, 1)
+    return {"seconds": seconds, "bytes": [peak_bytes(taped.step), peak_bytes(today.step)]}
+
+
+# Beside PyTorch
+
+
+class Job(NamedTuple):
+    """A network that both sides have by one name, its arguments, its batch, and the steps of a turn."""
+
+    network: str
+    arguments: tuple[int, ...]
+    batch: Callable[[], tuple[Any, np.ndarray]]
+    turn: int
+
+
+def pictures() -> tuple[np.ndarray, np.ndarray]:
+    pixels = rng.random((128, 784), np.float32)
+    return pixels, pixels
+
+
+def graph() -> tuple[tuple[np.ndarray, ...], np.ndarray]:
+    return (floats(1, 10_000, 64), *rng.integers(0, 10_000, (2, 1, 100_000))), floats(1, 10_000)
+
+
+JOBS = {
+    "vae": Job("VAE", (784, 512, 32), pictures, 5),
+    "fourier": Job("FourierOperator", (32, 4, 12), lambda: (floats(16, 64, 64, 1), floats(16, 64, 64, 1)), 1),
+    "graph": Job("GraphNetwork", (64, 3), graph, 1),
+    "physics": Job("HeatResidual", (64, 4), lambda: (floats(4096, 2), np.zeros((4096, 1), np.float32)), 2),
+}
+
+
+def torch_step(job: Job, trainer: Any, samples: OneBatch) -> Callable[[], float]:
+    """Return a step of the job's twin, from the trainer's weights, with the same loss and the fused optimiser."""
+    model = getattr(theirs, job.network)(*job.arguments)
+    weights, shapes = dict(trainer.weights()), {name: one.shape for name, one in model.state_dict().items()}
+    turned = {name: (array.T if name.endswith(".weight") else array).copy() for name, array in weights.items()}
+    model.load_state_dict({name: torch.from_numpy(array).reshape(shapes[name]) for name, array in turned.items()})
+    optimiser = torch.optim.AdamW(model.parameters(), LR, weight_decay=0, fused=True)
+    inputs = [*map(torch.from_numpy, samples.inputs if isinstance(samples.inputs, tuple) else (samples.inputs,))]
+    targets = torch.from_numpy(samples.targets)
+    predictions = targets.numel() // targets.shape[-1]
+
+    def step() -> float:
+        if job.network == "VAE":
+            logits, divergence = model(*inputs)
+            error = torch.nn.functional.binary_cross_entropy_with_logits(logits, targets, reduction="sum")
+            loss = error / predictions + divergence
+        else:
+            loss = torch.nn.functional.mse_loss(model(*inputs), targets, reduction="sum") / predictions
+        optimiser.zero_grad(set_to_none=True)
+        loss.backward()
+        optimiser.step()
+        return float(loss.item())
+
+    return step
+
+
+def beside_torch(world: World, name: str, rounds: int) -> dict[str, Any]:
+    job = JOBS[name]
+    samples = OneBatch(*job.batch())
+    task = Task(nn.binary_cross_entropy if name == "vae" else nn.mean_squared_error, targets="numbers")
+    trainer = trainer_of(
+        world, getattr(ours, job.network)(*job.arguments), task, samples, partial(AdamW, weight_decay=0)
+    )
+    twin = torch_step(job, trainer, samples)
+    check(name, [lambda: trainer.step().loss, twin], 0.03 if name == "vae" else 1e-3)  # their noise differs
+    return {"seconds": in_turns([trainer.step, twin], rounds, job.turn)}
+
+
+OPERATIONS = {
+    "a + b": "a + b",
+    "a * b": "a * b",
+    "a * 2.0": "a * 2.0",
+    "np.tanh(a)": "torch.tanh(a)",
+    "a.sum()": "a.sum()",
+    "a[1:]": "a[1:]",
+    "a.reshape(2, 8)": "a.reshape(2, 8)",
+    "a @ b": "a @ b",
+}
+"""Ours and PyTorch's, on matrices of 4 x 4."""
+
+
+def recording(ours: str, theirs: str, rounds: int, calls: int = 200) -> list[float]:
+    """Return the seconds of one operation with a gradient on both sides. Both keep all that they record."""
+    found = np.empty((rounds, 2))
+
+    def timed(text: str, a: Any, b: Any) -> float:
+        names = {"a": a * 1, "b": b * 1, "np": np, "torch": torch, "kept": []}
+        return timeit.timeit(f"kept.append({text})", "import gc; gc.enable()", number=calls, globals=names) / calls
+
+    for row in found:
+        row[0] = mpitrain.grad(lambda a: (0.0, timed(ours, a, a)), has_aux=True)(floats(4, 4))[1]
+        row[1] = timed(theirs, *torch.randn(2, 4, 4, requires_grad=True))
+    return list(np.median(found, axis=0).tolist())
+
+
+def main(*, only: list[str] | None = None, rounds: int = 30, json: Path | None = None) -> None:
+    """Measure, and print a table.
+
+    Parameters
+    ----------
+    only
+        Some of gpt, resnet20, vae, fourier, graph, physics and operations.
+    """
+    torch.set_num_threads(1)
+    limit_threads(1)
+    measured: dict[str, dict[str, Any]] = {}
+    with mpitrain.init("solo") as world:
+        for name in only or ("gpt", "resnet20", *JOBS, "operations"):
+            if name == "operations":
+                measured |= {one: {"seconds": recording(one, OPERATIONS[one], 5 * rounds)} for one in OPERATIONS}
+            else:
+                measured[name] = (beside_torch if name in JOBS else beside_explicit)(world, name, rounds)
+    table = Table("", "module, ms", "beside", "its ms", "ratio", "peak, MB", "its peak, MB")
+    for name, found in measured.items():
+        module, other = found["seconds"]
+        peer, peaks = "explicit" if "bytes" in found else "PyTorch", found.get("bytes", ())
+        times = f"{module * 1e3:.4g}", peer, f"{other * 1e3:.4g}", f"{other / module:.3f}"
+        table.add_row(name.replace("[", "\\["), *times, *(f"{nbytes / 1e6:.2f}" for nbytes in peaks))
+    Console().print(table)
+    if json is not None:
+        write_json(json, measured)
+
+
+if __name__ == "__main__":
+    app = cyclopts.App(default_parameter=cyclopts.Parameter(consume_multiple=True))
+    app.default(main)
+    app()
