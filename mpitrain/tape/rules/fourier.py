@@ -4,55 +4,77 @@ The matrix of a transform is symmetric, so its pull is the same transform. A rea
 from 0 to n / 2; all but those two stand for a pair, and count twice.
 """
 
-from collections.abc import Callable
+import math
+from collections.abc import Sequence
 from typing import Any
 
 import numpy as np
 from numpy.lib.array_utils import normalize_axis_index, normalize_axis_tuple
 
 from mpitrain.array import Array, namespace
+from mpitrain.memory import empty
 from mpitrain.ops.cast import widened
-from mpitrain.tape.primitive import implements, primitive
-from mpitrain.tape.rules.elementwise import multiply
+from mpitrain.tape.counting import count
+from mpitrain.tape.primitive import Function, implements, primitive
 from mpitrain.tape.rules.indexing import along
 from mpitrain.tape.rules.shapes import pad, roll
 from mpitrain.tape.tape import Pull
-from mpitrain.tape.traced import FUNCTIONS, plain
-
-OPPOSITE = {"backward": "forward", "ortho": "ortho", "forward": "backward"}
-"""For each `norm`, the one with which the inverse transform has the same factor."""
 
 
-def _compute(x: Array, name: str, n: int, axis: int, norm: str) -> Array:
-    return getattr(namespace(x).fft, name)(widened(x), n, axis, norm)
+def _compute(x: Array, name: str, n: int, axis: int, factor: float) -> Array:
+    """Return `factor` times the transform that divides by `n`.
+
+    NumPy computes a transform of float32 that does not divide in float64, which takes three times as long.
+    """
+    x, norm = widened(x), "backward" if name.startswith("i") else "forward"
+    if type(x) is np.ndarray and x.dtype.kind in "fc" and n > 0:
+        shape = (*x.shape[:axis], n // 2 + 1 if name == "rfft" else n, *x.shape[axis + 1 :])
+        dtype = np.finfo(x.dtype).dtype if name == "irfft" else np.result_type(x.dtype, np.complex64)
+        y = getattr(np.fft, name)(x, n, axis, norm, out=empty(shape, dtype))
+    else:
+        y = getattr(namespace(x).fft, name)(x, n, axis, norm)
+    count((2.5 if "r" in name else 5) * y.size / y.shape[axis] * n * math.log2(n))
+    if factor != 1:
+        parts = _parts(y) if y.flags.c_contiguous else y
+        parts *= factor
+    return y
 
 
-def _rule(y: Array, x: Array, name: str, n: int, axis: int, norm: str) -> Pull:
+def _parts(x: Array) -> Array:
+    """Return a contiguous array as real numbers: to scale those is faster than a complex product."""
+    return x.view(np.finfo(x.dtype).dtype)
+
+
+def _rule(y: Array, x: Array, name: str, n: int, axis: int, factor: float) -> Pull:
     side = x.shape[axis]
 
     def pull(dy: Array) -> Array:
         if name == "rfft":
-            dx = _transform(
-                np.conjugate(_weighted(dy, n, axis, 0.5)), name="irfft", n=n, axis=axis, norm=OPPOSITE[norm]
-            )
+            dy = _mirrored(dy, n=n, axis=axis, single=factor, paired=factor / 2)
+            dx = _transform(dy, name="irfft", n=n, axis=axis, factor=1)
         elif name == "irfft":
-            dx = _transform(dy, name="rfft", n=n, axis=axis, norm=OPPOSITE[norm])
-            dx = np.conjugate(_weighted(_resized(dx, axis, min(side, dx.shape[axis])), n, axis, 2.0))
+            dx = _transform(dy, name="rfft", n=n, axis=axis, factor=1)
+            dx = _mirrored(dx, n=n, axis=axis, single=factor, paired=factor * 2)
         else:
-            dx = _transform(dy, name=name, n=n, axis=axis, norm=norm)
+            dx = _transform(dy, name=name, n=n, axis=axis, factor=factor)
         return _resized(dx, axis, side)
 
     return pull
 
 
+def _compute_mirrored(x: Array, n: int, axis: int, single: float, paired: float) -> Array:
+    """Return the conjugate of a real transform of `n` points, with one factor for pairs and one for the others."""
+    xp, frequencies = namespace(x), np.arange(x.shape[axis])
+    factors = np.where((frequencies == 0) | (2 * frequencies == n), single, paired)
+    signs = np.tile([1, -1], x.shape[-1])
+    factors = factors.repeat(2) if axis == x.ndim - 1 else factors.reshape(-1, *(1,) * (x.ndim - 1 - axis))
+    parts, y = _parts(xp.ascontiguousarray(x)), empty(x.shape, x.dtype, xp)
+    xp.multiply(parts, xp.asarray((factors * signs).astype(parts.dtype)), out=_parts(y))
+    return y
+
+
 _transform = primitive(_compute, (_rule,))
-
-
-def _weighted(x: Array, n: int, axis: int, factor: float) -> Array:
-    """Multiply by `factor` those frequencies of a real transform of `n` points that stand for a pair."""
-    frequencies = np.arange(x.shape[axis])
-    factors = np.where((frequencies == 0) | (2 * frequencies == n), 1, factor).astype(np.finfo(x.dtype).dtype)
-    return multiply(x, namespace(plain(x)).asarray(factors.reshape(-1, *(1,) * (x.ndim - 1 - axis))))
+_mirrored: Function = primitive(_compute_mirrored, (lambda y, x, **options: lambda dy: _mirrored(dy, **options),))
 
 
 def _resized(x: Array, axis: int, side: int) -> Array:
@@ -62,33 +84,38 @@ def _resized(x: Array, axis: int, side: int) -> Array:
     return pad(x, [(0, side - x.shape[axis] if at == axis else 0) for at in range(x.ndim)])
 
 
-def _over_one_axis(name: str) -> Callable[..., Array]:
-    def transform(a: Any, n: int | None = None, axis: int = -1, norm: str | None = None) -> Array:
+def _transformed(a: Any, name: str, sizes: Sequence[int | None], axes: Sequence[int], norm: str | None) -> Array:
+    """Transform some axes to these `sizes`. The transform `name` takes the last, and complex ones the others."""
+    if norm not in (None, "backward", "ortho", "forward"):
+        raise ValueError(f"np.fft: norm {norm!r}, expected backward, ortho or forward")
+    is_inverse, turns = name.startswith("i"), []
+    for number, (n, axis) in enumerate(zip(sizes, axes, strict=True)):
+        own = name if number == len(axes) - 1 else "ifft" if is_inverse else "fft"
         axis = normalize_axis_index(axis, a.ndim)
-        if n is None:
-            n = 2 * (a.shape[axis] - 1) if name == "irfft" else a.shape[axis]
-        return _transform(a, name=name, n=n, axis=axis, norm=norm or "backward")
+        turns.append((own, (2 * (a.shape[axis] - 1) if own == "irfft" else a.shape[axis]) if n is None else n, axis))
+    points = math.prod(n for _, n, _ in turns)
+    divides = (norm == "forward") != is_inverse
+    factor = math.sqrt(max(points, 0)) if norm == "ortho" else 1 if divides else points
+    for number, (own, n, axis) in sorted(enumerate(turns), reverse=name != "irfft"):
+        a = _transform(a, name=own, n=n, axis=axis, factor=factor if number == len(turns) - 1 else 1)
+    return a
 
-    return transform
+
+def _over_one_axis(name: str) -> Function:
+    return lambda a, n=None, axis=-1, norm=None: _transformed(a, name, [n], [axis], norm)
 
 
-def _over_axes(name: str, usual_axes: Any) -> Callable[..., Array]:
+def _over_axes(name: str, usual_axes: Any) -> Function:
     def transform(a: Any, s: Any = None, axes: Any = usual_axes, norm: str | None = None) -> Array:
         axes = range(a.ndim - (a.ndim if s is None else len(s)), a.ndim) if axes is None else axes
-        sizes = (
-            [None] * len(axes) if s is None else [a.shape[at] if n == -1 else n for n, at in zip(s, axes, strict=True)]
-        )
-        others = "ifft" if name.startswith("i") else "fft"
-        turns = [(others, n, axis) for n, axis in zip(sizes, axes, strict=True)]
-        turns[-1] = (name, *turns[-1][1:])
-        for one, n, axis in turns if name == "irfft" else reversed(turns):
-            a = FUNCTIONS[getattr(np.fft, one)](a, n, axis, norm)
-        return a
+        if s is None:
+            return _transformed(a, name, [None] * len(axes), axes, norm)
+        return _transformed(a, name, [a.shape[at] if n == -1 else n for n, at in zip(s, axes, strict=True)], axes, norm)
 
     return transform
 
 
-def _shifted(sign: int) -> Callable[..., Array]:
+def _shifted(sign: int) -> Function:
     def shift(x: Any, axes: Any = None) -> Array:
         axes = tuple(range(x.ndim)) if axes is None else normalize_axis_tuple(axes, x.ndim)
         return roll(x, [sign * (x.shape[axis] // 2) for axis in axes], axes)

@@ -12,13 +12,19 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.ops import matmul as ops
 from mpitrain.ops.cast import is_half
+from mpitrain.tape.counting import count
 from mpitrain.tape.primitive import copied, implements, primitive
 from mpitrain.tape.refusals import no_rule
 from mpitrain.tape.rules.elementwise import multiply, negative, passes
 from mpitrain.tape.rules.reductions import sum_
 from mpitrain.tape.rules.shapes import as_operand, diagonal, matrix_transpose, ravel, reshape, stack, transpose
+from mpitrain.tape.traced import Traced
 
 _SMALL = 256  # elements of each factor, up to which NumPy is done before our kernel has begun
+
+
+def _is_small(x: Array) -> bool:
+    return type(x) is np.ndarray and x.ndim == 2 and x.size <= _SMALL and x.itemsize > 2
 
 
 def _compute_matmul(a: Array, b: Array) -> Array:
@@ -28,9 +34,10 @@ def _compute_matmul(a: Array, b: Array) -> Array:
     if a.dtype != b.dtype:
         kind = np.result_type(*(np.float32 if is_half(x.dtype) else x.dtype for x in (a, b)))
         a, b = a.astype(kind, copy=False), b.astype(kind, copy=False)
+    stacks = np.broadcast_shapes(a.shape[:-2], b.shape[:-2]) if a.ndim + b.ndim > 4 else ()
+    count((8 if a.dtype.kind == "c" else 2) * math.prod(stacks) * a.shape[-2] * a.shape[-1] * b.shape[-1])
     if a.dtype.kind in "biuc":
         return xp.matmul(a, b)
-    stacks = np.broadcast_shapes(a.shape[:-2], b.shape[:-2])
     y = empty((*stacks, a.shape[-2], b.shape[-1]), a.dtype, xp)
     if len(stacks) < 2:
         return ops.matmul(a, b, y)
@@ -59,7 +66,14 @@ _matmul = primitive(_compute_matmul, (_left_rule, _right_rule))
 
 @implements(np.matmul, np.linalg.matmul)
 def matmul(a: Any, b: Any) -> Array:
-    """Return a @ b."""
+    """Return a @ b. Two small matrices of the host take a short way."""
+    if type(a) is Traced is type(b) and (tape := a.tape).recording and b.tape is tape:
+        x, z = a.value, b.value
+        if _is_small(x) and _is_small(z) and x.dtype is z.dtype and x.shape[1] == len(z):
+            y, entries = x.dot(z), tape.entries
+            count(2 * y.size * len(z))
+            entries.append((y.shape, y.dtype, a.place, _left_rule(y, x, z), b.place, _right_rule(y, x, z)))
+            return Traced(y, tape, len(entries) - 1)
     a, b = as_operand(a), as_operand(b)
     if not (a.ndim and b.ndim):
         raise ValueError(f"matmul: shapes {a.shape} and {b.shape}, expected arrays; multiply numbers with *")
@@ -76,6 +90,7 @@ def matmul(a: Any, b: Any) -> Array:
 
 
 def _compute_affine(x: Array, weight: Array, bias: Array) -> Array:
+    count(2 * len(x) * weight.size)
     return ops.linear(x, weight, bias, "identity", empty((len(x), weight.shape[1]), x.dtype, namespace(x)))
 
 
@@ -163,7 +178,7 @@ def _letters(subscripts: str, ranks: list[int]) -> tuple[list[str], str]:
     if not arrow:
         once = sorted(letter for letter, times in Counter(given).items() if times == 1 and letter.isalpha())
         output = "..." + "".join(once)
-    inputs = [text.replace("...", dots[len(dots) - count :]) for text, count in zip(texts, counts, strict=True)]
+    inputs = [text.replace("...", dots[len(dots) - own :]) for text, own in zip(texts, counts, strict=True)]
     return inputs, output.replace("...", dots)
 
 
