@@ -240,7 +240,7 @@ class Layer:
             *inputs: A batch. A layer that takes a tuple also takes its parts one by one.
             mask: Its padding mask, or None. Default: that of the module's batch.
         """
-        from mpitrain.nn.recording import call_layer  # which needs containers
+        from mpitrain.nn.calls import call_layer  # which needs containers
 
         return call_layer(self, inputs[0] if len(inputs) == 1 else inputs, mask)
 

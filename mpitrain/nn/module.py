@@ -1,9 +1,11 @@
 """Layers of which the user writes only the forward, in plain NumPy. The tape finds the backward.
 
     module.py             what a user writes: `Module` and `Weight`; how attributes become layers
-    recording.py          one forward: the module's code runs on traced arrays, and each layer is one step of the tape
+    recording.py          one forward: the module's code runs on traced arrays
+    calls.py              what happens when that code calls a layer; most are one step of the tape (layer_step.py)
+    exchanges.py          which of them wait for other ranks
     module_backward.py    its backward: where gradients of parameters go, and when a unit is reported
-    outline.py            what both must know of the layers in a module; its blocks
+    outline.py            what all these must know of the layers in a module; its blocks
 
 Only the outermost module of a forward has a tape. The modules and `Sequential`s in it record on that one.
 """
@@ -18,12 +20,13 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
+from mpitrain.nn.calls import call_module
 from mpitrain.nn.container import Container, own_lists
 from mpitrain.nn.layer import RECORDING, Call, Finished, Later, Layer, Parameter
 from mpitrain.nn.module_backward import run_backward
 from mpitrain.nn.outline import Conditions, Group, Inlined, Outline
 from mpitrain.nn.random_numbers import RandomNumbers
-from mpitrain.nn.recording import Recording, call_module, present_recording
+from mpitrain.nn.recording import Recording, present_recording
 from mpitrain.tape.refusals import refusal
 from mpitrain.tape.traced import Operand, plain
 
@@ -175,7 +178,7 @@ class Module(Inlined):
     @_OfForward
     def training(self) -> bool:
         """True in a training step; False in evaluation and inference."""
-        return present_recording().call.training
+        return present_recording().is_training(self)
 
     @_OfForward
     def mask(self) -> Array | None:
@@ -197,7 +200,7 @@ class Module(Inlined):
         Raises:
             UsageError: The term has another shape.
         """
-        present_recording().add_loss(name, term)
+        present_recording().add_loss(self, name, term)
 
     # Its layers
 
@@ -282,7 +285,7 @@ def _entered(code: Callable[..., Any]) -> Callable[..., Any]:
     def entered(module: Module, *arguments: Any, **options: Any) -> Any:
         recording = RECORDING.get()
         is_outermost = getattr(type(module).__call__, "own_code", None) is code  # else a subclass has called it
-        if not is_outermost or not (recording is None or recording.conditions.recomputed):
+        if not is_outermost or not (recording is None or recording.conditions.recomputed or recording.conditions.watch):
             return code(module, *arguments, **options)
         return call_module(module, lambda given: code(module, *given[0], **given[1]), (arguments, options))
 

@@ -13,7 +13,7 @@ those each unit follows, since all must start their collectives in one order.
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -89,9 +89,9 @@ def _places_of_reports(recording: Recording, units: list[Gradients]) -> list[int
     # Ranks do not compare the collectives that a module's code calls itself. So no bucket starts between those.
     latest = min(recording.tape.collectives, default=len(recording.tape.entries))
     places = [min(latest, *(first_uses.get(key, latest) for key in own)) for own in units]
-    if recording.is_checked and recording.conditions.lockstep is not None and units:
-        exchanges = recording.exchanges
-        after = recording.conditions.lockstep.highest([len(exchanges) - bisect_left(exchanges, at) for at in places])
+    if (lockstep := recording.exchanges.lockstep) is not None and units:
+        exchanges = recording.exchanges.places
+        after = lockstep.highest([len(exchanges) - bisect_left(exchanges, at) for at in places])
         places = [min(at, exchanges[-count]) if count else at for at, count in zip(places, after, strict=True)]
     return places
 
@@ -119,12 +119,15 @@ class ParameterGradients:
         self._unwritten = set(_learning([(one, name) for one, name in fresh if name not in notes_on(one).shared]))
         self._spare: Gradients = {}
 
-    def through(self, member: Member, context: Any, dy: Any, learns: bool, input_gradient: bool) -> Any:
-        """Run the backward of a layer, and return the gradient of its input if that is wanted."""
-        layer = member.layer
+    def through(self, member: Member, contexts: list[Any], dy: Any, learns: bool, input_gradient: bool) -> Any:
+        """Run the backward of a layer, and return the gradient of its input if that is wanted.
+
+        Its context is taken out of `contexts`, so that the layer alone holds it.
+        """
+        layer, contexts = member.layer, own_lists(contexts) if self._keep else contexts
         if not (learns and self._weights):
-            return layer.backward_input(*layer.prepare_backward(context, dy)) if input_gradient else None
-        context, own = own_lists(context) if self._keep else context, _learning(member.holders)
+            return layer.backward_input(*layer.prepare_backward(contexts.pop(), dy)) if input_gradient else None
+        own = _learning(member.holders)
         is_prompt = self._later is not None and not member.knows_later
         spare = {key: self._spare_for(array) for key, array in own.items() if is_prompt or self._is_early(key)}
         overwrites = not spare and own.keys() <= self._unwritten
@@ -135,8 +138,8 @@ class ParameterGradients:
                 self._in_turn(partial(own[key].fill, 0))
         put_off: Later = []
         options = {} if self._later is None or is_prompt else {"later": put_off}
-        with _redirected(member.holders, spare):
-            dx = layer.backward(context, dy, not overwrites, None, input_gradient, **options)
+        with _redirected(member.holders, spare) if spare else nullcontext():
+            dx = layer.backward(contexts.pop(), dy, not overwrites, None, input_gradient, **options)
         if put_off:
             self._in_turn(partial(_compute_all, put_off, member.holders, spare))
         return dx

@@ -10,8 +10,12 @@ from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 
 from mpitrain.array import Array
-from mpitrain.nn.container import Container, Sequential, descendants, joined, leaves, put_off, with_layers
+from mpitrain.nn.attention import Attention
+from mpitrain.nn.container import Branches, Container, Sequential, descendants, joined, leaves, put_off, with_layers
+from mpitrain.nn.experts import MixtureOfExperts
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.pooling import GlobalAveragePool
+from mpitrain.nn.recurrent import Recurrent
 
 
 class Lockstep(Protocol):
@@ -40,6 +44,8 @@ class Conditions(NamedTuple):
         recomputed: The blocks that keep only their inputs, and run again in the backward.
         log: Is told the name of each term that is added to the loss, and its sum over the samples.
         beside: Other networks that its code may call. Gradients pass through them, but their parameters get none.
+        resting: Layers that compute as in an evaluation, with all layers in them, such as a teacher.
+        watch: Is called in place of the code of each module, with the module's path, the tape, the code and its input.
     """
 
     input_gradient: bool = True
@@ -49,6 +55,8 @@ class Conditions(NamedTuple):
     recomputed: frozenset[str] = frozenset()
     log: Callable[[str, Array], None] | None = None
     beside: tuple[Layer, ...] = ()
+    resting: frozenset[str] = frozenset()
+    watch: Callable[[str, Any, Callable[[Any], Any], Any], Any] | None = None
 
 
 class Inlined(Container):
@@ -85,6 +93,9 @@ class Member(NamedTuple):
         knows_later: All layers in it can put off the gradients of their parameters.
         talkers: The layers in it that may communicate.
         is_cut: Tensor ranks share a parameter of it.
+        reads_mask: It reads the padding mask of its input.
+        adds_terms: It may add a term to the loss, so its backward matters even if nobody uses its result.
+        is_own: It belongs to the network that learns in this forward.
         is_inner: It lies in a `Sequential` that tensor ranks share, and cannot work alone.
     """
 
@@ -95,10 +106,13 @@ class Member(NamedTuple):
     knows_later: bool
     talkers: tuple[Layer, ...]
     is_cut: bool
-    is_inner: bool = False
+    reads_mask: bool
+    adds_terms: bool
+    is_own: bool
+    is_inner: bool
 
     @classmethod
-    def of(cls, layer: Layer, is_inner: bool = False) -> "Member":
+    def of(cls, layer: Layer, is_own: bool = False, is_inner: bool = False) -> "Member":
         """Describe a layer."""
         inside = [one for _, one in descendants(layer)]
         return cls(
@@ -109,6 +123,9 @@ class Member(NamedTuple):
             all(put_off(one, []) for one in inside),
             tuple(one for one in inside if type(one).communicates is not Layer.communicates),
             any(parameter.cut is not None for parameter in layer.parameters()),
+            _reads_mask(layer),
+            any(isinstance(one, Inlined | MixtureOfExperts) for one in inside),
+            is_own,
             is_inner,
         )
 
@@ -129,6 +146,14 @@ def is_chain(layer: Layer) -> bool:
     return not any(parameter.cut is not None for child in direct for parameter in child.parameters())
 
 
+def _reads_mask(layer: Layer) -> bool:
+    if isinstance(layer, Branches):
+        return any(map(_reads_mask, layer.children().values()))
+    return isinstance(layer, Attention | GlobalAveragePool | MixtureOfExperts) or (
+        isinstance(layer, Recurrent) and layer.last
+    )
+
+
 def _overwrites_input(layer: Layer) -> bool:
     for _, leaf in leaves(layer):
         if getattr(leaf, "in_place", False):
@@ -146,8 +171,9 @@ class Outline:
         units: The name and the parameters of each unit, in the order in which they are to be reported.
     """
 
-    def __init__(self, root: Layer):
-        self.root = root
+    def __init__(self, root: Layer, is_own: bool = True):
+        self.root, self._is_own = root, is_own
+        self._beside: dict[int, Outline] = {}
         self.members: dict[int, Member] = {}
         self._known: list[Layer] = []  # so that no other object gets one of those addresses
         self._enter(root, [], is_inner=False)
@@ -155,9 +181,16 @@ class Outline:
         holders = {joined(path, name): (one, name) for path, one in descendants(root) for name in own_parameters(one)}
         self.units = [(unit, [holders[one.name] for one in parameters]) for unit, parameters in root.units()]
 
+    def beside(self, networks: Sequence[Layer]) -> list["Outline"]:
+        """Return the outlines of other networks that the code may call, and whose parameters get no gradient here."""
+        for network in networks:
+            if id(network) not in self._beside:
+                self._beside[id(network)] = Outline(network, is_own=False)
+        return [self._beside[id(network)] for network in networks]
+
     def _enter(self, layer: Layer, others: Sequence[Layer], is_inner: bool) -> None:
         """Enter a layer that works in the place of some `others`, and all layers in it."""
-        member = Member.of(layer, is_inner)
+        member = Member.of(layer, self._is_own, is_inner)
         known = {id(one): one for one in (layer, *others)}
         known |= {id(one._source): one._source for one in known.values() if isinstance(one, Inlined)}
         for address, one in known.items():

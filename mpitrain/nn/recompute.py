@@ -1,11 +1,17 @@
 """Activation checkpointing: less memory, for the price of a second forward pass."""
 
+from collections import deque
+from collections.abc import Callable
 from typing import Any
 
 from mpitrain.array import Array
 from mpitrain.nn.container import Sequential, Wrapper, with_layers
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.outline import Inlined, blocks_of, divided_modules, with_conditions
+from mpitrain.nn.recording import Recording
+from mpitrain.tape.primitive import record_step
+from mpitrain.tape.tape import Tape
+from mpitrain.tape.traced import Overwritten, Traced, constant, flattened, is_array, plain, resolved
 
 
 class Recomputed(Wrapper):
@@ -18,6 +24,46 @@ class Recomputed(Wrapper):
     def backward(self, context: Any, dy: Array, *how: Any, **options: Any) -> Array | None:
         _, again = self.layer.forward(*context)
         return self.layer.backward(again, dy, *how, **options)
+
+
+def call_recomputed(recording: Recording, code: Callable[[Any], Any], arguments: Any) -> Any:
+    """Return `code(arguments)` in a module, as one step of its tape that keeps only the arguments."""
+    tape, call = recording.tape, recording.call
+    assert tape is not None
+    given, nested = flattened(arguments)
+    inputs = [resolved(x) for x in given]
+    values, watched = [plain(x) for x in inputs], [type(x) is Traced for x in inputs]
+    conditions = recording.conditions._replace(recomputed=frozenset())
+    again = recording.going_on(call._replace(recomputing=True), conditions._replace(lockstep=None, log=None), Tape())
+    first = recording.going_on(call._replace(forgetting=True), conditions, forgetful := Tape())
+    forgetful.entries = deque(maxlen=0)  # type: ignore[assignment]
+    tape.recording, tape.waiting = False, True  # what is not an argument must not be used
+    try:
+        results, nested_results = first.run(code, values, nested, watched)
+    finally:
+        tape.recording, tape.waiting = True, False
+    recording.counts = first.counts
+    for x, is_changed in zip(given, first.changed, strict=True):
+        if is_changed and type(x) is Traced:
+            x.tape = Overwritten(x.tape, x)
+    place, has_gradient = len(tape.entries), [at is not None for at in first.outputs]
+
+    def pull(gradients: list[Array], sink: Any) -> list[Array | None]:
+        again.run(code, values, nested, watched)
+        backward = again.begin_backward(sink, [gradients.pop(0) if has else None for has in has_gradient])
+        backward.run_to()
+        forgetful.waiting = False
+        return again.end_backward(backward)
+
+    tape.always[place] = None  # for the terms that it adds to the loss, and for its exchanges
+    recording.uses += [(place, holders) for _, holders in first.uses]
+    recording.exchanges.places += [place] * bool(first.exchanges.places)
+    tape.collectives += [place] * bool(forgetful.collectives)
+    traced = record_step(tape, inputs, [y for y, has in zip(results, has_gradient, strict=True) if has], pull)
+    return nested_results(
+        traced.pop(0) if has else constant(y) if is_array(y) else y
+        for y, has in zip(results, has_gradient, strict=True)
+    )
 
 
 def recomputed_blocks(network: Layer) -> list[str]:

@@ -1,0 +1,101 @@
+"""What happens when a module's code, or a program, calls a layer.
+
+    a module                 its code runs on the present tape
+    a `Sequential`           its layers are called one by one
+    inside a nested `grad`   its definition runs, which the outer tape can see through (definitions.py)
+    any other layer          one step of the tape (layer_step.py)
+
+Each of these may be a block that is recomputed (recompute.py). Outside any module a layer runs as in an evaluation.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from mpitrain.nn.definitions import DEFINITIONS
+from mpitrain.nn.layer import RECORDING, Layer
+from mpitrain.nn.layer_step import call_explicit
+from mpitrain.nn.outline import Inlined, Member
+from mpitrain.nn.recompute import call_recomputed
+from mpitrain.nn.recording import Recording, fitted, like_parameter, present_recording
+from mpitrain.tape.primitive import tapes_in
+from mpitrain.tape.tape import OPEN
+from mpitrain.tape.traced import Operand, constant, flattened, is_array, mapped, plain, resolved
+
+Code = Callable[[Any], Any]
+
+
+def call_layer(layer: Layer, x: Any, mask: Any) -> Any:
+    """Do the work of `Layer.__call__`."""
+    recording = RECORDING.get()
+    if recording is None:
+        return _by_itself(layer, lambda given: call_layer(layer, given, mask), x)
+    if mask is ...:
+        return _call(recording, layer, x, False)
+    call = recording.call
+    recording.call = call._replace(mask=None if mask is None else fitted(plain(mask), recording.like))
+    try:
+        return _call(recording, layer, x, False)
+    finally:
+        recording.call = call
+
+
+def call_module(module: Layer, code: Code, arguments: Any) -> Any:
+    """Return `code(arguments)`, where the code is that of a module."""
+    recording = RECORDING.get()
+    if recording is None:
+        return _by_itself(module, code, arguments)
+    if recording.outline is None or (member := recording.outline.members.get(id(module))) is None:
+        return code(arguments)
+    if (watch := recording.conditions.watch) is not None:
+        code = partial(watch, member.layer.path, recording.tape, code)
+    return _call_block(recording, member, code, arguments)
+
+
+def _call(recording: Recording, layer: Layer, x: Any, is_private: bool) -> Any:
+    member = recording.member(layer)
+    layer = member.layer
+    if isinstance(layer, Inlined):
+        return layer._apply(x)
+    if member.is_chain:
+        return _call_block(recording, member, partial(_call_chain, layer), x)
+    if len(OPEN.get()) > 1 and (definition := DEFINITIONS.get(type(layer).forward)) is not None:
+        is_nested = any(tape is not recording.tape for tape in tapes_in([resolved(one) for one in flattened(x)[0]]))
+        if is_nested and (y := definition(layer, x)) is not None:
+            return y
+    if layer.path in recording.conditions.recomputed:
+        return _call_block(recording, member, lambda given: call_explicit(RECORDING.get(), member, given, False), x)
+    return call_explicit(recording, member, x, is_private)
+
+
+def _call_block(recording: Recording, member: Member, code: Code, arguments: Any) -> Any:
+    """Return `code(arguments)`. If the block is to be recomputed, keep only its arguments."""
+    if member.is_own and member.layer.path in recording.conditions.recomputed and OPEN.get() == (recording.tape,):
+        return call_recomputed(recording, code, arguments)
+    return code(arguments)
+
+
+def _call_chain(chain: Layer, x: Any) -> Any:
+    """Call the layers of a `Sequential` one by one."""
+    is_private = False
+    for layer in chain.children().values():
+        x = _call(RECORDING.get(), layer, x, is_private)
+        is_private = not layer.children() and bool(layer.parameters()) and len(OPEN.get()) < 2
+    return x
+
+
+def _by_itself(layer: Layer, code: Code, arguments: Any) -> Any:
+    """Run the code of a layer outside any module. Plain arrays give plain results."""
+    recording, holders = present_recording(), Member.of(layer).holders
+    recording.like = like = like_parameter(holders[0]) if holders else None
+    is_wrapped = any(isinstance(x, Operand) for x in flattened(arguments)[0])
+    token = RECORDING.set(recording)
+    try:
+        results = code(mapped(lambda x: constant(fitted(x, like)) if _is_plain(x) else x, arguments))
+        return results if is_wrapped else mapped(resolved, results)
+    finally:
+        RECORDING.reset(token)
+
+
+def _is_plain(x: Any) -> bool:
+    return is_array(x) and not isinstance(x, Operand)
