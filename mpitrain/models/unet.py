@@ -19,7 +19,8 @@ from mpitrain.nn.container import Sequential
 from mpitrain.nn.convolution import Conv1d, Conv2d
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.skip import Skip, Upsample
+from mpitrain.nn.skip import Skip
+from mpitrain.nn.upsample import Upsample
 
 CONVOLUTIONS: dict[int, Callable[..., Layer]] = {2: Conv1d, 3: Conv2d}
 """By the number of axes of one input."""

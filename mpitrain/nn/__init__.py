@@ -1,11 +1,12 @@
 """Neural networks: modules, of which you write the forward, and layers with an explicit backward, which they call."""
 
 from mpitrain.nn import initialise
-from mpitrain.nn.activation import GELU, ExactGELU, ReLU, Sigmoid, SiLU, SwiGLU, Tanh
+from mpitrain.nn.activation import GELU, ExactGELU, LeakyReLU, ReLU, Sigmoid, SiLU, SwiGLU, Tanh
 from mpitrain.nn.attention import Attention
 from mpitrain.nn.batch_norm import BatchNorm, SyncBatchNorm
 from mpitrain.nn.container import Branches, Container, Identity, Residual, Sequential
-from mpitrain.nn.convolution import Conv1d, Conv2d, ConvTranspose2d, WeightNormConv1d
+from mpitrain.nn.convolution import Conv1d, Conv2d, Conv3d, ConvTranspose2d, WeightNormConv1d
+from mpitrain.nn.cross_attention import CrossAttention
 from mpitrain.nn.dropout import Dropout
 from mpitrain.nn.embedding import Embedding, LearnedPositions
 from mpitrain.nn.experts import MixtureOfExperts
@@ -19,8 +20,9 @@ from mpitrain.nn.module import Module, Weight
 from mpitrain.nn.pooling import AveragePool1d, AveragePool2d, GlobalAveragePool, MaxPool1d, MaxPool2d
 from mpitrain.nn.recurrent import GRU, LSTM
 from mpitrain.nn.shape import Flatten
-from mpitrain.nn.skip import Skip, Upsample
+from mpitrain.nn.skip import Skip
 from mpitrain.nn.torch_export import in_torch
+from mpitrain.nn.upsample import Upsample
 from mpitrain.old_names import add_old_names
 from mpitrain.tape.functions import (
     custom_gradient,
@@ -46,7 +48,9 @@ __all__ = [
     "Container",
     "Conv1d",
     "Conv2d",
+    "Conv3d",
     "ConvTranspose2d",
+    "CrossAttention",
     "Dropout",
     "Embedding",
     "ExactGELU",
@@ -57,6 +61,7 @@ __all__ = [
     "Layer",
     "LayerNorm",
     "Layout",
+    "LeakyReLU",
     "LearnedPositions",
     "Linear",
     "MaxPool1d",

@@ -1,4 +1,4 @@
-"""The nonlinearities: ReLU, GELU, SiLU, Tanh and Sigmoid, element by element, any shape; and the gate SwiGLU.
+"""The nonlinearities: ReLU, LeakyReLU, GELU, SiLU, Tanh and Sigmoid, of each element; and the gate SwiGLU.
 
 Their formulas and costs are in ops/bias_activation.py. `Linear(activation=...)` does the same in its own pass over its
 result, together with the bias; as layers of their own they are for where no Linear stands before.
@@ -10,6 +10,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, keeps_slope
+from mpitrain.ops.cast import widened
 from mpitrain.ops.matmul import as_rows
 from mpitrain.ops.swiglu import swiglu, swiglu_backward
 
@@ -49,6 +50,38 @@ class ReLU(Activation):
     """
 
     function = "relu"
+
+
+class LeakyReLU(Activation):
+    """The leaky rectified linear unit (Maas et al. 2013): x where x > 0, and `negative_slope` * x elsewhere.
+
+    Args:
+        negative_slope: The derivative at 0 and below, between 0 and 1.
+
+    Raises:
+        ValueError: If `negative_slope` is out of its range.
+    """
+
+    function = "leaky_relu"  # not in the kernels' table, whose functions have no setting
+    positionwise = True
+
+    def __init__(self, negative_slope: float = 0.01):
+        if not 0 <= negative_slope <= 1:
+            raise ValueError(f"negative_slope must be between 0 and 1, found {negative_slope}")
+        self.negative_slope = float(negative_slope)
+
+    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        xp, wide = namespace(x), widened(x)
+        y = xp.multiply(wide, self.negative_slope, out=empty(x.shape, wide.dtype, xp))
+        y = xp.maximum(wide, y, out=y).astype(x.dtype, copy=False)
+        return y, y
+
+    def backward_input(self, context: Any, dy: Array) -> Array:
+        xp, wide = namespace(dy), widened(dy)
+        dx = xp.greater(widened(context), 0, out=empty(dy.shape, wide.dtype, xp))
+        xp.maximum(dx, self.negative_slope, out=dx)  # `where` would mispredict every second branch
+        dx *= wide
+        return dx.astype(dy.dtype, copy=False)
 
 
 class GELU(Activation):

@@ -5,7 +5,8 @@ would be nine times as large for a 3 x 3 kernel. The arithmetic is in ops/correl
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from numbers import Integral
 from typing import Any
 
 from mpitrain.array import Array, namespace
@@ -14,9 +15,11 @@ from mpitrain.nn.initialise import he_normal, normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.shape import AsImage
-from mpitrain.ops.cast import widened
+from mpitrain.ops.cast import wide_type, widened
 from mpitrain.ops.convolution import Pair, Window, pair
 from mpitrain.ops.correlation import add_weight_gradient, correlate, input_gradient, swapped
+
+Triple = tuple[int, int, int]
 
 
 class Convolution(Layer):
@@ -129,6 +132,134 @@ class Conv1d(AsImage, Conv2d):
     ):
         across = (1, kernel), (1, stride), (0, padding), (1, dilation)
         super().__init__(inputs, outputs, *across, groups, bias, initialise)
+
+
+# Convolution of volumes: the slices under the kernel become the channels of one image, and the rest is a convolution of
+# images. So it has all their kernels, Winograd's too. Those images live only during a pass.
+
+
+class Conv3d(Convolution):
+    """A convolution of volumes, from (batch, depth, height, width, inputs) to (batch, three sides, outputs).
+
+    A side of the result has (side + 2 padding - dilation (kernel - 1) - 1) // stride + 1 voxels. `weight` is (kernel
+    deep, kernel down, kernel across, inputs / groups, outputs). Each size in voxels is a number or a triple (deep,
+    down, across). During a pass it needs about kernel deep / stride deep times the memory of its input.
+
+    Args:
+        inputs: Channels of the input.
+        outputs: Channels of the result.
+        kernel: The size of the kernel.
+        stride: The distance between two places where the kernel is applied.
+        padding: Zeros on each side of the volume.
+        dilation: The distance between the elements of the kernel.
+        groups: Each group takes its 1 / groups of the inputs to its 1 / groups of the outputs. `groups` = inputs is a
+            depthwise convolution.
+        bias: Add a parameter `bias` (outputs,).
+        initialise: Draws the initial `weight`; see `mpitrain.nn.initialise`.
+
+    Raises:
+        ValueError: If `groups` does not divide `inputs` and `outputs`, or a size is out of its range.
+    """
+
+    def __init__(
+        self,
+        inputs: int,
+        outputs: int,
+        kernel: int | Triple,
+        stride: int | Triple = 1,
+        padding: int | Triple = 0,
+        dilation: int | Triple = 1,
+        groups: int = 1,
+        bias: bool = True,
+        initialise: Callable[..., Array] = he_normal,
+    ):
+        self.kernel, self.stride = _triple("kernel", kernel, 1), _triple("stride", stride, 1)
+        self.padding, self.dilation = _triple("padding", padding, 0), _triple("dilation", dilation, 1)
+        window = Window(self.kernel[1:], self.stride[1:], self.padding[1:], self.dilation[1:])
+        super().__init__(inputs, outputs, window, groups, bias, initialise)
+
+    def parameters(self) -> tuple[Parameter, ...]:
+        weight, *bias = super().parameters()
+        return weight._replace(shape=(self.kernel[0], *weight.shape)), *bias
+
+    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
+        return 2 * math.prod(self.kernel) * self.inputs // self.groups * math.prod(y_shape)
+
+    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        name = self.path or "Conv3d"
+        if x.shape[4:] != (self.inputs,):
+            raise ValueError(f"{name}: expected (batch, depth, height, width, {self.inputs}), found {x.shape}")
+        if min(sides := self._sides(x.shape)) < 1:
+            raise ValueError(
+                f"{name}: a kernel of {self.kernel} with dilation {self.dilation} does not fit a volume of "
+                f"{x.shape[1:4]} with padding {self.padding}"
+            )
+        bias = self.values["bias"] if self.bias else None
+        y = correlate(self._images(x), self._image_weight(), self.window, self.groups, bias)
+        return y.reshape(len(x), *sides, self.outputs), x
+
+    def backward_input(self, context: Any, dy: Array) -> Array:
+        stacked, dy = self._stacked_shape(context.shape), _by_slice(dy)
+        shape = (len(dy), *stacked[2:4], self.kernel[0] * self.inputs)
+        parts = widened(input_gradient(dy, self._image_weight(), self.window, self.groups, shape)).reshape(stacked)
+        dx = empty((*context.shape[:4], self.groups, stacked[-1]), wide_type(dy.dtype), namespace(dy))
+        dx[...] = 0
+        for place, results, slices in self._places(context.shape):
+            total = dx[:, slices]
+            total += parts[:, results, :, :, :, place]
+        return dx.reshape(context.shape).astype(dy.dtype, copy=False)
+
+    def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
+        deep, down, across, inputs, outputs = self.gradients["weight"].shape
+        gradient = empty((down, across, deep * inputs, outputs), dy.dtype, namespace(dy))
+        add_weight_gradient(self._images(context), _by_slice(dy), gradient, self.window, self.groups, accumulate=False)
+        by_place = gradient.reshape(down, across, deep, inputs, outputs).transpose(2, 0, 1, 3, 4)
+        self.store_gradient("weight", by_place, accumulate)
+        self.take_bias(dy, accumulate)
+
+    def _sides(self, shape: tuple[int, ...]) -> list[int]:
+        """Return the sides of the result for an input of this shape."""
+        sizes = zip(shape[1:4], self.kernel, self.stride, self.padding, self.dilation, strict=True)
+        return [(side + 2 * zeros - apart * (kernel - 1) - 1) // step + 1 for side, kernel, step, zeros, apart in sizes]
+
+    def _places(self, shape: tuple[int, ...]) -> Iterator[tuple[int, slice, slice]]:
+        """Yield each place of the kernel's depth, the results that see no padding there, and the slices they see."""
+        stride, depth = self.stride[0], self._sides(shape)[0]
+        for place in range(self.kernel[0]):
+            origin = place * self.dilation[0] - self.padding[0]  # result r sees slice origin + r stride
+            first = max(0, -(origin // stride))
+            stop = max(first, min(depth, (shape[1] - 1 - origin) // stride + 1))
+            yield place, slice(first, stop), slice(origin + first * stride, origin + stop * stride, stride)
+
+    def _stacked_shape(self, shape: tuple[int, ...]) -> tuple[int, ...]:
+        """Return (batch, depth of the result, height, width, groups, kernel deep, inputs of a group)."""
+        return shape[0], self._sides(shape)[0], *shape[2:4], self.groups, self.kernel[0], self.inputs // self.groups
+
+    def _images(self, x: Array) -> Array:
+        """Return an image for each slice of the result. Its channels are those of all slices under the kernel."""
+        stacked = empty(self._stacked_shape(x.shape), x.dtype, namespace(x))
+        by_group = x.reshape(*x.shape[:4], self.groups, self.inputs // self.groups)
+        for place, results, slices in self._places(x.shape):
+            seen = stacked[..., place, :]
+            seen[:, : results.start] = seen[:, results.stop :] = 0
+            seen[:, results] = by_group[:, slices]
+        return _by_slice(stacked.reshape(*stacked.shape[:4], self.kernel[0] * self.inputs))
+
+    def _image_weight(self) -> Array:
+        """Return the weight for the channels of those images."""
+        return self.values["weight"].transpose(1, 2, 0, 3, 4).reshape(*self.window.kernel, -1, self.outputs)
+
+
+def _by_slice(volumes: Array) -> Array:
+    """Return the slices of all volumes as one batch of images."""
+    return volumes.reshape(len(volumes) * volumes.shape[1], *volumes.shape[2:])
+
+
+def _triple(name: str, value: Any, least: int) -> Triple:
+    sizes = tuple(value) if isinstance(value, tuple | list) else (value,) * 3
+    if len(sizes) != 3 or not all(isinstance(size, Integral) and int(size) >= least for size in sizes):
+        raise ValueError(f"{name} must be a whole number of at least {least}, or three of them, found {value!r}")
+    return int(sizes[0]), int(sizes[1]), int(sizes[2])
 
 
 class WeightNormConv1d(Layer):

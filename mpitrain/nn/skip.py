@@ -1,55 +1,11 @@
-"""What a U-Net needs beside convolutions: a way back to a finer grid, and a connection past the coarser ones.
+"""The connection of a U-Net past its coarser grids, for series, images and volumes with their channels last."""
 
-Both take images (batch, height, width, channels) and series (batch, length, channels).
-"""
-
-from itertools import product
 from typing import Any
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.container import Container, put_off
 from mpitrain.nn.layer import Call, Finished, Later, Layer
-from mpitrain.ops.cast import widened
-
-
-class Upsample(Layer):
-    """Enlarges images or series by repeating each pixel or step, as `torch.nn.Upsample` with mode "nearest".
-
-    It takes (batch, ..., channels) to the same with each side `factor` times as long. It keeps only a shape.
-
-    Args:
-        factor: How often each pixel or step is repeated along each side.
-
-    Raises:
-        ValueError: If `factor` is less than 1.
-    """
-
-    def __init__(self, factor: int = 2):
-        if factor < 1:
-            raise ValueError(f"factor must be at least 1, found {factor}")
-        self.factor = factor
-
-    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
-        if x.ndim < 3:
-            raise ValueError(f"{self.path or 'Upsample'}: expected images or series with channels, found {x.shape}")
-        y = empty((len(x), *(self.factor * side for side in x.shape[1:-1]), x.shape[-1]), x.dtype, namespace(x))
-        for copy in self._copies(x.ndim):
-            y[copy] = x
-        return y, x.shape
-
-    def backward_input(self, context: Any, dy: Array) -> Array:
-        wide = widened(dy)
-        dx = empty(context, wide.dtype, namespace(dy))
-        dx[...] = 0
-        for copy in self._copies(dy.ndim):
-            dx += wide[copy]
-        return dx.astype(dy.dtype, copy=False)
-
-    def _copies(self, axes: int) -> list[tuple[slice, ...]]:
-        """Return the index of each copy of the input in a result with so many axes."""
-        starts = product(range(self.factor), repeat=axes - 2)
-        return [(slice(None), *(slice(start, None, self.factor) for start in some)) for some in starts]
 
 
 class Skip(Container):

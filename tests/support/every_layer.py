@@ -3,7 +3,19 @@
 from mpitrain import nn
 from mpitrain.models.resnet import Subsample
 
+
+class Crossed(nn.Module):
+    """Cross-attention with one input: the first two positions attend to three features of all."""
+
+    def __init__(self):
+        self.cross = nn.CrossAttention(4, 2, memory_width=3)
+
+    def __call__(self, x):
+        return self.cross(x[:, :2], x[:, :, 1:])
+
+
 IMAGES, SERIES, ROWS, IDS = (3, 6, 5, 4), (3, 6, 4), (3, 4), (3, 6)
+VOLUMES = (3, 4, 3, 2, 4)
 LAYERS = {
     "GELU": (nn.GELU, ROWS),
     "GRU": (lambda: nn.GRU(4, 5), SERIES),
@@ -20,8 +32,10 @@ LAYERS = {
     "Conv1d": (lambda: nn.Conv1d(4, 3, 3, padding=1), SERIES),
     "Conv2d": (lambda: nn.Conv2d(4, 6, 3, stride=2, groups=2), IMAGES),
     "Conv2d, by channel": (lambda: nn.Conv2d(4, 8, 3, groups=4), IMAGES),
+    "Conv3d": (lambda: nn.Conv3d(4, 6, (3, 2, 3), stride=(2, 1, 1), padding=1, groups=2), VOLUMES),
     "ConvTranspose2d, by channel": (lambda: nn.ConvTranspose2d(4, 8, 3, groups=4), IMAGES),
     "ConvTranspose2d": (lambda: nn.ConvTranspose2d(4, 3, 3, stride=2), IMAGES),
+    "CrossAttention": (Crossed, SERIES),
     "Dropout": (lambda: nn.Dropout(0.3), SERIES),
     "Embedding": (lambda: nn.Embedding(7, 4), IDS),
     "ExactGELU": (nn.ExactGELU, ROWS),
@@ -31,6 +45,7 @@ LAYERS = {
     "GroupNorm, by channel": (lambda: nn.GroupNorm(4, 4), SERIES),
     "Identity": (nn.Identity, ROWS),
     "LayerNorm": (lambda: nn.LayerNorm(4), SERIES),
+    "LeakyReLU": (lambda: nn.LeakyReLU(0.2), ROWS),
     "LearnedPositions": (lambda: nn.LearnedPositions(8, 4), SERIES),
     "Linear": (lambda: nn.Linear(4, 3, activation="silu"), SERIES),
     "Linear, transposed": (lambda: nn.Linear(4, 3, transposed=True), ROWS),
@@ -39,6 +54,7 @@ LAYERS = {
     "Branches": (lambda: nn.Branches("concatenate", a=nn.Linear(4, 3), b=nn.LayerNorm(4)), SERIES),
     "Skip": (lambda: nn.Skip(nn.Sequential(nn.Conv1d(4, 3, 3, stride=3, padding=2), nn.Upsample(3))), SERIES),
     "Upsample": (nn.Upsample, IMAGES),
+    "Upsample, linear": (lambda: nn.Upsample(3, "linear"), VOLUMES),
     "RMSNorm": (lambda: nn.RMSNorm(4, bias=True), SERIES),
     "ReLU": (nn.ReLU, ROWS),
     "Residual": (lambda: nn.Residual(nn.Linear(4, 4)), SERIES),
