@@ -75,34 +75,32 @@ class CrossAttention(Module):
                 f"CrossAttention: found a mask of {mask.shape} {mask.dtype}, expected the memory's: "
                 f"{memory.shape[:2]} bool, True at real positions"
             )
-        queries = self.query(x)
-        return self.out(self.attend(self.key_value(memory), queries, mask=mask))
+        return self.out(self.attend(self.query(x), self.key_value(memory), mask=mask))
 
 
 class Attend(Layer):
-    """Attention without projections. It takes keys and values, (batch, keys, 2 width), and queries to their shape."""
+    """Attention without projections. It takes queries, and keys beside values: (batch, keys, 2 width)."""
 
     def __init__(self, heads: int):
         self.heads = heads
 
-    def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
-        return 4 * math.prod(y_shape) * x_shape[1]
+    def flops(self, x_shape: Any, y_shape: tuple[int, ...]) -> float:
+        _, (_, keys, _) = x_shape
+        return float(4 * math.prod(y_shape) * keys)
 
     def forward(self, x: Any, call: Call) -> tuple[Array, Any]:
         q, k, v = self._split(*x)
         y, logsumexp = attention(q, k, v, q.shape[3] ** -0.5, mask=call.mask)
-        return y.reshape(x[1].shape), (x, y, logsumexp, call.mask)
+        return y.reshape(x[0].shape), (x, y, logsumexp, call.mask)
 
     def backward_input(self, context: Any, dy: Array) -> Any:
         x, y, logsumexp, mask = context
         dx = tuple(empty(part.shape, part.dtype, namespace(part)) for part in x)
-        if not dy.size:  # without queries, the kernels write nothing
-            dx[0][...] = 0
         gradients, scale = self._split(*dx), y.shape[3] ** -0.5
         attention_backward(*self._split(*x), y, logsumexp, dy.reshape(y.shape), gradients, scale, mask=mask)
         return dx
 
-    def _split(self, keys_values: Array, queries: Array) -> tuple[Array, Array, Array]:
+    def _split(self, queries: Array, keys_values: Array) -> tuple[Array, Array, Array]:
         """Return views of queries, keys and values: (batch, positions, heads, width of a head)."""
         head = (self.heads, queries.shape[2] // self.heads)
         both = keys_values.reshape(*keys_values.shape[:2], 2, *head)

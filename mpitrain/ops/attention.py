@@ -130,10 +130,11 @@ def attention(
     queries) in float32, or float64 if q is. `mask` (batch, keys) is true for keys that may be seen.
     """
     _check(q, k, v, causal, mask)
-    if (xp := namespace(q)) is not np:
+    (batch, queries, heads, _), wide, xp = q.shape, wide_type(q.dtype), namespace(q)
+    if not k.shape[1]:
+        return xp.zeros(q.shape, q.dtype), xp.full((batch, heads, queries), np.inf, wide)
+    if xp is not np:
         return forward(xp, q, k, v, scale, causal, mask)
-    batch, queries, heads, _ = q.shape
-    wide = wide_type(q.dtype)
     if wide != q.dtype:
         q_wide, k_wide, v_wide = (x.astype(wide) for x in (q, k, v))
         y, logsumexp = attention(q_wide, k_wide, v_wide, scale, causal, mask)
@@ -172,6 +173,10 @@ def attention_backward(
     scale: float, causal: bool = False, mask: Array | None = None,
 ) -> None:  # fmt: skip
     """Write the gradients of q, k and v into `slopes`, given what the forward took and gave and dy, that of y."""
+    if not (q.size and k.size):
+        for slope in slopes:
+            slope[...] = 0
+        return
     if (xp := namespace(q)) is not np:
         backward(xp, q, k, v, y, logsumexp, dy, slopes, scale, causal, mask)
         return
