@@ -1,4 +1,4 @@
-"""A layer of your own, F1 as a metric, and early stopping: mpitrain run -n 3 examples/gated_layer.py"""
+"""A layer with an explicit backward, F1 as a metric, early stopping: mpitrain run -n 3 examples/gated_layer.py"""
 
 from functools import partial
 

@@ -1,8 +1,7 @@
 """Embeddings of a knowledge graph by TransE (Bordes et al. 2013): mpitrain run -n 3 examples/knowledge_graph.py
 
 People and relations are vectors, and a fact (head, relation, tail) holds if head + relation is near tail. The network
-ranks all people as the tail of facts of a family tree; for the held-out ones, hits@10 counts the tails in its first
-ten.
+ranks all people as the tail of each fact of a family tree; hits@10 counts the held-out tails among its first ten.
 """
 
 import numpy as np
@@ -10,7 +9,7 @@ import numpy as np
 import mpitrain
 from mpitrain.data import from_dataset
 from mpitrain.models import CLASSES, Metric
-from mpitrain.nn import Layer, Parameter, initialise
+from mpitrain.nn import Module, Weight, initialise
 from mpitrain.optim import Adam
 
 PEOPLE, RELATIONS = 600, ("spouse", "parent", "child", "sibling", "grandparent", "grandchild")
@@ -31,26 +30,16 @@ def family_tree(generator):
         yield from ((person, "sibling", other) for other in parents if other != person and parents[other] == couple)
 
 
-class TransE(Layer):
+class TransE(Module):
     """Takes (head, relation) to a score for every tail: -|head + relation - tail|^2 / 2, up to a constant."""
 
-    def parameters(self):
-        start = initialise.normal(0.1)
-        return Parameter("people", (PEOPLE, 32), start), Parameter("relations", (len(RELATIONS), 32), start)
+    def __init__(self):
+        self.people = Weight((PEOPLE, 32), initialise.normal(0.1))
+        self.relations = Weight((len(RELATIONS), 32), initialise.normal(0.1))
 
-    def forward(self, x, call):
-        people = self.values["people"]
-        target = people[x[:, 0]] + self.values["relations"][x[:, 1]]
-        return target @ people.T - (people**2).sum(axis=1) / 2, (x, target)
-
-    def backward_weights(self, context, dy, accumulate=False):  # ids have no gradient, so this half is all
-        (x, target), people = context, self.values["people"]
-        of_people = dy.T @ target - dy.sum(axis=0)[:, None] * people
-        of_relations = np.zeros_like(self.values["relations"])
-        np.add.at(of_people, x[:, 0], dy @ people)
-        np.add.at(of_relations, x[:, 1], dy @ people)
-        self.store_gradient("people", of_people, accumulate)
-        self.store_gradient("relations", of_relations, accumulate)
+    def __call__(self, x):
+        target = self.people[x[:, 0]] + self.relations[x[:, 1]]
+        return target @ self.people.T - (self.people**2).sum(axis=1) / 2
 
 
 def hits(scores, tails):
