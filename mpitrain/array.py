@@ -34,6 +34,12 @@ def namespace(x: Any) -> ModuleType:
     return np
 
 
+def is_traced(x: Any) -> bool:
+    """Return whether `x` is an array of a tape, as in a module's code. It has no memory that others may change."""
+    module = sys.modules.get("mpitrain.tape.traced")
+    return module is not None and isinstance(x, module.Operand)
+
+
 def as_array(x: Any) -> Any:
     """`x` as an array of NumPy, CuPy or the emulated device over the same memory, never a copy.
 

@@ -1002,6 +1002,13 @@ class World:
         """End the whole job now, on all ranks, with the exit code `code`."""
         raise SystemExit(code)
 
+    def __deepcopy__(self, memo: dict[int, Any]) -> "World":
+        """Return the world itself: a copy of a network that holds one still talks to the same ranks.
+
+        `deepcopy(network, {id(World): other})` puts the world `other` in the place of every world.
+        """
+        return memo.get(id(World), self)  # type: ignore[no-any-return]
+
     def __enter__(self) -> "World":
         return self
 

@@ -5,9 +5,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import as_array, namespace
+from mpitrain.array import as_array, is_traced, namespace
 from mpitrain.collectives.algorithm import KINDS
 from mpitrain.engines.chunks import even_lengths
+from mpitrain.engines.watch.sites import call_site
+from mpitrain.errors import UsageError
 from mpitrain.world import Array, Counts
 
 
@@ -37,6 +39,8 @@ def buffers_of(
     received_counts: Counts,
 ) -> Buffers:
     """Those that one rank passes to a collective."""
+    if is_traced(buffer) or is_traced(received):
+        raise _loses_gradient(collective)
     if collective == "scatter":
         return _of_scatter(buffer, received, rank, size, root, counts)
     if collective == "gather":
@@ -122,6 +126,8 @@ def _of_alltoall(buffer: Array, received: Array | None, size: int, counts: Count
 def flat(call: str, buffer: Array, written: bool = True) -> np.ndarray:
     """`buffer` as a flat array over the same memory. `ValueError` for memory that does not fit: MPI wants it contiguous
     and aligned. It must also be writeable if it is to be `written`."""
+    if not isinstance(buffer, np.ndarray) and is_traced(buffer):
+        raise _loses_gradient(call)
     array = as_array(buffer)
     if isinstance(array, np.ndarray) and type(array) is not np.ndarray:
         array = array.view(np.ndarray)  # a matrix, say, never is flat
@@ -136,6 +142,16 @@ def flat(call: str, buffer: Array, written: bool = True) -> np.ndarray:
     if written and not getattr(array.flags, "writeable", True):  # a device's arrays always are
         raise ValueError(f"{call}: a read-only buffer: expected a writable one")
     return array.reshape(-1)
+
+
+def _loses_gradient(call: str) -> UsageError:
+    """Return the error for a traced array, which names the function of `mpitrain.parallel` that takes one."""
+    nearest = {"gather": "allgather", "scan": "allgather", "exscan": "allgather", "scatter": "alltoall"}
+    name = nearest.get(call, call if call in KINDS else "shift")
+    return UsageError(
+        f"{call_site()}: world.{call} takes plain arrays, and would lose the gradient of this one: expected "
+        f"y = mpitrain.parallel.{name}(world, x); if no gradient is wanted, give it np.array(nn.stop_gradient(x))"
+    )
 
 
 def address(array: Any) -> int:

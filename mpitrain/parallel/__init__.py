@@ -1,6 +1,7 @@
 """Where networks meet ranks: who has which parameters, and who exchanges what, when."""
 
 from mpitrain.old_names import add_old_names
+from mpitrain.parallel.collectives import allgather, allreduce, alltoall, bcast, gossip, reduce, reduce_scatter, shift
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.strategies.data_parallel import DataParallel
@@ -19,7 +20,8 @@ SHARDED: dict[str | None, type[Strategy]] = {
 
 __all__ = [
     "SHARDED", "DataParallel", "Mesh", "OwnModels", "ShardedGradients", "ShardedOptimiser", "ShardedParameters",
-    "SharedWeights", "Strategy", "strategy_named",
+    "SharedWeights", "Strategy", "allgather", "allreduce", "alltoall", "bcast", "gossip", "reduce", "reduce_scatter",
+    "shift", "strategy_named",
 ]  # fmt: skip
 
 

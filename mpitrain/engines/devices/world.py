@@ -9,7 +9,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 
-from mpitrain.array import as_array, namespace
+from mpitrain.array import as_array, is_traced, namespace
 from mpitrain.engines.devices.messages import DeviceMessages
 from mpitrain.engines.devices.pinned import PinnedWorld
 from mpitrain.engines.devices.streams import StreamWorld
@@ -149,7 +149,7 @@ class DeviceWorld(World):
     ) -> World:
         """Whose arrays these are. Calls of the host block, so what was started on devices sets out first."""
         array = received if buffer is None else buffer
-        if array is not None and namespace(as_array(array)) is self.xp:
+        if array is not None and not is_traced(array) and namespace(as_array(array)) is self.xp:
             return self.devices
         self.devices.set_out()
         return self.host
