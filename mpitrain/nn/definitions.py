@@ -12,7 +12,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.nn.activation import Activation
+from mpitrain.nn.activation import Activation, LeakyReLU
 from mpitrain.nn.container import Branches, Identity
 from mpitrain.nn.linear import Linear
 from mpitrain.nn.shape import Flatten
@@ -69,6 +69,7 @@ DEFINITIONS: dict[Any, Callable[[Any, Array], Array | None]] = {
     Branches.forward: _branches,
     Flatten.forward: lambda layer, x: x.reshape(len(x), math.prod(x.shape[1:])),
     Identity.forward: lambda layer, x: x,
+    LeakyReLU.forward: lambda layer, x: np.where(x > 0, x, layer.negative_slope * x),
     Linear.forward: _linear,
 }
 """By the `forward` that they stand for. So a subclass with a forward of its own has none."""

@@ -11,13 +11,15 @@ import numpy as np
 from mpitrain.errors import UsageError
 from mpitrain.nn.attention import Attention
 from mpitrain.nn.batch_norm import BatchNorm
-from mpitrain.nn.container import joined, leaves, owners_of
-from mpitrain.nn.convolution import Conv1d, Conv2d
+from mpitrain.nn.container import descendants, joined, leaves, owners_of
+from mpitrain.nn.convolution import Conv1d, Conv2d, Conv3d
+from mpitrain.nn.cross_attention import CrossAttention
 from mpitrain.nn.embedding import Embedding, LearnedPositions
 from mpitrain.nn.group_norm import GroupNorm
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layer_norm import LayerNorm
 from mpitrain.nn.linear import Linear
+from mpitrain.nn.module import Weight
 from mpitrain.nn.shape import Flatten
 
 Laid = Callable[[np.ndarray], np.ndarray]
@@ -35,6 +37,8 @@ NAMES: Mapping[type[Layer], Mapping[str, tuple[str, Laid]]] = {
     Linear: {"weight": ("weight", _turned), "bias": ("bias", _as_it_is)},
     Conv1d: {"weight": ("weight", lambda array: array[0].transpose(2, 1, 0)), "bias": ("bias", _as_it_is)},
     Conv2d: {"weight": ("weight", lambda array: array.transpose(3, 2, 0, 1)), "bias": ("bias", _as_it_is)},
+    Conv3d: {"weight": ("weight", lambda array: array.transpose(4, 3, 0, 1, 2)), "bias": ("bias", _as_it_is)},
+    Weight: {"": ("", _as_it_is)},
     Embedding: {"weight": ("weight", _as_it_is)},
     LearnedPositions: {"weight": ("weight", _as_it_is)},
     GroupNorm: {"gain": ("weight", _as_it_is), "bias": ("bias", _as_it_is)},
@@ -66,6 +70,28 @@ def in_torch(model: Layer, arrays: Mapping[str, np.ndarray], channels: int = 1) 
     Raises:
         UsageError: If a layer with weights has no conversion, or follows `Flatten` and is not `Linear`.
     """
+    entries = dict(_entries(model, arrays, channels))
+    for path, layer in descendants(model):
+        if isinstance(layer, CrossAttention):
+            _join_projections(path, entries)
+    yield from entries.items()
+
+
+def _join_projections(path: str, entries: dict[str, np.ndarray]) -> None:
+    """Replace the entries of the `CrossAttention` at a path by those of a `torch.nn.MultiheadAttention`."""
+    for kind in ("weight", "bias"):
+        if joined(path, "query", kind) not in entries:
+            continue
+        query, both, out = (entries.pop(joined(path, name, kind)) for name in ("query", "key_value", "out"))
+        if query.shape[1:] == both.shape[1:]:
+            own = {f"in_proj_{kind}": np.concatenate([query, both])}
+        else:
+            own = {f"{name}_proj_weight": one for name, one in zip("qkv", (query, *np.split(both, 2)), strict=True)}
+        entries |= {joined(path, name): array for name, array in (own | {f"out_proj.{kind}": out}).items()}
+
+
+def _entries(model: Layer, arrays: Mapping[str, np.ndarray], channels: int) -> Iterator[tuple[str, np.ndarray]]:
+    """Yield the entries of the layers that are no containers."""
     tied, flattened = owners_of(model), False
     for path, layer in leaves(model):
         kinds = [kind for kind in type(layer).__mro__ if kind in NAMES]
@@ -87,4 +113,4 @@ def in_torch(model: Layer, arrays: Mapping[str, np.ndarray], channels: int = 1) 
             yield joined(path, theirs), np.ascontiguousarray(laid(array))
         if isinstance(layer, BatchNorm):
             yield joined(path, "num_batches_tracked"), np.array(0)
-        channels = layer.outputs if isinstance(layer, Conv2d) else channels
+        channels = layer.outputs if isinstance(layer, Conv2d | Conv3d) else channels
