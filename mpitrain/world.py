@@ -1007,7 +1007,7 @@ class World:
 
         `deepcopy(network, {id(World): other})` puts the world `other` in the place of every world.
         """
-        return memo.get(id(World), self)  # type: ignore[no-any-return]
+        return memo.get(id(World), self)
 
     def __enter__(self) -> "World":
         return self

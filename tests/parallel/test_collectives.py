@@ -18,7 +18,8 @@ from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.data import Features
 from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
-from mpitrain.models import CLASSES
+from mpitrain.models import CLASSES, Task
+from mpitrain.nn.loss import Scored
 from mpitrain.parallel import DataParallel, ShardedGradients, ShardedOptimiser, ShardedParameters
 
 thorough = partial(pytest.param, marks=pytest.mark.thorough)
@@ -319,6 +320,22 @@ class Detour(nn.Module):
 
 def test_each_microbatch_has_its_own_exchanges():
     assert_trains_as_one_rank(3, Detour, between=nn.LayerNorm, microbatches=3)
+
+
+def test_a_loss_that_gathers_its_negatives_trains_as_on_one_rank():
+    def program(world):
+        def contrast(output):
+            return nn.logsumexp(output @ parallel.allgather(world, output).T, axis=1).sum()
+
+        def scored(output, targets, scale):
+            total, gradient = mpitrain.value_and_grad(contrast)(output)
+            return Scored(float(total), 0.0, scale * gradient)
+
+        options = {"lr": 0.1, "global_batch": 7, "precision": "fp64"}
+        with mpitrain.Trainer(world, nn.Sequential(nn.Linear(4, 3)), Task(scored), SAMPLES, **options) as trainer:
+            return trainer.step().loss, trainer.step().loss, trainer.evaluate().loss
+
+    np.testing.assert_allclose(on_ranks(5, program), 5 * on_ranks(1, program), rtol=1e-10)
 
 
 def test_a_collective_on_one_rank_alone_is_named_where_ranks_compare_their_layers():
