@@ -26,6 +26,7 @@ __all__ = [
     "cuda",
     "empty",
     "empty_like",
+    "fft",
     "get_default_memory_pool",
     "lib",
     "linalg",
@@ -99,7 +100,8 @@ def _functions(module: Any, *names: str) -> SimpleNamespace:
     return SimpleNamespace(**{name: _Function(getattr(module, name), name) for name in names})
 
 
-linalg = _functions(np.linalg, "norm", "svd", "qr", "solve", "cholesky", "inv", "det", "eigh")
+linalg = _functions(np.linalg, "norm", "svd", "qr", "solve", "cholesky", "inv", "det", "slogdet", "eigh")
+fft = _functions(np.fft, *(f"{name}{axes}" for name in ("fft", "ifft", "rfft", "irfft") for axes in ("", "2", "n")))
 lib = SimpleNamespace(stride_tricks=_functions(np.lib.stride_tricks, "as_strided", "sliding_window_view"))
 
 

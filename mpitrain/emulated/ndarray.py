@@ -231,13 +231,20 @@ class ndarray(NDArrayOperatorsMixin):
     # NumPy's functions and operators come here
 
     def __array_ufunc__(self, ufunc: Any, method: str, *inputs: Any, **options: Any) -> Any:
+        if any(_is_foreign(type(x)) for x in inputs):
+            return NotImplemented
         for x in inputs:
             if not isinstance(x, ndarray | np.generic | bool | int | float | complex):
                 raise TypeError(f"Unsupported type {type(x)}")
         return call(getattr(ufunc, method), ufunc.__name__, inputs, options)
 
     def __array_function__(self, function: Any, types: Any, args: Any, options: Any) -> Any:
-        return call(function, function.__name__, args, options)
+        return NotImplemented if any(map(_is_foreign, types)) else call(function, function.__name__, args, options)
+
+
+def _is_foreign(kind: type) -> bool:
+    """Return whether arrays of this type take over NumPy's functions themselves. CuPy leaves the call to them."""
+    return hasattr(kind, "__array_ufunc__") and not issubclass(kind, ndarray | np.ndarray)
 
 
 def _same(name: str) -> property:

@@ -4,7 +4,7 @@ Each takes plain and traced arrays, of any device.
 """
 
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 import numpy as np
@@ -13,14 +13,25 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import check_ids
-from mpitrain.tape.primitive import primitive, record_first_order, tapes_in
+from mpitrain.tape.primitive import copied, primitive, record_first_order, snapshot, tapes_in
 from mpitrain.tape.refusals import refusal
 from mpitrain.tape.rules.elementwise import exp, multiply, subtract, through
 from mpitrain.tape.rules.indexing import scatter
 from mpitrain.tape.rules.reductions import Axes, axes_of, kept_shape, sum_
 from mpitrain.tape.rules.shapes import as_operand, reshape
 from mpitrain.tape.tape import OPEN, Pull
-from mpitrain.tape.traced import Operand, any_traced, constant, flattened, is_inexact, mapped, plain, resolved
+from mpitrain.tape.traced import (
+    Operand,
+    any_traced,
+    constant,
+    flattened,
+    is_array,
+    is_inexact,
+    mapped,
+    plain,
+    read_only,
+    resolved,
+)
 
 
 def _floats(x: Array) -> Array:
@@ -194,9 +205,11 @@ def custom_gradient(function: Callable[..., Any]) -> Callable[..., Any]:
         if any_traced((options, [x for x in arguments if not isinstance(x, Operand)])):
             raise refusal(f"{name}: an array with a gradient is given by name or in a list, expected it by position")
         inputs = [resolved(x) for x in arguments]
+        tapes = tapes_in(inputs)
+        given, named = mapped(partial(_lent, is_kept=bool(tapes)), (arguments, options))
         token = OPEN.set(())
         try:
-            returned = function(*mapped(_read_only, inputs), **mapped(plain, options))
+            returned = function(*given, **named)
         finally:
             OPEN.reset(token)
         if not (isinstance(returned, tuple) and len(returned) == 2 and callable(returned[1])):
@@ -206,9 +219,9 @@ def custom_gradient(function: Callable[..., Any]) -> Callable[..., Any]:
         if not any(isinstance(x, Operand) for x in arguments):
             return returned[0]
         outputs, nested_outputs = flattened(returned[0])
-        outputs = [as_operand(plain(y)) for y in outputs]
+        outputs = [copied(as_operand(plain(y))) for y in outputs]  # the function may use its buffers again
         pull = _checked_pull(name, returned[1], [getattr(x, "shape", ()) for x in inputs], nested_outputs)
-        traced = record_first_order(name, inputs, outputs, pull, tapes_in(inputs))
+        traced = record_first_order(name, inputs, outputs, pull, tapes)
         return nested_outputs(
             y if isinstance(y, Operand) and is_inexact(y.dtype) else constant(plain(y)) for y in traced
         )
@@ -216,11 +229,11 @@ def custom_gradient(function: Callable[..., Any]) -> Callable[..., Any]:
     return own
 
 
-def _read_only(x: Any) -> Any:
-    if isinstance(x := plain(x), np.ndarray):
-        x = x.view()
-        x.flags.writeable = False
-    return x
+def _lent(x: Any, is_kept: bool) -> Any:
+    """Return an argument as a plain array that nobody changes, not even its owner while it `is_kept` for a backward."""
+    if is_kept and is_array(x) and not isinstance(x, Operand | np.generic):
+        x = snapshot(x)
+    return read_only(plain(x))
 
 
 def _checked_pull(name: str, backward: Callable[..., Any], shapes: list[Any], nested: Callable[..., Any]) -> Any:
@@ -230,7 +243,7 @@ def _checked_pull(name: str, backward: Callable[..., Any], shapes: list[Any], ne
         return x.conj() if x.dtype.kind == "c" else x
 
     def pull(gradients: list[Array]) -> list[Array | None]:
-        found = backward(nested(_read_only(conjugate(dy)) for dy in gradients))
+        found = backward(nested(read_only(conjugate(dy)) for dy in gradients))
         found = found if isinstance(found, tuple) else (found,)
         if len(found) != len(shapes):
             raise refusal(
@@ -240,6 +253,6 @@ def _checked_pull(name: str, backward: Callable[..., Any], shapes: list[Any], ne
         for dx, shape in zip(found, shapes, strict=True):
             if dx is not None and np.shape(dx) != shape:
                 raise refusal(f"the backward of {name} returns shape {np.shape(dx)}, expected its argument's, {shape}")
-        return [dx if dx is None else conjugate(as_operand(plain(dx))) for dx in found]
+        return [dx if dx is None else conjugate(copied(as_operand(plain(dx)))) for dx in found]
 
     return pull

@@ -15,6 +15,7 @@ from mpitrain.tape.traced import (
     Operand,
     Traced,
     alias,
+    check_subclass,
     constant,
     flattened,
     is_array,
@@ -57,7 +58,7 @@ def value_and_grad(
         given, nested = flattened([arguments[position] for position in positions])
         wrapped = any(isinstance(x, Operand) for x in given)
         with Tape().opened() as tape:
-            inputs = [watch(_checked_input(x), tape) for x in given]
+            inputs = [None if x is None else watch(_checked_input(x), tape) for x in given]
             chosen = dict(zip(positions, nested(map(alias, inputs)), strict=True))
             result = function(*(chosen.get(at, argument) for at, argument in enumerate(arguments)), **options)
             y = _checked_result(result, has_aux)
@@ -66,8 +67,8 @@ def value_and_grad(
         if type(y) is Traced and y.tape is tape:
             backward.add(y.place, namespace(plain(y)).ones(y.shape, y.dtype))
         backward.run_to()
-        gradients = nested(_finished(backward.take(x.place), x, wrapped) for x in inputs)
-        return result, gradients[0] if isinstance(argnums, int) else tuple(gradients)
+        gradients = nested(None if x is None else _finished(backward.take(x.place), x, wrapped) for x in inputs)
+        return result, gradients[0] if isinstance(argnums, int | np.integer) else tuple(gradients)
 
     return both
 
@@ -97,7 +98,7 @@ def grad(function: Callable[..., Any], argnums: int | Sequence[int] = 0, has_aux
 
 
 def _positions(argnums: int | Sequence[int], count: int) -> list[int]:
-    given = [argnums] if isinstance(argnums, int) else list(argnums)
+    given = [argnums] if isinstance(argnums, int | np.integer) else list(argnums)
     if not all(-count <= at < count for at in given) or len({at % count for at in given}) < len(given):
         raise refusal(
             f"grad: argnums={argnums}, expected different positions among the {count} arguments without a name"
@@ -106,16 +107,19 @@ def _positions(argnums: int | Sequence[int], count: int) -> list[int]:
 
 
 def _checked_input(x: Any) -> Array:
+    check_subclass(x)
+    is_foreign = not isinstance(x, Operand | np.generic)  # its owner may change it while the function runs
     x = np.asarray(x)[()] if isinstance(x, float | complex) else resolved(x)
     if not is_array(x) or not is_inexact(x.dtype):
-        found = f"an array of {x.dtype}" if is_array(x) else f"a {type(x).__name__}"
+        found = f"an array of {x.dtype}" if is_array(x) else f"a value of type {type(x).__name__}"
         raise refusal(f"grad: the argument has {found}, expected arrays of floats, or numbers such as 2.0")
-    return x
+    return copied(x) if is_foreign and not isinstance(x, np.generic) else x
 
 
 def _checked_result(result: Any, has_aux: bool) -> Array:
     if has_aux and not (isinstance(result, tuple | list) and len(result) == 2):
-        raise refusal(f"grad: the function returns a {type(result).__name__}, expected a pair, since has_aux is set")
+        found = "one array" if is_array(result) else f"a {type(result).__name__}"
+        raise refusal(f"grad: the function returns {found}, expected a pair, since has_aux is set")
     y = resolved(result[0] if has_aux else result)
     y = np.asarray(y) if isinstance(y, int | float) else y
     if not is_array(y) or y.size != 1 or y.dtype.kind == "c":
@@ -130,6 +134,7 @@ def _without(tape: Tape, x: Any, wrapped: bool) -> Any:
         return x
     x = x.resolved()
     x = alias(x.value) if type(x) is Traced and x.tape is tape else x
+    x = x[()] if type(x) is np.ndarray and not x.ndim else x
     return constant(x) if wrapped and type(x) is not Traced else x
 
 

@@ -8,7 +8,8 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.tape.refusals import refusal
-from mpitrain.tape.rules import elementwise, fourier, indexing, products, reductions, shapes  # noqa: F401
+from mpitrain.tape.rules import determinants, elementwise, fourier, indexing, products, reductions, shapes  # noqa: F401
+from mpitrain.tape.rules.reductions import summing_method
 from mpitrain.tape.traced import FUNCTIONS, Operand, Traced, call_function, overwrite, plain
 
 ARITHMETIC = {
@@ -36,10 +37,12 @@ COMPARISONS = {
 }
 UNARY = {"neg": np.negative, "pos": np.positive, "abs": np.absolute, "invert": np.invert}
 METHODS = """
-    all any argmax argmin argsort astype clip copy cumprod cumsum diagonal dot max mean min nonzero prod ravel repeat
+    all any argmax argmin argsort astype clip copy cumprod cumsum diagonal dot max min nonzero prod ravel repeat
     round squeeze std sum swapaxes take trace var
 """.split()  # noqa: SIM905
-FACTS = ("shape", "dtype", "ndim", "size", "itemsize", "nbytes")
+FACTS = ("shape", "dtype", "ndim", "size", "itemsize", "nbytes", "strides", "device")
+EXPORTS = ("tobytes", "tofile", "view")
+"""Methods that hand out the bare numbers. They serve arrays without a gradient."""
 
 
 def _reflected(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -51,7 +54,10 @@ def _in_place(function: Callable[..., Any]) -> Callable[..., Any]:
         y = function(_writable(x), other)
         if y.shape != x.shape or not np.can_cast(_kind(y), _kind(x), "same_kind"):
             raise ValueError(f"a result of {y.dtype} {y.shape} cannot be written into {x.dtype} {x.shape}")
-        overwrite(x, elementwise.astype(y, x.dtype, copy=False))
+        y = elementwise.astype(y, x.dtype, copy=False)
+        if not x.ndim:  # as NumPy's scalars, which sums are: after `total = loss`, `total += 1` leaves the loss alone
+            return y
+        overwrite(x, y)
         return x
 
     return operator
@@ -69,6 +75,13 @@ def _writable(x: Any) -> Traced:
 
 def _method(function: Callable[..., Any]) -> Callable[..., Any]:
     return lambda *arguments, **options: call_function(function, arguments, options)
+
+
+def _export(name: str) -> Callable[..., Any]:
+    def method(x: Operand, *arguments: Any, **options: Any) -> Any:
+        return getattr(x._numbers(f"x.{name}()").copy(), name)(*arguments, **options)
+
+    return method
 
 
 def _packed(sizes: tuple[Any, ...]) -> Any:
@@ -90,10 +103,11 @@ def _define() -> None:
         "__setitem__": lambda x, index, value: indexing.setitem(_writable(x), index, value),
         "__iter__": _rows,
         "__len__": lambda x: len(plain(x)),
-        "__copy__": lambda x: np.copy(x),
+        "__divmod__": lambda x, other: (x // other, x % other),
+        "__round__": lambda x, digits=None: int(np.rint(x)) if digits is None else np.round(x, digits),
         "reshape": lambda x, *shape, order="C": shapes.reshape(x, _packed(shape), order),
         "transpose": lambda x, *axes: shapes.transpose(x, _packed(axes) if axes else None),
-        "flatten": lambda x: np.copy(np.ravel(x)),
+        "flatten": lambda x, order="C": np.copy(np.ravel(x, order)),
         "conj": FUNCTIONS[np.conjugate],
         "conjugate": FUNCTIONS[np.conjugate],
         "fill": lambda x, value: indexing.setitem(_writable(x), ..., value),
@@ -108,10 +122,11 @@ def _define() -> None:
         own |= {f"__{name}__": function, f"__r{name}__": _reflected(function), f"__i{name}__": _in_place(function)}
     own |= {f"__{name}__": FUNCTIONS[ufunc] for name, ufunc in (COMPARISONS | UNARY).items()}
     own |= {name: _method(getattr(np, name)) for name in METHODS}
-    own |= {"astype": elementwise.astype, "sum": reductions.sum_method}
-    Traced.__copy__ = own.pop("__copy__")  # type: ignore[attr-defined]
+    own |= {"astype": elementwise.astype, "sum": summing_method(np.sum), "mean": summing_method(np.mean)}
     for name, method in own.items():
         setattr(Operand, name, method)
+    for name, method in ({name: _export(name) for name in EXPORTS} | {"__copy__": elementwise.copy}).items():
+        setattr(Traced, name, method)
     for name in FACTS:
         setattr(Traced, name, property(attrgetter(f"value.{name}")))
 

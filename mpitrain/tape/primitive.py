@@ -25,9 +25,11 @@ from mpitrain.tape.traced import (
     Operand,
     Traced,
     alias,
+    check_subclass,
     constant,
     is_inexact,
     plain,
+    recorded,
     resolved,
     tapes_of,
     watch,
@@ -58,8 +60,13 @@ def primitive(
         keeps: Whether a pull refers to an operand. Then plain operands are copied, since their owner may change them.
         shared: Whether it is a collective. Then all open tapes record it, and their backward never skips it.
     """
+    first = rules if callable(rules) else rules[0]
+    is_unary = not callable(rules) and len(rules) == 1 and not shared  # such a function has a short way
 
     def run(*operands: Any, **options: Any) -> Array:
+        if is_unary and type(x := operands[0]) is Traced and x.tape.recording and type(x.value) is not Traced:
+            y = compute(x.value, **options)
+            return recorded(y, x.tape, (y.shape, y.dtype, x.place, first(y, x.value, **options)))
         wrapped = any(isinstance(x, Operand) for x in operands)
         values = prepared(operands, keeps) if wrapped else operands
         if shared and is_inexact(values[0].dtype):
@@ -78,12 +85,11 @@ def primitive(
             if type(x) is Traced and x.tape is tape:
                 pull = rules(number, y, *inner, **options) if callable(rules) else rules[number](y, *inner, **options)
                 entry += x.place, pull
-        place = len(tape.entries)
-        tape.entries.append(tuple(entry))
+        result = recorded(y, tape, tuple(entry))
         if shared:
-            tape.always[place] = namespace(plain(y))
-            tape.collectives.append(place)
-        return Traced(y, tape, place)
+            tape.always[result.place] = namespace(plain(y))
+            tape.collectives.append(result.place)
+        return result
 
     return run
 
@@ -113,10 +119,10 @@ def prepared(operands: Sequence[Any], keeps: bool = False) -> list[Any]:
     values = [resolved(x) for x in operands]
     if len(values) == 1:
         return values
-    xp, precision, recorded = np, None, False
+    xp, precision, is_recorded = np, None, False
     for given, x in zip(operands, values, strict=True):
         if isinstance(given, Operand):
-            recorded = recorded or type(x) is Traced
+            is_recorded = is_recorded or type(x) is Traced
             if xp is np:
                 xp = namespace(plain(x))
             if precision is None and is_inexact(x.dtype):
@@ -124,7 +130,7 @@ def prepared(operands: Sequence[Any], keeps: bool = False) -> list[Any]:
     for number, (given, x) in enumerate(zip(operands, values, strict=True)):
         if type(x) is not Traced and type(x) not in (int, float, complex, bool):
             is_own = isinstance(given, Operand)
-            values[number] = _constant(x, xp, precision, is_own, copy=keeps and recorded and not is_own)
+            values[number] = _constant(x, xp, precision, is_own, copy=keeps and is_recorded and not is_own)
     return values
 
 
@@ -132,17 +138,29 @@ def _constant(x: Any, xp: Any, precision: Any, is_own: bool, copy: bool) -> Any:
     """Return an operand without a gradient on the device `xp`. If it `is_own`, it came as a traced array."""
     if isinstance(x, np.number) and not is_own and precision is not None:
         return x.item()
-    if isinstance(x, list | tuple) and any(isinstance(part, Operand) for part in x):
+    if holds_operands(x):
         return resolved(FUNCTIONS[np.stack](x))
-    array = x if namespace(x) is not np else np.asarray(x)
+    check_subclass(x)
+    given = array = x if namespace(x) is not np else np.asarray(x)
     if precision is not None and not (is_own and is_inexact(array.dtype)):
         kind = np.result_type(wide_type(precision), np.complex64) if array.dtype.kind == "c" else precision
         array = array.astype(kind, copy=False)
     if xp is not np and namespace(array) is np:
         return xp.asarray(array)
-    if copy and array is x and getattr(array.flags, "writeable", True):
-        return copied(array)
-    return array
+    return snapshot(array) if copy and array is given else array
+
+
+def holds_operands(x: Any) -> bool:
+    """Return whether this is a list or a tuple with traced arrays in it, at any depth."""
+    return isinstance(x, list | tuple) and any(isinstance(part, Operand) or holds_operands(part) for part in x)
+
+
+def snapshot(x: Array) -> Array:
+    """Return the present numbers of a plain array, which its owner cannot change. What was broadcast stays so."""
+    if 0 in x.strides and x.size:
+        core = x[tuple(slice(None if stride else 1) for stride in x.strides)]
+        return namespace(x).broadcast_to(copied(core), x.shape)
+    return copied(x)
 
 
 def copied(x: Array) -> Array:
@@ -165,8 +183,12 @@ StepPull = Callable[[list[Array], Any], Sequence[Array | None]]
 def record_step(tape: Tape, inputs: Sequence[Any], outputs: Sequence[Any], pull: StepPull) -> list[Traced]:
     """Record on one tape that the `outputs` were computed from these resolved `inputs`, and return them traced."""
     places = [_place_on(x, tape) for x in inputs]
-    tape.entries.append(Step(places, [(y.shape, y.dtype, namespace(plain(y))) for y in outputs], pull))
-    return [watch(y, tape) for y in outputs]
+    step = Step(places, [(y.shape, y.dtype, namespace(plain(y))) for y in outputs], pull)
+    tape.entries.extend([step, *((y.shape, y.dtype) for y in outputs)])  # at once: nothing comes between them
+    place = len(tape.entries) - 1
+    while place > 0 and tape.entries[place] is not step:
+        place -= 1
+    return [Traced(alias(y), tape, place + 1 + number) for number, y in enumerate(outputs)]
 
 
 def _place_on(x: Any, tape: Tape) -> int | None:

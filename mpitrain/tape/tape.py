@@ -16,6 +16,7 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 from mpitrain.array import Array
+from mpitrain.errors import UsageError
 
 Pull = Callable[[Array], Array]
 
@@ -68,6 +69,10 @@ class Tape:
         self.recording = True
         try:
             yield self
+        except ValueError as error:
+            if isinstance(error.__cause__, UsageError):  # NumPy hides our refusal of `plain[i] = x` behind its own
+                raise error.__cause__ from None
+            raise
         finally:
             self.recording = False
             OPEN.reset(token)

@@ -23,7 +23,7 @@ FUNCTIONS: dict[Any, Callable[..., Any]] = {}
 WRITING = frozenset((np.copyto, np.fill_diagonal, np.place, np.put, np.put_along_axis, np.putmask))
 """The functions of NumPy that change their first argument."""
 
-ASSIGN_INSTEAD = "write y = f(x) or y[...] = f(x), where y is traced, such as y = np.zeros_like(x, shape=...)"
+ASSIGN_INSTEAD = "write y = y + x, y = f(x), or y[...] = f(x) after y = np.zeros_like(x, shape=...)"
 
 
 class Operand:
@@ -46,23 +46,30 @@ class Operand:
             if any_traced(operands) or isinstance(operands[0], Operand):
                 raise refusal(f"np.{ufunc.__name__}.at writes in place, expected a new array; use nn.segment_sum")
             return ufunc.at(*_plain_values(operands))
-        if method == "__call__" and ufunc in FUNCTIONS and options.keys() == {"dtype"}:
-            return FUNCTIONS[ufunc](*operands).astype(options["dtype"])
-        if (ufunc, method) in FUNCTIONS and "out" not in options:
+        name = f"np.{ufunc.__name__}" if hasattr(np, ufunc.__name__) else ufunc.__name__  # else one of SciPy, say
+        if method == "__call__":
+            dtype = options.get("dtype")
+            if ufunc in FUNCTIONS and len(options) == 1 and dtype is not None and is_inexact(np.dtype(dtype)):
+                return FUNCTIONS[ufunc](*(x.astype(dtype) if is_array(x) else x for x in operands)).astype(dtype)
+            return without_rule(ufunc, name, operands, options)
+        if method == "outer" and not options:
+            a, b = operands
+            return ufunc(np.reshape(a, (*np.shape(a), *(1,) * np.ndim(b))), b)
+        if (ufunc, method) in FUNCTIONS and options.keys() <= {"axis", "keepdims"}:
             return FUNCTIONS[ufunc, method](*operands, **{"axis": 0} | options)
-        name = ufunc.__name__ if method == "__call__" else f"{ufunc.__name__}.{method}"
-        return without_rule(getattr(ufunc, method), f"np.{name}", operands, options)
+        return without_rule(getattr(ufunc, method), f"{name}.{method}", operands, options)
 
     def __array_function__(self, function: Any, types: Any, arguments: tuple[Any, ...], options: Any) -> Any:
         return call_function(function, arguments, options)
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
         array = np.array(to_host(self._numbers("np.asarray(x), np.array([x]) or plain[...] = x")), dtype, copy=copy)
-        if copy:
-            return array
-        array = array.view()
-        array.flags.writeable = False  # a rule may still need these numbers
-        return array
+        return array if copy else read_only(array)
+
+    def __dlpack__(self, **options: Any) -> NoReturn:
+        raise refusal(f"from_dlpack(x) hands out memory that a rule may need, expected np.array(x); {CUT_IT}")
+
+    __dlpack_device__ = __dlpack__
 
     def __float__(self) -> float:
         return float(self._numbers("float(x), math.exp(x) or plain[i] = x"))
@@ -174,10 +181,24 @@ def constant(value: Array) -> Traced:
     return Traced(value, CONSTANT, 0)
 
 
+_new = object.__new__
+
+
+def recorded(value: Array, tape: Tape, entry: tuple[Any, ...]) -> Traced:
+    """Append an entry to the tape, and return the array with that place."""
+    entries = tape.entries
+    entries.append(entry)
+    place = len(entries) - 1
+    while place > 0 and entries[place] is not entry:  # another thread of the user's has recorded meanwhile
+        place -= 1
+    x = _new(Traced)  # a tenth of the time of a small operation would go to calling __init__
+    x.value, x.tape, x.place = value, tape, place
+    return x
+
+
 def watch(value: Array, tape: Tape) -> Traced:
     """Return an array as a new input of the tape."""
-    tape.entries.append((value.shape, value.dtype))
-    return Traced(alias(value), tape, len(tape.entries) - 1)
+    return recorded(alias(value), tape, (value.shape, value.dtype))
 
 
 def alias(x: Array) -> Array:
@@ -198,6 +219,20 @@ def plain(x: Any) -> Any:
     return x
 
 
+def read_only(x: Any) -> Any:
+    """Return a plain array of the host as a view that refuses writes, since a rule may still need its numbers."""
+    if isinstance(x, np.ndarray):
+        x = x.view()
+        x.flags.writeable = False
+    return x
+
+
+def check_subclass(x: Any) -> None:
+    """Raise `UsageError` for an array whose arithmetic differs from that of its numbers."""
+    if isinstance(x, np.ndarray) and type(x) is not np.ndarray and isinstance(x, np.ma.MaskedArray | np.matrix):
+        raise refusal(f"a {type(x).__name__} has no gradient, expected a plain array; use np.asarray, and np.where")
+
+
 def tapes_of(x: Any) -> Iterator[Tape]:
     """Yield the tapes on which a resolved array has a place, the innermost first."""
     while type(x) is Traced:
@@ -207,12 +242,12 @@ def tapes_of(x: Any) -> Iterator[Tape]:
 
 def is_array(x: Any) -> bool:
     """Return whether this is an array of any device, or a number of NumPy."""
-    return isinstance(x, np.ndarray | np.generic | Operand) or namespace(x) is not np
+    return isinstance(x, (np.ndarray, np.generic, Operand)) or namespace(x) is not np
 
 
 def is_inexact(dtype: np.dtype[Any]) -> bool:
     """Return whether numbers of this type can have a gradient: floats, bfloat16 too, and complex numbers."""
-    return dtype.kind in "fc" or dtype.name == "bfloat16"
+    return dtype.kind in "fc" or dtype.type.__name__ == "bfloat16"
 
 
 def flattened(tree: Any) -> tuple[list[Any], Callable[[Any], Any]]:
@@ -245,18 +280,17 @@ def any_traced(tree: Any) -> bool:
 def call_function(function: Any, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
     """Call a function of NumPy, some of whose arguments are traced."""
     own = FUNCTIONS.get(function)
+    if own is not None and options.get("out") is None:
+        try:
+            return own(*arguments, **{key: value for key, value in options.items() if key != "out"})
+        except TypeError as error:  # if it comes from the call itself, ours lacks an argument that NumPy's has
+            if error.__traceback__ is None or error.__traceback__.tb_next is not None:
+                raise
     name = f"{function.__module__.replace('numpy', 'np')}.{function.__name__}"
-    if function in WRITING and (any_traced((arguments, options)) or isinstance(arguments[0], Operand)):
+    target = (*arguments, *options.values())[0] if function in WRITING else None
+    if target is not None and (isinstance(target, Operand) or any_traced((arguments, options))):
         _refuse_writing(name)
-    if own is None or options.get("out") is not None:
-        return without_rule(function, name, arguments, options)
-    try:
-        return own(*arguments, **{key: value for key, value in options.items() if key != "out"})
-    except TypeError as error:
-        if error.__traceback__ is None or error.__traceback__.tb_next is not None:
-            raise
-    # Our function lacks an argument that NumPy's has.
-    return without_rule(function, f"{name} with these arguments", arguments, options)
+    return without_rule(function, name, arguments, options)
 
 
 def without_rule(function: Any, name: str, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:
@@ -264,10 +298,17 @@ def without_rule(function: Any, name: str, arguments: tuple[Any, ...], options: 
     traced, out = any_traced((arguments, options)), flattened(options.get("out"))[0]
     if any(isinstance(x, Operand) or (traced and x is not None) for x in out):
         _refuse_writing(f"{name} with out=, or plain += x,")
-    result = computed_plainly(function, arguments, options)
+    guarded = mapped(lambda x: read_only(plain(x)) if isinstance(x, Operand) else x, arguments)
+    try:
+        result = computed_plainly(function, guarded, options)
+    except ValueError as error:
+        if "read-only" not in str(error):
+            raise
+        _refuse_writing(name)
     if traced and any(_may_have_gradient(x) for x in flattened(result)[0]):
-        keywords = " with " + ", ".join(f"{key}=" for key in options) if function.__name__ == "__call__" else ""
-        raise no_rule(name + keywords * bool(options))
+        if function in FUNCTIONS or (getattr(function, "__self__", None), function.__name__) in FUNCTIONS:
+            name += " with these arguments"
+        raise no_rule(name)
     return result if out == [None] else plain(result)
 
 
@@ -285,7 +326,7 @@ def _plain_values(arguments: tuple[Any, ...]) -> tuple[Any, ...]:
 
 
 def _may_have_gradient(result: Any) -> bool:
-    return isinstance(result, float | complex) or (is_array(result) and is_inexact(result.dtype))
+    return isinstance(result, float | complex) or (is_array(result) and result.dtype.kind in "fcOV")
 
 
 def _refuse_writing(name: str) -> NoReturn:

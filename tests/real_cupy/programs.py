@@ -204,5 +204,26 @@ def alignment():
     say([sum(view.data.ptr % 16 > 0 for view in views), trainer.layout.count == trainer.values.size])
 
 
+def tape_rules():
+    """Take two derivatives of each case. Say those that fail, or whose types differ from the host's."""
+    import tape_cases
+
+    faults = []
+    for case in tape_cases.CASES:
+        is_real = not {"x", "y", "z"} & {*case.letters} and "1j" not in case.text
+        for dtype in () if case.needs_solver else (np.float32, np.float16, ml_dtypes.bfloat16)[: 3 if is_real else 1]:
+            names = tape_cases.arrays_of(tape_cases.sides_of(case, 1)[0], dtype)
+            try:
+                with np.errstate(all="ignore"):
+                    found, expected = (
+                        [(x.ndim, x.dtype) for level in tape_cases.derivatives(case, names, 2, place) for x in level]
+                        for place in (cupy.asarray, np.asarray)
+                    )
+                assert found == expected, (found, expected)
+            except Exception as error:
+                faults.append(f"{case}, {np.dtype(dtype)}: {error!r}")
+    say(faults)
+
+
 globals()[FUNCTION](*ARGUMENTS)
 mock_cuda.leave()

@@ -74,6 +74,11 @@ def test_cublas_is_told_what_cupy_tells_it(on_cupy):
 
 
 @gate
+def test_the_rules_of_the_tape_run(on_cupy):
+    assert said(on_cupy(0, "tape_rules")) == [[]]
+
+
+@gate
 def test_the_emulated_device_refuses_what_cupy_refuses(on_cupy):
     (found,) = said(on_cupy(0, "refusals"))
     assert {name: emulated for name, (_, emulated) in found.items()} == {

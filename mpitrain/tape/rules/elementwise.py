@@ -4,9 +4,11 @@ Where a derivative does not exist, the rules choose what PyTorch chooses.
 """
 
 import math
-from collections.abc import Callable
+import operator
+from collections.abc import Callable, Sequence
 from typing import Any
 
+import ml_dtypes
 import numpy as np
 
 from mpitrain.array import Array, namespace
@@ -14,9 +16,9 @@ from mpitrain.memory import SMALLEST, empty
 from mpitrain.native import compiled
 from mpitrain.ops.bias_activation import activation_backward, bias_activation
 from mpitrain.ops.cast import add as add_into
-from mpitrain.ops.cast import cast, is_half
+from mpitrain.ops.cast import cast, is_half, widened
 from mpitrain.tape.primitive import Function, Rule, copied, implements, prepared, primitive
-from mpitrain.tape.tape import Pull
+from mpitrain.tape.tape import CONSTANT, Pull
 from mpitrain.tape.traced import (
     FUNCTIONS,
     Operand,
@@ -27,6 +29,7 @@ from mpitrain.tape.traced import (
     is_array,
     is_inexact,
     plain,
+    recorded,
 )
 
 _SMALL = SMALLEST // 16  # elements: NumPy itself finds the memory for such a result
@@ -37,6 +40,9 @@ def _pooled(ufunc: np.ufunc) -> Function:
 
     def compute(*values: Any) -> Array:
         arrays = [x for x in values if type(x) not in (int, float)]
+        if len(arrays) == 1 < len(values) and is_half(dtype := arrays[0].dtype):
+            # NumPy would first round the number: in float16, 1e-8 to 0 and 70,000 to infinity.
+            return _compute_astype(compute(*(widened(x) if x is arrays[0] else x for x in values)), dtype)
         if not arrays or any(type(x) is not np.ndarray or x.dtype != arrays[0].dtype for x in arrays):
             return ufunc(*values)
         largest = max(arrays, key=np.size)
@@ -56,9 +62,8 @@ def _unary(ufunc: np.ufunc, rule: Rule) -> Function:
 
     def function(a: Any) -> Array:
         if type(a) is Traced and (tape := a.tape).recording and type(x := a.value) is np.ndarray and x.size < _SMALL:
-            y, entries = ufunc(x), tape.entries
-            entries.append((y.shape, y.dtype, a.place, rule(y, x)))
-            return Traced(y, tape, len(entries) - 1)
+            y = ufunc(x)
+            return recorded(y, tape, (y.shape, y.dtype, a.place, rule(y, x)))
         return general(a)
 
     return implements(ufunc)(function)
@@ -70,16 +75,24 @@ def _binary(ufunc: np.ufunc, left: Rule, right: Rule, keeps: bool = True) -> Fun
 
     def function(a: Any, b: Any) -> Array:
         if type(a) is Traced and (tape := a.tape).recording and type(x := a.value) is np.ndarray and x.size < _SMALL:
-            entries = tape.entries
             if type(b) is Traced:
                 if b.tape is tape and type(z := b.value) is np.ndarray and z.size < _SMALL and z.dtype is x.dtype:
                     y = ufunc(x, z)
-                    entries.append((y.shape, y.dtype, a.place, left(y, x, z), b.place, right(y, x, z)))
-                    return Traced(y, tape, len(entries) - 1)
-            elif type(b) is float or type(b) is int:
+                    return recorded(y, tape, (y.shape, y.dtype, a.place, left(y, x, z), b.place, right(y, x, z)))
+                if b.tape is CONSTANT and type(z := b.value) is np.ndarray and z.size < _SMALL and z.dtype is x.dtype:
+                    y = ufunc(x, z)
+                    return recorded(y, tape, (y.shape, y.dtype, a.place, left(y, x, z)))
+            elif type(b) is np.ndarray:
+                if b.size < _SMALL and b.dtype is x.dtype:
+                    y = ufunc(x, b)
+                    return recorded(y, tape, (y.shape, y.dtype, a.place, left(y, x, b.copy() if keeps else b)))
+            elif (type(b) is float or type(b) is int) and x.itemsize > 2:
                 y = ufunc(x, b)
-                entries.append((y.shape, y.dtype, a.place, left(y, x, b)))
-                return Traced(y, tape, len(entries) - 1)
+                return recorded(y, tape, (y.shape, y.dtype, a.place, left(y, x, b)))
+        elif type(a) in (float, int) and type(b) is Traced and (tape := b.tape).recording:
+            if type(z := b.value) is np.ndarray and z.size < _SMALL and z.itemsize > 2:
+                y = ufunc(a, z)
+                return recorded(y, tape, (y.shape, y.dtype, b.place, right(y, a, z)))
         return general(a, b)
 
     return implements(ufunc)(function)
@@ -260,7 +273,16 @@ def maximum(a: Any, b: Any) -> Array:
 
 def _compute_where(a: Any, b: Any, mask: Array) -> Array:
     xp = next((module for module in map(namespace, (mask, a, b)) if module is not np), np)
-    return xp.where(*(xp.asarray(x) if isinstance(x, np.ndarray) else x for x in (mask, a, b)))
+    y = xp.where(*(xp.asarray(x) if isinstance(x, np.ndarray | np.generic) else x for x in (mask, a, b)))
+    arrays = [x for x in (a, b) if type(x) not in (int, float)]
+    return _narrowed(y, arrays)
+
+
+def _narrowed(y: Array, operands: Sequence[Any]) -> Array:
+    """Return a result in the half type that all operands have. NumPy and CuPy widen bfloat16 in some functions."""
+    if y.dtype != np.float32 or len(kinds := {getattr(x, "dtype", y.dtype) for x in operands}) != 1:
+        return y
+    return y.astype(kind) if is_half(kind := kinds.pop()) else y
 
 
 _where: Function = primitive(
@@ -296,7 +318,11 @@ def clip(a: Any, a_min: Any = None, a_max: Any = None, *, min: Any = None, max: 
 @implements(np.nan_to_num)
 def nan_to_num(x: Any, copy: bool = True, nan: float = 0.0, posinf: Any = None, neginf: Any = None) -> Array:
     """Return `x` with numbers in the place of NaN and the infinities."""
-    finite = where(np.isfinite(x), x, constant(np.nan_to_num(plain(x), True, nan, posinf, neginf)))
+    if x.dtype.name == "bfloat16":  # which NumPy's function leaves as it is
+        top = float(ml_dtypes.finfo(x.dtype).max)
+        posinf, neginf = top if posinf is None else posinf, -top if neginf is None else neginf
+    numbers = np.nan_to_num(widened(plain(x)) if x.dtype.name == "bfloat16" else plain(x), True, nan, posinf, neginf)
+    finite = where(np.isfinite(x), x, constant(numbers.astype(x.dtype, copy=False)))
     if not copy:
         x[...] = finite
     return finite if copy else x
@@ -329,9 +355,9 @@ def astype(x: Any, dtype: Any, copy: bool = True) -> Array:
 
 
 @implements(np.copy)
-def copy(x: Any, order: str = "K") -> Array:
+def copy(a: Any, order: str = "K") -> Array:
     """Return a contiguous copy."""
-    return _copy(x)
+    return _copy(a)
 
 
 @implements(np.real)
@@ -359,6 +385,16 @@ def _without_gradient(function: Any) -> Function:
     return lambda *arguments, **options: computed_plainly(function, arguments, options)
 
 
+def _rounding(function: Any) -> Function:
+    """Return a function with jumps whose result has the type of its operands."""
+
+    def own(*arguments: Any) -> Array:
+        arrays = [x for x in arguments if is_array(x)]
+        return constant(_narrowed(plain(computed_plainly(function, arguments, {})), arrays))
+
+    return own
+
+
 def _compared(ufunc: np.ufunc) -> Function:
     """Return a comparison that rounds a plain operand as arithmetic does."""
 
@@ -375,10 +411,13 @@ def _compared(ufunc: np.ufunc) -> Function:
 FUNCTIONS.update(
     (getattr(np, name), _without_gradient(getattr(np, name)))
     for name in """
-        around bitwise_and bitwise_or bitwise_xor ceil empty_like fix floor floor_divide invert left_shift ones_like
-        right_shift rint round trunc zeros_like
+        bitwise_and bitwise_or bitwise_xor empty_like invert left_shift ones_like right_shift zeros_like
     """.split()  # noqa: SIM905
 )
+FUNCTIONS.update((one, _rounding(one)) for one in (np.ceil, np.floor, np.rint, np.trunc))
+implements(np.fix)(lambda x: np.trunc(x))
+implements(np.round, np.around)(lambda a, decimals=0: _rounding(np.round)(a, operator.index(decimals)))
+implements(np.floor_divide)(lambda a, b: _rounding(np.floor_divide)(*prepared((a, b))))
 FUNCTIONS.update(
     (ufunc, _compared(ufunc))
     for ufunc in (np.equal, np.not_equal, np.less, np.less_equal, np.greater, np.greater_equal)
@@ -389,6 +428,11 @@ FUNCTIONS.update(
 def sign(x: Any) -> Array:
     """Return the sign of real numbers, or z / |z| of complex ones."""
     return _over(x, np.absolute(x)) if x.dtype.kind == "c" else constant(np.sign(plain(x)))
+
+
+implements(np.float_power)(lambda a, b: _power(*(astype(x, float) if is_array(x) else x for x in (a, b))))
+implements(np.copysign)(lambda a, b: where(np.signbit(b), -abs(a), abs(a)))
+implements(np.sinc)(lambda x: where(x == 0, 1 - square(math.pi * x) / 6, _over(sin(math.pi * x), math.pi * x)))
 
 
 @implements(np.full_like)

@@ -5,6 +5,7 @@ backward adds them into one array, however many parts of x were taken.
 """
 
 import math
+import operator
 from typing import Any, NamedTuple
 from weakref import ref
 
@@ -13,11 +14,13 @@ from numpy.lib.array_utils import normalize_axis_index
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
+from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import scatter_add
-from mpitrain.tape.primitive import Function, copied, implements, primitive, zeros
+from mpitrain.tape.primitive import Function, copied, holds_operands, implements, primitive, zeros
 from mpitrain.tape.rules.elementwise import astype, where
 from mpitrain.tape.tape import Pull
 from mpitrain.tape.traced import (
+    FUNCTIONS,
     Operand,
     Overwritten,
     Traced,
@@ -26,6 +29,7 @@ from mpitrain.tape.traced import (
     is_array,
     overwrite,
     plain,
+    recorded,
 )
 
 Index = tuple[Any, ...]
@@ -39,13 +43,14 @@ class Scattered(NamedTuple):
 
     def add_to(self, total: Array) -> None:
         """Add the values into a contiguous array, in a fixed order. Where the index repeats, they add up."""
-        if not _may_repeat(self.index):
+        xp, (ids, *others) = namespace(total), self.index or (None,)
+        takes_rows = _is_integers(ids) and all(other is Ellipsis or _is_whole(other) for other in others)
+        if not takes_rows and not _may_repeat(self.index, total.shape):
             total[self.index] += self.values
             return
-        xp, (ids, *others) = namespace(total), self.index
-        if _is_integers(ids) and all(other is Ellipsis or _is_whole(other) for other in others):
+        if takes_rows:
             rows, width = len(total), math.prod(total.shape[1:])
-            ids = ids % max(rows, 1) if xp is not np or ids.min(initial=0) < 0 else ids
+            ids = ids.astype(np.int64) % max(rows, 1) if xp is not np or ids.min(initial=0) < 0 else ids
         else:
             rows, width, ids = total.size, 1, _positions(total.shape, self.index, xp)
         table, values = total.reshape(rows, width), xp.ascontiguousarray(self.values).reshape(ids.size, width)
@@ -72,8 +77,17 @@ def _is_integers(part: Any) -> bool:
     return is_array(part) and part.dtype.kind in "iu"
 
 
-def _may_repeat(index: Index) -> bool:
-    return any(map(_is_integers, index))
+def _may_repeat(index: Index, shape: tuple[int, ...]) -> bool:
+    """Return whether an index may take an element twice. Only a single array, on the host, is searched."""
+    parts = [part for part in index if part is not None]
+    arrays = [at for at, part in enumerate(parts) if is_array(part) or type(part) is bool]
+    if not any(_is_integers(parts[at]) for at in arrays):
+        return False
+    at, ids = arrays[0], parts[arrays[0]]
+    if len(arrays) > 1 or type(ids) is not np.ndarray or len(parts) > len(shape):
+        return True
+    side = shape[at - len(parts) if any(part is Ellipsis for part in parts[:at]) else at]
+    return ids.size > side or np.unique(ids.astype(np.int64) % max(side, 1)).size < ids.size
 
 
 def _positions(shape: tuple[int, ...], index: Index, xp: Any) -> Array:
@@ -87,6 +101,8 @@ def _as_index(given: Any, x: Any) -> Index:
     for part in given if isinstance(given, tuple) else (given,):
         if isinstance(part, np.integer):
             part = int(part)
+        elif type(part) is slice:
+            part = slice(*(at if at is None else operator.index(at) for at in (part.start, part.stop, part.step)))
         elif isinstance(part, Operand):
             part = xp.asarray(plain(part))
         elif isinstance(part, list | tuple | range):
@@ -120,12 +136,28 @@ scatter = primitive(_compute_scatter, (lambda y, values, index, shape: lambda dy
 """Returns zeros of a `shape`, to which the values are added at an `index`."""
 
 
+_FIXED = frozenset((int, type(None), type(...)))
+
+
+def _is_basic(index: Index) -> bool:
+    """Return whether an index has only parts that nobody can change, and so no arrays."""
+    for part in index:
+        if type(part) is slice:
+            if type(part.start) not in _FIXED or type(part.stop) not in _FIXED or type(part.step) not in _FIXED:
+                return False
+        elif type(part) not in _FIXED:
+            return False
+    return True
+
+
 def getitem(x: Any, given: Any) -> Array:
     """Return `x[given]`."""
-    if type(x) is Traced and (tape := x.tape).recording and type(given) is slice and type(x.value) is np.ndarray:
-        y, entries = x.value[given], tape.entries
-        entries.append((y.shape, y.dtype, x.place, lambda dy: Scattered(dy, (given,))))
-        view = Traced(y, tape, len(entries) - 1)
+    index = given if type(given) is tuple else (given,)
+    if type(x) is Traced and x.tape.recording and type(x.value) is np.ndarray and _is_basic(index):
+        y = x.value[index]
+        view = recorded(y, x.tape, (y.shape, y.dtype, x.place, lambda dy: Scattered(dy, index)))
+        if not y.ndim:
+            return view
     else:
         index = _as_index(given, x)
         view = _getitem(x, index=index)
@@ -158,12 +190,12 @@ def setitem(x: Traced, given: Any, values: Any) -> None:
         x.tape = tape.earlier  # the second half of `x[given] += ...`
     index = _as_index(given, x)
     if isinstance(values, list | tuple):
-        values = np.stack(values) if any(isinstance(one, Operand) for one in values) else np.array(values)
+        values = FUNCTIONS[np.stack](values) if holds_operands(values) else np.array(values)
     if isinstance(values, Operand):
         if x.dtype.kind in "biu" and values.dtype.kind not in "biu":
             values._numbers(f"a write of x into an array of {x.dtype}")
         values = astype(values, x.dtype, copy=False)
-        if _may_repeat(index):
+        if _may_repeat(index, x.shape):
             values, index = _without_repeats(x, index, values)
     overwrite(x, _replace(x, values, index=index))
 
@@ -204,11 +236,22 @@ def take_along_axis(arr: Any, indices: Any, axis: int | None = -1) -> Array:
     return getitem(_beside(arr, indices), (*others[:axis], indices, *others[axis + 1 :]))
 
 
+@implements(np.delete)
+def _delete(arr: Any, obj: Any, axis: int | None = None) -> Array:
+    return take(arr, np.delete(np.arange(arr.size if axis is None else arr.shape[axis]), obj), axis)
+
+
 @implements(np.sort)
 def _sort(a: Any, axis: int | None = -1, kind: Any = None, *, stable: Any = None) -> Array:
     a, axis = (np.ravel(a), 0) if axis is None else (a, axis)
-    keys = plain(a).astype(np.float32) if a.dtype.name == "bfloat16" else plain(a)
-    return take_along_axis(a, constant(namespace(keys).argsort(keys, axis, kind="stable")), axis)
+    return take_along_axis(a, _argsort(a, axis), axis)
+
+
+@implements(np.argsort)
+def _argsort(a: Any, axis: int | None = -1, kind: Any = None, *, stable: Any = None) -> Array:
+    """Return the order of a stable sort, which is the same on all devices. CuPy cannot sort bfloat16."""
+    keys = widened(plain(a))
+    return constant(namespace(keys).argsort(keys, axis, kind="stable"))
 
 
 @implements(np.select)

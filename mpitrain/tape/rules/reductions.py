@@ -9,7 +9,7 @@ from numpy.lib.array_utils import normalize_axis_index, normalize_axis_tuple
 from mpitrain.array import Array, namespace
 from mpitrain.memory import SMALLEST, empty
 from mpitrain.native import compiled
-from mpitrain.ops.cast import widened
+from mpitrain.ops.cast import is_half, widened
 from mpitrain.ops.matmul import row_sum
 from mpitrain.tape.primitive import Function, implements, primitive
 from mpitrain.tape.refusals import no_rule
@@ -17,13 +17,16 @@ from mpitrain.tape.rules.elementwise import astype, divide, multiply, square, su
 from mpitrain.tape.rules.indexing import along
 from mpitrain.tape.rules.shapes import as_operand, broadcast_to, concatenate, diagonal, flip, moveaxis, ravel, reshape
 from mpitrain.tape.tape import Pull
-from mpitrain.tape.traced import FUNCTIONS, Traced, call_function, computed_plainly, is_inexact, plain
+from mpitrain.tape.traced import Traced, call_function, computed_plainly, is_inexact, plain, recorded
 
 Axes = tuple[int, ...]
+_ONE_OR_ALL = (int, type(None))
 
 
 def axes_of(x: Any, axis: Any) -> Axes:
     """Return the axes that a reduction takes, counted from 0. None stands for all."""
+    if type(axis) is int:
+        return (normalize_axis_index(axis, x.ndim),)
     return tuple(range(x.ndim)) if axis is None else tuple(sorted(normalize_axis_tuple(axis, x.ndim)))
 
 
@@ -35,7 +38,7 @@ def kept_shape(shape: tuple[int, ...], axes: Axes) -> tuple[int, ...]:
 def _compute_sum(x: Array, axes: Axes, keepdims: bool, count: int = 1) -> Array:
     """Return the sum over `count`. Half types are summed in float32."""
     wide = widened(x)
-    if axes == tuple(range(len(axes))) and 0 < len(axes) < x.ndim and x.nbytes >= SMALLEST and compiled(wide):
+    if x.nbytes >= SMALLEST and axes == tuple(range(len(axes))) and 0 < len(axes) < x.ndim and compiled(wide):
         y = empty(x.shape[len(axes) :], wide.dtype)
         row_sum(wide.reshape(-1, y.size), y.reshape(-1))
         y = y.reshape(kept_shape(x.shape, axes)) if keepdims else y
@@ -49,7 +52,7 @@ def _compute_sum(x: Array, axes: Axes, keepdims: bool, count: int = 1) -> Array:
 def _spread(shape: tuple[int, ...], axes: Axes, count: int = 1) -> Pull:
     def pull(dy: Array) -> Array:
         dy = reshape(dy, kept_shape(shape, axes))
-        return broadcast_to(divide(dy, count) if count > 1 else dy, shape)
+        return broadcast_to(divide(dy, count) if count not in (0, 1) else dy, shape)
 
     return pull
 
@@ -74,14 +77,23 @@ def sum_(a: Any, axis: Any = None, dtype: Any = None, *, keepdims: bool = False)
     return _sum(_typed(a, dtype), axes=axes_of(a, axis), keepdims=keepdims)
 
 
-def sum_method(a: Any, *arguments: Any, **options: Any) -> Array:
-    """Return `a.sum(...)`. The sum of all elements of a host's array takes a short way."""
-    x = a.value if type(a) is Traced and a.tape.recording else None
-    if type(x) is np.ndarray and x.itemsize > 2 and not (arguments or options):
-        y, entries, shape = np.add.reduce(x, None), a.tape.entries, x.shape
-        entries.append(((), y.dtype, a.place, lambda dy: broadcast_to(dy, shape)))
-        return Traced(y, a.tape, len(entries) - 1)
-    return call_function(np.sum, (a, *arguments), options)
+def summing_method(function: Function) -> Function:
+    """Return `np.sum` or `np.mean` as a method. Over one axis or all, a small array of the host takes a short way."""
+    is_mean, reduce = function is np.mean, np.add.reduce
+
+    def method(a: Any, axis: Any = None, *more: Any, keepdims: bool = False, **options: Any) -> Array:
+        x = a.value if type(a) is Traced and a.tape.recording and not (more or options) else None
+        if type(x) is not np.ndarray or x.itemsize == 2 or not 0 < x.nbytes < SMALLEST or type(axis) not in _ONE_OR_ALL:
+            return call_function(function, (a, axis, *more), options | {"keepdims": True} if keepdims else options)
+        y, shape = reduce(x, axis, None, None, keepdims), x.shape
+        count = x.size // y.size if is_mean else 1
+
+        def pull(dy: Array) -> Array:
+            return _spread(shape, tuple(range(len(shape))) if axis is None else (axis % (len(shape) or 1),), count)(dy)
+
+        return recorded(y / count if is_mean else y, a.tape, (y.shape, y.dtype, a.place, pull))
+
+    return method
 
 
 @implements(np.mean)
@@ -98,8 +110,35 @@ def _average(a: Any, axis: Any = None, weights: Any = None, *, keepdims: bool = 
         return mean(a, axis, keepdims=keepdims)
     a, weights = as_operand(a), as_operand(weights)
     if weights.shape != a.shape:
-        weights = broadcast_to(reshape(weights, (-1, *(1,) * (a.ndim - 1 - axes_of(a, axis)[0]))), a.shape)
+        axes = () if axis is None else normalize_axis_tuple(axis, a.ndim)
+        if not axes or weights.shape != tuple(a.shape[at] for at in axes):
+            raise ValueError(f"np.average: weights of shape {weights.shape} do not fit {a.shape} with axis={axis}")
+        weights = reshape(np.transpose(weights, np.argsort(axes).tolist()), kept_shape(a.shape, _others(a, axes)))
+        weights = broadcast_to(weights, a.shape)
     return divide(sum_(multiply(a, weights), axis, keepdims=keepdims), sum_(weights, axis, keepdims=keepdims))
+
+
+def _others(a: Any, axes: Axes) -> Axes:
+    return tuple(axis for axis in range(a.ndim) if axis not in axes)
+
+
+@implements(np.nansum)
+def _nansum(a: Any, axis: Any = None, *, keepdims: bool = False) -> Array:
+    return sum_(where(np.isnan(a), 0, a), axis, keepdims=keepdims)
+
+
+@implements(np.nanmean)
+def _nanmean(a: Any, axis: Any = None, *, keepdims: bool = False) -> Array:
+    return divide(_nansum(a, axis, keepdims=keepdims), sum_(~np.isnan(a), axis, keepdims=keepdims))
+
+
+@implements(np.trapezoid)
+def _trapezoid(y: Any, x: Any = None, dx: Any = 1.0, axis: int = -1) -> Array:
+    y = moveaxis(as_operand(y), axis, -1)
+    if x is not None:
+        x = as_operand(x)
+        dx = np.diff(moveaxis(x, axis, -1) if x.ndim > 1 else x)
+    return sum_(multiply(y[..., 1:] + y[..., :-1], dx), -1) / 2
 
 
 def _squares(x: Array) -> Array:
@@ -118,13 +157,17 @@ _root = primitive(np.sqrt, (_root_rule,))
 @implements(np.var)
 def _var(a: Any, axis: Any = None, dtype: Any = None, *, ddof: int = 0, keepdims: bool = False) -> Array:
     a, axes = _typed(a, dtype), axes_of(a, axis)
+    if is_half(a.dtype):  # the squares would overflow
+        return astype(_var(a, axis, np.float32, ddof=ddof, keepdims=keepdims), a.dtype)
     count = max(0, math.prod(a.shape[at] for at in axes) - ddof)
     return _sum(_squares(subtract(a, mean(a, axes, keepdims=True))), axes=axes, keepdims=keepdims, count=count)
 
 
 @implements(np.std)
 def _std(a: Any, axis: Any = None, dtype: Any = None, *, ddof: int = 0, keepdims: bool = False) -> Array:
-    return _root(_var(a, axis, dtype, ddof=ddof, keepdims=keepdims))
+    if is_half((a := _typed(a, dtype)).dtype):
+        return astype(_std(a, axis, np.float32, ddof=ddof, keepdims=keepdims), a.dtype)
+    return _root(_var(a, axis, ddof=ddof, keepdims=keepdims))
 
 
 def _extreme_rule(y: Array, x: Array, function: str, axes: Axes, keepdims: bool) -> Pull:
@@ -249,4 +292,6 @@ def _vector_norm(x: Any, *, axis: Any = None, keepdims: bool = False, ord: Any =
     return reshape(y, kept_shape(x.shape, axes)) if keepdims else y
 
 
-FUNCTIONS[np.ptp] = lambda a, axis=None: _max(a, axis) - _min(a, axis)
+@implements(np.ptp)
+def _ptp(a: Any, axis: Any = None, *, keepdims: bool = False) -> Array:
+    return _max(a, axis, keepdims=keepdims) - _min(a, axis, keepdims=keepdims)

@@ -8,15 +8,16 @@ from typing import Any
 
 import numpy as np
 from numpy.lib.array_utils import normalize_axis_index, normalize_axis_tuple
+from numpy.lib.stride_tricks import sliding_window_view
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.tape.primitive import copied, implements, primitive
+from mpitrain.tape.primitive import copied, holds_operands, implements, primitive
 from mpitrain.tape.refusals import no_rule
 from mpitrain.tape.rules.elementwise import copy, passes, where
 from mpitrain.tape.rules.indexing import along, getitem, take
 from mpitrain.tape.tape import Pull
-from mpitrain.tape.traced import Operand, Traced, as_view, is_array
+from mpitrain.tape.traced import Operand, Traced, as_view, is_array, recorded
 
 
 def _compute_reshape(x: Array, shape: tuple[int, ...]) -> Array:
@@ -48,7 +49,7 @@ def as_operand(x: Any) -> Array:
     """Return a list or a number as an array. Arrays stay as they are."""
     if is_array(x):
         return x
-    return stack(x) if isinstance(x, tuple | list) and any(isinstance(part, Operand) for part in x) else np.asarray(x)
+    return stack(x) if holds_operands(x) else np.asarray(x)
 
 
 @implements(np.reshape)
@@ -58,9 +59,8 @@ def reshape(a: Any, shape: Any, order: str = "C") -> Array:
         raise no_rule(f"reshape with order={order!r}")
     x = a.value if type(a) is Traced and a.tape.recording else None
     if type(x) is np.ndarray and x.size and x.flags.c_contiguous:
-        y, entries = x.reshape(shape), a.tape.entries
-        entries.append((y.shape, y.dtype, a.place, _back_to(x.shape)))
-        return as_view(Traced(y, a.tape, len(entries) - 1), a)
+        y = x.reshape(shape)
+        return as_view(recorded(y, a.tape, (y.shape, y.dtype, a.place, _back_to(x.shape))), a)
     shape = as_shape(shape)
     if -1 in shape and 0 in shape:
         rest = math.prod(side for side in shape if side > 0)
@@ -71,6 +71,9 @@ def reshape(a: Any, shape: Any, order: str = "C") -> Array:
 @implements(np.transpose)
 def transpose(a: Any, axes: Any = None) -> Array:
     """Return a view with the axes in this order; by default reversed."""
+    if axes is None and type(a) is Traced and a.tape.recording and type(a.value) is np.ndarray:
+        y = a.value.T
+        return as_view(recorded(y, a.tape, (y.shape, y.dtype, a.place, transpose)), a)
     order = range(a.ndim)[::-1] if axes is None else normalize_axis_tuple(axes, a.ndim)
     return as_view(_transpose(a, axes=tuple(order)), a)
 
@@ -154,6 +157,19 @@ def flip(m: Any, axis: Any = None) -> Array:
 
 implements(np.flipud)(lambda m: flip(m, 0))
 implements(np.fliplr)(lambda m: flip(m, 1))
+
+
+@implements(np.rot90)
+def _rot90(m: Any, k: int = 1, axes: Any = (0, 1)) -> Array:
+    for _ in range(k % 4 or 4):
+        m = swapaxes(flip(m, axes[1]), *axes)
+    return m
+
+
+@implements(sliding_window_view)
+def _windows(x: Any, window_shape: Any, axis: Any = None) -> Array:
+    positions = sliding_window_view(np.arange(x.size).reshape(x.shape), window_shape, axis)
+    return as_view(take(x, positions), x)
 
 
 # Joining and splitting
@@ -254,7 +270,7 @@ def _repeat(a: Any, repeats: Any, axis: int | None = None) -> Array:
 
 @implements(np.tile)
 def _tile(a: Any, reps: Any) -> Array:
-    times = as_shape(reps)
+    a, times = as_operand(a), as_shape(reps)
     sides = (1,) * (len(times) - a.ndim) + a.shape
     pairs = list(zip((1,) * (a.ndim - len(times)) + times, sides, strict=True))
     single = _reshape(a, shape=tuple(size for _, side in pairs for size in (1, side)))
@@ -334,7 +350,7 @@ def diagonal(a: Any, offset: int = 0, axis1: int = 0, axis2: int = 1) -> Array:
     a = moveaxis(a, (axis1, axis2), (-2, -1))
     first_row, first_column = max(0, -offset), max(0, offset)
     steps = np.arange(max(0, min(a.shape[-2] - first_row, a.shape[-1] - first_column)))
-    return getitem(a, (..., first_row + steps, first_column + steps))
+    return as_view(getitem(a, (..., first_row + steps, first_column + steps)), a)
 
 
 @implements(np.diag)
@@ -352,5 +368,5 @@ def _zero(m: Any) -> Any:
     return False if m.dtype == bool else 0
 
 
-implements(np.tril)(lambda m, k=0: where(np.tri(m.shape[-2], m.shape[-1], k=k, dtype=bool), m, _zero(m)))
-implements(np.triu)(lambda m, k=0: where(np.tri(m.shape[-2], m.shape[-1], k=k - 1, dtype=bool), _zero(m), m))
+implements(np.tril)(lambda m, k=0: where(np.tri(*m.shape[-2:], k=k, dtype=bool), m, _zero(m)))
+implements(np.triu)(lambda m, k=0: where(np.tri(*m.shape[-2:], k=k - 1, dtype=bool), _zero(m), m))

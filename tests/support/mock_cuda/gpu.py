@@ -20,7 +20,7 @@ GPUS = 8
 SHARED, MOST_SHARED = 48 << 10, 227 << 10
 ATTRIBUTES = {16: 132, 75: 9, 76: 0, 97: MOST_SHARED}  # multiprocessors, compute capability 9.0, shared memory
 NOT_READY = 600
-BLAS_SIZES = {0: 4, 1: 8, 2: 2, 14: 2}  # by cudaDataType
+BLAS_SIZES = {0: 4, 1: 8, 2: 2, 4: 8, 5: 16, 14: 2}  # by cudaDataType
 NCCL_SIZES = (1, 1, 4, 4, 8, 8, 2, 4, 8, 2)  # by ncclDataType_t
 MEMORY = 1 << 36
 
@@ -299,6 +299,15 @@ class GPUs:
         self._here(handle)
         self.products.append(found)
         self._work("product", state["stream"], self.kernel_seconds)
+
+    def cublasGemmEx(
+        self, handle, turn_a, turn_b, m, n, k, alpha, a, type_a, lead_a, b, type_b, lead_b, beta, c, type_c, lead_c,
+        compute, algorithm,
+    ):  # fmt: skip
+        self.cublasGemmStridedBatchedEx(
+            handle, turn_a, turn_b, m, n, k, alpha, a, type_a, lead_a, 0, b, type_b, lead_b, 0, beta,
+            c, type_c, lead_c, 0, 1, compute, algorithm,
+        )  # fmt: skip
 
     # NCCL.
 
