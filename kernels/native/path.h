@@ -37,6 +37,7 @@ PRAGMA(GCC target(TARGET))
 #include "optimisers.c"
 #include "sparse_matmul.c"
 #include "swiglu.c"
+#include "upsample.c"
 #include "winograd.c"
 
 const Kernel *const KERNELS[] = {
@@ -74,6 +75,8 @@ const Kernel *const KERNELS[] = {
     &SQUARE_BINS,
     &SUM_OF_SQUARES,
     &SWIGLU,
+    &UPSAMPLE,
+    &UPSAMPLE_GRADIENT,
     &WINOGRAD,
     &WINOGRAD_WEIGHT_GRADIENT,
     NULL,

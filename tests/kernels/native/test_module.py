@@ -46,6 +46,7 @@ def product(a, b, out, bias=None):
         (("pad", floats(1, 2, 2, 1), floats(1, 3, 3, 1), 2, 0), "pad: the images do not fit"),
         (("swiglu", floats(2, 5), None, floats(2, 2)), "swiglu: expected x twice as wide as the result"),
         (("swiglu", floats(2, 4), floats(2, 2), floats(2, 2)), "swiglu: expected a gradient as wide as x"),
+        (("upsample", floats(1, 2, 3), floats(1, 2, 0, 3), True), "upsample: expected a factor of 1 or more"),
         (("sum_of_squares", floats(70_000), np.ones(1)), "sum_of_squares: expected a sum for each tile"),
     ],
 )

@@ -21,6 +21,7 @@ from mpitrain.ops.matmul import row_sum
 from mpitrain.ops.max_pool import max_pool, max_pool_gradient
 from mpitrain.ops.normalise import normalise, normalise_backward
 from mpitrain.ops.swiglu import swiglu, swiglu_backward
+from mpitrain.ops.upsample import upsample, upsample_gradient
 
 pytestmark = [pytest.mark.kernels, every_path]
 
@@ -75,6 +76,17 @@ def test_swiglu(path, rows, width):
         return swiglu(x), swiglu_backward(x, draw(rows, width))
 
     assert compare(path, compute) == {"swiglu"} or not rows
+
+
+@few
+@given(st.integers(0, 3), st.integers(0, 5), SIZES, st.integers(1, 5), st.booleans())
+@example(3, MANY, 19, 2, True)
+def test_upsampling(path, batch, side, run, factor, linear):
+    def compute(draw):
+        x, dy = draw(batch, side, run), draw(batch, factor * side, run)
+        return upsample(x, 1, factor, linear), upsample_gradient(dy, 1, factor, linear)
+
+    assert compare(path, compute) == {"upsample", "upsample_gradient"} or not batch * side * run
 
 
 @pytest.mark.parametrize("activation", ACTIVATIONS)
