@@ -6,6 +6,7 @@
 `pipeline_schedules.py` says what a stage does when; here a stage is cut out of the network, and does it.
 """
 
+import json
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache
@@ -17,11 +18,18 @@ import numpy as np
 from mpitrain.array import Array
 from mpitrain.engines.agreement import texts
 from mpitrain.errors import UsageError
-from mpitrain.nn.container import Identity, Sequential
+from mpitrain.nn.container import Identity, Sequential, joined
 from mpitrain.nn.cost import try_forward
 from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter
 from mpitrain.nn.loss import Scored
-from mpitrain.parallel.pipeline_check import ActivationShape, OwnLayerWatch
+from mpitrain.parallel.pipeline_check import (
+    ActivationShape,
+    OwnLayerWatch,
+    Shapes,
+    arrays_in,
+    of_gradient,
+    shapes_of,
+)
 from mpitrain.parallel.pipeline_schedules import (
     Action,
     Backward,
@@ -33,9 +41,10 @@ from mpitrain.parallel.pipeline_schedules import (
 )
 from mpitrain.parallel.pipeline_timeline import arrivals
 from mpitrain.parallel.tensor import ColumnParallelLinear, RowParallelLinear
+from mpitrain.tape.traced import flattened, mapped
 from mpitrain.world import Event, Work, World
 
-TYPES = ("float32", "float64", "float16", "bfloat16", "int64", "int32", "uint8")
+TYPES = ("float32", "float64", "float16", "bfloat16", "int64", "int32", "uint8", "bool")
 """Of what goes from stage to stage."""
 
 
@@ -94,7 +103,7 @@ class PipelineSplit:
         ties = {user: owner for user, owner in self.model.ties.items() if user.partition(".")[0] in own}
         held: dict[str, Layer] = {}
         for name, layer in self.model.layers.items():
-            used = tuple(one for one in layer.parameters() if f"{name}.{one.name}" in ties.values())
+            used = tuple(one for one in layer.parameters() if joined(name, one.name) in ties.values())
             if used and name not in own:
                 held[name] = TiedParameters(used)
         parts[-1] = held | parts[-1]
@@ -121,7 +130,7 @@ class Microbatch(NamedTuple):
     samples: int
     inputs: Callable[[], Any]
     call: Call
-    loss: Callable[[Array], Scored]
+    loss: Callable[[Any], Scored]
     passed: Callable[[int, bool], None]  # after each forward, and each `BackwardInput`: of which part, and whether back
     finished: Finished | None = None
     accumulate: bool = False
@@ -140,8 +149,8 @@ class PipelineStage:
     def __init__(self, world: World, schedule: Schedule, parts: Sequence[Layer], empty: Callable[..., Array]):
         self.world, self.schedule, self.parts, self.empty = world, schedule, parts, empty
         self.last = world.size * len(parts) - 1
-        self.comes: list[ActivationShape | None] = [None] * len(parts)  # into each part
-        self.goes: list[ActivationShape | None] = [None] * len(parts)
+        self.comes: list[Shapes] = [None] * len(parts)  # into each part
+        self.goes: list[Shapes] = [None] * len(parts)
         self.splits = world.size > 1 and any(isinstance(a, BackwardInput) for a in schedule(0, world.size, world.size))
         self.lowest = 0  # the place of the first part that learns: no gradient goes further back
         self.waits: list[tuple[float, float]] = []  # for others: from when to when
@@ -175,48 +184,71 @@ class PipelineStage:
         found, sent = [], list[Work]()
         for number, part in enumerate(self.parts):
             if self.place(number) > 0:
-                said = np.zeros(16, np.int64)
-                self.world.recv(said, before, number)
-                count, kind, *sizes = said.tolist()
-                self.comes[number] = shape = ActivationShape(tuple(sizes[:count]), np.dtype(TYPES[kind]))
-                x = self.empty((call.counts[0] if call.counts else 1, *shape.sizes), shape.dtype)
-                x[...] = 0
+                length = self.world.recv(np.zeros(1, np.int64), before, number)
+                text = self.world.recv(np.zeros(int(length[0]), np.uint8), before, number)
+                self.comes[number] = _decoded(json.loads(text.tobytes()))
+                x = self.filled(call.counts[0] if call.counts else 1, self.comes[number], 0)
             found.append(x)
             with self.watch.watching():
                 y = try_forward(part, x, call)
-            if self.place(number) < self.last and y.dtype.name not in TYPES:
-                maker = self.watch.maker_of(y.dtype)
-                self.fault = self.fault or (
-                    f"pipeline: {self.watch.named(maker) if maker else 'the input'} makes stage {self.world.rank} "
-                    f"send {y.dtype.name}, expected one of {', '.join(TYPES)}; convert it with .astype"
-                )
-                y = self.empty(y.shape, np.dtype(TYPES[0]))
-            self.goes[number] = ActivationShape(y.shape[1:], y.dtype)
             if self.place(number) < self.last:
-                said = np.zeros(16, np.int64)
-                said[: 1 + y.ndim] = y.ndim - 1, TYPES.index(y.dtype.name), *y.shape[1:]
-                sent.append(self.world.start_send(said, behind, (self.place(number) + 1) // self.world.size))
+                self.goes[number] = shapes = self._travelling(y, part)
+                text = np.frombuffer(json.dumps(mapped(_encoded, shapes)).encode(), np.uint8).copy()
+                tag = (self.place(number) + 1) // self.world.size
+                sent += [self.world.start_send(one, behind, tag) for one in (np.array([len(text)], np.int64), text)]
         for work in sent:
             work.wait()
         self.raise_fault(self.world)
         return found
 
-    def fits(self, array: Any, part: int, samples: int, back: bool) -> bool:
+    def _travelling(self, y: Any, part: Layer) -> Shapes:
+        """Return the shapes of the result of a `part`. If it cannot travel, note the fault, and return others."""
+        if isinstance(y, tuple | list | dict):
+            if type(y) is not tuple:
+                self._cannot_send(f"layer {list(part.children())[-1]}", f"a {type(y).__name__}")
+            return tuple(self._travelling(one, part) for one in (y.values() if isinstance(y, dict) else y))
+        if (shape := ActivationShape.of(y)) is None:
+            self._cannot_send(f"layer {list(part.children())[-1]}", "None" if y is None else "a single number")
+            return ActivationShape((), np.dtype(TYPES[0]))
+        if shape.dtype.name in TYPES:
+            return shape
+        maker = self.watch.maker_of(shape.dtype)
+        self.fault = self.fault or (
+            f"pipeline: {self.watch.named(maker) if maker else 'the input'} makes stage {self.world.rank} "
+            f"send {shape.dtype.name}, expected one of {', '.join(TYPES)}; convert it with .astype"
+        )
+        return ActivationShape(shape.sizes, np.dtype(TYPES[0]))
+
+    def _cannot_send(self, maker: str, found: str) -> None:
+        self.fault = self.fault or (
+            f"pipeline: {maker} makes stage {self.world.rank} send {found}, expected an array with a row for each "
+            f"sample, or a plain tuple of such arrays; for a term of the loss, use add_loss"
+        )
+
+    def expected(self, part: int, leaves: bool, back: bool) -> Shapes:
+        """Return the shapes of what `leaves` a `part`, or else comes into it, forward or `back`."""
+        shapes = (self.goes if leaves != back else self.comes)[part]
+        return of_gradient(shapes) if back else shapes
+
+    def fits(self, batch: Any, part: int, samples: int, back: bool) -> bool:
         """Return whether the neighbour expects this result of a `part`, forward or `back`. Else note the fault."""
-        expected = (self.comes if back else self.goes)[part]
-        assert expected is not None
-        if ActivationShape.of(array) == expected and len(array) == samples:
+        expected = self.expected(part, True, back)
+        if shapes_of(batch) == expected and all(len(array) == samples for array in arrays_in(batch)):
             return True
         layers = self._plain_parts[part]
-        self.fault = self.fault or self.watch.describe(layers, self.world.rank, array, samples, expected, back)
+        self.fault = self.fault or self.watch.describe(layers, self.world.rank, batch, samples, expected, back)
         return False
 
-    def filled(self, samples: int, shape: ActivationShape | None, number: float) -> Array:
-        """Return a placeholder for a batch, with this `number` everywhere; with 0 if its type is for integers."""
-        assert shape is not None
-        array = self.empty((samples, *shape.sizes), shape.dtype)
-        array[...] = 0 if shape.dtype.kind in "biu" else number
-        return array
+    def buffers(self, samples: int, shapes: Shapes) -> Any:
+        """Return memory for a batch."""
+        return mapped(lambda shape: shape and self.empty((samples, *shape.sizes), shape.dtype), shapes)
+
+    def filled(self, samples: int, shapes: Shapes, number: float) -> Any:
+        """Return a placeholder for a batch, with this `number` everywhere; with 0 in arrays of integers."""
+        batch = self.buffers(samples, shapes)
+        for array in arrays_in(batch):
+            array[...] = 0 if array.dtype.kind in "biu" else number
+        return batch
 
     def raise_fault(self, world: World) -> None:
         """Raise `UsageError` on all ranks of `world` if the stage of any has a fault. Collective in a pipeline."""
@@ -267,6 +299,16 @@ class PipelineStage:
         return under_way.ended()
 
 
+def _encoded(shape: ActivationShape) -> dict[str, Any]:
+    return {"sizes": shape.sizes, "dtype": shape.dtype.name}
+
+
+def _decoded(found: Any) -> Shapes:
+    if isinstance(found, list):
+        return tuple(map(_decoded, found))
+    return ActivationShape(tuple(found["sizes"]), np.dtype(found["dtype"]))
+
+
 @cache
 def _forwards(parts: int) -> Schedule:
     """Return the schedule of a pass without a backward."""
@@ -281,10 +323,10 @@ class PipelinePass:
         self.loss_sum: Any = 0.0
         self.score_sum: Any = 0.0
         self._contexts: dict[Any, Any] = {}  # of forwards, by microbatch and part
-        self._gradients: dict[int, Array] = {}  # of the loss
-        self._unfit: dict[Any, Array] = {}  # placeholders for the gradients of results that could not be sent
+        self._gradients: dict[int, Any] = {}  # of the loss
+        self._unfit: dict[Any, Any] = {}  # placeholders for the gradients of results that could not be sent
         self._put_off: dict[Any, Later] = {}
-        self._arriving: dict[Any, Work] = {}
+        self._arriving: dict[Any, tuple[Any, list[Work]]] = {}  # buffers, and the messages that fill them
         self._sent: list[Work] = []
 
     def forward(self, action: Forward) -> None:
@@ -300,7 +342,7 @@ class PipelinePass:
         if place < self.stage.last:
             if not self.stage.fits(y, action.part, microbatch.samples, back=False):
                 if not call.forgetting:
-                    self._unfit[tuple(action)] = self.stage.filled(len(y), ActivationShape.of(y), math.nan)
+                    self._unfit[tuple(action)] = mapped(self._unfit_gradient, y)
                 y = self.stage.filled(microbatch.samples, self.stage.goes[action.part], 0)
             self._send(y, place + 1, action.microbatch, 0)
             return
@@ -329,9 +371,26 @@ class PipelinePass:
         if later:
             microbatch.passed(action.part, True)
         if place > self.stage.lowest:
+            expected = self.stage.expected(action.part, leaves=True, back=True)
+            dx = self._with_zeros(dx, expected, microbatch.samples)
             if not self.stage.fits(dx, action.part, microbatch.samples, back=True):
-                dx = self.stage.filled(microbatch.samples, self.stage.comes[action.part], math.nan)
+                dx = self.stage.filled(microbatch.samples, expected, math.nan)
             self._send(dx, place - 1, action.microbatch, 1)
+
+    def _unfit_gradient(self, y: Any) -> Array | None:
+        shape = of_gradient(ActivationShape.of(y))
+        return shape and self.stage.filled(len(y), shape, math.nan)
+
+    def _with_zeros(self, dx: Any, expected: Shapes, samples: int) -> Any:
+        """Return the gradient of a tuple with zeros where a layer has returned None for an array of floats."""
+        if not isinstance(expected, tuple):
+            return dx
+        (shapes, nested), parts = flattened(expected), flattened(dx)[0]
+        parts = [None] * len(shapes) if dx is None else parts
+        if len(parts) != len(shapes):
+            return dx
+        pairs = zip(parts, shapes, strict=True)
+        return nested(shape and (self.stage.filled(samples, shape, 0) if one is None else one) for one, shape in pairs)
 
     def weights(self, action: BackwardWeights) -> None:
         for compute in self._put_off.pop(tuple(action)):
@@ -348,12 +407,14 @@ class PipelinePass:
             return
         if not forward and place < stage.lowest:
             return
-        shape = (stage.comes if forward else stage.goes)[action.part]
-        assert shape is not None
-        room = stage.empty((self.microbatches[action.microbatch].samples, *shape.sizes), shape.dtype)
+        shapes = stage.expected(action.part, leaves=False, back=not forward)
+        batch = stage.buffers(self.microbatches[action.microbatch].samples, shapes)
         peer = (self.world.rank + (-1 if forward else 1)) % self.world.size
         tag = self._tag(place, action.microbatch, not forward)
-        self._arriving[_key(action)] = self.world.start_recv_in_order(room, peer, tag)
+        self._arriving[_key(action)] = (
+            batch,
+            [self.world.start_recv_in_order(one, peer, tag) for one in arrays_in(batch)],
+        )
 
     def ended(self) -> tuple[Any, Any]:
         """Once all that was sent has arrived: the sums of loss and score."""
@@ -361,14 +422,17 @@ class PipelinePass:
             self.stage.wait(work)
         return self.loss_sum, self.score_sum
 
-    def _arrived(self, action: Action) -> Array:
-        return self.stage.wait(self._arriving.pop(_key(action)))
+    def _arrived(self, action: Action) -> Any:
+        batch, works = self._arriving.pop(_key(action))
+        for work in works:
+            self.stage.wait(work)
+        return batch
 
-    def _send(self, array: Array, place: int, microbatch: int, back: int) -> None:
+    def _send(self, batch: Any, place: int, microbatch: int, back: int) -> None:
         """To the stage that has this place in the row."""
         self._sent = [work for work in self._sent if not work.test()]  # which keep their arrays
-        peer = place % self.world.size
-        self._sent.append(self.world.start_send_in_order(array, peer, self._tag(place, microbatch, back)))
+        peer, tag = place % self.world.size, self._tag(place, microbatch, back)
+        self._sent += [self.world.start_send_in_order(array, peer, tag) for array in arrays_in(batch)]
 
     def _tag(self, place: int, microbatch: int, back: int) -> int:
         return (microbatch * (self.stage.last + 1) + place) * 2 + back
