@@ -1,18 +1,25 @@
 """What a model's passes cost: floating-point operations for a sample, and the memory that is kept for backward."""
 
+import gc
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from traceback import walk_tb
+from types import FunctionType
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import Loan
-from mpitrain.nn.container import leaves
+from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.tape.traced import flattened
+from mpitrain.nn.layer_step import LayerStep
+from mpitrain.nn.outline import Inlined, all_with_conditions
+from mpitrain.nn.recording import Recording
+from mpitrain.tape.counting import LISTENER
+from mpitrain.tape.traced import Traced, flattened, is_array, mapped
 
 # Looking on while layers work, to count what they cost and keep.
 
@@ -37,6 +44,42 @@ def watching(layers: Mapping[str, Layer], saw: Saw) -> Iterator[None]:
             vars(layer).pop("forward", None)  # one layer may have several paths
 
 
+SawCode = Callable[[str, Any, Any, float, list[Any]], None]
+
+
+def with_watched_code(model: Layer, saw: SawCode) -> Layer:
+    """Return the same network, which calls `saw(path, x, y, flops, entries)` after the code of each module.
+
+    `flops` are those of the code's own products, and `entries` what the tape has got meanwhile.
+    """
+    paths = {layer.path: path for path, layer in descendants(model)}
+
+    def watch(path: str, tape: Any, code: Callable[[Any], Any], x: Any) -> Any:
+        flops: list[float] = []
+        start, token = 0 if tape is None else len(tape.entries), LISTENER.set(flops.append)
+        try:
+            y = code(x)
+        finally:
+            LISTENER.reset(token)
+        saw(paths[path], x, y, sum(flops), [] if tape is None else tape.entries[start:])
+        return y
+
+    return all_with_conditions(model, watch=watch)
+
+
+def workers(layer: Layer, path: str = "") -> Iterator[tuple[str, Layer]]:
+    """Yield all that compute, with their paths: the layers that are no containers, and each module after its layers."""
+    for name, child in layer.children().items():
+        yield from workers(child, joined(path, name))
+    if isinstance(layer, Inlined) or not layer.children():
+        yield path, layer
+
+
+def explicit_layers(model: Layer) -> dict[str, Layer]:
+    """Return by path the layers that are neither containers nor modules."""
+    return {path: layer for path, layer in leaves(model) if not isinstance(layer, Inlined)}
+
+
 class InputMismatch(ValueError):
     """A layer of ours does not take the input that it gets."""
 
@@ -59,14 +102,14 @@ def try_forward(model: Layer, x: Any, call: Call) -> Array:
 #
 # A forward costs each layer what its `flops` say. A backward costs it as much again for the gradient of its input, and
 # again for those of its parameters; below the first layer that learns nothing is left to do, and that layer itself
-# needs no gradient of its input (see `Sequential`).
+# needs no gradient of its input (see `Sequential`). Each product in a module's code costs two in the backward.
 
 
 class Cost(NamedTuple):
     """`backward` has the units in the order in which they are finished, and what each costs since the one before;
     `weights` are what of that is for the parameters of a unit, and `input` is what the gradient of the model's input
     costs besides. `layers` are those of the first level, and what the forward of each costs;
-    `leaves` all that are no containers."""
+    `leaves` all that are no containers, and the code of each module."""
 
     forward: float
     backward: Mapping[str, float]
@@ -83,22 +126,24 @@ class Cost(NamedTuple):
 def cost(model: Layer, x: Any, ranks: int = 1, flops_of: Callable[..., float] | None = None) -> Cost:
     """Of one sample like those in the batch `x` (an array, or a tuple of arrays), which goes through the model once; on
     all `ranks` that share its layers at a time. `flops_of(layer, x_shape, y_shape)` may replace `Layer.flops`."""
-    samples = len(x[0] if isinstance(x, tuple) else x)
-    layers = dict(leaves(model))
-    flops: dict[str, float] = defaultdict(float)  # by path of layer, in forward order
+    samples, layers = len(flattened(x)[0][0]), explicit_layers(model)
+    flops = {path: 0.0 for path, _ in workers(model)}
 
     def count(path: str, x: Any, y: Array, context: Any) -> None:
-        shapes = _shape(x), _shape(flattened(y)[0][0])
-        flops[path] += layers[path].flops(*shapes) if flops_of is None else flops_of(layers[path], *shapes)
+        flops[path] += (flops_of or type(layers[path]).flops)(layers[path], *shapes_for_flops(x, y))
 
+    def count_code(path: str, x: Any, y: Any, own: float, entries: list[Any]) -> None:
+        flops[path] += own
+
+    call = Call(False, samples=np.arange(samples), forgetting=True, counts=(samples,) * ranks)
     with watching(layers, count), np.errstate(all="ignore"):  # the weights may all be zero
-        try_forward(model, x, Call(False, samples=np.arange(samples), forgetting=True, counts=(samples,) * ranks))
+        try_forward(with_watched_code(model, count_code), x, call)
     backward: dict[str, float] = {}
-    units, since = [unit for unit, _ in model.units() if unit in layers and layers[unit].is_trainable()], 0.0
+    units, since = {unit for unit, _ in model.units() if unit in layers and layers[unit].is_trainable()}, 0.0
     for path in reversed(flops):
         if path in units:
             backward[path], since = (since + flops[path]) / samples, 0.0
-        since += flops[path]
+        since += flops[path] * (1 if path in layers else 2)
     tops: dict[str, float] = defaultdict(float)
     for path, number in flops.items():
         tops[path.partition(".")[0]] += number / samples
@@ -113,8 +158,9 @@ def cost(model: Layer, x: Any, ranks: int = 1, flops_of: Callable[..., float] | 
     )
 
 
-def _shape(x: Any) -> Any:
-    return tuple(map(_shape, x)) if isinstance(x, tuple) else x.shape
+def shapes_for_flops(x: Any, y: Any) -> tuple[Any, tuple[int, ...]]:
+    """Return the arguments of `Layer.flops` for an input and its result."""
+    return mapped(lambda one: getattr(one, "shape", ()), x), next(filter(is_array, flattened(y)[0])).shape
 
 
 OUTSIDE = "between the layers"
@@ -147,7 +193,7 @@ def counting(model: Layer, besides: Any = ()) -> Iterator[list[Kept]]:
             found.append(_counted(x, contexts, besides))
             del contexts[OUTSIDE]
 
-    with watching(dict(leaves(model)) | {OUTSIDE: model}, keep):
+    with watching(explicit_layers(model) | {OUTSIDE: model}, keep):
         yield found
 
 
@@ -158,23 +204,41 @@ def _counted(x: Any, contexts: dict[str, Any], besides: Any) -> Kept:
         own = {owner: size for owner, size in owned(context).items() if owner not in seen}
         seen |= own
         sizes[path] = sum(own.values())
-    samples = len(x[0] if isinstance(x, tuple) else x)
+    samples = len(flattened(x)[0][0])
     return Kept(samples, sum(inputs.values()), {path: size for path, size in sizes.items() if size})
 
 
 def owned(holder: Any) -> dict[int, int]:
-    """Bytes by owner of all memory of arrays that tuples, lists and dicts reach."""
-    return dict(map(_owner, _arrays(holder)))
+    """Return the bytes, by owner, of the memory of all `arrays_of` a holder."""
+    return dict(map(_owner, arrays_of(holder)))
 
 
-def _arrays(holder: Any) -> Iterator[Array]:
-    if isinstance(holder, np.ndarray) or namespace(holder) is not np:
-        yield holder
-    elif isinstance(holder, tuple | list):
-        for part in holder:
-            yield from _arrays(part)
-    elif isinstance(holder, dict):
-        yield from _arrays(list(holder.values()))
+def arrays_of(holder: Any) -> Iterator[Array]:
+    """Yield the arrays that a context keeps: in tuples, lists and dicts, and in the pulls of a module's tape."""
+    waiting, seen = [holder], {}  # which holds what it has seen, so that no other object gets that id
+    while waiting:
+        one = waiting.pop()
+        if id(one) in seen:
+            continue
+        seen[id(one)] = one
+        if isinstance(one, np.ndarray) or (not isinstance(one, Traced | Layer) and namespace(one) is not np):
+            yield one
+        else:
+            waiting += reversed(_held_by(one))
+
+
+def _held_by(holder: Any) -> list[Any]:
+    if isinstance(holder, tuple | list | dict):
+        return list(holder.values() if isinstance(holder, dict) else holder)
+    if isinstance(holder, FunctionType):
+        return [*gc.get_referents(*holder.__closure__ or ()), holder.__defaults__]
+    if isinstance(holder, partial):
+        return [holder.func, holder.args, holder.keywords]
+    if isinstance(holder, Recording) and holder.tape is not None:
+        return list(holder.tape.entries)
+    if isinstance(holder, LayerStep):
+        return holder.contexts
+    return [holder.value] if isinstance(holder, Traced) else []
 
 
 def _owner(array: Array) -> tuple[int, int]:

@@ -115,7 +115,7 @@ def _in_row(row: Row, samples: int) -> Held:
     """Follow one row. While the layers of a block work, it holds its own gradient and that of a residual branch."""
     kept = peak = 0.0
     for work in row.works:
-        kept += samples * work.kept
+        kept += samples * work.kept + work.fixed_kept
         peak = max(peak, kept + samples * (work.scratch + row.nested * row.given) + work.widened)
     return Held(kept, samples * sum(work.deferred for work in row.works), peak)
 

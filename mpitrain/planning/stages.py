@@ -8,9 +8,11 @@ from typing import NamedTuple
 
 from mpitrain.errors import UsageError
 from mpitrain.nn.batch_norm import SyncBatchNorm
-from mpitrain.nn.container import Sequential, joined, leaves, owners_of
+from mpitrain.nn.container import descendants, joined, owners_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
+from mpitrain.nn.outline import Inlined
+from mpitrain.nn.recompute import recomputed_blocks
 from mpitrain.parallel.expert import check_frozen_alike, experts_in
 from mpitrain.parallel.partition import cut
 from mpitrain.parallel.pipeline import PipelineSplit
@@ -20,13 +22,13 @@ from mpitrain.planning.work import Work, passes_of, work_of
 
 
 class Row(NamedTuple):
-    """A layer of the network's first level, such as a block.
+    """A layer of the network's first level, or a block of a module there; also that module's own code.
 
     Attributes:
         name: Its name.
         paths: The paths of the layers in it, in forward order.
         works: Their work.
-        nested: Whether it has layers of its own. Only then it is recomputed.
+        nested: Whether it is a block with layers of its own. Only then it is recomputed.
         learns: Whether it has a parameter that learns.
         reached: Whether the backward comes to it.
         taken: The bytes of its input on a rank, for one sample.
@@ -67,20 +69,22 @@ class Cuts:
     def __init__(self, job: Job, real: bool):
         self.job, self._real = job, real
         self.surveyed = survey(job.network, job.inputs, job.dtype.itemsize)
-        self._layers, self._experts = dict(leaves(job.network)), experts_in(job.network)
+        self._layers, self._experts = dict(descendants(job.network)), experts_in(job.network)
         self._owners = owners_of(job.network)
         self.normalises = any(isinstance(layer, SyncBatchNorm) for layer in self._layers.values())
-        self.nested = isinstance(job.network, Sequential) and any("." in path for path in self._layers)
+        self._recomputed = set(recomputed_blocks(job.network))
+        self.nested = bool(self._recomputed)
         self.flops: dict[str, float] = {}
         for seen in self.surveyed:
             name = seen.path.partition(".")[0]
-            self.flops[name] = self.flops.get(name, 0.0) + self._layers[seen.path].flops(seen.x_shape, seen.y_shape)
+            self.flops[name] = self.flops.get(name, 0.0) + seen.flops + seen.fixed_flops
+        self._length = next((seen.y_shape[1] for seen in self.surveyed if len(seen.y_shape) > 1), 0)
         self._inner, self._rows, self._stages = cache(self._cut), cache(self._make_rows), cache(self._make_stages)
         self._divisible = cache(self._takes_sequence)
 
     def suits(self, sides: Sides, parts: int = 1) -> bool:
         """Return whether the network can be cut for a mesh whose stages have so many `parts`."""
-        if sides.sequence > 1 and not (self._divisible() and 2 * sides.sequence <= self.surveyed[0].y_shape[1]):
+        if sides.sequence > 1 and not (self._divisible() and 2 * sides.sequence <= self._length):
             return False
         return bool(self.stages(sides, parts))
 
@@ -93,7 +97,7 @@ class Cuts:
         return self._stages(sides.expert, sides.tensor, sides.pipeline, parts)
 
     def _takes_sequence(self) -> bool:
-        if self.surveyed[-1].y_shape[1:-1] != self.surveyed[0].y_shape[1:2]:  # it predicts nothing for each position
+        if self.surveyed[-1].y_shape[1:-1] != (self._length,):  # it predicts nothing for each position
             return False
         try:
             cut(self.job.network, {}, {"sequence": SimpleNamespace(rank=0, size=2)}, 1)
@@ -117,43 +121,43 @@ class Cuts:
     def _make_rows(self, sides: Sides) -> list[Row]:
         inner, job = self._inner(sides.expert, sides.tensor), self.job
         assert inner is not None
-        parts, rows, reached = dict(leaves(inner[0])), [], False
-        in_turn = isinstance(job.network, Sequential)
-        for name, row in groupby(self.surveyed, lambda seen: seen.path.partition(".")[0] if in_turn else ""):
+        parts, rows, reached = dict(descendants(inner[0])), [], False
+        for name, row in groupby(self.surveyed, lambda seen: inner[1].block_of(seen.path)):
             inside, works, learns = list(row), [], False
             for seen in inside:
                 whole = self._layers[seen.path]
-                names = {one.name: joined(seen.path, one.name) for one in whole.parameters()}
+                parameters = () if isinstance(whole, Inlined) else whole.parameters()
+                names = {one.name: joined(seen.path, one.name) for one in parameters}
                 learning = [own for own, path in names.items() if self._owners.get(path, path) not in job.frozen]
                 is_unit = any(names[own] not in self._owners for own in learning)
                 passes = passes_of(whole, learning, is_unit, reached, self._real)
                 works.append(work_of(whole, parts[seen.path], seen, job, sides, passes, self._real))
                 learns, reached = learns or bool(learning), reached or bool(learning)
             paths = tuple(seen.path for seen in inside)
-            sizes = inside[0].taken / sides.sequence, inside[-1].given / sides.sequence
-            rows.append(Row(name, paths, tuple(works), in_turn and paths != (name,), learns, reached, *sizes))
+            first = inside[-1] if paths[-1] == name else inside[0]  # a module comes after its layers
+            sizes = first.taken / sides.sequence, inside[-1].given / sides.sequence
+            rows.append(Row(name, paths, tuple(works), name in self._recomputed, learns, reached, *sizes))
         return rows
 
     def _make_stages(self, expert: int, tensor: int, stages: int, parts: int) -> list[Stage]:
         if (inner := self._inner(expert, tensor)) is None:
             return []
         network, layout = inner
+        rows = [name for name, _ in groupby(layout.block_of(seen.path) for seen in self.surveyed)]
         if stages == 1:
-            count = len(network.children()) if isinstance(network, Sequential) else 1
-            return [self._stage((range(count),), layout, ())]
+            return [self._stage((range(len(rows)),), layout, ())]
         try:
             split = PipelineSplit(network, self.flops, stages, parts)
         except UsageError:
             return []
-        numbers, tied, found = {name: number for number, name in enumerate(network.children())}, split.tied(), []
+        tops, tied, found = [name.partition(".")[0] for name in rows], split.tied(), []
         for stage in range(stages):
             own = split.names[stage::stages]
             names = {name for part in own for name in part}
             shared = [name for name, homes in tied.items() if stage in homes]
             held = layout.only({*shared, *(name for name in layout.parameters if name.partition(".")[0] in names)})
-            found.append(
-                self._stage(tuple(range(numbers[part[0]], numbers[part[-1]] + 1) for part in own), held, shared)
-            )
+            numbers = [[number for number, top in enumerate(tops) if top in part] for part in own]
+            found.append(self._stage(tuple(range(part[0], part[-1] + 1) for part in numbers), held, shared))
         return found
 
     def _stage(self, parts: tuple[range, ...], held: Layout, tied: Sequence[str]) -> Stage:
@@ -161,7 +165,7 @@ class Cuts:
         summed: dict[str, dict[tuple[str, ...], int]] = {}
         for slot in layout.slots:
             along = ("expert",) * (slot.name not in self._experts) + ("tensor",) * (slot.cut is None)
-            row = summed.setdefault(slot.name.partition(".")[0] if layout.in_turn else "", {})
+            row = summed.setdefault(layout.block_of(slot.unit), {})
             row[along] = row.get(along, 0) + slot.span.stop - slot.span.start
         shared = sum(slot.span.stop - slot.span.start for slot in layout.slots if slot.name in tied)
         return Stage(parts, layout, held.count - layout.count, shared, summed)

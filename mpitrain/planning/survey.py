@@ -2,45 +2,67 @@
 
 A batch of no samples goes through the network. That computes nothing, but every array has its other sizes, and a view
 still shows whose memory it is.
+
+A module's code may reshape its batch at will, which loses those sizes, and may compute what does not depend on the
+batch. So a network with modules gets one sample, and then two: the difference is what a sample costs.
 """
 
 import math
-from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.nn.container import copied, leaves
-from mpitrain.nn.cost import try_forward, watching
+from mpitrain.nn.container import copied, descendants, leaves
+from mpitrain.nn.cost import (
+    arrays_of,
+    explicit_layers,
+    shapes_for_flops,
+    try_forward,
+    watching,
+    with_watched_code,
+    workers,
+)
 from mpitrain.nn.embedding import Embedding
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import Layout
+from mpitrain.nn.outline import Inlined
+from mpitrain.tape.tape import Step
+from mpitrain.tape.traced import flattened, is_array, mapped, plain
 
 
 class Surveyed(NamedTuple):
-    """A layer that is no container, and one sample's way through it. Sizes are bytes.
+    """One call of a layer that is no container, or all calls of a module's own code, for one sample. Sizes are bytes.
 
     Attributes:
         path: The layer's path.
-        x_shape: The shape of its input, as a batch of one; a tuple of shapes if it takes several arrays.
+        x_shape: The shape of its input, as a batch of one; a tuple of shapes if it takes several arrays. None if no
+            forward of a layer runs: for a module's code, a `Weight`, or a layer that is never called.
         y_shape: The shape of its result.
         taken: The size of its input.
         given: The size of its result.
         fresh: Whether the result is an array of its own, and no view of the input.
         kept: What it keeps for the backward, and no earlier layer does.
+        flops: The operations of its forward.
+        largest: The size of the largest array that a module's code makes.
+        fixed_kept: What it keeps besides, for a batch of any size.
+        fixed_flops: The same for its operations.
     """
 
     path: str
-    x_shape: Any
-    y_shape: tuple[int, ...]
-    taken: int
-    given: int
-    fresh: bool
-    kept: int
+    x_shape: Any = None
+    y_shape: tuple[int, ...] = ()
+    taken: int = 0
+    given: int = 0
+    fresh: bool = True
+    kept: int = 0
+    flops: float = 0.0
+    largest: int = 0
+    fixed_kept: int = 0
+    fixed_flops: float = 0.0
 
 
 def survey(network: Layer, inputs: Any, itemsize: int) -> list[Surveyed]:
-    """Return the layers of a `network` in forward order, for samples like `inputs` and floats of `itemsize` bytes.
+    """Return the layers of a `network` in declared order, for samples like `inputs` and floats of `itemsize` bytes.
 
     Raises:
         InputMismatch: A layer does not take what it gets.
@@ -52,9 +74,12 @@ def survey(network: Layer, inputs: Any, itemsize: int) -> list[Surveyed]:
     for _, layer in leaves(network):
         if isinstance(layer, Embedding):  # whose lookup would first copy the whole table, to have it without gaps
             layer.values = {"weight": layer.values["weight"][:1]}
+    if any(isinstance(layer, Inlined) for _, layer in descendants(network)):
+        return _with_modules(network, inputs, itemsize)
+    by_path = dict(leaves(network))
     seen: list[tuple[str, Any, np.ndarray, Any]] = []  # holds all arrays, so that no two have the same id
-    with watching(dict(leaves(network)), lambda *found: seen.append(found)), np.errstate(all="ignore"):
-        try_forward(network, _emptied(inputs), Call(True, samples=np.arange(0)))
+    with watching(by_path, lambda *found: seen.append(found)), np.errstate(all="ignore"):
+        try_forward(network, _zeros(inputs, 0), Call(True, samples=np.arange(0)))
 
     def size(array: np.ndarray, rows: int = 1) -> int:
         each = itemsize if array.dtype == np.float32 else array.itemsize
@@ -63,38 +88,100 @@ def survey(network: Layer, inputs: Any, itemsize: int) -> list[Surveyed]:
     counted: set[int] = set()
     layers = []
     for path, x, y, context in seen:
-        sizes = {_owner(array): size(array) for array in (y, *_arrays(x))}
+        sizes = {_owner(array): size(array) for array in (y, *arrays_of(x))}
         positions = math.prod(y.shape[1:-1])
         kept = 0
-        for array in _arrays(context):
+        for array in arrays_of(context):
             if not array.size and _owner(array) not in counted:
                 counted.add(_owner(array))
                 is_rows = array.ndim <= 2 and array.dtype != np.uint8  # dropout has a row of bits for each sample
                 kept += sizes.get(_owner(array)) or size(array, positions if is_rows else 1)
-        fresh = all(_owner(array) != _owner(y) for array in _arrays(x))
-        layers.append(Surveyed(path, _shape(x), _shape(y), sum(map(size, _arrays(x))), size(y), fresh, kept))
+        fresh = all(_owner(array) != _owner(y) for array in arrays_of(x))
+        shapes = _shape(x), _shape(y)
+        taken, flops = sum(map(size, arrays_of(x))), by_path[path].flops(*shapes)
+        layers.append(Surveyed(path, *shapes, taken, size(y), fresh, kept, flops))
     return layers
 
 
-def _emptied(inputs: Any) -> Any:
-    if isinstance(inputs, tuple):
-        return tuple(map(_emptied, inputs))
-    return np.empty((0, *inputs.shape[1:]), np.float32 if inputs.dtype.kind == "f" else inputs.dtype)
+def _with_modules(network: Layer, inputs: Any, itemsize: int) -> list[Surveyed]:
+    """Do the work of `survey` for a bound network that has modules."""
+    one, two = (_calls(network, _zeros(inputs, samples), itemsize) for samples in (1, 2))
+    found = []
+    for path, layer in workers(network):
+        calls, others = one.get(path, []), two.get(path, [])
+        if isinstance(layer, Inlined):
+            calls, others = [_together(path, calls)], [_together(path, others)]
+        if len(calls) == len(others):  # else the code calls it for each sample
+            calls = [_for_each_sample(*pair) for pair in zip(calls, others, strict=True)]
+        found += calls or [Surveyed(path)]
+    return found
+
+
+def _calls(network: Layer, x: Any, itemsize: int) -> dict[str, list[Surveyed]]:
+    """Return by path what each call of a layer, or of a module's code, costs for this whole batch."""
+    layers = explicit_layers(network)
+    calls: dict[str, list[Surveyed]] = {}
+    counted: dict[int, Any] = {}  # arrays and entries of tapes, held so that no two have the same id
+
+    def size(shape: tuple[int, ...], dtype: Any) -> int:
+        return math.prod(shape) * (itemsize if dtype == np.float32 else dtype.itemsize)
+
+    def uncounted(things: Any) -> list[Any]:
+        new = {id(one): one for one in things if id(one) not in counted}
+        counted.update(new)
+        return list(new.values())
+
+    def note(path: str, x: Any, y: Any, context: Any, **fields: Any) -> None:
+        xs, ys = ([plain(one) for one in flattened(tree)[0] if is_array(one)] for tree in (x, y))
+        owners = uncounted(map(_memory_of, arrays_of(context)))
+        taken, given, kept = (sum(size(one.shape, one.dtype) for one in arrays) for arrays in (xs, ys, owners))
+        fresh = not {*map(_owner, xs)} & {*map(_owner, ys)}
+        found = Surveyed(path, None, ys[0].shape if ys else (), taken, given, fresh, kept)
+        calls.setdefault(path, []).append(found._replace(**fields))
+
+    def saw_layer(path: str, x: Any, y: Any, context: Any) -> None:
+        shapes = shapes_for_flops(x, y)
+        note(path, x, y, context, x_shape=shapes[0], flops=layers[path].flops(*shapes))
+
+    def saw_code(path: str, x: Any, y: Any, flops: float, entries: list[Any]) -> None:
+        entries = uncounted(entries)
+        results = [size(*entry[:2]) for entry in entries if type(entry) is not Step and len(entry) > 2]
+        note(path, x, y, entries, flops=flops, largest=max(results, default=0))
+
+    with watching(layers, saw_layer), np.errstate(all="ignore"):
+        try_forward(with_watched_code(network, saw_code), x, Call(True, samples=np.arange(len(flattened(x)[0][0]))))
+    return calls
+
+
+def _together(path: str, calls: list[Surveyed]) -> Surveyed:
+    """Return all calls of a module's code as one."""
+    if not calls:
+        return Surveyed(path)
+    sums = {name: sum(getattr(call, name) for call in calls) for name in ("taken", "kept", "flops")}
+    return calls[-1]._replace(largest=max(call.largest for call in calls), **sums)
+
+
+def _for_each_sample(one: Surveyed, two: Surveyed) -> Surveyed:
+    """Return what a sample costs, and what any batch costs besides, from the same call with `one` sample and `two`."""
+    names = ("taken", "given", "kept", "flops", "largest")
+    each = one._replace(**{name: max(0, getattr(two, name) - getattr(one, name)) for name in names})
+    return each._replace(fixed_kept=max(0, one.kept - each.kept), fixed_flops=max(0.0, one.flops - each.flops))
+
+
+def _zeros(inputs: Any, samples: int) -> Any:
+    return mapped(lambda x: np.zeros((samples, *x.shape[1:]), np.float32 if x.dtype.kind == "f" else x.dtype), inputs)
 
 
 def _shape(x: Any) -> Any:
     return tuple(map(_shape, x)) if isinstance(x, tuple) else (1, *x.shape[1:])
 
 
-def _arrays(holder: Any) -> Iterator[np.ndarray]:
-    if isinstance(holder, np.ndarray):
-        yield holder
-    elif isinstance(holder, tuple | list | dict):
-        for part in holder.values() if isinstance(holder, dict) else holder:
-            yield from _arrays(part)
+def _memory_of(array: np.ndarray) -> np.ndarray:
+    """Return the array of which this one is a view, or itself."""
+    while isinstance(array.base, np.ndarray):
+        array = array.base
+    return array
 
 
 def _owner(array: np.ndarray) -> int:
-    while isinstance(array.base, np.ndarray):
-        array = array.base
-    return id(array)
+    return id(_memory_of(array))

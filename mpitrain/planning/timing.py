@@ -189,7 +189,8 @@ class Timer:
     def _layer(self, work: Work, sides: Sides, samples: float) -> tuple[Spent, Spent, Spent]:
         """Return what a layer spends in the forward, for its input's gradient, and for those of its weights."""
         forward, back, weights = (
-            Spent(self.machine.seconds(samples * flops, work.weight_bytes, 1) if flops else 0.0) for flops in work.flops
+            Spent(self.machine.seconds(samples * flops + fixed, work.weight_bytes, 1) if flops or fixed else 0.0)
+            for flops, fixed in zip(work.flops, work.fixed_flops, strict=True)
         )
         forwards = [forward, *(self._blocked(one, sides, samples) for one in work.forward)]
         backs = [back, *(self._blocked(one, sides, samples) for one in work.backward)]

@@ -56,6 +56,8 @@ class Work(NamedTuple):
         deferred: What it holds between the two halves of a split backward.
         scratch: What it needs besides, while it works.
         widened: The same for all samples together: a CPU multiplies half types in float32.
+        fixed_flops: The operations of each pass that do not depend on the samples.
+        fixed_kept: The same for what it holds.
     """
 
     flops: Costs
@@ -68,6 +70,8 @@ class Work(NamedTuple):
     deferred: float
     scratch: float
     widened: int
+    fixed_flops: Costs
+    fixed_kept: float
 
 
 def work_of(whole: Layer, cut: Layer, seen: Surveyed, job: Job, sides: Sides, passes: Costs, real: bool) -> Work:
@@ -75,11 +79,13 @@ def work_of(whole: Layer, cut: Layer, seen: Surveyed, job: Job, sides: Sides, pa
 
     `passes` says how many forwards each pass costs.
     """
+    if seen.x_shape is None:
+        return _work_of_code(seen, sides, passes)
     held = [math.prod(parameter.held) for parameter in cut.parameters()]
     is_shared = any(parameter.cut for parameter in cut.parameters())
     # Where heads or columns do not divide evenly, this rank has more than its share.
     uneven = sides.tensor * sum(held) / sum(math.prod(one.shape) for one in whole.parameters()) if is_shared else 1.0
-    total = whole.flops(seen.x_shape, seen.y_shape) * (uneven if real else 1.0)
+    total = seen.flops * (uneven if real else 1.0)
     if real and isinstance(whole, MixtureOfExperts) and sides.expert > 1:
         total *= BUSIEST
     attending = keys = 0.0
@@ -108,6 +114,30 @@ def work_of(whole: Layer, cut: Layer, seen: Surveyed, job: Job, sides: Sides, pa
         deferred * own if passes.weights else 0.0,
         (scratch + 6 * keys) * own,
         4 * max(held) if is_widened else 0,
+        Costs(*(times * seen.fixed_flops for times in passes)),
+        seen.fixed_kept if passes.input or passes.weights else 0.0,
+    )
+
+
+def _work_of_code(seen: Surveyed, sides: Sides, passes: Costs) -> Work:
+    """Return the work of a module's own code; or of parameters that no forward of a layer uses, which have none.
+
+    A product has a gradient for both factors. A rule gets one array, and makes about two, of which one is summed.
+    """
+    own, times = 1 / sides.sequence, (1.0, 2 * passes.input, 0.0)
+    return Work(
+        flops=Costs(*(count * seen.flops * own for count in times)),
+        weight_bytes=0,
+        forward=(),
+        backward=(),
+        ring_flops=0.0,
+        ring_bytes=0.0,
+        kept=passes.input * seen.kept * own,
+        deferred=0.0,
+        scratch=passes.input * 2 * seen.largest * own,
+        widened=0,
+        fixed_flops=Costs(*(count * seen.fixed_flops for count in times)),
+        fixed_kept=passes.input * seen.fixed_kept,
     )
 
 
