@@ -101,7 +101,7 @@ class Container(Layer):
 
     def buffers(self) -> tuple[Buffer, ...]:
         return tuple(
-            buffer._replace(name=f"{name}.{buffer.name}")
+            buffer._replace(name=joined(name, buffer.name))
             for name, layer in self.children().items()
             for buffer in layer.buffers()
         )
@@ -165,8 +165,12 @@ class Container(Layer):
             raise ValueError(f"ties: {owner} is tied itself, use {self.ties[owner]} instead")
         if shapes[user] != shapes[owner]:
             raise ValueError(f"ties: {user} has shape {shapes[user]}, expected that of {owner}, {shapes[owner]}")
-        order = list(self.children())
-        if order.index(owner.partition(".")[0]) >= order.index(user.partition(".")[0]):
+        places = {
+            joined(path, parameter.name): number
+            for number, (path, layer) in enumerate(descendants(self))
+            for parameter in (layer.parameters() if path else ())
+        }
+        if places[owner] >= places[user]:
             raise ValueError(f"ties: {owner} does not come before {user}, expected it in an earlier layer")
 
     def _with_layers(self, layers: Mapping[str, Layer]) -> "Container":

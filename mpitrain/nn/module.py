@@ -235,6 +235,11 @@ class Module(Inlined):
         assert self.__parts is not None
         return self.__parts
 
+    def _attributes(self) -> dict[str, Layer]:
+        """Return the layers that its code has, by their paths."""
+        self._parts()
+        return dict(self.__found)
+
     def _with_layers(self, layers: Mapping[str, Layer]) -> Self:
         """Return a copy that runs this module's code, with its attributes as they are then, on other layers."""
         parts, found = self._parts()._with_layers(layers), copy(self)

@@ -5,6 +5,7 @@ and its attributes stay those of the original. The `Outline` leads from each lay
 works in its place.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
@@ -66,6 +67,9 @@ class Inlined(Container):
 
     @property
     def _source(self) -> "Inlined":
+        raise NotImplementedError
+
+    def _attributes(self) -> dict[str, Layer]:
         raise NotImplementedError
 
     def _apply(self, x: Any) -> Any:
@@ -176,7 +180,7 @@ class Outline:
         self._beside: dict[int, Outline] = {}
         self.members: dict[int, Member] = {}
         self._known: list[Layer] = []  # so that no other object gets one of those addresses
-        self._enter(root, [], is_inner=False)
+        self._enter(root, [], {}, is_inner=False)
         self.whole = self.members[id(root)]
         holders = {joined(path, name): (one, name) for path, one in descendants(root) for name in own_parameters(one)}
         self.units = [(unit, [holders[one.name] for one in parameters]) for unit, parameters in root.units()]
@@ -188,18 +192,27 @@ class Outline:
                 self._beside[id(network)] = Outline(network, is_own=False)
         return [self._beside[id(network)] for network in networks]
 
-    def _enter(self, layer: Layer, others: Sequence[Layer], is_inner: bool) -> None:
-        """Enter a layer that works in the place of some `others`, and all layers in it."""
+    def _enter(self, layer: Layer, others: Sequence[Layer], attributes: dict[str, Layer], is_inner: bool) -> None:
+        """Enter a layer that works in the place of some `others`, and all layers in it.
+
+        `attributes` are what the code of the module around it has, by their paths from here. A layer that shares
+        something with an earlier one is there itself, but among the children only as a copy.
+        """
         member = Member.of(layer, self._is_own, is_inner)
-        known = {id(one): one for one in (layer, *others)}
-        known |= {id(one._source): one._source for one in known.values() if isinstance(one, Inlined)}
+        known = {id(one): one for one in (layer, *others, attributes.get("", layer))}
+        if isinstance(layer, Inlined):
+            known[id(layer._source)], attributes = layer._source, layer._source._attributes()
         for address, one in known.items():
             self.members.setdefault(address, member)
             self._known.append(one)
         is_inner = is_inner or (isinstance(layer, Sequential) and member.is_cut and not member.is_chain)
         originals = [one.children() for one in known.values() if one is not layer]
+        below: dict[str, dict[str, Layer]] = defaultdict(dict)
+        for path, attribute in attributes.items():
+            name, _, rest = path.partition(".")
+            below[name][rest] = attribute
         for name, child in layer.children().items():
-            self._enter(child, [children[name] for children in originals if name in children], is_inner)
+            self._enter(child, [children[name] for children in originals if name in children], below[name], is_inner)
 
 
 # Blocks: the parts of a module that are gathered, or recomputed, as a whole.

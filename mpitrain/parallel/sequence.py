@@ -209,7 +209,8 @@ def check_divisible(model: Layer) -> None:
         if type(layer).forward not in known and not layer.positionwise:
             raise UsageError(
                 f"sequence: {path or 'the network'} is a {type(layer).__name__}, which may mix positions, expected "
-                f"layers that take each position alone (Layer.positionwise) and attention",
+                f"layers that take each position alone (Layer.positionwise) and attention; if it mixes none, give its "
+                f"class positionwise = True; else use a mesh without sequence",
                 agreed=True,
             )
 

@@ -28,11 +28,13 @@ from mpitrain.errors import UsageError
 from mpitrain.memory import empty
 from mpitrain.nn.activation import Activation, SwiGLU, activated
 from mpitrain.nn.attention import Attention
-from mpitrain.nn.container import Container, Identity, Sequential, with_layers
+from mpitrain.nn.container import Container, Identity, Sequential, descendants, with_layers
 from mpitrain.nn.embedding import Embedding
 from mpitrain.nn.layer import Call, Cut, Layer, Parameter, take_row_sum
 from mpitrain.nn.linear import Linear, VocabularyHead
 from mpitrain.nn.lora import A, B
+from mpitrain.nn.outline import Inlined
+from mpitrain.nn.recording import named
 from mpitrain.ops.embedding import check_ids
 from mpitrain.ops.matmul import as_rows
 from mpitrain.world import World
@@ -288,9 +290,11 @@ def tensor(model: Layer, world: World) -> Layer:
 def check_shared(model: Layer) -> None:
     """Raise `UsageError` if no layer of the network is shared."""
     if all(parameter.cut is None for parameter in model.parameters()):
+        modules = [named(layer) for _, layer in descendants(model) if isinstance(layer, Inlined)]
+        remedy = f"; the code of {modules[0]} cannot be shared, so put such pairs into a Sequential" if modules else ""
         raise UsageError(
             "tensor: this network has no layer to share: expected attention, an embedding, or two linear layers with "
-            "only an activation between them",
+            f"only an activation between them{remedy}",
             agreed=True,
         )
 
