@@ -13,6 +13,7 @@ from mpitrain.data.samples.batch import IGNORED, as_batch, with_target_mask
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.protocols import Samples
 from mpitrain.errors import UsageError
+from mpitrain.models.function_loss import FunctionLoss, name_of_function
 from mpitrain.nn.loss import binary_cross_entropy, huber, softmax_cross_entropy
 
 
@@ -34,6 +35,10 @@ class Score(NamedTuple):
     text: str
     unit: str = ""
     higher_is_better: bool | None = None
+
+    def beside_terms(self, loss: float, score: float, terms: float) -> float:
+        """Compute it as `of` does. The `terms` that modules add to the loss count only if the score is the loss."""
+        return self.of(loss + terms if self.key == "loss" else loss, score)
 
     def shown(self, value: float) -> str:
         """Return `value` as text, with the unit."""
@@ -108,8 +113,14 @@ def balanced_weights(samples: Samples, ignored: int = IGNORED) -> np.ndarray:
     return np.where(counts > 0, even / np.maximum(counts, 1), 1.0)
 
 
+class OfWholeBatch(partial[Any]):
+    """A loss that couples samples, marked by `Task.with_whole_batch`."""
+
+
 class Task(NamedTuple):
-    """What a network is trained for. `CLASSES` and `NUMBERS` are the usual ones; `Task(loss)` is one of your own.
+    """What a network is trained for. `CLASSES` and `NUMBERS` are the usual ones.
+
+    `Task.from_function(loss)` is one of your own. `Task(loss)` is one whose gradient you write, too.
 
     Attributes:
         loss: Called as `loss(output, targets, scale)` for each batch, which may be empty. It returns a `Scored`: the
@@ -128,6 +139,63 @@ class Task(NamedTuple):
     metrics: Sequence[Metric] = ()
     ignored: int = IGNORED
     positionwise: bool = False
+
+    @classmethod
+    def from_function(
+        cls,
+        loss: Callable[..., Any],
+        score: Callable[..., Any] | None = None,
+        *,
+        higher_is_better: bool = True,
+        ignored: int = IGNORED,
+        positionwise: bool = False,
+    ) -> "Task":
+        """Make a task from a loss in plain NumPy. Its gradient, masks, scaling and half types are done for it.
+
+            Task.from_function(lambda output, targets: np.abs(output - targets).sum(axis=1))
+
+        Args:
+            loss: Takes the outputs and the targets of some samples, and returns a number for each sample; or for each
+                position or target, in the first axes of the targets. The mean of those that count is minimised.
+            score: A function of the same kind, whose mean is the main result. It gives the result its name.
+            higher_is_better: Which way of that score is better, for callbacks.
+            ignored: The label of targets that do not count.
+            positionwise: Says that each number depends on one position alone, so that sequence ranks may be used.
+
+        Raises:
+            UsageError: `loss` or `score` is no function.
+        """
+        for name, function in {"loss": loss, "score": loss if score is None else score}.items():
+            if not callable(function):
+                raise UsageError(
+                    f"Task.from_function: {name} is a {type(function).__name__}, expected a function of outputs and "
+                    f"targets that returns a number for each sample"
+                )
+        main = LOSS
+        if score is not None:
+            key = name_of_function(score)
+            key = key if key.isidentifier() and key != LOSS.key else "score"
+            main = Score(key, key.replace("_", " "), lambda loss, mean: mean, ".4g", higher_is_better=higher_is_better)
+        main = ACCURACY if main.key == ACCURACY.key else main
+        return cls(FunctionLoss(loss, score), main, ignored=ignored, positionwise=positionwise)
+
+    def with_whole_batch(self) -> "Task":
+        """Return the same task, whose loss sees the whole global batch: for one that couples samples, such as InfoNCE.
+
+        Its results are then the same on any number of ranks. An evaluation takes the held-out samples in their order,
+        in batches as large as the global batch; those of a `Stream` all at once. Metrics see the same batches.
+        """
+        return self._replace(loss=OfWholeBatch(self.loss))
+
+    @property
+    def sees_whole_batch(self) -> bool:
+        """Whether it comes from `with_whole_batch`."""
+        return isinstance(self.loss, OfWholeBatch)
+
+    @property
+    def is_from_function(self) -> bool:
+        """Whether it comes from `from_function`."""
+        return isinstance(getattr(self.loss, "func", self.loss), FunctionLoss)
 
     def with_metrics(self, *metrics: Metric) -> "Task":
         """Return the same task with these `metrics`, too."""
@@ -186,7 +254,7 @@ class Task(NamedTuple):
 
     def in_unit(self, deviation: Sequence[float]) -> "Task":
         """Return the task for targets that were divided by `deviation`: its RMSE is in their own unit."""
-        if self.score.key != "rmse" or all(one == 1 for one in deviation):
+        if self.score.key != "rmse" or self.is_from_function or all(one == 1 for one in deviation):
             return self
         unit = math.hypot(*deviation) / math.sqrt(len(deviation))  # so that the sums stay small enough for any type
         score = self.score._replace(of=lambda loss, squares: unit * self.score.of(loss, squares / len(deviation)))
@@ -201,7 +269,8 @@ class Task(NamedTuple):
                 score_sum=float(squares) if xp.__name__ == "numpy" else squares
             )
 
-        return self._replace(score=score, loss=self.loss if len(deviation) == 1 else loss)
+        task = self._replace(score=score, loss=self.loss if len(deviation) == 1 else loss)
+        return task.with_whole_batch() if self.sees_whole_batch else task
 
 
 ACCURACY = Score("accuracy", "accuracy", lambda loss, right: right, ".2%", higher_is_better=True)

@@ -12,9 +12,10 @@ from mpitrain.nn.embedding import Embedding
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.shape import Flatten
+from mpitrain.tape.traced import flattened, mapped
 
 
-def predict(model: Layer, inputs: Any, mask: Array | None, batch: int) -> np.ndarray:
+def predict(model: Layer, inputs: Any, mask: Array | None, batch: int) -> Any:
     """Do the work of `Layer.predict`."""
     inputs, mask, count = checked_inputs(inputs, mask)
     if batch < 1:
@@ -34,7 +35,7 @@ def predict(model: Layer, inputs: Any, mask: Array | None, batch: int) -> np.nda
             outputs.append(widened_copy(try_forward(model, x, call)))
         except InputMismatch as error:
             raise UsageError(f"predict: the network does not take these inputs: {error}") from error
-    joined = np.concatenate(outputs)
+    joined = concatenated(outputs)
     return joined if scaling is None else scaling.outputs(joined)
 
 
@@ -54,8 +55,18 @@ def rows_of(inputs: Any, part: slice) -> Any:
     return tuple(array[part].copy() for array in inputs) if isinstance(inputs, tuple) else inputs[part].copy()
 
 
-def widened_copy(output: Array) -> np.ndarray:
-    """Return a copy of a network's output on the host, with half types as float32."""
+def concatenated(outputs: list[Any]) -> Any:
+    """Join the outputs of some batches: arrays, or tuples and dicts of arrays."""
+    flat, nested = [flattened(output)[0] for output in outputs], flattened(outputs[0])[1]
+    if any(not array.ndim for array in flat[0]):
+        raise UsageError("predict: an output of the network is a single number, expected one row for each sample")
+    return nested(map(np.concatenate, zip(*flat, strict=True)))
+
+
+def widened_copy(output: Any) -> Any:
+    """Return a copy of a network's outputs on the host, with half types as float32."""
+    if isinstance(output, tuple | list | dict):
+        return mapped(widened_copy, output)
     array = to_host(output)
     return array.astype(np.float32 if array.dtype.name in ("float16", "bfloat16") else array.dtype)
 

@@ -20,6 +20,7 @@ from mpitrain.data.samples.batch import (
     as_batch,
     count_targets,
     numbers_in_prediction,
+    packed_targets,
     with_target_mask,
     without_spare_padding,
 )
@@ -173,6 +174,10 @@ class Batches:
         self.predictions = 1
         return True
 
+    def keep_padding(self) -> None:
+        """Leave padded texts at their whole length from now on, so that all ranks have one."""
+        self._trims = False
+
     def _masked(self, found: Any) -> Batch:
         return with_target_mask(as_batch(found, self.name), self.ignored)
 
@@ -188,7 +193,7 @@ class Batches:
                 f"{self.name}: a batch has a mask, expected none, since the first held-out samples have none; set the "
                 f"attribute `predictions` to None"
             )
-        return Batch(found[0], found[1])
+        return Batch(found[0], packed_targets(found[1], found[0], self.name))
 
     def begin(self, step: int) -> None:
         """Read this rank's microbatches of a step, if their targets have to be counted first."""
@@ -235,6 +240,10 @@ class Batches:
         if last[0] != asked:
             last = self._last = asked, self._deal(step, number)
         return last[1]
+
+    def order(self, number: int) -> int:
+        """Return a number by which this rank's share of a microbatch is sorted into the global batch."""
+        return number * self.ranks + self.place
 
     def _deal(self, step: int, number: int) -> Dealt:
         batch = self._global(step)
@@ -295,6 +304,9 @@ class PartBatches(Batches):
         super().__init__(*arguments, **options)
         self._trims = False  # a pipeline cannot trim, and padding changes how sums are cut
 
+    def order(self, number: int) -> int:
+        return self.turns.parts if (part := self.turns.own[number]) is None else part
+
     def _deal(self, step: int, number: int) -> Dealt:
         batch, part = self._global(step), self.turns.own[number]
         own = batch[_indices(range(0) if part is None else share(len(batch), part, self.turns.parts))]
@@ -342,6 +354,9 @@ class StreamBatches(Batches):
             self._counts = stages[0, :, 0].tolist()
         parts = [share(count, number, self.microbatches) for number in range(self.microbatches)]
         self._of_step = [batch.rows(slice(part.start, part.stop)) for part in parts]
+
+    def order(self, number: int) -> int:
+        return self.place * self.microbatches + number
 
     def dealt(self, step: int, number: int) -> Dealt:
         """Return numbers for the samples that no other rank has, since they seed dropout."""

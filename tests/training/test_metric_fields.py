@@ -10,12 +10,18 @@ from mpitrain.callbacks import Callback
 from mpitrain.data import Features
 from mpitrain.models import CLASSES, Metric
 from mpitrain.optim import SGD
-from mpitrain.training.store.metric_fields import FIELDS, METRIC, SCORE, is_built_in
+from mpitrain.training.store.metric_fields import FIELDS, METRIC, SCORE, TERM, is_built_in
 
 
 class LogsAtTheEnd(Callback):
     def on_end(self, run):
         run.log(mine=1)
+
+
+class AddsTerm(nn.Module):
+    def __call__(self, x):
+        self.add_loss("size", (x**2).sum(axis=1))
+        return x
 
 
 def written(folder, strategy):
@@ -26,7 +32,7 @@ def written(folder, strategy):
     task = CLASSES.with_metrics(Metric("count", lambda outputs, targets: len(targets), float))
 
     def program(world):
-        model = nn.Sequential(nn.Linear(4, 2))
+        model = nn.Sequential(nn.Linear(4, 2), AddsTerm())
         trainer = mpitrain.Trainer(world, model, task, samples, SGD, strategy, lr=0.1, global_batch=12, epochs=2)
         mpitrain.fit(trainer, folder, callbacks=[LogsAtTheEnd()], eval_every=2, progress="none")
 
@@ -37,7 +43,7 @@ def written(folder, strategy):
 
 def test_runs_write_the_documented_fields_and_no_others(tmp_path):
     documented = {
-        (kind, field.name.replace(SCORE, "accuracy").replace(METRIC, "count"))
+        (kind, field.name.replace(SCORE, "accuracy").replace(METRIC, "count").replace(TERM, "size"))
         for field in FIELDS
         for kind in field.kinds
     } | {("end", "mine")}
@@ -47,5 +53,5 @@ def test_runs_write_the_documented_fields_and_no_others(tmp_path):
 
 def test_callbacks_keep_the_names_that_no_run_writes():
     taken = ["kind", "lr", "waiting_seconds", "train_anything", "test_"]
-    free = ["SCORE", "METRIC", "accuracy", "my_seconds", "losses", "training", "pretest_loss"]
+    free = ["SCORE", "METRIC", "TERM", "accuracy", "my_seconds", "losses", "training", "pretest_loss"]
     assert [name for name in taken + free if is_built_in(name)] == taken

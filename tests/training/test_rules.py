@@ -21,7 +21,7 @@ from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.models import CLASSES
+from mpitrain.models import CLASSES, Task
 from mpitrain.optim import Muon, ParameterGroup
 from mpitrain.parallel import SHARDED, DataParallel, SharedWeights, strategy_named
 from mpitrain.parallel.mesh import SIDES
@@ -54,6 +54,24 @@ SHARING = {"strategy": SharedWeights}
 STAGES = {"mesh": "pipeline=2", "ranks": 2}
 ALL_SHARDED = {"strategy": SHARDED["parameters"]}
 RING_OF_3 = {"strategy": partial(DataParallel, algorithm="ring"), "ranks": 3}
+FUNCTION = Task.from_function(lambda logits, labels: (logits**2).sum(axis=1))
+COUPLED = {"task": OWN_LOSS.with_whole_batch()}
+
+
+class Holding(nn.Module):
+    """Holds a world of so many ranks, if any."""
+
+    def __init__(self, ranks=0):
+        if ranks:
+            self.world = type("Several", (SoloWorld,), {})()
+            self.world.size = ranks
+
+    def __call__(self, x):
+        return x
+
+
+class StaticHolding(Holding):
+    static = True
 
 
 class Example(NamedTuple):
@@ -94,6 +112,9 @@ EXAMPLES = [
     example("GRAPHS MICROBATCHES", f"{ON_GPU} --microbatches 2", GRAPHED, microbatches=2),
     example("GRAPHS DROPOUT", f"{ON_GPU} --model gpt --dropout 0.1", GRAPHED, layer=partial(nn.Dropout, 0.1)),
     example("GRAPHS EXPERTS", f"{ON_GPU} --model gpt --experts 2", GRAPHED, layer=MIXTURE),
+    example("GRAPHS DYNAMIC_MODULE", "", GRAPHED, layer=Holding),
+    example("GRAPHS FUNCTION_LOSS", "", GRAPHED, task=FUNCTION),
+    example("GRAPHS WHOLE_BATCH", "", GRAPHED, COUPLED),
     example("GRAPHS MODEL_SIDES", f"{ON_GPU} --mesh tensor=2", GRAPHED, mesh="tensor=2", ranks=2),
     example("GRAPHS PLANNED", f"{ON_GPU} --mesh auto"),
     example("GRAPHS RECOMPUTE", f"{ON_GPU} --recompute", GRAPHED, recompute=True),
@@ -118,6 +139,12 @@ EXAMPLES = [
     example("SCHEDULE NO_PIPELINE", "--pipeline gpipe", pipeline="gpipe"),
     example("PIPELINE SHARDED_GRADIENTS", "--mesh pipeline=2 --shard parameters", ALL_SHARDED, STAGES),
     example("TENSOR MUON", "--mesh tensor=2 --optimiser muon", optimiser=Muon, mesh="tensor=2", ranks=2),
+    example("OWN_COLLECTIVES OWN_PACE", "", layer=partial(Holding, 2), strategy="adpsgd", ranks=2),
+    example("OWN_COLLECTIVES REPRODUCIBLE", "", SAME_BITS, layer=partial(Holding, 2), ranks=2),
+    example("OWN_COLLECTIVES GRAPHS", "", GRAPHED, layer=partial(StaticHolding, 2), ranks=2),
+    example("PIPELINE WORLD_OF_SEVERAL_STAGES", "", STAGES, layer=partial(Holding, 2)),
+    example("WHOLE_BATCH OWN_MODELS", "", COUPLED, strategy="local"),
+    example("WHOLE_BATCH SEQUENCE", "", COUPLED, mesh="sequence=2", ranks=2),
     example("SEQUENCE OWN_MODELS", "--mesh sequence=2 --strategy local", strategy="local", mesh="sequence=2", ranks=2),
     example("SEQUENCE LOSS_OF_WHOLE_SEQUENCES", "", task=OWN_LOSS, mesh="sequence=2", ranks=2),
     example("MESH OTHER_RANKS", f"{TINY} --mesh tensor=2 --virtual 5", mesh="tensor=2", ranks=5),

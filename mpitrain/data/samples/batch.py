@@ -17,7 +17,7 @@ class Batch(NamedTuple):
     Attributes:
         inputs: An array, or a tuple of arrays.
         targets: Integers, each of which is one prediction's label; or floats, whose last axis belongs to one
-            prediction.
+            prediction. For a loss of your own also a dict of arrays, or None: then each sample is one prediction.
         mask: For padded sequences, (samples, length): True at the real positions. Layers get it as `Call.mask`. If
             the targets begin with the same two axes, there is one for each position, and those of the padding do not
             count; for floats of just that shape, unless there is a `target_mask`.
@@ -43,7 +43,8 @@ def as_batch(found: Any, name: str) -> Batch:
         raise UsageError(f"{name}: a batch is {type(found).__name__}, expected (inputs, targets) or a Batch")
     inputs, targets, *masks = found
     inputs = tuple(map(np.asarray, inputs)) if isinstance(inputs, tuple) else np.asarray(inputs)
-    batch = Batch(inputs, np.asarray(targets), *(None if mask is None else _as_bool(mask, name) for mask in masks))
+    targets = packed_targets(targets, inputs, name)
+    batch = Batch(inputs, targets, *(None if mask is None else _as_bool(mask, name) for mask in masks))
     arrays = [*(inputs if isinstance(inputs, tuple) else (inputs,)), *(one for one in batch[1:] if one is not None)]
     if any(array.shape[:1] != batch.targets.shape[:1] for array in arrays) or not batch.targets.ndim:
         shapes = ", ".join(str(array.shape) for array in arrays)
@@ -57,6 +58,37 @@ def as_batch(found: Any, name: str) -> Batch:
             f"first axes of that"
         )
     return batch
+
+
+NO_TARGETS = np.dtype([("no targets", np.uint8)])
+
+
+def packed_targets(targets: Any, inputs: Any, name: str) -> np.ndarray:
+    """Return the targets of a batch as one array. A dict of arrays, or None, becomes one record for each sample."""
+    if isinstance(targets, np.ndarray):
+        return np.asarray(targets)
+    rows = np.shape(inputs[0] if isinstance(inputs, tuple) else inputs)[:1]
+    if targets is None:
+        return np.zeros(rows, NO_TARGETS)
+    if isinstance(targets, tuple) and (len(targets),) != rows and all(np.shape(one)[:1] == rows for one in targets):
+        raise UsageError(f"{name}: the targets of a batch are a tuple of arrays, expected a dict for several targets")
+    if not isinstance(targets, dict):
+        return np.asarray(targets)
+    arrays = {key: np.asarray(array) for key, array in targets.items()}
+    if not arrays or not all(isinstance(key, str) and key and array.shape[:1] == rows for key, array in arrays.items()):
+        shapes = {key: array.shape for key, array in arrays.items()}
+        raise UsageError(f"{name}: a batch has the targets {shapes}, expected names, and one row for each sample")
+    records = np.empty(rows, [(key, array.dtype, array.shape[1:]) for key, array in arrays.items()])
+    for key, array in arrays.items():
+        records[key] = array
+    return records
+
+
+def unpacked_targets(targets: np.ndarray) -> Any:
+    """Return targets as the samples gave them to `packed_targets`."""
+    if targets.dtype.names is None:
+        return targets
+    return None if targets.dtype == NO_TARGETS else {key: targets[key].copy() for key in targets.dtype.names}
 
 
 def _as_bool(mask: Any, name: str) -> np.ndarray:

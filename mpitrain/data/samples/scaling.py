@@ -8,6 +8,7 @@ from mpitrain.data.samples.normalise import Statistics
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
+from mpitrain.tape.traced import flattened
 
 
 class Scaling(NamedTuple):
@@ -41,6 +42,14 @@ class Scaling(NamedTuple):
             )
         return self.of_inputs.normalised(raw, gaps=True)
 
-    def outputs(self, scaled: np.ndarray) -> np.ndarray:
-        """Return outputs or targets of the network in the unit of the data."""
-        return scaled if self.of_targets is None else scaled * self.of_targets.deviation + self.of_targets.mean
+    def outputs(self, scaled: Any) -> Any:
+        """Return outputs or targets of the network in the unit of the data.
+
+        Of several outputs the first is the prediction, if it has a number for each target. The others stay as they are.
+        """
+        if self.of_targets is None:
+            return scaled
+        (first, *others), nested = flattened(scaled)
+        if first is not scaled and (first.shape[1:] or (1,))[-1] != len(self.of_targets.mean):
+            return scaled
+        return nested([first * self.of_targets.deviation + self.of_targets.mean, *others])

@@ -13,7 +13,9 @@ from mpitrain.nn.batch_norm import SyncBatchNorm
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.dropout import Dropout
 from mpitrain.nn.layer import Layer, is_plain
+from mpitrain.nn.module import Module
 from mpitrain.parallel.expert import mixtures
+from mpitrain.world import World
 
 
 class Component(NamedTuple):
@@ -32,22 +34,30 @@ class Network(NamedTuple):
         dropout: The highest probability of a `Dropout`.
         experts: The most experts that a layer has; 0 without any.
         sums_statistics: Whether a batch norm sums its statistics over the ranks.
+        dynamic: The class of a module that does not declare `static = True`; empty if there is none.
+        ranks: The size of the largest world that a module holds for its own collectives; 0 if none holds one.
     """
 
     layers: Mapping[str, Component]
     dropout: float = 0.0
     experts: int = 0
     sums_statistics: bool = False
+    dynamic: str = ""
+    ranks: int = 0
 
 
 def describe_network(model: Layer) -> Network:
     """Return the description of a network, which need not be bound to weights."""
     layers = dict(descendants(model))
+    modules = [type(layer) for layer in layers.values() if isinstance(layer, Module)]
+    held = [value for layer in layers.values() if isinstance(layer, Module) for value in vars(layer).values()]
     return Network(
         {path: _describe_layer(layer) for path, layer in layers.items()},
         dropout=max((layer.p for layer in layers.values() if isinstance(layer, Dropout)), default=0.0),
         experts=max((layer.experts for layer in mixtures(model).values()), default=0),
         sums_statistics=any(isinstance(layer, SyncBatchNorm) for layer in layers.values()),
+        dynamic=next((kind.__name__ for kind in modules if getattr(kind, "static", False) is not True), ""),
+        ranks=max((value.size for value in held if isinstance(value, World)), default=0),
     )
 
 

@@ -216,6 +216,29 @@ STREAM = Trait("a `Stream`", None, lambda run: run.stream, lambda run: "a Stream
 LOSS_OF_WHOLE_SEQUENCES = Trait(
     "a loss of your own that is not `positionwise`", None, lambda run: not run.positionwise, lambda run: "the task"
 )
+WHOLE_BATCH = Trait(
+    "a task `with_whole_batch()`", None, lambda run: run.whole_batch, lambda run: "a loss of the whole batch"
+)
+FUNCTION_LOSS = Trait("`Task.from_function`", None, lambda run: run.function_loss, lambda run: "Task.from_function")
+DYNAMIC_MODULE = Trait(
+    "a module that is not `static`",
+    None,
+    lambda run: any(learner.network.dynamic for learner in run.learners),
+    lambda run: f"the module {next(one.network.dynamic for one in run.learners if one.network.dynamic)}",
+)
+OWN_COLLECTIVES = Trait(
+    "a module that holds a world of several ranks",
+    None,
+    lambda run: any(learner.network.ranks > 1 for learner in run.learners),
+)
+WORLD_OF_SEVERAL_STAGES = Trait(
+    "a module that holds a world with more ranks than a stage has",
+    None,
+    lambda run: (
+        run.ranks
+        and any(one.network.ranks * run.options.sides.get("pipeline", 1) > run.ranks.size for one in run.learners)
+    ),
+)
 GLOBAL_BATCH = given("global_batch")
 MICROBATCHES = given("microbatches", usual=1)
 SMALLER_BATCH = Trait(
@@ -311,6 +334,14 @@ RULES = (
     excludes(GRAPHS, MICROBATCHES, "1 with {it}"),
     excludes(GRAPHS, DROPOUT, "0 with {it}: each launch would drop the same numbers"),
     excludes(GRAPHS, EXPERTS, "none with {it}: their tokens are routed on the host"),
+    needs(
+        GRAPHS,
+        DYNAMIC_MODULE,
+        "none with {it}, since a graph repeats one pass; if its code never branches on data, draws random numbers or "
+        "takes arrays from the host, say so by static=True in its class",
+    ),
+    needs(GRAPHS, FUNCTION_LOSS, "none with {it}, whose code a graph would not run again; or a Task(loss)"),
+    needs(GRAPHS, WHOLE_BATCH, "none with {it}: a graph cannot gather the outputs between its layers"),
     excludes(GRAPHS, MODEL_SIDES, "data parallel ranks alone with {it}"),
     excludes(GRAPHS, PLANNED, "none with {it}"),
     excludes(GRAPHS, RECOMPUTE, "none with {it}, which records the plain pass", tolerated=True),
@@ -337,6 +368,12 @@ RULES = (
         PIPELINE, SHARDED_GRADIENTS, "{none or optimiser} with {it}, whose microbatches would each send all gradients"
     ),
     excludes(TENSOR, MUON, "another optimiser with {it}, since it needs whole matrices; or a mesh without tensor"),
+    excludes(OWN_COLLECTIVES, OWN_PACE, "a synchronous one with {it}, since all ranks must make its calls together"),
+    excludes(OWN_COLLECTIVES, REPRODUCIBLE, "none with {it}, whose results depend on the ranks"),
+    excludes(OWN_COLLECTIVES, GRAPHS, "none with {it}: a graph cannot exchange between its layers"),
+    needs(PIPELINE, WORLD_OF_SEVERAL_STAGES, "no pipeline with {it}; or give the module mesh['data']"),
+    excludes(WHOLE_BATCH, OWN_MODELS, "sync with {it}, which needs one model for all samples"),
+    excludes(WHOLE_BATCH, SEQUENCE, "a mesh without sequence with {it}, since a rank has only a part of each sample"),
     excludes(SEQUENCE, OWN_MODELS, "sync with {it}, since the parts of a sequence need one model"),
     excludes(
         SEQUENCE,

@@ -96,6 +96,8 @@ class Description:
         steps: The steps of all its epochs; None until its data are read.
         stream: Whether each rank brings batches of its own.
         positionwise: Whether its loss is a sum over the positions of a sequence.
+        whole_batch: Whether its loss couples samples, and sees the whole global batch.
+        function_loss: Whether its task comes from `Task.from_function`.
     """
 
     caller: Caller
@@ -106,6 +108,8 @@ class Description:
     steps: int | None = None
     stream: bool = False
     positionwise: bool = True
+    whole_batch: bool = False
+    function_loss: bool = False
 
     def named(self, name: str) -> str:
         """Return the name of an option as the caller writes it: `--clip` or `clip=`."""

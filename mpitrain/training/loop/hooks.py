@@ -32,7 +32,7 @@ class Hooks:
             if not isinstance(callback, Callback):
                 remedy = f": write {callback.__name__}()" if isinstance(callback, type) else ""
                 raise TypeError(f"callbacks: found {callback!r}, expected a mpitrain.callbacks.Callback{remedy}")
-        self.world, self.callbacks, self._taken = world, callbacks, taken
+        self.world, self.callbacks, self.taken = world, callbacks, set(taken)
         self.settings = [described(callback) for callback in callbacks]  # before a state changes them
         self.latest: dict[str, float] = {}
         self.wish: tuple[str, str] | None = None  # this rank's, to stop
@@ -85,7 +85,7 @@ class Hooks:
     def log(self, values: Mapping[str, Any]) -> None:
         """Note values for the next line of the metrics. Raise `UsageError` for a name or a value that cannot be."""
         for name, value in values.items():
-            if is_built_in(name) or name in self._taken:
+            if is_built_in(name) or name in self.taken:
                 raise UsageError(f"run.log: the name {name} is one of the run's own, expected another one")
             if np.ndim(value) or isinstance(value, str | bytes) or not hasattr(value, "__float__"):
                 raise UsageError(f"run.log: {name} is {value!r:.40}, expected one number")

@@ -17,6 +17,7 @@ import numpy as np
 
 from mpitrain.data import Stream
 from mpitrain.data.catalogue import as_released
+from mpitrain.data.samples.batch import packed_targets
 from mpitrain.engines.agreement import agreed, texts
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
@@ -184,5 +185,6 @@ def fingerprint(trainer: Trainer) -> str:
     if not isinstance(samples, Stream):
         spread = np.arange(0, samples.count, -(-samples.count // 256))
         for start in range(0, len(spread), 16):  # inputs may be large
-            digest.update(np.asarray(samples.batch(spread[start : start + 16])[1]).tobytes())
+            inputs, targets, *_ = samples.batch(spread[start : start + 16])
+            digest.update(packed_targets(targets, inputs, trainer.batches.name).tobytes())
     return digest.hexdigest()[:8]

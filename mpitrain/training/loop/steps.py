@@ -10,7 +10,7 @@ import os
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -38,6 +38,7 @@ from mpitrain.training.store.formats import migrate_epoch
 from mpitrain.training.trainer import StepDone, Trainer
 from mpitrain.training.trainer.evaluation import Evaluation, EvaluationCutShort
 from mpitrain.training.trainer.state import state_of
+from mpitrain.training.trainer.terms import sums_by_name
 from mpitrain.world import World
 
 JUST_NOW = 1.0
@@ -59,6 +60,7 @@ class EpochTotals:
     samples: int = 0
     seconds: float = 0.0
     targets: float = 0
+    terms: dict[str, float] = field(default_factory=dict)  # weighted as `loss_sum`, of which they are a part
 
     def add(self, done: StepDone) -> None:
         self.loss_sum += done.loss * done.targets
@@ -66,15 +68,22 @@ class EpochTotals:
         self.samples += done.samples
         self.seconds += done.ended - done.begun
         self.targets += done.targets
+        for name, value in done.terms.items():
+            self.terms[name] = self.terms.get(name, 0.0) + value * done.targets
 
     @property
     def loss(self) -> float:
         return self.loss_sum / (self.targets or 1)
 
-    def over(self, world: World, ranks: int) -> "EpochTotals":
+    @property
+    def mean_terms(self) -> dict[str, float]:
+        return {name: total / (self.targets or 1) for name, total in sorted(self.terms.items())}
+
+    def over(self, world: World, ranks: int, has_modules: bool) -> "EpochTotals":
         """Sum the totals over all replicas; each has `ranks` ranks. Collective."""
         loss_sum, score_sum, samples, seconds, targets = (world.allreduce(self.state()) / ranks).tolist()
-        return EpochTotals(loss_sum, score_sum, round(samples), seconds * ranks / world.size, targets)
+        terms = sums_by_name(world, ((name, one / ranks) for name, one in self.terms.items())) if has_modules else {}
+        return EpochTotals(loss_sum, score_sum, round(samples), seconds * ranks / world.size, targets, terms)
 
     def state(self) -> np.ndarray:
         return np.array([self.loss_sum, self.score_sum, self.samples, self.seconds, self.targets])
@@ -114,6 +123,7 @@ class TrainingLoop(Run):
             totals = EpochTotals.of(state.get("epoch", np.empty(0)), trainer.batches.predictions or 1)
             with parsing("the saved state of the callbacks is damaged", "start a new run", TypeError):
                 own = dict(json.loads(state["run"].tobytes())) if "run" in state else {}
+                totals.terms = {name: float(total) for name, total in dict(own.get("terms", {})).items()}
         except UsageError as error:
             raise UsageError(f"{saved.path}: {error}") from None
         theirs = not trainer.strategy.alike and trainer.mesh.at["data"] > 0  # the first replica has all
@@ -135,7 +145,8 @@ class TrainingLoop(Run):
 
         def own() -> dict[str, Any]:
             plain, arrays = self._hooks.state()
-            due = {"due": True} if self.evaluation_due else {}
+            due: dict[str, Any] = {"due": True} if self.evaluation_due else {}
+            due |= {"terms": totals.terms} if totals.terms else {}
             text = json.dumps(plain | {"evaluated": self._evaluated, "whole_fields": self._whole_fields} | due).encode()
             return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}
 
@@ -310,7 +321,9 @@ class TrainingLoop(Run):
     def _all_totals(self) -> EpochTotals:
         """Return the totals of all replicas, where each has its own. Collective."""
         trainer = self.trainer
-        return self._totals if trainer.strategy.alike else self._totals.over(self.world, trainer.together.size)
+        if trainer.strategy.alike:
+            return self._totals
+        return self._totals.over(self.world, trainer.together.size, trainer.replica.terms.has_modules)
 
     def _step(self) -> Asked:
         """Take a step, and return what the ranks have asked for meanwhile."""
@@ -330,6 +343,7 @@ class TrainingLoop(Run):
         if done.met:
             return Asked(*done.exchanged.asked or ())
         self._totals.add(done)
+        hooks.taken.update(done.terms)
         if hooks.has("after_step"):
             hooks.call("after_step", lambda: (self, done))
             if trainer.strategy.alike and self.world.allreduce(np.array([int(hooks.wish is not None)]), "max")[0]:
@@ -337,7 +351,7 @@ class TrainingLoop(Run):
         if self.world.rank == 0:
             self._write("step", done.step, done.epoch, {
                 "loss": done.loss, trainer.task.score.key: done.score, "lr": done.lr, "samples": done.samples,
-                "seconds": done.ended - done.begun, "exchange_seconds": done.exchanged.seconds,
+                "seconds": done.ended - done.begun, "exchange_seconds": done.exchanged.seconds, **done.terms,
             })  # fmt: skip
         self._screen.step(done)
         if done.exchanged.asked is None and trainer.pace is None:
@@ -363,9 +377,11 @@ class TrainingLoop(Run):
         shares, score = self._shares.resolve(), trainer.task.score
         self._seconds += totals.seconds
         rate = totals.samples / totals.seconds if totals.seconds else 0.0
+        added, mean_score = sum(totals.mean_terms.values()), totals.score_sum / (totals.targets or 1)
         line = {
             "train_loss": totals.loss,
-            f"train_{score.key}": score.of(totals.loss, totals.score_sum / (totals.targets or 1)),
+            f"train_{score.key}": score.beside_terms(totals.loss - added, mean_score, added),
+            **{f"train_{name}": value for name, value in totals.mean_terms.items()},
             **results,
             "samples_per_second": rate,
             "computing_seconds": shares.computing,

@@ -86,6 +86,8 @@ def summarise(
         own["slow_replica"] = slow
     if held_out is not None and held_out.expert_loads:
         own["expert_loads"] = dict(held_out.expert_loads)
+    if held_out is not None and held_out.terms:
+        own["loss_terms"] = list(held_out.terms)
     with nullcontext() if trainer.strategy.alike else trainer.strategy.consensus():
         found = digest(trainer)
     same = replicas_alike(trainer, found)
@@ -178,6 +180,7 @@ def result_rows(summary: Mapping[str, Any], task: Task) -> dict[str, str]:
         lines[f"held-out {name}"] = "" if (value := summary.get(f"test_{name}")) is None else f"{value:.4g}"
     if summary["test_loss"] is not None:
         lines.setdefault("held-out loss", f"{summary['test_loss']:#.4g}")
+        lines |= {f"  of which {name}": f"{summary[f'test_{name}']:#.4g}" for name in summary.get("loss_terms", ())}
     return lines | {
         "training loss": f"{summary['train_loss']:#.4g}",
         "best": describe_best(summary["best"], task.score) if "best" in summary else "",

@@ -10,8 +10,8 @@ KINDS = {
 }
 """When a line of each kind is written."""
 
-SCORE, METRIC = "SCORE", "METRIC"
-"""At the end of a field's name: the key of the task's score, and the name of each of its metrics."""
+SCORE, METRIC, TERM = "SCORE", "METRIC", "TERM"
+"""At the end of a field's name: the key of the task's score, the name of each of its metrics, and that of each term."""
 
 
 class Field(NamedTuple):
@@ -30,15 +30,18 @@ FIELDS = (
     Field("epoch", ALL, "The epoch of that step, from 1."),
     Field("loss", STEP, "The mean loss over the targets of the global batch."),
     Field(SCORE, STEP, "The score on that batch."),
+    Field(TERM, STEP, "Each term that a module has added to that loss, by `add_loss`."),
     Field("lr", STEP, "The learning rate of the step."),
     Field("samples", STEP, "The number of samples in the global batch."),
     Field("seconds", STEP, "The time of the step on rank 0."),
     Field("exchange_seconds", STEP, "The part of that time which the exchange of gradients took."),
     Field("train_loss", EPOCH, "The mean loss over the targets of all steps of the epoch."),
     Field(f"train_{SCORE}", EPOCH, "The score on those targets."),
+    Field(f"train_{TERM}", EPOCH, "Each term's part of `train_loss`."),
     Field("test_loss", EVALUATED, "The mean loss on the held-out (validation) samples, if there are any."),
     Field(f"test_{SCORE}", EVALUATED, "The score on them."),
     Field(f"test_{METRIC}", EVALUATED, "Each further metric of the task on them."),
+    Field(f"test_{TERM}", EVALUATED, "Each term's part of `test_loss`."),
     Field("samples_per_second", EPOCH, "The samples of the epoch, divided by the time of its steps."),
     Field("computing_seconds", EPOCH, "The time that a rank computed in the epoch: the mean over ranks."),
     Field("communicating_seconds", EPOCH, "The same for communication, with waiting if that has no field."),
@@ -53,7 +56,7 @@ FIELDS = (
     ),
 )
 
-_NAMES = {field.name for field in FIELDS} - {SCORE}
+_NAMES = {field.name for field in FIELDS} - {SCORE, TERM}
 _PREFIXES = tuple(name.removesuffix(SCORE) for name in _NAMES if name.endswith(SCORE))
 
 

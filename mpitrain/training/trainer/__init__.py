@@ -1,7 +1,7 @@
 """One rank's training: model, data, optimiser and strategy, moved on one step at a time."""
 
 import math
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
@@ -48,24 +48,7 @@ Blocks = Iterator[tuple[str, np.ndarray]]
 """Arrays in flat blocks of some megabytes on the host, each with the name of its array, and valid until the next."""
 
 
-class StepDone(NamedTuple):
-    """What one step of a `Trainer` did. Where replicas have models of their own, the numbers are this replica's.
-
-    Attributes:
-        step: The number of steps that are done, with this one.
-        epoch: Its epoch, from 1.
-        loss: The mean loss over the targets of the global batch that count.
-        score: The task's score on the global batch.
-        samples: The samples in the global batch.
-        lr: The learning rate.
-        begun: When the step began, in seconds on the world's clock.
-        ended: When it ended.
-        exchanged: The sums that the ranks exchanged, and the time that this took.
-        met: True if it was no step: ranks that go at their own pace have waited for each other.
-        waits: From when to when this rank waited for others that have parts of the same network.
-        targets: The targets in the global batch that count.
-    """
-
+class _StepFields(NamedTuple):
     step: int
     epoch: int
     loss: float
@@ -78,6 +61,28 @@ class StepDone(NamedTuple):
     met: bool = False
     waits: tuple[tuple[float, float], ...] = ()
     targets: float = 0
+
+
+class StepDone(_StepFields):
+    """What one step of a `Trainer` did. Where replicas have models of their own, the numbers are this replica's.
+
+    Attributes:
+        step: The number of steps that are done, with this one.
+        epoch: Its epoch, from 1.
+        loss: The mean loss over the targets of the global batch that count, plus the `terms`.
+        score: The task's score on the global batch.
+        samples: The samples in the global batch.
+        lr: The learning rate.
+        begun: When the step began, in seconds on the world's clock.
+        ended: When it ended.
+        exchanged: The sums that the ranks exchanged, and the time that this took.
+        met: True if it was no step: ranks that go at their own pace have waited for each other.
+        waits: From when to when this rank waited for others that have parts of the same network.
+        targets: The targets in the global batch that count.
+        terms: By name, what modules have added to the loss in this step: the mean over the samples of the global batch.
+    """
+
+    terms: Mapping[str, float] = {}
 
 
 class Trainer:
@@ -175,6 +180,8 @@ class Trainer:
     def _take(self, samples: Any, shown: tuple[float, ...]) -> None:
         self.samples, self.shown = samples, shown
         self.batches = self.passes.deal(samples, self._given.task.ignored_label)
+        if self._given.task.sees_whole_batch:
+            self.batches.keep_padding()
         self.task = task_for(self._given.task, samples).per_number(self.batches.numbers_in_prediction)
         self.global_batch, self.steps_an_epoch = self.batches.global_batch, self.batches.steps_an_epoch
         described = all(hasattr(samples, name) for name in ("kind", "shape", "classes"))
@@ -242,19 +249,21 @@ class Trainer:
     def _record(self, exchanged: Exchanged, updated: bool, batch: Totals, lr: float) -> StepDone:
         """Count the step, and return what it did. Raise `Diverged` if its loss or its gradient was not finite."""
         self._check_vectors()
-        loss = exchanged.loss_sum / (batch.targets or 1)
+        terms = self.passes.loss_terms(batch.samples)
+        own_loss, added = exchanged.loss_sum / (batch.targets or 1), sum(terms.values())
+        loss = own_loss + added
         if not (math.isfinite(loss) and (updated or self.update.loss_scale is not None)):
-            self._report_divergence(loss)
+            self._report_divergence(loss, terms)
         self.passes.count(UPDATE_FLOPS * self.layout.count)
         self.done += 1
         self.last_loss = loss
         waits = tuple(self.partition.waits())
         overlapped = exchanged.overlapped + self.passes.clock.summing + sum(end - start for start, end in waits)
-        return StepDone(
+        done = StepDone(
             step=self.done,
             epoch=(self.done - 1) // self.steps_an_epoch + 1,
             loss=loss,
-            score=self.task.score.of(loss, exchanged.score_sum / (batch.targets or 1)),
+            score=self.task.score.beside_terms(own_loss, exchanged.score_sum / (batch.targets or 1), added),
             samples=batch.samples,
             lr=float(lr),
             begun=self.passes.clock.begun,
@@ -263,6 +272,8 @@ class Trainer:
             waits=waits,
             targets=batch.targets,
         )
+        done.terms = terms
+        return done
 
     def _record_meeting(self, meeting: Meeting) -> StepDone:
         """Take note that all ranks are at one step from here on."""
@@ -371,7 +382,7 @@ class Trainer:
         self._check_open("evaluate")
         return evaluate(self)
 
-    def predict(self, inputs: Any, mask: Array | None = None) -> np.ndarray:
+    def predict(self, inputs: Any, mask: Array | None = None) -> Any:
         """Compute the network's outputs on any mesh, with the weights that `evaluate` uses. The ranks share the work.
 
         Args:
@@ -380,7 +391,8 @@ class Trainer:
             mask: For padded sequences, (samples, length): True at the real positions.
 
         Returns:
-            On every rank, one row for each sample: for classes their logits, for numbers the predictions.
+            On every rank, one row for each sample: for classes their logits, for numbers the predictions. If the
+            network has several outputs, a tuple or a dict of such arrays.
         """
         self._check_open("predict")
         with self._statistics_kept():
@@ -441,7 +453,7 @@ class Trainer:
         if kind is None:  # after an error, other ranks may never come
             self.close()
 
-    def _report_divergence(self, loss: float) -> NoReturn:
+    def _report_divergence(self, loss: float, terms: Mapping[str, float]) -> NoReturn:
         if not self.strategy.alike:
             raise Diverged(
                 f"rank {self.world.rank}, step {self.done + 1}: the loss is {loss}, or the gradient is not finite; try "
@@ -449,7 +461,9 @@ class Trainer:
             )  # fmt: skip
         finite = rows(self.world, np.array([math.isfinite(float(self.passes.own_sums[0]))]))
         culprits = [rank for rank in range(self.world.size) if not finite[rank]]
-        where = f"the loss is {loss}, on {numbered(culprits)}" if culprits else "the gradient is not finite"
+        wrong = (f"the term {name} of the loss is {value}" for name, value in terms.items() if not math.isfinite(value))
+        where = next(wrong, "the gradient is not finite")
+        where = f"the loss is {loss}, on {numbered(culprits)}" if culprits else where
         last = f"the last finite step is {self.done}, loss {self.last_loss:.6g}" if self.done else "no step was finite"
         raise Diverged(
             f"step {self.done + 1}: {where}; {last}; try a smaller learning rate (--lr), or a warm-up (--warmup-steps)"

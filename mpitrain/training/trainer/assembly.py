@@ -18,11 +18,9 @@ from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.models.task import Task
 from mpitrain.native import kernel_path
-from mpitrain.nn.container import descendants
 from mpitrain.nn.cost import InputMismatch
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import ON_DEVICES
-from mpitrain.nn.module import Module
 from mpitrain.nn.predict import checked_inputs, rows_of
 from mpitrain.nn.selection import select
 from mpitrain.optim import Optimiser
@@ -30,7 +28,7 @@ from mpitrain.optim.groups import ParameterGroup
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.lockstep import Lockstep
-from mpitrain.parallel.mesh import REPLICAS, SIDES, Mesh
+from mpitrain.parallel.mesh import OWN_SAMPLES, REPLICAS, SIDES, Mesh
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.strategies.strategy import Strategy
 from mpitrain.parallel.update import GroupSettings, Update
@@ -43,11 +41,12 @@ from mpitrain.training.description.run import FOLLOWING_THE_MESH, Description, E
 from mpitrain.training.trainer.balance import BalancedPasses
 from mpitrain.training.trainer.capacity import check_memory
 from mpitrain.training.trainer.cleanup import close_unused
+from mpitrain.training.trainer.coupling import CouplingProbe
 from mpitrain.training.trainer.cuda_graph import GraphedPasses
 from mpitrain.training.trainer.initial import Initial, describe_start, start_of
 from mpitrain.training.trainer.own_pace import OwnPace
 from mpitrain.training.trainer.passes import Passes, batches_of
-from mpitrain.training.trainer.replica import Replica, own_part, placed
+from mpitrain.training.trainer.replica import Replica, has_module, own_part, placed
 from mpitrain.training.trainer.reproducible import ReproduciblePasses, algorithm_for, prepare
 from mpitrain.training.trainer.same_data import known_by
 from mpitrain.world import World
@@ -136,7 +135,19 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
     except InputMismatch as error:
         raise UsageError(f"the network does not take {name_of(samples)}: {error}", agreed=True) from error
     passes = _kind_of_passes(run, making)(options, mesh, replica, strategy, first.padded_length)
+    if _needs_probe(given.task, options, mesh):
+        passes.probe = CouplingProbe(replica, given.task.loss)
     return Assembly(run, passes, samples, shown, first.positions)
+
+
+def _needs_probe(task: Task, options: Options, mesh: Mesh) -> bool:
+    """Return whether to look if the loss couples samples. `Task(loss)` is left alone where it gets whole batches."""
+    is_cut = mesh.size(OWN_SAMPLES) > 1 or (options.microbatches or 1) > 1 or bool(options.reproducible)
+    return _has_own_loss(task) and not task.sees_whole_batch and (task.is_from_function or is_cut)
+
+
+def _has_own_loss(task: Task) -> bool:
+    return task.is_from_function or not _is_built_in(task.loss)
 
 
 def _kind_of_passes(run: Description, making: Callable[..., Strategy]) -> Callable[..., Passes]:
@@ -171,7 +182,9 @@ def _with_facts(world: World, run: Description, given: Ingredients) -> Descripti
         learners=(learner,),
         ranks=ranks_of(world),
         stream=isinstance(given.samples, Stream),
-        positionwise=given.task.positionwise or _is_built_in(given.task.loss),
+        positionwise=given.task.positionwise or not _has_own_loss(given.task),
+        whole_batch=given.task.sees_whole_batch,
+        function_loss=given.task.is_from_function,
     )
 
 
@@ -254,9 +267,12 @@ def _bind(replica: Replica, strategy: Strategy, mesh: Mesh, whole: Layer, sample
     replica.bind(strategy.gradients, sample)
     partition = replica.partition
     sides = tuple(side for side in SIDES if side != "pipeline" and not (side == "data" and strategy.of_own_samples))
-    if mesh.size(sides) > 1 and any(isinstance(layer, Module) for _, layer in descendants(whole)):
-        partition.lockstep = Lockstep(mesh[sides], mesh.world)
-        replica.supervise(lockstep=partition.lockstep)
+    if has_module(whole):
+        replica.terms.has_modules = True
+        replica.supervise(log=replica.terms.log)
+        if mesh.size(sides) > 1:
+            partition.lockstep = Lockstep(mesh[sides], mesh.world)
+            replica.supervise(lockstep=partition.lockstep)
     if recompute:
         replica.recompute()
     replica.forget_below_lowest()

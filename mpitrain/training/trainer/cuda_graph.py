@@ -19,9 +19,10 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Call
 from mpitrain.training.batches import Batches, Totals
 from mpitrain.training.trainer.passes import Passes
+from mpitrain.training.trainer.terms import Summands
 
 Batch = tuple[Any, Any]
-Compute = Callable[[Any, Any, float], tuple[Array, Array]]
+Compute = Callable[[Any, Any, Any], Any]
 
 KEPT = 4
 """Graphs at most: the usual batch, an epoch's last one, and a scale before."""
@@ -38,19 +39,24 @@ class GraphedPasses(Passes):
         batch = batches.take(step, 0)
         if batch.mask is not None or batch.target_mask is not None:
             raise UsageError("graphs: expected batches without masks or ignored labels; omit graphs")
-        self.own_sums = self.graphs(batch.inputs, batch.targets, self.strategy.update.scale / (counted.targets or 1))
+        if batch.targets.dtype.names:
+            raise UsageError("graphs: expected batches with one array of targets; omit graphs")
+        scales = tuple(self.strategy.update.scale / (count or 1) for count in (counted.targets, counted.samples))
+        self.own_sums, self.replica.terms.summands = self.graphs(batch.inputs, batch.targets, scales)
         self.strategy.scored(*self.own_sums)
         for unit in self.partition.layout.units:
             self._finished(len(batch.targets), 0, unit)
 
-    def _whole_pass(self, inputs: Any, targets: Any, scale: float) -> tuple[Any, Any]:
-        """Do all that happens on the device between a batch and its gradients."""
-        scored = self.replica.pass_placed(inputs, targets, scale, Call(True, self.options.seed))
-        return scored.loss_sum, scored.score_sum
+    def _whole_pass(self, inputs: Any, targets: Any, scales: tuple[float, float]) -> tuple[tuple[Any, Any], Summands]:
+        """Do all that happens on the device between a batch and its gradients. `scales`: of the loss, and of terms."""
+        self.replica.terms.begin()
+        call = Call(True, self.options.seed, sample_weight=scales[1])
+        scored = self.replica.pass_placed(inputs, targets, scales[0], call)
+        return (scored.loss_sum, scored.score_sum), self.replica.terms.summands
 
 
 class Graphs:
-    """`compute(inputs, targets, scale)` reads a batch on the device, writes gradients, and gives the two sums of the
+    """`compute(inputs, targets, scale)` reads a batch on the device, writes gradients, and gives the sums of the
     loss on the device; it may not look at any number. `moved` is memory that it moves on, rather than overwrites.
 
     The first call for a kind of batch runs it as it is, which compiles the kernels; the second records it.
@@ -62,7 +68,7 @@ class Graphs:
         self._stream = device.xp.cuda.Stream(non_blocking=True)
         self._recorded: dict[Any, Recorded | None] = {}
 
-    def __call__(self, inputs: Any, targets: np.ndarray, scale: float) -> tuple[Array, Array]:
+    def __call__(self, inputs: Any, targets: np.ndarray, scale: Any) -> Any:
         """Of a batch on the host."""
         kind = (*_kinds(inputs), *_kinds(targets), scale)
         if kind not in self._recorded:
@@ -77,7 +83,7 @@ class Graphs:
         recorded.graph.launch(self.device.xp.cuda.get_current_stream())
         return recorded.sums
 
-    def _record(self, inputs: Any, targets: np.ndarray, scale: float) -> "Recorded":
+    def _record(self, inputs: Any, targets: np.ndarray, scale: Any) -> "Recorded":
         xp, before = self.device.xp, self.moved.copy()
         self._stream.wait_event(xp.cuda.get_current_stream().record())  # the last update, and that copy
         with xp.cuda.using_allocator(self._pool.malloc), self._stream:
@@ -99,7 +105,7 @@ class Graphs:
 class Recorded:
     """A graph, where it finds its batch, and where it leaves the sums."""
 
-    def __init__(self, graph: Any, batch: Batch, sums: tuple[Array, Array]):
+    def __init__(self, graph: Any, batch: Batch, sums: Any):
         self.graph, self.batch, self.sums = graph, batch, sums
 
     def take(self, inputs: Any, targets: np.ndarray) -> None:

@@ -1,5 +1,6 @@
 """Passes without a backward, on any mesh: results on the held-out samples, and outputs for a program's inputs."""
 
+import ast
 import json
 import math
 from collections import defaultdict, deque
@@ -11,7 +12,7 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.data import share
-from mpitrain.data.samples.batch import Batch, count_targets
+from mpitrain.data.samples.batch import Batch, count_targets, unpacked_targets
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import texts
 from mpitrain.errors import UsageError
@@ -19,10 +20,13 @@ from mpitrain.models.task import Metric
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.positions import Positions, spans
-from mpitrain.nn.predict import checked_inputs, rows_of, widened_copy
+from mpitrain.nn.predict import checked_inputs, concatenated, rows_of, widened_copy
 from mpitrain.parallel.expert import mixtures
+from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.pipeline import Microbatch
+from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.batches import Dealing, sum_of_parts
+from mpitrain.training.trainer.coupling import Pieces, joined
 from mpitrain.training.trainer.details import Details, details_of
 from mpitrain.training.trainer.replica import check_outputs
 from mpitrain.training.trainer.tallies import Tallies
@@ -56,13 +60,15 @@ class Evaluation(_LossAndScore):
     """The results on the held-out samples. It unpacks as `loss, score`.
 
     Attributes:
-        loss: The mean loss over the targets that count.
+        loss: The mean loss over the targets that count, plus the `terms`.
         score: The task's main result, such as an accuracy.
-        metrics: All results by name: "loss", the score's key, and each of the task's metrics.
+        metrics: All results by name: "loss", the score's key, each of the task's metrics, and the `terms`.
+        terms: By name, what modules add to the loss: the mean over the samples.
         expert_loads: For each mixture of experts, by its path, the number of tokens that each expert got.
     """
 
     metrics: Mapping[str, float]
+    terms: Mapping[str, float] = {}
     expert_loads: Mapping[str, list[int]] = {}
     _tallies: Tallies | None = None
 
@@ -84,7 +90,8 @@ class Evaluation(_LossAndScore):
             return None
         world, task, details = trainer.world, trainer.task, None
         if (tally := self._tallies.total(world)) is not None:
-            details = details_of(tally, task.score, self.loss, self.score, schema_in(trainer.samples))
+            loss = self.loss - sum(self.terms.values())
+            details = details_of(tally, task.score, loss, self.score, schema_in(trainer.samples))
             details |= {} if task.class_weights is None else {"class_weights": True}
         text = np.frombuffer(json.dumps(details).encode(), np.uint8)
         text = np.resize(text, world.bcast(np.array([len(text)])))
@@ -103,26 +110,44 @@ def evaluate(trainer: "Trainer") -> Evaluation:
 
     def score(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
         batch = read()
-        totals[part][2] += count_targets(batch, batches.predictions if call.positions is None else None)
+        predictions = batches.predictions if call.positions is None else None
+        totals[part][2] += count_targets(batch, predictions)
         if task.metrics and batch.targets.size:  # before the loss, which may overwrite the output
             sums.add(*_counted_rows(trainer, widened_copy(output), batch), part)
         if tallies.reads_outputs and batch.targets.size:
             tallies.add(unscaled(widened_copy(output)), batch._replace(targets=unscaled(batch.targets)), call, part)
         else:
             tallies.add(output, batch, call, part)
-        return trainer.replica.loss(output, batch, 1.0, weighted=False)
+        return trainer.replica.loss(output, batch, 1.0, training=False, predictions=predictions)
 
     def read(part: slice) -> Batch:
         return batches.checked(samples.test_batch(part))
 
-    for part, found in _run(trainer, _microbatches(trainer, samples.test_count, read, score, not batches.fixed, loads)):
+    def in_whole_batches() -> Dealt:
+        """Yield the microbatches of one batch after another. When one is through, the first replica scores it."""
+        size, sharing = batches.global_batch or samples.test_count, trainer.mesh[OWN_SAMPLES]
+        for start in range(0, samples.test_count, size):
+            window, pieces = range(start, min(start + size, samples.test_count)), Pieces()
+            yield from _microbatches(trainer, window, read, partial(_keep, pieces), not batches.fixed, loads)
+            if pieces.like is not None:
+                whole = joined(list(pieces.gathered(sharing).values()))
+                if sharing.rank == 0:
+                    call = Call(False, samples=np.asarray(window))
+                    found = score(partial(Batch, *whole.batch), 0, call, pieces.placed(whole.outputs))
+                    totals[0][:2] += float(found.loss_sum), float(found.score_sum)
+
+    trainer.replica.terms.begin()
+    in_shares = _microbatches(trainer, range(samples.test_count), read, score, not batches.fixed, loads)
+    for part, found in _run(trainer, in_whole_batches() if task.sees_whole_batch else in_shares):
         totals[part][:2] += found
     loss_sum, score_sum, count = sum_of_parts(trainer.world, totals, parts, 3).tolist()
     if not count:
         raise UsageError(f"{batches.name}: all held-out targets are ignored, expected some that count", agreed=True)
-    loss = loss_sum / count
-    main = task.score.of(loss, score_sum / count)
-    evaluation = Evaluation(loss, main, {"loss": loss, task.score.key: main} | sums.values(trainer.world))
+    terms = trainer.replica.terms.means(trainer.world, samples.test_count, task)
+    loss = loss_sum / count + sum(terms.values())
+    main = task.score.beside_terms(loss_sum / count, score_sum / count, sum(terms.values()))
+    evaluation = Evaluation(loss, main, {"loss": loss, task.score.key: main} | sums.values(trainer.world) | terms)
+    evaluation.terms = terms
     evaluation._tallies = tallies
     evaluation.expert_loads = {
         path: trainer.world.allreduce(np.zeros(layer.experts, np.int64) + loads.get(path, 0)).tolist()
@@ -131,10 +156,15 @@ def evaluate(trainer: "Trainer") -> Evaluation:
     return evaluation
 
 
-def predict(trainer: "Trainer", inputs: Any, mask: Any) -> np.ndarray:
+def _keep(pieces: Pieces, read: Callable[[], Batch], part: int, call: Call, output: Any) -> Scored:
+    assert call.samples is not None
+    return pieces.keep(int(call.samples[0]) if len(call.samples) else 0, output, read())
+
+
+def predict(trainer: "Trainer", inputs: Any, mask: Any) -> Any:
     """Do the work of `Trainer.predict`."""
     inputs, mask, count = checked_inputs(inputs, mask)
-    world, own = trainer.world, list[np.ndarray]()
+    world, own = trainer.world, list[Any]()
     said = texts(world, f"predict {_checksum(inputs, mask)}")
     if not all(text.startswith("predict ") for text in said):
         raise UsageError("predict: not all ranks call it, expected all; for one rank alone, use model.predict")
@@ -149,22 +179,42 @@ def predict(trainer: "Trainer", inputs: Any, mask: Any) -> np.ndarray:
         return Batch(trainer.scaling.inputs(rows_of(inputs, part)), np.empty(0), None if mask is None else mask[part])
 
     def keep(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
-        own.append(widened_copy(output) if call.positions is None else _joined(call.positions, widened_copy(output)))
+        output = widened_copy(output)
+        own.append(output if call.positions is None else mapped(partial(_joined, call.positions), output))
         return Scored(0.0, 0.0, None)
 
-    _run(trainer, _microbatches(trainer, count, read, keep, mask is not None))
-    outputs = np.concatenate(own) if own else None  # only last stages have any
-    if outputs is not None and trainer.mesh.at["sequence"] > 0:
-        outputs = outputs[:0]
+    _run(trainer, _microbatches(trainer, range(count), read, keep, mask is not None))
+    trainer.replica.terms.begin()
+    outputs = concatenated(own) if own else None  # only last stages have any
+    arrays = [array[: 0 if trainer.mesh.at["sequence"] else None] for array in flattened(outputs)[0] if own]
+    sketch = texts(world, repr(_sketch(outputs)))[-1]
+    others, nested = flattened(outputs if own else ast.literal_eval(sketch))
+    whole = [_gathered(world, arrays[number] if own else None, count) for number in range(len(others))]
+    return trainer.scaling.outputs(nested(whole))
+
+
+def _sketch(outputs: Any) -> Any:
+    """Return the same nesting in plain tuples, lists and dicts, with None for each array."""
+    if isinstance(outputs, dict):
+        return {key: _sketch(part) for key, part in outputs.items()}
+    if isinstance(outputs, tuple | list):
+        return (list if isinstance(outputs, list) else tuple)(map(_sketch, outputs))
+    return None
+
+
+def _gathered(world: World, outputs: np.ndarray | None, count: int) -> np.ndarray:
+    """Return the `count` rows of all ranks, given this rank's. The last rank has an array. Collective."""
     kind = None if outputs is None else (outputs.dtype.str, outputs.shape)
     kinds = [json.loads(text) for text in texts(world, json.dumps(kind))]
     dtype, (_, *shape) = kinds[-1]
+    if (found := sum(kind[1][0] for kind in kinds if kind)) != count:
+        raise UsageError(f"predict: an output has {found} rows, expected one for each of {count} samples", agreed=True)
     sizes = [math.prod(kind[1]) if kind else 0 for kind in kinds]
     every = np.empty(sum(sizes), dtype)
     if outputs is not None:
         every[sum(sizes[: world.rank]) :][: outputs.size] = outputs.ravel()
     world.allgather(every, sizes)
-    return trainer.scaling.outputs(every.reshape(count, *shape))
+    return every.reshape(count, *shape)
 
 
 def _run(trainer: "Trainer", microbatches: Dealt) -> list[tuple[int, list[float]]]:
@@ -212,18 +262,18 @@ def _checksum(inputs: Any, mask: np.ndarray | None) -> str:
 
 def _microbatches(
     trainer: "Trainer",
-    count: int,
+    window: range,
     read: Callable[[slice], Batch],
     finish: Callable[[Callable[[], Batch], int, Call, Array], Scored],
     masked: bool,
     loads: dict[str, Array] | None = None,
 ) -> Dealt:
-    """Deal `count` samples to the ranks, and yield this rank's microbatches, as many on all ranks, each with its part.
+    """Deal a `window` of samples to the ranks, and yield this rank's microbatches with their parts; as many on all.
 
     `finish` gets the output of each. Unless the batches are `masked`, only the stages that need one read it. `loads`
     count the tokens of experts; without them, the batches have no targets.
     """
-    batches, replica = trainer.batches, trainer.replica
+    batches, replica, count = trainer.batches, trainer.replica, len(window)
 
     def computed(flops: float) -> None:
         trainer.world.compute(flops=flops)
@@ -258,18 +308,30 @@ def _microbatches(
     for row in rows:
         part = 0 if trainer.parts is None else min(row[0], shares - 1)
         whole = [dealing.share(count, place) if place < shares else range(0) for place in row]
+        whole = [window[own.start : own.stop] for own in whole]
         pieces = [math.ceil(at_once * len(own) / largest) for own in whole]  # a slower rank takes fewer at once
         for turn in range(math.ceil(largest / at_once)):
             yield part, partial(microbatch, part, [own[turn * n :][:n] for own, n in zip(whole, pieces, strict=True)])
     replica.check_bound()
 
 
-def _counted_rows(trainer: "Trainer", output: np.ndarray, batch: Batch) -> tuple[np.ndarray, np.ndarray]:
+def _counted_rows(trainer: "Trainer", output: Any, batch: Batch) -> tuple[Any, Any]:
     """Return outputs and targets as metrics get them: in their own unit, and only the predictions that count."""
     output, targets = map(trainer.scaling.outputs, (output, batch.targets))
-    if batch.target_mask is not None:
-        check_outputs(output.shape, batch.target_mask)
-        return output[batch.target_mask], targets[batch.target_mask]
+    if not isinstance(output, np.ndarray):  # one without a row for each prediction keeps a row for each sample
+        rows = [_rows_of_output(one, targets, batch.target_mask, strict=False) for one in flattened(output)[0]]
+        return flattened(output)[1](one for one, _ in rows), min((own for _, own in rows), key=np.ndim)
+    return _rows_of_output(output, targets, batch.target_mask, strict=True)
+
+
+def _rows_of_output(
+    output: np.ndarray, targets: np.ndarray, counted: np.ndarray | None, strict: bool
+) -> tuple[np.ndarray, np.ndarray]:
+    if counted is not None and not strict and output.shape[: counted.ndim] != counted.shape:
+        return output, targets[counted]
+    if counted is not None:
+        check_outputs(output.shape, counted)
+        return output[counted], targets[counted]
     if targets.dtype.kind in "iu" and output.shape[:-1] == targets.shape:
         return output.reshape(targets.size, output.shape[-1]), targets.ravel()
     if targets.dtype.kind == "f" and targets.ndim > 2 and output.shape == targets.shape:
@@ -285,10 +347,10 @@ class MetricSums:
         self.sums: defaultdict[str, dict[int, np.ndarray]] = defaultdict(dict)
         self.shapes: set[tuple[str, tuple[int, ...]]] = set()
 
-    def add(self, output: np.ndarray, targets: np.ndarray, part: int = 0) -> None:
+    def add(self, output: Any, targets: np.ndarray, part: int = 0) -> None:
         """Add the sums of one batch."""
         for metric in self.metrics if len(targets) else ():
-            sums = np.array(metric.sums(output, targets), np.float64)
+            sums = np.array(metric.sums(output, unpacked_targets(targets)), np.float64)
             self.shapes.add((metric.name, sums.shape))
             if self.sums[metric.name].setdefault(part, np.zeros(sums.size)).size == sums.size:
                 self.sums[metric.name][part] += sums.ravel()

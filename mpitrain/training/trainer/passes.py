@@ -18,12 +18,15 @@ import numpy as np
 from mpitrain.data import Stream
 from mpitrain.data.samples.batch import Batch
 from mpitrain.nn.layer import Call
+from mpitrain.nn.loss import Scored
 from mpitrain.parallel.gradients import GradientAccumulator
 from mpitrain.parallel.mesh import OWN_PARAMETERS, OWN_SAMPLES, Mesh
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
+from mpitrain.tape.traced import mapped
 from mpitrain.training.batches import Batches, StreamBatches, Totals
 from mpitrain.training.description.options import Options
+from mpitrain.training.trainer.coupling import CouplingProbe, WholeBatchLoss
 from mpitrain.training.trainer.replica import Replica
 from mpitrain.training.trainer.step_clock import StepClock
 
@@ -46,12 +49,14 @@ class Passes:
         flops: The operations that this rank has done in its steps, as nn/cost.py counts them.
         clock: Times the steps.
         together: The ranks whose samples make one gradient.
+        probe: Looks whether a user's loss couples samples; None once that is known.
     """
 
     def __init__(self, options: Options, mesh: Mesh, replica: Replica, strategy: Strategy, counted_length: int):
         self.options, self.mesh, self.replica, self.strategy = options, mesh, replica, strategy
         self.world, self.partition, self._counted_length = mesh.world, replica.partition, counted_length
         self.together = mesh[OWN_PARAMETERS] if strategy.of_own_samples else mesh.world
+        self.probe: CouplingProbe | None = None
         self.gradients = self._accumulator()
         self.own_sums: tuple[Any, Any] = 0.0, 0.0
         self.flops, self.clock = 0.0, StepClock(self.world, strategy, self.partition.stage)
@@ -78,19 +83,65 @@ class Passes:
 
     def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
         """Compute the gradients of the mean loss over the `counted` targets. Buckets go out meanwhile."""
-        scale = self.strategy.update.scale
-        microbatches = [
-            self._microbatch(batches, step, number, counted, scale) for number in range(batches.microbatches)
-        ]
-        self._run(microbatches, counted)
+        scale, replica, numbers = self.strategy.update.scale, self.replica, range(batches.microbatches)
+        microbatches, reads = zip(*(self._microbatch(batches, step, n, counted, scale) for n in numbers), strict=True)
+        scale /= counted.targets or 1
+        predictions = batches.predictions if self.partition.ring is None else None
+
+        def own_loss(place: int, output: Any, batch: Batch) -> Scored:
+            if self.probe is not None:
+                self.probe.watch(place, output, batch)
+            return replica.loss(output, batch, scale, predictions=predictions)
+
+        def ending_in(loss: Callable[[int, Any, Batch], Scored]) -> list[Microbatch]:
+            return [
+                microbatches[n]._replace(loss=lambda output, n=n: loss(batches.order(n), output, reads[n]()))
+                for n in numbers
+            ]
+
+        loss: Callable[[int, Any, Batch], Scored] = own_loss
+        if replica.task.sees_whole_batch:
+            whole = WholeBatchLoss(replica, self.mesh[OWN_SAMPLES], scale, predictions)
+            # Reproducible ranks differ in their number of microbatches, and must all take the same way.
+            if len(numbers) > 1 or self.options.reproducible:
+                self._forward_only(ending_in(whole.keep))
+                whole.compute()
+            loss = whole.share
+        replica.terms.begin()
+        self._run(ending_in(loss), counted)
+
+    def _forward_only(self, microbatches: list[Microbatch]) -> None:
+        """Run the forward of a training step, but keep nothing, and leave inputs and running statistics as they are."""
+        for one in microbatches:
+            call = one.call._replace(forgetting=True, recomputing=True)
+            self.partition.stage.run([one._replace(inputs=partial(_copy_of, one.inputs), call=call)])
+
+    def loss_terms(self, samples: int) -> dict[str, float]:
+        """Return the mean of each term that modules have added in a step of so many `samples`. Collective.
+
+        After the first step with two samples, also judge whether the loss couples them.
+        """
+        if self.probe is None and not self.replica.terms.has_modules:
+            return {}
+        alike = self.strategy.alike
+        everyone = self.world if alike else self.mesh[OWN_PARAMETERS]
+        if self.probe is not None and samples > 1:
+            probe, self.probe = self.probe, None
+            probe.judge(self.mesh[OWN_SAMPLES if alike else OWN_SAMPLES[1:]], everyone, self.world)
+        return self.replica.terms.means(everyone, samples, self.replica.task)
 
     def _run(self, microbatches: list[Microbatch], counted: Totals) -> None:
         self.gradients.begin()
         self.own_sums = self.partition.stage.run(microbatches, self._forward_done)
         self.gradients.end()
 
-    def _microbatch(self, batches: Batches, step: int, number: int, counted: Totals, scale: float) -> Microbatch:
-        """Return a microbatch of a step. Unless it may have a mask, it is read when a stage asks for it."""
+    def _microbatch(
+        self, batches: Batches, step: int, number: int, counted: Totals, scale: float
+    ) -> tuple[Microbatch, Callable[[], Batch]]:
+        """Return a microbatch of a step, still without its loss, and a function that gives its arrays.
+
+        Unless it may have a mask, it is read when a stage asks for it.
+        """
         replica, (samples, counts) = self.replica, batches.dealt(step, number)
         taken: Callable[[], Batch] = cache(partial(batches.take, step, number))
         mask = None if batches.fixed else replica.place_mask(taken().mask, len(samples))
@@ -108,15 +159,16 @@ class Passes:
             positions=positions,
             sample_weight=scale / (counted.samples or 1),
         )
-        return Microbatch(
+        microbatch = Microbatch(
             len(samples),
             lambda: replica.place(taken().inputs),
             call,
-            lambda output: replica.loss(output, taken(), scale / (counted.targets or 1)),
+            lambda output: Scored(0.0, 0.0, None),
             lambda part, back: self.computed(replica.flops(part, back) * work),
             partial(self._finished, work, number),
             accumulate=self.gradients.accumulate(number),
         )
+        return microbatch, taken
 
     def _sum_over_samples(self) -> Callable[..., Any] | None:
         """Return the allreduce of the ranks that have the same layers and other samples; None if there are none."""
@@ -156,6 +208,10 @@ class Passes:
             self.partition.stage.raise_fault(summing)
         exchanged = exchanged._replace(loss_sum=loss, score_sum=score)
         return exchanged._replace(asked=tuple(answered)) if strategy.alike else exchanged
+
+
+def _copy_of(inputs: Callable[[], Any]) -> Any:
+    return mapped(lambda array: array.copy(), inputs())
 
 
 def batches_of(

@@ -2,13 +2,13 @@
 
 import math
 from collections.abc import Callable, Mapping
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
-from mpitrain.data.samples.batch import IGNORED, Batch
+from mpitrain.data.samples.batch import IGNORED, Batch, count_targets, unpacked_targets
 from mpitrain.data.samples.protocols import Inputs
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.device import Device
@@ -28,6 +28,8 @@ from mpitrain.ops.cast import cast, wide_type
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.sequence import RingAttention, flops_beside_ring, pieces_of
+from mpitrain.tape.traced import flattened, mapped
+from mpitrain.training.trainer.terms import Terms
 
 
 class LayerBinding(NamedTuple):
@@ -102,7 +104,8 @@ def _forgetting_below_lowest(network: Layer) -> Layer:
     return with_layers(network, layers)
 
 
-def _has_module(network: Layer) -> bool:
+def has_module(network: Layer) -> bool:
+    """Return whether a network is a `Module`, or has one."""
     return any(isinstance(layer, Module) for _, layer in descendants(network))
 
 
@@ -120,7 +123,7 @@ class Replica:
     """A rank's partition of the network, bound to its numbers.
 
     `values` are the parameters that learn, a flat vector that a strategy keeps. `frozen` are the others, on the host
-    and in full precision. `buffers` are what the layers keep.
+    and in full precision. `buffers` are what the layers keep, and `terms` what its modules add to the loss.
     """
 
     def __init__(self, partition: ModelPartition, task: Task, values: Array, device: Device, seed: int = 0):
@@ -130,6 +133,7 @@ class Replica:
         if task.class_weights is not None:  # so that no step copies them to the device
             self._weighted_loss = partial(task.loss, weights=device.array(task.class_weights))
         self._may_overwrite = _forgets_result(self.model)
+        self.terms = Terms()
         self._bindings: list[LayerBinding] = []
         self.buffers = device.xp.empty(self.layout.buffer_count, np.float32)
         self.layout.initialise_buffers(self.buffers)
@@ -247,35 +251,52 @@ class Replica:
         """Of a sample's way through a part of the stage; or of its gradient's way back, where weights are put off."""
         return self.input_flops[part] if back else self.costs[part].forward
 
+    @cached_property
+    def _plain_model(self) -> Layer:
+        """The network without the wrappers of its stage."""
+        return all_with_conditions(self.model, log=self.terms.log)
+
     def pass_placed(self, inputs: Any, targets: Array, scale: float, call: Call) -> Scored:
         """Forward and backward of a batch that is on the device."""
-        output, context = self.model.forward(_cast(inputs, self.values.dtype), call)
+        output, context = self._plain_model.forward(_cast(inputs, self.values.dtype), call)
         scored = self._weighted_loss(output, targets, scale)
-        self.model.backward(context, scored.gradient, input_gradient=False)
+        self._plain_model.backward(context, scored.gradient, input_gradient=False)
         return scored
 
-    def loss(self, output: Array, batch: Batch, scale: float, weighted: bool = True) -> Scored:
+    def loss(
+        self, output: Any, batch: Batch, scale: float, training: bool = True, predictions: int | None = None
+    ) -> Scored:
         """Return the task's loss for the targets that count. Its gradient is multiplied by `scale`.
 
-        Class weights count if it is `weighted`. Raise `UsageError` if the last layer does not fit the targets.
+        Outside of `training` class weights do not count, and the gradient may be missing. `predictions` is as for
+        `count_targets`. Raise `UsageError` if the last layer does not fit the targets.
         """
         loss, targets, counted = self._weighted_loss, batch.targets, batch.target_mask
         own = loss.func if isinstance(loss, partial) else loss
+        if self.task.is_from_function:
+            count = count_targets(batch, predictions)
+            return loss(output, self._placed_targets(targets), scale if training else None, counted, count)
+        is_ours = getattr(own, "__module__", "").startswith("mpitrain.")
+        if is_ours and (isinstance(output, tuple | list | dict) or targets.dtype.names):
+            found = (
+                "a batch has no single array of targets" if targets.dtype.names else "the network has several outputs"
+            )
+            raise UsageError(f"{found}, expected one for this task; write a loss for them, with Task.from_function")
         try:
             if own is not softmax_cross_entropy:
                 if counted is not None:
                     return self._loss_of_rows(output, targets, counted, scale)
-                return loss(output, self.device.array(targets), scale)
+                return loss(output, self._placed_targets(targets), scale)
             if targets.dtype.kind == "f":
                 raise UsageError(f"the labels are {targets.dtype}, expected integers; to predict numbers, use NUMBERS")
             options: dict[str, Any] = {"in_place": True} if self._may_overwrite else {}
-            options |= {} if weighted else {"weights": None}
+            options |= {} if training else {"weights": None}
             if counted is not None:
                 options["ignore"] = IGNORED
                 targets = np.where(counted, targets.astype(np.int64, copy=False), options["ignore"])
             return loss(output, self.device.array(targets), scale, **options)
         except ValueError as error:
-            if not getattr(own, "__module__", "").startswith("mpitrain."):
+            if not is_ours:
                 raise  # a loss of the user's own
             if counted is None and targets.dtype.kind == "i" and (targets == self.task.ignored_label).any():
                 raise UsageError(
@@ -284,15 +305,22 @@ class Replica:
                 ) from error
             raise UsageError(f"the last layer does not fit the data: {error}") from error
 
-    def _loss_of_rows(self, output: Array, targets: np.ndarray, counted: np.ndarray, scale: float) -> Scored:
+    def _placed_targets(self, targets: np.ndarray) -> Any:
+        return mapped(lambda array: None if array is None else self.device.array(array), unpacked_targets(targets))
+
+    def _loss_of_rows(self, output: Any, targets: np.ndarray, counted: np.ndarray, scale: float) -> Scored:
         """Give any loss only the predictions that count, one in each row. The others get a gradient of zero."""
-        check_outputs(output.shape, counted)
-        rows = output.reshape(counted.size, *output.shape[counted.ndim :])
+        outputs, nested = flattened(output)
+        for one in outputs:
+            check_outputs(one.shape, counted)
+        rows = [one.reshape(counted.size, *one.shape[counted.ndim :]) for one in outputs]
         chosen = self.device.array(np.flatnonzero(counted))
-        scored = self.task.loss(rows[chosen], self.device.array(targets[counted]), scale)
-        gradient = namespace(rows).zeros_like(rows)
-        gradient[chosen] = scored.gradient
-        return Scored(scored.loss_sum, scored.score_sum, gradient.reshape(output.shape))
+        scored = self.task.loss(nested(one[chosen] for one in rows), self._placed_targets(targets[counted]), scale)
+        gradients = [namespace(one).zeros_like(one) for one in rows]
+        for gradient, found in zip(gradients, flattened(scored.gradient)[0], strict=True):
+            gradient[chosen] = 0 if found is None else found
+        whole = (gradient.reshape(one.shape) for gradient, one in zip(gradients, outputs, strict=True))
+        return Scored(scored.loss_sum, scored.score_sum, nested(whole))
 
     def place(self, inputs: Inputs) -> Any:
         """A batch on the host as the network takes it."""
@@ -334,7 +362,7 @@ class Replica:
         """Keep no contexts of frozen layers that the backward does not reach."""
         stage = self.partition.stage
         for number, part in enumerate(parts := list(stage.parts)):
-            if stage.place(number) == stage.lowest and (self.partition.frozen.slots or _has_module(part)):
+            if stage.place(number) == stage.lowest and (self.partition.frozen.slots or has_module(part)):
                 parts[number] = _forgetting_below_lowest(part)
         stage.parts = parts
 

@@ -5,11 +5,12 @@ from typing import Any
 import numpy as np
 
 from mpitrain.data import Stream
-from mpitrain.data.samples.batch import as_batch
+from mpitrain.data.samples.batch import as_batch, unpacked_targets
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
 from mpitrain.rank_names import numbered
+from mpitrain.tape.traced import flattened
 from mpitrain.training.batches import name_of
 from mpitrain.world import World
 
@@ -17,7 +18,7 @@ from mpitrain.world import World
 def _sums(batch: Any, name: str, by_place: bool = False) -> list[float]:
     """Return the sum of the absolute values of each array of a batch; `by_place`, later samples weigh more."""
     inputs, targets, *_ = as_batch(batch, name)
-    arrays = [np.abs(array) for array in (*(inputs if isinstance(inputs, tuple) else (inputs,)), targets)]
+    arrays = [np.abs(array) for array in flattened((inputs, unpacked_targets(targets)))[0] if array is not None]
     return [float((array.T * np.arange(1.0, len(array) + 1) if by_place else array).sum()) for array in arrays]
 
 

@@ -249,6 +249,8 @@ class Tallies:
 
     def __init__(self, task: Task):
         self.kind: Any = KINDS.get(task.score.key)
+        if task.is_from_function and self.kind is not Classes:  # its score has only the name of a function
+            self.kind = None
         self.reads_outputs = self.kind in (Classes, Numbers)
         self._parts: dict[int, Any] = {}
         self._waiting: list[Rows] = []
@@ -256,6 +258,8 @@ class Tallies:
 
     def add(self, output: Any, batch: Batch, call: Call, part: int) -> None:
         """Add a batch of one `part` of a reproducible run. Outputs and targets are in the unit of the data."""
+        if isinstance(output, tuple | list | dict) or batch.targets.dtype.names:
+            return
         with np.errstate(all="ignore"):
             rows = self.kind.rows(output, batch, call) if self.kind and batch.targets.size else None
         if rows is None or not len(rows[0]):
