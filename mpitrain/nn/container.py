@@ -165,12 +165,8 @@ class Container(Layer):
             raise ValueError(f"ties: {owner} is tied itself, use {self.ties[owner]} instead")
         if shapes[user] != shapes[owner]:
             raise ValueError(f"ties: {user} has shape {shapes[user]}, expected that of {owner}, {shapes[owner]}")
-        places = {
-            joined(path, parameter.name): number
-            for number, (path, layer) in enumerate(descendants(self))
-            for parameter in (layer.parameters() if path else ())
-        }
-        if places[owner] >= places[user]:
+        order = list(shapes)
+        if order.index(owner) >= order.index(user) or _holder_of(self, owner) == _holder_of(self, user):
             raise ValueError(f"ties: {owner} does not come before {user}, expected it in an earlier layer")
 
     def _with_layers(self, layers: Mapping[str, Layer]) -> "Container":
@@ -197,6 +193,13 @@ def descendants(layer: Layer, path: str = "") -> Iterator[tuple[str, Layer]]:
     yield path, layer
     for name, child in layer.children().items():
         yield from descendants(child, joined(path, name))
+
+
+def _holder_of(layer: Layer, name: str) -> str:
+    """Return the path of the innermost layer that has the parameter of this name."""
+    first, _, rest = name.partition(".")
+    child = layer.children().get(first)
+    return "" if child is None else joined(first, _holder_of(child, rest))
 
 
 def owners_of(model: Layer) -> dict[str, str]:

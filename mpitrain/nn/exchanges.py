@@ -6,7 +6,8 @@ from typing import Any
 from mpitrain.nn.layer import Call
 from mpitrain.nn.outline import Conditions, Member, Outline
 
-_NOTHING = nullcontext()
+ALONE = nullcontext()
+"""What is entered for a layer that waits for nobody."""
 
 
 class Exchanges:
@@ -22,9 +23,13 @@ class Exchanges:
         self.lockstep = conditions.lockstep
         if self.lockstep is not None:
             roots = [] if outline is None else [one.whole for one in (outline, *outline.beside(conditions.beside))]
-            if not any(self.has_exchanges(root) or self.is_sharded(root) for root in roots):
+            if not any(map(self.talks, roots)):
                 self.lockstep = None
         self.places: list[int] = []
+
+    def talks(self, member: Member) -> bool:
+        """Return whether a layer waits for other ranks, be it only for its parameters."""
+        return self.has_exchanges(member) or self.is_sharded(member)
 
     def has_exchanges(self, member: Member) -> bool:
         """Return whether the passes of a layer exchange data."""
@@ -45,4 +50,4 @@ class Exchanges:
         is_sharded = self.is_sharded(member)
         if compare and self.lockstep is not None and (is_sharded or self.has_exchanges(member)):
             self.lockstep.expect(member.layer.path)
-        return self._gather(member.layer.path, onwards) if self._gather is not None and is_sharded else _NOTHING
+        return self._gather(member.layer.path, onwards) if self._gather is not None and is_sharded else ALONE

@@ -12,7 +12,7 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
-from mpitrain.nn.exchanges import Exchanges
+from mpitrain.nn.exchanges import ALONE, Exchanges
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.outline import Member
 from mpitrain.nn.recording import Paused, Recording, fitted, like_parameter, named
@@ -34,16 +34,19 @@ def call_explicit(recording: Recording, member: Member, x: Any, is_private: bool
     layer, tape, exchanges = member.layer, recording.tape, recording.exchanges
     given, nested = _flattened(x)
     inputs = [resolved(one) for one in given]
-    tapes = tapes_in(inputs)
-    has_source, inner = tape in tapes, [one for one in tapes if one is not tape]
+    if len(inputs) == 1 and type(x := inputs[0]) is Traced and x.tape is tape and type(x.value) is not Traced:
+        has_source, inner = True, []
+    else:
+        tapes = tapes_in(inputs)
+        has_source, inner = tape in tapes, [one for one in tapes if one is not tape]
     with Paused():
         like = like_parameter(member.holders[0]) if member.holders else recording.like
         arrays = [fitted(plain(one), like, member.overwrites and not is_private) for one in inputs]
-        learns = member.is_own and bool(member.holders) and layer.is_trainable()
-        talks = exchanges.has_exchanges(member) or exchanges.is_sharded(member)
+        learns = tape is not None and member.is_own and bool(member.holders) and layer.is_trainable()
+        talks = exchanges.talks(member)
         is_step = tape is not None and (learns or talks or has_source)
         call = _call_for(recording, member, arrays[0] if arrays else None, is_step, bool(inner))
-        with exchanges.entered(member, -1):
+        with exchanges.entered(member, -1) if talks else ALONE:
             y, context = layer.forward(nested(arrays), call)
     outputs, nested = _flattened(y)
     if tape is not None and is_step:

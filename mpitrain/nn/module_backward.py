@@ -15,13 +15,15 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
+from itertools import repeat
+from operator import is_
 from typing import Any
 
 from mpitrain.array import Array, namespace
 from mpitrain.nn.container import SPENT, joined, own_lists
 from mpitrain.nn.layer import Finished, Later, Layer
 from mpitrain.nn.notes import notes_on
-from mpitrain.nn.outline import Holder, Member
+from mpitrain.nn.outline import Holder, Member, Outline
 from mpitrain.nn.recording import Recording
 from mpitrain.ops.cast import add
 from mpitrain.tape.primitive import copied, zeros
@@ -29,6 +31,37 @@ from mpitrain.tape.traced import flattened
 
 Gradients = dict[int, Array]
 """Gradients of parameters by the address of their arrays, which tied parameters have in common."""
+
+
+class Learning:
+    """The gradients that the layers of an `outline` have, as they are bound now. One serves many steps.
+
+    Attributes:
+        units: The name and the gradients of each unit that learns, in the order of the reports.
+        fresh: The gradients that a backward overwrites, since no later layer outside shares them.
+        binding: What the layers are bound to. It is held, so that no other mapping gets one of its addresses.
+    """
+
+    def __init__(self, outline: Outline, binding: list[Any]):
+        self.binding = binding
+        self.units = [(unit, own) for unit, holders in outline.units if (own := _learning(holders))]
+        self.fresh = frozenset(_learning([holder for holder in outline.whole.holders if not _is_shared(holder)]))
+        self._members: dict[int, tuple[Gradients, bool]] = {}
+
+    @classmethod
+    def of(cls, outline: Outline) -> "Learning":
+        """Return the last one of this outline, unless its layers have been bound again since."""
+        binding = [arrays for layer in outline.holding for arrays in (layer.gradients, vars(layer).get("values"))]
+        if outline.learning is None or not all(map(is_, binding, outline.learning.binding)):
+            outline.learning = cls(outline, binding)
+        found: Learning = outline.learning
+        return found
+
+    def within(self, member: Member) -> tuple[Gradients, bool]:
+        """Return the gradients of a layer, and whether it shares one of them with a later layer."""
+        if (found := self._members.get(id(member))) is None:
+            found = self._members[id(member)] = _learning(member.holders), any(map(_is_shared, member.holders))
+        return found
 
 
 def run_backward(
@@ -47,15 +80,15 @@ def run_backward(
     """
     if recording is None or recording.tape is None or recording.outline is None or not recording.tape.waiting:
         raise ValueError(f"the module has no tape: {SPENT}")
-    sink = ParameterGradients(recording, accumulate, later, input_gradient, weights)
-    units = [(unit, own) for unit, holders in recording.outline.units if weights and (own := _learning(holders))]
+    learning, root = Learning.of(recording.outline), recording.outline.root.path
+    sink = ParameterGradients(learning, recording.is_kept, accumulate, later, input_gradient, weights)
+    units, bucket_of = learning.units if weights else [], recording.conditions.bucket_of
     places = _places_of_reports(recording, [own for _, own in units])
     backward = recording.begin_backward(sink, flattened(gradients.pop())[0])
-    bucket_of = recording.conditions.bucket_of or (lambda unit: None)
-    buckets = [bucket_of(joined(recording.outline.root.path, unit)) for unit, _ in units]
-    sink.buckets = {key: bucket for (_, own), bucket in zip(units, buckets, strict=True) for key in own}
+    buckets = [] if bucket_of is None else [bucket_of(joined(root, unit)) for unit, _ in units]
+    sink.buckets = {key: bucket for (_, own), bucket in zip(units, buckets, strict=False) for key in own}
     for number, ((unit, own), place) in enumerate(zip(units, places, strict=True)):
-        if recording.conditions.bucket_of is not None:
+        if buckets:
             sink.bucket = next((bucket for bucket in buckets[number:] if bucket is not None), None)
         backward.run_to(place)
         sink.finish(own, None if finished is None else partial(finished, unit))
@@ -79,16 +112,17 @@ def _learning(holders: Sequence[Holder]) -> Gradients:
     return {id(array): array for array in arrays}
 
 
+def _is_shared(holder: Holder) -> bool:
+    return holder[1] in notes_on(holder[0]).shared
+
+
 def _places_of_reports(recording: Recording, units: list[Gradients]) -> list[int]:
     """Return for each unit the place on the tape back to which the backward goes before it is reported."""
     assert recording.tape is not None
-    first_uses: dict[int, int] = {}
-    for place, holders in recording.uses:
-        for layer, name in holders:
-            first_uses.setdefault(id(layer.gradients[name]), place)
+    first_uses = {id(layer.gradients[name]): at for at, holders in reversed(recording.uses) for layer, name in holders}
     # Ranks do not compare the collectives that a module's code calls itself. So no bucket starts between those.
     latest = min(recording.tape.collectives, default=len(recording.tape.entries))
-    places = [min(latest, *(first_uses.get(key, latest) for key in own)) for own in units]
+    places = [min(latest, *map(first_uses.get, own, repeat(latest))) for own in units]
     if (lockstep := recording.exchanges.lockstep) is not None and units:
         exchanges = recording.exchanges.places
         after = lockstep.highest([len(exchanges) - bisect_left(exchanges, at) for at in places])
@@ -108,15 +142,13 @@ class ParameterGradients:
     """
 
     def __init__(
-        self, recording: Recording, accumulate: bool, later: Later | None, input_gradient: bool, weights: bool
+        self, learning: Learning, keep: bool, accumulate: bool, later: Later | None, input_gradient: bool, weights: bool
     ):
-        assert recording.outline is not None
         self.input_gradient, self._later, self._weights = input_gradient, later, weights
-        self._keep = recording.is_kept
+        self._learning, self._keep = learning, keep
         self.buckets: dict[int, int | None] = {}
         self.bucket: int | None = None
-        fresh = [] if accumulate else recording.outline.whole.holders
-        self._unwritten = set(_learning([(one, name) for one, name in fresh if name not in notes_on(one).shared]))
+        self._unwritten = set() if accumulate else set(learning.fresh)
         self._spare: Gradients = {}
 
     def through(self, member: Member, contexts: list[Any], dy: Any, learns: bool, input_gradient: bool) -> Any:
@@ -127,11 +159,16 @@ class ParameterGradients:
         layer, contexts = member.layer, own_lists(contexts) if self._keep else contexts
         if not (learns and self._weights):
             return layer.backward_input(*layer.prepare_backward(contexts.pop(), dy)) if input_gradient else None
-        own = _learning(member.holders)
+        own, shares = self._learning.within(member)
+        if self._later is None and not (shares or self.buckets):  # the usual case, in few steps
+            if self._unwritten.isdisjoint(own):
+                return layer.backward(contexts.pop(), dy, True, None, input_gradient)
+            if self._unwritten.issuperset(own):
+                self._unwritten.difference_update(own)
+                return layer.backward(contexts.pop(), dy, False, None, input_gradient)
         is_prompt = self._later is not None and not member.knows_later
         spare = {key: self._spare_for(array) for key, array in own.items() if is_prompt or self._is_early(key)}
-        overwrites = not spare and own.keys() <= self._unwritten
-        overwrites = overwrites and not any(notes_on(holder).shared for holder, _ in member.holders)
+        overwrites = not (spare or shares) and own.keys() <= self._unwritten
         for key in own.keys() & self._unwritten - spare.keys():
             self._unwritten.remove(key)
             if not overwrites:

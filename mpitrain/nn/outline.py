@@ -173,6 +173,8 @@ class Outline:
     Attributes:
         whole: The root as a member.
         units: The name and the parameters of each unit, in the order in which they are to be reported.
+        holding: The layers that have parameters of their own.
+        learning: What module_backward.py has found out about their gradients.
     """
 
     def __init__(self, root: Layer, is_own: bool = True):
@@ -183,6 +185,8 @@ class Outline:
         self._enter(root, [], {}, is_inner=False)
         self.whole = self.members[id(root)]
         holders = {joined(path, name): (one, name) for path, one in descendants(root) for name in own_parameters(one)}
+        self.holding = list({id(one): one for one, _ in self.whole.holders}.values())
+        self.learning: Any = None
         self.units = [(unit, [holders[one.name] for one in parameters]) for unit, parameters in root.units()]
 
     def beside(self, networks: Sequence[Layer]) -> list["Outline"]:

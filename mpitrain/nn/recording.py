@@ -299,11 +299,12 @@ class Paused:
 def like_parameter(holder: Holder) -> Array:
     """Return an array with the device and the type of a parameter, which may itself be sharded."""
     layer, name = holder
-    if name not in layer.gradients:
+    arrays = layer.gradients or vars(layer).get("values", UNBOUND)  # weights in files have no gradients yet
+    if name not in arrays:
         raise refusal(
             f"{named(layer)} has no weights, expected a network of a Trainer, of mpitrain.load or of nn.init_weights"
         )
-    return layer.gradients[name]
+    return arrays[name]
 
 
 def named(layer: Layer) -> str:
