@@ -21,7 +21,7 @@ from mpitrain.models.task import CLASSES, Task
 from mpitrain.nn.gradient_check import check_gradients
 from mpitrain.nn.layer import Layer
 from mpitrain.optim import SGD, Optimiser
-from mpitrain.parallel.mesh import Mesh, sides_of
+from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh, sides_of
 from mpitrain.training.trainer import Trainer
 from mpitrain.world import World
 
@@ -44,7 +44,7 @@ def assert_equals_serial(
     Both runs use float64 and the same batches. Their losses, last gradients and final parameters are compared.
 
     Args:
-        model: The network. Copies of it are trained.
+        model: The network. Copies of it are trained. A world that it holds becomes the ranks with other samples.
         samples: The data set.
         task: The loss and the score. By default, classification.
         mesh: The sizes of the mesh, such as "data=2,tensor=2". Their product is the number of ranks.
@@ -81,7 +81,9 @@ def _trained(
     sides: Mapping[str, int],
     world: World,
 ) -> dict[str, np.ndarray]:
-    trainer = Trainer(world, deepcopy(model), task, samples, optimiser, mesh=Mesh(world, **sides), **options)
+    mesh = Mesh(world, **sides)
+    own = deepcopy(model, {id(World): mesh[OWN_SAMPLES]})
+    trainer = Trainer(world, own, task, samples, optimiser, mesh=mesh, **options)
     found = {f"the loss of step {step + 1}": np.array(trainer.step().loss) for step in range(steps)}
     found["the held-out loss"] = np.array(trainer.evaluate().loss)
     found |= {f"the gradient of {name}": array for name, array in trainer.gradients().items()}
