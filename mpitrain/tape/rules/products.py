@@ -18,7 +18,7 @@ from mpitrain.tape.refusals import no_rule
 from mpitrain.tape.rules.elementwise import multiply, negative, passes
 from mpitrain.tape.rules.reductions import sum_
 from mpitrain.tape.rules.shapes import as_operand, diagonal, matrix_transpose, ravel, reshape, stack, transpose
-from mpitrain.tape.traced import Traced
+from mpitrain.tape.traced import Traced, recorded
 
 _SMALL = 256  # elements of each factor, up to which NumPy is done before our kernel has begun
 
@@ -70,10 +70,9 @@ def matmul(a: Any, b: Any) -> Array:
     if type(a) is Traced is type(b) and (tape := a.tape).recording and b.tape is tape:
         x, z = a.value, b.value
         if _is_small(x) and _is_small(z) and x.dtype is z.dtype and x.shape[1] == len(z):
-            y, entries = x.dot(z), tape.entries
+            y = x.dot(z)
             count(2 * y.size * len(z))
-            entries.append((y.shape, y.dtype, a.place, _left_rule(y, x, z), b.place, _right_rule(y, x, z)))
-            return Traced(y, tape, len(entries) - 1)
+            return recorded(y, tape, (y.shape, y.dtype, a.place, _left_rule(y, x, z), b.place, _right_rule(y, x, z)))
     a, b = as_operand(a), as_operand(b)
     if not (a.ndim and b.ndim):
         raise ValueError(f"matmul: shapes {a.shape} and {b.shape}, expected arrays; multiply numbers with *")
