@@ -21,6 +21,7 @@ from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.models import CLASSES, Task
 from mpitrain.nn.loss import Scored
 from mpitrain.parallel import DataParallel, ShardedGradients, ShardedOptimiser, ShardedParameters
+from mpitrain.testing import assert_equals_serial
 
 thorough = partial(pytest.param, marks=pytest.mark.thorough)
 SIZES = [1, 2, 3, 5, 8]
@@ -354,3 +355,10 @@ def test_a_copy_of_a_module_has_the_same_world_or_the_one_that_is_asked_for():
     with mpitrain.init("solo") as world, mpitrain.init("solo") as other:
         assert deepcopy(Attend(world)).world is world
         assert deepcopy(Attend(world), {id(mpitrain.World): other}).world is other
+
+
+@pytest.mark.parametrize("mesh", ["data=3", thorough("data=2,pipeline=2")])
+def test_assert_equals_serial_gives_each_copy_the_ranks_that_have_other_samples(mesh):
+    with mpitrain.init("solo") as world:
+        model = nn.Sequential(Attend(world), nn.Linear(4, 4), Attend(world), nn.Linear(4, 3))
+        assert_equals_serial(model, SAMPLES, mesh=mesh, steps=2)
