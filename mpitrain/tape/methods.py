@@ -84,6 +84,10 @@ def _export(name: str) -> Callable[..., Any]:
     return method
 
 
+def _detach(x: Any) -> None:
+    raise refusal("x.detach() is PyTorch's, expected nn.stop_gradient(x)")
+
+
 def _packed(sizes: tuple[Any, ...]) -> Any:
     """Return the sizes of `x.reshape(2, 3)` and of `x.reshape((2, 3))` alike."""
     return sizes[0] if len(sizes) == 1 else sizes
@@ -125,7 +129,9 @@ def _define() -> None:
     own |= {"astype": elementwise.astype, "sum": summing_method(np.sum), "mean": summing_method(np.mean)}
     for name, method in own.items():
         setattr(Operand, name, method)
-    for name, method in ({name: _export(name) for name in EXPORTS} | {"__copy__": elementwise.copy}).items():
+    for name, method in (
+        {name: _export(name) for name in EXPORTS} | {"__copy__": elementwise.copy, "detach": _detach}
+    ).items():
         setattr(Traced, name, method)
     for name in FACTS:
         setattr(Traced, name, property(attrgetter(f"value.{name}")))

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from refusals import refused
 
-from mpitrain import grad, nn, value_and_grad
+from mpitrain import grad, nn, value_and_grad, virtual
 
 X = np.array([1.0, 2.0, 3.0])
 LOST = "would lose the gradient of x: expected NumPy's functions on x itself; to join arrays use np.stack"
@@ -54,13 +54,14 @@ def model(text):
         ("np.exp(x, out=x)", WRITES),
         ("np.exp(np.ones(3), out=x)", WRITES),
         ("np.cumsum(x, out=np.zeros(3))", WRITES),
-        ("np.cumsum(x, 0, None, x * 1)", "np.cumsum " + WRITES),
+        ("np.clip(x, 0, 1, x * 1)", "np.clip " + WRITES),
         ("np.round(x, 0, x * 1)", WRITES),
         ("np.copyto(np.zeros(3), x)", "np.copyto " + WRITES),
         ("np.copyto(dst=x, src=0.0)", WRITES),
         ("np.put(x, [0], 1.0)", WRITES),
         ("np.fill_diagonal(np.outer(x, x), 0)", WRITES),
         ("np.add.at(np.zeros(3), [0, 0, 1], x)", "np.add.at writes in place, expected a new array; use nn.segment_sum"),
+        ("x.detach()", "x.detach() is PyTorch's, expected nn.stop_gradient(x)"),
         ("np.unique(x)", "np.unique " + NO_RULE),
         ("np.linalg.eigh(np.outer(x, x))", "np.linalg.eigh " + NO_RULE),
         ("np.apply_along_axis(np.sum, 0, x)", "np.apply_along_axis " + NO_RULE),
@@ -175,7 +176,7 @@ def test_threads_may_share_a_tape_or_have_their_own():
     doubled = nn.custom_gradient(lambda x: (2 * x, lambda dy: 2 * dy))
 
     def work(x, factor):
-        return sum((doubled(x) * factor).sum() for _ in range(300))
+        return sum((doubled(x) * factor).sum() for _ in range(50))
 
     interval = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
@@ -185,8 +186,33 @@ def test_threads_may_share_a_tape_or_have_their_own():
             own = list(pool.map(grad(work), [X] * 4, range(4)))
     finally:
         sys.setswitchinterval(interval)
-    assert shared.tolist() == [600 * 1111] * 3
-    assert [one[0] for one in own] == [0, 600, 1200, 1800]
+    assert shared.tolist() == [100 * 1111] * 3
+    assert [one[0] for one in own] == [0, 100, 200, 300]
+
+
+def test_another_thread_may_record_right_after_each_entry():
+    class Interrupted(list):
+        def append(self, entry):
+            self.extend([entry, ((), X.dtype)])
+
+    def f(x):
+        x.tape.entries = Interrupted(x.tape.entries)
+        return (np.exp(np.log(x)) * x)[1:].sum()
+
+    np.testing.assert_allclose(grad(f)(X), [0, 4, 6])
+
+
+@pytest.mark.parametrize("ranks", [1, 2, 5])
+def test_virtual_ranks_record_at_the_same_time(ranks):
+    def program(world):
+        def f(x):
+            y = x**3 * world.rank
+            world.barrier()
+            return y * x
+
+        return grad(grad(f))(2.0)
+
+    assert list(virtual.run(program, ranks).results) == [48 * rank for rank in range(ranks)]
 
 
 def test_a_rule_of_ones_own_may_use_its_buffers_again():

@@ -1,4 +1,4 @@
-"""Every rule of the tape without PyTorch: NumPy's values, differences, other types, large arrays, the emulated device."""
+"""Every rule of the tape: NumPy's values, differences, narrow types, large arrays and the emulated device."""
 
 import inspect
 import re

@@ -90,7 +90,8 @@ def _binary(ufunc: np.ufunc, left: Rule, right: Rule, keeps: bool = True) -> Fun
                 y = ufunc(x, b)
                 return recorded(y, tape, (y.shape, y.dtype, a.place, left(y, x, b)))
         elif type(a) in (float, int) and type(b) is Traced and (tape := b.tape).recording:
-            if type(z := b.value) is np.ndarray and z.size < _SMALL and z.itemsize > 2:
+            z = b.value
+            if type(z) is np.ndarray and z.size < _SMALL and z.itemsize > 2:
                 y = ufunc(a, z)
                 return recorded(y, tape, (y.shape, y.dtype, b.place, right(y, a, z)))
         return general(a, b)

@@ -79,7 +79,8 @@ def sum_(a: Any, axis: Any = None, dtype: Any = None, *, keepdims: bool = False)
 
 def summing_method(function: Function) -> Function:
     """Return `np.sum` or `np.mean` as a method. Over one axis or all, a small array of the host takes a short way."""
-    is_mean, reduce = function is np.mean, np.add.reduce
+    is_mean = function is np.mean
+    reduce: Function = np.add.reduce
 
     def method(a: Any, axis: Any = None, *more: Any, keepdims: bool = False, **options: Any) -> Array:
         x = a.value if type(a) is Traced and a.tape.recording and not (more or options) else None

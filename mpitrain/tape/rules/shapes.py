@@ -368,5 +368,9 @@ def _zero(m: Any) -> Any:
     return False if m.dtype == bool else 0
 
 
-implements(np.tril)(lambda m, k=0: where(np.tri(*m.shape[-2:], k=k, dtype=bool), m, _zero(m)))
-implements(np.triu)(lambda m, k=0: where(np.tri(*m.shape[-2:], k=k - 1, dtype=bool), _zero(m), m))
+def _lower(m: Any, k: int) -> np.ndarray:
+    return np.tril(np.ones(m.shape[-2:], bool), k)
+
+
+implements(np.tril)(lambda m, k=0: where(_lower(m, k), m, _zero(m)))
+implements(np.triu)(lambda m, k=0: where(_lower(m, k - 1), _zero(m), m))
