@@ -114,8 +114,8 @@ def shell(command, folder):
     return done.stdout
 
 
-ELSEWHERE = {"jax_training.py", "optuna_search.py", "ring.py"}
-"""tests/frameworks has two of them, and the last is a deadlock."""
+ELSEWHERE = {"gan.py", "jax_training.py", "optuna_search.py", "ring.py"}
+"""tests/training and tests/frameworks have the others, and the last is a deadlock."""
 
 
 @pytest.mark.parametrize("command", dict.fromkeys(commands()))
