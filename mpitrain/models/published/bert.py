@@ -10,17 +10,20 @@ A classifier reads only the first position, so its last block drops the others a
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
+
 from mpitrain.array import Array, namespace
 from mpitrain.models.published.family import FINE_TUNING, Family, dropout
 from mpitrain.models.published.names import linear, same
 from mpitrain.models.published.settings import MOST_LAYERS, Settings
 from mpitrain.nn.attention import Attention
-from mpitrain.nn.container import Container, Residual, Sequential, put_off
+from mpitrain.nn.container import Residual, Sequential
 from mpitrain.nn.embedding import Embedding, LearnedPositions
 from mpitrain.nn.initialise import normal
-from mpitrain.nn.layer import Call, Finished, Later, Layer
+from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layer_norm import LayerNorm
 from mpitrain.nn.linear import Linear, VocabularyHead
+from mpitrain.nn.module import Module
 
 
 def network(config: Settings, classes: int | None) -> Sequential:
@@ -68,33 +71,19 @@ def _classifier(width: int, classes: int, start: Callable[..., Array], dropped: 
     return {"pool": pool, "head": Linear(width, classes, start)}
 
 
-class WordsAndTypes(Container):
+class WordsAndTypes(Module):
     """The sum of the embeddings of tokens and of their types, which say to which text of a pair a token belongs.
 
     It takes `(ids, types)`, or ids alone: then all have type 0.
     """
 
+    static = True
+
     def __init__(self, words: Embedding, types: Embedding):
-        super().__init__({"words": words, "types": types})
+        self.words, self.types = words, types
 
-    def forward(self, x: Any, call: Call) -> tuple[Array, Any]:
-        ids, types = x if isinstance(x, tuple) else (x, namespace(x).zeros_like(x))
-        y, of_words = self.layers["words"].forward(ids, call)
-        typed, of_types = self.layers["types"].forward(types, call)
-        y += typed
-        return y, {"words": of_words, "types": of_types}
-
-    def backward(
-        self,
-        context: Any,
-        dy: Array,
-        accumulate: bool = False,
-        finished: Finished | None = None,
-        input_gradient: bool = True,
-        later: Later | None = None,
-    ) -> None:
-        for name, layer in reversed(self.layers.items()):
-            layer.backward(context[name], dy, accumulate, self._reports(finished, name), False, **put_off(layer, later))
+    def __call__(self, ids: Array, types: Array | None = None) -> Array:  # type: ignore[override]
+        return self.words(ids) + self.types(np.zeros_like(ids) if types is None else types)
 
 
 class FirstPosition(Layer):
