@@ -1,7 +1,6 @@
 """Reinforcement learning by the policy gradient (REINFORCE): mpitrain run -n 3 examples/cart_pole.py
 
-Each rank plays games of its own, and all learn one policy from them, until the pole stays up. The physics are those of
-Barto, Sutton and Anderson (1983).
+Each rank plays its own games, and all learn one policy, until the pole stays up (physics: Barto et al. 1983).
 """
 
 import numpy as np
@@ -10,7 +9,7 @@ import mpitrain
 from mpitrain.callbacks import Callback
 from mpitrain.data import Stream
 from mpitrain.models import Task
-from mpitrain.nn import Linear, Scored, Sequential, initialise
+from mpitrain.nn import Linear, Sequential, initialise
 from mpitrain.optim import Adam
 
 GAMES, TICKS = 16, 200  # for each rank and step; a game ends after so many ticks of 20 ms
@@ -28,9 +27,8 @@ def tick(state, right):
 
 def play(step):
     """Play some games. Return the states that were seen, and for each its action and how well that turned out."""
-    generator = np.random.default_rng([step, world.rank])
+    generator, history = np.random.default_rng([step, world.rank]), []
     state, alive = generator.uniform(-0.05, 0.05, (GAMES, 4)), np.ones(GAMES, bool)
-    history = []
     while alive.any() and len(history) < TICKS:
         right = generator.logistic(size=GAMES) < policy.predict(state)[:, 0]
         history.append((state, right, alive))
@@ -43,12 +41,9 @@ def play(step):
     return states[playing], np.stack([actions[playing], advantages[playing]], axis=1)
 
 
-def policy_gradient(logits, targets, scale):
-    """Return the sum of -advantage * log p(action), and its gradient."""
-    right, advantage = targets[:, :1], targets[:, 1:]
-    loss = advantage * np.logaddexp(0, np.where(right, -logits, logits))
-    gradient = advantage * (0.5 + 0.5 * np.tanh(logits / 2) - right)
-    return Scored(loss.sum(), 0, (scale * gradient).astype(logits.dtype))
+def surprise(logits, targets):
+    """Return -advantage * log p(action) of each state. Its gradient is the policy gradient."""
+    return targets[:, 1] * np.logaddexp(0, np.where(targets[:, 0], -logits[:, 0], logits[:, 0]))
 
 
 class UntilItStaysUp(Callback):
@@ -61,5 +56,5 @@ class UntilItStaysUp(Callback):
 
 with mpitrain.init() as world:
     games = Stream(play, steps=10, example=np.zeros((1, 4)), name="games")
-    trainer = mpitrain.Trainer(world, policy, Task(policy_gradient), games, Adam, lr=0.03, epochs=30)
+    trainer = mpitrain.Trainer(world, policy, Task.from_function(surprise), games, Adam, lr=0.03, epochs=30)
     mpitrain.fit(trainer, "runs/cart_pole", callbacks=[UntilItStaysUp()])
