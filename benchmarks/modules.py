@@ -155,6 +155,14 @@ JOBS = {
 }
 
 
+def cross_entropy(logits: np.ndarray, pixels: np.ndarray) -> np.ndarray:
+    return (np.logaddexp(0, logits) - pixels * logits).sum(axis=-1)
+
+
+def squared_error(output: np.ndarray, targets: np.ndarray) -> np.ndarray:
+    return ((output - targets) ** 2).sum(axis=-1)
+
+
 def torch_step(job: Job, trainer: Any, samples: OneBatch) -> Callable[[], float]:
     """Return a step of the job's twin, from the trainer's weights, with the same loss and the fused optimiser."""
     model = getattr(theirs, job.network)(*job.arguments)
@@ -184,7 +192,7 @@ def torch_step(job: Job, trainer: Any, samples: OneBatch) -> Callable[[], float]
 def beside_torch(world: World, name: str, rounds: int) -> dict[str, Any]:
     job = JOBS[name]
     samples = OneBatch(*job.batch())
-    task = Task(nn.binary_cross_entropy if name == "vae" else nn.mean_squared_error, targets="numbers")
+    task = Task.from_function(cross_entropy if name == "vae" else squared_error)
     trainer = trainer_of(
         world, getattr(ours, job.network)(*job.arguments), task, samples, partial(AdamW, weight_decay=0)
     )

@@ -88,11 +88,6 @@ def _detach(x: Any) -> None:
     raise refusal("x.detach() is PyTorch's, expected nn.stop_gradient(x)")
 
 
-def _packed(sizes: tuple[Any, ...]) -> Any:
-    """Return the sizes of `x.reshape(2, 3)` and of `x.reshape((2, 3))` alike."""
-    return sizes[0] if len(sizes) == 1 else sizes
-
-
 def _rows(x: Any) -> Iterator[Array]:
     return (x[row] for row in range(len(x)))
 
@@ -109,8 +104,8 @@ def _define() -> None:
         "__len__": lambda x: len(plain(x)),
         "__divmod__": lambda x, other: (x // other, x % other),
         "__round__": lambda x, digits=None: int(np.rint(x)) if digits is None else np.round(x, digits),
-        "reshape": lambda x, *shape, order="C": shapes.reshape(x, _packed(shape), order),
-        "transpose": lambda x, *axes: shapes.transpose(x, _packed(axes) if axes else None),
+        "reshape": shapes.reshape_method,
+        "transpose": lambda x, *axes: shapes.transpose(x, axes[0] if len(axes) == 1 else axes or None),
         "flatten": lambda x, order="C": np.copy(np.ravel(x, order)),
         "conj": FUNCTIONS[np.conjugate],
         "conjugate": FUNCTIONS[np.conjugate],

@@ -10,6 +10,7 @@ Complex gradients are those of a holomorphic function, df/dz, so most rules need
 """
 
 from collections.abc import Callable, Sequence
+from types import MethodType
 from typing import Any
 
 import numpy as np
@@ -37,6 +38,9 @@ from mpitrain.tape.traced import (
 
 Rule = Callable[..., Pull]
 Function = Callable[..., Any]
+
+bound: Callable[[Function, Any], Pull] = MethodType
+"""Returns a function with its first argument given. That is one object where a closure is three: for the short ways."""
 
 
 def implements(*functions: Any) -> Callable[[Function], Function]:
@@ -67,8 +71,15 @@ def primitive(
         if is_unary and type(x := operands[0]) is Traced and x.tape.recording and type(x.value) is not Traced:
             y = compute(x.value, **options)
             return recorded(y, x.tape, (y.shape, y.dtype, x.place, first(y, x.value, **options)))
-        wrapped = any(isinstance(x, Operand) for x in operands)
-        values = prepared(operands, keeps) if wrapped else operands
+        wrapped, is_ready = False, True  # ready: no operand needs to be resolved, converted or copied
+        for x in operands:
+            if type(x) is Traced and x.tape.recording:
+                wrapped = True
+            elif type(x) is not float and type(x) is not int:
+                wrapped, is_ready = wrapped or isinstance(x, Operand), False
+        if not (wrapped or shared):
+            return compute(*operands, **options)
+        values = prepared(operands, keeps) if wrapped and not is_ready else operands
         if shared and is_inexact(values[0].dtype):
             values = [_on_tapes(x, OPEN.get()) for x in values]
         y = apply(values, options)

@@ -17,7 +17,7 @@ from mpitrain.native import compiled
 from mpitrain.ops.bias_activation import activation_backward, bias_activation
 from mpitrain.ops.cast import add as add_into
 from mpitrain.ops.cast import cast, is_half, widened
-from mpitrain.tape.primitive import Function, Rule, copied, implements, prepared, primitive
+from mpitrain.tape.primitive import Function, Rule, bound, copied, implements, prepared, primitive
 from mpitrain.tape.tape import CONSTANT, Pull
 from mpitrain.tape.traced import (
     FUNCTIONS,
@@ -39,21 +39,43 @@ def _pooled(ufunc: np.ufunc) -> Function:
     """Return the ufunc with large results in the pool's memory."""
 
     def compute(*values: Any) -> Array:
-        arrays = [x for x in values if type(x) not in (int, float)]
-        if len(arrays) == 1 < len(values) and is_half(dtype := arrays[0].dtype):
-            # NumPy would first round the number: in float16, 1e-8 to 0 and 70,000 to infinity.
-            return _compute_astype(compute(*(widened(x) if x is arrays[0] else x for x in values)), dtype)
-        if not arrays or any(type(x) is not np.ndarray or x.dtype != arrays[0].dtype for x in arrays):
+        a, b = values[0], values[-1]
+        if type(a) is float or type(a) is int or type(b) is float or type(b) is int:
+            a = b = b if type(a) in (float, int) else a
+            if is_array(a) and is_half(a.dtype):
+                # NumPy would first round the number: in float16, 1e-8 to 0 and 70,000 to infinity.
+                return _compute_astype(compute(*(widened(x) if x is a else x for x in values)), a.dtype)
+        if type(a) is not np.ndarray or type(b) is not np.ndarray:
             return ufunc(*values)
-        largest = max(arrays, key=np.size)
-        if largest.nbytes < SMALLEST or not largest.flags.c_contiguous or not is_inexact(largest.dtype):
+        largest = a if a.size >= b.size else b
+        if largest.nbytes < SMALLEST or a.dtype != b.dtype or not (largest.flags.c_contiguous and is_inexact(a.dtype)):
             return ufunc(*values)
-        if ufunc is np.absolute and largest.dtype.kind == "c":
+        if ufunc is np.absolute and a.dtype.kind == "c":
             return ufunc(*values)
-        out = empty(np.broadcast_shapes(*(x.shape for x in arrays)), largest.dtype)
-        return add_into(values[0], values[1], out) if ufunc is np.add else ufunc(*values, out=out)
+        out = empty(a.shape if a.shape == b.shape else np.broadcast_shapes(a.shape, b.shape), a.dtype)
+        return _FASTER[ufunc](*values, out) if ufunc in _FASTER else ufunc(*values, out=out)
 
     return compute
+
+
+def _logaddexp_into(a: Any, b: Any, out: Array) -> Array:
+    """Set out = log(exp(a) + exp(b)) by ufuncs that use vector instructions, as `logaddexp` and `log1p` do not."""
+    if out.dtype != np.float32:
+        return np.logaddexp(a, b, out=out)
+    small, total = empty((2, *out.shape), out.dtype)
+    with np.errstate(invalid="ignore", over="ignore"):
+        np.exp(np.negative(np.abs(np.subtract(a, b, out=small), out=small), out=small), out=small)
+    if np.isnan(small.max()):  # such as of two infinities
+        return np.logaddexp(a, b, out=out)
+    np.add(small, 1, out=total)
+    small -= np.subtract(total, 1, out=out)  # what that sum has rounded away
+    small /= total
+    small += np.log(total, out=total)
+    total[...] = b  # the maximum of an array and a number is slow
+    return np.add(np.maximum(total, a, out=total), small, out=out)
+
+
+_FASTER: dict[Any, Function] = {np.add: add_into, np.logaddexp: _logaddexp_into}
 
 
 def _unary(ufunc: np.ufunc, rule: Rule) -> Function:
@@ -155,11 +177,9 @@ def _over(a: Array, b: Array) -> Array:
 
 
 negative: Function = _unary(np.negative, lambda y, x: negative)
-add: Function = _binary(np.add, passes, passes, keeps=False)
-subtract: Function = _binary(np.subtract, passes, lambda y, a, b: negative, keeps=False)
-multiply: Function = _binary(
-    np.multiply, lambda y, a, b: lambda dy: multiply(dy, b), lambda y, a, b: lambda dy: multiply(dy, a)
-)
+add: Function = _binary(np.add, lambda y, a, b: same, lambda y, a, b: same, keeps=False)
+subtract: Function = _binary(np.subtract, lambda y, a, b: same, lambda y, a, b: negative, keeps=False)
+multiply: Function = _binary(np.multiply, lambda y, a, b: bound(multiply, b), lambda y, a, b: bound(multiply, a))
 divide: Function = _binary(
     np.true_divide,
     lambda y, a, b: lambda dy: divide(dy, b),
@@ -179,7 +199,7 @@ _binary(
 )
 _binary(np.logaddexp, lambda y, a, b: lambda dy: dy * exp(a - y), lambda y, a, b: lambda dy: dy * exp(b - y))
 
-exp: Function = _unary(np.exp, lambda y, x: lambda dy: multiply(dy, y))
+exp: Function = _unary(np.exp, lambda y, x: bound(multiply, y))
 log: Function = _unary(np.log, lambda y, x: lambda dy: divide(dy, x))
 square: Function = _unary(np.square, lambda y, x: lambda dy: multiply(multiply(dy, 2), x))
 _unary(np.positive, passes)
@@ -256,7 +276,11 @@ def _compute_relu(x: Array) -> Array:
     return y
 
 
-tanh: Function = _unary(np.tanh, lambda y, x: lambda dy: through(dy, y, activation="tanh"))
+def _through_tanh(y: Array, dy: Array) -> Array:
+    return through(dy, y, activation="tanh")
+
+
+tanh: Function = _unary(np.tanh, lambda y, x: bound(_through_tanh, y))
 relu: Function = primitive(_compute_relu, (lambda y, x: lambda dy: through(dy, y, activation="relu"),))
 
 

@@ -13,18 +13,14 @@ from mpitrain.memory import empty
 from mpitrain.ops import matmul as ops
 from mpitrain.ops.cast import is_half
 from mpitrain.tape.counting import count
-from mpitrain.tape.primitive import copied, implements, primitive
+from mpitrain.tape.primitive import bound, copied, implements, primitive
 from mpitrain.tape.refusals import no_rule
 from mpitrain.tape.rules.elementwise import multiply, negative, passes
 from mpitrain.tape.rules.reductions import sum_
 from mpitrain.tape.rules.shapes import as_operand, diagonal, matrix_transpose, ravel, reshape, stack, transpose
 from mpitrain.tape.traced import Traced, recorded
 
-_SMALL = 256  # elements of each factor, up to which NumPy is done before our kernel has begun
-
-
-def _is_small(x: Array) -> bool:
-    return type(x) is np.ndarray and x.ndim == 2 and x.size <= _SMALL and x.itemsize > 2
+_SMALL = 512  # elements of both factors, up to which NumPy is done before our kernel has begun
 
 
 def _compute_matmul(a: Array, b: Array) -> Array:
@@ -53,15 +49,15 @@ def _as_stack(x: Array, stacks: tuple[int, ...]) -> Array:
     return (whole if whole.flags.c_contiguous else copied(whole)).reshape(math.prod(stacks), *x.shape[-2:])
 
 
-def _left_rule(y: Array, a: Array, b: Array) -> Any:
-    return lambda dy: _matmul(dy, matrix_transpose(b))
+def _pull_left(b: Array, dy: Array) -> Array:
+    return _matmul(dy, matrix_transpose(b))
 
 
-def _right_rule(y: Array, a: Array, b: Array) -> Any:
-    return lambda dy: _matmul(matrix_transpose(a), dy)
+def _pull_right(a: Array, dy: Array) -> Array:
+    return _matmul(matrix_transpose(a), dy)
 
 
-_matmul = primitive(_compute_matmul, (_left_rule, _right_rule))
+_matmul = primitive(_compute_matmul, (lambda y, a, b: bound(_pull_left, b), lambda y, a, b: bound(_pull_right, a)))
 
 
 @implements(np.matmul, np.linalg.matmul)
@@ -69,10 +65,10 @@ def matmul(a: Any, b: Any) -> Array:
     """Return a @ b. Two small matrices of the host take a short way."""
     if type(a) is Traced is type(b) and (tape := a.tape).recording and b.tape is tape:
         x, z = a.value, b.value
-        if _is_small(x) and _is_small(z) and x.dtype is z.dtype and x.shape[1] == len(z):
+        is_small = type(x) is np.ndarray is type(z) and x.ndim == 2 == z.ndim and x.size + z.size <= _SMALL
+        if is_small and x.dtype is z.dtype and x.itemsize > 2 and x.shape[1] == len(z):
             y = x.dot(z)
-            count(2 * y.size * len(z))
-            return recorded(y, tape, (y.shape, y.dtype, a.place, _left_rule(y, x, z), b.place, _right_rule(y, x, z)))
+            return recorded(y, tape, (y.shape, y.dtype, a.place, bound(_pull_left, z), b.place, bound(_pull_right, x)))
     a, b = as_operand(a), as_operand(b)
     if not (a.ndim and b.ndim):
         raise ValueError(f"matmul: shapes {a.shape} and {b.shape}, expected arrays; multiply numbers with *")
@@ -95,7 +91,7 @@ def _compute_affine(x: Array, weight: Array, bias: Array) -> Array:
 
 affine = primitive(
     _compute_affine,
-    (lambda y, x, weight, bias: _left_rule(y, x, weight), lambda y, x, weight, bias: _right_rule(y, x, weight), passes),
+    (lambda y, x, weight, bias: bound(_pull_left, weight), lambda y, x, weight, bias: bound(_pull_right, x), passes),
 )
 """Returns x @ weight + bias of two matrices and a vector of one type, in one pass."""
 

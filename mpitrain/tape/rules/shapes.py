@@ -12,7 +12,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.tape.primitive import copied, holds_operands, implements, primitive
+from mpitrain.tape.primitive import bound, copied, holds_operands, implements, primitive
 from mpitrain.tape.refusals import no_rule
 from mpitrain.tape.rules.elementwise import copy, passes, where
 from mpitrain.tape.rules.indexing import along, getitem, take
@@ -26,15 +26,15 @@ def _compute_reshape(x: Array, shape: tuple[int, ...]) -> Array:
     return (copied(x) if has_gaps and not keeps_sides else x).reshape(shape)
 
 
-def _back_to(shape: tuple[int, ...]) -> Pull:
-    return lambda dy: _reshape(dy, shape=shape)
+def _back_to(shape: tuple[int, ...], dy: Array) -> Array:
+    return _reshape(dy, shape=shape)
 
 
 def _transpose_rule(y: Array, x: Array, axes: tuple[int, ...]) -> Pull:
     return lambda dy: _transpose(dy, axes=tuple(sorted(range(len(axes)), key=axes.__getitem__)))
 
 
-_reshape = primitive(_compute_reshape, (lambda y, x, shape: _back_to(x.shape),))
+_reshape = primitive(_compute_reshape, (lambda y, x, shape: bound(_back_to, x.shape),))
 _transpose = primitive(lambda x, axes: x.transpose(axes), (_transpose_rule,))
 _broadcast = primitive(lambda x, shape: namespace(x).broadcast_to(x, shape), (passes,))
 
@@ -57,15 +57,20 @@ def reshape(a: Any, shape: Any, order: str = "C") -> Array:
     """Return the same elements in another shape. A size of -1 is also found for a batch without samples."""
     if order != "C":
         raise no_rule(f"reshape with order={order!r}")
-    x = a.value if type(a) is Traced and a.tape.recording else None
-    if type(x) is np.ndarray and x.size and x.flags.c_contiguous:
-        y = x.reshape(shape)
-        return as_view(recorded(y, a.tape, (y.shape, y.dtype, a.place, _back_to(x.shape))), a)
     shape = as_shape(shape)
     if -1 in shape and 0 in shape:
         rest = math.prod(side for side in shape if side > 0)
         shape = tuple(math.prod(filter(None, a.shape)) // rest if side == -1 else side for side in shape)
     return as_view(_reshape(a, shape=shape), a)
+
+
+def reshape_method(a: Any, *shape: Any, order: str = "C") -> Array:
+    """Return `a.reshape(2, 3)`, or `a.reshape((2, 3))`. A contiguous array of the host takes a short way."""
+    x = a.value if type(a) is Traced and a.tape.recording else None
+    if type(x) is np.ndarray and order == "C" and x.size and x.flags.c_contiguous:
+        y = x.reshape(*shape)
+        return as_view(recorded(y, a.tape, (y.shape, y.dtype, a.place, bound(_back_to, x.shape))), a)
+    return reshape(a, shape[0] if len(shape) == 1 else shape, order)
 
 
 @implements(np.transpose)
