@@ -1,5 +1,6 @@
 """What a network is trained for: its loss, the one number by which people judge it, and further metrics."""
 
+import inspect
 import math
 import reprlib
 from collections.abc import Callable, Sequence
@@ -113,6 +114,17 @@ def balanced_weights(samples: Samples, ignored: int = IGNORED) -> np.ndarray:
     return np.where(counts > 0, even / np.maximum(counts, 1), 1.0)
 
 
+def _takes(function: Callable[..., Any], count: int) -> bool:
+    """Return whether a function takes so many arguments by position; True if it has no signature."""
+    try:
+        inspect.signature(function).bind(*range(count))
+    except TypeError:
+        return False
+    except ValueError:
+        return True
+    return True
+
+
 class OfWholeBatch(partial[Any]):
     """A loss that couples samples, marked by `Task.with_whole_batch`."""
 
@@ -163,13 +175,14 @@ class Task(NamedTuple):
             positionwise: Says that each number depends on one position alone, so that sequence ranks may be used.
 
         Raises:
-            UsageError: `loss` or `score` is no function.
+            UsageError: `loss` or `score` is no function of two arguments.
         """
         for name, function in {"loss": loss, "score": loss if score is None else score}.items():
-            if not callable(function):
+            if not (callable(function) and _takes(function, 2)):
+                found = "takes other arguments" if callable(function) else f"is a {type(function).__name__}"
                 raise UsageError(
-                    f"Task.from_function: {name} is a {type(function).__name__}, expected a function of outputs and "
-                    f"targets that returns a number for each sample"
+                    f"Task.from_function: {name} {found}, expected a function of outputs and targets that returns a "
+                    f"number for each sample"
                 )
         main = LOSS
         if score is not None:
@@ -178,6 +191,15 @@ class Task(NamedTuple):
             main = Score(key, key.replace("_", " "), lambda loss, mean: mean, ".4g", higher_is_better=higher_is_better)
         main = ACCURACY if main.key == ACCURACY.key else main
         return cls(FunctionLoss(loss, score), main, ignored=ignored, positionwise=positionwise)
+
+    def check_loss(self) -> None:
+        """Raise `UsageError` if the loss has the form that `from_function` takes, but was given to `Task` itself."""
+        if callable(self.loss) and not _takes(self.loss, 3) and _takes(self.loss, 2):
+            raise UsageError(
+                f"Task({name_of_function(self.loss)}): expected a loss of (output, targets, scale) that returns its "
+                f"gradient, too; for one of outputs and targets, use Task.from_function",
+                agreed=True,
+            )
 
     def with_whole_batch(self) -> "Task":
         """Return the same task, whose loss sees the whole global batch: for one that couples samples, such as InfoNCE.

@@ -2,7 +2,9 @@
 
 import json
 import logging
+import re
 from functools import cache, partial
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -114,6 +116,17 @@ def test_a_function_trains_as_the_loss_with_a_gradient_by_hand(data, ranks, opti
     assert_same(found, expected, 2e-5 if precision == "fp32" else 2e-2)
 
 
+@thorough
+@pytest.mark.parametrize("mesh", ["sequence=2", "expert=2"])
+def test_a_function_on_ranks_that_share_a_sequence_or_experts(mesh):
+    def network():
+        return nn.Sequential(nn.Attention(6, 1), nn.MixtureOfExperts(6, 4, 2), nn.Linear(6, 3))
+
+    samples = Rows(*(array[:, :4] for array in DATA["padded"].whole))
+    task = Task.from_function(cross_entropy, accuracy, positionwise=True)
+    assert_same(trained(4, network, task, samples, mesh=mesh), trained(1, network, CLASSES, samples), 1e-4)
+
+
 def test_the_loss_is_the_mean_of_what_the_function_returns():
     fields = Rows(SEQUENCES, SEQUENCES[..., :3])
     for axes in ((1, 2), (2,), ()):
@@ -184,6 +197,10 @@ def test_what_a_task_cannot_take_is_refused():
         trained(1, Heads, Task.from_function(of_heads), Rows(POINTS, (LABELS, LABELS)))
     with pytest.raises(UsageError, match="score is a Score, expected a function"):
         Task.from_function(cross_entropy, CLASSES.score)
+    with pytest.raises(UsageError, match="loss takes other arguments, expected a function of outputs and targets"):
+        Task.from_function(CLASSES.loss)
+    with pytest.raises(UsageError, match=r"Task\(cross_entropy\): expected .* use Task.from_function"):
+        Task(cross_entropy).check_loss()
 
 
 # Terms
@@ -352,6 +369,24 @@ def test_a_reproducible_loss_of_the_whole_batch_has_the_same_bits(ranks, options
     assert_same(found, towers_alone())
 
 
+@thorough
+@pytest.mark.parametrize("precision", ["bf16", "fp16"])
+def test_a_loss_of_the_whole_batch_in_half_precision(precision):
+    task = Task.from_function(lambda outputs, targets: info_nce(outputs, targets) / 20).with_whole_batch()
+    with np.errstate(over="ignore", invalid="ignore"):
+        found = trained(3, towers, task, PAIRS, steps=2, precision=precision, microbatches=2)
+    assert_same(found, trained(1, towers, task, PAIRS, steps=2), 2e-2)
+
+
+@thorough
+def test_the_forward_before_the_loss_moves_no_running_statistics():
+    def network():
+        return nn.Sequential(nn.Linear(6, 6), nn.SyncBatchNorm(6), nn.Linear(6, 3))
+
+    run = partial(trained, 3, network, samples=DATA["plain"], steps=2, microbatches=2)
+    assert_same(run(task=CLASSES.with_whole_batch()), run(task=CLASSES))
+
+
 def test_an_evaluation_takes_batches_as_large_as_the_global_batch():
     _, evaluation, _, outputs = towers_alone()
     batches = [[one[start : start + BATCH] for one in outputs] for start in (0, BATCH)]
@@ -471,3 +506,24 @@ def test_a_device_gives_the_results_of_the_host(network, task, samples, options)
     ):
         found = [one.step() for _ in range(6)], one.evaluate(), dict(one.weights())
     assert_same(found, trained(1, network, task, samples, steps=6), 1e-4)
+
+
+# The examples
+
+
+@pytest.mark.docs
+@pytest.mark.parametrize("ranks", [0, 3])
+@pytest.mark.parametrize(
+    ("example", "pattern", "expected"),
+    [
+        ("vae.py", r"negative ELBO: (\S+) nats, of which KL: (\S+)", pytest.approx([11.9, 6.7], abs=0.5)),
+        ("two_towers.py", r"recall@1 among 500 items: (\S+)%; loss: (\S+)", pytest.approx([73.6, 1.975], rel=0.02)),
+    ],
+)
+def test_the_examples_reach_their_results(launch, ranks, example, pattern, expected):
+    path = Path(__file__).parents[2] / "examples" / example
+    job = launch(ranks, path)
+    out, err = job.communicate(timeout=300)
+    assert job.returncode == 0, err
+    assert list(map(float, re.search(pattern, out).groups())) == expected
+    assert len(path.read_text().splitlines()) <= 60
