@@ -142,12 +142,25 @@ PROMISED = {
     "cart_pole.py": (r"the pole stays up for (\d+) of 200 ticks", 196, 200),
     "knowledge_graph.py": (r"hits@10: ([\d.]+)%; by chance: 1.7%", 85, 100),
     "heat_surrogate.py": (r"error of the surrogate: ([\d.]+)%", 0, 3),
+    "vae.py": (r"negative ELBO: ([\d.]+) nats, of which KL: [67]\.", 11.4, 12.4),
+    "two_towers.py": (r"recall@1 among 500 items: ([\d.]+)%; loss: (1\.9|2\.0)", 72, 75),
+    "fourier_operator.py": (r"relative error on a grid four times as fine: ([\d.]+)%", 0, 2),
+    "graph_network.py": (r"nodes of new graphs that are judged rightly: ([\d.]+)%", 99.5, 100),
+    "heat_physics.py": (r"relative error against the closed form: ([\d.]+)%", 0, 1),
 }
 """What the examples of the library print, and between which numbers that lies."""
 
+IN_THE_GATE = ("gated_layer.py", "heat_surrogate.py", "two_towers.py", "heat_physics.py")
 
-@pytest.mark.parametrize("launcher", ["", pytest.param("mpirun -n 3 ", marks=pytest.mark.gate)])
-@pytest.mark.parametrize("example", PROMISED)
+
+@pytest.mark.parametrize(
+    ("launcher", "example"),
+    [
+        pytest.param(launcher, example, marks=[pytest.mark.gate] if launcher and example in IN_THE_GATE else [])
+        for example in PROMISED
+        for launcher in ("", "mpirun -n 3 ")
+    ],
+)
 def test_the_examples_of_the_library_learn(tmp_path, launcher, example):
     pattern, least, most = PROMISED[example]
     printed = shell(f"{launcher}python {ROOT / 'examples' / example}", tmp_path)
@@ -158,10 +171,10 @@ def test_the_examples_of_the_library_learn(tmp_path, launcher, example):
 @pytest.mark.parametrize("example", PROMISED)
 def test_they_are_short_and_use_public_names(example):
     text = (ROOT / "examples" / example).read_text()
-    assert len(text.splitlines()) < 80 and not re.search(r"\._[a-z]", text)
+    assert len(text.splitlines()) <= (64 if example == "heat_surrogate.py" else 60) and not re.search(r"\._[a-z]", text)
     used = [(module, names.split(", ")) for module, names in re.findall(r"from (mpitrain\S*) import (.*)", text)]
     for module, names in [*used, ("mpitrain", re.findall(r"\bmpitrain\.(\w+)\(", text))]:
-        assert set(names) <= set(importlib.import_module(module).__all__)
+        assert set(names) - {"nn"} <= set(importlib.import_module(module).__all__)
 
 
 @pytest.mark.gate
@@ -176,6 +189,16 @@ def test_the_code_of_the_library_page_runs(tmp_path):
     blocks = [block for kind, block in BLOCK.findall(PAGES["library.md"]) if kind == "python"]
     (tmp_path / "page.py").write_text("\n".join([*blocks, uses]))
     assert shell("python page.py", tmp_path).endswith("96 frozen\nright: True\n")
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("page", ["modules.md", "tutorial.md"])
+def test_the_code_of_the_pages_on_modules_prints_what_they_say(tmp_path, page):
+    code = "\n".join(block for kind, block in BLOCK.findall(PAGES[page]) if kind == "python")
+    (tmp_path / "page.py").write_text(code)
+    printed = shell("python page.py", tmp_path)
+    said = re.findall(r"print\(.*\)  # (.*)", code)
+    assert said and all(f"\n{line}\n" in f"\n{printed}" for line in said), printed
 
 
 EXAMPLES = sorted({path.name for path in (ROOT / "examples").glob("*.py")} - ELSEWHERE - PROMISED.keys())

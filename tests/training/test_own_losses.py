@@ -2,9 +2,7 @@
 
 import json
 import logging
-import re
 from functools import cache, partial
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -506,24 +504,3 @@ def test_a_device_gives_the_results_of_the_host(network, task, samples, options)
     ):
         found = [one.step() for _ in range(6)], one.evaluate(), dict(one.weights())
     assert_same(found, trained(1, network, task, samples, steps=6), 1e-4)
-
-
-# The examples
-
-
-@pytest.mark.docs
-@pytest.mark.parametrize("ranks", [0, 3])
-@pytest.mark.parametrize(
-    ("example", "pattern", "expected"),
-    [
-        ("vae.py", r"negative ELBO: (\S+) nats, of which KL: (\S+)", pytest.approx([11.9, 6.7], abs=0.5)),
-        ("two_towers.py", r"recall@1 among 500 items: (\S+)%; loss: (\S+)", pytest.approx([73.6, 1.975], rel=0.02)),
-    ],
-)
-def test_the_examples_reach_their_results(launch, ranks, example, pattern, expected):
-    path = Path(__file__).parents[2] / "examples" / example
-    job = launch(ranks, path)
-    out, err = job.communicate(timeout=300)
-    assert job.returncode == 0, err
-    assert list(map(float, re.search(pattern, out).groups())) == expected
-    assert len(path.read_text().splitlines()) <= 60
