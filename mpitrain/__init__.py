@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from mpitrain.training.loop import fit
     from mpitrain.training.trainer import Trainer
     from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism
+    from mpitrain.training.trainer.learner import Learner
+    from mpitrain.training.trainer.own_step import StepTrainer
     from mpitrain.world import Event, Plan, Work, World
 
 __version__ = "0.3.0"
@@ -40,6 +42,7 @@ _HOMES = {
     "Computation": "training.trainer.keywords",
     "Diverged": "errors",
     "Event": "world",
+    "Learner": "training.trainer.learner",
     "Network": "interconnect",
     "Op": "engines.reductions",
     "Optimisation": "training.trainer.keywords",
@@ -48,6 +51,7 @@ _HOMES = {
     "Proof": "analysis.prove",
     "Schedule": "collectives.schedule",
     "ScheduleError": "errors",
+    "StepTrainer": "training.trainer.own_step",
     "Trainer": "training.trainer",
     "UsageError": "errors",
     "Work": "world",
@@ -66,9 +70,10 @@ _HOMES = {
 _MODULES = ("callbacks", "data", "models", "nn", "optim", "parallel", "testing", "virtual")
 
 __all__ = [
-    "Algorithm", "CollectiveMismatch", "Communicator", "Computation", "Diverged", "Event", "Network", "Op",
-    "Optimisation", "Parallelism", "Plan", "Proof", "Schedule", "ScheduleError", "Trainer", "UsageError", "Work",
-    "World", "draw", "fit", "grad", "init", "load", "on_ranks", "play", "price", "prove", "value_and_grad", "virtual",
+    "Algorithm", "CollectiveMismatch", "Communicator", "Computation", "Diverged", "Event", "Learner", "Network", "Op",
+    "Optimisation", "Parallelism", "Plan", "Proof", "Schedule", "ScheduleError", "StepTrainer", "Trainer", "UsageError",
+    "Work", "World", "draw", "fit", "grad", "init", "load", "on_ranks", "play", "price", "prove", "value_and_grad",
+    "virtual",
 ]  # fmt: skip
 
 

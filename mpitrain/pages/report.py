@@ -307,10 +307,11 @@ def _lines(run: RunData) -> Iterator[tuple[str, str, Sequence[tuple[int, float]]
         if key in CURVES or key.startswith("test_"):
             title, name = CURVES.get(key, (key.removeprefix("test_").replace("_", " "), HELD_OUT))
             yield title, name, _points(run.reports, key)
+    for key in dict.fromkeys(key for line in run.reports for key in line):
+        if key.startswith("train_") and key != "train_loss":
+            yield key.removeprefix("train_").replace("_", " "), "training", _points(run.reports, key)
     for name in _results(run)[: _has_score(run)]:
         title, guess = name.replace("_", " "), (run.summary.get("details") or {}).get("guess")
-        if points := _points(run.reports, f"train_{name}"):
-            yield title, "training", points
         if guess is not None:
             yield title, GUESSING, [(step["step"], guess) for step in (run.steps[0], run.steps[-1])]
     if rates := _points(run.steps, "lr"):

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 
-from mpitrain import Network, Trainer, fit, nn, virtual
+from mpitrain import Learner, Network, StepTrainer, Trainer, fit, nn, virtual
 from mpitrain.cli.options import train_options
 from mpitrain.data import Features, Stream
 from mpitrain.device import find
@@ -22,7 +22,7 @@ from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, Task
-from mpitrain.optim import Muon, ParameterGroup
+from mpitrain.optim import SGD, Muon, ParameterGroup
 from mpitrain.parallel import SHARDED, DataParallel, SharedWeights, strategy_named
 from mpitrain.parallel.mesh import SIDES
 from mpitrain.training.command.train import train
@@ -105,6 +105,13 @@ EXAMPLES = [
     example("CNN MANY_CHANNELS", "--model cnn --channels 2 2 2"),
     example("REINITIALISE RANDOM_START", "--reinitialise fc1"),
     example("NESTEROV NO_MOMENTUM", "--nesterov --momentum 0"),
+    example("OWN_STEP MODEL_SIDES", "", STAGES, own_step=True),
+    example("OWN_STEP SHARDED_PARAMETERS", "", ALL_SHARDED, own_step=True),
+    example("OWN_STEP OWN_MODELS", strategy="local", own_step=True),
+    example("OWN_STEP MICROBATCHES", microbatches=2, own_step=True),
+    example("OWN_STEP GRAPHS", "", GRAPHED, own_step=True),
+    example("OWN_STEP REPRODUCIBLE", "", SAME_BITS, own_step=True),
+    example("OWN_STEP BALANCE", balance=True, own_step=True),
     example("STREAM GLOBAL_BATCH", "", STREAM, global_batch=8),
     example("MICROBATCHES SMALLER_BATCH", "--global-batch 8 --microbatches 9", microbatches=9),
     example("TF32 NO_CUDA", "--precision tf32", precision="tf32"),
@@ -180,7 +187,11 @@ def examples(caller):
     return [pytest.param(one, id=one.traits.replace(" ", "-")) for one in EXAMPLES if getattr(one, caller)]
 
 
-def trained(ranks=1, layer=nn.ReLU, device=None, task=CLASSES, samples=SAMPLES, **options):
+def with_own_step(world, model, task, samples, lr, **options):
+    return StepTrainer(world, {"only": Learner(model, SGD, lr=lr)}, lambda batch: None, samples, **options)
+
+
+def trained(ranks=1, layer=nn.ReLU, device=None, task=CLASSES, samples=SAMPLES, own_step=False, **options):
     """Train a small network, with a `layer` in its middle, for 3 steps. Return its parameters as bytes."""
     found = device and find(device)
 
@@ -189,7 +200,7 @@ def trained(ranks=1, layer=nn.ReLU, device=None, task=CLASSES, samples=SAMPLES, 
         keywords = {"lr": 0.5, "global_batch": 8, "device": found} | options
         with (
             reach_devices(host, found) if found else nullcontext(host) as world,
-            Trainer(world, model, task, samples, **keywords) as trainer,
+            (with_own_step if own_step else Trainer)(world, model, task, samples, **keywords) as trainer,
         ):
             for _ in range(3):
                 trainer.step()

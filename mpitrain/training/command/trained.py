@@ -21,9 +21,9 @@ from mpitrain.tensor_files import open_safetensors
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.published import with_model_of
-from mpitrain.training.description.changes import network_changes, stored_network
+from mpitrain.training.description.changes import StoredRun, learners_of, network_changes, stored_network
 from mpitrain.training.description.network import describe_network
-from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, read_schema
+from mpitrain.training.store.checkpoint import Checkpoint, Weights, below, newest_in, read_schema
 from mpitrain.training.store.old_texts import is_network_of
 from mpitrain.training.store.run_folder import RunFolder, about_best
 from mpitrain.training.trainer.initial import schema_of_run
@@ -34,13 +34,14 @@ AT_ONCE = 64
 PREDICTED_AT_ONCE = 1 << 16
 
 
-def load(path: str | Path, model: Layer | None = None, *, best: bool = False) -> Layer:
+def load(path: str | Path, model: Layer | None = None, *, best: bool = False, name: str | None = None) -> Layer:
     """Load the weights of a run into a network, for `predict`. It needs no MPI, whatever the mesh was.
 
     Args:
         path: The folder of a run, finished or not.
         model: The network, built as it was for the training. Omit it for a run of the command line.
         best: Take the weights of the best evaluation, which `KeepBest` has kept, instead of the last ones.
+        name: Which network to load, if a `StepTrainer` has trained several.
 
     Returns:
         The network. Its `predict` scales inputs and outputs as the training did. A `Trainer` of it, or of a
@@ -56,14 +57,17 @@ def load(path: str | Path, model: Layer | None = None, *, best: bool = False) ->
         if not RunFolder(path).config.exists():
             newest_in(path)  # says so if there is no run
             raise UsageError(f"{path}: a run of a network of your own, expected that network: load(folder, model)")
+        _network_named(name, {}, path)
         found = trained(path, best, model)
         model, checkpoint = found.model, found.checkpoint
         form: Form | None = found.form
     else:
         checkpoint = newest_in(path)
         form = checkpoint.origin.samples
-        _bind(model, weights_of(path, checkpoint, best)[0], path)
-        _warn_of_other_layers(model, checkpoint, path)
+        name = _network_named(name, checkpoint.origin.description, path)
+        weights = weights_of(path, checkpoint, best)[0]
+        _bind(model, below(name, weights) if name else weights, path)
+        _warn_of_other_layers(model, name, checkpoint, path)
     schema = schema_of_run(checkpoint, form)
     for _, layer in descendants(model):
         annotate(layer, schema=schema)
@@ -71,12 +75,23 @@ def load(path: str | Path, model: Layer | None = None, *, best: bool = False) ->
     return model
 
 
-def _warn_of_other_layers(model: Layer, checkpoint: Checkpoint, run: Path) -> None:
+def _network_named(name: str | None, stored: StoredRun, run: Path) -> str:
+    """Return the name of the network to load; "" if the run has no step of its own. Raise if it has no such network."""
+    names = [own for own in learners_of(stored) if own]
+    if name is None and len(names) < 2:
+        return "".join(names)
+    if name not in names:
+        expected = f"name= with one of {', '.join(names)}" if names else "no name: the run has one network"
+        raise UsageError(f"{run}: name={name!r}, expected {expected}")
+    return str(name)
+
+
+def _warn_of_other_layers(model: Layer, name: str, checkpoint: Checkpoint, run: Path) -> None:
     """Say so if the network, whose weights fit, differs from the one that the run has trained."""
     stored, how = checkpoint.origin.description, None
     if "text" in stored and not is_network_of(stored["text"], model):
         how = ""
-    for learner in stored.get("learners", ())[:1]:
+    if (learner := learners_of(stored).get(name)) is not None:
         found = network_changes(learner["network"], stored_network(describe_network(model)))
         how = next((f": it was saved with {was}, found {now}" for was, now, _ in found), None)
     if how is not None:

@@ -6,14 +6,14 @@ Whatever only one of the two knows is not compared: a later version may add an o
 import json
 import math
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import zip_longest
+from itertools import chain, zip_longest
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from mpitrain.training.description.fields import OnResume
 from mpitrain.training.description.network import Component, Network
 from mpitrain.training.description.options import OPTIONS, Options
-from mpitrain.training.description.run import Description, Learner
+from mpitrain.training.description.run import Description, LearnerDescription
 
 StoredRun = Mapping[str, Any]
 """A description in JSON, or a part of one."""
@@ -57,7 +57,7 @@ def stored(run: Description) -> dict[str, Any]:
     return dict(_in_json(content))
 
 
-def _stored_learner(learner: Learner) -> dict[str, Any]:
+def _stored_learner(learner: LearnerDescription) -> dict[str, Any]:
     return learner._asdict() | {"network": stored_network(learner.network), "optimiser": _stored(learner.optimiser)}
 
 
@@ -75,25 +75,44 @@ def _in_json(value: Any) -> Any:
     return json.loads(json.dumps(value, default=str), parse_constant=lambda name: str(float(name)))
 
 
+def learners_of(run: StoredRun) -> dict[str, StoredRun]:
+    """Return the learners of a stored run by name. That of a run without a step of its own is called ""."""
+    return {one.get("name", ""): one for one in run.get("learners", ())}
+
+
 def changes(old: StoredRun, run: Description) -> Iterator[Change]:
     """Yield what differs between a stored description and a run, except for what may change without a word."""
     new = stored(run)
     if old["caller"] != new["caller"]:
         yield Change.of(f"the options of {CALLERS[one['caller']]}" for one in (old, new))
         return
-    defaults = _in_json(Options().values())
-    for name, declaration in OPTIONS.items():
-        was, now = (one["options"].get(name, defaults[name]) for one in (old, new))
-        noted = declaration.resume is OnResume.NOTED and was is not None and now is not None
-        if (noted or declaration.resume is OnResume.FIXED) and not _is_same(name, was, now):
-            yield Change(run.spelled(name, _from_json(was)), run.spelled(name, _from_json(now)), allowed=noted)
+    if _networks(old) != _networks(new):
+        yield Change.of(map(_networks, (old, new)))
+        return
+    yield from _option_changes(old, new, run)
     if old.get("learners") and new["learners"]:
         # A function of the learning rate may well depend on these.
         elsewhere = (old["steps"], old["ranks"]) != (new["steps"], new["ranks"])
-        if len(old["learners"]) != len(new["learners"]):
-            yield Change.of(f"{len(one['learners'])} networks" for one in (old, new))
-        for was, now in zip(old["learners"], new["learners"], strict=False):
-            yield from _learner_changes(was, now, elsewhere)
+        for name, learner in learners_of(new).items():
+            own = learners_of(old)[name]
+            found = chain(_learner_changes(own, learner, elsewhere), _option_changes(own, learner, run))
+            prefix = f"{name}: " if name else ""
+            yield from (Change(prefix + was, prefix + now, allowed) for was, now, allowed in found)
+
+
+def _networks(run: StoredRun) -> str:
+    names = sorted(learners_of(run))
+    return f"the learner{'s' * (len(names) > 1)} {', '.join(names)}" if any(names) else "a Trainer of one network"
+
+
+def _option_changes(old: StoredRun, new: StoredRun, run: Description) -> Iterator[Change]:
+    """Yield the options that differ between two runs, or between two of their learners."""
+    defaults = _in_json(Options().values())
+    for name, declaration in OPTIONS.items():
+        was, now = (one.get("options", {}).get(name, defaults[name]) for one in (old, new))
+        noted = declaration.resume is OnResume.NOTED and was is not None and now is not None
+        if (noted or declaration.resume is OnResume.FIXED) and not _is_same(name, was, now):
+            yield Change(run.spelled(name, _from_json(was)), run.spelled(name, _from_json(now)), allowed=noted)
 
 
 def _is_same(name: str, was: object, now: object) -> bool:

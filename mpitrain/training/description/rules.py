@@ -239,6 +239,7 @@ WORLD_OF_SEVERAL_STAGES = Trait(
         and any(one.network.ranks * run.options.sides.get("pipeline", 1) > run.ranks.size for one in run.learners)
     ),
 )
+OWN_STEP = Trait("a `StepTrainer`", None, lambda run: run.own_step, lambda run: "a step of your own")
 GLOBAL_BATCH = given("global_batch")
 MICROBATCHES = given("microbatches", usual=1)
 SMALLER_BATCH = Trait(
@@ -268,6 +269,7 @@ MODEL_SIDES = with_sides("a mesh with other sides than `data`", "pipeline", "ten
 SCHEDULE = given("pipeline", "another `--pipeline` than `1f1b`", usual="1f1b")
 SHARD = given("shard", usual="none")
 SHARDED_GRADIENTS = Trait("`--shard gradients` or `parameters`", "shard", lambda run: not run.exchange.keeps_gradients)
+SHARDED_PARAMETERS = Trait("`--shard parameters`", "shard", lambda run: not run.exchange.keeps_values)
 SHARED = among("weights", "`--weights shared`", "shared")
 
 STRATEGY = given("strategy", "another `--strategy` than `sync`", usual="sync")
@@ -327,6 +329,15 @@ RULES = (
     excludes(CNN, MANY_CHANNELS, "one or two convolutions"),
     needs(REINITIALISE, RANDOM_START, "{--init_weights} with it"),
     needs(NESTEROV, NO_MOMENTUM, "a {--momentum} above 0 with it, found 0"),
+    excludes(OWN_STEP, MODEL_SIDES, "data parallel ranks alone with {it}, which calls whole networks"),
+    excludes(
+        OWN_STEP, SHARDED_PARAMETERS, "ShardedGradients at most with {it}, which may call any network at any time"
+    ),
+    excludes(OWN_STEP, OWN_MODELS, "sync with {it}, whose networks must be the same on all ranks"),
+    excludes(OWN_STEP, MICROBATCHES, "1 with {it}, which gets a rank's whole share of the batch"),
+    excludes(OWN_STEP, GRAPHS, "none with {it}, whose code a graph would not run again"),
+    excludes(OWN_STEP, REPRODUCIBLE, "none with {it}, which cannot be cut into fixed parts"),
+    excludes(OWN_STEP, BALANCE, "none with {it}, in which ranks wait for each other at each update"),
     excludes(STREAM, GLOBAL_BATCH, "none with {it}, which has its own batches"),
     needs(MICROBATCHES, SMALLER_BATCH, lambda run: f"at most the {run.options.global_batch} samples of a step"),
     excludes(TF32, NO_CUDA, "cuda with {it}, a mode of its tensor cores", tolerated=True),

@@ -8,7 +8,7 @@ A description grows as more becomes known: before a job starts it has only optio
 """
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
@@ -26,8 +26,8 @@ FOLLOWING_THE_MESH = ("weights", "reduce", "gathered", "matrices")
 """The arguments that `Update` gives to an optimiser."""
 
 
-class Learner(NamedTuple):
-    """One network with its optimiser. Today a run has one; the stored form and the rules take any number.
+class LearnerDescription(NamedTuple):
+    """One network with its optimiser. A run with a step of its own may have several.
 
     Attributes:
         network: Its layers.
@@ -39,6 +39,8 @@ class Learner(NamedTuple):
         first_lr: Where a program's function gives the learning rate: that of the first step.
         schedule: That function's rates at some steps from the first to the last, as shares of the highest. Empty for a
             constant rate, and for a schedule that has a name.
+        name: What a run with a step of its own calls it; else empty.
+        options: In such a run, the options that it has for itself, such as `lr`.
     """
 
     network: Network
@@ -49,6 +51,8 @@ class Learner(NamedTuple):
     class_weights: bool = False
     first_lr: float | None = None
     schedule: tuple[float, ...] = ()
+    name: str = ""
+    options: Mapping[str, Any] = {}
 
 
 class Exchange(NamedTuple):
@@ -59,6 +63,7 @@ class Exchange(NamedTuple):
     own_pace: bool = False
     keeps_gradients: bool = True
     takes_algorithm: bool = True
+    keeps_values: bool = True
 
     @classmethod
     def of(cls, making: Callable[..., Any], made: object = None) -> "Exchange":
@@ -73,6 +78,7 @@ class Exchange(NamedTuple):
             bool(getattr(known, "own_pace", False)),
             bool(getattr(known, "keeps_gradients", True)),
             "algorithm" in parameters or passes_on,
+            bool(getattr(known, "keeps_values", True)),
         )
 
 
@@ -94,6 +100,7 @@ class Description:
         learners: Its networks; none until they are built.
         ranks: Its ranks; None until they are known.
         steps: The steps of all its epochs; None until its data are read.
+        own_step: Whether a program has written its step.
         stream: Whether each rank brings batches of its own.
         positionwise: Whether its loss is a sum over the positions of a sequence.
         whole_batch: Whether its loss couples samples, and sees the whole global batch.
@@ -103,9 +110,10 @@ class Description:
     caller: Caller
     options: Options
     exchange: Exchange = field(default_factory=Exchange)
-    learners: tuple[Learner, ...] = ()
+    learners: tuple[LearnerDescription, ...] = ()
     ranks: Ranks | None = None
     steps: int | None = None
+    own_step: bool = False
     stream: bool = False
     positionwise: bool = True
     whole_batch: bool = False

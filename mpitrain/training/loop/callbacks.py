@@ -228,7 +228,7 @@ class KeepBest(Monitor):
             weights = trainer._weight_blocks()
             try:
                 if run.world.rank == 0:
-                    write_best(run.files.best, trainer.partition.whole.shapes, weights, about)
+                    write_best(run.files.best, trainer._shapes, weights, about)
             finally:
                 for _ in weights:  # all ranks gather them, also if the disk is full
                     pass

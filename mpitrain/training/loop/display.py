@@ -2,6 +2,7 @@
 
 import os
 import time
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from rich.console import Group, RenderableType
@@ -24,12 +25,17 @@ def _rate(samples_a_second: float) -> str:
     return f"{samples_a_second:,.{0 if samples_a_second >= 10 else 2}f} samples/s"
 
 
+def _named(results: Mapping[str, float]) -> str:
+    return "  ".join(f"{name} {value:<#6.4g}" for name, value in results.items())
+
+
 class EpochEnd(NamedTuple):
-    """An epoch, its last step, and the time on the world's clock at which that step ended."""
+    """An epoch, its last step, the time on the world's clock at which that ended, and the means of a step's results."""
 
     epoch: int
     step: int
     time: float
+    results: Mapping[str, float] = {}
 
 
 class Silent:
@@ -64,14 +70,15 @@ class Plain(Silent):
         if time.monotonic() - self._printed >= LONGEST_SILENCE:
             self._printed = time.monotonic()
             indent = " " * len(f"epoch {self.epochs}/{self.epochs}  ")
-            line = f"{indent}step {done.step:{len(str(self.steps))}}  loss {done.loss:<#6.4g}  of {self.steps} steps"
+            results = _named(done.results or {"loss": done.loss})
+            line = f"{indent}step {done.step:{len(str(self.steps))}}  {results}  of {self.steps} steps"
             self.console.print(line, soft_wrap=True, highlight=False)
 
     def epoch(self, end: EpochEnd, loss: float, held_out: Evaluation | None, rate: float, shares: Shares) -> None:
         self._printed = time.monotonic()
         self.console.print(
             f"epoch {end.epoch:{len(str(self.epochs))}}/{self.epochs}  step {end.step:{len(str(self.steps))}}  "
-            f"loss {loss:<#6.4g}  {self._results(held_out)}{_rate(rate)}"
+            f"{_named(end.results or {'loss': loss})}  {self._results(held_out)}{_rate(rate)}"
             f"{self._communication(shares.communication_share)}"
             f"{f'  predicted {end.time:#.3g} s' if self.predicted else ''}",
             soft_wrap=True,
@@ -90,6 +97,8 @@ class Plain(Silent):
     def _results(self, held_out: Evaluation | None) -> str:
         if held_out is None:
             return ""
+        if "loss" not in held_out.metrics:
+            return f"held-out {_named(held_out.metrics)}  "
         score = "" if self.score.key == "loss" else f"{self.score.label} {self.score.shown(held_out.score)}  "
         others = [
             f"{name} {value:.4g}  " for name, value in held_out.metrics.items() if name not in ("loss", self.score.key)
@@ -114,13 +123,13 @@ class Live(Plain):
         self.bar = WholeLines(
             TextColumn("epoch {task.fields[epoch]}/{task.fields[epochs]}"),
             BarColumn(bar_width=None),
-            TextColumn("step {task.completed}/{task.total}  loss {task.fields[loss]:#.4g}"),
+            TextColumn("step {task.completed}/{task.total}  {task.fields[results]}", markup=False),
             TextColumn("{task.fields[rate]}{task.fields[communication]}"),
             console=console,
             auto_refresh=False,
             expand=True,
         )
-        self.task = self.bar.add_task("", total=steps, epoch=1, epochs=epochs, loss=0.0, rate="", communication="")
+        self.task = self.bar.add_task("", total=steps, epoch=1, epochs=epochs, results="", rate="", communication="")
         self.shown = 0.0
         self.bar.start()
         console.show_cursor(True)  # else a job that is killed leaves the terminal without one
@@ -130,9 +139,9 @@ class Live(Plain):
         if now - self.shown < REFRESH_SECONDS and done.step != self.steps:
             return
         self.shown = now
-        seconds = done.ended - done.begun
+        seconds, results = done.ended - done.begun, _named(done.results or {"loss": done.loss}).rstrip()
         self.bar.update(
-            self.task, completed=done.step, epoch=done.epoch, loss=done.loss,
+            self.task, completed=done.step, epoch=done.epoch, results=results,
             rate=_rate(done.samples / seconds), communication=self._communication(done.exchanged.seconds / seconds),
             refresh=True,
         )  # fmt: skip

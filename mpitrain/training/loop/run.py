@@ -51,7 +51,7 @@ class Run:
     @property
     def result_names(self) -> list[str]:
         """The names of the results that each evaluation has, besides logged values."""
-        task, held_out = self.trainer.task, self.trainer.samples.test_count > 0
+        task, held_out = self.trainer.task, self.trainer.held_out_count > 0
         names = ["loss", task.score.key, *(metric.name for metric in task.metrics)] if held_out else []
         return list(dict.fromkeys([*names, "train_loss"]))
 

@@ -108,7 +108,7 @@ def resume(trainer: Trainer, folder: OpenFolder) -> list[str]:
 def _changes(trainer: Trainer, origin: Origin) -> Iterator[Change]:
     """Yield what differs between a trainer's run and the one that has saved a checkpoint."""
     run = trainer.description
-    if run.caller == "program" and "text" in origin.description:
+    if run.caller == "program" and "text" in origin.description and not run.own_step:
         built = Built(trainer.model, trainer.update.plain, trainer.optimisation.groups)
         return text_changes(origin.description["text"], run, built)
     return changes(origin.description, run)

@@ -61,6 +61,7 @@ class EpochTotals:
     seconds: float = 0.0
     targets: float = 0
     terms: dict[str, float] = field(default_factory=dict)  # weighted as `loss_sum`, of which they are a part
+    results: dict[str, tuple[float, float]] = field(default_factory=dict)  # the sum of each, and its samples
 
     def add(self, done: StepDone) -> None:
         self.loss_sum += done.loss * done.targets
@@ -70,6 +71,9 @@ class EpochTotals:
         self.targets += done.targets
         for name, value in done.terms.items():
             self.terms[name] = self.terms.get(name, 0.0) + value * done.targets
+        for name, value in done.results.items():
+            total, samples = self.results.get(name, (0.0, 0.0))
+            self.results[name] = total + value * done.samples, samples + done.samples
 
     @property
     def loss(self) -> float:
@@ -78,6 +82,11 @@ class EpochTotals:
     @property
     def mean_terms(self) -> dict[str, float]:
         return {name: total / (self.targets or 1) for name, total in sorted(self.terms.items())}
+
+    @property
+    def mean_results(self) -> dict[str, float]:
+        """The mean of each result of a program's step, over the steps that have returned it."""
+        return {name: total / samples for name, (total, samples) in self.results.items()}
 
     def over(self, world: World, ranks: int, has_modules: bool) -> "EpochTotals":
         """Sum the totals over all replicas; each has `ranks` ranks. Collective."""
@@ -124,6 +133,7 @@ class TrainingLoop(Run):
             with parsing("the saved state of the callbacks is damaged", "start a new run", TypeError):
                 own = dict(json.loads(state["run"].tobytes())) if "run" in state else {}
                 totals.terms = {name: float(total) for name, total in dict(own.get("terms", {})).items()}
+                totals.results = {name: (total, count) for name, (total, count) in dict(own.get("results", {})).items()}
         except UsageError as error:
             raise UsageError(f"{saved.path}: {error}") from None
         theirs = not trainer.strategy.alike and trainer.mesh.at["data"] > 0  # the first replica has all
@@ -147,6 +157,7 @@ class TrainingLoop(Run):
             plain, arrays = self._hooks.state()
             due: dict[str, Any] = {"due": True} if self.evaluation_due else {}
             due |= {"terms": totals.terms} if totals.terms else {}
+            due |= {"results": totals.results} if totals.results else {}
             text = json.dumps(plain | {"evaluated": self._evaluated, "whole_fields": self._whole_fields} | due).encode()
             return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}
 
@@ -201,6 +212,7 @@ class TrainingLoop(Run):
         epochs = trainer.batches.epochs - trainer.done // trainer.steps_an_epoch
         self._timeline = Timeline(trainer.mesh.worlds, files.timeline if world.rank == 0 else None, max(1, epochs))
         by_data = trainer.strategy.alike and trainer.mesh.sides["data"] == world.size
+        by_data = by_data and not trainer.description.own_step  # which waits at each update
         self._shares = TimeShares(world, PARTS if by_data else TOGETHER, self._timeline)
         self._first = trainer.done
         on_disk = self._opened.saved is not None and self._opened.saved.path != files.path  # else survivors remember it
@@ -343,7 +355,7 @@ class TrainingLoop(Run):
         if done.met:
             return Asked(*done.exchanged.asked or ())
         self._totals.add(done)
-        hooks.taken.update(done.terms)
+        hooks.taken.update(done.terms, done.results)
         if hooks.has("after_step"):
             hooks.call("after_step", lambda: (self, done))
             if trainer.strategy.alike and self.world.allreduce(np.array([int(hooks.wish is not None)]), "max")[0]:
@@ -352,6 +364,7 @@ class TrainingLoop(Run):
             self._write("step", done.step, done.epoch, {
                 "loss": done.loss, trainer.task.score.key: done.score, "lr": done.lr, "samples": done.samples,
                 "seconds": done.ended - done.begun, "exchange_seconds": done.exchanged.seconds, **done.terms,
+                **done.results,
             })  # fmt: skip
         self._screen.step(done)
         if done.exchanged.asked is None and trainer.pace is None:
@@ -381,7 +394,7 @@ class TrainingLoop(Run):
         line = {
             "train_loss": totals.loss,
             f"train_{score.key}": score.beside_terms(totals.loss - added, mean_score, added),
-            **{f"train_{name}": value for name, value in totals.mean_terms.items()},
+            **{f"train_{name}": value for name, value in (totals.mean_terms | totals.mean_results).items()},
             **results,
             "samples_per_second": rate,
             "computing_seconds": shares.computing,
@@ -391,18 +404,20 @@ class TrainingLoop(Run):
             "seconds": self._seconds,
         }
         self._write("epoch", self.step, self.epoch, line | distance)
-        self._screen.epoch(EpochEnd(self.epoch, self.step, self._stepped_at), totals.loss, held_out, rate, shares)
+        end = EpochEnd(self.epoch, self.step, self._stepped_at, totals.mean_results)
+        self._screen.epoch(end, totals.loss, held_out, rate, shares)
 
     def _evaluate(self, totals: EpochTotals) -> Evaluation | None:
         """Evaluate, if anything is held out, and give the results to the callbacks, once for a step. Collective."""
         with self._cut_short_by_signals(True):
-            held_out = self.trainer.evaluate() if self.trainer.samples.test_count else None
+            held_out = self.trainer.evaluate() if self.trainer.held_out_count else None
         if held_out is not None and not math.isfinite(held_out.loss):
-            raise Diverged(f"step {self.step}: held-out loss {held_out.loss}; try a smaller --lr")
+            raise Diverged(f"step {self.step}: held-out {held_out.main} {held_out.loss}; try a smaller --lr")
         self._held_out = self.step, held_out
         if self._evaluated != self.step:
             # Rank 0's numbers, since sums may differ in their last bit from rank to rank, and callbacks compare them.
             own = {**(held_out.metrics if held_out else {}), "train_loss": totals.loss}
+            own |= {f"train_{name}": value for name, value in totals.mean_results.items()}
             if self._hooks.has("after_evaluation"):
                 own = dict(zip(own, self.world.bcast(np.array(list(own.values())), root=0).tolist(), strict=True))
             with self._cut_short_by_signals(self._saved == self.step):  # else half of the callbacks would be saved
@@ -449,6 +464,7 @@ class TrainingLoop(Run):
         self._questions.close()
         seconds, loss = world.now() - self._opened.began, self._all_totals().loss
         summary = summarise(trainer, self._shares, loss, self._held_out[1], seconds, self._opened.network)
+        summary |= {f"train_{name}": one for name, one in self._totals.mean_results.items() if math.isfinite(one)}
         summary |= {"resumed_at": self._first} | ({} if self.stopped is None else {"stopped": self.stopped})
         if world.rank == 0:
             write_weights(files.weights, Weights(read(files.saved[trainer.done])))

@@ -94,16 +94,19 @@ def summarise(
     flops = float(world.allreduce(np.array([trainer.flops]), "mean")[0])
     metrics = {"loss": math.nan} if held_out is None else held_out.metrics
     results = {f"test_{name}": value if math.isfinite(value) else None for name, value in metrics.items()}
-    on_host = trainer.device.xp is np
+    on_host, networks = trainer.device.xp is np, trainer._by_network
+    if trainer.description.own_step:
+        own |= {"learners": list(networks), "test_loss": None}
+        score = score._replace(label=score.label if held_out is None else held_out.main)
     return own | {
         "kernels": "; ".join(distinct_texts(world, describe_kernels())) if on_host else None,
-        "flops_per_second": flops / shares.computing if steps and shares.computing else None,
+        "flops_per_second": flops / shares.computing if steps and shares.computing and flops else None,
         **results,
         "score": score.label,
         "shown_score": "" if held_out is None else score.shown(held_out.score),
-        "held_out_samples": trainer.samples.test_count,
+        "held_out_samples": trainer.held_out_count,
         "train_loss": training_loss,
-        "model": type(trainer.model).__name__,
+        "model": ", ".join(name or type(trainer.model).__name__ for name in networks),
         "data": trainer.batches.name,
         "samples_per_second": rate,
         "step_seconds": statistics.median(steps) if steps else None,
@@ -120,11 +123,11 @@ def summarise(
         "crowded": world.crowded,
         "mesh": str(trainer.mesh),
         "global_batch": trainer.global_batch,
-        "parameters": trainer.partition.whole.count,
-        "frozen_parameters": trainer.partition.whole.only(trainer.frozen).count,
+        "parameters": sum(one.partition.whole.count for one in networks.values()),
+        "frozen_parameters": sum(one.partition.whole.only(trainer.frozen).count for one in networks.values()),
         "device": str(trainer.device),
         "precision": trainer.precision,
-        "skipped_steps": trainer.update.skipped,
+        "skipped_steps": sum(one.update.skipped for one in networks.values()),
         "device_bytes_used": memory and memory.used,
         "device_bytes_taken": memory and memory.total,
         "collective": " + ".join(trainer.strategy.collectives),
@@ -132,7 +135,7 @@ def summarise(
         "algorithm_why": trainer.strategy.why if trainer.parts is None else "proved to sum in the fixed tree",
         "engine": trainer.strategy.engines if trainer.strategy.world.size > 1 else world.engine,
         "strategy": type(trainer.strategy).__name__,
-        "bytes_a_step": trainer.strategy.nbytes,
+        "bytes_a_step": sum(one.strategy.nbytes for one in networks.values()),
         "exchanges": trainer.done // trainer.strategy.every,
         "replicas_alike": same,
         "parameters_sha256": found,
@@ -144,7 +147,7 @@ def _slow_replica(trainer: Trainer, spent: TimeShares) -> dict[str, Any] | None:
     """Return which replica has kept the others waiting, and what balancing promises; None if that is little."""
     run, replicas = trainer.description, trainer.mesh.sides["data"]
     balanced = replace(run, options=replace(run.options, balance=True))
-    if trainer.world.crowded or any(rule.head is BALANCE for rule in broken(balanced)):
+    if trainer.world.crowded or any(rule.blamed is BALANCE for rule in broken(balanced)):
         return None
     counts = trainer.batches.of_replicas()
     seconds = spent.computing.reshape(replicas, -1).max(axis=1)  # the ranks of a replica are neighbours
@@ -181,11 +184,23 @@ def result_rows(summary: Mapping[str, Any], task: Task) -> dict[str, str]:
     if summary["test_loss"] is not None:
         lines.setdefault("held-out loss", f"{summary['test_loss']:#.4g}")
         lines |= {f"  of which {name}": f"{summary[f'test_{name}']:#.4g}" for name in summary.get("loss_terms", ())}
-    return lines | {
-        "training loss": f"{summary['train_loss']:#.4g}",
-        "best": describe_best(summary["best"], task.score) if "best" in summary else "",
-        "stopped early": summary.get("stopped", ""),
-    }
+    training = {"training loss": f"{summary['train_loss']:#.4g}"}
+    if "learners" in summary:
+        lines, training = _named_results(summary, "test_", "held-out"), _named_results(summary, "train_", "training")
+    return (
+        lines
+        | training
+        | {
+            "best": describe_best(summary["best"], task.score) if "best" in summary else "",
+            "stopped early": summary.get("stopped", ""),
+        }
+    )
+
+
+def _named_results(summary: Mapping[str, Any], prefix: str, label: str) -> dict[str, str]:
+    """Return a line for each result whose key has this `prefix`."""
+    found = {key.removeprefix(prefix): value for key, value in summary.items() if key.startswith(prefix)}
+    return {f"{label} {name}": f"{value:#.4g}" for name, value in found.items() if value is not None}
 
 
 def show(console: Console, summary: dict[str, Any], folder: str, task: Task) -> None:

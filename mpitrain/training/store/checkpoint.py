@@ -418,11 +418,12 @@ class Weights(Mapping[str, np.ndarray]):
             for key in state:
                 vector, _, name = key.partition("/")
                 vectors.setdefault(vector, {})[name] = None
-        averages = [] if latest else [vector for vector in vectors if vector_of(vector) == "average.average"]
-        self._vectors = averages or [vector for vector in vectors if vector_of(vector) == "values"]
+        self._averages = [] if latest else [vector for vector in vectors if vector_of(vector) == "average.average"]
+        self._averaged = vectors[self._averages[0]] if self._averages else {}  # of several networks, some may keep none
+        self._values = [vector for vector in vectors if vector_of(vector) == "values"]
         self._buffers = vectors.get(STATISTICS, {})
         self._frozen = vectors.get(FROZEN, {})
-        self._parameters = (vectors[self._vectors[0]] if self._vectors else {}) | self._frozen
+        self._parameters = (vectors[self._values[0]] if self._values else {}) | self._frozen
 
     def __getitem__(self, name: str) -> np.ndarray:
         return np.array(self._lazy(name))
@@ -432,7 +433,7 @@ class Weights(Mapping[str, np.ndarray]):
             return next(state[key] for state in self._states if (key := f"{STATISTICS}/{name}") in state).mean(axis=0)
         if name not in self._parameters:
             raise KeyError(name)
-        vectors = [FROZEN] if name in self._frozen else self._vectors
+        vectors = [FROZEN] if name in self._frozen else self._averages if name in self._averaged else self._values
         found = [array for v in vectors if (array := saved_parameter(f"{v}/{name}", self._states)) is not None]
         if len(found) < len(vectors):
             raise UsageError(f"a part of {name} is not in the checkpoint")
@@ -455,6 +456,11 @@ class Weights(Mapping[str, np.ndarray]):
 
     def __len__(self) -> int:
         return len(self._parameters) + len(self._buffers)
+
+
+def below(name: str, weights: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the weights of one of several networks, by the names that they have within it."""
+    return {key.partition(".")[2]: weights[key] for key in weights if key.partition(".")[0] == name}
 
 
 def newest_in(path: Path) -> Checkpoint:

@@ -9,6 +9,7 @@
     7    the same, with the instruction set of a reproducible run in the manifest, and with experts
     8    the same, with the description of the run in the manifest, in the place of a text
     9    the same, with the edition of the rules that read the data, and more of a tokenizer's settings, in the schema
+    10   the same, with several learners by name, where a program has written the step
 
 Migrations work in memory: to open a run never changes its files. Each format has stored samples in tests/released/.
 `mpitrain/old_rules.py` has the rules by which the runs of earlier formats read their data.
@@ -34,7 +35,7 @@ from mpitrain.training.description.options import RECIPE_OPTIONS, unused_options
 
 Manifest = dict[str, Any]
 
-FORMAT = 9
+FORMAT = 10
 """The format that this version writes, and the newest that it reads."""
 
 UNNUMBERED = 2
@@ -87,6 +88,11 @@ def _add_edition(manifest: Manifest) -> Manifest:
     return manifest | {"format": 9}
 
 
+def _add_learners(manifest: Manifest) -> Manifest:
+    """Change only the number: such a run has one learner, without a name."""
+    return manifest | {"format": 10}
+
+
 def migrate_epoch(sums: np.ndarray, predictions: int) -> np.ndarray:
     """Return an epoch's sums as format 5 has them. Before, the losses were weighted by samples, not by targets."""
     if sums.shape != (4,):
@@ -103,6 +109,7 @@ MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     6: _add_instruction_set,
     7: _add_description,
     8: _add_edition,
+    9: _add_learners,
 }
 """For each older format, the function that turns its manifest into one of the next format."""
 

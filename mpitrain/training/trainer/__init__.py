@@ -80,9 +80,11 @@ class StepDone(_StepFields):
         waits: From when to when this rank waited for others that have parts of the same network.
         targets: The targets in the global batch that count.
         terms: By name, what modules have added to the loss in this step: the mean over the samples of the global batch.
+        results: By name, the means of what the step of a `StepTrainer` has returned, and of its networks' terms.
     """
 
     terms: Mapping[str, float] = {}
+    results: Mapping[str, float] = {}
 
 
 class Trainer:
@@ -357,9 +359,24 @@ class Trainer:
             for name, array in self.partition.whole.named_buffers(buffers).items():
                 yield name, array.ravel()
 
+    @property
+    def _by_network(self) -> Mapping[str, "Trainer"]:
+        """The trainers that hold the weights, by the names of their learners. A run of one network has no name."""
+        return {"": self}
+
+    @property
+    def _shapes(self) -> dict[str, tuple[int, ...]]:
+        """The shapes of all parameters and buffers, in the order of `weights`."""
+        return {name: shape for one in self._by_network.values() for name, shape in one.partition.whole.shapes.items()}
+
+    @property
+    def held_out_count(self) -> int:
+        """The number of samples that `evaluate` takes."""
+        return int(self.samples.test_count)
+
     def _whole(self, blocks: Blocks) -> Iterator[tuple[str, np.ndarray]]:
         """Put parameters and buffers together from their blocks, in new memory."""
-        shapes, done = self.partition.whole.shapes, 0
+        shapes, done = self._shapes, 0
         for name, block in blocks:
             if not done:
                 whole = np.empty(math.prod(shapes[name]), block.dtype)

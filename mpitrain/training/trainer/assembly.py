@@ -37,13 +37,13 @@ from mpitrain.training.description import rules
 from mpitrain.training.description.network import Component, describe_network, settings_of
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.precision import PRECISIONS
-from mpitrain.training.description.run import FOLLOWING_THE_MESH, Description, Exchange, Learner, Ranks
+from mpitrain.training.description.run import FOLLOWING_THE_MESH, Description, Exchange, LearnerDescription, Ranks
 from mpitrain.training.trainer.balance import BalancedPasses
 from mpitrain.training.trainer.capacity import check_memory
 from mpitrain.training.trainer.cleanup import close_unused
 from mpitrain.training.trainer.coupling import CouplingProbe
 from mpitrain.training.trainer.cuda_graph import GraphedPasses
-from mpitrain.training.trainer.initial import Initial, describe_start, start_of
+from mpitrain.training.trainer.initial import Initial, Start, describe_start, start_of
 from mpitrain.training.trainer.own_pace import OwnPace
 from mpitrain.training.trainer.passes import Passes, batches_of
 from mpitrain.training.trainer.replica import Replica, has_module, own_part, placed
@@ -66,7 +66,7 @@ class Ingredients(NamedTuple):
     lr: float | Callable[[int, int], float]
     device: Device | None = None
     mesh: Mesh | None = None
-    initial: Initial = None
+    initial: Initial | Start = None
     reinitialise: str | Sequence[str] = ()
     groups: Sequence[ParameterGroup] = ()
     decays: str = "all"
@@ -135,7 +135,7 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
     except InputMismatch as error:
         raise UsageError(f"the network does not take {name_of(samples)}: {error}", agreed=True) from error
     passes = _kind_of_passes(run, making)(options, mesh, replica, strategy, first.padded_length)
-    if _needs_probe(given.task, options, mesh):
+    if not run.own_step and _needs_probe(given.task, options, mesh):
         passes.probe = CouplingProbe(replica, given.task.loss)
     return Assembly(run, passes, samples, shown, first.positions)
 
@@ -169,11 +169,11 @@ def _check_counts(samples: Any) -> None:
 def _with_facts(world: World, run: Description, given: Ingredients) -> Description:
     """Return the description with what the rules must know of network, data and ranks."""
     optimiser = unwrapped(given.optimiser)[0]
-    learner = Learner(
+    learner = LearnerDescription(
         describe_network(given.model),
         Component(getattr(optimiser, "__name__", type(optimiser).__name__)),
         frozen=tuple(sorted(frozen_parameters(given.model, run.options.freeze or ()))),
-        groups=tuple(_checked(group) for group in given.groups),
+        groups=tuple(checked_group(group) for group in given.groups),
         decays=given.decays,
         class_weights=given.task.class_weights is not None,
     )
@@ -293,7 +293,7 @@ def frozen_parameters(model: Layer, freeze: Sequence[str]) -> frozenset[str]:
     return frozen
 
 
-def _checked(group: ParameterGroup) -> tuple[Any, ...]:
+def checked_group(group: ParameterGroup) -> tuple[Any, ...]:
     """Return a group as plain values. Raise if it is none, or has a wrong number."""
     if not isinstance(group, ParameterGroup):
         raise TypeError(f"groups: found {group!r}, expected a list of mpitrain.optim.ParameterGroup")

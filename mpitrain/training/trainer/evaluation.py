@@ -77,6 +77,11 @@ class Evaluation(_LossAndScore):
         evaluation.metrics = metrics or {}
         return evaluation
 
+    @property
+    def main(self) -> str:
+        """The name under which `metrics` have the `loss`: for a `StepTrainer` that need not be "loss"."""
+        return "loss" if "loss" in self.metrics else next(iter(self.metrics), "loss")
+
     def details(self, trainer: "Trainer") -> Details | None:
         """Return what guessing gets, and the results for each class or target, as summary.json has them. Collective.
 

@@ -20,9 +20,14 @@ from mpitrain.tensor_files import open_safetensors
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, read_schema
 from mpitrain.training.store.export_metadata import exported_schema
 from mpitrain.training.store.run_folder import RunFolder
-from mpitrain.training.trainer.matching import Matching
+from mpitrain.training.trainer.matching import Matching, scaled_as
 
 Initial = Mapping[str, Array] | str | PathLike[str] | None
+
+OTHER_NORMALISATION = (
+    "its weights were trained on data with another normalisation, and a step of your own gets these samples as they "
+    "are; if the network takes them, give the samples that run's normalisation"
+)
 
 
 class Start(NamedTuple):
@@ -58,19 +63,29 @@ class Without(Mapping[str, Array]):
         return len(self._names)
 
 
-def start_of(model: Layer, initial: Initial, reinitialise: str | Sequence[str], samples: Any) -> Start:
-    """Return what the network starts from. The weights of a run are matched to the samples; see matching.py.
+def start_of(
+    model: Layer, initial: Initial | Start, reinitialise: str | Sequence[str], samples: Any, matches: bool = True
+) -> Start:
+    """Return what the network starts from, unless `initial` says so already.
+
+    If it `matches`, the weights of a run are matched to the samples; see matching.py. That needs a network which takes
+    the inputs and predicts the targets.
 
     Raises:
         UsageError: The `initial` weights cannot be read, or do not fit the network.
     """
+    if isinstance(initial, Start):
+        return initial
     layout = Layout.of(model)
     weights, before = _loaded(model) if initial is None else _read(initial)
     drawn = set(select(model, reinitialise, "reinitialise") if reinitialise else ())
     layers = {name.rpartition(".")[0] for name in drawn}
     drawn |= {buffer.name for buffer in layout.buffers if buffer.name.rpartition(".")[0] in layers}
     start = Start(Without(weights, drawn) if drawn else weights, samples)
-    if before is not None and start.weights and layout.parameters:
+    if before is not None and start.weights and not matches:
+        if scaled_as(samples, before) is not None:
+            start = start._replace(warnings=[OTHER_NORMALISATION])
+    elif before is not None and start.weights and layout.parameters:
         matched = Matching(model, start.weights, before, samples)
         drawn |= matched.drawn
         weights = Without({**weights, **matched.changed}, drawn)

@@ -5,6 +5,7 @@ values/fc1.weight                  a vector of the strategy, cut into parameters
 3:optimiser.velocity/fc1.weight    the same of replica 3, where each has its own
 3:rights/pipeline 1 of 2,...       another array of that replica, from a rank that is not its first
 frozen/fc1.weight                  a parameter that does not learn
+optimiser.steps/of critic          another array of one learner, whose parameters are such as values/critic.fc1.weight
 statistics/norm.mean               a buffer: one row for each rank, or one if all have the same
 epoch, run, callbacks/...          what `TrainingLoop` adds
 """
@@ -28,7 +29,9 @@ if TYPE_CHECKING:
     from mpitrain.training.trainer import Trainer
 
 
-BESIDES = ("done", "last_loss", "epoch", "run", STATISTICS, FROZEN, CALLBACKS)
+OF_THE_RUN = ("done", "last_loss")
+
+BESIDES = (*OF_THE_RUN, "epoch", "run", STATISTICS, FROZEN, CALLBACKS)
 """What a state has besides that of the strategy."""
 
 OF_THE_UPDATE = ("optimiser.", "average.")
@@ -46,13 +49,22 @@ def state_of(trainer: "Trainer", alone: bool = False) -> dict[str, Any]:
     What several ranks have, the first of them returns. `alone`: this rank has the whole network and returns all of it,
     without a word to the others, which may be gone.
     """
+    state: dict[str, Any] = {}
+    if alone or trainer.world.rank == 0:
+        state = {"done": np.array(trainer.done), "last_loss": np.array(trainer.last_loss)}
+    for name, one in trainer._by_network.items():
+        own = _state_of_network(one, alone)
+        state |= {f"{key}/of {name}" if name and "/" not in key else key: array for key, array in own.items()}
+    return state
+
+
+def _state_of_network(trainer: "Trainer", alone: bool) -> dict[str, Any]:
     partition, strategy = trainer.partition, trainer.strategy
     first, replica = alone or trainer.world.rank == 0, 0 if alone else trainer.mesh.place(REPLICAS)
     buffers = to_host(partition.gathered_buffers(trainer.replica.buffers))
     every = rows(trainer.world, buffers) if trainer.statistics_differ and not alone else buffers[np.newaxis]
     state: dict[str, Any] = {}
     if first:
-        state = {"done": np.array(trainer.done), "last_loss": np.array(trainer.last_loss)}
         for name, place in partition.whole.named_buffers(np.arange(every.shape[1])).items():
             state[f"{STATISTICS}/{name}"] = every[:, place.ravel()].reshape(-1, *place.shape)
     own = strategy.own_state()
@@ -102,7 +114,22 @@ def load_state(trainer: "Trainer", state: State, *others: State) -> list[str]:
     Return the names of what has no place here. Raise `UsageError` if something is missing. What this strategy keeps
     and none has saved stays as it is, except that a copy of the initial weights becomes one of the saved weights.
     """
-    saved, replica, strategy = (state, *others), trainer.replica, trainer.strategy
+    left = set[str]()
+    for name, one in trainer._by_network.items():
+        left.update(_load_network(one, [_of_learner(name, part) if name else part for part in (state, *others)]))
+    trainer.last_loss = state["last_loss"].item()
+    return sorted(left)
+
+
+def _of_learner(name: str, state: State) -> State:
+    """Return the part of a state that is one learner's, as its trainer has given it."""
+    keys = {key: key for key in state if key in OF_THE_RUN or key.partition("/")[2].partition(".")[0] == name}
+    keys |= {key.partition("/")[0]: key for key in state if key.partition("/")[2] == f"of {name}"}
+    return {own: state[key] for own, key in keys.items()}
+
+
+def _load_network(trainer: "Trainer", saved: Sequence[State]) -> set[str]:
+    state, replica, strategy = saved[0], trainer.replica, trainer.strategy
     own = strategy.own_state()
     kept = strategy.state() | own
 
@@ -124,7 +151,7 @@ def load_state(trainer: "Trainer", state: State, *others: State) -> list[str]:
             in_place = like is strategy.masters or name.startswith(OF_THE_UPDATE)
             found[name] = read(like if in_place else namespace(like).zeros(like.shape, like.dtype))
     strategy.load_state(others_kept | dict.fromkeys(copies, found["values"]) | found)
-    return sorted({vector_of(key) for part in saved for key in part} - {*found, *BESIDES})
+    return {vector_of(key) for part in saved for key in part} - {*found, *BESIDES}
 
 
 def _is_copy(array: np.ndarray, masters: Array) -> bool:
@@ -133,7 +160,7 @@ def _is_copy(array: np.ndarray, masters: Array) -> bool:
 
 def _saved_buffers(trainer: "Trainer", state: State) -> np.ndarray:
     """Return the buffers of the whole network: this rank's own, or the mean of all if the ranks were not as many."""
-    for name in ("done", "last_loss"):
+    for name in OF_THE_RUN:
         if state.get(name, np.empty(0)).shape != ():
             raise UsageError(f"the saved state has no {name}; start a new run")
     every = [np.empty(0, np.float32)]

@@ -1,0 +1,123 @@
+"""`Learner`: one network of a run that has a step of its own, as that step sees it. own_step.py runs the step."""
+
+from collections.abc import Callable, Sequence
+from contextvars import ContextVar
+from dataclasses import fields
+from difflib import get_close_matches
+from typing import Any, Protocol
+
+from mpitrain.array import Array
+from mpitrain.errors import UsageError
+from mpitrain.nn.layer import Layer
+from mpitrain.nn.random_numbers import RandomNumbers
+from mpitrain.nn.recording import present_recording
+from mpitrain.optim import Optimiser
+from mpitrain.tape.refusals import refusal
+from mpitrain.training.trainer.initial import Initial
+from mpitrain.training.trainer.keywords import Optimisation
+
+OF_A_LEARNER = tuple(field.name for field in fields(Optimisation))
+"""The options that each learner has for itself."""
+
+
+class Step(Protocol):
+    """The step that runs now. It does the work of a learner's methods."""
+
+    def learn(self, learner: "Learner", loss: Callable[..., Array], arguments: tuple[Any, ...]) -> float: ...
+
+    def follow(self, learner: "Learner", leader: "Learner", decay: float) -> None: ...
+
+
+STEP: ContextVar[Step | None] = ContextVar("step", default=None)
+"""Set while the code of a step runs, but not within its losses. Each virtual rank has its own."""
+
+
+class Learner:
+    """A network with its optimiser, for a `StepTrainer`. Call it as you would call the network.
+
+    Args:
+        network: Any layer or module. It must share no layer with another learner.
+        optimiser: A class of `mpitrain.optim`, or a `functools.partial` of one. Omit it for a network that takes no
+            gradients, such as a teacher: that one always computes as in an evaluation.
+        lr: The learning rate; or a function of the run's step, from 0, and of the number of steps.
+        initial: The weights to start from, as for `Trainer`; or an earlier learner, whose first weights are copied.
+        reinitialise: Patterns of parameters that start from random values all the same.
+        **options: The fields of `Optimisation`: `freeze`, `groups`, `clip`, `average` and `decays`.
+
+    Attributes:
+        network: The network.
+
+    Raises:
+        TypeError: An argument is unknown, missing, or has no effect without an optimiser.
+    """
+
+    def __init__(
+        self,
+        network: Layer,
+        optimiser: Callable[..., Optimiser] | None = None,
+        *,
+        lr: float | Callable[[int, int], float] | None = None,
+        initial: "Initial | Learner" = None,
+        reinitialise: str | Sequence[str] = (),
+        **options: Any,
+    ):
+        if not isinstance(network, Layer):
+            raise TypeError(f"Learner({network!r}): expected a network, such as an instance of an nn.Module")
+        for name in options.keys() - OF_A_LEARNER:
+            meant = "".join(f"; did you mean {near!r}?" for near in get_close_matches(name, OF_A_LEARNER, 1))
+            raise TypeError(f"Learner() got an unexpected keyword argument {name!r}{meant}")
+        if optimiser is None and (unused := [*["lr"] * (lr is not None), *options]):
+            raise TypeError(f"Learner({unused[0]}=...): expected an optimiser with it, such as mpitrain.optim.Adam")
+        if optimiser is not None and lr is None:
+            raise TypeError("Learner() needs the argument lr with an optimiser: a number, or a function of the step")
+        self.network, self.optimiser, self.lr = network, optimiser, lr
+        self.initial, self.reinitialise = initial, reinitialise
+        self.optimisation = Optimisation(**options)
+
+    def __call__(self, *inputs: Any, **options: Any) -> Any:
+        """Call the network with these `inputs` and `options`."""
+        return self.network(*inputs, **options)
+
+    @property
+    def random(self) -> RandomNumbers:
+        """Random numbers as those of a module. They are new in each `learn`, and do not depend on the ranks."""
+        return present_recording().random_numbers(self.network)
+
+    def learn(self, loss: Callable[..., Array], *arguments: Any) -> float:
+        """Update this network once, by the gradient of a loss. Call it in the step, on all ranks.
+
+        Args:
+            loss: Returns a number for each sample of this rank's batch. It may call all networks of the run. Gradients
+                pass through the others, but only this one learns.
+            *arguments: What `loss` is called with, such as the batch. They are constants.
+
+        Returns:
+            The mean loss over the global batch before the update, with the terms that this network has added.
+
+        Raises:
+            Diverged: The loss or the gradient is not finite.
+            UsageError: The loss has another shape, or does not depend on this network.
+        """
+        return _present_step("learn").learn(self, loss, arguments)
+
+    def follow(self, leader: "Learner", decay: float) -> None:
+        """Move the weights and running statistics towards those of another network. Call it in the step, on all ranks.
+
+        Args:
+            leader: A learner whose network has the same parameters, such as this teacher's student.
+            decay: Each number becomes `decay * own + (1 - decay) * leader's`. So 0 makes a copy.
+
+        Raises:
+            UsageError: This learner has an optimiser, or the networks differ.
+        """
+        if not isinstance(leader, Learner):
+            raise UsageError(f"follow({type(leader).__name__}): expected a Learner")
+        if not 0 <= decay <= 1:
+            raise refusal(f"follow(..., decay={decay}): expected 0 to 1")
+        _present_step("follow").follow(self, leader, float(decay))
+
+
+def _present_step(method: str) -> Step:
+    if (step := STEP.get()) is None:
+        raise refusal(f"{method}: expected a call in the step of a StepTrainer, not in a loss or in an evaluation")
+    return step

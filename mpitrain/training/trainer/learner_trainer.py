@@ -1,0 +1,218 @@
+"""The trainer of one learner: a `Trainer` of its network, whose forward is whatever loss it is given.
+
+So a learner has its own strategy, buckets, update and state, all as in a run of one network. Its layers have paths that
+begin with its name, such as `critic.fc1`: those seed their weights, and name them in a checkpoint.
+"""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from glob import escape
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.array import Array, namespace
+from mpitrain.engines.agreement import agreed
+from mpitrain.errors import Diverged, UsageError
+from mpitrain.models.task import Task
+from mpitrain.nn.container import joined
+from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layout import Layout
+from mpitrain.nn.module import Module
+from mpitrain.nn.selection import select
+from mpitrain.optim import Optimiser
+from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
+from mpitrain.parallel.update import Update
+from mpitrain.tape.refusals import refusal
+from mpitrain.tape.traced import is_array, is_inexact
+from mpitrain.training.description.network import describe_network
+from mpitrain.training.description.run import LearnerDescription
+from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.assembly import Ingredients, checked_group, frozen_parameters
+from mpitrain.training.trainer.initial import Initial, Start, start_of
+from mpitrain.training.trainer.keywords import translated
+from mpitrain.training.trainer.learner import Learner
+from mpitrain.world import World
+
+
+class Lesson(NamedTuple):
+    """What an `Objective` takes in the place of a batch: some code, and what to call it with."""
+
+    code: Callable[..., object]
+    arguments: tuple[Any, ...]
+
+
+class Objective(Module):
+    """A module that has these networks as its layers, and runs the code of the `Lesson` that it is called with."""
+
+    def __init__(self, **networks: Layer):
+        vars(self).update(networks)
+
+    def __call__(self, lesson: Any) -> Array:  # type: ignore[override]
+        if isinstance(lesson, Lesson):  # else it is the sample by which a trainer counts operations
+            lesson.code(*lesson.arguments)
+        return np.zeros(1)
+
+
+class NoUpdate(Strategy):
+    """The strategy of a network that takes no gradients. It only holds the weights."""
+
+    def __init__(self, world: World, layout: Layout, updating: Callable[..., Update], *, seed: int, dtype: Any):
+        super().__init__(world, layout)
+        self.hold(updating, seed, dtype)
+        self.gradients = namespace(self.values).empty(layout.count, dtype)  # never written
+
+
+class Learnt(NamedTuple):
+    """What one update did: the mean `loss`, the exchange, and this rank's sums of the terms that the network added."""
+
+    loss: float
+    exchanged: Exchanged
+    terms: Mapping[str, Any]
+
+
+class LearnerTrainer(Trainer):
+    """Holds one network of a `StepTrainer`, and updates it by the losses that it is given. Collective to make.
+
+    Args:
+        world: The ranks that train.
+        name: The learner's name.
+        learner: The network and its options.
+        initial: The weights to start from, by their names within the network.
+        samples: The data of the run.
+        strategy: Makes the strategy, if the network learns.
+        keywords: The options that all learners share.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        name: str,
+        learner: Learner,
+        initial: Initial,
+        samples: Any,
+        strategy: Callable[..., Strategy],
+        keywords: Mapping[str, Any],
+    ):
+        self.name, self.network, self.learns = name, learner.network, learner.optimiser is not None
+        self._is_first = True
+
+        def described() -> tuple[Any, Ingredients]:
+            own = learner.optimisation
+            try:  # on the network itself, so that errors have the names that the program knows
+                frozen = frozen_parameters(self.network, _below("", own.freeze)) if self.learns else ()
+                for group in own.groups:
+                    select(self.network, checked_group(group)[0], "groups")
+                start = start_of(self.network, initial, learner.reinitialise, samples, matches=False)
+            except UsageError as error:
+                raise UsageError(f"learner {name}: {error}", error.agreed) from None
+            weights = {joined(name, key): start.weights[key] for key in start.weights}
+            notes, warnings = ([f"learner {name}: {line}" for line in some] for some in (start.notes, start.warnings))
+            groups = [one._replace(patterns=_below(name, one.patterns)) for one in own.groups]
+            given = Ingredients(
+                Objective(**{name: self.network}),
+                Task(_no_loss),
+                samples,
+                learner.optimiser or Optimiser,
+                strategy if self.learns else NoUpdate,
+                0.0 if learner.lr is None else learner.lr,
+                initial=Start(weights, samples, notes, warnings),
+            )
+            own = replace(own, freeze=_below(name, sorted(map(escape, frozen))), groups=groups)
+            run, given = translated(given, {**keywords, **vars(own)})
+            return replace(run, own_step=True), given
+
+        self._set_up(world, *agreed(world, described))
+
+    def _take(self, samples: Any, shown: tuple[float, ...]) -> None:
+        super()._take(samples, shown)
+        self.replica.own(self.network, self.scaling)
+
+    @property
+    def described(self) -> LearnerDescription:
+        """The learner in plain values, as a checkpoint stores it."""
+        run = self.description
+        options = {name: getattr(run.options, name) for name in ("lr", "clip", "average") if self.learns}
+        return run.learners[0]._replace(name=self.name, network=describe_network(self.network), options=options)
+
+    def learn(
+        self, loss: Callable[..., Array], arguments: tuple[Any, ...], call: Call, samples: int, lr: float
+    ) -> Learnt:
+        """Update the network by the mean of a loss over the global batch, which has so many `samples`. Collective."""
+        strategy, accumulator, objective = self.strategy, self.passes.gradients, self.partition.stage.parts[0]
+        assert call.samples is not None
+        strategy.begin(self.done)
+        self.replica.terms.begin()
+        lesson = Lesson(partial(self._add_loss, loss, len(call.samples)), arguments)
+        _, recording = objective.forward(lesson, call._replace(sample_weight=self.update.scale / (samples or 1)))
+        self.passes.own_sums = sum(total for _, total in self.replica.terms.summands), float(bool(recording.uses))
+        strategy.scored(*self.passes.own_sums)
+        accumulator.begin()
+        objective.backward(recording, None, finished=partial(accumulator.finished, 0), input_gradient=False)
+        accumulator.end()
+        self.replica.check_bound()
+        self.world.wait_for_compute()
+        exchanged, updated = strategy.step(lr)
+        self._check_vectors()
+        mean = exchanged.loss_sum / (samples or 1)
+        if not (math.isfinite(mean) and (updated or self.update.loss_scale is not None)):
+            try:
+                self._report_divergence(mean, {})
+            except Diverged as error:
+                raise Diverged(f"{self.name}, {error}", error.agreed) from None
+        if self._is_first and not exchanged.score_sum:
+            raise refusal(
+                f"{self.name}.learn: the loss does not call {self.name}, so it has no gradient: expected the call "
+                f"inside the loss; what the step has computed before is a constant"
+            )
+        self._is_first, self.last_loss = False, mean
+        terms = dict[str, Any]()
+        for name, total in self.replica.terms.summands[:-1]:  # the last is the loss itself
+            terms[name] = terms.get(name, 0.0) + total
+        return Learnt(mean, exchanged, terms)
+
+    def _add_loss(self, loss: Callable[..., Array], rows: int, *arguments: Any) -> None:
+        each = loss(*arguments)
+        if not is_array(each) or each.shape != (rows,) or not is_inexact(each.dtype):
+            found = f"{each.dtype} of shape {each.shape}" if is_array(each) else type(each).__name__
+            raise refusal(
+                f"{self.name}.learn: the loss returns {found}, expected a float for each of the {rows} samples; sum "
+                f"over the other axes, and leave the mean over the samples to learn"
+            )
+        assert isinstance(self.model, Objective)
+        self.model.add_loss("loss", each)
+
+    def follow(self, leader: "LearnerTrainer", decay: float) -> None:
+        """Do the work of `Learner.follow`. Collective."""
+        if self.learns:
+            raise refusal(f"{self.name}.follow: {self.name} has an optimiser, expected a Learner without one")
+        own, theirs = self._arrays(), leader._arrays()
+        for name in own | theirs:
+            shapes = [f"shape {one[name].shape}" if name in one else "none" for one in (own, theirs)]
+            if shapes[0] != shapes[1]:
+                raise refusal(
+                    f"{self.name}.follow: for {name}, {self.name} has {shapes[0]} and {leader.name} has {shapes[1]}: "
+                    f"expected networks with the same parameters"
+                )
+        for name, array in own.items():
+            array[...] = decay * array + (1 - decay) * namespace(array).asarray(theirs[name])
+        self.strategy.publish()
+
+    def _arrays(self) -> dict[str, Array]:
+        """Return the parameters in full precision, and the buffers, by their names in the network. Collective."""
+        layout, replica = self.partition.layout, self.replica
+        masters = self.strategy.whole(self.strategy.masters, slice(0, layout.count))
+        found = layout.named(masters) | self.partition.frozen.named(replica.frozen)
+        return {name.partition(".")[2]: one for name, one in (found | layout.named_buffers(replica.buffers)).items()}
+
+
+def _below(name: str, patterns: str | Sequence[str]) -> tuple[str, ...]:
+    """Return patterns of parameters for a network that has this `name`."""
+    each = [patterns] if isinstance(patterns, str) else patterns or ()
+    return tuple("!" * one.startswith("!") + joined(name, one.removeprefix("!")) for one in each)
+
+
+def _no_loss(output: Array, targets: Array, scale: float) -> Any:
+    raise UsageError("a run with a step of its own has no task: expected the losses that the step gives to learn")

@@ -1,0 +1,436 @@
+"""`StepTrainer`: a run of several networks, whose step the program has written.
+
+    StepTrainer.step             reads this rank's share of the batch
+      the program's step         runs as the code of a module, without a tape
+        Learner.learn            the ranks compare where they are
+          LearnerTrainer.learn   records the loss on a tape; its backward sends that network's buckets; the update
+      Results.means              the results of all ranks, and what `fit` asks
+
+`fit` sees one trainer. Its state is that of all learners, whose parameters have their names in front.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from functools import cached_property
+from itertools import chain
+from typing import Any, NoReturn
+
+import numpy as np
+
+from mpitrain.array import Array
+from mpitrain.data import Batch, Samples, Stream, share
+from mpitrain.data.samples.batch import unpacked_targets
+from mpitrain.engines.agreement import agreed
+from mpitrain.errors import UsageError
+from mpitrain.nn.container import Container, descendants
+from mpitrain.nn.layer import RECORDING, Call
+from mpitrain.nn.outline import with_conditions
+from mpitrain.ops.dropout import philox_key
+from mpitrain.parallel.strategies.catalogue import strategy_named
+from mpitrain.parallel.strategies.data_parallel import DataParallel
+from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy
+from mpitrain.tape.refusals import refusal
+from mpitrain.tape.traced import mapped, plain
+from mpitrain.training.description.options import Options
+from mpitrain.training.description.run import Description
+from mpitrain.training.store.checkpoint import below
+from mpitrain.training.trainer import Blocks, StepDone, Trainer
+from mpitrain.training.trainer.cleanup import Resources
+from mpitrain.training.trainer.evaluation import EVALUATED_AT_ONCE, Evaluation, EvaluationCutShort
+from mpitrain.training.trainer.keywords import Computation, Parallelism
+from mpitrain.training.trainer.learner import OF_A_LEARNER, STEP, Learner
+from mpitrain.training.trainer.learner_trainer import LearnerTrainer, Lesson, Objective
+from mpitrain.training.trainer.named_results import Results
+from mpitrain.world import World
+
+OwnCode = Callable[[Batch], Mapping[str, Any] | None]
+
+SHARED = """
+    mesh together passes strategy device seed precision positions samples shown batches task global_batch steps_an_epoch
+    form scaling
+""".split()  # noqa: SIM905
+"""The attributes that a run takes from its first learner with an optimiser."""
+
+
+class StepTrainer(Trainer):
+    """Trains several networks by a step of your own, such as a GAN, or a teacher and its student. Give it to `fit`.
+
+        def step(batch):
+            return {"critic": critic.learn(critic_loss, batch), "generator": generator.learn(generator_loss, batch)}
+
+    Every rank makes one with the same arguments. Making it and all its methods are collective. It has the methods of a
+    `Trainer`, but for `predict`. A parameter has the name of its learner in front, as in "critic.fc1.weight".
+
+    Args:
+        world: The ranks that train. All are data parallel.
+        learners: The networks by name, each as a `Learner`.
+        step: Gets this rank's share of each global batch, as a `Batch` on the device, and calls `Learner.learn`. It may
+            return results by name: a number for each sample, or their mean. The run logs their means over all ranks.
+        samples: The data: `Samples`, or a `Stream`.
+        evaluate: Gets batches of the held-out samples, and returns results as `step` does. If omitted, there are none.
+        strategy: How the ranks sum each network's gradients, as for `Trainer`.
+        global_batch: The samples of all ranks together in one step. Omit it for a `Stream`.
+        epochs: Passes over the samples.
+        steps: End after this many steps, if that is earlier.
+        seed: The seed of the initial weights, the order of the samples, and all random numbers.
+        **options: The fields of `Computation` and `Parallelism`, such as `precision="bf16"` or `recompute=True`.
+
+    Attributes:
+        done: The number of steps that are done.
+        world: The ranks that train.
+
+    Raises:
+        UsageError: The arguments do not fit together, or the ranks have different data.
+    """
+
+    def __init__(
+        self,
+        world: World,
+        learners: Mapping[str, Learner],
+        step: OwnCode,
+        samples: Samples | Stream,
+        *,
+        evaluate: OwnCode | None = None,
+        strategy: Callable[..., Strategy] | str = DataParallel,
+        global_batch: int | None = None,
+        epochs: int = 1,
+        steps: int | None = None,
+        seed: int = 0,
+        **options: Any,
+    ):
+        agreed(world, lambda: _check(learners, step, evaluate, options))
+        making = strategy_named(strategy) if isinstance(strategy, str) else strategy
+        keywords: dict[str, Any] = {"global_batch": global_batch, "epochs": epochs, "steps": steps, "seed": seed}
+        keywords |= vars(Parallelism()) | vars(Computation()) | options
+        self.world, self._step, self._evaluate = world, step, evaluate
+        self._trainers: dict[Learner, LearnerTrainer] = {}
+        for name, learner in sorted(learners.items(), key=lambda pair: isinstance(pair[1].initial, Learner)):
+            initial = learner.initial
+            if isinstance(initial, Learner):
+                initial = self._weights_of(initial, name)
+            trainer = LearnerTrainer(world, name, learner, initial, samples, making, keywords)
+            self._trainers[learner], keywords["mesh"] = trainer, trainer.mesh
+        self._trainers = {learner: self._trainers[learner] for learner in learners.values()}
+        self._first = next(trainer for trainer in self._each if trainer.learns)
+        self._share()
+        self.model = Container({name: learner.network for name, learner in learners.items()})
+        self.options = replace(self._first.options, **{name: getattr(Options, name) for name in OWN_OPTIONS})
+        self.frozen = frozenset(
+            name for one in self._each for name in (one.frozen if one.learns else one.layout.parameters)
+        )
+        self.resources = Resources(*(trainer.resources.close for trainer in self._each))
+        self.last_loss, self._asked_to_end = math.nan, None
+        self._lockstep = self._first.partition.lockstep
+        resting = frozenset(trainer.name for trainer in self._each if not trainer.learns)
+        for trainer in self._each:
+            others = tuple(other.model for other in self._each if other is not trainer)
+            trainer.replica.supervise(beside=others, resting=resting, lockstep=self._lockstep)
+        every = tuple(trainer.model for trainer in self._each)
+        self._runner = with_conditions(Objective(), beside=every, resting=resting, lockstep=self._lockstep)
+
+    def _weights_of(self, learner: Learner, name: str) -> dict[str, np.ndarray]:
+        if (trainer := self._trainers.get(learner)) is None:
+            raise UsageError(f"learner {name}: its initial learner is not among those before it", agreed=True)
+        return below(trainer.name, dict(trainer.weights()))
+
+    def _share(self) -> None:
+        vars(self).update({name: getattr(self._first, name) for name in SHARED})
+        self._given = self._first._given._replace(groups=(), decays="all")
+        vars(self).pop("description", None)
+
+    @property
+    def _each(self) -> Collection[LearnerTrainer]:
+        return self._trainers.values()
+
+    @property
+    def _by_network(self) -> Mapping[str, Trainer]:
+        return {trainer.name: trainer for trainer in self._each}
+
+    @property
+    def done(self) -> int:
+        """The number of steps that are done."""
+        return self._first.done
+
+    @done.setter
+    def done(self, count: int) -> None:
+        for trainer in self._each:
+            trainer.done = count
+
+    @property
+    def held_out_count(self) -> int:
+        """The samples that `evaluate` takes; 0 if the run has no function for that."""
+        return 0 if self._evaluate is None else super().held_out_count
+
+    def _take(self, samples: Any, shown: tuple[float, ...]) -> None:
+        for trainer in self._each:
+            trainer._take(samples, shown)
+        self._share()
+
+    @cached_property
+    def description(self) -> Description:
+        """The run in plain values, as its checkpoints store it."""
+        run = self._first.description
+        options = replace(run.options, **{name: getattr(Options, name) for name in OWN_OPTIONS})
+        return replace(run, options=options, learners=tuple(trainer.described for trainer in self._each))
+
+    def step(self, asked: tuple[float, ...] = NOTHING) -> StepDone:
+        """Run the program's step on one global batch.
+
+        Args:
+            asked: Three numbers that travel with the results; `exchanged.asked` has their sums. `fit` uses them.
+
+        Returns:
+            What the step did. Its `loss` is the result of that name, or else the sum of each learner's last loss. Its
+            `lr` is that of the first learner with an optimiser.
+
+        Raises:
+            Diverged: A loss or a gradient is not finite.
+        """
+        self._check_open("step")
+        step, batches, clock = self.done, self.batches, self.passes.clock
+        clock.begin()
+        self._resume()
+        batches.begin(step)
+        samples, own = batches.totals(step, of_replica=False).samples, batches.dealt(step, 0).samples
+        batch = self._placed(batches.take(step, 0))
+        reduce = clock.timed(self.world.allreduce) if self.world.size > 1 else None
+        call = Call(True, self.seed, step, own, reduce, mask=batch.mask, counts=(len(own),))
+        running = RunningStep(self, call, samples)
+        returned = self._run_code(self._step, batch, call, running)
+        self.world.wait_for_compute()
+        clock.lag()
+        arrived = self.world.now()
+        self._meet("the end of the step")
+        own_results = Results("the step")
+        own_results.add_returned(returned, len(own))
+        for name, total in running.terms.items():
+            if name not in (returned or {}):
+                own_results.add(name, total, len(own))
+        results, answers = own_results.means(self.world, asked)
+        loss = self.last_loss = results.pop("loss", sum(running.losses.values(), 0.0))
+        self.done, ended = step + 1, self.world.now()
+        exchanged = Exchanged(loss * samples, 0.0, clock.summing, arrived, ended, answers)
+        epoch = step // self.steps_an_epoch + 1
+        done = StepDone(
+            self.done,
+            epoch,
+            loss,
+            loss,
+            samples,
+            running.rates[self._first.name],
+            clock.begun,
+            ended,
+            exchanged,
+            waits=tuple(running.waits),
+            targets=samples,
+        )
+        done.results = results
+        return done
+
+    def _resume(self) -> None:
+        for trainer in self._each:
+            trainer.replica.resume()
+
+    def _placed(self, batch: Batch) -> Batch:
+        """Return a batch on the device, with its inputs in the networks' type."""
+        others = unpacked_targets(batch.targets), batch.mask, batch.target_mask
+        others = mapped(lambda one: None if one is None else self.device.array(np.ascontiguousarray(one)), others)
+        return Batch(self._first.replica.place(batch.inputs), *others)
+
+    def _run_code(self, code: OwnCode, batch: Batch, call: Call, running: "RunningStep | None" = None) -> Any:
+        """Return what the program's code returns for a batch. It may call all networks, and nothing is recorded."""
+        returned: list[Any] = []
+        like = self.strategy.values[:0]  # the first floats among the arguments give random numbers their type
+        lesson = Lesson(lambda like, batch: returned.append(code(batch)), (like, batch))
+        token = STEP.set(running)
+        try:
+            self._runner.forward(lesson, call._replace(forgetting=True))
+        except UsageError as error:
+            where, found, _ = str(error).partition(f" is no layer of {Objective.__name__},")
+            if not found:
+                raise
+            raise UsageError(
+                f"{where} belongs to no network of the run, expected one of {', '.join(self._by_network)}; add its "
+                f"network to the learners, if need be as a Learner without an optimiser"
+            ) from None
+        finally:
+            STEP.reset(token)
+        return returned[0]
+
+    def _meet(self, where: str) -> None:
+        """Raise `UsageError` unless all ranks are at this place of the step. Collective."""
+        if self._lockstep is None:
+            return
+        try:
+            self._lockstep.expect(where)
+        except UsageError as error:
+            found = str(error).partition(": ")[2].partition("; expected")[0]
+            raise UsageError(
+                f"the ranks take different steps: {found}; expected the same calls of learn and follow on all ranks; "
+                f"decide by what they have in common, such as trainer.done or the result of learn",
+                agreed=True,
+            ) from None
+
+    def lr(self, step: int) -> float:
+        """Return the learning rate of a `step`, from 0, of the first learner with an optimiser."""
+        return self._first.lr(step)
+
+    def evaluate(self) -> Evaluation:
+        """Return the means of the results that the program's `evaluate` gives for the held-out samples.
+
+        They are in `metrics`. `loss` and `score` are the one called "loss", or else the first. Networks compute as in
+        an evaluation, with their moving averages if they keep any.
+        """
+        self._check_open("evaluate")
+        if self._evaluate is None or not self.held_out_count:
+            lack = "the StepTrainer has no evaluate=" if self._evaluate is None else "nothing is held out"
+            raise UsageError(f"evaluate: {lack}, expected a function of a batch, and held-out samples", agreed=True)
+        world, count, results = self.world, self.held_out_count, Results("evaluate")
+        at_once = self.global_batch or EVALUATED_AT_ONCE  # the same batches on any number of ranks
+        for trainer in self._each:
+            trainer.replica.check_loaded()
+        self._resume()
+        statistics, cut_short = [trainer.replica.buffers.copy() for trainer in self._each], False
+        with self.consensus():
+            for start in range(0, count, at_once):
+                asks = start > 0 and self._asked_to_end
+                if asks and (cut_short := bool(world.allreduce(np.array([int(asks())]), "max")[0])):
+                    break
+                part = share(min(at_once, count - start), world.rank, world.size)
+                own = np.arange(start + part.start, start + part.stop)
+                batch = self.batches.checked(self.samples.test_batch(slice(start + part.start, start + part.stop)))
+                batch = self._placed(batch)
+                call = Call(False, self.seed, self.done, own, mask=batch.mask, counts=(len(own),))
+                results.add_returned(self._run_code(self._evaluate, batch, call), len(own))
+        if cut_short:
+            for trainer, kept in zip(self._each, statistics, strict=True):
+                trainer.replica.buffers[...] = kept
+            raise EvaluationCutShort
+        if not (means := results.means(world)[0]):
+            raise UsageError("evaluate returns no results, expected a dict of some by name", agreed=True)
+        main = means.get("loss", next(iter(means.values())))
+        return Evaluation(main, main, means)
+
+    def predict(self, inputs: Any, mask: Array | None = None) -> NoReturn:
+        """Raise `UsageError`: no network is the run's own, for these `inputs` and their `mask`."""
+        raise UsageError(
+            f"predict: expected a call of one of the networks, such as {self._first.name}(x); within `with "
+            f"trainer.consensus()` they have the weights that evaluate uses",
+            agreed=True,
+        )
+
+    @contextmanager
+    def consensus(self) -> Iterator[None]:
+        """Give all networks the weights and statistics that are evaluated, while this lasts."""
+        with ExitStack() as stack:
+            for trainer in self._each:
+                stack.enter_context(trainer.consensus())
+            yield
+
+    def _parameter_blocks(self, own: Array | None = None, but: Collection[str] = ()) -> Blocks:
+        return chain.from_iterable(trainer._parameter_blocks() for trainer in self._each)
+
+    def _weight_blocks(self) -> Blocks:
+        return chain.from_iterable(trainer._weight_blocks() for trainer in self._each)
+
+    def gradients(self) -> dict[str, np.ndarray]:
+        """Return the gradients of each network's last update by name, on the host."""
+        return {name: array for one in self._each if one.learns for name, array in one.gradients().items()}
+
+
+OWN_OPTIONS = ("lr", "freeze", "clip", "average")
+"""The options of a run that its learners have instead."""
+
+
+class RunningStep:
+    """One step of a `StepTrainer`, while the program's code runs. `samples` are those of all ranks.
+
+    Attributes:
+        rates: The learning rate of each learner. A schedule is asked once in a step.
+        losses: The last loss of each learner that has learnt.
+        terms: This rank's sums of the terms that networks have added to those.
+        waits: From when to when it has waited for the sums of gradients.
+    """
+
+    def __init__(self, run: StepTrainer, call: Call, samples: int):
+        self._run, self._call, self._samples = run, call, samples
+        self._updates = Counter[str]()
+        self.rates = {trainer.name: float(trainer.lr(call.step)) for trainer in run._each}
+        self.losses: dict[str, float] = {}
+        self.terms: dict[str, Any] = {}
+        self.waits: list[tuple[float, float]] = []
+
+    def learn(self, learner: Learner, loss: Callable[..., Array], arguments: tuple[Any, ...]) -> float:
+        """Do the work of `Learner.learn`."""
+        trainer = self._trainer(learner, "learn")
+        if not trainer.learns:
+            raise refusal(f"{trainer.name}.learn: {trainer.name} has no optimiser, expected a Learner with one")
+        if not callable(loss):
+            raise refusal(f"{trainer.name}.learn: found a result, expected the function itself: learn(loss, batch)")
+        self._updates[trainer.name] += 1
+        low, high = philox_key(self._call.seed, f"update {self._updates[trainer.name]} of {trainer.name}")
+        call = self._call._replace(seed=high << 31 ^ low)
+        with self._paused(f"{trainer.name}.learn"):
+            learnt = trainer.learn(loss, mapped(plain, arguments), call, self._samples, self.rates[trainer.name])
+        self._run.passes.clock.summing += learnt.exchanged.seconds
+        self.waits.append((learnt.exchanged.arrived, learnt.exchanged.ended))
+        self.losses[trainer.name] = learnt.loss
+        self.terms |= learnt.terms
+        return learnt.loss
+
+    def follow(self, learner: Learner, leader: Learner, decay: float) -> None:
+        """Do the work of `Learner.follow`."""
+        trainer, other = self._trainer(learner, "follow"), self._trainer(leader, "follow")
+        with self._paused(f"{trainer.name}.follow"):
+            trainer.follow(other, decay)
+
+    def _trainer(self, learner: Learner, method: str) -> LearnerTrainer:
+        if (trainer := self._run._trainers.get(learner)) is None:
+            raise refusal(
+                f"{method}: the Learner of this {type(learner.network).__name__} is not the trainer's, expected one of "
+                f"{', '.join(self._run._by_network)}"
+            )
+        return trainer
+
+    @contextmanager
+    def _paused(self, where: str) -> Iterator[None]:
+        """Leave the program's step, on all ranks at the same place."""
+        tokens = RECORDING.set(None), STEP.set(None)
+        try:
+            self._run.passes.clock.timed(self._run._meet)(where)
+            yield
+        finally:
+            RECORDING.reset(tokens[0])
+            STEP.reset(tokens[1])
+
+
+def _check(learners: Any, step: Any, evaluate: Any, options: Mapping[str, Any]) -> None:
+    """Raise `TypeError` or `UsageError` for arguments of a `StepTrainer` that are wrong by themselves."""
+    if not isinstance(learners, Mapping) or not all(isinstance(one, Learner) for one in learners.values()):
+        raise TypeError('learners: expected a dict with a Learner for each name, such as {"critic": Learner(...)}')
+    for role, code in {"step": step, **({} if evaluate is None else {"evaluate": evaluate})}.items():
+        if not callable(code):
+            raise TypeError(f"{role}: found {type(code).__name__}, expected a function of a batch")
+    known = vars(Parallelism()) | vars(Computation())
+    for name in options.keys() - known:
+        of_a_learner = name in (*OF_A_LEARNER, "lr", "optimiser", "initial", "reinitialise")
+        remedy = "; give it to a Learner" if of_a_learner else ""
+        raise TypeError(f"StepTrainer() got an unexpected keyword argument {name!r}{remedy}")
+    if all(learner.optimiser is None for learner in learners.values()):
+        raise UsageError("learners: none has an optimiser, expected one that learns")
+    owners: dict[int, str] = {}
+    for name, learner in learners.items():
+        if not (isinstance(name, str) and name.isidentifier()) or name[0] == "_" or hasattr(Objective(), name):
+            raise UsageError(f"learner {name!r}: expected a name that an attribute of a module could have")
+        if not learner.network.parameters():
+            raise UsageError(f"learner {name}: its network has no parameters, expected some; call it without a Learner")
+        for path, layer in descendants(learner.network, name):
+            owner = owners.setdefault(id(layer), path)
+            if owner.partition(".")[0] != name:
+                raise UsageError(
+                    f"{path} is the same object as {owner}, expected each layer in one learner; make a shared part a "
+                    f"learner of its own, or build a second network"
+                )
