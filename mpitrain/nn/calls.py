@@ -17,7 +17,7 @@ from mpitrain.nn.layer import RECORDING, Layer
 from mpitrain.nn.layer_step import call_explicit
 from mpitrain.nn.outline import Inlined, Member
 from mpitrain.nn.recompute import call_recomputed
-from mpitrain.nn.recording import Recording, fitted, like_parameter, present_recording
+from mpitrain.nn.recording import Recording, check_thread, fitted, like_parameter, present_recording
 from mpitrain.tape.primitive import tapes_in
 from mpitrain.tape.tape import OPEN
 from mpitrain.tape.traced import Operand, constant, flattened, is_array, mapped, plain, resolved
@@ -86,6 +86,7 @@ def _call_chain(chain: Layer, x: Any) -> Any:
 
 def _by_itself(layer: Layer, code: Code, arguments: Any) -> Any:
     """Run the code of a layer outside any module. Plain arrays give plain results."""
+    check_thread(layer)
     recording, holders = present_recording(), Member.of(layer).holders
     recording.like = like = like_parameter(holders[0]) if holders else None
     is_wrapped = any(isinstance(x, Operand) for x in flattened(arguments)[0])

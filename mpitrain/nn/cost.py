@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from traceback import walk_tb
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -15,11 +15,11 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import Loan
 from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layer_step import LayerStep
+from mpitrain.nn.layer_step import LayerStep, shapes_for_flops
 from mpitrain.nn.outline import Inlined, all_with_conditions
 from mpitrain.nn.recording import Recording
 from mpitrain.tape.counting import LISTENER
-from mpitrain.tape.traced import Traced, flattened, is_array, mapped
+from mpitrain.tape.traced import Traced, flattened
 
 # Looking on while layers work, to count what they cost and keep.
 
@@ -158,11 +158,6 @@ def cost(model: Layer, x: Any, ranks: int = 1, flops_of: Callable[..., float] | 
     )
 
 
-def shapes_for_flops(x: Any, y: Any) -> tuple[Any, tuple[int, ...]]:
-    """Return the arguments of `Layer.flops` for an input and its result."""
-    return mapped(lambda one: getattr(one, "shape", ()), x), next(filter(is_array, flattened(y)[0])).shape
-
-
 OUTSIDE = "between the layers"
 """Where containers keep something themselves."""
 
@@ -232,6 +227,8 @@ def _held_by(holder: Any) -> list[Any]:
         return list(holder.values() if isinstance(holder, dict) else holder)
     if isinstance(holder, FunctionType):
         return [*gc.get_referents(*holder.__closure__ or ()), holder.__defaults__]
+    if isinstance(holder, MethodType):
+        return [holder.__func__, holder.__self__]
     if isinstance(holder, partial):
         return [holder.func, holder.args, holder.keywords]
     if isinstance(holder, Recording) and holder.tape is not None:

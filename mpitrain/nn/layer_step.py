@@ -16,9 +16,10 @@ from mpitrain.nn.exchanges import ALONE, Exchanges
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.outline import Member
 from mpitrain.nn.recording import Paused, Recording, fitted, like_parameter, named
+from mpitrain.tape.counting import LISTENER
 from mpitrain.tape.primitive import record_first_order, record_step, tapes_in
 from mpitrain.tape.refusals import refusal
-from mpitrain.tape.traced import Traced, constant, flattened, is_array, is_inexact, plain, resolved
+from mpitrain.tape.traced import Traced, constant, flattened, is_array, is_inexact, mapped, plain, resolved
 
 SEED_STEP = 0x9E3779B97F4A7C15
 """Between the seeds of two calls of one layer in one forward: odd, and far from any seed that people choose."""
@@ -34,7 +35,7 @@ def call_explicit(recording: Recording, member: Member, x: Any, is_private: bool
     layer, tape, exchanges = member.layer, recording.tape, recording.exchanges
     given, nested = _flattened(x)
     inputs = [resolved(one) for one in given]
-    if len(inputs) == 1 and type(x := inputs[0]) is Traced and x.tape is tape and type(x.value) is not Traced:
+    if len(inputs) == 1 and type(only := inputs[0]) is Traced and only.tape is tape and type(only.value) is not Traced:
         has_source, inner = True, []
     else:
         tapes = tapes_in(inputs)
@@ -60,6 +61,8 @@ def call_explicit(recording: Recording, member: Member, x: Any, is_private: bool
             tape.always[place] = None
         outputs = record_step(tape, inputs, outputs, step)
     if inner:
+        if (listener := LISTENER.get()) is not None:  # the gradient of its input is a part of this forward
+            listener(layer.flops(*shapes_for_flops(x, y)))
         pull = LayerStep(member, context, nested, exchanges).pull_input
         outputs = record_first_order(named(layer), inputs, outputs, pull, inner)
     return nested([_as_result(y) for y in outputs])
@@ -105,6 +108,11 @@ class LayerStep:
         return _input_gradients(layer, dx)
 
 
+def shapes_for_flops(x: Any, y: Any) -> tuple[Any, tuple[int, ...]]:
+    """Return the arguments of `Layer.flops` for an input and its result."""
+    return mapped(lambda one: getattr(one, "shape", ()), x), next(filter(is_array, flattened(y)[0])).shape
+
+
 def _flattened(tree: Any) -> tuple[list[Any], Nested]:
     """Do what `flattened` does, quickly for the usual single array."""
     return flattened(tree) if isinstance(tree, tuple | list | dict) else ([tree], _only)
@@ -134,7 +142,10 @@ def _call_for(recording: Recording, member: Member, x: Any, is_step: bool, is_ne
     call, layer, shape = recording.call, member.layer, getattr(x, "shape", ())
     if member.is_inner or (member.is_cut and shape[:1] != (recording.rows,)):
         expected = "a call of the Sequential that holds it" if member.is_inner else f"the batch's {recording.rows} rows"
-        raise refusal(f"tensor: ranks share {layer.path}, expected {expected}; or use a mesh without tensor")
+        raise refusal(
+            f"tensor: {recording.name()} calls {layer.path}, which ranks share: expected {expected}; or use a mesh "
+            f"without tensor"
+        )
     if call.mask is not None and member.reads_mask:
         _check_mask(layer, shape, call)
     if recording.conditions.resting:

@@ -26,7 +26,7 @@ from mpitrain.nn.layer import RECORDING, Call, Finished, Later, Layer, Parameter
 from mpitrain.nn.module_backward import run_backward
 from mpitrain.nn.outline import Conditions, Group, Inlined, Outline
 from mpitrain.nn.random_numbers import RandomNumbers
-from mpitrain.nn.recording import Recording, present_recording
+from mpitrain.nn.recording import Recording, check_thread, present_recording
 from mpitrain.tape.refusals import refusal
 from mpitrain.tape.traced import Operand, plain
 
@@ -79,6 +79,8 @@ class Weight(Layer, Operand):
 
     def resolved(self) -> Array:
         """Return the present values: traced in a module's code, else plain."""
+        if RECORDING.get() is None:
+            check_thread(self)
         value = self.values[""]
         return value.resolved() if isinstance(value, Operand) else value
 
@@ -132,7 +134,12 @@ class Module(Inlined):
 
     Attributes:
         ties: Tied weights, as for `Container`: `self.ties = {"head.weight": "embed.weight"}`.
+        static: Set it in a class whose code never branches on data, draws random numbers or takes arrays from the host.
+            CUDA graphs need it.
+        positionwise: Set it in a class whose code computes each position of a sequence alone. Sequence ranks need it.
     """
+
+    static = False
 
     __parts: Container | None = None  # the layers as they were last found, with those that repeat copied and tied
     __found: tuple[tuple[str, Any], ...] = ()

@@ -2,6 +2,8 @@
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
+from operator import is_
 from typing import Any
 
 from mpitrain.array import Array
@@ -10,6 +12,7 @@ from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.outline import Inlined, blocks_of, divided_modules, with_conditions
 from mpitrain.nn.recording import Recording
 from mpitrain.tape.primitive import record_step
+from mpitrain.tape.refusals import refusal
 from mpitrain.tape.tape import Tape
 from mpitrain.tape.traced import Overwritten, Traced, constant, flattened, is_array, plain, resolved
 
@@ -39,7 +42,7 @@ def call_recomputed(recording: Recording, code: Callable[[Any], Any], arguments:
     forgetful.entries = deque(maxlen=0)  # type: ignore[assignment]
     tape.recording, tape.waiting = False, True  # what is not an argument must not be used
     try:
-        results, nested_results = first.run(code, values, nested, watched)
+        results, nested_results = first.run(partial(_leaving_lists, code), values, nested, watched)
     finally:
         tape.recording, tape.waiting = True, False
     recording.counts = first.counts
@@ -64,6 +67,18 @@ def call_recomputed(recording: Recording, code: Callable[[Any], Any], arguments:
         traced.pop(0) if has else constant(y) if is_array(y) else y
         for y, has in zip(results, has_gradient, strict=True)
     )
+
+
+def _leaving_lists(code: Callable[[Any], Any], arguments: Any) -> Any:
+    """Return `code(arguments)`. Its lists and dicts are copies, so raise `UsageError` if it has changed one."""
+    before, results = flattened(arguments)[0], code(arguments)
+    after = flattened(arguments)[0]
+    if len(after) != len(before) or not all(map(is_, before, after)):
+        raise refusal(
+            "recompute: this block changes a list or a dict that it is given, expected all that it makes among its "
+            "results; return those arrays, or train without recompute"
+        )
+    return results
 
 
 def recomputed_blocks(network: Layer) -> list[str]:

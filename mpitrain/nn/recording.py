@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from copy import copy
 from functools import partial
+from threading import get_ident
 from typing import Any
 
 import numpy as np
@@ -27,6 +28,9 @@ from mpitrain.tape.tape import OPEN, Tape
 from mpitrain.tape.traced import Traced, alias, constant, flattened, is_array, is_inexact, plain, resolved, watch
 
 INFERENCE = Call(False, forgetting=True)
+
+_RUNNING: dict[int, tuple[Outline, int]] = {}
+"""The outline and the thread of each recording whose code runs on a tape now. Only `check_thread` reads it."""
 
 
 class Recording:
@@ -92,6 +96,8 @@ class Recording:
         """Run `code` on plain arrays, of which those that are `watched` get a gradient. Return its results, flat."""
         tape = self.tape
         tokens = RECORDING.set(self), OPEN.set(())
+        if tape is not None and self.outline is not None:
+            _RUNNING[id(self)] = self.outline, get_ident()
         try:
             with nullcontext() if tape is None else tape.opened():
                 arguments = [self._as_input(*pair) for pair in zip(given, watched, strict=True)]
@@ -107,6 +113,7 @@ class Recording:
         finally:
             RECORDING.reset(tokens[0])
             OPEN.reset(tokens[1])
+            _RUNNING.pop(id(self), None)
             self._read = {}
             if tape is not None:
                 tape.waiting = True
@@ -152,6 +159,10 @@ class Recording:
             return self.call.training
         path = self.member(layer).layer.path
         return not any(f"{path}.".startswith(f"{resting}.") for resting in self.conditions.resting)
+
+    def name(self) -> str:
+        """Return the words for its module in a message."""
+        return "the program" if self.outline is None else named(self.outline.root)
 
     def count(self, name: str) -> int:
         """Return how often this name has come before in this forward."""
@@ -209,8 +220,8 @@ class Recording:
         layer, tape = member.layer, self.tape
         if member.is_cut and any(one.name == name and one.cut is not None for one in layer.parameters()):
             raise refusal(
-                f"tensor: ranks share {layer.path}.{name}, expected only calls of its layer; or use a mesh without "
-                f"tensor"
+                f"tensor: the code of {self.name()} reads {layer.path}.{name}, which ranks share: expected only calls "
+                f"of its layer; or use a mesh without tensor"
             )
         with Paused():
             like_parameter((layer, name))
@@ -242,7 +253,8 @@ class Recording:
             return
         if self.call.positions is not None:
             raise refusal(
-                f"sequence: add_loss({name!r}) sees only a part of each sample, expected a mesh without sequence"
+                f"sequence: add_loss({name!r}) of {named(self.member(module).layer)} sees only a part of each sample, "
+                f"expected a mesh without sequence"
             )
         if term.shape not in ((), (self.rows,)) or term.dtype.kind == "c":
             raise refusal(
@@ -281,6 +293,17 @@ class TracedValues(Mapping[str, Array]):
 def present_recording() -> Recording:
     """Return the recording that runs now. Outside a forward it is one for inference."""
     return RECORDING.get() or Recording(None, INFERENCE, Conditions(), None)
+
+
+def check_thread(layer: Layer) -> None:
+    """Raise `UsageError` if a layer that is used outside any recording belongs to a forward in another thread."""
+    for outline, thread in list(_RUNNING.values()):
+        member = outline.members.get(id(layer))
+        if member is not None and member.holders and thread != get_ident():
+            raise refusal(
+                f"{named(member.layer)} is used in another thread than the forward of its module, where it cannot "
+                f"learn: expected its use in __call__ itself"
+            )
 
 
 class Paused:

@@ -110,7 +110,7 @@ def _entries(model: Layer, arrays: Mapping[str, np.ndarray], channels: int) -> I
                 elif flattened and channels > 1:  # ours flatten (pixels, channels), theirs (channels, pixels)
                     array = array.reshape(-1, channels, array.shape[1]).swapaxes(0, 1).reshape(array.shape)
                 flattened = False
-            yield joined(path, theirs), np.ascontiguousarray(laid(array))
+            yield joined(path, theirs), np.asarray(laid(array), order="C")
         if isinstance(layer, BatchNorm):
             yield joined(path, "num_batches_tracked"), np.array(0)
         channels = layer.outputs if isinstance(layer, Conv2d | Conv3d) else channels

@@ -217,7 +217,7 @@ class PowerSGD(Compressor):
         self.matrices = list[tuple[slice, tuple[int, int]]]()
         self.others = list[slice]()
         for slot in layout.slots:
-            rows = slot.shape[0]
+            rows = prod(slot.shape[:1])
             columns = prod(slot.shape) // max(rows, 1)
             if len(slot.shape) > 1 and rank * (rows + columns) < rows * columns:
                 self.matrices.append((slot.span, (rows, columns)))

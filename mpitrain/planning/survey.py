@@ -16,7 +16,6 @@ from mpitrain.nn.container import copied, descendants, leaves
 from mpitrain.nn.cost import (
     arrays_of,
     explicit_layers,
-    shapes_for_flops,
     try_forward,
     watching,
     with_watched_code,
@@ -24,6 +23,7 @@ from mpitrain.nn.cost import (
 )
 from mpitrain.nn.embedding import Embedding
 from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layer_step import shapes_for_flops
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.outline import Inlined
 from mpitrain.tape.tape import Step

@@ -5,6 +5,7 @@ import gc
 import math
 import pickle
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -294,3 +295,13 @@ def test_grad_passes_through_any_layer_without_a_trainer():
     step = 1e-6 * np.random.default_rng(1).standard_normal(X.shape)
     assert value == pytest.approx((model(X) ** 2).sum())
     assert (found * step).sum() == pytest.approx(((model(X + step) ** 2).sum() - (model(X - step) ** 2).sum()) / 2)
+
+
+@pytest.mark.parametrize("use", [lambda self, x: self.linear(x), lambda self, x: x * self.gain])
+def test_a_layer_or_a_weight_in_another_thread_is_refused(use):
+    def code(self, x):
+        with ThreadPoolExecutor(1) as pool:
+            return pool.submit(use, self, x).result()
+
+    with pytest.raises(UsageError, match="is used in another thread than the forward of its module"):
+        input_gradient(module_of(code, linear=nn.Linear(4, 4), gain=nn.Weight(2.0)))

@@ -1,6 +1,7 @@
 """Random modules with random options on random meshes, against one rank without options and finite differences."""
 
 from functools import partial
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -52,3 +53,46 @@ def test_a_mesh_computes_what_one_rank_computes(seed):
 @pytest.mark.parametrize("seed", seeds(1, 12))
 def test_the_gradients_are_finite_differences(seed):
     check_gradients(tangled(seed, ["exact", "norms", "routes"], in_turn=seed % 2), POINTS[:4])
+
+
+ON_REAL_RANKS = """
+import sys
+from functools import partial
+sys.path.insert(0, sys.argv[2])
+import mpitrain
+from mpitrain import nn
+from mpitrain.engines.solo import SoloWorld
+from mpitrain.parallel import SHARDED
+from random_modules import WIDTH, assert_same, linear, tangled, trained
+
+class Alone(nn.Module):
+    def __init__(self, rank):
+        self.norm, self.rank = nn.SyncBatchNorm(WIDTH), rank
+
+    def __call__(self, x):
+        return self.norm(x) if self.rank == 0 else x
+
+with mpitrain.init() as world:
+    if sys.argv[1] == "differ":
+        model = nn.Sequential(a=Alone(world.rank), b=linear(), c=nn.Linear(WIDTH, 3))
+        trained(model, world, mesh="data=2,pipeline=2")
+    for seed, (shard, mesh) in enumerate([*((shard, "data=3") for shard in SHARDED), (None, "pipeline=3")]):
+        traits = ["norms"] + ["routes"] * (shard != "parameters")
+        options = dict(mesh=mesh, strategy=partial(SHARDED[shard], bucket_bytes=1))
+        found = trained(tangled(seed, traits, mesh != "data=3"), world, microbatches=2, recompute=True, **options)
+        assert_same(found, trained(tangled(seed, traits, mesh != "data=3"), SoloWorld(), microbatches=2))
+"""
+SUPPORT = str(Path(__file__).parents[1] / "support")
+
+
+@pytest.mark.jobs
+def test_real_ranks_compute_what_one_rank_computes(launch):
+    process = launch(3, "-c", ON_REAL_RANKS, "agree", SUPPORT)
+    assert (process.communicate(timeout=200)[1], process.returncode) == ("", 0)
+
+
+@pytest.mark.jobs
+def test_a_stage_whose_ranks_differ_ends_the_whole_job(launch):
+    process = launch(4, "-c", ON_REAL_RANKS, "differ", SUPPORT)
+    assert "rank 0 at a.norm, rank 2 at the end of a" in process.communicate(timeout=200)[1]
+    assert process.returncode
