@@ -198,7 +198,7 @@ def test_what_a_task_cannot_take_is_refused():
     with pytest.raises(UsageError, match="loss takes other arguments, expected a function of outputs and targets"):
         Task.from_function(CLASSES.loss)
     with pytest.raises(UsageError, match=r"Task\(cross_entropy\): expected .* use Task.from_function"):
-        Task(cross_entropy).check_loss()
+        trained(1, perceptron, Task(cross_entropy), DATA["plain"])
 
 
 # Terms

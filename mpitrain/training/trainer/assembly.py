@@ -103,6 +103,7 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
     """Build the parts of a trainer. Raise `UsageError` on all ranks if they do not fit together. Collective."""
     model, device = given.model, given.device or find("cpu")
     _check_counts(given.samples)
+    given.task.check_loss()
     run = _with_facts(world, run, given)
     warnings = agreed(world, lambda: rules.check(run))
     agreed(world, kernel_path)
@@ -264,15 +265,14 @@ def _strategy(options: Options, given: Ingredients, mesh: Mesh, device: Device, 
 
 def _bind(replica: Replica, strategy: Strategy, mesh: Mesh, whole: Layer, sample: Inputs, recompute: bool) -> None:
     """Bind the layers to the strategy's vectors, and wrap them as the options and the strategy need it."""
-    replica.bind(strategy.gradients, sample)
     partition = replica.partition
     sides = tuple(side for side in SIDES if side != "pipeline" and not (side == "data" and strategy.of_own_samples))
-    if has_module(whole):
-        replica.terms.has_modules = True
+    replica.terms.has_modules = has_module(whole)
+    if replica.terms.has_modules and mesh.size(sides) > 1:
+        partition.lockstep = Lockstep(mesh[sides], mesh.world)
+    replica.bind(strategy.gradients, sample)
+    if replica.terms.has_modules:
         replica.supervise(log=replica.terms.log)
-        if mesh.size(sides) > 1:
-            partition.lockstep = Lockstep(mesh[sides], mesh.world)
-            replica.supervise(lockstep=partition.lockstep)
     if recompute:
         replica.recompute()
     replica.forget_below_lowest()

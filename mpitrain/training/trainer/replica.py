@@ -177,6 +177,8 @@ class Replica:
         else:
             self.layout.bind(self.model, self.values, gradients, self.buffers)
         self.layout.clear_padding(gradients)
+        if self.partition.lockstep is not None:  # the trial forward may communicate, too
+            self.supervise(lockstep=self.partition.lockstep)
         stage, ranks, comes = self.partition.stage, self.partition.group.size, [self.place(inputs)]
         if stage.world.size > 1:
             stage.find_lowest()
