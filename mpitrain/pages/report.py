@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from html import escape
+from itertools import takewhile
 from statistics import median
 from typing import Any
 
@@ -206,8 +207,8 @@ def _results(run: RunData) -> list[str]:
 
 
 def _has_score(run: RunData) -> bool:
-    """Return whether the first of the results is the task's score, which each step has, too."""
-    return any(name in step for name in _results(run)[:1] for step in run.steps[:1])
+    """Return whether the first of the results is the task's score, which a step's line has before its "lr"."""
+    return any(name in takewhile("lr".__ne__, step) for name in _results(run)[:1] for step in run.steps[:1])
 
 
 def _best(run: RunData) -> str:

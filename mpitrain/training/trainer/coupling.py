@@ -226,6 +226,9 @@ class CouplingProbe(Pieces):
                 once, again, first, second = (self._results(whole.rows(part)) for part in parts)
         except Exception as error:
             if isinstance(self._loss, FunctionLoss):
+                error.add_note(
+                    "This call looks whether the loss couples samples. If it does, say so by task.with_whole_batch()."
+                )
                 raise
             logger.debug("the loss takes no other batches than those of the run, and is not probed: %r", error)
             return False
