@@ -183,7 +183,7 @@ def test_the_code_of_the_library_page_runs(tmp_path):
         "with mpitrain.init() as world:\n"
         "    trainer = mpitrain.Trainer(world, model, task, samples, lr=0.1, global_batch=64, optimisation=options)\n"
         "    print(mpitrain.fit(trainer, 'b', callbacks=[StopWhenOverfitting()])['frozen_parameters'], 'frozen')\n"
-        "    mpitrain.Trainer(world, Linear(2, 1), mpitrain.models.NUMBERS, Sums(), lr=0.1, global_batch=9).step()\n"
+        "    mpitrain.Trainer(world, nn.Linear(2, 1), mpitrain.models.NUMBERS, Sums(), lr=0.1, global_batch=9).step()\n"
         "print('right:', (classes == inside).mean() > 0.95)\n"
     )
     blocks = [block for kind, block in BLOCK.findall(PAGES["library.md"]) if kind == "python"]
@@ -192,7 +192,7 @@ def test_the_code_of_the_library_page_runs(tmp_path):
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize("page", ["modules.md", "tutorial.md"])
+@pytest.mark.parametrize("page", ["modules.md", "own-step.md", "tutorial.md"])
 def test_the_code_of_the_pages_on_modules_prints_what_they_say(tmp_path, page):
     code = "\n".join(block for kind, block in BLOCK.findall(PAGES[page]) if kind == "python")
     (tmp_path / "page.py").write_text(code)
