@@ -99,6 +99,5 @@ def recomputed(network: Layer) -> Layer:
         return network
     layers = {name: Recomputed(layer) if name in paths else layer for name, layer in network.layers.items()}
     for name, module in divided_modules(network).items():
-        if name not in paths:
-            layers[name] = with_conditions(module, recomputed=paths)
+        layers[name] = with_conditions(module, recomputed=paths)  # in a wrapper, a strategy would not see its blocks
     return with_layers(network, layers)

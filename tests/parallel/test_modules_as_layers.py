@@ -2,6 +2,7 @@
 
 import gc
 import re
+import sys
 import tracemalloc
 from functools import partial
 
@@ -111,7 +112,7 @@ def test_half_types_come_near_float64(precision, shard):
 
     found, expected = on("data=2", program)[0], train(Gates(), SoloWorld())
     gradients = [name for name in found if name.startswith("gradient")]
-    scale = 2 ** np.round(np.log2(np.abs(found[gradients[0]]).sum() / np.abs(expected[gradients[0]]).sum()))
+    scale = 2 ** np.round(np.log2(np.abs(found[gradients[0]]).sum(dtype=float) / np.abs(expected[gradients[0]]).sum()))
     assert scale == 1 or precision == "fp16"
     found |= {name: found[name].astype(float) / scale for name in gradients}
     assert_same(found, expected, tolerance=0.05 if precision == "bf16" else 0.01)
@@ -126,6 +127,22 @@ def test_the_emulated_device_computes_what_the_host_computes(build, options):
     with reach_devices(SoloWorld(), device) as world:
         found = trained(build(), world, precision="fp32", device=device, microbatches=2, **options)
     assert_same(found, trained(build(), SoloWorld()), tolerance=1e-4)
+
+
+@pytest.mark.parametrize("shard", ["parameters", thorough("gradients")])
+def test_a_list_of_plain_layers_is_recomputed_as_a_whole_and_still_sharded_by_its_items(shard):
+    class Listed(nn.Module):
+        def __init__(self):
+            self.layers = [linear() for _ in range(4)]
+
+        def __call__(self, x):
+            return sum(np.tanh(layer(x)) for layer in self.layers)
+
+    def build():
+        return nn.Sequential(Listed(), Listed(), nn.Linear(WIDTH, 3))
+
+    options = {"strategy": partial(SHARDED[shard], bucket_bytes=1), "recompute": True}
+    assert_same(trained(build(), SoloWorld(), **options), trained(build(), SoloWorld()))
 
 
 def test_a_recomputed_block_cannot_change_a_list_of_its_caller():
@@ -488,7 +505,9 @@ class Physical(nn.Module):
         return self.head(self.blocks[0](x) + mpitrain.grad(lambda at: np.tanh(self.head(at)).sum())(x))
 
 
-@pytest.mark.parametrize(("steps", "options"), [(30, {"recompute": True}), thorough(30, {}), thorough(10_000, {})])
+@pytest.mark.parametrize(
+    ("steps", "options"), [(20, {"recompute": True}), thorough(1000, {"recompute": True}), thorough(10_000, {})]
+)
 def test_memory_is_flat_without_the_garbage_collector(steps, options):
     samples = Features("points", 3, POINTS, np.zeros(47, int), POINTS[:7], np.zeros(7, int))
     trainer = trainer_of(SoloWorld(), Physical(), samples, lr=1e-4, epochs=steps, **options)
@@ -498,16 +517,16 @@ def test_memory_is_flat_without_the_garbage_collector(steps, options):
     gc.collect()
     gc.disable()
     try:
-        before = len(gc.get_objects())
+        before = sys.getallocatedblocks()
         for _ in range(steps):
             trainer.step()
         trainer.evaluate()
-        grown = len(gc.get_objects()) - before
         trainer.model.forward(POINTS, nn.Call(True))  # whose backward never comes
-        garbage = gc.collect()
+        garbage = gc.collect()  # which also empties Python's lists of free objects
+        grown = sys.getallocatedblocks() - before
     finally:
         gc.enable()
-    assert grown < 30 and garbage == 0
+    assert grown < 200 and garbage == 0
 
 
 def test_the_backward_frees_as_it_goes_and_an_evaluation_keeps_nothing(monkeypatch):

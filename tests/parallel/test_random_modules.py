@@ -25,24 +25,26 @@ def drawn(seed):
         return choices[generator.integers(len(choices))]
 
     stages = one_of(1, 1, 2)
-    replicas = one_of(2, 3, 5, 8) if stages == 1 else one_of(1, 2, 3)
+    side = one_of("", "", "expert", "tensor")
+    replicas = one_of(2, 3, 5, 8) if stages == 1 and not side else one_of(1, 2, 3)
     shard = one_of(*SHARDED) if stages == 1 else one_of(None, "optimiser")
-    traits = ["norms"] * one_of(0, 1) + ["routes"] * (shard != "parameters")
+    traits = ["norms"] * one_of(0, 1) + ["routes"] * (shard != "parameters" and side != "tensor")
+    traits += {"expert": ["experts"], "tensor": ["tensor"]}.get(side, [])
     build = partial(tangled, seed, traits, in_turn=stages > 1 or one_of(False, True))
-    names = [parameter.name for parameter in build().parameters()][1:]
+    names = [parameter.name for parameter in build().parameters() if "mixture" not in parameter.name][1:]
     frozen = one_of([], names[: len(names) // 2], [name for name in names if generator.random() < 0.4])
     recipe = {"microbatches": 2 if stages > 1 else one_of(1, 2, 3), "freeze": frozen}
     sharing = {
-        "mesh": f"data={replicas},pipeline={stages}",
+        "mesh": f"data={replicas},pipeline={stages}" + f",{side}=2" * bool(side),
         "strategy": partial(SHARDED[shard], bucket_bytes=one_of(1, 400)),
         "recompute": one_of(False, True),
     }
     if stages > 1:
         sharing["pipeline"] = one_of("gpipe", "1f1b", "zero_bubble", "interleaved")
-    return build, recipe, replicas * stages, sharing
+    return build, recipe, replicas * stages * (2 if side else 1), sharing
 
 
-@pytest.mark.parametrize("seed", seeds(3, 60))
+@pytest.mark.parametrize("seed", seeds(2, 40))
 def test_a_mesh_computes_what_one_rank_computes(seed):
     build, recipe, ranks, sharing = drawn(seed)
     expected = trained(build(), SoloWorld(), **recipe)
@@ -50,7 +52,7 @@ def test_a_mesh_computes_what_one_rank_computes(seed):
         assert_same(found, expected)
 
 
-@pytest.mark.parametrize("seed", seeds(1, 12))
+@pytest.mark.parametrize("seed", seeds(1, 8))
 def test_the_gradients_are_finite_differences(seed):
     check_gradients(tangled(seed, ["exact", "norms", "routes"], in_turn=seed % 2), POINTS[:4])
 

@@ -28,14 +28,23 @@ LOCAL = (
 """Layers that take each sample alone, and draw no random numbers: some rows of a batch may go through them."""
 
 
+class Experts(nn.Module):
+    def __init__(self):
+        self.mixture = nn.MixtureOfExperts(WIDTH, 3, 3)
+
+    def __call__(self, x):
+        return self.mixture(x[:, np.newaxis])[:, 0]
+
+
 class Tangle(nn.Module):
     """Its `plan` says which of its layers it calls, and how.
 
     Args:
         generator: Draws the layers and the plan.
         depth: How deep modules may lie in it.
-        traits: "routes": some layers get only some samples. "norms": it may have a SyncBatchNorm. "exact": it has
-            nothing that finite differences cannot see.
+        traits: "routes": some layers get only some samples. "norms", "experts": it may have a SyncBatchNorm, a
+            mixture of experts. "exact": it has nothing that finite differences cannot see. "tensor": nor what tensor
+            ranks refuse.
         shared: A layer that other modules may have, too.
     """
 
@@ -45,6 +54,7 @@ class Tangle(nn.Module):
 
         kinds = [*LOCAL, lambda: nn.Dropout(0.25), lambda: shared]
         kinds += [lambda: nn.SyncBatchNorm(WIDTH)] * ("norms" in traits)
+        kinds += [Experts] * ("experts" in traits)
         kinds += [inner, inner, lambda: nn.Residual(inner()), lambda: nn.Sequential(inner(), linear())] * (depth > 0)
         chosen = generator.integers(len(kinds), size=generator.integers(1, 7)).tolist()
         layers = [kinds[kind]() for kind in chosen]
@@ -60,7 +70,8 @@ class Tangle(nn.Module):
         self.plan = []
         for number in generator.integers(len(layers), size=generator.integers(0, 7)).tolist():
             is_routed = "routes" in traits and chosen[number] < len(LOCAL) and generator.random() < 0.5
-            self.plan.append((number, "route" if is_routed else str(generator.choice(ways))))
+            way = str(generator.choice(ways + ["slope"] * (chosen[number] in (0, 2, 3, 4) and "tensor" not in traits)))
+            self.plan.append((number, "route" if is_routed else way))
 
     def __call__(self, x):
         layers = [self.first, *self.some, *(layer for (layer,) in self.others.values())]
@@ -71,6 +82,9 @@ class Tangle(nn.Module):
                 if rows.any():
                     y[rows] = applied(layer, x[rows])
                     x = x + y
+                continue
+            if way == "slope":
+                x = x + mpitrain.grad(lambda at, layer=layer: np.tanh(applied(layer, at)).sum())(x) / 2
                 continue
             y = np.tanh(applied(layer, nn.stop_gradient(x) if way == "stop" else x))
             if way == "term":
@@ -102,6 +116,7 @@ def tangled(seed, traits=(), in_turn=False):
     """A classifier of four random modules: a `Sequential` if they run `in_turn`, else a module."""
     generator, shared = np.random.default_rng(seed), linear()
     layers = [*(Tangle(generator, 1 + (number == 1), traits, shared) for number in range(4)), nn.Linear(WIDTH, 3)]
+    layers[2:2] = [Experts()] * ("experts" in traits) + [LOCAL[2]()] * ("tensor" in traits)
     return nn.Sequential(*layers) if in_turn else Rooted(layers)
 
 
