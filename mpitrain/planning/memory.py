@@ -45,6 +45,14 @@ class Held(NamedTuple):
     peak: float
 
 
+class Keeping(NamedTuple):
+    """What a row's memory depends on: the `samples` of a microbatch, and whether a rank recomputes, and `gathers`."""
+
+    samples: int
+    recompute: bool
+    gathers: bool
+
+
 class Gauge:
     """Finds the memory of the arrangements of one job."""
 
@@ -57,7 +65,8 @@ class Gauge:
         """Return the peak of the rank that needs most."""
         sides, shard, microbatches, recompute, pipeline = arrangement
         samples = self.cuts.job.most_samples(arrangement)
-        activations = self._all_activations(sides._replace(data=1), pipeline, microbatches, samples, recompute)
+        keeping = Keeping(samples, recompute, gathers=shard == "parameters")
+        activations = self._all_activations(sides._replace(data=1), pipeline, microbatches, keeping)
         sums = microbatches if self.cuts.job.parts else min(2, microbatches)
         vectors = self._all_vectors(
             sides._replace(data=sides.size(REPLICAS), sequence=1), named(pipeline).parts, shard, sums
@@ -83,10 +92,10 @@ class Gauge:
             )
         return found
 
-    def _activations(self, sides: Sides, schedule: str, microbatches: int, samples: int, recompute: bool) -> list[int]:
+    def _activations(self, sides: Sides, schedule: str, microbatches: int, keeping: Keeping) -> list[int]:
         """Return the bytes of each stage's activations and scratch."""
-        rows, held = self.cuts.rows(sides), self._all_rows(sides._replace(pipeline=1), samples, recompute)
-        found = []
+        rows, held = self.cuts.rows(sides), self._all_rows(sides._replace(pipeline=1), keeping)
+        samples, found = keeping.samples, []
         for number, stage in enumerate(self.cuts.stages(sides, named(schedule).parts)):
             parts = [_in_part(held, rows, part, samples, schedule == "zero_bubble") for part in stage.parts]
             peak = max(
@@ -100,20 +109,21 @@ class Gauge:
             found.append(round(GAPS * peak))
         return found
 
-    def _rows(self, sides: Sides, samples: int, recompute: bool) -> list[Held]:
+    def _rows(self, sides: Sides, keeping: Keeping) -> list[Held]:
         """Return what each row holds of a microbatch. A recomputed one keeps its input alone."""
         rows, found = self.cuts.rows(sides), []
+        samples, recompute, gathers = keeping
         for row in rows:
-            held = _in_row(row, samples)
+            held = _in_row(row, samples, gathers)
             found.append(held._replace(kept=samples * row.taken) if recompute and row.nested and row.reached else held)
         if not self.cuts.job.on_host:  # there the loss does not overwrite the logits
             found[-1] = found[-1]._replace(peak=found[-1].peak + samples * rows[-1].given)
         return found
 
 
-def _in_row(row: Row, samples: int) -> Held:
+def _in_row(row: Row, samples: int, gathers: bool) -> Held:
     """Follow one row. While the layers of a block work, it holds its own gradient and that of a residual branch."""
-    kept = peak = 0.0
+    kept = peak = float(row.copied * gathers)
     for work in row.works:
         kept += samples * work.kept + work.fixed_kept
         peak = max(peak, kept + samples * (work.scratch + row.nested * row.given) + work.widened)

@@ -11,6 +11,7 @@ from mpitrain.nn.batch_norm import SyncBatchNorm
 from mpitrain.nn.container import descendants, joined, owners_of
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import Layout
+from mpitrain.nn.module import Weight
 from mpitrain.nn.outline import Inlined
 from mpitrain.nn.recompute import recomputed_blocks
 from mpitrain.parallel.expert import check_frozen_alike, experts_in
@@ -33,6 +34,7 @@ class Row(NamedTuple):
         reached: Whether the backward comes to it.
         taken: The bytes of its input on a rank, for one sample.
         given: Those of its result.
+        copied: The bytes of the `Weight`s of which a tape keeps copies, if parameters are sharded.
     """
 
     name: str
@@ -43,6 +45,7 @@ class Row(NamedTuple):
     reached: bool
     taken: float
     given: float
+    copied: int
 
 
 class Stage(NamedTuple):
@@ -134,9 +137,11 @@ class Cuts:
                 works.append(work_of(whole, parts[seen.path], seen, job, sides, passes, self._real))
                 learns, reached = learns or bool(learning), reached or bool(learning)
             paths = tuple(seen.path for seen in inside)
+            weights = [layer for path in paths if isinstance(layer := self._layers[path], Weight)]
+            copied = (name in inner[1].inner_blocks) * sum(one.size for one in weights) * job.dtype.itemsize
             first = inside[-1] if paths[-1] == name else inside[0]  # a module comes after its layers
             sizes = first.taken / sides.sequence, inside[-1].given / sides.sequence
-            rows.append(Row(name, paths, tuple(works), name in self._recomputed, learns, reached, *sizes))
+            rows.append(Row(name, paths, tuple(works), name in self._recomputed, learns, reached, *sizes, copied))
         return rows
 
     def _make_stages(self, expert: int, tensor: int, stages: int, parts: int) -> list[Stage]:

@@ -157,14 +157,15 @@ def _together(path: str, calls: list[Surveyed]) -> Surveyed:
     """Return all calls of a module's code as one."""
     if not calls:
         return Surveyed(path)
-    sums = {name: sum(getattr(call, name) for call in calls) for name in ("taken", "kept", "flops")}
+    sums: dict[str, Any] = {name: sum(getattr(call, name) for call in calls) for name in ("taken", "kept", "flops")}
     return calls[-1]._replace(largest=max(call.largest for call in calls), **sums)
 
 
 def _for_each_sample(one: Surveyed, two: Surveyed) -> Surveyed:
     """Return what a sample costs, and what any batch costs besides, from the same call with `one` sample and `two`."""
     names = ("taken", "given", "kept", "flops", "largest")
-    each = one._replace(**{name: max(0, getattr(two, name) - getattr(one, name)) for name in names})
+    more: dict[str, Any] = {name: max(0, getattr(two, name) - getattr(one, name)) for name in names}
+    each = one._replace(**more)
     return each._replace(fixed_kept=max(0, one.kept - each.kept), fixed_flops=max(0.0, one.flops - each.flops))
 
 

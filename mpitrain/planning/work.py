@@ -17,6 +17,7 @@ from mpitrain.nn.convolution import Conv2d
 from mpitrain.nn.experts import MixtureOfExperts
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.linear import Linear
+from mpitrain.nn.module import Weight
 from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.pipeline_timeline import Costs
 from mpitrain.parallel.tensor import (
@@ -55,7 +56,7 @@ class Work(NamedTuple):
         kept: What it holds from the forward to the backward.
         deferred: What it holds between the two halves of a split backward.
         scratch: What it needs besides, while it works.
-        widened: The same for all samples together: a CPU multiplies half types in float32.
+        widened: The same for all samples together, as where a CPU multiplies half types in float32.
         fixed_flops: The operations of each pass that do not depend on the samples.
         fixed_kept: The same for what it holds.
     """
@@ -80,7 +81,7 @@ def work_of(whole: Layer, cut: Layer, seen: Surveyed, job: Job, sides: Sides, pa
     `passes` says how many forwards each pass costs.
     """
     if seen.x_shape is None:
-        return _work_of_code(seen, sides, passes)
+        return _work_of_code(whole, seen, job, sides, passes)
     held = [math.prod(parameter.held) for parameter in cut.parameters()]
     is_shared = any(parameter.cut for parameter in cut.parameters())
     # Where heads or columns do not divide evenly, this rank has more than its share.
@@ -119,10 +120,11 @@ def work_of(whole: Layer, cut: Layer, seen: Surveyed, job: Job, sides: Sides, pa
     )
 
 
-def _work_of_code(seen: Surveyed, sides: Sides, passes: Costs) -> Work:
+def _work_of_code(layer: Layer, seen: Surveyed, job: Job, sides: Sides, passes: Costs) -> Work:
     """Return the work of a module's own code; or of parameters that no forward of a layer uses, which have none.
 
-    A product has a gradient for both factors. A rule gets one array, and makes about two, of which one is summed.
+    A product has a gradient for both factors. A rule gets one array, and makes about two, of which one is summed. The
+    gradient of a `Weight` is an array of its own before it is stored.
     """
     own, times = 1 / sides.sequence, (1.0, 2 * passes.input, 0.0)
     return Work(
@@ -135,7 +137,7 @@ def _work_of_code(seen: Surveyed, sides: Sides, passes: Costs) -> Work:
         kept=passes.input * seen.kept * own,
         deferred=0.0,
         scratch=passes.input * 2 * seen.largest * own,
-        widened=0,
+        widened=round(passes.weights * layer.size) * job.dtype.itemsize if isinstance(layer, Weight) else 0,
         fixed_flops=Costs(*(count * seen.fixed_flops for count in times)),
         fixed_kept=passes.input * seen.fixed_kept,
     )

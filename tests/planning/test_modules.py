@@ -35,6 +35,14 @@ class OfWeights(nn.Module):
         return x + np.tanh(x @ self.up) @ self.down
 
 
+class OfLargeWeights(nn.Module):
+    def __init__(self):
+        self.mix = nn.Weight((LENGTH * WIDTH, 2 * WIDTH), normal(0.01))
+
+    def __call__(self, x):
+        return x + (x.reshape(len(x), LENGTH * WIDTH) @ self.mix)[:, np.newaxis, ::2]
+
+
 class OfLayers(nn.Module):
     def __init__(self):
         self.norm, self.attend, self.never = nn.LayerNorm(WIDTH), nn.Attention(WIDTH, 4), nn.Attention(WIDTH, 4)
@@ -120,6 +128,7 @@ def test_what_a_tape_keeps_is_counted_for_each_sample_and_for_any_batch():
         thorough(Stack, OfLayers, "--mesh data=1 --microbatches 2 --recompute"),
         thorough(Stack, OfLayers, "--mesh data=2 --shard parameters --microbatches 1"),
         thorough(Stack, OfWeights, "--mesh data=2 --shard parameters --microbatches 1"),
+        thorough(Stack, OfLargeWeights, "--mesh data=3 --shard parameters --microbatches 1"),
         thorough(Stack, OfSlopes, "--mesh data=1 --microbatches 1"),
         thorough(Stack, OfSlopes, "--mesh data=1 --microbatches 1 --recompute"),
         thorough(in_turn, OfLayers, "--mesh data=1 --microbatches 1 --recompute"),
