@@ -97,7 +97,8 @@ class Container(Layer):
         return self.layers
 
     def parameters(self) -> tuple[Parameter, ...]:
-        return tuple(parameter for parameter in self._all_parameters() if parameter.name not in self.ties)
+        ties = self.ties  # for which a module searches its attributes
+        return tuple(parameter for parameter in self._all_parameters() if parameter.name not in ties)
 
     def buffers(self) -> tuple[Buffer, ...]:
         return tuple(
@@ -116,10 +117,11 @@ class Container(Layer):
             layer.place(joined(path, name))
 
     def units(self) -> Iterator[tuple[str, tuple[Parameter, ...]]]:
+        ties = self.ties
         for name, layer in reversed(list(self.children().items())):
             for unit, parameters in layer.units():
                 named = (parameter._replace(name=joined(name, parameter.name)) for parameter in parameters)
-                if own := tuple(parameter for parameter in named if parameter.name not in self.ties):
+                if own := tuple(parameter for parameter in named if parameter.name not in ties):
                     yield joined(name, unit), own
 
     def bind(

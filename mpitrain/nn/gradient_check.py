@@ -25,7 +25,9 @@ from mpitrain.nn.container import descendants, joined, put_off
 from mpitrain.nn.layer import Call, Later, Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.notes import annotate
+from mpitrain.nn.outline import Inlined
 from mpitrain.ops.cast import is_half
+from mpitrain.tape.traced import flattened, mapped
 
 STEPS = (1e-6, 1e-8, 1e-4, 1e-7, 1e-9, 1e-3, 1e-10)
 """The steps h in the order in which they are tried, relative to the size of the array's elements."""
@@ -64,7 +66,7 @@ def check_gradients(layer: Layer, x: Any, *, mask: Array | None = None, seed: in
     """
     if not isinstance(layer, Layer):
         raise TypeError(f"check_gradients: expected a layer, such as Linear(4, 3), found {layer!r}")
-    x = _map(to_host, x)
+    x = _map(to_host, np.asarray(x) if isinstance(x, list) else x)
     mask = None if mask is None else to_host(mask).astype(bool)
     first = _arrays(x)[0]
     if not first.ndim or not len(first):
@@ -403,6 +405,8 @@ class _LayerCheck:
     def _mend(self, name: str) -> str:
         """Return the remedy for a wrong gradient of the input, or of the parameter with this path."""
         layer = self.bound.layer
+        if isinstance(layer, Inlined):
+            return "in its code and that of its modules, check each rule of custom_gradient, and each stop_gradient"
         if layer.children():
             suspect = ", or remove in_place=True where the input is still needed" if _works_in_place(layer) else ""
             return f"its layers are right on their own, so correct how it connects them{suspect}"
@@ -476,11 +480,11 @@ def _input_gradients(x: Any, dx: Any) -> list[tuple[str, np.ndarray, Any]]:
     return [(f"the input x[{number}]", array, gradient) for number, (array, gradient) in pairs if _is_float(array)]
 
 
-# Inputs, results and their gradients are arrays, None, or tuples of these.
+# Inputs, results and their gradients are arrays, None, or tuples, lists and dicts of these.
 
 
 def _arrays(nested: Any) -> list[Any]:
-    return [array for part in nested for array in _arrays(part)] if isinstance(nested, tuple) else [nested]
+    return flattened(nested)[0]
 
 
 def _floats(nested: Any) -> list[np.ndarray]:
@@ -488,10 +492,7 @@ def _floats(nested: Any) -> list[np.ndarray]:
 
 
 def _map(function: Callable[[Any], Any], nested: Any) -> Any:
-    if not isinstance(nested, tuple):
-        return None if nested is None else function(nested)
-    parts = [_map(function, part) for part in nested]
-    return nested._make(parts) if hasattr(nested, "_make") else tuple(parts)
+    return mapped(lambda array: None if array is None else function(array), nested)
 
 
 def _copy(nested: Any) -> Any:

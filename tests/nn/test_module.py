@@ -305,3 +305,9 @@ def test_a_layer_or_a_weight_in_another_thread_is_refused(use):
 
     with pytest.raises(UsageError, match="is used in another thread than the forward of its module"):
         input_gradient(module_of(code, linear=nn.Linear(4, 4), gain=nn.Weight(2.0)))
+
+
+def test_the_check_takes_a_dict_of_results_and_blames_a_modules_own_code():
+    check_gradients(module_of(lambda self, x: {"all": [x * self.gain, x > 0]}, gain=nn.Weight(2.0)), X)
+    with pytest.raises(AssertionError, match=r"^Own: the gradient of the input is wrong, 0\.5 times.*stop_gradient$"):
+        check_gradients(module_of(lambda self, x: x * nn.stop_gradient(x)), X)

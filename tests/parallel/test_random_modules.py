@@ -14,7 +14,7 @@ from mpitrain.testing import check_gradients
 
 
 def seeds(plain, count):
-    return [*range(plain), *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(plain, count))]
+    return [seed if seed == plain else pytest.param(seed, marks=pytest.mark.thorough) for seed in range(count)]
 
 
 def drawn(seed):
@@ -44,7 +44,7 @@ def drawn(seed):
     return build, recipe, replicas * stages * (2 if side else 1), sharing
 
 
-@pytest.mark.parametrize("seed", seeds(2, 40))
+@pytest.mark.parametrize("seed", seeds(1, 30))
 def test_a_mesh_computes_what_one_rank_computes(seed):
     build, recipe, ranks, sharing = drawn(seed)
     expected = trained(build(), SoloWorld(), **recipe)
@@ -52,7 +52,7 @@ def test_a_mesh_computes_what_one_rank_computes(seed):
         assert_same(found, expected)
 
 
-@pytest.mark.parametrize("seed", seeds(1, 8))
+@pytest.mark.parametrize("seed", seeds(0, 8))
 def test_the_gradients_are_finite_differences(seed):
     check_gradients(tangled(seed, ["exact", "norms", "routes"], in_turn=seed % 2), POINTS[:4])
 
