@@ -7,6 +7,8 @@ A step is the forward, the backward and the update. Both sides start from the sa
 compared. Times are medians of the processor's time; a ratio above 1 says how many times faster the module is.
 """
 
+import itertools
+import math
 import time
 import timeit
 import tracemalloc
@@ -37,12 +39,13 @@ CHECKED_STEPS = 3
 rng = np.random.default_rng(0)
 
 
-class OneBatch:
-    """Samples that are one batch, which every step takes whole."""
+class Batches:
+    """The samples of some `batches`. Each has so many `predictions`, so that no step has to count its targets."""
 
-    def __init__(self, inputs: Any, targets: np.ndarray):
-        self.inputs, self.targets = inputs, targets
+    def __init__(self, inputs: Any, targets: np.ndarray, batches: int = 1):
+        self.inputs, self.targets, self.size = inputs, targets, len(targets) // batches
         self.count = self.test_count = len(targets)
+        self.predictions = math.prod(targets.shape[1 : -1 if targets.dtype.kind == "f" else None])
 
     def batch(self, indices: Any) -> tuple[Any, np.ndarray]:
         if isinstance(self.inputs, tuple):
@@ -56,9 +59,9 @@ def floats(*shape: int) -> np.ndarray:
     return rng.standard_normal(shape, np.float32)
 
 
-def trainer_of(world: World, model: nn.Layer, task: Task, samples: OneBatch, optimiser: Any, **options: Any) -> Any:
+def trainer_of(world: World, model: nn.Layer, task: Task, samples: Batches, optimiser: Any, **options: Any) -> Any:
     return mpitrain.Trainer(
-        world, model, task, samples, optimiser, lr=LR, global_batch=samples.count, epochs=10**6, **options
+        world, model, task, samples, optimiser, lr=LR, global_batch=samples.size, epochs=10**6, **options
     )
 
 
@@ -113,10 +116,10 @@ def beside_explicit(world: World, name: str, rounds: int) -> dict[str, Any]:
     if name == "gpt":
         ids = rng.integers(0, 256, (16, 129))
         explicit, module, optimiser = gpt(SIZES["nano"]), ours.GPT(SIZES["nano"]), AdamW
-        samples = OneBatch(ids[:, :-1], ids[:, 1:])
+        samples = Batches(ids[:, :-1], ids[:, 1:])
     else:
         explicit, module, optimiser = resnet(20, (28, 28, 1), 10, "local"), ours.ResNet20(1, 10), SGD
-        samples = OneBatch(floats(64, 28, 28, 1), rng.integers(0, 10, 64))
+        samples = Batches(floats(64, 28, 28, 1), rng.integers(0, 10, 64))
     today = trainer_of(world, explicit, CLASSES, samples, optimiser)
     values = dict(today.weights())
     pairs = zip((*explicit.parameters(), *explicit.buffers()), (*module.parameters(), *module.buffers()), strict=True)
@@ -134,13 +137,13 @@ class Job(NamedTuple):
 
     network: str
     arguments: tuple[int, ...]
-    batch: Callable[[], tuple[Any, np.ndarray]]
+    batch: Callable[[], tuple[Any, ...]]
     turn: int
 
 
-def pictures() -> tuple[np.ndarray, np.ndarray]:
-    pixels = rng.random((128, 784), np.float32)
-    return pixels, pixels
+def pictures() -> tuple[np.ndarray, np.ndarray, int]:
+    pixels = rng.random((50 * 128, 784), np.float32)
+    return pixels, pixels, 50
 
 
 def graph() -> tuple[tuple[np.ndarray, ...], np.ndarray]:
@@ -163,7 +166,7 @@ def squared_error(output: np.ndarray, targets: np.ndarray) -> np.ndarray:
     return ((output - targets) ** 2).sum(axis=-1)
 
 
-def torch_step(job: Job, trainer: Any, samples: OneBatch) -> Callable[[], float]:
+def torch_step(job: Job, trainer: Any, samples: Batches) -> Callable[[], float]:
     """Return a step of the job's twin, from the trainer's weights, with the same loss and the fused optimiser."""
     model = getattr(theirs, job.network)(*job.arguments)
     weights, shapes = dict(trainer.weights()), {name: one.shape for name, one in model.state_dict().items()}
@@ -171,10 +174,13 @@ def torch_step(job: Job, trainer: Any, samples: OneBatch) -> Callable[[], float]
     model.load_state_dict({name: torch.from_numpy(array).reshape(shapes[name]) for name, array in turned.items()})
     optimiser = torch.optim.AdamW(model.parameters(), LR, weight_decay=0, fused=True)
     inputs = [*map(torch.from_numpy, samples.inputs if isinstance(samples.inputs, tuple) else (samples.inputs,))]
-    targets = torch.from_numpy(samples.targets)
-    predictions = targets.numel() // targets.shape[-1]
+    every, predictions = [*inputs, torch.from_numpy(samples.targets)], samples.size * samples.predictions
+    dealt = (torch.from_numpy(trainer.batches.dealt(step, 0).samples) for step in range(trainer.steps_an_epoch))
+    batches = itertools.cycle(list(dealt))
 
     def step() -> float:
+        chosen = next(batches)
+        *inputs, targets = (array.index_select(0, chosen) for array in every)
         if job.network == "VAE":
             logits, divergence = model(*inputs)
             error = torch.nn.functional.binary_cross_entropy_with_logits(logits, targets, reduction="sum")
@@ -191,7 +197,7 @@ def torch_step(job: Job, trainer: Any, samples: OneBatch) -> Callable[[], float]
 
 def beside_torch(world: World, name: str, rounds: int) -> dict[str, Any]:
     job = JOBS[name]
-    samples = OneBatch(*job.batch())
+    samples = Batches(*job.batch())
     task = Task.from_function(cross_entropy if name == "vae" else squared_error)
     trainer = trainer_of(
         world, getattr(ours, job.network)(*job.arguments), task, samples, partial(AdamW, weight_decay=0)

@@ -1,5 +1,49 @@
 /* Dropout: draw the mask by Philox4x32-10, and apply it. Defined in mpitrain/ops/dropout.py; the masks are the same. */
 
+/* Turn a counter into four random words. */
+INLINE void philox(uint32_t words[4], uint32_t key0, uint32_t key1) {
+#pragma GCC unroll 10
+    for (uint32_t round = 0; round < 10; round++) {
+        uint32_t first = words[0], third = words[2];
+        words[0] = (uint32_t)((uint64_t)third * 0xCD9E8D57u >> 32) ^ words[1] ^ (key0 + round * 0x9E3779B9u);
+        words[2] = (uint32_t)((uint64_t)first * 0xD2511F53u >> 32) ^ words[3] ^ (key1 + round * 0xBB67AE85u);
+        words[1] = third * 0xCD9E8D57u;
+        words[3] = first * 0xD2511F53u;
+    }
+}
+
+typedef struct {
+    Argument samples, words, key0, key1, step;
+} RandomWords;
+
+static void random_words_work(const void *job, Size start, Size stop, void *scratch) {
+    const RandomWords *p = job;
+    Size rows = p->samples.size, blocks = p->words.shape[2];
+    uint32_t step = p->step.integer, key0 = p->key0.integer, key1 = p->key1.integer;
+    for (Size row = start; row < stop; row++) {
+        uint64_t sample = p->samples.integers[row];
+        for (Size block = 0; block < blocks; block++) {
+            uint32_t words[4] = {block, sample, sample >> 32, step};
+            philox(words, key0, key1);
+            for (int word = 0; word < 4; word++) p->words.integers[(word * rows + row) * blocks + block] = words[word];
+        }
+    }
+}
+
+static const char *random_words(const void *arguments) {
+    const RandomWords *p = arguments;
+    if (p->words.shape[0] != 4) return "expected four words for each block";
+    return run_tasks(random_words_work, p, p->samples.size, grain_of(8 * p->words.shape[2]), 0);
+}
+
+static const Kernel RANDOM_WORDS = {"random_words",
+                                    random_words,
+                                    {{"samples", INT64, "r"},
+                                     {"words", INT64 | WRITTEN, "wrb"},
+                                     {"key0", INTEGER},
+                                     {"key1", INTEGER},
+                                     {"step", INTEGER}}};
+
 typedef struct {
     Argument samples, mask, level, key0, key1, step, first;
 } DropoutMask;
@@ -10,14 +54,7 @@ static void draw_bytes(uint8_t *restrict bytes, uint32_t count, uint64_t sample,
     uint32_t start = p->first.integer;
     for (uint32_t block = 0; block < count; block++) {
         uint32_t words[4] = {start + block, sample, sample >> 32, step}, byte = 0;
-#pragma GCC unroll 10
-        for (uint32_t round = 0; round < 10; round++) {
-            uint32_t first = words[0], third = words[2];
-            words[0] = (uint32_t)((uint64_t)third * 0xCD9E8D57u >> 32) ^ words[1] ^ (key0 + round * 0x9E3779B9u);
-            words[2] = (uint32_t)((uint64_t)first * 0xD2511F53u >> 32) ^ words[3] ^ (key1 + round * 0xBB67AE85u);
-            words[1] = third * 0xCD9E8D57u;
-            words[3] = first * 0xD2511F53u;
-        }
+        philox(words, key0, key1);
 #pragma GCC unroll 8
         for (int bit = 0; bit < 8; bit++) byte |= ((words[bit / 2] >> bit % 2 * 16 & 0xFFFF) >= level) << bit;
         bytes[block] = byte;

@@ -35,6 +35,7 @@ PRAGMA(GCC target(TARGET))
 #include "matvec.c"
 #include "max_pool.c"
 #include "optimisers.c"
+#include "softplus.c"
 #include "sparse_matmul.c"
 #include "swiglu.c"
 #include "upsample.c"
@@ -67,10 +68,12 @@ const Kernel *const KERNELS[] = {
     &MAX_POOL,
     &MAX_POOL_GRADIENT,
     &PAD,
+    &RANDOM_WORDS,
     &ROW_DOTS,
     &SCALE_COLUMNS,
     &SCATTER_ADD,
     &SGD,
+    &SOFTPLUS,
     &SPARSE_MATMUL,
     &SQUARE_BINS,
     &SUM_OF_SQUARES,

@@ -13,7 +13,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.nn.layer import Call
 from mpitrain.ops.cast import wide_type
-from mpitrain.ops.dropout import philox, philox_key
+from mpitrain.ops.dropout import philox_key, random_words
 from mpitrain.tape.refusals import refusal
 from mpitrain.tape.rules.shapes import as_shape
 from mpitrain.tape.traced import constant
@@ -86,10 +86,8 @@ class RandomNumbers:
         whole = (len(samples), call.positions.length, *shape[2:]) if call.positions and is_part else shape
         each = math.prod(whole[1:])
         blocks = -(-each // 4)
-        counter = np.empty((4, len(samples), blocks), np.uint64)
-        ids = np.asarray(samples).astype(np.uint64)[:, np.newaxis]
-        counter[0], counter[1], counter[2], counter[3] = np.arange(blocks), ids & 0xFFFFFFFF, ids >> 32, call.step
-        numbers = convert(philox(counter.reshape(4, -1), philox_key(call.seed, self._next_name())))
+        words = random_words(samples, blocks, philox_key(call.seed, self._next_name()), call.step)
+        numbers = convert(words.reshape(4, -1))
         numbers = numbers.T.reshape(len(samples), 4 * blocks)[:, :each].reshape(whole)
         numbers = call.positions.take(numbers) if call.positions and is_part else numbers
         dtype = self._like.dtype if numbers.dtype.kind == "f" else numbers.dtype

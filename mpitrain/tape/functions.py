@@ -15,7 +15,7 @@ from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import check_ids
 from mpitrain.tape.primitive import copied, primitive, record_first_order, snapshot, tapes_in
 from mpitrain.tape.refusals import refusal
-from mpitrain.tape.rules.elementwise import exp, multiply, subtract, through
+from mpitrain.tape.rules.elementwise import exp, logistic, multiply, subtract
 from mpitrain.tape.rules.indexing import scatter
 from mpitrain.tape.rules.reductions import Axes, axes_of, kept_shape, sum_
 from mpitrain.tape.rules.shapes import as_operand, reshape
@@ -43,25 +43,13 @@ def _like(y: Array, x: Array) -> Array:
     return y.astype(x.dtype, copy=False) if is_inexact(x.dtype) else y
 
 
-def _compute_sigmoid(x: Array) -> Array:
-    xp, wide = namespace(x), _floats(x)
-    y = xp.negative(wide, out=empty(wide.shape, wide.dtype, xp))
-    with np.errstate(over="ignore"):
-        xp.exp(y, out=y)
-    y += 1
-    return _like(xp.reciprocal(y, out=y), x)
-
-
-_sigmoid = primitive(_compute_sigmoid, (lambda y, x: lambda dy: through(dy, y, activation="sigmoid"),))
-
-
 def sigmoid(x: Array) -> Array:
     """Compute 1 / (1 + exp(-x)) of each element.
 
     Args:
         x: An array of any shape.
     """
-    return _sigmoid(as_operand(x))
+    return logistic(as_operand(x))
 
 
 def _shifted(x: Array, axes: Axes) -> tuple[Array, Array, Array]:

@@ -17,6 +17,7 @@ from mpitrain.native import compiled
 from mpitrain.ops.bias_activation import activation_backward, bias_activation
 from mpitrain.ops.cast import add as add_into
 from mpitrain.ops.cast import cast, is_half, widened
+from mpitrain.ops.softplus import softplus
 from mpitrain.tape.primitive import Function, Rule, bound, copied, implements, prepared, primitive
 from mpitrain.tape.tape import CONSTANT, Pull
 from mpitrain.tape.traced import (
@@ -53,29 +54,9 @@ def _pooled(ufunc: np.ufunc) -> Function:
         if ufunc is np.absolute and a.dtype.kind == "c":
             return ufunc(*values)
         out = empty(a.shape if a.shape == b.shape else np.broadcast_shapes(a.shape, b.shape), a.dtype)
-        return _FASTER[ufunc](*values, out) if ufunc in _FASTER else ufunc(*values, out=out)
+        return add_into(values[0], values[1], out) if ufunc is np.add else ufunc(*values, out=out)
 
     return compute
-
-
-def _logaddexp_into(a: Any, b: Any, out: Array) -> Array:
-    """Set out = log(exp(a) + exp(b)) by ufuncs that use vector instructions, as `logaddexp` and `log1p` do not."""
-    if out.dtype != np.float32:
-        return np.logaddexp(a, b, out=out)
-    small, total = empty((2, *out.shape), out.dtype)
-    with np.errstate(invalid="ignore", over="ignore"):
-        np.exp(np.negative(np.abs(np.subtract(a, b, out=small), out=small), out=small), out=small)
-    if np.isnan(small.max()):  # such as of two infinities
-        return np.logaddexp(a, b, out=out)
-    np.add(small, 1, out=total)
-    small -= np.subtract(total, 1, out=out)  # what that sum has rounded away
-    small /= total
-    small += np.log(total, out=total)
-    total[...] = b  # the maximum of an array and a number is slow
-    return np.add(np.maximum(total, a, out=total), small, out=out)
-
-
-_FASTER: dict[Any, Function] = {np.add: add_into, np.logaddexp: _logaddexp_into}
 
 
 def _unary(ufunc: np.ufunc, rule: Rule) -> Function:
@@ -197,7 +178,9 @@ _binary(
     lambda y, a, b: lambda dy: _over(dy * b, a * a + b * b),
     lambda y, a, b: lambda dy: _over(-dy * a, a * a + b * b),
 )
-_binary(np.logaddexp, lambda y, a, b: lambda dy: dy * exp(a - y), lambda y, a, b: lambda dy: dy * exp(b - y))
+_logaddexp = _binary(
+    np.logaddexp, lambda y, a, b: lambda dy: dy * exp(a - y), lambda y, a, b: lambda dy: dy * exp(b - y)
+)
 
 exp: Function = _unary(np.exp, lambda y, x: bound(multiply, y))
 log: Function = _unary(np.log, lambda y, x: lambda dy: divide(dy, x))
@@ -282,6 +265,32 @@ def _through_tanh(y: Array, dy: Array) -> Array:
 
 tanh: Function = _unary(np.tanh, lambda y, x: bound(_through_tanh, y))
 relu: Function = primitive(_compute_relu, (lambda y, x: lambda dy: through(dy, y, activation="relu"),))
+
+
+def _compute_sigmoid(x: Array) -> Array:
+    """Return 1 / (1 + exp(-x)). The layer's definition, by tanh, would lose the digits of a small result."""
+    xp, wide = namespace(x), widened(x) if is_inexact(x.dtype) else x.astype(np.float64)
+    y = empty(wide.shape, wide.dtype, xp)
+    if x.ndim and compiled(wide):
+        bias_activation(wide, None, "sigmoid", y)
+    else:
+        with np.errstate(over="ignore"):
+            xp.exp(xp.negative(wide, out=y), out=y)
+        xp.reciprocal(xp.add(y, 1, out=y), out=y)
+    return y.astype(x.dtype, copy=False) if is_inexact(x.dtype) else y
+
+
+logistic: Function = primitive(_compute_sigmoid, (lambda y, x: lambda dy: through(dy, y, activation="sigmoid"),))
+_softplus: Function = primitive(softplus, (_times(logistic),))
+
+
+@implements(np.logaddexp)
+def logaddexp(a: Any, b: Any) -> Array:
+    """Return log(exp(a) + exp(b)). With the number 0 it is the softplus, which has a kernel."""
+    for x, other in ((a, b), (b, a)):
+        if type(other) in (int, float) and other == 0 and x.dtype == np.float32:
+            return _softplus(x)
+    return _logaddexp(a, b)
 
 
 @implements(np.maximum)

@@ -15,11 +15,12 @@ from mpitrain.ops.bias_activation import activation_backward, bias_activation, k
 from mpitrain.ops.cast import add, cast
 from mpitrain.ops.convolution import Window
 from mpitrain.ops.cross_entropy import cross_entropy
-from mpitrain.ops.dropout import dropout, dropout_backward
+from mpitrain.ops.dropout import dropout, dropout_backward, random_words
 from mpitrain.ops.embedding import scatter_add
 from mpitrain.ops.matmul import row_sum
 from mpitrain.ops.max_pool import max_pool, max_pool_gradient
 from mpitrain.ops.normalise import normalise, normalise_backward
+from mpitrain.ops.softplus import softplus
 from mpitrain.ops.swiglu import swiglu, swiglu_backward
 from mpitrain.ops.upsample import upsample, upsample_gradient
 
@@ -76,6 +77,24 @@ def test_swiglu(path, rows, width):
         return swiglu(x), swiglu_backward(x, draw(rows, width))
 
     assert compare(path, compute) == {"swiglu"} or not rows
+
+
+@pytest.mark.parametrize("count", [0, 1, 13, 100_003])
+def test_softplus_is_numpys_logaddexp_to_the_last_digits(path, count):
+    x = np.append(np.linspace(-86, 100, count), [np.inf, -np.inf, np.nan, 3e38, -3e38] * bool(count)).astype(np.float32)
+    with forced(path, threads=3) as called, np.errstate(invalid="ignore"):
+        np.testing.assert_allclose(softplus(x), np.logaddexp(0, x.astype(np.float64)), rtol=4e-7, atol=1e-44)
+    assert called == {"softplus"}
+
+
+@pytest.mark.parametrize(("rows", "blocks"), [(0, 3), (1, 0), (5, 7), (3, 20_011)])
+def test_random_words_have_the_bits_of_numpy(path, rows, blocks):
+    arguments = np.arange(rows) * (2**32 + 3), blocks, (0xFEDCBA98, 5), 2**32 - 1
+    with forced("numpy"):
+        expected = random_words(*arguments)
+    with forced(path, threads=3) as called:
+        np.testing.assert_array_equal(random_words(*arguments), expected)
+    assert called == {"random_words"}
 
 
 @few
