@@ -16,7 +16,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import scatter_add
-from mpitrain.tape.primitive import Function, copied, holds_operands, implements, primitive, zeros
+from mpitrain.tape.primitive import Function, bound, copied, holds_operands, implements, primitive, zeros
 from mpitrain.tape.rules.elementwise import astype, where
 from mpitrain.tape.tape import Pull
 from mpitrain.tape.traced import (
@@ -36,10 +36,10 @@ Index = tuple[Any, ...]
 
 
 class Scattered(NamedTuple):
-    """A gradient that is zero, except for these `values` at an `index`."""
+    """A gradient that is zero, except at an `index`, where it has these `values`."""
 
-    values: Array
     index: Index  # type: ignore[assignment]
+    values: Array
 
     def add_to(self, total: Array) -> None:
         """Add the values into a contiguous array, in a fixed order. Where the index repeats, they add up."""
@@ -123,12 +123,12 @@ def _compute_getitem(x: Array, index: Index) -> Array:
 
 def _compute_scatter(values: Array, index: Index, shape: tuple[int, ...]) -> Array:
     total = zeros(shape, values.dtype, namespace(values))
-    Scattered(values, index).add_to(total)
+    Scattered(index, values).add_to(total)
     return total
 
 
 def _getitem_rule(y: Array, x: Array, index: Index) -> Pull:
-    return lambda dy: Scattered(dy, index)
+    return bound(Scattered, index)
 
 
 _getitem = primitive(_compute_getitem, (_getitem_rule,))
@@ -155,7 +155,7 @@ def getitem(x: Any, given: Any) -> Array:
     index = given if type(given) is tuple else (given,)
     if type(x) is Traced and x.tape.recording and type(x.value) is np.ndarray and _is_basic(index):
         y = x.value[index]
-        view = recorded(y, x.tape, (y.shape, y.dtype, x.place, lambda dy: Scattered(dy, index)))
+        view = recorded(y, x.tape, (y.shape, y.dtype, x.place, bound(Scattered, index)))
         if not y.ndim:
             return view
     else:

@@ -11,7 +11,7 @@ from mpitrain.memory import SMALLEST, empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import is_half, widened
 from mpitrain.ops.matmul import row_sum
-from mpitrain.tape.primitive import Function, implements, primitive
+from mpitrain.tape.primitive import Function, bound, implements, primitive
 from mpitrain.tape.refusals import no_rule
 from mpitrain.tape.rules.elementwise import astype, divide, multiply, square, subtract, where
 from mpitrain.tape.rules.indexing import along
@@ -77,6 +77,11 @@ def sum_(a: Any, axis: Any = None, dtype: Any = None, *, keepdims: bool = False)
     return _sum(_typed(a, dtype), axes=axes_of(a, axis), keepdims=keepdims)
 
 
+def _spread_over_axis(summed: tuple[tuple[int, ...], int | None, int], dy: Array) -> Array:
+    shape, axis, count = summed
+    return _spread(shape, tuple(range(len(shape))) if axis is None else (axis % (len(shape) or 1),), count)(dy)
+
+
 def summing_method(function: Function) -> Function:
     """Return `np.sum` or `np.mean` as a method. Over one axis or all, a small array of the host takes a short way."""
     is_mean = function is np.mean
@@ -86,13 +91,10 @@ def summing_method(function: Function) -> Function:
         x = a.value if type(a) is Traced and a.tape.recording and not (more or options) else None
         if type(x) is not np.ndarray or x.itemsize == 2 or not 0 < x.nbytes < SMALLEST or type(axis) not in _ONE_OR_ALL:
             return call_function(function, (a, axis, *more), options | {"keepdims": True} if keepdims else options)
-        y, shape = reduce(x, axis, None, None, keepdims), x.shape
+        y = reduce(x, axis, None, None, True) if keepdims else reduce(x, axis)
         count = x.size // y.size if is_mean else 1
-
-        def pull(dy: Array) -> Array:
-            return _spread(shape, tuple(range(len(shape))) if axis is None else (axis % (len(shape) or 1),), count)(dy)
-
-        return recorded(y / count if is_mean else y, a.tape, (y.shape, y.dtype, a.place, pull))
+        entry = y.shape, y.dtype, a.place, bound(_spread_over_axis, (x.shape, axis, count))
+        return recorded(y / count if is_mean else y, a.tape, entry)
 
     return method
 
