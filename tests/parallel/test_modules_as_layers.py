@@ -372,6 +372,19 @@ def test_a_layer_that_some_ranks_skip_is_named(mesh, layer, in_training, options
     assert error.startswith("the ranks call different layers: rank 0 at the end of a, rank") and "at a.some.0;" in error
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize("mesh", ["tensor=2", "sequence=2"])
+def test_attention_that_inner_ranks_call_in_another_order_is_named(mesh):
+    def code(self, ids):
+        x = self.embed(ids)
+        for block in self.blocks[:: -1 if self.rank else 1]:
+            x = block(x)
+        return self.head(x)
+
+    error = error_of(mesh, lambda world: speaker_with(code, rank=world.rank), Sequences())
+    assert "rank 0 at blocks.0.attend, rank 1 at blocks.1.attend;" in error
+
+
 def test_experts_that_a_rank_skips_from_the_start_are_named():
     def build(world):
         model = Skipping(nn.MixtureOfExperts(WIDTH, 4, 2), world.rank == 0, in_training=False)
