@@ -17,7 +17,7 @@ from mpitrain.nn.layer import RECORDING, Layer
 from mpitrain.nn.layer_step import call_explicit
 from mpitrain.nn.outline import Inlined, Member
 from mpitrain.nn.recompute import call_recomputed
-from mpitrain.nn.recording import Recording, check_thread, fitted, like_parameter, present_recording
+from mpitrain.nn.recording import Recording, check_thread, fitted, like_parameter, named, present_recording
 from mpitrain.tape.primitive import tapes_in
 from mpitrain.tape.tape import OPEN
 from mpitrain.tape.traced import Operand, constant, flattened, is_array, mapped, plain, resolved
@@ -71,7 +71,7 @@ def _call(recording: Recording, layer: Layer, x: Any, is_private: bool) -> Any:
 def _call_block(recording: Recording, member: Member, code: Code, arguments: Any) -> Any:
     """Return `code(arguments)`. If the block is to be recomputed, keep only its arguments."""
     if member.is_own and member.layer.path in recording.conditions.recomputed and OPEN.get() == (recording.tape,):
-        return call_recomputed(recording, code, arguments)
+        return call_recomputed(recording, named(member.layer), code, arguments)
     return code(arguments)
 
 

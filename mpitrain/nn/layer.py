@@ -178,6 +178,15 @@ class _Values:
         layer.__dict__["values"] = values
 
 
+class _NoWeight:
+    """Tells a user of PyTorch where `layer.weight` is. A layer may still have an attribute of that name."""
+
+    def __get__(self, layer: "Layer | None", kind: type | None = None) -> Any:
+        if layer is None:
+            return self
+        raise AttributeError('a layer has no attribute weight, expected layer.values["weight"]')
+
+
 class Guarded(Mapping[str, Array]):
     """Values that a layer may read only while `open`, a list that others fill and empty, has an entry.
 
@@ -224,6 +233,7 @@ class Layer:
     """
 
     values = _Values()
+    weight = _NoWeight()
     gradients: Mapping[str, Array] = UNBOUND
     running: Mapping[str, Array] = UNBOUND
     path = ""  # of names, from the model down to this layer; see `place`

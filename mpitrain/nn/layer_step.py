@@ -19,7 +19,7 @@ from mpitrain.nn.recording import Paused, Recording, fitted, like_parameter, nam
 from mpitrain.tape.counting import LISTENER
 from mpitrain.tape.primitive import record_first_order, record_step, tapes_in
 from mpitrain.tape.refusals import refusal
-from mpitrain.tape.traced import Traced, constant, flattened, is_array, is_inexact, mapped, plain, resolved
+from mpitrain.tape.traced import Operand, Traced, constant, flattened, is_array, is_inexact, mapped, plain, resolved
 
 SEED_STEP = 0x9E3779B97F4A7C15
 """Between the seeds of two calls of one layer in one forward: odd, and far from any seed that people choose."""
@@ -42,7 +42,11 @@ def call_explicit(recording: Recording, member: Member, x: Any, is_private: bool
         has_source, inner = tape in tapes, [one for one in tapes if one is not tape]
     with Paused():
         like = like_parameter(member.holders[0]) if member.holders else recording.like
-        arrays = [fitted(plain(one), like, member.overwrites and not is_private) for one in inputs]
+        is_shared, may_keep = member.overwrites and not is_private, tape is not None or bool(inner)
+        arrays = [  # the owner of a plain array may change it before the backward
+            fitted(plain(one), like, is_shared or (may_keep and not isinstance(was, Operand)))
+            for one, was in zip(inputs, given, strict=True)
+        ]
         learns = tape is not None and member.is_own and bool(member.holders) and layer.is_trainable()
         talks = exchanges.talks(member)
         is_step = tape is not None and (learns or talks or has_source)
@@ -150,7 +154,7 @@ def _call_for(recording: Recording, member: Member, x: Any, is_step: bool, is_ne
         _check_mask(layer, shape, call)
     if recording.conditions.resting:
         call = call._replace(training=recording.is_training(layer))
-    if member.adds_terms and member.holders and not member.is_own:  # its terms belong to another loss
+    if member.adds_terms and (is_nested or (member.holders and not member.is_own)):  # its terms are of another loss
         call = call._replace(sample_weight=0.0)
     earlier = recording.count(layer.path)
     if not layer.path and recording.outline is not None:  # made on the spot, like those of other modules

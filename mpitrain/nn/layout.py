@@ -27,7 +27,7 @@ from mpitrain.nn.container import Sequential, check_repeats, descendants, owners
 from mpitrain.nn.initialise import normal, ones, uniform, zeros
 from mpitrain.nn.layer import Buffer, Cut, Layer, Parameter
 from mpitrain.nn.notes import annotate, rebind
-from mpitrain.nn.outline import blocks_of, divided_modules
+from mpitrain.nn.outline import blocks_of, check_in_place, divided_modules
 
 ON_DEVICES = 8
 """The alignment there: kernels read 16 bytes at a time, which are 8 numbers of a half type."""
@@ -92,8 +92,9 @@ class Layout:
             ValueError: If one layer object works at two places where each needs its own.
         """
         check_repeats(model)
-        _check_forwards(model)
+        _check_pytorch_habits(model)
         model.place("")
+        check_in_place(model)
         slots, named, offset = [], dict[str, Parameter](), 0
         for unit, parameters in model.units():
             for parameter in parameters:
@@ -380,9 +381,14 @@ def init_weights(model: Layer, seed: int = 0, dtype: Any = np.float32) -> None:
     layout.bind(model, values, np.zeros_like(values))
 
 
-def _check_forwards(model: Layer) -> None:
-    """Raise `UsageError` for a layer whose `forward` takes only a batch, as in PyTorch."""
-    for _, layer in descendants(model):
+def _check_pytorch_habits(model: Layer) -> None:
+    """Raise `UsageError` for a layer whose `forward` takes only a batch, or that was given a `weight`."""
+    for path, layer in descendants(model):
+        if isinstance(vars(layer).get("weight"), Layer) and not layer.children():
+            raise UsageError(
+                f"{path}.weight was set, which a {type(layer).__name__} does not read: expected its own parameter; to "
+                f'share one, write self.ties = {{"b.weight": "a.weight"}}'
+            )
         code = getattr(layer.forward, "__code__", None) if inspect.ismethod(layer.forward) else None
         if code is not None and code.co_argcount < 3 and not code.co_flags & inspect.CO_VARARGS:
             raise UsageError(

@@ -22,7 +22,7 @@ from mpitrain.array import Array
 from mpitrain.errors import UsageError
 from mpitrain.nn.calls import call_module
 from mpitrain.nn.container import Container, own_lists
-from mpitrain.nn.layer import RECORDING, Call, Finished, Later, Layer, Parameter
+from mpitrain.nn.layer import RECORDING, UNBOUND, Call, Finished, Later, Layer, Parameter
 from mpitrain.nn.module_backward import run_backward
 from mpitrain.nn.outline import Conditions, Group, Inlined, Outline
 from mpitrain.nn.random_numbers import RandomNumbers
@@ -71,6 +71,8 @@ class Weight(Layer, Operand):
                     f"function that draws them, such as Weight((3, 4), nn.initialise.normal(0.02))"
                 )
             start, initialise = array.shape, partial(_given, array)
+        if not callable(initialise):
+            raise refusal("Weight: expected initial values alone, or a shape and a function such as nn.initialise.ones")
         self.shape: tuple[int, ...] = tuple(map(int, start)) if np.ndim(start) else (int(start),)
         self.initialise = initialise
 
@@ -81,6 +83,11 @@ class Weight(Layer, Operand):
         """Return the present values: traced in a module's code, else plain."""
         if RECORDING.get() is None:
             check_thread(self)
+        if RECORDING.get() is None and self.values is UNBOUND:
+            raise refusal(
+                "this Weight has no values yet, expected its use in __call__; to scale its start, write "
+                "nn.Weight(0.1 * values), or give it a function such as nn.initialise.normal(0.1)"
+            )
         value = self.values[""]
         return value.resolved() if isinstance(value, Operand) else value
 
@@ -202,7 +209,7 @@ class Module(Inlined):
 
         Args:
             name: What the logs call it. Terms of one name are added up.
-            term: One number for each sample, (batch,); or one number that holds for each of them.
+            term: One number for each sample, (batch,).
 
         Raises:
             UsageError: The term has another shape.

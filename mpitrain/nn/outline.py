@@ -8,9 +8,11 @@ works in its place.
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager
+from itertools import pairwise
 from typing import Any, NamedTuple, Protocol
 
 from mpitrain.array import Array
+from mpitrain.errors import UsageError
 from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import Branches, Container, Sequential, descendants, joined, leaves, put_off, with_layers
 from mpitrain.nn.experts import MixtureOfExperts
@@ -165,6 +167,23 @@ def _overwrites_input(layer: Layer) -> bool:
         if leaf.parameters():
             break
     return False
+
+
+def check_in_place(network: Layer) -> None:
+    """Raise `UsageError` if a layer would overwrite the result of a module, which its tape may still need."""
+    if isinstance(network, Inlined):  # in it, such a layer gets a copy
+        return
+    layers = list(network.children().values())
+    for last, layer in pairwise(layers if isinstance(network, Sequential) else ()):
+        while isinstance(last, Sequential) and last.layers:
+            *_, last = last.layers.values()
+        if isinstance(last, Inlined) and _overwrites_input(layer):
+            raise UsageError(
+                f"layer {layer.path} works in place on the result of the module {last.path}, whose backward may need "
+                f"that result: expected in_place=False"
+            )
+    for layer in layers:
+        check_in_place(layer)
 
 
 class Outline:

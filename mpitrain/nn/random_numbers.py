@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.array import Array, namespace
-from mpitrain.nn.layer import Call
+from mpitrain.nn.layer import RECORDING, Call
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.dropout import philox_key, random_words
 from mpitrain.tape.refusals import refusal
@@ -22,8 +22,8 @@ from mpitrain.tape.traced import constant
 class RandomNumbers:
     """What `Module.random` is. The first axis of each shape counts the samples of the batch.
 
-    A sample gets the same numbers on any rank. Each draw gives new ones, and so does each training step. Outside a
-    training they repeat from one forward to the next.
+    A sample gets the same numbers on any rank. Each draw gives new ones, and so does each training step. An evaluation
+    and `predict` repeat theirs; a module that is called by itself goes on to new ones.
     """
 
     def __init__(self, call: Call, next_name: Callable[[], str], like: Array | None):
@@ -91,4 +91,5 @@ class RandomNumbers:
         numbers = numbers.T.reshape(len(samples), 4 * blocks)[:, :each].reshape(whole)
         numbers = call.positions.take(numbers) if call.positions and is_part else numbers
         dtype = self._like.dtype if numbers.dtype.kind == "f" else numbers.dtype
-        return constant(namespace(self._like).asarray(np.ascontiguousarray(numbers, dtype)))
+        numbers = namespace(self._like).asarray(np.ascontiguousarray(numbers, dtype))
+        return numbers if RECORDING.get() is None else constant(numbers)

@@ -6,15 +6,20 @@ from functools import partial
 from operator import is_
 from typing import Any
 
+import numpy as np
+
 from mpitrain.array import Array
+from mpitrain.errors import UsageError
 from mpitrain.nn.container import Sequential, Wrapper, with_layers
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.outline import Inlined, blocks_of, divided_modules, with_conditions
 from mpitrain.nn.recording import Recording
-from mpitrain.tape.primitive import record_step
+from mpitrain.tape.primitive import record_step, snapshot
 from mpitrain.tape.refusals import refusal
 from mpitrain.tape.tape import Tape
-from mpitrain.tape.traced import Overwritten, Traced, constant, flattened, is_array, plain, resolved
+from mpitrain.tape.traced import Operand, Overwritten, Traced, constant, flattened, is_array, plain, resolved
+
+RETURN_IT = "expected all that it makes among its results; return those arrays, or train without recompute"
 
 
 class Recomputed(Wrapper):
@@ -29,13 +34,14 @@ class Recomputed(Wrapper):
         return self.layer.backward(again, dy, *how, **options)
 
 
-def call_recomputed(recording: Recording, code: Callable[[Any], Any], arguments: Any) -> Any:
-    """Return `code(arguments)` in a module, as one step of its tape that keeps only the arguments."""
+def call_recomputed(recording: Recording, name: str, code: Callable[[Any], Any], arguments: Any) -> Any:
+    """Return `code(arguments)` of the block `name`, as one step of a module's tape that keeps only the arguments."""
     tape, call = recording.tape, recording.call
     assert tape is not None
     given, nested = flattened(arguments)
     inputs = [resolved(x) for x in given]
-    values, watched = [plain(x) for x in inputs], [type(x) is Traced for x in inputs]
+    values = [snapshot(x) if is_array(x) and not isinstance(x, Operand) else plain(x) for x in given]
+    watched = [type(x) is Traced for x in inputs]
     conditions = recording.conditions._replace(recomputed=frozenset())
     again = recording.going_on(call._replace(recomputing=True), conditions._replace(lockstep=None, log=None), Tape())
     first = recording.going_on(call._replace(forgetting=True), conditions, forgetful := Tape())
@@ -47,12 +53,19 @@ def call_recomputed(recording: Recording, code: Callable[[Any], Any], arguments:
         tape.recording, tape.waiting = True, False
     recording.counts = first.counts
     for x, is_changed in zip(given, first.changed, strict=True):
-        if is_changed and type(x) is Traced:
+        if is_changed and type(x) is not Traced:
+            raise refusal(f"recompute: this block writes into a plain array that it is given, {RETURN_IT}")
+        if is_changed:
             x.tape = Overwritten(x.tape, x)
+    expected = _some_numbers(results)
     place, has_gradient = len(tape.entries), [at is not None for at in first.outputs]
 
     def pull(gradients: list[Array], sink: Any) -> list[Array | None]:
-        again.run(code, values, nested, watched)
+        if _some_numbers(again.run(code, values, nested, watched)[0]) != expected:
+            raise UsageError(
+                f"recompute: {name} gives other results when it runs again, expected the same: draw its random "
+                f"numbers from self.random, and give it what changes between its calls as an argument"
+            )
         backward = again.begin_backward(sink, [gradients.pop(0) if has else None for has in has_gradient])
         backward.run_to()
         forgetful.waiting = False
@@ -69,15 +82,17 @@ def call_recomputed(recording: Recording, code: Callable[[Any], Any], arguments:
     )
 
 
+def _some_numbers(results: list[Any]) -> list[bytes]:
+    """Return some elements of each result on the host, by which to know it again. A device would have to wait."""
+    return [y.flat[:: y.size // 61 | 1].tobytes() for y in results if isinstance(y, np.ndarray)]
+
+
 def _leaving_lists(code: Callable[[Any], Any], arguments: Any) -> Any:
     """Return `code(arguments)`. Its lists and dicts are copies, so raise `UsageError` if it has changed one."""
     before, results = flattened(arguments)[0], code(arguments)
     after = flattened(arguments)[0]
     if len(after) != len(before) or not all(map(is_, before, after)):
-        raise refusal(
-            "recompute: this block changes a list or a dict that it is given, expected all that it makes among its "
-            "results; return those arrays, or train without recompute"
-        )
+        raise refusal(f"recompute: this block changes a list or a dict that it is given, {RETURN_IT}")
     return results
 
 
@@ -98,6 +113,7 @@ def recomputed(network: Layer) -> Layer:
     if not isinstance(network, Sequential):
         return network
     layers = {name: Recomputed(layer) if name in paths else layer for name, layer in network.layers.items()}
-    for name, module in divided_modules(network).items():
-        layers[name] = with_conditions(module, recomputed=paths)  # in a wrapper, a strategy would not see its blocks
+    for name, layer in network.layers.items():
+        if isinstance(layer, Inlined):  # it recomputes itself or its blocks; in a wrapper no strategy would see those
+            layers[name] = with_conditions(layer, recomputed=paths)
     return with_layers(network, layers)

@@ -3,8 +3,8 @@
 An evaluation has no tape. Its arrays are traced all the same, as constants, so that the code does the same with them.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from copy import copy
 from functools import partial
 from threading import get_ident
@@ -22,7 +22,7 @@ from mpitrain.nn.random_numbers import RandomNumbers
 from mpitrain.ops.cast import is_half, wide_type
 from mpitrain.tape.backward import Backward
 from mpitrain.tape.primitive import copied, record_step, tapes_in
-from mpitrain.tape.refusals import refusal
+from mpitrain.tape.refusals import refusal, users_line
 from mpitrain.tape.rules.shapes import as_operand
 from mpitrain.tape.tape import OPEN, Tape
 from mpitrain.tape.traced import Traced, alias, constant, flattened, is_array, is_inexact, plain, resolved, watch
@@ -31,6 +31,17 @@ INFERENCE = Call(False, forgetting=True)
 
 _RUNNING: dict[int, tuple[Outline, int]] = {}
 """The outline and the thread of each recording whose code runs on a tape now. Only `check_thread` reads it."""
+
+
+class ForeignLayer(UsageError):
+    """A module's code has used a layer with weights that is not its own. `layer` says which, and where."""
+
+    def __init__(self, layer: str, module: Layer):
+        super().__init__(
+            f"{layer} is no layer of {type(module).__name__}, so it cannot learn: expected it in an attribute that "
+            f"__init__ sets, or in a list, a tuple or a dict there"
+        )
+        self.layer = layer
 
 
 class Recording:
@@ -50,6 +61,7 @@ class Recording:
         counts: The calls of each layer so far, and the draws of each module.
         like: An array with the device and the type of the network.
         rows: The number of samples.
+        learning: In a loss: the addresses of the layers of the network that is trained.
     """
 
     def __init__(self, outline: Outline | None, call: Call, conditions: Conditions, tape: Tape | None):
@@ -65,6 +77,7 @@ class Recording:
         self.counts: dict[str, int] = {}
         self.like: Array | None = None
         self.rows = 0
+        self.learning: Collection[int] = ()
         self._read: dict[tuple[int, str], Traced] = {}  # the parameters that the code has read
 
     @classmethod
@@ -138,15 +151,25 @@ class Recording:
             UsageError: It has weights, but belongs neither to this network nor to one beside it.
         """
         if self.outline is None:
-            return Member.of(layer)
+            return self._outside(Member.of(layer))
         if (member := self.outline.members.get(id(layer)) or self._beside(layer)) is not None:
             return member
         member = Member.of(layer)
         if member.holders or layer.buffers():
-            raise refusal(
-                f"this {type(layer).__name__} is no layer of {type(self.outline.root).__name__}, so it cannot learn: "
-                f"expected it in an attribute that __init__ sets, or in a list, a tuple or a dict there"
-            )
+            raise ForeignLayer(f"{users_line()}: this {type(layer).__name__}", self.outline.root)
+        return member
+
+    def _outside(self, member: Member) -> Member:
+        """Return a layer that is used outside any module. Raise `UsageError` if a loss uses one that is to learn."""
+        for holder, name in member.holders:
+            if (
+                id(holder) in self.learning
+                and name not in getattr(vars(holder).get("values"), "notes", NO_NOTES).frozen
+            ):
+                raise refusal(
+                    f"the loss uses {named(holder)}, which gets no gradient there: expected its use in the network's "
+                    f"__call__; return what the loss needs as one more output, or add the term by self.add_loss"
+                )
         return member
 
     def _beside(self, layer: Layer) -> Member | None:
@@ -202,7 +225,7 @@ class Recording:
     def end_backward(self, backward: Backward) -> list[Array | None]:
         """Return the gradients of the inputs, once the backward has run to the beginning."""
         assert self.tape is not None
-        self.tape.waiting = False
+        self.tape.waiting, self.tape.is_spent = False, True
         return [None if place is None else backward.take(place) for place in self.inputs]
 
     # What a module's code asks for
@@ -243,7 +266,9 @@ class Recording:
 
     def random_numbers(self, module: Layer) -> RandomNumbers:
         """Return the random numbers of a module."""
-        path = module.path if self.outline is None else self.member(module).layer.path
+        if self.outline is None:  # called by itself, as to draw samples: no call may repeat the numbers of another
+            return RandomNumbers(self.call, partial(_next_draw, module), self.like)
+        path = self.member(module).layer.path
         return RandomNumbers(self.call, lambda: f"{path} draw {self.count(f'{path} draw')}", self.like)
 
     def add_loss(self, module: Layer, name: str, term: Any) -> None:
@@ -256,17 +281,18 @@ class Recording:
                 f"sequence: add_loss({name!r}) of {named(self.member(module).layer)} sees only a part of each sample, "
                 f"expected a mesh without sequence"
             )
-        if term.shape not in ((), (self.rows,)) or term.dtype.kind == "c":
+        if term.shape != (self.rows,) or term.dtype.kind == "c":
+            for_one = "leave out the sum or mean over them; for a term of the weights alone, add np.zeros(len(x))"
             raise refusal(
                 f"add_loss({name!r}): found {term.dtype} of shape {term.shape}, expected a real number for each of the "
-                f"{self.rows} samples; sum over the other axes"
+                f"{self.rows} samples; {'sum over the other axes' if term.shape else for_one}"
             )
-        each, numbers = 1 if term.shape else self.rows, plain(term)
+        numbers = plain(term)
         if self.conditions.log is not None and not self.call.recomputing:
-            self.conditions.log(name, each * numbers.astype(np.float64).sum() if self.rows else 0.0)
+            self.conditions.log(name, numbers.astype(np.float64).sum() if self.rows else 0.0)
         if self.tape in tapes_in([term]) and self.rows and self.call.sample_weight:
             assert self.tape is not None
-            dy = namespace(numbers).full(term.shape, each * self.call.sample_weight, wide_type(term.dtype))
+            dy = namespace(numbers).full(term.shape, self.call.sample_weight, wide_type(term.dtype))
             self.tape.always[len(self.tape.entries)] = None
             record_step(self.tape, [term], [], lambda gradients, sink: [dy])
 
@@ -290,9 +316,26 @@ class TracedValues(Mapping[str, Array]):
         return len(self._values)
 
 
+def _next_draw(module: Layer) -> str:
+    number = vars(module)["_draws_outside"] = vars(module).get("_draws_outside", -1) + 1
+    return f"{module.path} draw {number}"
+
+
 def present_recording() -> Recording:
     """Return the recording that runs now. Outside a forward it is one for inference."""
     return RECORDING.get() or Recording(None, INFERENCE, Conditions(), None)
+
+
+@contextmanager
+def in_a_loss(learning: Collection[int]) -> Iterator[None]:
+    """Refuse the layers at these addresses while this lasts: the tape of a loss does not reach their parameters."""
+    recording = Recording(None, INFERENCE, Conditions(), None)
+    recording.learning = learning
+    token = RECORDING.set(recording)
+    try:
+        yield
+    finally:
+        RECORDING.reset(token)
 
 
 def check_thread(layer: Layer) -> None:

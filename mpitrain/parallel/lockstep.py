@@ -14,6 +14,19 @@ from mpitrain.rank_names import numbered
 from mpitrain.world import World
 
 
+class RanksDiffer(UsageError):
+    """Ranks have come to different layers. `places` says where each of them is."""
+
+    def __init__(self, places: str, agreed: bool = False):
+        super().__init__(
+            f"the ranks call different layers: {places}; expected the same calls on all ranks of each layer that "
+            f"communicates (sharded parameters, experts, tensor and sequence ranks, SyncBatchNorm); call it on every "
+            f"rank, if need be with no rows",
+            agreed,
+        )
+        self.places = places
+
+
 class Lockstep:
     """The ranks of `group`, which have the same layers. `job` are all ranks; messages use their numbers.
 
@@ -50,12 +63,7 @@ class Lockstep:
             rank, _, place = text.partition(" ")
             ranks.setdefault(place, []).append(int(rank))
         found = ", ".join(f"{numbered(own)} {place}" for place, own in ranks.items())
-        raise UsageError(
-            f"the ranks call different layers: {found}; expected the same calls on all ranks of each layer that "
-            f"communicates (sharded parameters, experts, tensor and sequence ranks, SyncBatchNorm); call it on every "
-            f"rank, if need be with no rows",
-            agreed=self._group.size == self._job.size,
-        )
+        raise RanksDiffer(found, agreed=self._group.size == self._job.size)
 
     def close(self) -> None:
         """Free the world of the comparisons. Collective."""

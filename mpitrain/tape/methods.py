@@ -41,6 +41,18 @@ METHODS = """
     round squeeze std sum swapaxes take trace var
 """.split()  # noqa: SIM905
 FACTS = ("shape", "dtype", "ndim", "size", "itemsize", "nbytes", "strides", "device")
+FOREIGN = {
+    "at": "y = x.copy() and y[index] = ..., or nn.segment_sum",
+    "clamp": "np.clip(x, low, high)",
+    "clone": "x.copy()",
+    "contiguous": "x itself",
+    "detach": "nn.stop_gradient(x)",
+    "expand": "np.broadcast_to(x, shape)",
+    "permute": "x.transpose(...)",
+    "unsqueeze": "np.expand_dims(x, axis)",
+}
+"""Methods of PyTorch and JAX, and what to write instead."""
+
 EXPORTS = ("tobytes", "tofile", "view")
 """Methods that hand out the bare numbers. They serve arrays without a gradient."""
 
@@ -79,13 +91,18 @@ def _method(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def _export(name: str) -> Callable[..., Any]:
     def method(x: Operand, *arguments: Any, **options: Any) -> Any:
+        if name == "view" and arguments and isinstance(arguments[0], int):
+            raise refusal("x.view with a shape is PyTorch's, expected x.reshape(...)")
         return getattr(x._numbers(f"x.{name}()").copy(), name)(*arguments, **options)
 
     return method
 
 
-def _detach(x: Any) -> None:
-    raise refusal("x.detach() is PyTorch's, expected nn.stop_gradient(x)")
+def _foreign(name: str, instead: str) -> Callable[..., Any]:
+    def method(*arguments: Any, **options: Any) -> None:
+        raise refusal(f"x.{name} is not NumPy's, expected {instead}")
+
+    return method
 
 
 def _rows(x: Any) -> Iterator[Array]:
@@ -124,9 +141,8 @@ def _define() -> None:
     own |= {"astype": elementwise.astype, "sum": summing_method(np.sum), "mean": summing_method(np.mean)}
     for name, method in own.items():
         setattr(Operand, name, method)
-    for name, method in (
-        {name: _export(name) for name in EXPORTS} | {"__copy__": elementwise.copy, "detach": _detach}
-    ).items():
+    more = {name: _export(name) for name in EXPORTS} | {name: _foreign(name, own) for name, own in FOREIGN.items()}
+    for name, method in (more | {"__copy__": elementwise.copy, "at": property(more["at"])}).items():
         setattr(Traced, name, method)
     for name in FACTS:
         setattr(Traced, name, property(attrgetter(f"value.{name}")))

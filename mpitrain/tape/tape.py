@@ -48,17 +48,19 @@ class Tape:
         number: Of two open tapes, the inner one has the higher number.
         recording: Whether it takes entries now.
         waiting: Whether its backward is still to come, although it does not record.
+        is_spent: Whether it belongs to a module whose backward is over. Later tapes cannot lead back to it.
         always: The places that the backward visits even if no gradient reaches them, with their array module.
         collectives: Those of them at which ranks communicate.
     """
 
-    __slots__ = ("always", "collectives", "entries", "number", "recording", "waiting")
+    __slots__ = ("always", "collectives", "entries", "is_spent", "number", "recording", "waiting")
 
     def __init__(self) -> None:
         self.entries: list[Any] = []
         self.number = next(_NUMBERS)
         self.recording = False
         self.waiting = False
+        self.is_spent = False
         self.always: dict[int, ModuleType | None] = {}
         self.collectives: list[int] = []
 

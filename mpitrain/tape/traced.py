@@ -15,7 +15,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.tape.refusals import CUT_IT, no_rule, refusal, users_line
-from mpitrain.tape.tape import CONSTANT, Tape
+from mpitrain.tape.tape import CONSTANT, OPEN, Tape
 
 FUNCTIONS: dict[Any, Callable[..., Any]] = {}
 """For each function or ufunc of NumPy that has a rule: what is called instead. The files of rules/ fill it."""
@@ -131,7 +131,7 @@ class Traced(Operand):
                 f"this array shares its memory with one that was changed in place at {tape.line}, expected one "
                 f"without views; there, write a = a + b instead of a += b, or change a copy"
             )
-        if tape.waiting:
+        if tape.waiting or (tape.is_spent and OPEN.get()):
             raise refusal(
                 f"this array was left in a variable by another forward, where its gradient cannot follow: expected "
                 f"it as an argument or a result, or a term of the loss in self.add_loss; {CUT_IT}"
@@ -171,6 +171,8 @@ def as_view(view: Array, of: Any) -> Array:
         views = getattr(of, "views", None)
         if views is None:
             views = of.views = [ref(of)]
+        elif of.tape is CONSTANT and not len(views) % 256:  # a table that a module keeps from step to step
+            views[:] = [reference for reference in views if reference() is not None]
         views.append(ref(view))
         view.views = views
     return view
@@ -309,7 +311,7 @@ def without_rule(function: Any, name: str, arguments: tuple[Any, ...], options: 
         if function in FUNCTIONS or (getattr(function, "__self__", None), function.__name__) in FUNCTIONS:
             name += " with these arguments"
         raise no_rule(name)
-    return result if out == [None] else plain(result)
+    return result if all(x is None for x in out) else plain(result)
 
 
 def computed_plainly(function: Any, arguments: tuple[Any, ...], options: dict[str, Any]) -> Any:

@@ -137,6 +137,29 @@ def test_random_numbers_belong_to_the_sample_and_have_their_distribution():
     np.testing.assert_allclose(np.bincount(integers.ravel()) / integers.size, [1 / 3] * 3, atol=0.02)
 
 
+def test_a_module_by_itself_draws_new_numbers_each_time_and_gives_plain_arrays():
+    model = module_of(lambda self, x: x + self.random.normal(x.shape))
+    draws = [model.random.normal((5, 4)), model.random.normal((5, 4)), model(0 * X), model(0 * X)]
+    assert all(type(one) is np.ndarray for one in draws)
+    assert len(np.unique(draws)) == 80
+    np.testing.assert_array_equal(model.predict(X), model.predict(X))
+
+
+def test_pytorchs_ways_to_a_weight_are_refused_with_the_remedy():
+    with pytest.raises(UsageError, match="this Weight has no values yet"):
+        nn.Weight([1.0]) * 0.1
+    layer = nn.Linear(4, 4)
+    with pytest.raises(AttributeError, match=r'expected layer.values\["weight"\]'):
+        layer.weight.sum()
+    layer.weight = nn.Weight(np.eye(4))
+    with pytest.raises(UsageError, match=r"first.weight was set, which a Linear does not read: .* self.ties"):
+        module_of(lambda self, x: x, first=layer)
+
+
+def test_a_plain_array_may_be_added_to_where_nothing_is_recorded():
+    np.testing.assert_allclose(module_of(added_to_plain).predict(X), X, rtol=1e-6)
+
+
 def test_its_code_sees_the_mask_and_whether_it_trains():
     model = module_of(lambda self, x: x * self.mask * (2 if self.training else 3))
     mask = X > 0
@@ -147,7 +170,7 @@ def test_its_code_sees_the_mask_and_whether_it_trains():
 def test_an_added_term_has_the_gradient_of_its_mean():
     def code(self, x):
         self.add_loss("each", (x**2).sum(axis=1))
-        self.add_loss("all", self.weight.sum())
+        self.add_loss("all", self.weight.sum() + np.zeros(len(x)))
         return 0 * x
 
     model = module_of(code, weight=nn.Weight(np.ones(2)))
@@ -217,6 +240,10 @@ LOSING = {
     "no argument": (lambda self, x: np.sum(x, where=x > 0), 0, "np.sum with these arguments has no gradient"),
     "plain[:] =": (into_plain, 2, "np.asarray(x), np.array([x]) or plain[...] = x would lose"),
     "plain +=": (added_to_plain, 2, "np.add with out=, or plain += x, writes"),
+    "a sum as a term": (lambda self, x: self.add_loss("kl", x.sum()), 0, "add_loss('kl'): found float64 of shape ()"),
+    "unsqueeze": (lambda self, x: x.unsqueeze(1), 0, "x.unsqueeze is not NumPy's, expected np.expand_dims"),
+    "at": (lambda self, x: x.at[0].add(1), 0, "x.at is not NumPy's"),
+    "view": (lambda self, x: x.view(-1, 2), 0, "x.view with a shape is PyTorch's, expected x.reshape"),
     "no attribute": (lambda self, x: nn.Linear(4, 4)(x), 0, "this Linear is no layer of Own, so it cannot learn"),
 }
 

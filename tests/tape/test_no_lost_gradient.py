@@ -61,7 +61,7 @@ def model(text):
         ("np.put(x, [0], 1.0)", WRITES),
         ("np.fill_diagonal(np.outer(x, x), 0)", WRITES),
         ("np.add.at(np.zeros(3), [0, 0, 1], x)", "np.add.at writes in place, expected a new array; use nn.segment_sum"),
-        ("x.detach()", "x.detach() is PyTorch's, expected nn.stop_gradient(x)"),
+        ("x.detach()", "x.detach is not NumPy's, expected nn.stop_gradient(x)"),
         ("np.unique(x)", "np.unique " + NO_RULE),
         ("np.linalg.eigh(np.outer(x, x))", "np.linalg.eigh " + NO_RULE),
         ("np.apply_along_axis(np.sum, 0, x)", "np.apply_along_axis " + NO_RULE),

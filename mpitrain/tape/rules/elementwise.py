@@ -8,7 +8,6 @@ import operator
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import ml_dtypes
 import numpy as np
 
 from mpitrain.array import Array, namespace
@@ -353,7 +352,7 @@ def clip(a: Any, a_min: Any = None, a_max: Any = None, *, min: Any = None, max: 
 def nan_to_num(x: Any, copy: bool = True, nan: float = 0.0, posinf: Any = None, neginf: Any = None) -> Array:
     """Return `x` with numbers in the place of NaN and the infinities."""
     if x.dtype.name == "bfloat16":  # which NumPy's function leaves as it is
-        top = float(ml_dtypes.finfo(x.dtype).max)
+        top = (2 - 2**-7) * 2.0**127  # its largest number
         posinf, neginf = top if posinf is None else posinf, -top if neginf is None else neginf
     numbers = np.nan_to_num(widened(plain(x)) if x.dtype.name == "bfloat16" else plain(x), True, nan, posinf, neginf)
     finite = where(np.isfinite(x), x, constant(numbers.astype(x.dtype, copy=False)))

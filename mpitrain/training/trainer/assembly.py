@@ -46,6 +46,7 @@ from mpitrain.training.trainer.cuda_graph import GraphedPasses
 from mpitrain.training.trainer.initial import Initial, Start, describe_start, start_of
 from mpitrain.training.trainer.own_pace import OwnPace
 from mpitrain.training.trainer.passes import Passes, batches_of
+from mpitrain.training.trainer.purity import is_pure
 from mpitrain.training.trainer.replica import Replica, has_module, own_part, placed
 from mpitrain.training.trainer.reproducible import ReproduciblePasses, algorithm_for, prepare
 from mpitrain.training.trainer.same_data import known_by
@@ -142,9 +143,14 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
 
 
 def _needs_probe(task: Task, options: Options, mesh: Mesh) -> bool:
-    """Return whether to look if the loss couples samples. `Task(loss)` is left alone where it gets whole batches."""
+    """Return whether to look if the loss couples samples.
+
+    `Task(loss)` is left alone where it gets whole batches, and where more calls could change what it does.
+    """
     is_cut = mesh.size(OWN_SAMPLES) > 1 or (options.microbatches or 1) > 1 or bool(options.reproducible)
-    return _has_own_loss(task) and not task.sees_whole_batch and (task.is_from_function or is_cut)
+    return (
+        _has_own_loss(task) and not task.sees_whole_batch and (task.is_from_function or (is_cut and is_pure(task.loss)))
+    )
 
 
 def _has_own_loss(task: Task) -> bool:

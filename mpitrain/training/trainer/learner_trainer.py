@@ -26,7 +26,7 @@ from mpitrain.optim import Optimiser
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
 from mpitrain.tape.refusals import refusal
-from mpitrain.tape.traced import is_array, is_inexact
+from mpitrain.tape.traced import is_array, is_inexact, mapped, plain
 from mpitrain.training.description.network import describe_network
 from mpitrain.training.description.run import LearnerDescription
 from mpitrain.training.trainer import Trainer
@@ -145,7 +145,9 @@ class LearnerTrainer(Trainer):
         assert call.samples is not None
         strategy.begin(self.done)
         self.replica.terms.begin()
-        lesson = Lesson(partial(self._add_loss, loss, len(call.samples)), arguments)
+        own = {at: one for at, one in enumerate(arguments) if isinstance(one, list | dict)}  # which it may fill
+        arguments = tuple(None if at in own else mapped(plain, one) for at, one in enumerate(arguments))
+        lesson = Lesson(partial(self._add_loss, loss, len(call.samples), own), arguments)
         _, recording = objective.forward(lesson, call._replace(sample_weight=self.update.scale / (samples or 1)))
         self.passes.own_sums = sum(total for _, total in self.replica.terms.summands), float(bool(recording.uses))
         strategy.scored(*self.passes.own_sums)
@@ -173,8 +175,8 @@ class LearnerTrainer(Trainer):
             terms[name] = terms.get(name, 0.0) + total
         return Learnt(mean, exchanged, terms)
 
-    def _add_loss(self, loss: Callable[..., Array], rows: int, *arguments: Any) -> None:
-        each = loss(*arguments)
+    def _add_loss(self, loss: Callable[..., Array], rows: int, own: dict[int, Any], *arguments: Any) -> None:
+        each = loss(*(own.get(at, one) for at, one in enumerate(arguments)))
         if not is_array(each) or each.shape != (rows,) or not is_inexact(each.dtype):
             found = f"{each.dtype} of shape {each.shape}" if is_array(each) else type(each).__name__
             raise refusal(

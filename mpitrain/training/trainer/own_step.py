@@ -28,12 +28,14 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.container import Container, descendants
 from mpitrain.nn.layer import RECORDING, Call
 from mpitrain.nn.outline import with_conditions
+from mpitrain.nn.recording import ForeignLayer
 from mpitrain.ops.dropout import philox_key
+from mpitrain.parallel.lockstep import RanksDiffer
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.strategies.data_parallel import DataParallel
 from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged, Strategy
 from mpitrain.tape.refusals import refusal
-from mpitrain.tape.traced import mapped, plain
+from mpitrain.tape.traced import mapped
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.run import Description
 from mpitrain.training.store.checkpoint import below
@@ -248,13 +250,10 @@ class StepTrainer(Trainer):
         token = STEP.set(running)
         try:
             self._runner.forward(lesson, call._replace(forgetting=True))
-        except UsageError as error:
-            where, found, _ = str(error).partition(f" is no layer of {Objective.__name__},")
-            if not found:
-                raise
+        except ForeignLayer as error:
             raise UsageError(
-                f"{where} belongs to no network of the run, expected one of {', '.join(self._by_network)}; add its "
-                f"network to the learners, if need be as a Learner without an optimiser"
+                f"{error.layer} belongs to no network of the run, expected one of {', '.join(self._by_network)}; add "
+                f"its network to the learners, if need be as a Learner without an optimiser"
             ) from None
         finally:
             STEP.reset(token)
@@ -266,11 +265,10 @@ class StepTrainer(Trainer):
             return
         try:
             self._lockstep.expect(where)
-        except UsageError as error:
-            found = str(error).partition(": ")[2].partition("; expected")[0]
+        except RanksDiffer as error:
             raise UsageError(
-                f"the ranks take different steps: {found}; expected the same calls of learn and follow on all ranks; "
-                f"decide by what they have in common, such as trainer.done or the result of learn",
+                f"the ranks take different steps: {error.places}; expected the same calls of learn and follow on "
+                f"all ranks; decide by what they have in common, such as trainer.done or the result of learn",
                 agreed=True,
             ) from None
 
@@ -374,7 +372,7 @@ class RunningStep:
         low, high = philox_key(self._call.seed, f"update {self._updates[trainer.name]} of {trainer.name}")
         call = self._call._replace(seed=high << 31 ^ low)
         with self._paused(f"{trainer.name}.learn"):
-            learnt = trainer.learn(loss, mapped(plain, arguments), call, self._samples, self.rates[trainer.name])
+            learnt = trainer.learn(loss, arguments, call, self._samples, self.rates[trainer.name])
         self._run.passes.clock.summing += learnt.exchanged.seconds
         self.waits.append((learnt.exchanged.arrived, learnt.exchanged.ended))
         self.losses[trainer.name] = learnt.loss

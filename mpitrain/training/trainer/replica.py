@@ -24,6 +24,7 @@ from mpitrain.nn.notes import annotate, notes_on, rebind
 from mpitrain.nn.outline import all_with_conditions, with_conditions
 from mpitrain.nn.positions import Positions
 from mpitrain.nn.recompute import recomputed, recomputed_blocks
+from mpitrain.nn.recording import in_a_loss
 from mpitrain.ops.cast import cast, wide_type
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.partition import ModelPartition
@@ -213,7 +214,7 @@ class Replica:
             annotate(layer, loaded=False, schema=None)
             layers[id(layer)] = layer
         annotate(whole, scaling=scaling)
-        self._whole = whole
+        self._whole, self._addresses = whole, frozenset(layers)
         self._bindings = [LayerBinding.of(layer) for layer in layers.values()]
         self._learning = [bound for bound in self._bindings if bound.gradients]
 
@@ -277,7 +278,8 @@ class Replica:
         own = loss.func if isinstance(loss, partial) else loss
         if self.task.is_from_function:
             count = count_targets(batch, predictions)
-            return loss(output, self._placed_targets(targets), scale if training else None, counted, count)
+            with in_a_loss(self._addresses):
+                return loss(output, self._placed_targets(targets), scale if training else None, counted, count)
         is_ours = getattr(own, "__module__", "").startswith("mpitrain.")
         if is_ours and (isinstance(output, tuple | list | dict) or targets.dtype.names):
             found = (
