@@ -70,6 +70,7 @@ def test_the_gradients_of_an_unruly_module_are_its_finite_differences():
     check_gradients(Unruly(), POINTS[:4])
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize(
     "options", [{}, {"microbatches": 2, "recompute": True, "freeze": ["layers.1.up", "last.bias"]}]
@@ -91,7 +92,9 @@ def test_no_option_changes_the_gradients(options):
         np.testing.assert_allclose(found[name], array, rtol=1e-10, atol=1e-14, err_msg=name)
 
 
-@pytest.mark.parametrize("pipeline", ["1f1b", "zero_bubble", "interleaved"])
+@pytest.mark.parametrize(
+    "pipeline", ["zero_bubble", *(pytest.param(one, marks=pytest.mark.thorough) for one in ("1f1b", "interleaved"))]
+)
 def test_a_sequential_of_modules_is_a_pipeline(pipeline):
     twice = Block()
     model = nn.Sequential(Block(), twice, Block(), twice, Unruly())
