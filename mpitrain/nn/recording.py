@@ -350,7 +350,7 @@ def check_thread(layer: Layer) -> None:
 
 
 class Paused:
-    """While this lasts, a layer's own code sees plain arrays, and no tape."""
+    """Suspend all recording inside a `with` block, so that a layer's forward reads its parameters as plain arrays."""
 
     __slots__ = ("_tokens",)
 
