@@ -3,132 +3,40 @@
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
-from itertools import pairwise
+from math import inf
 from multiprocessing import get_context
+from pathlib import Path
+from typing import Annotated, Any
 
+from cyclopts import Parameter
 from rich.table import Table
 
 from mpitrain import allowance
-from mpitrain.analysis.price import Bound, Curve, Estimate, Reign, best, bound, curve, nodes_of, reigns
+from mpitrain.analysis.price import bound, curve
+from mpitrain.analysis.price.curve import schedule_for
+from mpitrain.analysis.price.traffic import LinkLoad, busiest_links
+from mpitrain.analysis.price.walk import Sample
 from mpitrain.analysis.prove import proved
-from mpitrain.cli.arguments import Ranks, Sizes, algorithms, check_ranks, nbytes_of, ring_of_sequence
+from mpitrain.cli.arguments import Ranks, Sizes, algorithms, check_ranks, nbytes_of, ranks_for, ring_of_sequence
+from mpitrain.cli.price_table import Prices, Quote, Row, records, show, time_range
 from mpitrain.collectives.algorithm import Algorithm
+from mpitrain.collectives.schedule import Schedule
+from mpitrain.collectives.step_table import root_for
 from mpitrain.console import Console
-from mpitrain.errors import ScheduleError, UsageError
+from mpitrain.engines.virtual import dry_run
+from mpitrain.errors import Deadlock, RankFailed, ScheduleError, UsageError
+from mpitrain.escaping import csv_text
+from mpitrain.files import check_writable, write_asked, write_json
 from mpitrain.interconnect import Network, read
-from mpitrain.sizes import format_size
-
-# What `mpitrain price` prints: a ranked table, how far the best is from the lower bound, and where it changes.
-
-HOW = {
-    "walked": "exact: the messages of all ranks were followed",
-    "alike": "some ranks were looked at: exact, if the others do the same",
-    "pipeline": "two segments were followed, and the time of the others follows from them: exact in all our tests",
-    "bounds": "the time is between two bounds; the table is sorted by the upper one",
-    "at least": "only a lower bound was computed; such an algorithm is never called the cheapest",
-}
-"""What the words in the last column mean."""
-
-WIDE, FULL = 200, 100
-"""Columns of a file, and of a terminal that has room for the whole table."""
-
-
-def show(
-    collective: str,
-    ranks: int,
-    network: Network,
-    sizes: Mapping[str, int],
-    curves: Sequence[Curve],
-    bound: Bound | None,
-) -> None:
-    """Print all of it. `sizes`: bytes by how they were asked for; algorithms are ranked at the last of them."""
-    last = list(sizes.values())[-1]
-    table = Table(
-        title=f"{collective} on {ranks:,} ranks, microseconds, sorted by {list(sizes)[-1]}",
-        title_justify="left",
-    )
-    table.add_column("algorithm", min_width=max(len(curve.name) for curve in curves))
-    for size in sizes:
-        table.add_column(size, justify="right", no_wrap=True)
-    console = Console()
-    if not console.is_terminal:  # nobody wants half of a number in a file
-        console = Console(width=max(console.width, WIDE))
-    full = console.width >= FULL
-    if full:
-        for name in ("steps", "messages"):
-            table.add_column(name, justify="right")
-        table.add_column("how")
-    for one in sorted(curves, key=lambda curve: curve.known(last)):
-        estimates = [one.at(nbytes) for nbytes in sizes.values()]
-        cells = [_cell(found, nbytes) for found, nbytes in zip(estimates, sizes.values(), strict=True)]
-        found = estimates[-1]
-        how = " ".join(dict.fromkeys(estimate.how for estimate in estimates))
-        table.add_row(one.name, *cells, *([f"{found.steps:,}", f"{found.messages:,}", how] if full else []))
-    if bound is not None:
-        table.add_section()
-        table.add_row("lower bound", *(_microseconds(bound.at(nbytes)) for nbytes in sizes.values()))
-        table.add_row("best / lower bound", *(_ratio(curves, bound, nbytes) for nbytes in sizes.values()))
-    console.print(table)
-    for line in _notes(ranks, network, curves, bound):
-        console.print(line, highlight=False)
-
-
-def show_sequence(ranks: int, network: Network, sizes: Mapping[str, int], ring: Sequence[Algorithm]) -> None:
-    """Print what the messages of one layer of ring attention take: an allgather, then that and a reduce-scatter."""
-    keys, gradients = (curve(one.name, one, ranks, network, nodes_of(network, ranks)) for one in ring)
-    table = Table()
-    table.add_column("pass")
-    for size in sizes:
-        table.add_column(size, justify="right", no_wrap=True)
-    for name, curves in (("forward", [keys]), ("backward", [keys, gradients])):
-        table.add_row(name, *(_microseconds(sum(one.seconds(size) for one in curves)) for size in sizes.values()))
-    print(f"a layer of ring attention on {ranks:,} ranks, microseconds")
-    Console().print(table)
-    print(f"messages alone: computing hides them if it takes longer\nnetwork: {network}")
-
-
-def _notes(ranks: int, network: Network, curves: Sequence[Curve], bound: Bound | None) -> list[str]:
-    lines = []
-    if len(curves) > 1:
-        lines.append(f"cheapest: {_told(reigns(curves))}")
-    if bound is not None:
-        lines.append(
-            f"lower bound: the larger of {_microseconds(bound.messages)} us (the shortest chain of messages) and "
-            f"{(bound.sent + bound.summed) * 1e6:.3g} us for each byte (sent and summed); {bound.together}"
-        )
-    used = {estimate.how for curve in curves for estimate in curve.estimates}
-    lines += [f"{word}: {meaning}" for word, meaning in HOW.items() if word in used]
-    lines.append("steps and messages: of the busiest rank, with data of the last size")
-    lines.append(f"network: {network}")
-    return lines
-
-
-def _told(found: Sequence[Reign]) -> str:
-    parts = [f"{name} below {format_size(after.first)}" for (_, name), after in pairwise(found)]
-    return ", ".join([*parts, f"then {found[-1].name}" if parts else f"{found[-1].name} at all sizes"])
-
-
-def _cell(found: Estimate, nbytes: int) -> str:
-    lower = _microseconds(float(found.lower.at(nbytes)))
-    if found.upper is None:
-        return f"{lower} or more"
-    upper = _microseconds(float(found.upper.at(nbytes)))
-    return lower if upper == lower else f"{lower} to {upper}"
-
-
-def _ratio(curves: Sequence[Curve], bound: Bound, nbytes: int) -> str:
-    least = bound.at(nbytes)
-    return f"{best(curves, nbytes).seconds(nbytes) / least:.2f}" if least else "-"
-
-
-def _microseconds(seconds: float) -> str:
-    return f"{seconds * 1e6:,.0f}" if seconds >= 1e-3 else f"{seconds * 1e6:.2f}"
-
+from mpitrain.interconnect.topology import Flat
 
 MOST_RANKS = 1 << 18
 
 MANY_RANKS = 1 << 13
 """From here on some algorithms take seconds."""
+
+COUNTED, SIMULATED = 100_000, 500_000
+"""The most messages of a schedule whose links are counted, and of one that is simulated."""
 
 ALPHA, BETA, GAMMA = 1.5e-6, 1 / 12.5e9, 1 / 20e9
 """Of a flat network: 1.5 us a message, 100 Gb/s, 20 GB/s summed."""
@@ -138,16 +46,19 @@ def price(
     collective: str = "allreduce",
     *,
     algorithm: str | None = None,
-    ranks: Ranks = 8,
+    ranks: Ranks | None = None,
     nbytes: Sizes = ("1K", "64K", "1M", "16M"),
     network: str | None = None,
     alpha: float | None = None,
     beta: float | None = None,
     gamma: float | None = None,
+    simulate: Annotated[bool, Parameter(negative="")] = False,
+    csv: Path | None = None,
+    json: Path | None = None,
 ) -> None:
     """Compute what each algorithm costs on a network, for up to 262,144 ranks.
 
-    Uses Hockney's model: each rank sends one message and receives one message at a time (docs/prices.md).
+    A price is exact, or a range where messages share links (docs/prices.md).
 
     Parameters
     ----------
@@ -158,7 +69,7 @@ def price(
         An algorithm of the collective, or a file with your own: my_ring.py, or my_ring.py:my_allreduce. Several:
         all,my_ring.py. Default: all.
     ranks
-        Number of ranks, up to 262144.
+        Number of ranks, up to 262144. Default: 8, or that of an XML file.
     nbytes
         Sizes of the data, such as 4096 64K 1M.
     network
@@ -169,7 +80,15 @@ def price(
         Seconds for each byte sent (default: 8e-11, which is 100 Gb/s).
     gamma
         Seconds for each byte summed (default: 5e-11).
+    simulate
+        Where a price is a range, run the algorithm on virtual ranks and print that time.
+    csv
+        Also write a row for each algorithm and size to this file, in seconds and bytes.
+    json
+        Also write them to this file, as JSON.
     """
+    asked = {} if collective == "sequence" else algorithms(collective, algorithm)
+    ranks = ranks_for(asked.values(), ranks, 8)
     check_ranks(ranks, MOST_RANKS)
     sizes = {text: nbytes_of(text) for several in nbytes for text in several.split(",")}
     found = network_of(network, alpha=alpha, beta=beta, gamma=gamma)
@@ -177,43 +96,108 @@ def price(
         found.check_ranks(ranks)
     except ValueError as error:
         raise UsageError(f"--ranks {ranks}: {error}") from None
+    for option, path in (("--csv", csv), ("--json", json)):
+        if path is not None:
+            check_writable(option, path)
+    quote = partial(_row, ranks, found, list(sizes.values()), simulate)
     if collective == "sequence":
-        show_sequence(ranks, found, sizes, ring_of_sequence(algorithm))
+        _write(_show_sequence(ranks, found, sizes, list(map(quote, ring_of_sequence(algorithm)))), found, csv, json)
         return
-    asked = algorithms(collective, algorithm)
     for one in asked.values():
         if not isinstance(one, Algorithm):
             raise ScheduleError(f"{one}: the MPI library does not show its steps, so there is nothing to price")
-    nodes = nodes_of(found, ranks)
-    priced = _in_parallel(partial(_priced, collective, ranks, found, nodes), list(asked), ranks)
-    curves = [curve for curve in priced if isinstance(curve, Curve)]
+    priced = _in_parallel(partial(_named_row, quote, collective), list(asked), ranks >= MANY_RANKS)
+    rows = [row for row in priced if isinstance(row, Row)]
     missing = [told for told in priced if isinstance(told, str)]
-    if not curves:
+    if not rows:
         raise ScheduleError("; ".join(missing))
-    show(collective, ranks, found, sizes, curves, bound(collective, ranks, found))
+    prices = Prices(collective, ranks, found, sizes, rows, bound(collective, ranks, found), simulate)
+    show(prices)
     for told in missing:
         print(f"left out: {told}")
+    ranges = [row.curve.name for row in rows if any(one.lower != one.upper for one in row.quotes.values())]
+    if simulate and ranges:
+        print(f"not simulated, with more than {SIMULATED:,} messages: {', '.join(ranges)}")
+    _write(records(prices), found, csv, json)
 
 
-def _priced(collective: str, ranks: int, network: Network, nodes: int | tuple[int, ...], name: str) -> Curve | str:
-    """An algorithm's curve, or why there is none."""
+def _write(found: list[dict[str, Any]], network: Network, csv: Path | None, json: Path | None) -> None:
+    if csv is not None:
+        write_asked("--csv", csv, csv_text([list(found[0]), *(list(record.values()) for record in found)]))
+    if json is not None:
+        write_json(json, {"network": str(network), "records": found})
+
+
+def _named_row(quote: Callable[[Algorithm], Row], collective: str, name: str) -> Row | str:
+    """Return the row of the algorithm with this name, or why there is none."""
     (found,) = algorithms(collective, name).values()
     assert isinstance(found, Algorithm)
     try:
-        proved(found, ranks)
-        return curve(found.name, found, ranks, network, nodes)
+        return quote(found)
     except ScheduleError as error:
         return str(error)
 
 
-def _in_parallel(price_one: Callable[[str], Curve | str], names: list[str], ranks: int) -> list[Curve | str]:
-    """For all names, in their order; where that takes seconds, on as many cores as there are."""
+def _row(ranks: int, network: Network, sizes: Sequence[int], simulate: bool, algorithm: Algorithm) -> Row:
+    """Price an algorithm at these sizes. With `simulate`, virtual ranks give each time that the price leaves open."""
+    proved(algorithm, ranks, root_for(algorithm))
+    found, quotes = curve(algorithm.name, algorithm, ranks, network), {}
+    links: dict[int, list[LinkLoad]] = {}  # by the number of chunks
+    for nbytes in sizes:
+        schedule, estimate = schedule_for(algorithm, ranks, nbytes, network), found.at(nbytes)
+        if schedule.chunks not in links:
+            counted = not isinstance(network.topology, Flat) and _has_at_most(COUNTED, schedule, estimate.messages)
+            links[schedule.chunks] = busiest_links(schedule, network) if counted else []
+        lower, upper = (inf if lines is None else float(lines.at(nbytes)) for lines in estimate[:2])
+        how = estimate.how
+        unsure = lower != upper or network.stragglers or network.faults
+        if simulate and unsure and _has_at_most(SIMULATED, schedule, estimate.messages):
+            lower = upper = _simulated(schedule, nbytes, network)
+            how = "simulated"
+        counts = estimate.steps, estimate.messages, schedule.chunks
+        quotes[nbytes] = Quote(lower, upper, how, *counts, links[schedule.chunks])
+    return Row(found, quotes)
+
+
+def _has_at_most(messages: int, schedule: Schedule, of_busiest_rank: int) -> bool:
+    return of_busiest_rank <= messages and Sample(schedule).messages <= messages
+
+
+def _simulated(schedule: Schedule, nbytes: int, network: Network) -> float:
+    try:
+        return float(dry_run.simulate(schedule, nbytes, network))
+    except (Deadlock, RankFailed) as error:
+        raise ScheduleError(f"{schedule} does not end on this network: {str(error).splitlines()[0]}") from None
+
+
+def _in_parallel(price_one: Callable[[str], Row | str], names: list[str], slow: bool) -> list[Row | str]:
+    """For all names, in their order; where that is `slow`, on as many cores as there are."""
     cores = allowance.cores()
-    if ranks < MANY_RANKS or len(names) == 1 or cores == 1:
+    if not slow or len(names) == 1 or cores == 1:
         return [price_one(name) for name in names]
     with ProcessPoolExecutor(min(cores, len(names)), get_context("fork")) as pool:
         found = pool.map(price_one, reversed(names))  # trees, which take longest, are the last
         return list(found)[::-1]
+
+
+def _show_sequence(ranks: int, network: Network, sizes: Mapping[str, int], ring: Sequence[Row]) -> list[dict[str, Any]]:
+    """Print the times of a layer of ring attention: an allgather, then that and a reduce-scatter. Return records."""
+    table, found = Table(), list[dict[str, Any]]()
+    table.add_column("pass")
+    for size in sizes:
+        table.add_column(size, justify="right", no_wrap=True)
+    for name, rows in (("forward", ring[:1]), ("backward", ring)):
+        cells = []
+        for nbytes in sizes.values():
+            lower, upper = (sum(row.quotes[nbytes][side] for row in rows) for side in (0, 1))
+            cells.append(time_range(lower, upper))
+            known = None if upper == inf else upper
+            found.append({"pass": name, "ranks": ranks, "nbytes": nbytes, "lower": lower, "upper": known})
+        table.add_row(name, *cells)
+    print(f"a layer of ring attention on {ranks:,} ranks, microseconds")
+    Console().print(table)
+    print(f"messages alone: computing hides them if it takes longer\nnetwork: {network}")
+    return found
 
 
 def network_of(name: str | None, **costs: float | None) -> Network:

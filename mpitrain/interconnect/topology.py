@@ -106,9 +106,10 @@ class Topology:
         """Return the route from one rank to another."""
         raise NotImplementedError
 
-    def between(self, source: int, target: int) -> Wire:
-        """Return the alpha and the beta of a route, without listing its links."""
-        return Wire(*self.route(source, target)[:2])
+    def passage(self, source: int, target: int) -> tuple[Number, Number, Number]:
+        """Return the alpha and the beta of a route, and the beta of the slowest of its links and ports."""
+        alpha, beta, links = self.route(source, target)
+        return alpha, beta, max([beta, *map(self.beta_of, links)])
 
     def ends(self, source: int, target: int) -> tuple[Link, Link]:
         """Return the first and the last link from one rank to another, whether they are shared or not."""
@@ -235,7 +236,7 @@ class Nodes(Topology):
         rails = {}
         for rank in range(ranks):
             rail = self._rail(rank)
-            rails[rail] = f"port {'.'.join(map(str, rail))}"
+            rails[rail] = f"port of node {rail[0]}" if self.rails == 1 else f"rail {rail[1]} of node {rail[0]}"
             if self.ranks_per_node > 1:
                 yield from _own_edges(rank, f"node {self.node(rank)}", self.near, "near")
             yield from _own_edges(rank, rails[rail], self.far, "far")
@@ -304,9 +305,9 @@ class Torus(Topology):
                 here[axis] = (here[axis] + way) % self.shape[axis]
         return Route(self.wire.alpha + self.hop * max(0, len(links) - 1), self.wire.beta, tuple(links))
 
-    def between(self, source: int, target: int) -> Wire:
+    def passage(self, source: int, target: int) -> tuple[Number, Number, Number]:
         hops = sum([count for _, _, count in self.legs(source, target)])
-        return Wire(self.wire.alpha + self.hop * max(0, hops - 1), self.wire.beta)
+        return self.wire.alpha + self.hop * max(0, hops - 1), self.wire.beta, self.wire.beta
 
     def ends(self, source: int, target: int) -> tuple[Link, Link]:
         legs = self.legs(source, target)

@@ -30,7 +30,7 @@ from mpitrain.analysis.consensus import consensus
 from mpitrain.analysis.draw import in_words
 from mpitrain.analysis.price.curve import nodes_of
 from mpitrain.analysis.price.message_times import Costs, Envelope, Lines
-from mpitrain.analysis.price.walk import flows_of, times
+from mpitrain.analysis.price.traffic import Traffic
 from mpitrain.analysis.prove import prove
 from mpitrain.analysis.replay import Waiting, replay, rounds_so_far
 from mpitrain.analysis.values import Contribution, Memory, Payload, Sum, Value, domain_of
@@ -40,7 +40,6 @@ from mpitrain.collectives.source_lines import file_of, lines
 from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Chunks, Send, Side, Space, Step, scratch_chunks
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.interconnect import Network, read
-from mpitrain.interconnect.topology import Flat
 from mpitrain.pages.page import Page, films
 from mpitrain.parallel.pipeline_schedules import SCHEDULES, named
 from mpitrain.parallel.pipeline_timeline import Timed, bubble, timeline
@@ -57,7 +56,7 @@ MOST_ROUNDS = 60
 
 def film(algorithm: Algorithm, size: int, network: Network, root: int = 0) -> tuple[Film, ScheduleError | None]:
     """An algorithm's film, and its fault if it is wrong: the film ends there."""
-    algorithm = algorithm.fitted(ranks_per_node=nodes_of(network, size))
+    algorithm = algorithm.fitted(ranks_per_node=nodes_of(network, size), sides=network.sides(size))
     schedule = algorithm.schedule(size, **({"root": root} if algorithm.rooted else {}))
     proof, fault, shown = "", None, schedule
     try:
@@ -239,13 +238,11 @@ class _Clock:
         self.flown: dict[tuple[int, int], list[tuple[int, int]]] = {}
         if not right:
             return
-        free = Costs(network, schedule.size)
-        flat = isinstance(network.topology, Flat)
-        costs = free if flat else Costs(network, schedule.size, shared=True, flows=flows_of(schedule, free))
-        ended, flights = times(schedule, costs)
+        traffic, costs = Traffic(schedule, network), Costs(replace(network, eager=None))
+        ended, flights = traffic.likely_times(costs)
         name = partial(self._name, costs.unit, schedule.chunks)
         self.ended = [list(map(name, own)) for own in ended]
-        for source, target, left, came in flights:
+        for (source, target, *_), (left, came) in zip(traffic.messages, flights, strict=True):
             self.flown.setdefault((source, target), []).append((name(left), name(came)))
 
     def _name(self, unit: int, chunks: int, envelope: Envelope) -> int:

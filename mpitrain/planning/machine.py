@@ -6,16 +6,18 @@ All groups of a side exchange at the same time, so those that meet on a link sha
 
 from collections import Counter
 from collections.abc import Sequence
-from functools import cache
+from functools import cache, partial
 from itertools import groupby, product
 from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.analysis.price.quick import Hop, Links, habits, terms
+from mpitrain.analysis.price.quick import Hop, Links, habits, routed, terms
+from mpitrain.analysis.price.routed import routes_between
 from mpitrain.collectives.algorithm import segments_of
 from mpitrain.interconnect import Network
-from mpitrain.interconnect.topology import Flat, Link, Nodes, Wire
+from mpitrain.interconnect.graph import Graph
+from mpitrain.interconnect.topology import Link, Nodes, Wire
 from mpitrain.parallel.mesh import SIDES
 from mpitrain.planning.job import Sides
 from mpitrain.scaling.step import Duration, Progress
@@ -70,9 +72,10 @@ class Machine:
 
     def __init__(self, network: Network, processor: Processor | None = None):
         self.network, self.processor = network, processor
-        self.ranks_per_node = network.topology.ranks_per_node if isinstance(network.topology, Nodes) else 1
+        self.ranks_per_node = network.topology.ranks_per_node if isinstance(network.topology, Nodes | Graph) else 1
         self.group, self.price = cache(self._group), cache(self._price)
         self._hopping, self._slowest = cache(self._wire_of_hop), cache(self._slowest_wire)
+        self._routes = cache(partial(routes_between, network))
 
     @classmethod
     def real(cls, ranks_per_node: int, on_host: bool, network: Network | None = None) -> "Machine":
@@ -119,13 +122,14 @@ class Machine:
         size, node_sizes, links = group[:3]
         if size == 1:
             return Price(Duration(0.0), 0.0)
-        known = {one.algorithm: one for one in terms(collective, size, node_sizes, segments_of(nbytes))}
+        job = size, node_sizes, segments_of(nbytes)
+        known = {one.algorithm: one for one in terms(collective, *job, links.routes)}
         if algorithm not in known:
             place = JobShape("planned", size, len(node_sizes), max(node_sizes), False)
             algorithm = priced(collective, nbytes, place, node_sizes, Allowed(("mpi",), False), links).algorithm
         found = known[algorithm]
-        summed, hops = habits(collective, algorithm, size, node_sizes, segments_of(nbytes))
-        links = links._replace(far=self._crowded(group, hops), gamma=0.0)
+        summed, hops = habits(collective, algorithm, *job, links.routes)
+        links = self._crowded(routed(collective, algorithm, *job, links), group, hops)._replace(gamma=0.0)
         sending = found.seconds(nbytes, links)
         asking = found.steps * self._asking(found.sent * nbytes / max(1.0, found.far + found.near))
         summing = nbytes * group.links.gamma * summed
@@ -133,29 +137,33 @@ class Machine:
             Duration(sending + asking + summing, summing, max(1, round(found.steps)), sending), found.sent * nbytes
         )
 
-    def _crowded(self, group: Group, hops: Sequence[Hop]) -> Wire:
-        """Return the wire between nodes for an algorithm with these `hops`, while all groups use it."""
-        topology, far = self.network.topology, group.links.far
-        if isinstance(topology, Nodes):  # the price knows what the group's own ranks send through the port
-            return Wire(far.alpha, max(topology.port * group.sharing, far.beta / group.node_sizes[0]))
-        if isinstance(topology, Flat) or not hops:
-            return far
-        alphas, betas = zip(*(self._wire(group, hop) for hop in hops), strict=True)
-        weights = [hop.messages for hop in hops], [hop.share for hop in hops]
-        return Wire(float(np.average(alphas, weights=weights[0])), float(np.average(betas, weights=weights[1])))
+    def _crowded(self, links: Links, group: Group, hops: Sequence[Hop]) -> Links:
+        """Return what becomes of one group's `links` in an algorithm with these `hops`, while all groups use them."""
+        topology, far = self.network.topology, links.far
+        if links.routes is None and isinstance(topology, Nodes):  # the price knows what its own ranks send
+            return links._replace(
+                far=Wire(far.alpha, max(topology.port * group.sharing, far.beta / group.node_sizes[0]))
+            )
+        if links.routes is None or not hops or group.size == group.world:
+            return links
+        alone, together = (sum(hop.share * self._wire(group, hop, one).beta for hop in hops) for one in (True, False))
+        wire = Wire(far.alpha, far.beta * together / alone) if alone else far
+        return links._replace(far=wire, near=wire)
 
-    def _wire(self, group: Group, hop: Hop) -> Wire:
-        """Return the slowest wire when all groups make this hop."""
-        return self._hopping(group.world, group.stride * group.size, group.stride * hop.distance, hop.mutual)
+    def _wire(self, group: Group, hop: Hop, alone: bool = False) -> Wire:
+        """Return the slowest wire when all groups make this hop, or the first one `alone`."""
+        span = group.stride * group.size
+        senders = range(0, min(span, group.world), group.stride) if alone else range(group.world)
+        return self._hopping(senders, group.world, span, group.stride * hop.distance, hop.mutual)
 
-    def _wire_of_hop(self, world: int, span: int, distance: int, mutual: bool) -> Wire:
-        """Return the slowest wire when each rank sends so far, within blocks of `span` ranks."""
+    def _wire_of_hop(self, senders: range, world: int, span: int, distance: int, mutual: bool) -> Wire:
+        """Return the slowest wire when each of the senders sends so far, within blocks of `span` ranks."""
 
         def target(rank: int) -> int:
             block, place = divmod(rank, span)
             return block * span + (place + (-distance if mutual and place // distance % 2 else distance)) % span
 
-        return self._slowest(tuple((rank, target(rank) % world) for rank in range(world)))
+        return self._slowest(tuple((rank, target(rank) % world) for rank in senders))
 
     def _slowest_wire(self, pairs: tuple[tuple[int, int], ...]) -> Wire:
         """Return the slowest wire when all these pairs of ranks send at the same time."""
@@ -176,5 +184,8 @@ class Machine:
         node_sizes = tuple(len(list(ranks)) for _, ranks in groupby(map(network.node, members)))
         others = members[node_sizes[0] if len(node_sizes) > 1 else 1], members[1]
         far, near = (Wire(*map(float, network.route(members[0], other)[:2])) for other in others)
-        links, sharing = Links(far, near, float(network.gamma)), max(1, on_node // max(node_sizes))
+        links, sharing = (
+            Links(far, near, float(network.gamma), routes=self._routes(tuple(members))),
+            max(1, on_node // max(node_sizes)),
+        )
         return Group(len(members), node_sizes, links, sharing, members[1] - members[0], sides.size())

@@ -21,7 +21,7 @@ from functools import cache
 from math import ceil
 from typing import Literal, NamedTuple
 
-from mpitrain.analysis.price import curve, nodes_of
+from mpitrain.analysis.price import curve
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect import Network
@@ -235,8 +235,8 @@ def load(
 
 # What an allreduce takes on a network: an algorithm's, or the cheapest of several.
 #
-# Prices are those of `analysis/price`: exact where ranks share no links, else at most so much, as if all who can
-# share a link did. For a ring through nodes there is a closed form: one message a step leaves each node, so that
+# Prices are those of `analysis/price`: exact, or else the upper bound.
+# For a ring through nodes there is a closed form: one message a step leaves each node, so that
 # nothing is shared, and steps are those of the slower wire, whose sender has no pause and for whom nobody waits
 # longer.
 
@@ -278,7 +278,7 @@ def cheapest(algorithms: Mapping[str, Algorithm], ranks: int, network: Network) 
 def _price(name: str, algorithm: Algorithm, ranks: int, network: Network) -> Price:
     if algorithm.name == "ring" and isinstance(network.topology, Nodes):
         return _ring_through_nodes(ranks, network)
-    found = curve(name, algorithm, ranks, network, nodes_of(network, ranks))
+    found = curve(name, algorithm, ranks, network)
 
     def price(nbytes: int) -> Priced | None:
         estimate = found.at(nbytes)
@@ -288,11 +288,13 @@ def _price(name: str, algorithm: Algorithm, ranks: int, network: Network) -> Pri
 
 
 def _ring_through_nodes(ranks: int, network: Network) -> Price:
-    wires = {network.route(rank, (rank + 1) % ranks)[:2] for rank in range(ranks)}
+    wires = {network.topology.passage(rank, (rank + 1) % ranks) for rank in range(ranks)}
 
     def price(nbytes: int) -> Priced:
         share = nbytes / ranks
-        message = max(float(alpha) + float(beta) * share for alpha, beta in wires)
+        message = max(float(alpha) + float(beta) * share for alpha, _, beta in wires)
+        if network.eager is not None and share > network.eager:
+            message += float(network.rendezvous)
         return Priced((ranks - 1) * (2 * message + float(network.gamma) * share), "ring", exact=True)
 
     return price

@@ -5,7 +5,7 @@ from functools import lru_cache
 from math import inf
 from typing import NamedTuple
 
-from mpitrain.analysis.price.quick import Links, terms
+from mpitrain.analysis.price.quick import Links, routed, terms
 from mpitrain.collectives.algorithm import segments_of
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.errors import ScheduleError
@@ -124,10 +124,16 @@ def priced(
     """The cheapest by messages. `ScheduleError` where nothing can do it."""
     costs: dict[Candidate, float] = {}
     every = []
-    for found in terms(collective, place.ranks, node_sizes, segments_of(nbytes)):
-        every.append(found.seconds(nbytes, links) + found.steps * links.step)
+    job = place.ranks, node_sizes, segments_of(nbytes)
+    candidates = terms(collective, *job, links.routes)
+    best = links if links.routes is None else links._replace(far=links.routes.best, near=links.routes.best)
+    for found in sorted(candidates, key=lambda found: found.seconds(nbytes, best)):
+        if links.routes is not None and len(costs) > 1 and found.seconds(nbytes, best) > min(costs.values()):
+            break  # the others cannot win, and their routes take time to follow
+        every.append(found.seconds(nbytes, routed(collective, found.algorithm, *job, links)) + found.steps * links.step)
         if allowed.allows(collective, way := Candidate("mpi", found.algorithm)):
             costs[way] = every[-1]
+    costs = {way: costs[way] for found in candidates if (way := Candidate("mpi", found.algorithm)) in costs}
     if every and allowed.allows(collective, THE_LIBRARY):
         comparison = (place.ranks - 1).bit_length() * (float(links.far.alpha) + links.step)
         costs[THE_LIBRARY] = min(every) * BLIND + comparison

@@ -7,6 +7,7 @@ import pytest
 
 from mpitrain.analysis.price import best, bound, curves, reigns
 from mpitrain.analysis.price.bound import LEAST
+from mpitrain.analysis.price.curve import UNDECIDED, winners
 from mpitrain.analysis.price.message_times import highest
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.interconnect import Network
@@ -29,6 +30,17 @@ def test_who_reigns_is_the_cheapest_just_there(collective, ranks):
     for before, change in pairwise(changes):
         loser = next(curve for curve in found if curve.name == before.name)
         assert loser.seconds(change.first + 1) > best(found, change.first + 1).seconds(change.first + 1)
+
+
+def test_a_winner_is_below_all_other_ranges():
+    found = curves("allreduce", 8, Network.nodes(4, (5e-7, 1e-10), (1.5e-6, 8e-11), 5e-11))
+    changes = winners(found)
+    assert UNDECIDED in dict(changes).values() and len(changes) > 1
+    for (first, name), (after, _) in pairwise([*changes, (1 << 34, "")]):
+        for nbytes in (first + (first == 0), after - 1):
+            lowest = min(found, key=lambda curve: curve.at(nbytes).upper.at(nbytes))
+            others = (curve.at(nbytes).lower.at(nbytes) for curve in found if curve is not lowest)
+            assert name == (lowest.name if lowest.at(nbytes).upper.at(nbytes) <= min(others) else UNDECIDED)
 
 
 def test_recursive_doubling_meets_halving_doubling_where_the_formulas_say():

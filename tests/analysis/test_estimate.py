@@ -137,10 +137,7 @@ def test_on_nodes_a_port_carries_all_that_leaves():
     found = estimate(find("allreduce", "halving_doubling").schedule(4), network)
     n = 400
     alone = 2 * (1 + 2 * n // 2) + 2 * (10 + 20 * n // 4)
-    assert found.how == "bounds"
-    through_port = 2 * 2 * 20 * n // 4
-    assert (found.lower.at(n), found.upper.at(n)) == (through_port, alone + through_port // 2)
-    assert found.lower.at(1) == 2 * (1 + 1) + 2 * (10 + 5)  # a rank's own work, for little data
+    assert (found.how, found.lower.at(n)) == ("walked", alone + 2 * 20 * n // 4)
     ring = estimate(find("allreduce", "ring").schedule(4), network)
     assert (ring.how, ring.lower.at(n)) == ("walked", 6 * (10 + 20 * n // 4))
 

@@ -5,10 +5,11 @@ import pytest
 
 from mpitrain import virtual
 from mpitrain.analysis.price import price
+from mpitrain.analysis.price.curve import schedule_for
 from mpitrain.analysis.price.quick import MEETING, Links, terms
 from mpitrain.collectives.algorithm import segments_of
-from mpitrain.collectives.catalogue import CATALOGUE
-from mpitrain.interconnect import read
+from mpitrain.collectives.catalogue import CATALOGUE, trusted
+from mpitrain.interconnect import Network, read
 from mpitrain.interconnect.topology import Wire
 
 FLAT = Links(Wire(1.5e-6, 8e-11), Wire(1.5e-6, 8e-11), 5e-11)
@@ -74,9 +75,30 @@ def test_auto_is_close_to_the_best_algorithm(network):
 
         return virtual.run(main, 16, read(network)).seconds
 
-    ratios = {call: seconds(*call, "auto") / min(seconds(*call, name) for name in CATALOGUE[call[0]]) for call in CALLS}
+    ratios = {call: seconds(*call, "auto") / min(seconds(*call, name) for name in trusted(call[0])) for call in CALLS}
     assert max(ratios.values()) <= 1.3, ratios
     assert sum(ratios.values()) / len(ratios) <= 1.1, ratios
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "network",
+    [
+        Network.torus((4, 4), 1e-6, 1e-10, 2e-11, ports="links"),
+        Network.torus((16,), 1e-6, 1e-10, 2e-11),
+        Network.dragonfly((4, 2, 2), 5e-7, 1e-10, 2e-11),
+        Network.nodes(4, (5e-7, 2e-11), (2e-6, 1e-10), 2e-11, rails=4),
+    ],
+    ids=str,
+)
+def test_auto_follows_the_routes(network):
+    for collective, nbytes in (("allreduce", 1 << 10), ("allreduce", 16 << 20), ("allgather", 1 << 20)):
+        times = {
+            name: virtual.simulate(schedule_for(algorithm, 16, nbytes, network), nbytes, network)
+            for name, algorithm in CATALOGUE[collective].items()
+        }
+        chosen = virtual.run(lambda world, call=(collective, nbytes): world.explain(*call), 16, network).results[0]
+        assert times[chosen.algorithm] <= 1.3 * min(times.values()), (chosen.algorithm, times)
 
 
 @pytest.mark.parametrize("segments", [1, 4, 64])

@@ -1,12 +1,11 @@
-"""Where ranks share a node's port: the virtual world, where flows share it at every moment, lies between the bounds."""
+"""Prices on many ranks that share links, against closed forms."""
 
 from fractions import Fraction
+from math import prod
 
-import numpy as np
 import pytest
 
-from mpitrain import virtual
-from mpitrain.analysis.price import estimate, nodes_of
+from mpitrain.analysis.price import estimate
 from mpitrain.collectives.catalogue import find
 from mpitrain.interconnect import Network
 
@@ -14,37 +13,6 @@ pytestmark = pytest.mark.thorough
 
 NEAR, FAR, GAMMA = (Fraction(1), Fraction(1, 50)), (Fraction(3), Fraction(1, 16)), Fraction(1, 100)
 NETWORK = Network.nodes(4, NEAR, FAR, GAMMA)
-ELEMENTS = 3 << 9
-SLACK = 1 + 1e-9
-"""The virtual world's rates are floats."""
-
-
-def virtual_seconds(name, size):
-    def main(world):
-        world.allreduce(np.ones(ELEMENTS, np.int64), algorithm=name)
-
-    return float(virtual.run(main, ranks=size, network=NETWORK).seconds)
-
-
-def estimates(name, size):
-    """As there are few ranks, and as if there were too many to walk."""
-    algorithm = find("allreduce", name).fitted(segments=1, ranks_per_node=nodes_of(NETWORK, size))
-    return [estimate(algorithm.schedule(size), NETWORK, **limits) for limits in ({}, {"quick": 0, "most": 0})]
-
-
-@pytest.mark.parametrize(
-    "name",
-    [
-        "ring", "bidirectional_ring", "recursive_doubling", "halving_doubling", "swing", "recursive_multiplying",
-        "torus", "hierarchical", "direct", "binomial_tree", "double_tree", "linear",
-    ],
-)  # fmt: skip
-@pytest.mark.parametrize("size", [8, 12, 16, 32])
-def test_the_virtual_world_lies_between_the_bounds(name, size):
-    took, n = virtual_seconds(name, size), ELEMENTS * 8
-    for found in estimates(name, size):
-        assert float(found.lower.at(n)) <= took * SLACK
-        assert found.upper is None or took <= float(found.upper.at(n)) * SLACK
 
 
 @pytest.mark.parametrize("ranks", [8, 12, 16, 64, 4096])
@@ -61,7 +29,8 @@ def test_a_ring_through_nodes_is_exact(ranks):
 def test_what_leaves_a_node_passes_its_port():
     """Recursive doubling, after the two steps within a node: each rank's data, in each step."""
     found, n = estimate(find("allreduce", "recursive_doubling").schedule(4096), NETWORK, quick=0, most=0), 10**6
-    assert found.lower.at(n) == 10 * 4 * n * FAR[1]
+    assert found.exact
+    assert found.lower.at(n) == 2 * (NEAR[0] + n * NEAR[1]) + 10 * (FAR[0] + 4 * n * FAR[1]) + 12 * n * GAMMA
 
 
 def test_many_ranks_are_not_walked():
@@ -74,3 +43,18 @@ def test_many_ranks_are_not_walked():
         if found.how == "at least":
             unknown.add(name)
     assert unknown == {"double_tree"}
+
+
+@pytest.mark.parametrize("shape", [(128,), (16, 16, 16)])
+def test_a_ring_on_a_torus_shares_no_link(shape):
+    ranks, n = prod(shape), 10**6
+    found = estimate(find("allreduce", "ring").schedule(ranks), Network.torus(shape, *FAR, 0))
+    assert found.exact
+    assert found.lower.at(n) == 2 * (ranks - 1) * (FAR[0] + FAR[1] * n / ranks)
+
+
+def test_recursive_doubling_on_a_large_torus():
+    """Partners d places apart along a side share its middle link with d - 1 others (De Sensi et al., NSDI 2024)."""
+    found = estimate(find("allreduce", "recursive_doubling").schedule(1 << 18), Network.torus((64, 64, 64), *FAR, 0))
+    assert found.exact
+    assert found.lower.at(1000) == 18 * FAR[0] + 3 * 63 * 1000 * FAR[1]

@@ -1,5 +1,10 @@
 """`mpitrain price`: the ranked table word by word."""
 
+import csv
+import json
+
+import pytest
+
 from mpitrain.collectives.catalogue import CATALOGUE
 
 UNITS = ("--alpha", "1e-6", "--beta", "1e-9", "--gamma", "1e-9")
@@ -73,3 +78,38 @@ def test_an_own_algorithm_whose_root_has_no_default(here, tmp_path):
     )
     code, out, err = here("price", "bcast", "--algorithm", str(tmp_path / "mine.py"), "-n", "4")
     assert (code, err) == (0, "") and " star " in out
+
+
+TORUS = 'topology = "torus"\nshape = [4, 4]\nalpha = 0\nbeta = "1 GB/s"\ngamma = 0\n'
+TWO = ("price", "-n", "16", "--nbytes", "16000", "--algorithm", "ring,swing", "--network", "net.toml")
+
+
+def test_where_ranges_overlap_only_a_simulation_names_the_cheapest(here, tmp_path):
+    """The ring sends 30 times a sixteenth, and shares no link. SimGrid, too, finds swing slower on a torus."""
+    (tmp_path / "net.toml").write_text(TORUS)
+    out = here(*TWO[:6], "swing,direct", *TWO[7:])[1]
+    assert "cheapest: undecided at all sizes (ranges overlap; --simulate settles it)\n" in out
+    code, out, err = here(*TWO, "--simulate", "--csv", "a.csv", "--json", "a.json")
+    assert (code, err) == (0, "") and "cheapest: at 16000 ring\n" in out
+    ring, swing = json.loads((tmp_path / "a.json").read_text())["records"]
+    assert (ring["seconds"], ring["how"], ring["cheapest"]) == (pytest.approx(30e-6), "walked", True)
+    assert (swing["how"], swing["cheapest"]) == ("simulated", False) and swing["seconds"] > 30e-6
+    assert (ring["busiest_link"], ring["busiest_link_bytes"]) == ("rank 0 to rank 1", 30_000)
+    assert "the busiest links, with 16000" in out and " rank 0 to rank 1 " in out
+    with (tmp_path / "a.csv").open(newline="") as file:
+        assert list(csv.DictReader(file)) == [{key: str(value) for key, value in one.items()} for one in (ring, swing)]
+
+
+def test_no_price_knows_of_faults(here, tmp_path):
+    (tmp_path / "net.toml").write_text(TORUS + "[[fault]]\ncut = [3, 4]\nat = 0\n")
+    assert "cheapest: undecided at all sizes (--simulate settles it)\n" in here(*TWO)[1]
+    code, _, err = here(*TWO[:6], "ring", *TWO[7:], "--simulate")
+    assert (code, err.count("\n")) == (2, 1) and "does not end on this network: deadlock at " in err
+
+
+def test_a_file_that_cannot_be_written_is_refused_first(here):
+    assert here("price", "--csv", "no/a.csv") == (
+        2,
+        "",
+        "mpitrain: --csv no/a.csv: expected a file in a folder where you can write\n",
+    )

@@ -1,4 +1,4 @@
-"""Classes of ranks that do alike, such as the core, hosts and guests of a fold: bounds, which meet if nobody waits.
+"""Classes of ranks that do alike on a flat network, such as hosts and guests: bounds, which meet if nobody waits.
 
 No rank is done before it has done its own work: all that it sends and receives at its ports, and all that it sums. That
 is a lower bound, of any rank. The upper bound takes a class for as late as the latest of it: a step ends once all whom
@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
-from mpitrain.analysis.price.message_times import ZERO, Costs, Crowds, Envelope, Line, highest, later, plus
+from mpitrain.analysis.price.message_times import ZERO, Costs, Envelope, Line, highest, later, plus
 from mpitrain.analysis.price.walk import HEAVY, LIGHT, Sample, StepCost, Work, alone, one_after_the_other, works_of
 
 # All ranks turned: what rank r does, rank 0 does r places before, as in a ring.
@@ -53,36 +53,13 @@ def _turned(part: StepCost, rank: int, size: int) -> Turned:
     return sends, tuple(sorted(receives)) if len(receives) > 1 else tuple(receives)
 
 
-def bounds_if_turned(sample: Sample, costs: Costs, crowds: Crowds | None = None) -> tuple[Envelope, Envelope]:
+def bounds_if_turned(sample: Sample, costs: Costs) -> tuple[Envelope, Envelope]:
     """No rank is done before its own work; and none later than if all waited in each step for the slowest of it."""
-    works = [
-        works_of(rank, program, costs, crowds and crowds(rank, len(program)))
-        for rank, program in sample.programs.items()
-    ]
+    works = [works_of(rank, program, costs) for rank, program in sample.programs.items()]
     lower = highest(line for work in works for line in alone(work))
-    one_by_one = costs.wire is not None or all(len(part.receives) < 2 for part in sample.programs[0])
-    if one_by_one and all(work == works[0] for work in works[1:]):
-        return lower, alone(works[0])
-    programs = zip(*sample.programs.values(), strict=True)
-    ends: dict[tuple[int, tuple[Work, ...]], Envelope] = {}
-    together = []
-    for several, step in zip(programs, zip(*works, strict=True), strict=True):
-        messages = len(several[0].receives)
-        if (messages, step) not in ends:
-            ends[messages, step] = _end_together(messages, step)
-        together.append(ends[messages, step])
-    return lower, one_after_the_other(together)
-
-
-def _end_together(messages: int, works: tuple[Work, ...]) -> Envelope:
-    """When all have ended a step that all began. Over unlike wires messages can reach a port at once: it may begin with
-    all but one of them when the last is sent."""
-    sending, receiving = (
-        highest(line) for line in zip(*((work.sending, work.receiving) for work in works), strict=True)
-    )
-    waiting = [(a - a // messages, b - b // messages) for a, b in receiving]
-    late = highest((a + c, b + d) for a, b in sending for c, d in waiting)
-    return plus(highest((*late, *receiving)), max(work.summing for work in works))
+    if all(work == works[0] for work in works[1:]):
+        return lower, lower
+    return lower, one_after_the_other(max(step).envelope for step in zip(*works, strict=True))  # only sums differ
 
 
 ASKED = 4
@@ -100,13 +77,10 @@ class Meeting(NamedTuple):
     place: int
 
 
-def bounds(sample: Sample, costs: Costs, crowds: Crowds | None = None) -> tuple[Envelope, Envelope | None]:
+def bounds(sample: Sample, costs: Costs) -> tuple[Envelope, Envelope | None]:
     """Lower and upper; no upper one if the steps of a class wait for later ones of its own."""
     meetings = _meetings(sample)
-    works = {
-        rank: works_of(rank, program, costs, crowds and crowds(rank, len(program)))
-        for rank, program in sample.programs.items()
-    }
+    works = {rank: works_of(rank, program, costs) for rank, program in sample.programs.items()}
     named: dict[tuple[Work, ...], int] = {}
     class_of = {rank: named.setdefault(tuple(work), len(named)) for rank, work in works.items()}
     lower = highest(line for work in named for line in alone(work))
@@ -119,16 +93,21 @@ def bounds(sample: Sample, costs: Costs, crowds: Crowds | None = None) -> tuple[
     clashes: dict[tuple[int, int], Line] = {}
     for (rank, number), places in at_once.items():
         lengths = [chunks for _, chunks in sample.programs[rank][number].receives]
-        alike = costs.wire is not None and len(set(lengths)) == 1
+        alike = len(set(lengths)) == 1
         if len(lengths) > 1 and (len(set(places)) < len(places) or not alike):
             a, b = works[rank][number].receiving
             # Of messages that are alike, the first is taken while it is sent.
             clashes[class_of[rank], number] = (a - a // len(lengths), b - b // len(lengths)) if alike else (a, b)
     classes = [list(work) for work in named]
     upper = _latest(classes, senders, clashes)
-    if upper is None and all(sent == received for (_, sent), (_, received), _ in meetings):
+    if upper is None and meet_in_rounds(sample):
         upper = _in_step(classes, clashes)
     return lower, upper
+
+
+def meet_in_rounds(sample: Sample) -> bool:
+    """Return True if the sampled messages are received in the steps in which they are sent."""
+    return all(sent == received for (_, sent), (_, received), _ in _meetings(sample))
 
 
 def _in_step(classes: list[list[Work]], clashes: dict[tuple[int, int], Line]) -> Envelope | None:

@@ -8,18 +8,24 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from fractions import Fraction
 from itertools import pairwise
-from math import inf
-from typing import NamedTuple
+from math import ceil, floor, inf
+from typing import NamedTuple, TypeVar
 
-from mpitrain.analysis.price.estimate import Begun, Estimate, estimate
+from mpitrain.analysis.price.estimate import Begun, Estimate, estimate_between
 from mpitrain.analysis.price.message_times import Lines, Straight
-from mpitrain.collectives.algorithm import SEGMENTS, Algorithm
+from mpitrain.analysis.price.walk import Sample
+from mpitrain.collectives.algorithm import SEGMENTS, Algorithm, segments_of
 from mpitrain.collectives.catalogue import CATALOGUE
+from mpitrain.collectives.schedule import Schedule
+from mpitrain.collectives.step_table import root_for
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect import Network
 
 NEVER = Lines((Straight(Fraction(10**30), Fraction(10**30)),))
 """Where nothing is known of how long it takes at most."""
+
+ASKING = 20
+"""The most lengths of messages at which a curve gets a new piece, since they wait for their receivers from then on."""
 
 
 class Curve(NamedTuple):
@@ -51,10 +57,14 @@ class Curve(NamedTuple):
 
     def lines(self) -> Iterator[tuple[int, Straight]]:
         """Yield each straight line of `seconds`, after the first whole number of bytes for which it holds."""
-        for start, stop, found in zip(self.starts, (*self.starts[1:], None), self.estimates, strict=True):
-            for first, line in _lines(found.upper or NEVER):
-                if stop is None or first < stop:
-                    yield max(first, start), line
+        return _pieces(self.starts, [found.upper or NEVER for found in self.estimates])
+
+
+def _pieces(starts: Sequence[int], pieces: Sequence[Lines]) -> Iterator[tuple[int, Straight]]:
+    for start, stop, lines in zip(starts, (*starts[1:], None), pieces, strict=True):
+        for first, line in _lines(lines):
+            if stop is None or first < stop:
+                yield max(first, start), line
 
 
 def _lines(lines: Lines) -> Iterator[tuple[int, Straight]]:
@@ -73,22 +83,45 @@ def curve(name: str, algorithm: Algorithm, ranks: int, network: Network, nodes: 
         algorithm: the algorithm.
         ranks: the number of ranks.
         network: the model of the network.
-        nodes: its parameter `ranks_per_node`, if it has one, as `nodes_of` returns it.
+        nodes: its parameter `ranks_per_node`, if it has one. If omitted, that of the network.
 
     Raises:
         ScheduleError: the algorithm does not apply to so many ranks.
     """
-    found: dict[int, Estimate] = {}
-    begun: Begun = {}
-    starts, estimates = [], []
+    schedules: dict[int, tuple[int, Schedule]] = {}
     fitting = "segments" in dict(algorithm.parameters).keys() - algorithm.given
-    for start, segments in SEGMENTS if fitting else SEGMENTS[:1]:
-        schedule = algorithm.fitted(segments=segments, ranks_per_node=nodes, sides=network.sides(ranks)).schedule(ranks)
-        if schedule.chunks not in found:  # as many chunks are the same program
-            found[schedule.chunks] = estimate(schedule, network, begun=begun)
-            starts.append(start)
-            estimates.append(found[schedule.chunks])
+    for start, _ in SEGMENTS if fitting else SEGMENTS[:1]:
+        schedule = schedule_for(algorithm, ranks, start, network, nodes)
+        schedules.setdefault(schedule.chunks, (start, schedule))  # as many chunks are the same program
+    begun: Begun = {}
+    starts, estimates = list[int](), list[Estimate]()
+    stops = [*(start for start, _ in schedules.values()), inf][1:]
+    for (start, schedule), stop in zip(schedules.values(), stops, strict=True):
+        firsts = [start, *(first for first in _asking_from(schedule, network) if start < first < stop)]
+        for first, after in zip(firsts, [*firsts[1:], stop], strict=True):
+            starts.append(first)
+            estimates.append(estimate_between(schedule, network, (first, after - 1), begun=begun))
     return Curve(name, tuple(starts), tuple(estimates))
+
+
+def schedule_for(
+    algorithm: Algorithm, ranks: int, nbytes: int, network: Network, nodes: int | tuple[int, ...] = ()
+) -> Schedule:
+    """Return the schedule that virtual ranks run for so many bytes. `nodes` replaces the network's ranks per node."""
+    nodes = nodes or nodes_of(network, ranks) or 1
+    fitted = algorithm.fitted(segments=segments_of(nbytes), ranks_per_node=nodes, sides=network.sides(ranks))
+    root = root_for(algorithm) if algorithm.rooted else 0
+    return fitted.schedule(ranks, root=root) if root else fitted.schedule(ranks)
+
+
+def _asking_from(schedule: Schedule, network: Network) -> list[int]:
+    """Return sizes of the data from which on more messages are longer than the network's `eager`."""
+    if not network.eager:
+        return []
+    programs = Sample(schedule).programs.values()
+    lengths = sorted({chunks for program in programs for part in program for _, chunks in part.sends}, reverse=True)
+    lengths = lengths[: ASKING - 1] + lengths[ASKING - 1 :][-1:]
+    return sorted({network.eager * schedule.chunks // chunks + 1 for chunks in lengths})
 
 
 def curves(collective: str, ranks: int, network: Network) -> list[Curve]:
@@ -120,7 +153,7 @@ def nodes_of(network: Network, ranks: int) -> int | tuple[int, ...]:
 
 
 def best(curves: Sequence[Curve], nbytes: int) -> Curve:
-    """Return the curve that is cheapest at one size.
+    """Return the curve with the lowest upper bound at one size.
 
     Args:
         curves: the curves to compare.
@@ -142,7 +175,7 @@ class Reign(NamedTuple):
 
 
 def reigns(curves: Sequence[Curve]) -> list[Reign]:
-    """Find out exactly which algorithm is the cheapest from which size on.
+    """Find out exactly which algorithm has the lowest upper bound from which size on.
 
     Args:
         curves: the curves to compare.
@@ -154,11 +187,48 @@ def reigns(curves: Sequence[Curve]) -> list[Reign]:
     edges = sorted({first for lines in pieces.values() for first, _ in lines})
     found: list[Reign] = []
     for start, stop in zip(edges, (*edges[1:], None), strict=True):
-        now = {name: [line for first, line in lines if first <= start][-1] for name, lines in pieces.items()}
+        now = {name: _at(lines, start) for name, lines in pieces.items()}
         for reign in _reigns(now, start, stop):
             if not found or found[-1].name != reign.name:
                 found.append(reign)
     return found
+
+
+UNDECIDED = "undecided"
+"""In the place of an algorithm's name: the ranges of the cheapest ones overlap."""
+
+
+def winners(curves: Sequence[Curve]) -> list[Reign]:
+    """Return the `reigns`, with `UNDECIDED` wherever another curve's lower bound is below the lowest upper one."""
+    uppers = {curve.name: list(curve.lines()) for curve in curves}
+    lowers = {curve.name: list(_pieces(curve.starts, [found.lower for found in curve.estimates])) for curve in curves}
+    ruling = reigns(curves)
+    edges = sorted({first for lines in (*uppers.values(), *lowers.values(), ruling) for first, _ in lines})
+    found: list[Reign] = []
+    for start, stop in pairwise((*edges, inf)):
+        name = _at(ruling, start)
+        mine, first, last = _at(uppers[name], start), start, stop - 1
+        for theirs in (_at(lines, start) for other, lines in lowers.items() if other != name):
+            lead, gain = theirs.seconds - mine.seconds, theirs.per_byte - mine.per_byte  # it wins if lead + gain n >= 0
+            if gain > 0:
+                first = max(first, ceil(-lead / gain))
+            elif gain < 0:
+                last = min(last, floor(-lead / gain))
+            elif lead < 0:
+                last = -1
+        parts = [(start, UNDECIDED), (first, name), (last + 1, UNDECIDED)] if first <= last else [(start, UNDECIDED)]
+        for (at, who), (after, _) in pairwise((*parts, (stop, ""))):
+            if at < after and not (found and found[-1].name == who):
+                found.append(Reign(int(at), who))
+    # Without latency all algorithms take no time for no bytes: that is nobody's win.
+    return [Reign(0, found[1].name), *found[2:]] if len(found) > 1 and found[1].first == 1 else found
+
+
+Value = TypeVar("Value")
+
+
+def _at(pieces: Sequence[tuple[int, Value]], nbytes: float) -> Value:
+    return [value for first, value in pieces if first <= nbytes][-1]
 
 
 def _reigns(lines: Mapping[str, Straight], start: int, stop: int | None) -> Iterator[Reign]:

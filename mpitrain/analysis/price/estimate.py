@@ -7,33 +7,27 @@
     bounds     between `lower` and `upper`
     at least   `lower`; `upper` is None, nothing is known of it
 
-On a network with shared links every link is free in `lower`, but for what passes a node's port in all; in `upper` all
-who may share a link in a step do. Where the two are equal, as for a ring through nodes, that is exact, too.
+On a flat network `walk` and `classes` find it. Where links are shared, or messages wait for their receivers, `rounds`
+and `traffic` do. The time of virtual ranks is always between the two bounds.
 """
 
-from collections.abc import Sequence
+from collections import Counter
+from contextlib import suppress
+from dataclasses import replace
 from fractions import Fraction
 from itertools import chain
+from math import inf
 from typing import NamedTuple
 
 from mpitrain.analysis.price import classes
-from mpitrain.analysis.price.classes import Turned
-from mpitrain.analysis.price.message_times import ZERO, Costs, Crowd, Crowds, Envelope, Lines, highest, numbers_of, plus
-from mpitrain.analysis.price.walk import (
-    ProgramCost,
-    Sample,
-    Walked,
-    alone,
-    flows_of,
-    one_after_the_other,
-    program_cost,
-    walk,
-    works_of,
-)
+from mpitrain.analysis.price.message_times import ZERO, Costs, Envelope, Lines, highest, numbers_of, plus
+from mpitrain.analysis.price.rounds import TooManyLinks, bounded, find_rounds, in_step, links_of
+from mpitrain.analysis.price.traffic import Traffic
+from mpitrain.analysis.price.walk import Sample, Walked, alone, one_after_the_other, program_cost, walk, works_of
 from mpitrain.collectives.schedule import Schedule, check_schedule
 from mpitrain.garbage import collector_paused
 from mpitrain.interconnect import Network, Number, read
-from mpitrain.interconnect.topology import Flat, Nodes
+from mpitrain.interconnect.topology import FatTree, Flat, Nodes, Wire
 
 # Segments that follow each other: two of them are walked, each further one takes as long as the busiest rank's part.
 #
@@ -83,136 +77,11 @@ def pipelined(first: Sample, found: Walked, segments: int, costs: Costs) -> Enve
     return plus(found.upper, (pairs * c[0], pairs * c[1]))
 
 
-# Who shares a node's port: how many of a node's ranks send to other nodes, or receive from there, about each step.
-#
-# A rank has one message on its way at a time, so no more leave a node than it has ranks that send to others. Ranks
-# need not keep in step: who has stayed in its node may be a step ahead. So who sends a step before or after counts as
-# well.
-#
-# Where the nodes do alike, as many come in as ranks wait for them. Where they do not, a quick node's messages come
-# early: then all whom a rank receives from about that step count, and where programs differ in length, in its fullest
-# step.
-#
-# What all ranks of a node send to others passes its port, whatever the order: that is a lower bound of the time.
-
-COUNTED = 60_000
-"""Messages and steps of the programs that are made to count, about."""
-
-
-class Far(NamedTuple):
-    """Of a rank's step: whom it sends to in other nodes, whom it receives from there, and how many chunks."""
-
-    targets: frozenset[int]
-    sources: frozenset[int]
-    out: int
-    into: int
-
-
-class Ports:
-    """Those of the sampled ranks' nodes; `turned`: what all ranks do alike, if they do."""
-
-    def __init__(self, sample: Sample, topology: Nodes, turned: list[Turned] | None):
-        self.each, self.size = topology.ranks_per_node, sample.schedule.size
-        self.of_all: Sequence[Crowd] | None = None
-        self.busiest = 0
-        """How many chunks pass the busiest port that was looked at, one way."""
-        self.nodes: dict[int, list[list[Far]]] = {}
-        if turned is not None:
-            self.of_all, self.busiest = _turned(turned, self.size, self.each)
-            return
-        room = COUNTED
-        for node in dict.fromkeys(rank // self.each for rank in list(sample.programs)):
-            ranks = range(node * self.each, min((node + 1) * self.each, self.size))
-            room -= (sample.weight + 1) * len(ranks)
-            if room < 0:
-                break
-            self.nodes[node] = [
-                _far(sample.programs.get(rank) or program_cost(sample.schedule, rank), ranks) for rank in ranks
-            ]
-        alike = {tuple(_crowds(programs)) if _level(programs) else None for programs in self.nodes.values()}
-        if len(alike) == 1 and None not in alike:
-            (self.of_all,) = alike
-        for programs in self.nodes.values():
-            every = list(chain.from_iterable(programs))
-            self.busiest = max(self.busiest, sum(step.out for step in every), sum(step.into for step in every))
-
-    def crowds(self, rank: int, steps: int) -> Sequence[Crowd]:
-        """Who shares the ports of the rank's node, in each of its program's steps."""
-        if self.of_all is not None and len(self.of_all) == steps:
-            return self.of_all
-        programs = self.nodes.get(rank // self.each)
-        if programs is None:
-            return [(self.each, self.each)] * steps
-        seen = [[(_senders(program, at), _sources(program, at)) for at in range(len(program))] for program in programs]
-        if _level(programs):
-            return [_sum(step) for step in zip(*seen, strict=True)]
-        return [_sum([(max((o for o, _ in p), default=0), max((i for _, i in p), default=0)) for p in seen])] * steps
-
-
-def _level(programs: list[list[Far]]) -> bool:
-    return len(set(map(len, programs))) == 1
-
-
-def _sum(crowds: Sequence[Crowd]) -> Crowd:
-    return max(1, sum([out for out, _ in crowds])), max(1, sum([into for _, into in crowds]))
-
-
-def _crowds(programs: list[list[Far]]) -> list[Crowd]:
-    """Where nodes do alike."""
-    about = range(len(programs[0]))
-    return [_sum([(_senders(p, at), int(_sources(p, at) > 0)) for p in programs]) for at in about]
-
-
-def _senders(program: list[Far], at: int) -> int:
-    return int(any(step.targets for step in program[max(0, at - 1) : at + 2]))
-
-
-def _sources(program: list[Far], at: int) -> int:
-    return len(frozenset().union(*(step.sources for step in program[max(0, at - 1) : at + 2])))
-
-
-def _far(program: ProgramCost, near: range) -> list[Far]:
-    found = []
-    for sends, receives, _, _ in program:
-        out = [message for message in sends if message[0] not in near]
-        into = [message for message in receives if message[0] not in near]
-        found.append(
-            Far(
-                frozenset([peer for peer, _ in out]),
-                frozenset([peer for peer, _ in into]),
-                sum([chunks for _, chunks in out]),
-                sum([chunks for _, chunks in into]),
-            )
-        )
-    return found
-
-
-def _turned(steps: list[Turned], size: int, each: int) -> tuple[list[Crowd], int]:
-    """Crowds and chunks of the first node, which those leave who are less than d places before its end, to go d on."""
-    crowds, chunks = [], 0
-    known: dict[Turned, tuple[int, int]] = {}
-    for step in steps:
-        if step not in known:
-            leaving = [(_leaving(place, size, each), count) for place, count in step[0]]
-            known[step] = min(each, sum(ranks for ranks, _ in leaving)), sum(ranks * count for ranks, count in leaving)
-        crowd, passing = known[step]
-        crowds.append((crowd, crowd))
-        chunks += passing
-    return crowds, chunks
-
-
-def _leaving(place: int, size: int, each: int) -> int:
-    if each <= place <= size - each:
-        return each
-    return sum((rank + place) % size >= each for rank in range(min(each, size)))
-
-
 QUICK, PER_RANK = 20_000, 5
 """A schedule of so few messages is walked before anything else is tried: in all, or a rank."""
 
 MOST, MOST_SHARED, FIRST_SHARED = 1_200_000, 10_000, 150_000
-"""Messages of a schedule that is walked at all: where it is walked once, and where links are shared; there more of them
-are walked for the lower bound of a pipeline's first segments."""
+"""Messages of a schedule that is walked at all: on a flat network, on another, and there of its first two segments."""
 
 
 Begun = dict[str, Walked]
@@ -262,75 +131,101 @@ def estimate(
         most: beyond so many messages, they are never all followed.
         begun: a dictionary that keeps work between estimates of one algorithm on one network.
     """
-    flat, begun = isinstance(network.topology, Flat), {} if begun is None else begun
-    if quick is None:
-        quick = max(QUICK, PER_RANK * schedule.size) if flat else QUICK // 2
-    limits = Limits(quick, most, most) if flat else Limits(quick, min(most, MOST_SHARED), min(most, FIRST_SHARED))
+    return estimate_between(schedule, network, (0, inf), quick, most, begun)
+
+
+def estimate_between(
+    schedule: Schedule,
+    network: Network,
+    nbytes: tuple[Number, Number],
+    quick: int | None = None,
+    most: int = MOST,
+    begun: Begun | None = None,
+) -> Estimate:
+    """Return an `Estimate` that holds for data of `nbytes[0]` to `nbytes[1]` bytes. Otherwise like `estimate`.
+
+    The size says which messages are longer than the network's `eager`, so a narrow range may have closer bounds.
+    """
+    smallest, largest = (size if size == inf else Fraction(size) / schedule.chunks for size in nbytes)
+    begun = {} if begun is None else begun
     with collector_paused():  # millions of tuples, none in a cycle: to search them takes longer than all else
-        sample = Sample(schedule)
-        free = Costs(network, schedule.size)
-        lower, upper, how = _bounds(sample, free, limits, begun)
-        if not flat:
-            lower, upper = _shared(sample, free, lower, how, limits, begun)
-            how = how if lower == upper else "bounds"
-        if upper is None:
-            how = "at least"
-    lines = [None if found is None else Lines.of(found, free.unit, schedule.chunks) for found in (lower, upper)]
+        sample, costs = Sample(schedule), Costs(_simplest(network, schedule.size), (smallest, largest))
+        if costs.wire is not None:
+            quick = max(QUICK, PER_RANK * schedule.size) if quick is None else quick
+            lower, upper, how = _flat(sample, costs, Limits(quick, most, most), begun)
+        else:
+            lower, upper, how = _routed(sample, costs, max(quick or 0, min(most, MOST_SHARED)), begun)
+    how = "at least" if upper is None else how if lower == upper else "bounds"
+    lines = [None if found is None else Lines.of(found, costs.unit, schedule.chunks) for found in (lower, upper)]
     assert lines[0] is not None
     busiest = max(sample.programs.values(), key=lambda program: sum(len(part.sends) for part in program))
     return Estimate(lines[0], lines[1], how, len(busiest), sum(len(part.sends) for part in busiest))
 
 
-def _shared(
-    sample: Sample, free: Costs, lower: Envelope, how: str, limits: Limits, begun: Begun
-) -> tuple[Envelope, Envelope | None]:
-    """Lower and upper where links are shared; `lower` and `how`: where they are free."""
-    network, schedule = free.network, sample.schedule
-    full = Costs(network, schedule.size, shared=True)
-    if not isinstance(network.topology, Nodes):
-        if how == "walked":
-            full = Costs(network, schedule.size, shared=True, flows=flows_of(schedule, free))
-        return lower, _bounds(sample, full, limits, begun)[1]
-    ports = Ports(sample, network.topology, classes.turned(sample))
-    busy = free.whole(network.topology.port) * ports.busiest
-    # A walk would take ranks to keep in step; classes know who may share a port with whom.
-    few = Limits(quick=0, most=0, first=limits.most)
-    upper = _bounds(sample, full, few, begun, ports.crowds)[1]
-    if upper is None and sample.messages <= limits.quick:
-        upper = walk(schedule, full).upper
-    return highest((*lower, (0, busy))), upper
+def _simplest(network: Network, ranks: int) -> Network:
+    """Return a flat network if all ranks are on one node or one switch of this one."""
+    route = network.route(0, ranks - 1)
+    if isinstance(network.topology, Nodes | FatTree) and not route.links:
+        return replace(network, topology=Flat(Wire(route.alpha, route.beta)))
+    return network
 
 
-def _bounds(
-    sample: Sample, costs: Costs, limits: Limits, begun: Begun, crowds: Crowds | None = None
-) -> tuple[Envelope, Envelope | None, str]:
-    """Lower, upper, and how they were found."""
+def _routed(sample: Sample, costs: Costs, most: int, begun: Begun) -> tuple[Envelope, Envelope | None, str]:
+    """Return lower, upper, and how they were found, on any network. Up to `most` messages are followed one by one."""
+    followed, links = sample.messages <= most, links_of(costs.network)
+    rounds, found = find_rounds(sample, costs.network, most), None
+    with suppress(TooManyLinks):
+        if rounds is not None and (both := in_step(rounds, costs, links)) is not None:
+            return *both, "walked" if rounds.whole else "alike"
+        if rounds is not None and not followed:
+            found = bounded(rounds, costs, links)
+    if followed:
+        return *Traffic(sample.schedule, costs.network).bounds(costs), "walked"
+    programs = sample.programs | sample.others(found.slowest if found else ())
+    lower = highest(chain.from_iterable(alone(works_of(rank, program, costs)) for rank, program in programs.items()))
+    if found is not None:
+        return highest((*lower, *found.lower)), found.upper, "alike"
+    return lower, _at_worst(sample, costs, begun), "bounds"
+
+
+def _at_worst(sample: Sample, costs: Costs, begun: Begun) -> Envelope | None:
+    """Return the most that a schedule takes if each message is as slow as any can be; None if that is not known."""
+    size, network = sample.schedule.size, costs.network
+    if any(
+        costs.may_ask(chunks) for program in sample.programs.values() for part in program for _, chunks in part.sends
+    ):
+        return None
+    peers = max(Counter(rank for rank, _ in sample.pairs()).values(), default=1)
+    senders = min(size, network.topology.block(size) * peers)
+    if network.ports == "links":
+        senders *= len(network.topology.rates(size))
+    alpha, beta = network.topology.slowest(size)
+    slow = Costs(Network.flat(alpha, beta * senders, network.gamma))
+    upper = _flat(sample, slow, Limits(0, 0, FIRST_SHARED), begun)[1]
+    return upper and tuple((-(-a * costs.unit // slow.unit), -(-b * costs.unit // slow.unit)) for a, b in upper)
+
+
+def _flat(sample: Sample, costs: Costs, limits: Limits, begun: Begun) -> tuple[Envelope, Envelope | None, str]:
+    """Return lower, upper, and how they were found, on a flat network."""
     if sample.messages <= limits.quick:
-        found = begun[f"{sample.schedule} {costs.shared}"] = walk(sample.schedule, costs)
-        return *found, "walked" if found.lower == found.upper else "bounds"
+        found = begun[f"{sample.schedule} {costs.wire}"] = walk(sample.schedule, costs)
+        return *found, "walked"
     first, begins = beginning(sample.schedule), ZERO
     if first is not None:
-        part, name = Sample(first), f"{first} {costs.shared}"
+        part, name = Sample(first), f"{first} {costs.wire}"
         if name not in begun and part.messages <= limits.first:
             begun[name] = walk(first, costs)
         begins = begun[name].lower if name in begun else ZERO
         both = pipelined(part, begun[name], sample.schedule.chunks, costs) if name in begun else None
         if both is not None:
-            if costs.wire:
-                return both, both, "pipeline"
-            # Where wires differ, the last rank need not be the busiest: sure is only when the first two have come.
-            own = (alone(works_of(rank, program, costs)) for rank, program in sample.programs.items())
-            return highest((*begins, *chain.from_iterable(own))), both, "bounds"
-    lower, upper = (
-        classes.bounds_if_turned(sample, costs, crowds)
-        if classes.turned(sample) is not None
-        else classes.bounds(sample, costs, crowds)
-    )
+            return both, both, "pipeline"
+    turned = classes.turned(sample) is not None
+    lower, upper = classes.bounds_if_turned(sample, costs) if turned else classes.bounds(sample, costs)
     if lower == upper:
         return lower, upper, "alike"
     if sample.messages <= limits.most:
-        found = begun[f"{sample.schedule} {costs.shared}"] = walk(sample.schedule, costs)
-        return *found, "walked" if found.lower == found.upper else "bounds"
+        found = begun[f"{sample.schedule} {costs.wire}"] = walk(sample.schedule, costs)
+        return *found, "walked"
     return highest((*lower, *begins)), upper, "bounds"
 
 
@@ -340,8 +235,8 @@ def price(schedule: Schedule, nbytes: Number, network: Network | str = "flat") -
     This is Hockney's model with one port each way at every rank, full duplex: a message of b bytes takes alpha + beta b
     at the sender's port and at the receiver's, and a step's messages follow each other at a port. Once all of a step's
     messages have arrived, combining takes gamma for each byte reduced. Local copies are free. Where ranks share links,
-    the result is an upper bound. It is exact if the network's numbers are: in Fractions, the textbooks' closed forms
-    come out.
+    the result may only be an upper bound: `virtual.simulate` gives the time. With a network of Fractions, the
+    textbooks' closed forms come out exactly.
 
         Hockney, The communication challenge for MPP: Intel Paragon and Meiko CS-2, Parallel Computing 20(3), 1994
         Thakur, Rabenseifner and Gropp, IJHPCA 19(1), 2005
@@ -357,6 +252,6 @@ def price(schedule: Schedule, nbytes: Number, network: Network | str = "flat") -
     check_schedule(schedule)
     if isinstance(network, str):
         network = read(network)
-    found = estimate(schedule, network)
+    found = estimate_between(schedule, network, (nbytes, nbytes))
     seconds = (found.upper or found.lower).at(Fraction(nbytes))
     return float(seconds) if any(isinstance(number, float) for number in numbers_of(network)) else seconds

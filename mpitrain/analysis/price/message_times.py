@@ -1,17 +1,13 @@
-"""What messages and sums take on a network, in whole numbers, so that arithmetic is exact and quick.
+"""What messages and sums take on a network, in whole numbers, so that arithmetic is exact and quick."""
 
-Where flows share links, nobody can say what a message takes without the times of all others; two answers enclose it. In
-the lower one every link is free. In the upper one a link is shared by all messages that pass it in the same turn, if
-those have been counted, and else by as many as the ranks on either side of it can have on their way at once.
-"""
-
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator
 from fractions import Fraction
-from math import lcm, prod
+from functools import cache
+from math import inf, lcm
 from typing import NamedTuple
 
 from mpitrain.interconnect import Network, Number
-from mpitrain.interconnect.topology import FatTree, Flat, Link, Nodes, Torus
+from mpitrain.interconnect.topology import Flat, Link
 
 # Seconds as a function of bytes: the upper envelope of lines.
 #
@@ -90,98 +86,112 @@ class Lines(NamedTuple):
         return max(seconds + per_byte * nbytes for seconds, per_byte in self.lines)
 
 
+# A port takes the messages of a step one after the other, in the order in which they have left their senders.
+
+
+class Arrival(NamedTuple):
+    """When a message has `left` its sender, and what it `takes` at the receiver's port."""
+
+    left: Envelope
+    takes: Line
+    number: int = 0
+
+
+def in_order(arrivals: Iterable[Arrival]) -> list[Arrival]:
+    """Sort messages by when they have left, for chunks of one byte."""
+    return sorted(arrivals, key=lambda arrival: (max(map(sum, arrival.left)), arrival.takes))
+
+
+def taken_at_most(start: Envelope, arrivals: list[Arrival]) -> Envelope:
+    """Return the latest end of a port that is free from `start` on, whatever the order of these messages.
+
+    After the last message that it had to wait for, the port takes the others without a pause.
+    """
+    end, alpha, beta, (least_a, least_b) = start, 0, 0, arrivals[0].takes
+    for left, (a, b), _ in in_order(arrivals)[::-1] if len(arrivals) > 1 else arrivals:
+        least_a, least_b = (min(least_a, a), min(least_b, b)) if alpha or beta else (a, b)
+        alpha, beta = alpha + a, beta + b
+        end = later(end, plus(left, (alpha - least_a, beta - least_b)))
+    return later(end, plus(start, (alpha, beta)))
+
+
+def taken_at_least(start: Envelope, arrivals: list[Arrival]) -> Envelope:
+    """Return the earliest end of a port that is free from `start` on, whatever the order of these messages."""
+    end, alpha, beta, most_a, most_b = start, 0, 0, 0, 0
+    following: Envelope | None = None
+    ordered = True  # all messages after this one are surely later
+    for left, (a, b), _ in in_order(arrivals)[::-1] if len(arrivals) > 1 else arrivals:
+        alpha, beta, most_a, most_b = alpha + a, beta + b, max(most_a, a), max(most_b, b)
+        ordered = ordered and (following is None or never_before(following, left))
+        end = later(end, plus(left, (alpha - most_a, beta - most_b)) if ordered else left)
+        following = left
+    return later(end, plus(start, (alpha, beta)))
+
+
 FINE = 1 << 128
 """Units a second, at least: the floats of any network there is are whole numbers of them."""
 
-Crowd = tuple[int, int]
-"""How many share a node's port out and its port in."""
-
-Crowds = Callable[[int, int], Sequence[Crowd]]
-"""Of a rank, in each of so many steps."""
-
-Flows = Mapping[tuple[int, Link], int]
-"""How many messages pass a link in a turn, where it is more than one."""
-
 
 class Costs:
-    """Of messages between so many ranks. `shared`: links are as full as can be, or as full as `flows` says."""
+    """What messages take on free links, for chunks of one byte.
 
-    def __init__(self, network: Network, size: int, shared: bool = False, flows: Flows | None = None):
-        self.network, self.size, self.shared, self.flows = network, size, shared, flows
+    `chunk_bytes` is the range of the real length of a chunk. It decides which messages first ask their receiver.
+    `wire` is the cost of every message, if the network is flat and none asks.
+    """
+
+    def __init__(self, network: Network, chunk_bytes: tuple[Number, Number] = (0, inf)):
+        self.network = network
         exact = [value.denominator for value in numbers_of(network) if isinstance(value, Fraction)]
         self.unit = lcm(FINE, *exact)
-        self.gamma = self.whole(network.gamma)
-        self._kinds: dict[tuple[Number, Number], Line] = {}
-        self.each = network.topology.ranks_per_node if isinstance(network.topology, Nodes) else 0
-        self._by_crowd: dict[tuple[bool, int | None], Line] = {}
-        self._between: dict[tuple[int, int], Line] = {}
-        self.wire = self._wire(0, 1) if isinstance(network.topology, Flat) else None
+        self.whole = cache(self._whole)
+        self.gamma, self.rendezvous = self.whole(network.gamma), self.whole(network.rendezvous)
+        self._passage = cache(self._whole_passage)
+        self.link = cache(self._link)
+        self._surely, self._perhaps = (_most_eager_chunks(network.eager, nbytes) for nbytes in chunk_bytes)
+        flat = isinstance(network.topology, Flat) and self._perhaps == inf
+        self.wire = self._passage(0, 1)[:2] if flat else None
 
-    def whole(self, seconds: Number) -> int:
-        """In whole units."""
-        return int(Fraction(seconds) * self.unit)
-
-    def message(self, source: int, target: int, chunks: int, turn: int = 0, crowd: int | None = None) -> Line:
-        """What a message of so many chunks takes at a port, for chunks of one byte. `crowd`: how many share the port of
-        a node, if somebody has counted."""
-        if self.each:
-            alpha, beta = self._on_nodes(source // self.each != target // self.each, crowd)
-        else:
-            alpha, beta = self.wire or self._wire(source, target)
-        if self.flows is not None:
-            for link in self.network.route(source, target).links:
-                beta = max(beta, self.flows.get((turn, link), 1) * self.whole(self.network.beta_of(link)))
+    def message(self, source: int, target: int, chunks: int) -> Line:
+        """Return what a message takes at its receiver's port."""
+        alpha, beta = self.wire or self._passage(source, target)[:2]
         return alpha, beta * chunks
 
-    def _on_nodes(self, far: bool, crowd: int | None) -> Line:
-        found = self._by_crowd.get((far, crowd))
-        if found is None:
-            topology = self.network.topology
-            assert isinstance(topology, Nodes)
-            alpha, beta = map(self.whole, topology.far if far else topology.near)
-            if far and self.shared and self.flows is None:
-                full = max(1, min(self.each, self.size - self.each)) if crowd is None else crowd
-                beta = max(beta, full * self.whole(topology.port))
-            found = self._by_crowd[far, crowd] = alpha, beta
-        return found
+    def sending(self, source: int, target: int, chunks: int) -> Line:
+        """Return what a message takes to leave its sender: the slowest link on its way holds it back."""
+        alpha, _, slowest = self._passage(source, target)
+        return alpha, slowest * chunks
 
-    def _wire(self, source: int, target: int) -> Line:
-        found = self._between.get((source, target))
-        if found is None:
-            alpha, beta, links = self.network.route(source, target)
-            if (alpha, beta) not in self._kinds:
-                self._kinds[alpha, beta] = self.whole(alpha), self.whole(beta)
-            found = self._kinds[alpha, beta]
-            if self.shared and self.flows is None:
-                full = [self.whole(crowd(self.network, link, self.size) * self.network.beta_of(link)) for link in links]
-                found = found[0], max(found[1], *full, 0)
-            self._between[source, target] = found
-        return found
+    def must_ask(self, chunks: int) -> bool:
+        """Return True if such a message waits for its receiver at all sizes."""
+        return chunks > self._surely
+
+    def may_ask(self, chunks: int) -> bool:
+        """Return True if such a message waits for its receiver at some size."""
+        return chunks > self._perhaps
+
+    def _whole(self, seconds: Number) -> int:
+        return int(Fraction(seconds) * self.unit)
+
+    def _whole_passage(self, source: int, target: int) -> tuple[int, int, int]:
+        alpha, beta, slowest = map(self.whole, self.network.topology.passage(source, target))
+        return alpha, beta, slowest
+
+    def _link(self, link: Link) -> int:
+        return self.whole(self.network.beta_of(link))
 
 
-def crowd(network: Network, link: Link, size: int) -> int:
-    """How many messages can pass a link at once, if every rank has one on its way out and one on its way in."""
-    topology = network.topology
-    if isinstance(topology, FatTree):
-        level = link[1]
-        assert isinstance(level, int)
-        behind = prod(topology.radix[: level + 1])
-        ahead = size - behind
-    elif isinstance(topology, Torus):
-        along = link[1 + len(topology.shape) + 1]
-        assert isinstance(along, int)
-        reach = topology.shape[along] // 2
-        # Messages go dimension by dimension: sources have turned into this one, targets lie in all those after it.
-        behind = prod(topology.shape[:along]) * reach
-        ahead = reach * prod(topology.shape[along + 1 :])
-    else:
-        behind = ahead = 1
-    return max(1, min(behind, ahead, size))
+def _most_eager_chunks(eager: int | None, chunk_bytes: Number) -> float:
+    """Return the most chunks of a message that leaves without asking."""
+    if eager == 0:  # also for the smallest data: empty messages are not sent
+        return 0
+    if eager is None or chunk_bytes == 0:
+        return inf
+    return 0 if chunk_bytes == inf else eager // chunk_bytes  # type: ignore[return-value]
 
 
 def numbers_of(network: Network) -> Iterator[object]:
     """All numbers that a network is made of."""
-    yield network.gamma
+    yield from (network.gamma, network.rendezvous)
     pending = list(vars(network.topology).values())
     while pending:
         value = pending.pop()

@@ -18,8 +18,9 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from mpitrain.analysis import card
+from mpitrain.analysis.price.routed import Routes
 from mpitrain.collectives.algorithm import Algorithm
-from mpitrain.collectives.catalogue import CATALOGUE, find
+from mpitrain.collectives.catalogue import CATALOGUE, find, trusted
 from mpitrain.collectives.steps import Combine, Program, Reduce, chunk_count
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect.topology import Wire
@@ -37,13 +38,14 @@ BETWEEN_NODES = {
 
 class Links(NamedTuple):
     """The wires between nodes (far) and within one (near), the seconds to sum a byte, those that a step costs
-    besides, and those for a byte of a local action."""
+    besides, and those for a byte of a local action. With `routes`, each algorithm gets its own wire from those."""
 
     far: Wire
     near: Wire
     gamma: float = 0.0
     step: float = 0.0
     local: float = 0.0
+    routes: Routes | None = None
 
 
 class Port(NamedTuple):
@@ -75,20 +77,35 @@ class Terms(NamedTuple):
 
 @lru_cache(maxsize=256)
 def terms(
-    collective: str, ranks: int, node_sizes: tuple[int, ...] | None = None, segments: int = 1
+    collective: str,
+    ranks: int,
+    node_sizes: tuple[int, ...] | None = None,
+    segments: int = 1,
+    routes: Routes | None = None,
 ) -> tuple[Terms, ...]:
-    """Of all algorithms that apply at this size. Kept: it follows from the arguments alone."""
-    node, names = node_sizes[0] if node_sizes else 1, list(CATALOGUE[collective])
+    """Of all algorithms that apply at this size. With `routes`, what ranks share is left to those."""
+    node = node_sizes[0] if node_sizes and routes is None else 1
+    names = list(CATALOGUE[collective] if routes else trusted(collective))
     if node_sizes and 1 < len(node_sizes) < ranks:  # else it would be the outer algorithm alone
         names += (f"hierarchical(outer={outer})" for outer in BETWEEN_NODES.get(collective, ()))
-    found = [_terms(name, _fitted(collective, name, node_sizes or (), segments), ranks, node) for name in names]
+    found = [_terms(name, _fitted(collective, name, node_sizes or (), segments, routes), ranks, node) for name in names]
     return tuple(terms for terms in found if terms is not None)
 
 
-def _fitted(collective: str, name: str, node_sizes: tuple[int, ...], segments: int) -> Algorithm:
+def routed(
+    collective: str, name: str, ranks: int, node_sizes: tuple[int, ...] | None, segments: int, links: Links
+) -> Links:
+    """Return the links with the wire that their routes give an algorithm; as they are if they have no routes."""
+    if links.routes is None:
+        return links
+    wire = links.routes.wire(name, _fitted(collective, name, node_sizes or (), segments, links.routes).schedule(ranks))
+    return links._replace(far=wire, near=wire)
+
+
+def _fitted(collective: str, name: str, node_sizes: tuple[int, ...], segments: int, routes: Routes | None) -> Algorithm:
     algorithm = find(collective, name)
     assert isinstance(algorithm, Algorithm)
-    return algorithm.fitted(segments=segments, ranks_per_node=node_sizes)
+    return algorithm.fitted(segments=segments, ranks_per_node=node_sizes, sides=routes.sides if routes else ())
 
 
 @lru_cache(maxsize=1024)
@@ -148,10 +165,10 @@ class Hop(NamedTuple):
 
 @lru_cache(maxsize=256)
 def habits(
-    collective: str, name: str, ranks: int, node_sizes: tuple[int, ...], segments: int
+    collective: str, name: str, ranks: int, node_sizes: tuple[int, ...], segments: int, routes: Routes | None
 ) -> tuple[float, tuple[Hop, ...]]:
     """Return the share of the data that rank 0 sums in an algorithm, also in its scratch, and where it sends."""
-    schedule = _fitted(collective, name, node_sizes, segments).schedule(ranks)
+    schedule = _fitted(collective, name, node_sizes, segments, routes).schedule(ranks)
     summed, hops = 0, defaultdict[tuple[int, bool], list[int]](list)
     for step in schedule.program(0):
         summed += chunk_count(receive for receive in step.recv if isinstance(receive, Reduce))

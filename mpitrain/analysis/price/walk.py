@@ -1,45 +1,36 @@
-"""Walk every rank's program, where there are not too many messages: the price of the whole schedule.
+"""Walk every rank's program on a flat network, where there are not too many messages: the price of the schedule.
 
 The rules are those of `price`: a message occupies its sender's port, then its receiver's; a step's messages follow each
 other at a port; what is summed takes its time once all have come. But clocks are lines (`Envelope`), programs are not
 kept, and nobody waits for a receiver: what has left is there. So 65,536 ranks can be walked.
 """
 
-from collections import Counter, deque
-from collections.abc import Hashable, Iterable, Sequence
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from functools import cached_property
-from itertools import repeat
 from typing import NamedTuple
 
 from mpitrain.analysis.price.message_times import (
     ZERO,
+    Arrival,
     Costs,
-    Crowd,
     Envelope,
-    Flows,
     Line,
     highest,
+    in_order,
     later,
     never_before,
     plus,
+    taken_at_least,
+    taken_at_most,
 )
 from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.steps import Combine, Copy, Reduce, Send, Step
 from mpitrain.errors import ScheduleError
-from mpitrain.interconnect.topology import Link
-
-
-class Message(NamedTuple):
-    """When it has left its sender, for how long it occupies the receiver's port, and in which turn it travels."""
-
-    sent: Envelope
-    occupies: Line
-    turn: int
 
 
 class Walked(NamedTuple):
-    """When the last rank is done. At a port where the order of messages depends on their size, some order is taken:
-    `upper` is then no more than a bound, and so is `lower`, for which they come together there."""
+    """When the last rank is done. The two differ only if the order of messages at a port depends on their size."""
 
     lower: Envelope
     upper: Envelope
@@ -48,69 +39,38 @@ class Walked(NamedTuple):
 def walk(schedule: Schedule, costs: Costs) -> Walked:
     """The price of a whole schedule; `ScheduleError` if a rank waits for what nobody sends."""
     ranks = _Ranks(schedule, costs)
-    ranks.run()
-    upper = ranks.end()
+    end = ranks.run()
     if not ranks.undecided:
-        return Walked(upper, upper)
-    ranks = _Ranks(schedule, costs, together=True)
-    ranks.run()
-    return Walked(ranks.end(), upper)
-
-
-def flows_of(schedule: Schedule, costs: Costs) -> Flows:
-    """How many messages can pass each link at once in each turn: one from every rank that sends over it, one to every
-    rank that receives over it, whichever are fewer."""
-    ranks = _Ranks(schedule, costs, counting=True)
-    ranks.run()
-    return {key: min(len(ends) for ends in map(set, zip(*pairs, strict=True))) for key, pairs in ranks.flows.items()}
-
-
-class Flight(NamedTuple):
-    """A message: its ranks, when it leaves the one, and when it has come to the other."""
-
-    source: int
-    target: int
-    left: Envelope
-    came: Envelope
-
-
-def times(schedule: Schedule, costs: Costs) -> tuple[list[list[Envelope]], list[Flight]]:
-    """When each of each rank's steps ends, and all messages, those of a pair of ranks in their order."""
-    ranks = _Watched(schedule, costs)
-    ranks.run()
-    return ranks.ended, [
-        Flight(*wire, plus(message.sent, (-message.occupies[0], -message.occupies[1])), ranks.came[id(message)])
-        for wire, messages in ranks.flown.items()
-        for message in messages
-    ]
+        return Walked(end, end)
+    return Walked(*(_Ranks(schedule, costs, take).run() for take in (taken_at_least, taken_at_most)))
 
 
 class _Ranks:
-    def __init__(self, schedule: Schedule, costs: Costs, together: bool = False, counting: bool = False):
-        self.schedule, self.costs, self.together, self.counting = schedule, costs, together, counting
+    """`take` says when a port is done with several messages. None: it takes them in their order, if they have one."""
+
+    def __init__(
+        self, schedule: Schedule, costs: Costs, take: Callable[[Envelope, list[Arrival]], Envelope] | None = None
+    ):
+        self.schedule, self.costs, self.take = schedule, costs, take
         size = schedule.size
         self.programs = [schedule.algorithm(rank, size, **schedule.parameters) for rank in range(size)]
         self.steps: list[Step | None] = [None] * size
         self.sources: list[Sequence[int]] = [()] * size  # of the messages that a rank's step receives
         self.clock: list[Envelope] = [ZERO] * size
         self.out: list[Envelope] = [ZERO] * size  # when all of a rank's step has been sent
-        self.turn = [0] * size
-        self.arrived: list[list[Message]] = [[] for _ in range(size)]
-        self.wires: dict[tuple[int, int], deque[Message] | Message] = {}
+        self.arrived: list[list[Arrival]] = [[] for _ in range(size)]
+        self.wires: dict[tuple[int, int], deque[Arrival] | Arrival] = {}
         self.awaited: set[tuple[int, int]] = set()
         self.undecided = False
-        self.flows: dict[tuple[int, Link], list[tuple[int, int]]] = {}
 
-    def end(self) -> Envelope:
-        return highest(line for clock in set(self.clock) for line in clock)
-
-    def run(self) -> None:
+    def run(self) -> Envelope:
         for first in range(self.schedule.size):
             ready = [first]
             while ready:
                 self._advance(ready.pop(), ready)
         for source, target in sorted(self.awaited):
             raise ScheduleError(f"{self.schedule}: rank {target} waits for ever for a message from rank {source}")
+        return highest(line for clock in set(self.clock) for line in clock)
 
     def _advance(self, rank: int, ready: list[int]) -> None:
         """Go on with a rank's program until it waits; `ready` gets those who waited for what it sends."""
@@ -135,13 +95,13 @@ class _Ranks:
             self._end(rank, step, arrived)
             self.steps[rank] = step = None
 
-    def _take(self, wire: tuple[int, int]) -> Message | None:
+    def _take(self, wire: tuple[int, int]) -> Arrival | None:
         """The next message; who finds none is awaited."""
         found = self.wires.get(wire)
         if found is None:
             self.awaited.add(wire)
             return None
-        if isinstance(found, Message):
+        if isinstance(found, Arrival):
             del self.wires[wire]
             return found
         message = found.popleft()
@@ -150,79 +110,46 @@ class _Ranks:
         return message
 
     def _send(self, rank: int, step: Step, ready: list[int]) -> None:
-        out, turn = self.clock[rank], self.turn[rank] + 1
-        for peer, chunks in _messages(step.send):
-            occupies = self.costs.message(rank, peer, chunks, turn)
-            out = plus(out, occupies)
-            self._put((rank, peer), Message(out, occupies, turn))
+        out = self.clock[rank]
+        for peer, chunks in messages_of(step.send):
+            takes = self.costs.message(rank, peer, chunks)
+            out = plus(out, takes)
+            self._put((rank, peer), Arrival(out, takes))
             if (rank, peer) in self.awaited:
                 self.awaited.discard((rank, peer))
                 ready.append(peer)
-            if self.counting:
-                for link in self.costs.network.route(rank, peer).links:
-                    self.flows.setdefault((turn, link), []).append((rank, peer))
         self.out[rank] = out
 
-    def _put(self, wire: tuple[int, int], message: Message) -> None:
+    def _put(self, wire: tuple[int, int], message: Arrival) -> None:
         found = self.wires.get(wire)
         if found is None:
             self.wires[wire] = message
-        elif isinstance(found, Message):
+        elif isinstance(found, Arrival):
             self.wires[wire] = deque((found, message))
         else:
             found.append(message)
 
-    def _end(self, rank: int, step: Step, arrived: list[Message]) -> None:
+    def _end(self, rank: int, step: Step, arrived: list[Arrival]) -> None:
         clock = self.out[rank]
         if arrived:
             clock = later(clock, self._received(self.clock[rank], arrived))
-            self.turn[rank] = max(self.turn[rank], *(message.turn for message in arrived))
             arrived.clear()
-        elif step.send:
-            self.turn[rank] += 1
         summed = combined_chunks(step)
         self.clock[rank] = plus(clock, (0, self.costs.gamma * summed)) if summed else clock
 
-    def _received(self, port: Envelope, arrived: list[Message]) -> Envelope:
+    def _received(self, port: Envelope, arrived: list[Arrival]) -> Envelope:
         if len(arrived) == 1:
-            return later(plus(port, arrived[0].occupies), arrived[0].sent)
-        if self.together:
-            alpha, beta = (sum(message.occupies[part] for message in arrived) for part in (0, 1))
-            whole = plus(port, (alpha, beta))
-            return highest([*whole, *(line for message in arrived for line in message.sent)])
+            return later(plus(port, arrived[0].takes), arrived[0].left)
+        if self.take is not None:
+            return self.take(port, arrived)
         # The order by values at one byte is an order at all sizes, if each message is never before the last one.
-        arrived.sort(key=lambda message: (max(map(sum, message.sent)), message.occupies))
-        last = arrived[0]
-        for message in arrived:
-            if message.sent is not last.sent and not never_before(message.sent, last.sent):
+        last = ZERO
+        for left, takes, _ in in_order(arrived):
+            if left is not last and not never_before(left, last):
                 self.undecided = True
-            last = message
-            port = later(plus(port, message.occupies), message.sent)
+            last = left
+            port = later(plus(port, takes), left)
         return port
-
-
-class _Watched(_Ranks):
-    """Remembers when steps end, and when messages come."""
-
-    def __init__(self, schedule: Schedule, costs: Costs):
-        super().__init__(schedule, costs)
-        self.ended: list[list[Envelope]] = [[] for _ in range(schedule.size)]
-        self.flown: dict[tuple[int, int], list[Message]] = {}
-        self.came: dict[int, Envelope] = {}
-
-    def _put(self, wire: tuple[int, int], message: Message) -> None:
-        self.flown.setdefault(wire, []).append(message)
-        super()._put(wire, message)
-
-    def _received(self, port: Envelope, arrived: list[Message]) -> Envelope:
-        end = super()._received(port, arrived)  # brings them into the order in which they come
-        for message in arrived:
-            port = self.came[id(message)] = later(plus(port, message.occupies), message.sent)
-        return end
-
-    def _end(self, rank: int, step: Step, arrived: list[Message]) -> None:
-        super()._end(rank, step, arrived)
-        self.ended[rank].append(self.clock[rank])
 
 
 def combined_chunks(step: Step) -> int:
@@ -273,11 +200,11 @@ def program_cost(schedule: Schedule, rank: int) -> ProgramCost:
         send, recv, local = step
         sums = combined_chunks(step) if recv or local else 0
         if send or recv or sums:
-            found.append(StepCost(_messages(send), _messages(recv), sums, len(send)))
+            found.append(StepCost(messages_of(send), messages_of(recv), sums, len(send)))
     return found
 
 
-def _messages(entries: tuple[Send, ...] | tuple[Copy | Reduce, ...]) -> tuple[tuple[int, int], ...]:
+def messages_of(entries: tuple[Send, ...] | tuple[Copy | Reduce, ...]) -> tuple[tuple[int, int], ...]:
     """Return (peer, chunks) of each message. `Step.outgoing` would take too long for a million of them."""
     found: list[tuple[int, int]] = []
     for entry in entries:
@@ -305,6 +232,16 @@ class Sample:
         if rank not in self.programs:
             self.programs[rank] = program_cost(self.schedule, rank)
         return self.programs[rank]
+
+    def others(self, ranks: Iterable[int]) -> dict[int, ProgramCost]:
+        """Return the programs of these ranks, without taking them into the sample."""
+        return {rank: self.programs.get(rank) or program_cost(self.schedule, rank) for rank in ranks}
+
+    def pairs(self) -> Iterator[tuple[int, int]]:
+        """Yield each sampled rank with each rank that it exchanges messages with."""
+        for rank, program in self.programs.items():
+            for peer in {peer for part in program for peer, _ in (*part.sends, *part.receives)}:
+                yield rank, peer
 
     def ends(self, rank: int, peer: int, outwards: bool) -> list[tuple[int, int]]:
         """The rank's messages to a peer, or from it: the step of each, and its place among those of the step."""
@@ -361,20 +298,14 @@ class Work(NamedTuple):
         return plus(later((self.sending,), (self.receiving,)), self.summing)
 
 
-def works_of(rank: int, program: ProgramCost, costs: Costs, crowds: Sequence[Crowd] | None = None) -> list[Work]:
-    """Of each step. `crowds`: how many share the port of the rank's node meanwhile, if somebody has counted."""
+def works_of(rank: int, program: ProgramCost, costs: Costs) -> list[Work]:
+    """Return the work of each step. Of a rank with several ports, the busiest one counts each way."""
     alike: dict[Hashable, Work] = {}
     found = []
-    if costs.wire is None:
-        for part, crowd in zip(program, repeat(None) if crowds is None else crowds, strict=crowds is not None):
-            work = alike.get((part, crowd))
-            if work is None:
-                work = alike[part, crowd] = _work(rank, part, costs, crowd)
-            found.append(work)
-        return found
     for part in program:
-        # On a flat network it does not matter with whom.
-        key = (len(part.sends), len(part.receives), part.sums, _chunks(part.sends), _chunks(part.receives))
+        key: Hashable = part
+        if costs.wire is not None:  # it does not matter with whom
+            key = (len(part.sends), len(part.receives), part.sums, _chunks(part.sends), _chunks(part.receives))
         work = alike.get(key)
         if work is None:
             work = alike[key] = _work(rank, part, costs)
@@ -386,25 +317,33 @@ def _chunks(messages: tuple[tuple[int, int], ...]) -> int:
     return messages[0][1] if len(messages) == 1 else sum([chunks for _, chunks in messages])
 
 
-def _work(rank: int, part: StepCost, costs: Costs, crowd: Crowd | None = None) -> Work:
-    out, into = (None, None) if crowd is None else crowd
-    return Work(
-        _total(costs.message(rank, peer, chunks, crowd=out) for peer, chunks in part.sends),
-        _total(costs.message(peer, rank, chunks, crowd=into) for peer, chunks in part.receives),
-        (0, costs.gamma * part.sums),
-    )
+def _work(rank: int, part: StepCost, costs: Costs) -> Work:
+    summing = (0, costs.gamma * part.sums)
+    if costs.wire is not None:
+        alpha, beta = costs.wire
+        sending, receiving = ((alpha * len(messages), beta * _chunks(messages)) for messages in part[:2])
+        return Work(sending, receiving, summing)
+    out, into = defaultdict[Hashable, list[Line]](list), defaultdict[Hashable, list[Line]](list)
+    for peer, chunks in part.sends:
+        out[costs.network.ports_of(rank, peer)[0]].append(costs.sending(rank, peer, chunks))
+    for peer, chunks in part.receives:
+        into[costs.network.ports_of(peer, rank)[1]].append(costs.message(peer, rank, chunks))
+    into.pop(None, None)
+    alpha, beta = _busiest(out.values())
+    if part.sends and all(costs.must_ask(chunks) for _, chunks in part.sends):
+        alpha += costs.rendezvous
+    return Work((alpha, beta), _busiest(into.values()), summing)
 
 
-def _total(lines: Iterable[Line]) -> Line:
-    alpha = beta = 0
-    for a, b in lines:
-        alpha, beta = alpha + a, beta + b
+def _busiest(ports: Iterable[list[Line]]) -> Line:
+    """Return the time of the port that takes longest for large data."""
+    beta, alpha = max(((sum(b for _, b in lines), sum(a for a, _ in lines)) for lines in ports), default=(0, 0))
     return alpha, beta
 
 
 def one_after_the_other(steps: Iterable[Envelope]) -> Envelope:
     """How long steps take that follow each other."""
-    return _total_of(Counter(steps))
+    return total_of(Counter(steps))
 
 
 def alone(works: Iterable[Work]) -> Envelope:
@@ -412,10 +351,11 @@ def alone(works: Iterable[Work]) -> Envelope:
     envelopes: Counter[Envelope] = Counter()
     for work, times in Counter(works).items():
         envelopes[work.envelope] += times
-    return _total_of(envelopes)
+    return total_of(envelopes)
 
 
-def _total_of(steps: Counter[Envelope]) -> Envelope:
+def total_of(steps: Counter[Envelope]) -> Envelope:
+    """Return the time of steps that follow each other, given how often each occurs."""
     total = ZERO
     for envelope, times in steps.items():
         total = highest((a + times * c, b + times * d) for a, b in total for c, d in envelope)

@@ -10,6 +10,7 @@ import numpy as np
 from greenlet import GreenletExit
 
 from mpitrain.analysis.price.quick import Links
+from mpitrain.analysis.price.routed import routes_between, sides_of
 from mpitrain.engines.placement import Placement
 from mpitrain.engines.virtual.fabric import Fabric
 from mpitrain.engines.virtual.kernel import Kernel, RankCrashed
@@ -39,7 +40,7 @@ class Group:
         )
         self.tuning = Tuning(place, node_sizes=self._sizes)
         self.links = _links(network, members)
-        self.sides = network.sides(len(members)) if list(members) == list(range(len(members))) else ()
+        self.sides = sides_of(network, members)
         before: defaultdict[int, int] = defaultdict(int)
         self._placements = []
         for node in self.nodes:
@@ -56,7 +57,9 @@ def _links(network: Network, members: Sequence[int]) -> Links:
     near = next((member for member in members[1:] if network.node(member) == node), None)
     far = next((member for member in members[1:] if network.node(member) != node), None)
     wires = [Wire(*map(float, network.route(first, other)[:2])) for other in (far, near) if other is not None]
-    return Links(wires[0], wires[-1], float(network.gamma)) if wires else Links(Wire(0, 0), Wire(0, 0))
+    if not wires:
+        return Links(Wire(0, 0), Wire(0, 0))
+    return Links(wires[0], wires[-1], float(network.gamma), routes=routes_between(network, members))
 
 
 class Job:

@@ -1,0 +1,56 @@
+"""On every kind of network an exact price is the time of virtual ranks, and bounds are bounds."""
+
+from math import lcm
+from random import Random
+
+import pytest
+from networks import KINDS, random_network, virtual_seconds
+
+from mpitrain import virtual
+from mpitrain.analysis.price import bound, curve
+from mpitrain.analysis.price.curve import schedule_for
+from mpitrain.analysis.price.estimate import estimate_between
+from mpitrain.collectives.catalogue import CATALOGUE
+from mpitrain.errors import ScheduleError
+
+ALGORITHMS = [(collective, name) for collective, family in CATALOGUE.items() for name in family]
+ROUNDING = 1e-9
+
+
+def check(collective, name, kind, seed):
+    """Run one call by its name, as a program would, and hold all that is said of its time against it."""
+    random = Random(f"{collective} {name} {kind} {seed}")
+    ports, eager = random.choice(["one", "links"]), random.choice([None, None, None, 0, 1000])
+    network, ranks = random_network(kind, random, ports, eager)
+    algorithm, nbytes = CATALOGUE[collective][name], random.choice([1, 3000, 30_000, 300_000])
+    try:
+        nbytes += -nbytes % (4 * lcm(ranks, schedule_for(algorithm, ranks, nbytes, network).chunks))
+        nbytes = 1 if collective == "barrier" else nbytes
+        schedule, priced = schedule_for(algorithm, ranks, nbytes, network), curve(name, algorithm, ranks, network)
+    except ScheduleError:
+        return  # it is not made for so many ranks
+    case = f"{schedule}, {nbytes} bytes, eager {eager}, {network}"
+    took = virtual_seconds(collective, name, ranks, nbytes, network, seed)
+    times = [took, virtual.simulate(schedule, nbytes, network, seed)]
+    sampled = estimate_between(schedule, network, (nbytes, nbytes), quick=0, most=0)  # as if there were many ranks
+    for found in (priced.at(nbytes), sampled):
+        assert float(found.lower.at(nbytes)) <= min(times) * (1 + ROUNDING), (found.how, case)
+        assert found.upper is None or max(times) <= float(found.upper.at(nbytes)) * (1 + ROUNDING), (found.how, case)
+        assert found.exact == (found.how not in ("bounds", "at least"))
+    assert priced.at(nbytes).upper is not None, case
+    least = bound(collective, ranks, network)
+    assert least is None or least.at(nbytes) <= min(times) * (1 + ROUNDING), case
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("collective", "name"), ALGORITHMS)
+def test_an_exact_price_is_the_virtual_time_and_bounds_are_bounds(collective, name):
+    for kind in KINDS:
+        for seed in range(2):
+            check(collective, name, kind, seed)
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_some_of_these_cases(kind):
+    for collective, name in Random(kind).sample(ALGORITHMS, 2):
+        check(collective, name, kind, seed=2)
