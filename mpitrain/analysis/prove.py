@@ -201,15 +201,19 @@ def _prove_sums(schedule: Schedule) -> Proof:
     after = PROMISES[schedule.algorithm.collective].after
     roundings, ordered, alike = 0, True, True
     named: dict[Contributions, int] = {}
+    checked: dict[int, tuple[Sum, Contributions]] = {}  # many ranks end with copies of one sum
     for rank in range(schedule.size):
         for chunk in range(schedule.chunks):
             expected = after(schedule, rank, chunk)
             if expected is None:
                 continue
             end = memory.result(rank, chunk)
+            if chunk in checked and checked[chunk][0] is end and checked[chunk][1] is expected:
+                continue
             found = end.contributions if end else ()
             if end is None or tuple(sorted(found)) != expected:
                 raise wrong_end(schedule, rank, chunk, expected, found)
+            checked[chunk] = end, expected
             roundings = max(roundings, end.roundings)
             ordered = ordered and found == expected
             alike = alike and named.setdefault(expected, end.rounding) == end.rounding

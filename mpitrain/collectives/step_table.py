@@ -44,6 +44,10 @@ class StepTable:
     file: str = ""
     lines: Sequence[Sequence[int]] = field(default=(), repr=False)
 
+    def __post_init__(self) -> None:
+        # Pages show the docstring of an algorithm's function.
+        object.__setattr__(self, "__doc__", f"The steps of {self._source}, for {self.size} ranks.")
+
     @property
     def size(self) -> int:
         """Return the number of ranks."""

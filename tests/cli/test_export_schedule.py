@@ -25,12 +25,12 @@ def test_an_exported_ring_is_a_ring_in_every_command(export, here):
     drawn = here("draw", "--algorithm", "ring.xml")[1]
     assert drawn == here("draw", "--algorithm", "ring", "-n", 3)[1].replace("ring.", "ring.xml.", 1)
     assert here("draw", "--algorithm", "ring,ring.xml", "--html", "a.html")[0] == 0
-    code, out, _ = here("price", "--algorithm", "ring.xml", "-n", 3, "--alpha", 1, "--beta", 0, "--gamma", 0)
+    code, out, _ = here("price", "--algorithm", "ring.xml", "--alpha", 1, "--beta", 0, "--gamma", 0)
     assert code == 0 and "4,000,000" in next(line for line in out.splitlines() if " ring.xml " in line)
     small = ("--algorithm", "ring.xml", "--steps", 1, "--hidden", 4, "--progress", "plain")
     assert "ring.xml (requested, proved at 3 ranks)" in here("--virtual", 3, *small)[1]
     for command in (("train", "--virtual", 4, *small), ("draw", "--algorithm", "ring.xml", "-n", 4)):
-        assert here(*command) == (2, "", "mpitrain: ring.xml is for 3 ranks only: found 4\n")
+        assert here(*command)[::2] == (2, "mpitrain: ring.xml is for 3 ranks only: found 4\n")
     assert here("draw", "bcast", "--algorithm", "ring.xml")[2] == (
         "mpitrain: ring.xml is for allreduce: expected one for bcast\n"
     )

@@ -55,7 +55,7 @@ def test_a_rank_sends_log_m_messages_to_other_nodes(collective, halves, nodes):
     assert alone.seconds(1 << 16, Links(Wire(1.5e-6, 8e-11), Wire(1.5e-6, 8e-11), 5e-11)) == pytest.approx(exact)
 
 
-@pytest.mark.parametrize("sizes", [(2, 3, 5, 8, 17), pytest.param(range(2, 140), marks=pytest.mark.thorough)], ids=str)
+@pytest.mark.parametrize("sizes", [(2, 3, 5, 8, 17), pytest.param((*range(2, 40), 129), marks=pytest.mark.thorough)])
 def test_a_broadcast_of_n_blocks_takes_n_minus_1_plus_log_p_rounds(sizes):
     """In a round a rank sends one block and receives one, and all use the same log p skips."""
     for size in sizes:

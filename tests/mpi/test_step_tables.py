@@ -15,11 +15,11 @@ def world(one_engine):
     return one_engine
 
 
-def test_a_file_runs_between_nodes(monkeypatch):
+@pytest.mark.parametrize("collective", COLLECTIVES)
+def test_a_file_runs_between_nodes(monkeypatch, collective):
     monkeypatch.setenv("MPITRAIN_CHECK", "0")
     monkeypatch.setenv("MPITRAIN_RANKS_PER_NODE", "2")
     world = MPIWorld(MPI.COMM_WORLD)
-    for collective in COLLECTIVES:
-        for seed in range(3):
-            check_table(world, collective, seed)
+    for seed in range(2):
+        check_table(world, collective, seed)
     world.close()

@@ -8,7 +8,7 @@ the output if that is free, a sum overwrites a term that is not needed again, an
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from heapq import heappop, heappush
 from itertools import groupby
 from typing import NamedTuple
@@ -30,19 +30,28 @@ class Time(NamedTuple):
     place: tuple[int, ...] = ()
 
 
+START = Time(0, SEND)
+
+
 @dataclass(eq=False, slots=True)
 class Value:
     """What one rank has of chunk `chunk`, from the time at which it is `made`. In an alltoall it is of rank `origin`.
 
-    `uses` has the step and the part in which each reader takes it; `is_result` says that it is needed at the end.
+    `uses` counts its readers, and `last_uses` says when the last two take it. `is_result`: it is needed at the end.
     """
 
     chunk: int
     origin: int | None
     made: Time
     slot: Slot | None = None
-    uses: list[Time] = field(default_factory=list)
+    uses: int = 0
+    last_uses: tuple[Time, Time] = START, START
     is_result: bool = False
+
+    def use(self, time: Time) -> None:
+        """Record that the value is read at this time."""
+        _, second, last = sorted((*self.last_uses, time))
+        self.uses, self.last_uses = self.uses + 1, (second, last)
 
 
 @dataclass(eq=False)
@@ -77,8 +86,7 @@ def can_add_on_arrival(transfer: Transfer, sums: Sums) -> bool:
     """Return True if the message can be added into the memory of the sums' own terms, when it arrives."""
     arrival = transfer.received_at
     return arrival.step == sums.time.step and all(
-        own.made <= arrival and not own.is_result and sum(use >= Time(arrival.step, RECEIVE) for use in own.uses) == 1
-        for own in sums.own
+        own.made <= arrival and not own.is_result and own.last_uses[0] < Time(arrival.step, RECEIVE) for own in sums.own
     )
 
 
@@ -111,7 +119,7 @@ class Memory:
 
     def read(self, value: Value) -> Slot:
         """Return the slot of a value, and count one of its uses."""
-        value.uses.pop()
+        value.uses -= 1
         assert value.slot is not None
         return value.slot
 

@@ -19,6 +19,7 @@ from mpitrain.collectives.formats.dataflow import (
     LOCAL,
     RECEIVE,
     SEND,
+    START,
     Memory,
     RankSteps,
     Slot,
@@ -34,8 +35,6 @@ from mpitrain.collectives.source_lines import seen
 from mpitrain.collectives.step_table import StepTable
 from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Chunks, Space
 from mpitrain.errors import ScheduleError
-
-START = Time(0, SEND)
 
 WRONG_MARKS = "round and message contradict the order of the steps: remove these attributes from the file"
 
@@ -298,7 +297,7 @@ class _Reader:
         for value in values:
             if value.made > time:
                 raise self._file.error(WRONG_MARKS, step.line)
-            value.uses.append(time)
+            value.use(time)
 
     def _place_sums(self) -> None:
         """Make each sum part of a `Reduce` if it can be, and else a local action."""

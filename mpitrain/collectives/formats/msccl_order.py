@@ -58,8 +58,9 @@ class Order:
         waits = f"{step} waits for step {index} of tb {number}"
         if block is None or index >= len(block.instructions):
             raise self._file.error(f"{waits}, which is not there: expected another depid or deps", step.line)
-        if not block.instructions[index].awaited:
-            raise self._file.error(f'{waits}, which never tells that it is done: expected hasdep="1" there', step.line)
+        if not block.instructions[index].awaited or block.instructions[index].type == "nop":
+            fault = f'{waits}, which never tells that it is done: expected a step with hasdep="1" that is no nop'
+            raise self._file.error(fault, step.line)
         yield block.instructions[index]
 
     def _messages(self) -> Iterator[tuple[Instruction, Instruction]]:
