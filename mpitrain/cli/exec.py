@@ -8,6 +8,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
 from functools import partial
+from importlib.util import find_spec
 from pathlib import Path
 from types import FrameType, TracebackType
 from typing import Annotated, Any
@@ -177,7 +178,7 @@ def on_real_ranks(command: Sequence[str], algorithm: str, torch: bool, report: b
         meter.begin()
     stand_in(algorithm)
     if torch:
-        program = instead_of_gloo(program, command[0])
+        program = instead_of_gloo(program, command)
     try:
         program()
     except SystemExit as exiting:
@@ -209,7 +210,7 @@ def end_program(number: int, frame: FrameType | None) -> None:
     interrupt(number, frame)
 
 
-def instead_of_gloo(program: Callable[[], Any], path: str) -> Callable[[], Any]:
+def instead_of_gloo(program: Callable[[], Any], command: Sequence[str]) -> Callable[[], Any]:
     """Give PyTorch our backend for gloo; return what runs the script."""
     try:
         import mpitrain.torch
@@ -218,9 +219,13 @@ def instead_of_gloo(program: Callable[[], Any], path: str) -> Callable[[], Any]:
     mpitrain.torch.instead_of_gloo()
     if mpitrain.torch.outside.starter() is not None:
         return program
+    if tuple(command[:2]) == ("-m", "pytest") and find_spec("pytest") is not None:
+        from mpitrain.programs.torch_pytest import run_pytest
+
+        return partial(run_pytest, command[2:])
     from mpitrain.torch.spawn import run_script
 
-    return partial(run_script, program, path)
+    return partial(run_script, program, command[0])
 
 
 def check_environment(error: Exception, command: Sequence[str]) -> None:

@@ -1,12 +1,12 @@
 """The backend "mpitrain": the ranks of the job are PyTorch's, and each of its groups has a World of its own."""
 
 import inspect
-import itertools
 import os
 import socket
 import weakref
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from functools import cache, wraps
 from typing import Any
 
@@ -25,7 +25,21 @@ from mpitrain.torch.group import Group
 _SERVED = {"mpitrain"}
 """The backends for the CPU whose groups are ours."""
 
-_groups, _starts = itertools.count(), itertools.count()
+
+@dataclass
+class History:
+    """What this rank has made: how many `starts` of torch.distributed, and the `worlds` of groups.
+
+    `took_world`: a group has the job's own world. `before_world` is called with the ranks of each further one.
+    """
+
+    starts: int = 0
+    worlds: weakref.WeakSet[MPIWorld] = field(default_factory=weakref.WeakSet)
+    took_world: bool = False
+    before_world: Callable[[Sequence[int]], None] = lambda ranks: None
+
+
+HISTORY = History()
 
 
 def register() -> None:
@@ -58,7 +72,8 @@ def _meet_at(host: str) -> None:
         given = signature.bind(*arguments, **keywords).arguments
         if os.getpid() == process and is_ours(given.get("backend") or "undefined") and given.get("store") is None:
             check_place(given.get("rank", -1), given.get("world_size", -1))
-            store = dist.PrefixStore(str(next(_starts)), _store_of_job(host))
+            HISTORY.starts += 1
+            store = dist.PrefixStore(str(HISTORY.starts), store_of_job(host))
             store.set_timeout(given.get("timeout") or dist.default_pg_timeout)
             given.update(init_method=None, store=store, rank=WORLD.rank, world_size=WORLD.size)
         init(**given)
@@ -67,7 +82,7 @@ def _meet_at(host: str) -> None:
 
 
 @cache
-def _store_of_job(host: str) -> dist.Store:
+def store_of_job(host: str) -> dist.Store:
     """Return PyTorch's store of keys, on a port that the system chooses. Collective."""
     server = dist.TCPStore(host, 0, is_master=True, wait_for_workers=False) if WORLD.rank == 0 else None
     with ENGINE.lock:
@@ -99,8 +114,10 @@ def create(options: Any, _: Any) -> Group:
     ranks = list(options.global_ranks_in_group) or everyone
     if ranks == everyone:
         check_place(options.group_rank, options.group_size)
-        if next(_groups) == 0 or WORLD.size == 1:
+        if not HISTORY.took_world or WORLD.size == 1:
+            HISTORY.took_world = True
             return Group(WORLD, options)
+    HISTORY.before_world(ranks)
     world = world_of(ranks, options.group_id)
     group = Group(world, options)
     weakref.finalize(group, ENGINE.unused.append, world)
@@ -118,6 +135,7 @@ def world_of(ranks: Sequence[int], name: str) -> MPIWorld:
         world = MPIWorld(comm)
     for handle in (comm, members, everyone):
         handle.Free()
+    HISTORY.worlds.add(world)
     return world
 
 

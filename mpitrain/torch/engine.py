@@ -71,6 +71,8 @@ class Operation(dist.Work):
 
     def over(self) -> bool:
         """Move it on; return whether it is done, or has failed. The caller holds the engine's lock."""
+        if ENGINE.stopped is not None:
+            return self._give_up(ENGINE.stopped)
         try:
             while (self._earlier is None or self._earlier.begun) and all(work.test() for work in self._works):
                 if not self._stages:
@@ -82,8 +84,10 @@ class Operation(dist.Work):
             return True
         if time.monotonic() - self._asked < self._limit:
             return False
-        late = f"{self.name}: Timed out after {self._limit:g} seconds: other ranks are late"
-        self._error, self._stages = dist.DistBackendError(late), []
+        return self._give_up(f"Timed out after {self._limit:g} seconds: other ranks are late")
+
+    def _give_up(self, why: str) -> bool:
+        self._error, self._stages = dist.DistBackendError(f"{self.name}: {why}"), []
         LATE.append(self)
         return True
 
@@ -164,6 +168,7 @@ class Engine:
         self.lock, self._patience = threading.Lock(), patience
         self.under_way: list[Operation] = []
         self.unused: list[MPIWorld] = []  # of groups that are gone; any thread may append
+        self.stopped: str | None = None  # why all operations fail for now
         self._left = threading.Semaphore(0)  # operations that the program left under way
         self._over = False
         self._ended = ThreadPoolExecutor(64, "mpitrain torch futures")  # as many as are needed

@@ -52,6 +52,11 @@ class Group(dist.ProcessGroup):
         self._unbegun = None if operation.begun else operation
         return operation
 
+    def move_to(self, world: Any) -> None:
+        """Go on in a new world of the same ranks, as if nothing had been called yet."""
+        self.world, self._unbegun, self._monitored = world, None, itertools.count()
+        self._store = dist.PrefixStore("moved", self._store)
+
     def rank(self) -> int:
         return self.world.rank
 

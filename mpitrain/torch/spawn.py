@@ -19,6 +19,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, wait
 from contextlib import contextmanager
 from functools import partial, wraps
 from importlib import import_module
@@ -46,9 +47,7 @@ PAUSE = 0.01
 def run_script(script: Callable[[], Any], path: str) -> None:
     """Run the `script` of the file `path`, with the job's ranks in the place of the processes that it spawns."""
     spawner = Spawner()
-    torch.multiprocessing.start_processes = spawner.start_processes
-    import_module("torch.multiprocessing.spawn").start_processes = spawner.start_processes  # type: ignore[attr-defined]
-    _refuse_own_ranks()
+    replace_spawn(spawner.start_processes)
     if _shows_spawn(path):
         if WORLD.rank == 0:
             spawner.hold_others()
@@ -59,6 +58,13 @@ def run_script(script: Callable[[], Any], path: str) -> None:
     finally:
         if sys.exc_info()[0] in (None, SystemExit):
             spawner.release_others()
+
+
+def replace_spawn(start_processes: Callable[..., Any]) -> None:
+    """Let `mp.spawn` call this function, and refuse other ways to start ranks."""
+    torch.multiprocessing.start_processes = start_processes
+    import_module("torch.multiprocessing.spawn").start_processes = start_processes  # type: ignore[attr-defined]
+    _refuse_own_ranks()
 
 
 def _shows_spawn(path: str) -> bool:
@@ -81,6 +87,20 @@ class Order(NamedTuple):
     changed: dict[str, str | None]
     folder: str
     path: list[str]
+
+    @classmethod
+    def of(cls, call: Call, environment: Mapping[str, str]) -> "Order":
+        """Return the order for a call; `environment` is that with which this rank has started."""
+        changed = {name: os.environ.get(name) for name, _ in os.environ.items() ^ environment.items()}
+        return cls(call, bytes(multiprocessing.current_process().authkey), changed, os.getcwd(), sys.path)
+
+    def adopt(self, environment: Mapping[str, str]) -> None:
+        """Give this rank, which has started with `environment`, what a child inherits from its parent."""
+        multiprocessing.current_process().authkey = self.key
+        _set_environment({**environment, **self.changed})
+        sys.path[:] = self.path
+        if os.path.isdir(self.folder):  # on another node it may be missing
+            os.chdir(self.folder)
 
 
 RUN_SCRIPT, END = "run the script", "end"
@@ -121,25 +141,19 @@ class Spawner:
         start_method: str = "spawn",
     ) -> "Started | None":
         """Call `fn(rank, *args)` on every rank. Only rank 0 returns."""
-        if nprocs != WORLD.size:
-            raise UsageError(
-                f"mp.spawn(nprocs={nprocs}): the job has {WORLD.size} rank{'s' * (WORLD.size > 1)}: expected as many; "
-                f'pass nprocs=int(os.environ["WORLD_SIZE"]), or start it with mpitrain run -n {max(nprocs, 1)}'
-            )
+        check_processes(nprocs)
         if WORLD.rank:
             self.serve()
             _end_process()
         main = sys.modules["__main__"]
         script = None if start_method == "fork" and not self._holding else (str(main.__file__), main.__package__)
-        calls = [Call(_pickled(fn, args), script) for _ in range(WORLD.size)]  # each has descriptors of its own
-        changed = {name: os.environ.get(name) for name, _ in os.environ.items() ^ self._environment.items()}
-        key = bytes(multiprocessing.current_process().authkey)
-        self._tell([Order(call, key, changed, os.getcwd(), sys.path) for call in calls])
+        calls = [Call(pickled(fn, args), script) for _ in range(WORLD.size)]  # each has descriptors of its own
+        self._tell([Order.of(call, self._environment) for call in calls])
         if not self._spawned:
             self._holding, self._spawned = False, True
             before_finalize(partial(self._tell, [END] * WORLD.size))
         if join:
-            with _parent_kept():
+            with settings_kept():
                 self._run_first(calls[0])
             return None
         return Started(partial(self._run_first, calls[0]))
@@ -156,11 +170,7 @@ class Spawner:
     def serve(self) -> bool:
         """Make the calls that rank 0 orders. Return True at its end, and False if this rank is to run the script."""
         while isinstance(order := self._receive(0), Order):
-            multiprocessing.current_process().authkey = order.key
-            _set_environment(self._environment | order.changed)
-            sys.path[:] = order.path
-            if os.path.isdir(order.folder):  # on another node it may be missing
-                os.chdir(order.folder)
+            order.adopt(self._environment)
             _run(order.call)
             self._comm.send(None, 0)
         return bool(order == END)
@@ -170,6 +180,15 @@ class Spawner:
         while not self._comm.Iprobe(rank):
             time.sleep(PAUSE)
         return self._comm.recv(source=rank)
+
+
+def check_processes(nprocs: int) -> None:
+    """Raise `UsageError` unless the job has as many ranks as a spawn asks for."""
+    if nprocs != WORLD.size:
+        raise UsageError(
+            f"mp.spawn(nprocs={nprocs}): the job has {WORLD.size} rank{'s' * (WORLD.size > 1)}: expected as many; "
+            f'pass nprocs=int(os.environ["WORLD_SIZE"]), or start it with mpitrain run -n {max(nprocs, 1)}'
+        )
 
 
 def _set_environment(variables: Mapping[str, str | None]) -> None:
@@ -185,13 +204,18 @@ class _InChild(pickle.Unpickler):
         return super().find_class("__mp_main__" if module == "__main__" else module, name)
 
 
-def _start_anew(path: str, package: str | None) -> None:
-    """Do what a new child does: draw new seeds, and import the script, so that nothing of an earlier call is left."""
+def reset_settings() -> None:
+    """Draw new seeds, and take PyTorch's defaults, as a new child has them."""
     torch.seed()
     random.seed()
     np.random.seed()
     torch.set_grad_enabled(True)
     torch.set_default_dtype(torch.float32)
+
+
+def _start_anew(path: str, package: str | None) -> None:
+    """Do what a new child does: import the script, so that nothing of an earlier call is left."""
+    reset_settings()
     child = sys.modules["__mp_main__"] = ModuleType("__mp_main__")
     child.__file__, child.__package__ = path, package
     if WORLD.rank:  # where children of its own, such as data loaders, look for the script
@@ -200,7 +224,7 @@ def _start_anew(path: str, package: str | None) -> None:
 
 
 @contextmanager
-def _parent_kept() -> Iterator[None]:
+def settings_kept() -> Iterator[None]:
     """Restore the settings of this process afterwards: a real child could not have changed them."""
     environment, seeds = dict(os.environ), (random.getstate(), np.random.get_state())
     dtype, folder = torch.get_default_dtype(), os.getcwd()
@@ -245,20 +269,27 @@ class Started:
     """What `spawn(join=False)` returns. Rank 0's call runs in a thread, beside the parent's code."""
 
     def __init__(self, run: Callable[[], None]):
-        self._thread = threading.Thread(target=run, name="spawned")
-        self._thread.start()
+        self.ended: Future[None] = Future()
+        threading.Thread(target=self._run, args=(run,), name="spawned").start()
         self.processes: list[Any] = []
+
+    def _run(self, run: Callable[[], None]) -> None:
+        try:
+            self.ended.set_result(run())
+        except BaseException as error:
+            self.ended.set_exception(error)
 
     def pids(self) -> list[int]:
         return []
 
     def join(self, timeout: float | None = None, grace_period: float | None = None) -> bool:
-        """Wait at most `timeout` seconds; return whether all ranks' calls have returned."""
-        self._thread.join(timeout)
-        return not self._thread.is_alive()
+        """Wait at most `timeout` seconds; return whether all calls have returned. Raise the error of a failed one."""
+        if done := bool(wait([self.ended], timeout).done):
+            self.ended.result()
+        return done
 
 
-def _pickled(function: Callable[..., Any], arguments: Sequence[Any]) -> bytes:
+def pickled(function: Callable[..., Any], arguments: Sequence[Any]) -> bytes:
     """Return the call as bytes for one rank. `UsageError` if it cannot be sent."""
     one_node = WORLD.size == 1 or WORLD.engine == "shared"
     file = io.BytesIO()
