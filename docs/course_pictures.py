@@ -14,7 +14,15 @@ from mpi4py import MPI
 from playwright.sync_api import sync_playwright
 
 import mpitrain
-from mpitrain.collectives import binomial_tree, hierarchical, linear, one_peer_exponential, recursive_doubling, ring
+from mpitrain.collectives import (
+    binomial_tree,
+    hierarchical,
+    linear,
+    one_peer_exponential,
+    pairwise,
+    recursive_doubling,
+    ring,
+)
 from mpitrain.engines.perfetto import write_trace
 from mpitrain.pages.report import report_page
 from mpitrain.pages.run_data import RunData
@@ -32,6 +40,9 @@ PICTURES = {
     "7_parallel/gpipe.png": (["gpipe"], 4, 99),
     "7_parallel/1f1b.png": (["1f1b"], 4, 99),
     "8_gossip/exponential.png": ([one_peer_exponential.gossip], 16, 4),
+    "9_sharding/own_parts.png": ([ring.reduce_scatter], 4, 3),
+    "10_tokens/alltoall.png": ([pairwise.alltoall], 4, 3),
+    "11_tape/forward_and_backward.png": ([ring.allgather, ring.reduce_scatter], 4, 99),
 }
 """The file, what is played on how many ranks, and after how many steps."""
 

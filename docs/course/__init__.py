@@ -1,1 +1,1 @@
-"""The course: eight lessons, each with its notebook, its exercise and a model solution. `mpitrain teach` uses them."""
+"""The course: eleven lessons, each with a notebook, an exercise and a model solution. `mpitrain teach` uses them."""

@@ -14,7 +14,8 @@ from mpitrain.escaping import one_line
 from mpitrain.files import check_writable, write_asked
 from mpitrain.teach.grading import Graded, as_csv, grade_folder
 from mpitrain.teach.lessons import LESSONS, Lesson, lesson_of
-from mpitrain.teach.marking import Mark, mark
+from mpitrain.teach.marking import Mark
+from mpitrain.teach.pipeline_picture import Pipeline
 
 
 def teach(
@@ -25,7 +26,7 @@ def teach(
     json: Annotated[Path | None, Parameter(negative="")] = None,
     csv: Annotated[Path | None, Parameter(negative="")] = None,
 ) -> int:
-    """Learn how collectives and distributed training work, in eight lessons: mpitrain teach start 3
+    """Learn how collectives and distributed training work, in eleven lessons: mpitrain teach start 3
 
     Exercises are Python files with functions to fill in. Schedules are proved; functions run on virtual ranks. No
     mpirun is needed.
@@ -36,7 +37,7 @@ def teach(
         start: write the exercise and the notebook of a lesson into this folder. check: mark a file, and show what is
         wrong. grade: mark all files in a folder and in its subfolders. gradescope: write autograder.zip for a lesson.
     what
-        The lesson, 1 to 8; or the file; or the folder.
+        The lesson, 1 to 11; or the file; or the folder.
     html
         check: draw the first wrong schedule as a page, too.
     json
@@ -87,13 +88,13 @@ def check(path: Path, html: Path | None) -> int:
     lesson = LESSONS[lesson_of(path)]
     if html is not None:
         check_writable("--html", html)
-    marks = mark(path, lesson.tasks)
+    marks = lesson.mark(path)
     print(f"{lesson.title}: {path}")
     width, drawn, before = max(len(found.task) for found in marks), False, ""
     for found in marks:
         full, text = found.points == found.most, found.text.splitlines()
-        sign = "✓" if full else "✗"
-        print(f"\n{sign} {found.task:{width}}  {found.points:g} of {found.most}{f'  {text[0]}' * full}")
+        sign, points = "✓" if full else "✗", f"{found.points:g} of {found.most}{' extra' * found.extra}"
+        print(f"\n{sign} {found.task:{width}}  {points}{f'  {text[0]}' * full}")
         for line in [] if full else ["as above"] if found.text == before else text:
             print(f"    {line}")
         before = found.text
@@ -105,7 +106,13 @@ def check(path: Path, html: Path | None) -> int:
             show(found, html)
     if html is not None and not drawn:
         print(f"\nno page: there is no wrong schedule to draw, so {html} is not written")
-    print(f"\n{sum(found.points for found in marks):g} of {sum(found.most for found in marks)} points")
+    if waiting := [task.name for task in lesson.extras if task.name not in {found.task for found in marks}]:
+        print(f"\nextra, and not begun: {', '.join(waiting)}")
+    main, extra = ([found for found in marks if found.extra == kind] for kind in (False, True))
+    total = f"{sum(found.points for found in main):g} of {sum(found.most for found in main)} points"
+    if extra:
+        total += f", and {sum(found.points for found in extra):g} of {sum(task.points for task in lesson.extras)} extra"
+    print(f"\n{total}")
     return int(any(found.points < found.most for found in marks))
 
 
@@ -117,6 +124,8 @@ def show(found: Mark, html: Path | None) -> None:
     from mpitrain.analysis.draw import drawn
 
     assert found.failed is not None
+    if isinstance(found.failed, Pipeline):
+        return show_pipeline(found, found.failed, html)
     grid, _ = drawn(found.failed)
     if found.failed.size <= 8 and any(found.failed.programs):
         print("\n" + "\n".join(f"    {line}".rstrip() for line in grid.splitlines()[1:]))
@@ -131,6 +140,15 @@ def show(found: Mark, html: Path | None) -> None:
         if made["fault"] is not None:
             made["fault"]["text"] = found.text  # with the hint of this exercise
         write_page(html, films(made["name"], [made]))
+
+
+def show_pipeline(found: Mark, pipeline: Pipeline, html: Path | None) -> None:
+    print("\n" + "\n".join(f"    {line}".rstrip() for line in pipeline.drawn().splitlines()))
+    if html is not None:
+        from mpitrain.cli.draw import write_page
+        from mpitrain.pages.page import films
+
+        write_page(html, films(found.task, [pipeline.film(found.task, found.text)]))
 
 
 def grade(folder: Path, json_file: Path | None, csv_file: Path | None) -> int:
@@ -161,10 +179,12 @@ def table(found: Sequence[Graded]) -> None:
     rows, files = Table(), Counter(one.student for one in found)
     names = [one_line(one.student + f" ({one.file})" * (files[one.student] > 1)) for one in found]
     rows.add_column("student", overflow="fold", min_width=min(max(map(len, names)), 20))
-    for task in found[0].marks:
-        rows.add_column(f"{task.task}\n({task.most})".replace("_", "_\n"), justify="right", no_wrap=True)
+    tasks = {own.task: f"{own.most}{' extra' * own.extra}" for one in found for own in one.marks}
+    for task, most in tasks.items():
+        rows.add_column(f"{task}\n({most})".replace("_", "_\n"), justify="right", no_wrap=True)
     rows.add_column("points", justify="right", no_wrap=True)
     rows.add_column("why points were lost", overflow="fold")
     for name, one in zip(names, found, strict=True):
-        rows.add_row(name, *(f"{m.points:g}" for m in one.marks), f"{one.points:g}", one.reason)
+        points = {own.task: f"{own.points:g}" for own in one.marks}
+        rows.add_row(name, *(points.get(task, "") for task in tasks), f"{one.points:g}", one.reason)
     Console(width=None if sys.stdout.isatty() else WIDE, highlight=False).print(rows)

@@ -80,21 +80,33 @@ class Turn(NamedTuple):
 def _turns(entry: ScheduleEntry, stages: int, microbatches: int) -> list[Turn]:
     """Return the actions of all stages, each behind those that it needs."""
     programs = [list(entry.schedule(stage, stages, microbatches)) for stage in range(stages)]
+    turns, at = _possible_turns(programs, entry.parts)
+    for stage, program in enumerate(programs):
+        if at[stage] < len(program):
+            raise Deadlock(f"stage {stage} waits for ever in its action {at[stage]}, {program[at[stage]]}")
+    return turns
+
+
+def finished_actions(programs: Sequence[Sequence[Action]]) -> list[int]:
+    """Return how many actions each stage finishes, if it has one part: all, unless it waits for ever."""
+    return _possible_turns(programs, 1)[1]
+
+
+def _possible_turns(programs: Sequence[Sequence[Action]], parts: int) -> tuple[list[Turn], list[int]]:
+    """Return the turns of the actions that can begin, and how many they are in each stage."""
+    stages = len(programs)
     done: dict[Needed, int] = {}
     turns, at = list[Turn](), [0] * stages
-    while moved := [stage for stage in range(stages) if _may_begin(programs, at, done, stage, stages, entry.parts)]:
+    while moved := [stage for stage in range(stages) if _may_begin(programs, at, done, stage, stages, parts)]:
         for stage in moved:
             action = programs[stage][at[stage]]
-            place, needed = action.part * stages + stage, _needed(action, stage, stages, entry.parts)
+            place, needed = action.part * stages + stage, _needed(action, stage, stages, parts)
             gap = -1 if needed is None or needed[2] == place else min(place, needed[2])
             if not isinstance(action, BackwardWeights):
                 done[isinstance(action, Forward), action.microbatch, place] = len(turns)
             turns.append(Turn(stage, action, place, -1 if needed is None else done[needed], gap))
             at[stage] += 1
-    for stage, program in enumerate(programs):
-        if at[stage] < len(program):
-            raise Deadlock(f"stage {stage} waits for ever in its action {at[stage]}, {program[at[stage]]}")
-    return turns
+    return turns, at
 
 
 _kept_turns = lru_cache(maxsize=64)(_turns)

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 from mpitrain.teach.lessons import LESSONS
-from mpitrain.teach.marking import mark
 
 SETUP = """\
 #!/usr/bin/env bash
@@ -76,10 +75,11 @@ def results(lesson: int, submission: Path) -> dict[str, Any]:
         return {"score": 0, "output": f"No Python file was submitted: expected {wanted}."}
     tests = [
         {
-            "name": one.task, "score": one.points, "max_score": one.most, "output": one.text,
+            "name": one.task + f" (extra: {one.points:g} of {one.most})" * one.extra, "output": one.text,
+            "score": 0 if one.extra else one.points, "max_score": 0 if one.extra else one.most,
             "status": "passed" if one.points == one.most else "failed",
         }
-        for one in mark(found[0], LESSONS[lesson].tasks)
+        for one in LESSONS[lesson].mark(found[0])
     ]  # fmt: skip
     return {"tests": tests, "output": f"{found[0].name}. To see more: mpitrain teach check {wanted}"}
 

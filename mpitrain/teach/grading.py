@@ -15,7 +15,7 @@ from mpitrain.allowance import cores
 from mpitrain.errors import UsageError
 from mpitrain.escaping import csv_text
 from mpitrain.teach.lessons import LESSONS, lesson_of
-from mpitrain.teach.marking import Mark, mark
+from mpitrain.teach.marking import Mark
 
 STEMS = [stem for lesson in LESSONS.values() for stem in (Path(lesson.file).stem, lesson.folder)]
 """How the files of lessons are called; what stands before one is a student's name."""
@@ -37,11 +37,11 @@ class Graded(NamedTuple):
 
     @property
     def points(self) -> float:
-        return round(sum(found.points for found in self.marks), 6)
+        return round(sum(found.points for found in self.marks if not found.extra), 6)
 
     @property
     def most(self) -> int:
-        return sum(found.most for found in self.marks)
+        return sum(found.most for found in self.marks if not found.extra)
 
     @property
     def reason(self) -> str:
@@ -52,7 +52,10 @@ class Graded(NamedTuple):
         return "\n".join(f"{task}: {text}" for task, text in lost.items())
 
     def as_json(self) -> Mapping[str, Any]:
-        tasks = [{"task": m.task, "points": m.points, "most": m.most, "text": m.text} for m in self.marks]
+        tasks = [
+            {"task": m.task, "points": m.points, "most": m.most, "text": m.text, **({"extra": True} if m.extra else {})}
+            for m in self.marks
+        ]
         return {
             "student": self.student,
             "file": self.file,
@@ -78,7 +81,7 @@ def grade_folder(folder: Path, ignored: Collection[Path] = ()) -> list[Graded]:
         raise UsageError(f"{folder}: no exercises there: expected files such as {folder}/NAME/my_ring.py")
 
     def graded(student: str, path: Path, lesson: int) -> Graded:
-        return Graded(student, str(path), lesson, mark(path, LESSONS[lesson].tasks))
+        return Graded(student, str(path), lesson, LESSONS[lesson].mark(path))
 
     with ThreadPoolExecutor(cores()) as pool:
         found = list(pool.map(graded, *zip(*exercises, strict=True)))

@@ -24,8 +24,9 @@ from io import StringIO
 from itertools import islice
 from operator import index
 from pathlib import Path
-from types import GeneratorType, ModuleType
-from typing import Any, NamedTuple
+from traceback import walk_tb
+from types import FrameType, GeneratorType, ModuleType
+from typing import IO, Any, NamedTuple
 
 import numpy as np
 
@@ -35,6 +36,7 @@ from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.source_lines import file_of, in_words, line_raised, lines, spot
 from mpitrain.collectives.steps import Chunks, Combine, Copy, Move, Reduce, Send, Side, Space, Step
 from mpitrain.errors import ScheduleError
+from mpitrain.teach.watching import CALLERS, Watch, frames_in
 
 Answer = dict[str, Any]
 
@@ -47,6 +49,9 @@ class Limits(NamedTuple):
 
 
 LIMITS = Limits()
+
+LAST_WORDS = 2.0
+"""Seconds in which a process that is stopped may say where it is."""
 
 MOST_ITEMS = 10_000
 """That a generator may yield; and letters that are kept of what is printed."""
@@ -76,7 +81,8 @@ def _run(path: Path, asked: Mapping[str, Any], limits: Limits) -> str:
     """Let the process answer; why it has not come to its end, if so."""
     command = [sys.executable, "-m", "mpitrain.teach.submission", path.name]
     environment = os.environ | {
-        "OPENBLAS_NUM_THREADS": "1", "MPI4PY_RC_INITIALIZE": "0", "PYTHONPATH": str(Path(__file__).parents[2])
+        "OPENBLAS_NUM_THREADS": "1", "MPI4PY_RC_INITIALIZE": "0", "PYTHONPATH": str(Path(__file__).parents[2]),
+        "MPITRAIN_PROGRESS": "auto",
     }  # fmt: skip
     with tempfile.TemporaryFile() as said, subprocess.Popen(
         command, env=environment, cwd=path.parent, start_new_session=True, stdin=subprocess.PIPE,
@@ -85,13 +91,21 @@ def _run(path: Path, asked: Mapping[str, Any], limits: Limits) -> str:
         try:
             process.communicate(json.dumps(asked).encode(), limits.seconds)
         except subprocess.TimeoutExpired:
-            return f"it takes longer than {limits.seconds:g} s: does a loop never end?"
+            process.terminate()  # it says where it is
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(LAST_WORDS)
+            where = re.search(r"\nstopped( at line \d+)\n", _read(said))
+            return f"it takes longer than {limits.seconds:g} s{where[1] if where else ''}: does a loop never end?"
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)  # with all that it has started
-        said.seek(0)
-        last = said.read().decode(errors="replace").strip().rpartition("\n")[2]
+        last = _read(said).strip().rpartition("\n")[2]
     return last or f"the process ended with code {process.returncode}"
+
+
+def _read(file: IO[bytes]) -> str:
+    file.seek(0)
+    return file.read().decode(errors="replace")
 
 
 # In the process.
@@ -102,6 +116,7 @@ def main() -> None:
     limits = Limits(*asked["limits"])
     resource.setrlimit(resource.RLIMIT_AS, (limits.memory << 20,) * 2)
     path, out = sys.argv[1], Path(asked["answers"])
+    signal.signal(signal.SIGTERM, partial(say_where, path))
     guard()
     read = attempted(path, lambda: {"names": list(load(path))})  # what it does outside its functions
     answers: list[Answer] = []
@@ -112,6 +127,14 @@ def main() -> None:
     out.write_text(json.dumps(answers))
 
 
+def say_where(path: str, number: int, frame: FrameType | None) -> None:
+    """End the process, and name the line of the outermost function that it runs of the student's file."""
+    own = frames_in(path, frame)
+    if own:
+        os.write(2, f"\nstopped at line {own[-1].f_lineno}\n".encode())
+    os._exit(1)
+
+
 def attempted(path: str, action: Callable[[], Answer]) -> Answer:
     """What the student's code gives, or its fault; and what it has `printed`."""
     forget_printed()
@@ -119,8 +142,9 @@ def attempted(path: str, action: Callable[[], Answer]) -> Answer:
         try:
             found = action()
             json.dumps(found)
-        except MemoryError:
-            found = {"fault": "it needs more memory than it may have"}
+        except MemoryError as error:
+            where = line_raised(error.__traceback__, path)
+            found = {"fault": f"{where}{where and ': '}it needs more memory than it may have"}
         except Exception as error:  # in the student's code, or for it
             found = {"fault": _told(error, path), "kind": type(error).__name__}
     return found | {"printed": PRINTED.getvalue()[:MOST_ITEMS]}
@@ -142,9 +166,12 @@ def used(function: Any) -> list[str]:
 
 def _told(error: Exception, path: str) -> str:
     where = line_raised(error.__traceback__, str(Path(path).absolute())) or line_raised(error.__traceback__, path)
+    own = [line for frame, line in walk_tb(error.__traceback__) if frame.f_code.co_filename == path]
+    if own and own[0] != own[-1]:
+        where += f", called in line {own[0]}"
     if isinstance(error, SyntaxError):
         return f"{spot(path, error.lineno or 1)}: {error.msg}"
-    fault = str(error) if type(error).__module__.startswith("mpitrain") else in_words(error)
+    fault = str(error) if type(error).__module__.startswith("mpitrain") else in_words(error).rstrip()
     notes = [note for note in getattr(error, "__notes__", []) if not note.startswith("on virtual rank")]
     told = not where or re.match(rf"{re.escape(Path(path).name)}:\d+", fault)  # it says where by itself
     return ": ".join([*([] if told else [where]), fault, *notes])
@@ -254,32 +281,34 @@ def _lines(one: Schedule, algorithm: Algorithm, rank: int) -> list[int | None]:
 
 
 def on_ranks(path: str, question: Mapping[str, Any]) -> Answer:
-    """What a function of (comm, ...) returns on each of some virtual ranks, and which calls of MPI it makes."""
-    from mpitrain.programs.run import run, with_comm
+    """Return what a function of (comm, ...) gives on each of some virtual ranks, in which line, and what it costs."""
+    from mpitrain.teach.costs import run_measured
 
     made = []
     for case in question["cases"]:
         forget_printed()
 
-        def call(comm: Any, given: Any = case) -> Any:
-            return plain(function_in(path, question)(comm, *map(arrays, given[comm.rank])))
+        def call(comm: Any, watch: Watch, given: Any = case) -> Any:
+            function, arguments = function_in(path, question), arrays(given[comm.rank])
+            with watch.memory(arguments):
+                return plain(CALLERS[question["caller"]](watch, function, comm, *arguments))
 
-        done = run(with_comm(call), len(case), report=True, arguments=(path,))
-        assert done.report is not None
-        for rank, name, site in done.unwaited:
-            where = "" if site is None else f"{spot(*site)}: "
-            raise ScheduleError(f"{where}rank {rank} does not wait for its {name}: call wait() on what it returns")
-        for lost in done.left_over:
-            raise ScheduleError(f"no rank receives what rank {lost.source} sends to rank {lost.target}")
-        calls = sorted({one.name for one in done.report.costs})
-        made.append({"results": done.outcome.results, "calls": calls, "printed": PRINTED.getvalue()[:MOST_ITEMS]})
+        ranks = run_measured(call, len(case), path, question["measures"])
+        made.append({"ranks": ranks, "printed": PRINTED.getvalue()[:MOST_ITEMS]})
     return {"cases": made, "used": used(function_in(path, question))}
 
 
 def alone(path: str, question: Mapping[str, Any]) -> Answer:
-    """What a function returns for each of some arguments."""
-    found = function_in(path, question)
-    return {"results": [plain(found(*map(arrays, arguments))) for arguments in question["cases"]], "used": used(found)}
+    """Return what a function gives for each of some arguments, and in which line; a generator has a line for each."""
+    function, results, places = function_in(path, question), [], []
+    for arguments in question["cases"]:
+        watch = Watch(path)
+        result = watch.call(function, *map(arrays, arguments))
+        if isinstance(result, GeneratorType):
+            result = watch.items(result, MOST_ITEMS)
+        results.append(plain(result))
+        places.append(watch.lines)
+    return {"results": results, "lines": places, "used": used(function)}
 
 
 KINDS: Mapping[str, Callable[[str, Mapping[str, Any]], Answer]] = {

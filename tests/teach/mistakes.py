@@ -122,7 +122,7 @@ def shift(comm, mine):
     comm.Sendrecv(mine, (comm.rank - 1) % comm.size, recvbuf=theirs, source=(comm.rank + 1) % comm.size)
     return theirs
 """, """\
-3 ranks: rank 0 returns [20. 21. 22.], expected [300. 301. 302.]; it was given [1. 2. 3.]
+my_messages.py:40, 3 ranks: rank 0 returns [20. 21. 22.], expected [300. 301. 302.]; it was given [1. 2. 3.]
 Hint: This comes from the next rank. The rank before is (comm.rank - 1) % comm.size.
 """),
     Mistake(1, "shift", """
@@ -131,7 +131,7 @@ def shift(comm, mine):
     comm.Sendrecv(mine, (comm.rank + 1) % comm.size, recvbuf=theirs, source=(comm.rank - 1) % comm.size)
     return mine
 """, """\
-3 ranks: rank 0 returns [1. 2. 3.], expected [300. 301. 302.]; it was given [1. 2. 3.]
+my_messages.py:40, 3 ranks: rank 0 returns [1. 2. 3.], expected [300. 301. 302.]; it was given [1. 2. 3.]
 Hint: This is the rank's own array: return the one that it has received.
 """),
     Mistake(1, "running_sum", """
@@ -143,14 +143,14 @@ def running_sum(comm, mine):
         comm.Send(mine, comm.rank + 1)
     return before + mine
 """, """\
-3 ranks: rank 2 returns [320. 322. 324.], expected [321. 324. 327.]; it was given [300. 301. 302.]
+my_messages.py:43, 3 ranks: rank 2 returns [320. 322. 324.], expected [321. 324. 327.]; it was given [300. 301. 302.]
 Hint: Pass on the sum so far, and not only this rank's own array.
 """),
     Mistake(1, "collect", """
 def collect(comm, mine):
     return comm.gather(mine)
 """, """\
-uses comm.gather: here you may use Send, Recv, Sendrecv only
+my_messages.py:38: uses comm.gather: here you may use Send, Recv, Sendrecv only
 """),
     Mistake(1, "collect", """
 def collect(comm, mine):
@@ -162,7 +162,7 @@ def collect(comm, mine):
             comm.Recv(rows[rank], rank)
         return rows
 """, """\
-3 ranks: rank 0 returns 0 at [0, 0], expected 1; it was given [1. 2. 3.]
+my_messages.py:44, 3 ranks: rank 0 returns 0 at [0, 0], expected 1; it was given [1. 2. 3.]
 Hint: Row 0 is missing: rank 0 sends nothing to itself, so copy its own array.
 """),
     Mistake(1, "collect", """
@@ -174,7 +174,7 @@ def collect(comm, mine):
         rows.append(comm.Recv(mine, rank))
     return rows
 """, """\
-3 ranks: rank 0 returns a list of unlike things, expected [[ 1. 2. 3.] [ 20. 21. 22.] [300. 301. 302.]]; it was given [1. 2. 3.]
+my_messages.py:43, 3 ranks: rank 0 returns a list of unlike things, expected [[ 1. 2. 3.] [ 20. 21. 22.] [300. 301. 302.]]; it was given [1. 2. 3.]
 Hint: Recv returns nothing: it writes into the array that it is given.
 """),
     Mistake(1, "collect", """
@@ -187,7 +187,7 @@ def collect(comm, mine):
         rows[rank] = comm.Recv(mine, rank)
     return rows
 """, """\
-3 ranks: rank 0 returns nan at [1, 0], expected 20; it was given [1. 2. 3.]
+my_messages.py:44, 3 ranks: rank 0 returns nan at [1, 0], expected 20; it was given [1. 2. 3.]
 Hint: Recv returns nothing: it writes into the array that it is given.
 """),
     Mistake(1, "collect", """
@@ -200,7 +200,7 @@ def collect(comm, mine):
         rows.append(mine)
     return np.array(rows)
 """, """\
-3 ranks: rank 0 returns 300 at [0, 0], expected 1; it was given [1. 2. 3.]
+my_messages.py:44, 3 ranks: rank 0 returns 300 at [0, 0], expected 1; it was given [1. 2. 3.]
 Hint: All these rows are one array: receive into another one each time.
 """),
     Mistake(1, "collect", """
@@ -335,14 +335,14 @@ Hint: Both partners must name each other: rank ^ distance is the same pair seen 
 def doubling_seconds(p, n, alpha, beta, gamma):
     return log2(p) * (alpha + beta * n)
 """, """\
-doubling_seconds(2, 1000, 2.e-06, 1.e-10, 5.e-11) returns 2.1e-06, expected 2.15e-06
+my_prices.py:37: doubling_seconds(2, 1000, 2.e-06, 1.e-10, 5.e-11) returns 2.1e-06, expected 2.15e-06
 Hint: Adding takes time, too: gamma.
 """),
     Mistake(4, "ring_seconds", """
 def ring_seconds(p, n, alpha, beta, gamma):
     return 2 * (p - 1) * (alpha + beta * n / p + gamma * n / p)
 """, """\
-ring_seconds(2, 1000, 2.e-06, 1.e-10, 5.e-11) returns 4.15e-06, expected 4.125e-06
+my_prices.py:37: ring_seconds(2, 1000, 2.e-06, 1.e-10, 5.e-11) returns 4.15e-06, expected 4.125e-06
 Hint: Only the first lap adds: the second one copies finished sums.
 """),
     Mistake(5, "my_bcast", """
@@ -375,7 +375,7 @@ def part(comm, count):
     each = count // comm.size
     return comm.rank * each, (comm.rank + 1) * each
 """, """\
-3 ranks: rank 0 returns [0 3], expected [0 4]; it was given 11
+my_sgd.py:63, 3 ranks: rank 0 returns [0 3], expected [0 4]; it was given 11
 Hint: Some samples belong to nobody: 11 // size leaves a rest.
 """),
     Mistake(6, "gradient", """
@@ -384,14 +384,14 @@ def gradient(comm, w, x, y):
     comm.Allreduce(MPI.IN_PLACE, own)
     return own / comm.size
 """, """\
-3 ranks: rank 0 returns [ 3.6048 -5.1725], expected [ 4.0228 -6.4297]
+my_sgd.py:64, 3 ranks: rank 0 returns [ 3.6048 -5.1725], expected [ 4.0228 -6.4297]
 Hint: This is the mean of the ranks' means: a rank with few samples counts too much. Sum first, then divide by the number of all samples.
 """),
     Mistake(6, "gradient", """
 def gradient(comm, w, x, y):
     return 2 * (x @ w - y) @ x / max(1, len(x))
 """, """\
-3 ranks: rank 0 returns [ 8.6373 -10.8597], expected [ 4.0228 -6.4297]
+my_sgd.py:62, 3 ranks: rank 0 returns [ 8.6373 -10.8597], expected [ 4.0228 -6.4297]
 Hint: This is the gradient of the rank's own samples: the ranks must sum theirs.
 """),
     Mistake(6, "train", """
@@ -402,21 +402,21 @@ def train(comm, x, y, steps, lr):
         w += lr * gradient(comm, w, x[first:stop], y[first:stop])
     return w
 """, """\
-3 ranks: rank 0 returns [ 0.8011 -1.4943], expected [-0.1274 0.2564]
+my_sgd.py:66, 3 ranks: rank 0 returns [ 0.8011 -1.4943], expected [-0.1274 0.2564]
 Hint: The error grows: go against the gradient, w - lr * gradient.
 """),
     Mistake(7, "by_columns", """
 def by_columns(comm, x, w):
     return np.concatenate(comm.allgather(x @ w))
 """, """\
-3 ranks: rank 0 returns an array of shape 9 x 2, expected 3 x 6
+my_parallel.py:31, 3 ranks: rank 0 returns an array of shape 9 x 2, expected 3 x 6
 Hint: The parts stand one below the other: they are columns, so put them side by side (axis=1).
 """),
     Mistake(7, "by_rows", """
 def by_rows(comm, x, w):
     return x @ w
 """, """\
-3 ranks: rank 0 returns 2.422 at [0, 0], expected 3.817
+my_parallel.py:31, 3 ranks: rank 0 returns 2.422 at [0, 0], expected 3.817
 Hint: This is a part of each sum: add the parts of all ranks.
 """),
     Mistake(7, "my_pipeline", """
@@ -426,7 +426,7 @@ def my_pipeline(stage, stages, microbatches):
     for microbatch in range(microbatches):
         yield f"B{microbatch}"
 """, """\
-4 stages, 8 microbatches: a stage keeps 8 microbatches at one time, 4 are enough
+my_parallel.py:32, 4 stages, 8 microbatches: stage 0 keeps 8 microbatches at one time, 4 are enough
 Hint: Begin the backwards early: then do one forward and one backward in turn.
 """),
     Mistake(7, "my_pipeline", """
@@ -435,7 +435,7 @@ def my_pipeline(stage, stages, microbatches):
         yield f"F{microbatch}"
         yield f"B{microbatch}"
 """, """\
-4 stages, 8 microbatches: it takes 96 units of time, 33 are enough
+my_parallel.py:33, 4 stages, 8 microbatches: no two stages ever work at the same time: it takes 96 units of time, 33 are enough; stage 0 waits 9 of them for B0
 Hint: Before its first backward, a stage does one forward, and one more for each later stage.
 """),
     Mistake(8, "my_ring", """
@@ -517,7 +517,7 @@ def my_pipeline(stage, stages, microbatches):
         yield f"F{microbatch}"
         yield f"B{microbatch}"
 """, """\
-4 stages, 8 microbatches: stage 0 yields F8, expected F0 to F7 and B0 to B7
+my_parallel.py:32, 4 stages, 8 microbatches: stage 0 yields F8, expected F0 to F7 and B0 to B7
 """),
     Mistake(6, "gradient", """
 def gradient(comm, w, x, y):
@@ -525,7 +525,7 @@ def gradient(comm, w, x, y):
     comm.Allreduce(MPI.IN_PLACE, total)
     return total / (len(x) * comm.size)
 """, """\
-3 ranks: rank 0 returns [ 4.6932 -7.5013], expected [ 4.0228 -6.4297]
+my_sgd.py:64, 3 ranks: rank 0 returns [ 4.6932 -7.5013], expected [ 4.0228 -6.4297]
 Hint: Sum over all ranks first. Then divide once, by the number of all samples: a rank may have none.
 """),
     Mistake(3, "my_allreduce", """
@@ -668,7 +668,7 @@ def running_sum(comm, mine):
     comm.Scan(mine, total)
     return total
 """, """\
-uses comm.Scan: here you may use Send, Recv, Sendrecv only
+my_messages.py:39: uses comm.Scan: here you may use Send, Recv, Sendrecv only
 """),
     Mistake(1, "collect", """
 def collect(comm, mine):
@@ -694,7 +694,7 @@ def running_sum(comm, mine):
         comm.Send(total, comm.rank + 1)
     return total
 """, """\
-3 ranks: rank 1 returns [2. 4. 6.], expected [21. 23. 25.]; it was given [20. 21. 22.]
+my_messages.py:44, 3 ranks: rank 1 returns [2. 4. 6.], expected [21. 23. 25.]; it was given [20. 21. 22.]
 Hint: Recv has overwritten mine: after `total = mine` both names are one array. Take mine.copy().
 """),
     Mistake(2, "my_reduce", """
@@ -713,7 +713,7 @@ from math import log
 def doubling_seconds(p, n, alpha, beta, gamma):
     return log(p) * (alpha + (beta + gamma) * n)
 """, """\
-doubling_seconds(2, 0, 2.e-06, 1.e-10, 5.e-11) returns 1.3863e-06, expected 2.e-06
+my_prices.py:38: doubling_seconds(2, 0, 2.e-06, 1.e-10, 5.e-11) returns 1.3863e-06, expected 2.e-06
 Hint: Take log2(p), not log(p).
 """),
     Mistake(6, "part", """
@@ -721,7 +721,7 @@ def part(comm, count):
     each = count / comm.size
     return comm.rank * each, (comm.rank + 1) * each
 """, """\
-3 ranks: rank 0 returns [0. 3.6667], expected [0 4]; it was given 11
+my_sgd.py:63, 3 ranks: rank 0 returns [0. 3.6667], expected [0 4]; it was given 11
 Hint: Samples cannot be cut: divide by //, which gives whole numbers.
 """),
     Mistake(6, "gradient", """
@@ -731,7 +731,7 @@ def gradient(comm, w, x, y):
     n = comm.allreduce(len(x))
     return g / n
 """, """\
-my_sgd.py:34: TypeError: unsupported operand type(s) for /: 'NoneType' and 'int'
+my_sgd.py:65: TypeError: unsupported operand type(s) for /: 'NoneType' and 'int'
 Hint: Allreduce returns nothing: it writes into the array that it is given. gather and reduce return something at rank 0 only: allgather and allreduce do so at all ranks.
 """),
     Mistake(7, "by_rows", """

@@ -8,8 +8,9 @@ import pytest
 
 from mpitrain.cli.teach import teach
 from mpitrain.errors import UsageError
+from mpitrain.teach.gradescope import results
 from mpitrain.teach.grading import files_by_student
-from mpitrain.teach.lessons import LESSONS
+from mpitrain.teach.lessons import LESSONS, lesson_of
 
 COURSE = Path(__file__).parents[2] / "docs/course"
 
@@ -80,6 +81,70 @@ def test_a_page_shows_the_code_of_the_file_that_was_checked(capsys):
     assert teach("check", "ann/my_ring.py", html=Path("wrong.html")) == 1
     assert "    ann/my_ring.py, 3 ranks" in capsys.readouterr().out
     assert "yield Step(send=[Send(right, rank)]" in Path("wrong.html").read_text()
+
+
+HANGS = """
+def my_pipeline(stage, stages, microbatches):
+    for microbatch in range(microbatches):
+        if stage < 2:
+            yield from (f"F{microbatch}", f"B{microbatch}")
+        else:
+            yield f"F{microbatch}"
+    if stage >= 2:
+        yield from (f"B{microbatch}" for microbatch in range(microbatches))
+"""
+
+CYCLE = """\
+✗ my_pipeline  0 of 4
+    my_parallel.py:5, 4 stages, 8 microbatches: deadlock: stage 1 waits in B0 for B0 of stage 2, stage 2 waits in F1 \
+for F1 of stage 1
+"""
+
+PICTURE = """\
+    stage 0  F0 .. .. .. ✗ B0
+    stage 1  .. F0 .. .. ✗ B0
+    stage 2  .. .. F0 .. ✗ F1
+    stage 3  .. .. .. F0 ✗ F1
+"""
+
+
+def test_a_pipeline_that_hangs_gets_its_cycle_and_its_picture(capsys):
+    Path("my_parallel.py").write_text(HANGS)
+    assert teach("check", "my_parallel.py", html=Path("wrong.html")) == 1
+    out = capsys.readouterr().out
+    assert CYCLE in out and PICTURE in out
+    assert "F1, at my_parallel.py:7: waits for ever" in Path("wrong.html").read_text()
+
+
+@pytest.mark.thorough
+def test_extra_tasks_leave_the_points_of_a_lesson_as_they_were(capsys):
+    solution, exercise = ((COURSE / "6_sgd" / name).read_text() for name in ("solution.py", "my_sgd.py"))
+    earlier = solution.partition("def bucket_sum")[0]
+    files = {
+        "earlier": earlier,
+        "not begun": earlier + exercise[exercise.index("def bucket_sum") :],
+        "tried": solution.replace("if waiting:", "if False:"),
+    }
+    for student, text in files.items():
+        (Path("all") / student).mkdir(parents=True)
+        (Path("all") / student / "my_sgd.py").write_text(text)
+    assert teach("grade", "all", csv=Path("marks.csv")) == 0
+    with open("marks.csv", newline="") as file:
+        rows = [(row["points"], row["most"], row["bucket_sum"], row["overlapped"]) for row in csv.DictReader(file)]
+    assert rows == [("10", "10", "", ""), ("10", "10", "", ""), ("10", "10", "2", "0")]
+    assert sum(test["score"] for test in results(6, Path("all/tried"))["tests"]) == 10
+    capsys.readouterr()
+    assert teach("check", "all/not begun/my_sgd.py") == 0
+    assert capsys.readouterr().out.endswith("\nextra, and not begun: bucket_sum, overlapped\n\n10 of 10 points\n")
+
+
+@pytest.mark.parametrize("number", LESSONS)
+def test_a_renamed_exercise_is_known_by_its_first_line_or_its_functions(number):
+    teach("start", str(number))
+    text = Path(LESSONS[number].file).read_text()
+    for kept in (text.partition("\n")[0], text.partition("\n")[2]):
+        Path("final.py").write_text(kept)
+        assert lesson_of(Path("final.py")) == number
 
 
 def test_a_folder_is_graded(capsys):
@@ -171,12 +236,12 @@ def test_missing_brackets_are_named(capsys, lesson, right, wrong, hint):
 def test_what_is_wrong_is_one_line():
     for arguments, told in (
         ((), "teach: expected start, check, grade or gradescope, as in teach start 3"),
-        (("start", "9"), "teach 9: expected a lesson, 1 to 8"),
+        (("start", "12"), "teach 12: expected a lesson, 1 to 11"),
         (("check", "my_ring.py"), "cannot read my_ring.py: No such file or directory"),
         (("grade", "."), r"\.: no exercises there: expected files such as \./NAME/my_ring.py"),
     ):
         with pytest.raises(UsageError, match=told):
             teach(*arguments)
     Path("other.py").write_text("")
-    with pytest.raises(UsageError, match=r'other\.py: expected "Lesson 1" to "Lesson 8" in its first line'):
+    with pytest.raises(UsageError, match=r'other\.py: expected "Lesson 1" to "Lesson 11" in its first line'):
         teach("check", "other.py")

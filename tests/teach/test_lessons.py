@@ -1,13 +1,17 @@
 """Every lesson: its model solution gets all points, its exercise none, and typical mistakes their hints."""
 
 import re
+import runpy
 import subprocess
+from collections import Counter
 from pathlib import Path
 
+import numpy as np
 import pytest
 from mistakes import MISTAKES
+from wrong_lines import WRONG_LINES
 
-from mpitrain.teach.lessons import LESSONS, lesson_of
+from mpitrain.teach.lessons import LESSONS, lesson_of, sharding, tape
 from mpitrain.teach.marking import mark
 from mpitrain.teach.submission import Limits
 
@@ -19,8 +23,8 @@ COURSE = Path(__file__).parents[2] / "docs/course"
 @pytest.mark.parametrize("number", LESSONS)
 def test_a_model_solution_is_right(number):
     lesson = LESSONS[number]
-    marks = mark(COURSE / lesson.folder / "solution.py", lesson.tasks)
-    assert [(found.task, found.points) for found in marks] == [(task.name, task.points) for task in lesson.tasks]
+    marks = [(found.task, found.points) for found in lesson.mark(COURSE / lesson.folder / "solution.py")]
+    assert marks == [(task.name, task.points) for task in (*lesson.tasks, *lesson.extras)]
     assert sum(task.points for task in lesson.tasks) == 10
 
 
@@ -29,7 +33,7 @@ def test_an_exercise_is_not_written_yet(number):
     lesson = LESSONS[number]
     path = COURSE / lesson.folder / lesson.file
     assert lesson_of(path) == number
-    for found in mark(path, lesson.tasks):
+    for found in mark(path, [*lesson.tasks, *lesson.extras]):
         assert found.points == 0 and re.fullmatch(r"line \d+ raises NotImplementedError: write .*", found.text)
 
 
@@ -42,6 +46,87 @@ def test_a_typical_mistake_gets_the_hint_that_is_meant_for_it(mistake, tmp_path,
     (found,) = [found for found in mark(path, lesson.tasks) if found.task == mistake.task]
     assert found.text == mistake.told.strip("\n")
     assert found.points < found.most
+
+
+def marked_task(folder, number, name, code):
+    lesson = LESSONS[number]
+    (folder / lesson.file).write_text(code)
+    return mark(folder / lesson.file, [task for task in (*lesson.tasks, *lesson.extras) if task.name == name])[0]
+
+
+def solution(number):
+    return (COURSE / LESSONS[number].folder / "solution.py").read_text()
+
+
+@pytest.mark.parametrize("wrong", WRONG_LINES, ids=lambda wrong: f"{wrong.lesson}-{wrong.task}-{wrong.what}")
+def test_a_wrong_line_is_told_where_and_why(wrong, tmp_path):
+    found = marked_task(tmp_path, wrong.lesson, wrong.task, wrong.made_in(solution(wrong.lesson)))
+    assert (found.points, found.text) == (wrong.points, wrong.told.strip("\n"))
+    assert re.search(rf"{LESSONS[wrong.lesson].file}:\d+", found.text) and re.search("Hint: |you may use", found.text)
+
+
+def test_each_function_with_a_budget_is_tried_with_five_mistakes():
+    tried = Counter((wrong.lesson, wrong.task) for wrong in WRONG_LINES)
+    for number, lesson in LESSONS.items():
+        for task in (*lesson.tasks, *lesson.extras):
+            assert tried[number, task.name] >= 5 or not getattr(task, "budgets", ())
+
+
+@pytest.mark.parametrize(
+    ("number", "task", "right", "other"),
+    [
+        (6, "overlapped", "    for request in requests:\n        request.Wait()", "    MPI.Request.Waitall(requests)"),
+        (9, "sharded_gradients", "return found[::-1]", "return np.array(found[::-1])"),
+        (9, "fully_sharded", "return whole\n", "return whole\n\n\ndef gathered(comm, part):\n"
+         "    return np.concatenate(comm.allgather(part))\n"),
+        (10, "ring_attention", "k, v = passed_on(comm, k), passed_on(comm, v)",
+         "r, p = comm.Get_rank(), comm.Get_size(); k, v = comm.sendrecv((k, v), (r + 1) % p, source=(r - 1) % p)"),
+        (10, "ring_attention", "    return theirs\n", "    return theirs\n\n\ndef passed_on(comm, block):\n"
+         "    request = comm.Isend(block, (comm.rank - 1) % comm.size)\n    theirs = np.empty_like(block)\n"
+         "    comm.Recv(theirs, (comm.rank + 1) % comm.size)\n    request.Wait()\n    return theirs\n"),
+        (10, "route", "    came = comm.alltoall(", "    comm.alltoall([np.flatnonzero(chosen == expert) for expert in "
+         "range(comm.size)])\n    came = comm.alltoall("),
+    ],
+)  # fmt: skip
+def test_other_right_answers_get_all_points(number, task, right, other, tmp_path):
+    assert right in solution(number)
+    found = marked_task(tmp_path, number, task, solution(number).replace(right, other))
+    assert found.points == found.most, found.text
+
+
+def slope(error, array, at):
+    """Return the derivative of `error()` for one number of an array, by central differences."""
+    found = 0
+    for sign in (1, -1):
+        array[at] += sign * 1e-6
+        found += sign * error() / 2e-6
+        array[at] -= sign * 1e-6
+    return pytest.approx(found, rel=1e-4)
+
+
+def test_the_expected_gradients_of_layers_are_derivatives():
+    weights, x, y = sharding.with_weights(1)[0]
+    given = runpy.run_path(str(COURSE / "9_sharding/my_sharding.py"))["gradients"](weights, x, y)
+    assert np.allclose(given, sharding.gradients(weights, x, y))
+
+    def error():
+        output = x
+        for w in weights:
+            output = np.tanh(output @ w)
+        return ((output - y) ** 2).sum() / 2
+
+    for layer in (0, 5, 11):
+        assert given[layer][1, 2] == slope(error, weights[layer], (1, 2))
+
+
+def test_the_expected_gradients_on_the_tape_are_derivatives():
+    given = tape.TAPE[2].given(3)
+
+    def error():
+        return sum((own[0] * found[0]).sum() for own, found in zip(given, tape.two_layers(given), strict=True))
+
+    for item in (1, 2, 3):
+        assert tape.two_layers(given)[1][item][1, 2] - 1 == slope(error, given[1][item], (1, 2))
 
 
 def test_a_weight_may_be_a_plain_number(tmp_path):
@@ -82,10 +167,10 @@ def test_what_students_leave_in_a_file_does_no_harm(tmp_path):
 
 
 def test_a_file_that_never_ends_or_wants_too_much_is_stopped(tmp_path):
-    told = marked(tmp_path, "while True:\n    pass\n", seconds=2)
-    assert told == ["my_ring.py: it takes longer than 2 s: does a loop never end?"] * 3
+    told = marked(tmp_path, "while True: pass\n", seconds=2)
+    assert told == ["my_ring.py: it takes longer than 2 s at line 1: does a loop never end?"] * 3
     too_much = marked(tmp_path, "import numpy\nnumpy.ones(1 << 40)\n")[0]
-    assert too_much == "it needs more memory than it may have"
+    assert too_much == "my_ring.py:2: it needs more memory than it may have"
     endless = """\
 from mpitrain.collectives.algorithm import collective, per_rank
 from mpitrain.collectives.steps import Step
@@ -103,7 +188,7 @@ def test_a_function_that_never_ends_costs_its_own_points_only(tmp_path):
     code = (COURSE / "1_messages/solution.py").read_text() + "\n\ndef running_sum(comm, mine):\n    while True: pass\n"
     first, second, third = marked(tmp_path, code, 1, seconds=4)
     assert first.startswith("right") and third.startswith("right")
-    assert second == "my_messages.py in running_sum: it takes longer than 4 s: does a loop never end?"
+    assert second == "my_messages.py in running_sum: it takes longer than 4 s at line 38: does a loop never end?"
 
 
 def test_only_data_come_back(tmp_path):

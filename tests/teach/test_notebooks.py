@@ -20,6 +20,7 @@ def test_a_notebook_runs(path, tmp_path):
     outputs = [output for cell in notebook.cells for output in cell.get("outputs", [])]
     assert not [output for output in outputs if output.get("name") == "stderr"]
     pages = [output for output in outputs if "<iframe" in output.get("data", {}).get("text/html", "")]
-    assert path.parent.name[0] in "16" or pages  # lessons about schedules show them
+    number = int(path.parent.name.partition("_")[0])
+    assert number in (1, 6) or pages  # lessons about schedules show them
     steps = [cell for cell in notebook.cells if cell.cell_type == "code" and "yield Step(" in cell.source]
-    assert path.parent.name[0] not in "23" or steps  # the first exercises that ask for them
+    assert number not in (2, 3) or steps  # the first exercises that ask for them

@@ -25,3 +25,34 @@ def train(comm, x, y, steps, lr):
     for _ in range(steps):
         w -= lr * gradient(comm, w, x[first:stop], y[first:stop])
     return w
+
+
+def bucket_sum(comm, gradients):
+    """Copy all gradients into one vector, sum that, and cut it again."""
+    bucket = np.concatenate([gradient.ravel() for gradient in gradients])
+    comm.Allreduce(MPI.IN_PLACE, bucket)
+    sums, first = [], 0
+    for gradient in gradients:
+        sums.append(bucket[first : first + gradient.size].reshape(gradient.shape))
+        first += gradient.size
+    return sums
+
+
+def overlapped(comm, backward, each):
+    """A full bucket travels while the backward computes the next one."""
+    waiting, buckets, requests = [], [], []
+
+    def start():
+        buckets.append(np.concatenate(waiting))
+        requests.append(comm.Iallreduce(MPI.IN_PLACE, buckets[-1]))
+        waiting.clear()
+
+    for gradient in backward:
+        waiting.append(gradient)
+        if len(waiting) == each:
+            start()
+    if waiting:
+        start()
+    for request in requests:
+        request.Wait()
+    return np.concatenate(buckets)

@@ -1,17 +1,28 @@
-"""The hint for `rank - 1 % size`, where brackets are missing: Python takes % before + and -."""
+"""What the text of a student's file shows, without running it: functions that are begun, and missing brackets."""
 
 import ast
 from pathlib import Path
 
 
-def bracket_hint(path: Path, function: str) -> str:
-    """Return the hint for the first such sum in that function of the file; "" if there is none. Nothing is run."""
+def is_begun(path: Path, function: str) -> bool:
+    """Return whether the file has that function, and it is no longer as the exercise has left it."""
+    nodes = _nodes(path, function)
+    return bool(nodes) and not any(isinstance(node, ast.Name) and node.id == "NotImplementedError" for node in nodes)
+
+
+def _nodes(path: Path, function: str) -> list[ast.AST]:
+    """Return all nodes of the file's last function of that name; none if it is missing, or the file is no Python."""
     try:
         module = ast.parse(path.read_bytes())
     except (OSError, SyntaxError, ValueError, RecursionError, MemoryError):
-        return ""
+        return []
     found = [node for node in module.body if isinstance(node, ast.FunctionDef) and node.name == function]
-    sums = [node for node in ast.walk(found[-1]) if isinstance(node, ast.BinOp)] if found else []
+    return list(ast.walk(found[-1])) if found else []
+
+
+def bracket_hint(path: Path, function: str) -> str:
+    """Return the hint for the first sum like `rank - 1 % size` in that function of the file; "" if there is none."""
+    sums = [node for node in _nodes(path, function) if isinstance(node, ast.BinOp)]
     wrapped = [part for node in sums if isinstance(node.op, ast.Mod) for part in ast.walk(node.left)]
     for node in sorted(sums, key=lambda node: (node.lineno, node.col_offset)):
         last = node.right

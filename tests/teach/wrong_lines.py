@@ -1,0 +1,484 @@
+"""Typical mistakes, each made by changing the model solution a little: the points, and the message word by word."""
+
+from typing import NamedTuple
+
+
+class WrongLines(NamedTuple):
+    """`changes` replaces the first occurrence of each text, from the task's function on."""
+
+    lesson: int
+    task: str
+    what: str
+    points: float
+    changes: dict[str, str]
+    told: str
+
+    def made_in(self, solution: str) -> str:
+        before, head, rest = solution.partition(f"def {self.task}(")
+        for right, wrong in self.changes.items():
+            assert right in rest
+            rest = rest.replace(right, wrong, 1)
+        return before + head + rest
+
+
+WRONG_LINES = (
+    WrongLines(6, "bucket_sum", "a call for each gradient", 1.4, {
+        "comm.Allreduce(MPI.IN_PLACE, bucket)": "for piece in np.split(bucket, np.cumsum([g.size for g in gradients])[:-1]): comm.Allreduce(MPI.IN_PLACE, piece)",
+    }, """\
+my_sgd.py:33, 3 ranks: right, but rank 0 makes 4 calls, most with this Allreduce: 1 would do
+Hint: Put all gradients into one vector first: np.concatenate. Then sum that.
+"""),
+    WrongLines(6, "bucket_sum", "no ravel", 0, {
+        "[gradient.ravel() for gradient in gradients]": "gradients",
+    }, """\
+my_sgd.py:32: ValueError: all the input arrays must have same number of dimensions, but the array at index 0 has 2 dimension(s) and the array at index 1 has 1 dimension(s)
+Hint: Matrices and vectors do not fit together. Make a vector of each first: gradient.ravel().
+"""),
+    WrongLines(6, "bucket_sum", "the offset stays", 0, {
+        "first += gradient.size": "pass",
+    }, """\
+my_sgd.py:38, 3 ranks, sum 1: rank 0 has 3.09 at [0], expected -2
+Hint: All pieces begin at 0: each must begin where the last one ends.
+"""),
+    WrongLines(6, "bucket_sum", "the originals are returned", 0, {
+        "return sums": "return gradients",
+    }, """\
+my_sgd.py:38, 3 ranks, sum 0: rank 0 has 2.04 at [0, 0], expected 3.09
+Hint: These are the rank's own gradients. The bucket is a copy: the sums are there, so cut them out of it.
+"""),
+    WrongLines(6, "bucket_sum", "no reshape", 0, {
+        ".reshape(gradient.shape)": "",
+    }, """\
+my_sgd.py:38, 3 ranks, sum 0: rank 0 has an array of shape 240, expected 10 x 24
+Hint: Cut the bucket into pieces, and give each the shape of its gradient: piece.reshape(gradient.shape).
+"""),
+    WrongLines(6, "bucket_sum", "len for size", 0, {
+        "first : first + gradient.size": "first : first + len(gradient)",
+    }, """\
+my_sgd.py:36: ValueError: cannot reshape array of size 10 into shape (10,24)
+Hint: A gradient has gradient.size numbers. len(gradient) counts only its rows.
+"""),
+    WrongLines(6, "overlapped", "the last bucket is forgotten", 0, {
+        "if waiting:": "if False:",
+    }, """\
+my_sgd.py:58, 3 ranks: rank 0 returns an array of shape 720, expected 840
+Hint: The last bucket may have fewer gradients: start its Iallreduce after the loop.
+"""),
+    WrongLines(6, "overlapped", "it waits at once", 2.1, {
+        "waiting.clear()": "waiting.clear(), requests[-1].Wait()",
+    }, """\
+my_sgd.py:48, 3 ranks: right, but rank 0 takes 0.0230 s, and waits longest in this Wait: 0.0166 s are enough
+Hint: Nothing is sent while the backward computes. Start each bucket inside the loop, by Iallreduce, and wait only after the loop.
+"""),
+    WrongLines(6, "overlapped", "the backward ends first", 2.1, {
+        "in backward:": "in list(backward):",
+    }, """\
+my_sgd.py:57, 3 ranks: right, but rank 0 takes 0.0230 s, and waits longest in this Wait: 0.0166 s are enough
+Hint: Nothing is sent while the backward computes. Start each bucket inside the loop, by Iallreduce, and wait only after the loop.
+"""),
+    WrongLines(6, "overlapped", "it never waits", 0, {
+        "request.Wait()": "pass",
+    }, """\
+my_sgd.py:58, 3 ranks: rank 0 returns 2.67 at [560], expected 1.57
+Hint: Iallreduce only starts a sum. Call Wait() on every request, and do not read or change a bucket before that.
+"""),
+    WrongLines(6, "overlapped", "no buckets", 2.1, {
+        "len(waiting) == each": "True",
+    }, """\
+my_sgd.py:47, 3 ranks: right, but rank 0 makes 7 calls, most with this Iallreduce: 4 would do
+Hint: Collect `each` gradients, then make one call for them.
+"""),
+    WrongLines(6, "overlapped", "the bucket is not emptied", 0, {
+        "waiting.clear()": "pass",
+    }, """\
+my_sgd.py:58, 3 ranks: rank 0 returns an array of shape 1080, expected 840
+Hint: Return one vector, with each gradient once. After a bucket has left, begin an empty one.
+"""),
+    WrongLines(7, "my_pipeline", "later stages go further ahead", 0, {
+        "min(stages - stage - 1, microbatches)": "min(stage, microbatches)",
+    }, """\
+my_parallel.py:27, 4 stages, 8 microbatches: deadlock: stage 0 waits in B0 for B0 of stage 1, stage 1 waits in F1 for F1 of stage 0
+Hint: F3 waits for F3 of the stage before, and B3 for B3 of the next one. So before a backward, a stage must do at least the forwards that the next stage does before that backward.
+"""),
+    WrongLines(7, "my_pipeline", "a backward before its forward", 0, {
+        "if ahead + microbatch < microbatches:\n            yield f\"F{ahead + microbatch}\"\n        yield f\"B{microbatch}\"": "yield f\"B{microbatch}\"\n        if ahead + microbatch < microbatches:\n            yield f\"F{ahead + microbatch}\"",
+    }, """\
+my_parallel.py:25, 4 stages, 8 microbatches: deadlock: stage 3 waits in B0 for its own F0
+Hint: A stage can do B3 only after its own F3.
+"""),
+    WrongLines(7, "my_pipeline", "too few forwards ahead", 2.8, {
+        "min(stages - stage - 1, microbatches)": "min(1, stages - stage - 1)",
+    }, """\
+my_parallel.py:27, 4 stages, 8 microbatches: it takes 69 units of time, 33 are enough; stage 0 waits 8 of them for B0
+Hint: Before its first backward, a stage does one forward, and one more for each later stage.
+"""),
+    WrongLines(9, "sharded_step", "the gradient is not summed", 0, {
+        "own_sum(comm, g)": "np.split(g, comm.size)[comm.rank]",
+    }, """\
+my_sharding.py:35, 3 ranks, w: rank 0 has 1.943 at [0], expected 2.007
+Hint: This is the gradient of the rank's own samples: Reduce_scatter_block sums those of all ranks.
+"""),
+    WrongLines(9, "sharded_step", "an allreduce", 2.1, {
+        "own_sum(comm, g)": "np.split(comm.allreduce(g), comm.size)[comm.rank]",
+    }, """\
+my_sharding.py:33, 3 ranks: right, but rank 1 sends 18,149 bytes, most in this allreduce: 10,240 are enough
+Hint: A rank needs only its part of the sum. Reduce_scatter_block sends half as much as Allreduce. And m never travels.
+"""),
+    WrongLines(9, "sharded_step", "no allgather", 0, {
+        "gathered(comm, mine), m": "mine, m",
+    }, """\
+my_sharding.py:35, 3 ranks, w: rank 0 has an array of shape 320, expected 960
+Hint: This is only a part of w: Allgather gives all parts to all ranks.
+"""),
+    WrongLines(9, "sharded_step", "all take the first part", 0, {
+        "np.split(w, comm.size)[comm.rank]": "w[: len(m)]",
+    }, """\
+my_sharding.py:35, 3 ranks, w: rank 0 has 2.034 at [320], expected -0.4763
+Hint: All ranks have taken the first part of w: take np.split(w, comm.size)[comm.rank].
+"""),
+    WrongLines(9, "sharded_step", "the whole w meets a part of m", 0, {
+        "np.split(w, comm.size)[comm.rank]": "w",
+    }, """\
+my_sharding.py:34: ValueError: operands could not be broadcast together with shapes (960,) (320,)
+Hint: m is only this rank's part. So take the same part of w and of the summed gradient.
+"""),
+    WrongLines(9, "sharded_step", "the mean", 0, {
+        "own_sum(comm, g)": "own_sum(comm, g) / comm.size",
+    }, """\
+my_sharding.py:35, 3 ranks, w: rank 0 has 2.019 at [0], expected 2.007
+Hint: This is the mean of the ranks' gradients: take their sum, and do not divide.
+"""),
+    WrongLines(9, "sharded_step", "the arrays are swapped", 0, {
+        "m = 0.9 * m + own_sum(comm, g)": "comm.Reduce_scatter_block(np.empty_like(m), g)",
+    }, """\
+my_sharding.py:33: ValueError: message: cannot infer count, number of entries 320 is not a multiple of required number of blocks 3
+Hint: Check both arrays. In Allgather(part, whole) and Reduce_scatter_block(whole, part), the whole has comm.size times the rows of a part.
+"""),
+    WrongLines(9, "sharded_gradients", "all gradients are kept", 2.1, {
+        "own_sum(comm, dw)": "dw",
+        "found[::-1]": "[own_sum(comm, dw) for dw in found[::-1]]",
+    }, """\
+my_sharding.py:47, 4 ranks: right, but rank 0 keeps 61,440 bytes at one time, most in `found`: 55,296 are enough
+Hint: The whole gradients of all layers are kept. Sum each one at once, inside the backward's loop, and keep only the part.
+"""),
+    WrongLines(9, "sharded_gradients", "an allreduce", 2.1, {
+        "own_sum(comm, dw)": "np.split(comm.allreduce(dw), comm.size)[comm.rank]",
+    }, """\
+my_sharding.py:47, 3 ranks: right, but rank 1 sends 94,932 bytes, most in this allreduce: 36,864 are enough
+Hint: A rank needs only its part of the sum. Reduce_scatter_block sends half as much as Allreduce.
+"""),
+    WrongLines(9, "sharded_gradients", "the gradient is not summed", 0, {
+        "own_sum(comm, dw)": "np.split(dw, comm.size)[comm.rank]",
+    }, """\
+my_sharding.py:48, 3 ranks, the gradient of layer 0: rank 0 has -0.07412 at [0, 0], expected 1.067
+Hint: This is the gradient of the rank's own samples: Reduce_scatter_block sums those of all ranks.
+"""),
+    WrongLines(9, "sharded_gradients", "the last layer comes first", 0, {
+        "found[::-1]": "found",
+    }, """\
+my_sharding.py:48, 3 ranks, the gradient of layer 0: rank 0 has 0.9911 at [0, 0], expected 1.067
+Hint: The backward begins at the last layer: turn the list around.
+"""),
+    WrongLines(9, "sharded_gradients", "one array for all layers", 0, {
+        "dy, found = x - y, []": "dy, found, part = x - y, [], own_sum(comm, w)",
+        "found.append(own_sum(comm, dw))": "comm.Reduce_scatter_block(dw, part), found.append(part)",
+    }, """\
+my_sharding.py:48, 3 ranks, the gradient of layer 1: rank 0 has 1.067 at [0, 0], expected 3.545
+Hint: All items of the list are one array, which each layer overwrites: receive into a new one for each layer.
+"""),
+    WrongLines(9, "sharded_gradients", "outputs for inputs", 0, {
+        "inputs.append(x)": "inputs.append(forward(w, x))",
+    }, """\
+my_sharding.py:48, 3 ranks, the gradient of layer 0: rank 0 has 5.163 at [0, 0], expected 1.067
+Hint: Compare with `gradients`: each backward gets the weights and the input of its own layer, and the dy of the layer after it. dy belongs to this rank's samples: do not send it.
+"""),
+    WrongLines(9, "fully_sharded", "all layers are gathered first", 2.8, {
+        "inputs = []": "inputs, weights = [], [gathered(comm, part) for part in parts]",
+        "for part in parts:": "for w in weights:",
+        "forward(gathered(comm, part), x)": "forward(w, x)",
+        "gathered(comm, parts[layer])": "weights[layer]",
+    }, """\
+my_sharding.py:53, 3 ranks: right, but rank 0 keeps 83,328 bytes at one time, most in `weights`: 64,512 are enough
+Hint: All layers are kept whole. Gather a layer only when it is needed, and forget it then: the backward gathers it again. Of a gradient keep only the part.
+"""),
+    WrongLines(9, "fully_sharded", "no allgather", 0, {
+        "forward(gathered(comm, part), x)": "forward(part, x)",
+    }, """\
+my_sharding.py:8, called in line 56: ValueError: matmul: Input operand 1 has a mismatch in its core dimension 0, with gufunc signature (n?,k),(k,m?)->(n?,m?) (size 8 is different from 24)
+Hint: A layer needs its whole matrix: gather the parts of all ranks first, one below the other.
+"""),
+    WrongLines(9, "fully_sharded", "the backward does not gather", 0, {
+        "forward(gathered(comm, part), x)": "forward(w := gathered(comm, part), x)",
+        "gathered(comm, parts[layer])": "w",
+    }, """\
+my_sharding.py:61, 3 ranks, the gradient of layer 0: rank 0 has 1.211 at [0, 0], expected 1.067
+Hint: Every backward has used the last layer's weights: gather each layer again.
+"""),
+    WrongLines(9, "fully_sharded", "an allreduce", 2.8, {
+        "own_sum(comm, dw)": "np.split(comm.allreduce(dw), comm.size)[comm.rank]",
+    }, """\
+my_sharding.py:60, 3 ranks: right, but rank 1 sends 168,660 bytes, most in this allreduce: 110,592 are enough
+Hint: A layer needs three calls: an Allgather before its forward, another before its backward, and a Reduce_scatter_block of its gradient.
+"""),
+    WrongLines(9, "fully_sharded", "the parts are stacked", 0, {
+        "forward(gathered(comm, part), x)": "forward(np.hstack(comm.allgather(part)), x)",
+    }, """\
+my_sharding.py:8, called in line 56: ValueError: matmul: Input operand 1 has a mismatch in its core dimension 0, with gufunc signature (n?,k),(k,m?)->(n?,m?) (size 8 is different from 24)
+Hint: A layer needs its whole matrix: gather the parts of all ranks first, one below the other.
+"""),
+    WrongLines(9, "fully_sharded", "the call's result is used", 0, {
+        "forward(gathered(comm, part), x)": "forward(comm.Allgather(part, np.empty((x.shape[1],) * 2)), x)",
+    }, """\
+my_sharding.py:8, called in line 56: ValueError: matmul: Input operand 1 does not have enough dimensions (has 0, gufunc core with signature (n?,k),(k,m?)->(n?,m?) requires 1)
+Hint: Calls in capitals return nothing: they write into their second array.
+"""),
+    WrongLines(10, "ring_attention", "the values stay", 0, {
+        "k, v = passed_on(comm, k), passed_on(comm, v)": "k = passed_on(comm, k)",
+    }, """\
+my_tokens.py:25, 3 ranks: rank 0 returns 0.1269 at [0, 0], expected -0.3523
+Hint: The keys have travelled without their values: pass on both k and v.
+"""),
+    WrongLines(10, "ring_attention", "the sums do not shrink", 0, {
+        "np.exp(highest - new)": "1",
+    }, """\
+my_tokens.py:25, 3 ranks: rank 0 returns -0.2593 at [1, 0], expected -0.3843
+Hint: When the highest score rises, the earlier sums must shrink: multiply both by np.exp(old - new).
+"""),
+    WrongLines(10, "ring_attention", "each block by itself", 0, {
+        "top * shrink + weights @ v": "top + weights @ v / weights.sum(axis=1, keepdims=True)",
+        "top / bottom": "top / comm.size",
+    }, """\
+my_tokens.py:25, 3 ranks: rank 0 returns -0.5606 at [0, 0], expected -0.3523
+Hint: This is the mean of the blocks' results, but a block with high scores must count more. Add up both sums over all blocks, then divide.
+"""),
+    WrongLines(10, "ring_attention", "no highest score", 0, {
+        "np.exp(highest - new), np.exp(scores - new)": "1, np.exp(scores)",
+    }, """\
+my_tokens.py:25, 5 ranks: rank 0 returns nan at [1, 0], expected -0.53
+Hint: The scores are large here, and np.exp overflows. Subtract the highest score so far.
+"""),
+    WrongLines(10, "ring_attention", "one pass too many", 2.1, {
+        "if step > 0:": "if True:",
+    }, """\
+my_tokens.py:9, 3 ranks: right, but rank 0 sends 9,216 bytes, most in this Sendrecv: 6,144 are enough
+Hint: Only k and v travel, comm.size - 1 times: after the last step nobody needs them.
+"""),
+    WrongLines(10, "ring_attention", "all send first", 0, {
+        "k, v = passed_on(comm, k), passed_on(comm, v)": "comm.Send(k, (comm.rank + 1) % comm.size), comm.Recv(k, (comm.rank - 1) % comm.size)",
+    }, """\
+deadlock at 0 s: no rank can continue; rank 0 waits for rank 1, rank 1 waits for rank 2, rank 2 waits for rank 0
+  rank 0: waiting in Send of 1,536 bytes to rank 1, tag 0, called at my_tokens.py:18
+  rank 1: waiting in Send of 1,536 bytes to rank 2, tag 0, called at my_tokens.py:18
+  rank 2: waiting in Send of 1,536 bytes to rank 0, tag 0, called at my_tokens.py:18
+Hint: Each message needs two ranks at the same time: one sends to the other, which receives from it. If all send first, or all receive first, nobody continues. Sendrecv does both at once.
+"""),
+    WrongLines(10, "ring_attention", "an allgather", 0, {
+        "k, v = passed_on(comm, k), passed_on(comm, v)": "k, v = comm.allgather(k)[comm.rank - 1], comm.allgather(v)[comm.rank - 1]",
+    }, """\
+my_tokens.py:18: uses comm.allgather: here you may use Send, Recv, Sendrecv only
+"""),
+    WrongLines(10, "ring_attention", "all blocks are kept", 2.1, {
+        "highest, top, bottom = -np.inf, 0, 0": "highest, top, bottom, seen = -np.inf, 0, 0, []",
+        "highest = new": "highest, seen = new, [*seen, k, v]",
+    }, """\
+my_tokens.py:24, 8 ranks: right, but rank 0 keeps 23,808 bytes at one time, most in `seen`: 18,432 are enough
+Hint: The blocks of all ranks are kept. Use each block when it comes, pass it on, and forget it.
+"""),
+    WrongLines(10, "causal_attention", "no mask", 0, {
+        "scores[keys > queries[:, None]] = -np.inf": "pass",
+    }, """\
+my_tokens.py:43, 3 ranks: rank 0 returns -0.3523 at [0, 0], expected 1.94
+Hint: The queries have seen later tokens: set those scores to -np.inf.
+"""),
+    WrongLines(10, "causal_attention", "one mask for all blocks", 0, {
+        "keys > queries[:, None]": "np.arange(len(k)) > np.arange(len(q))[:, None]",
+    }, """\
+my_tokens.py:43, 3 ranks: rank 0 returns -0.1598 at [0, 0], expected 1.94
+Hint: Every block has the mask of the rank's own. Compare positions in the whole sequence: the block of rank r begins at r * len(k).
+"""),
+    WrongLines(10, "causal_attention", "the wrong owner", 0, {
+        "comm.rank - step": "comm.rank + step",
+    }, """\
+my_tokens.py:43, 3 ranks: rank 1 returns -0.7562 at [0, 0], expected -0.4752
+Hint: Blocks come from the left: after `step` passes, this rank has that of rank (comm.rank - step) % comm.size.
+"""),
+    WrongLines(10, "causal_attention", "the mask is reversed", 0, {
+        "keys > q": "keys < q",
+    }, """\
+my_tokens.py:43, 3 ranks: rank 0 returns -0.3523 at [0, 0], expected 1.94
+Hint: The mask is the wrong way round: a query sees the keys before it, and its own.
+"""),
+    WrongLines(10, "causal_attention", "a token does not see itself", 0, {
+        "keys > q": "keys >= q",
+    }, """\
+my_tokens.py:43, 3 ranks: rank 0 returns nan at [0, 0], expected 1.94
+Hint: A query has seen no key so far: -inf - -inf is nan. Begin with the rank's own block, and let each query see its own key.
+"""),
+    WrongLines(10, "causal_attention", "it stops after the blocks that it needs", 0, {
+        "range(comm.size)": "range(comm.rank + 1)",
+    }, """\
+deadlock at 0.00154 s: no rank can continue; rank 1 waits for rank 0, which has ended
+  rank 1: waiting in Sendrecv of 1,536 bytes from rank 0, any tag, called at my_tokens.py:9
+  rank 2: waiting in Sendrecv for send of 1,536 bytes to rank 0, tag 0, called at my_tokens.py:9
+  rank 0: ended
+Hint: A rank must pass on every block, also those that it does not need itself.
+"""),
+    WrongLines(10, "causal_attention", "hidden scores are 0", 0, {
+        "]] = -np.inf": "]] = 0",
+    }, """\
+my_tokens.py:43, 3 ranks: rank 0 returns -0.1299 at [0, 0], expected 1.94
+Hint: A score of 0 still has a weight, since np.exp(0) is 1. Set hidden scores to -np.inf.
+"""),
+    WrongLines(10, "route", "the order is lost", 0, {
+        "return y": "return np.concatenate(back)",
+    }, """\
+my_tokens.py:53, 3 ranks: rank 0 returns 11.24 at [0, 0], expected -5.205
+Hint: The results are right, but sorted by expert. Put each result into the row of its token: y[chosen == expert] = what that expert has sent.
+"""),
+    WrongLines(10, "route", "the results are not sent back", 0, {
+        "comm.alltoall([tokens @ w for tokens in came])": "[tokens @ w for tokens in came]",
+    }, """\
+my_tokens.py:52: ValueError: shape mismatch: value array of shape (8,32) could not be broadcast to indexing result of shape (12,32)
+Hint: What a rank receives belongs to other ranks. Send the results back first: a second alltoall, with one item for each rank, in the order in which they came.
+"""),
+    WrongLines(10, "route", "the rank's own expert", 0, {
+        "tokens @ w for": "tokens for",
+        "return y": "return y @ w",
+    }, """\
+my_tokens.py:53, 3 ranks: rank 0 returns -5.004 at [0, 0], expected -5.205
+Hint: All tokens have gone through this rank's expert: send each to the rank that it has chosen, and multiply there.
+"""),
+    WrongLines(10, "route", "the weights travel", 2.8, {
+        "came = comm.alltoall([x[chosen == expert] for expert in range(comm.size)])": "experts = comm.allgather(w)",
+        "comm.alltoall([tokens @ w for tokens in came])": "[x[chosen == expert] @ experts[expert] for expert in range(comm.size)]",
+    }, """\
+my_tokens.py:48, 3 ranks: right, but rank 0 sends 16,658 bytes, most in this allgather: 9,728 are enough
+Hint: A token goes only to its own expert, and its result comes back: two alltoalls. The weights stay where they are.
+"""),
+    WrongLines(10, "route", "an expert without tokens is left out", 0, {
+        "in range(comm.size)": "in np.unique(chosen)",
+    }, """\
+my_tokens.py:48: ValueError: expecting 4 items, got 3
+Hint: alltoall needs a list with one item for each rank, also for an expert that no token has chosen: use range(comm.size).
+"""),
+    WrongLines(10, "route", "a rank without tokens leaves", 0, {
+        "came = ": "if not len(x): return x\n    came = ",
+    }, """\
+deadlock at 24 us: no rank can continue; rank 2 waits for rank 1, which has ended
+  ranks 0, 4: waiting in alltoall for recv of 8 bytes from rank 2, called at my_tokens.py:49
+  ranks 2, 3: waiting in alltoall for recv of 8 bytes from rank 1, called at my_tokens.py:49
+  rank 1: ended
+  rank 3 has not received 8 bytes from rank 0
+Hint: All ranks must make both calls, also a rank without tokens: its expert has work.
+"""),
+    WrongLines(11, "all_gather", "a slice for a sum", 0, {
+        "own_sum(comm, y.gradient)": "np.split(y.gradient, comm.size)[comm.rank]",
+    }, """\
+my_tape.py:56, 3 ranks, x.gradient: rank 0 has 3.041 at [0, 0], expected 3.361
+Hint: This is only what this rank has done with x. All ranks have used x: sum their gradients for these rows, by a reduce-scatter.
+"""),
+    WrongLines(11, "all_gather", "an allreduce", 2.1, {
+        "own_sum(comm, y.gradient)": "np.split(comm.allreduce(y.gradient), comm.size)[comm.rank]",
+    }, """\
+my_tape.py:56, 3 ranks: right, but rank 1 sends 10,983 bytes, most in this allreduce: 6,144 are enough
+Hint: A rank needs only its own rows of the sum. Reduce_scatter_block sends half as much as Allreduce.
+"""),
+    WrongLines(11, "all_gather", "the gradient is replaced", 0, {
+        "+=": "=",
+    }, """\
+my_tape.py:56, 3 ranks, x.gradient: rank 0 has 2.361 at [0, 0], expected 3.361
+Hint: x.gradient has lost what other uses of x had added: write +=, not =.
+"""),
+    WrongLines(11, "all_gather", "the backward is called", 0, {
+        "append(backward)": "append(backward())",
+    }, """\
+my_tape.py:59: the tape holds NoneType, expected functions only
+Hint: Put the function itself on the tape, without calling it: tape.append(backward).
+"""),
+    WrongLines(11, "all_gather", "nothing is put on the tape", 0, {
+        "tape.append(backward)": "pass",
+    }, """\
+my_tape.py:59, 3 ranks, x.gradient: rank 0 has 1 at [0, 0], expected 3.361
+Hint: Nothing was added to x.gradient. Is the backward on the tape, and does it read y.gradient when it runs?
+"""),
+    WrongLines(11, "all_gather", "a Value is sent", 0, {
+        "gathered(comm, x.array)": "gathered(comm, x)",
+    }, """\
+my_tape.py:39, called in line 53: TypeError: object of type 'Value' has no len()
+Hint: MPI and NumPy work on arrays: x.array and y.gradient. The operations of the tape work on Values.
+"""),
+    WrongLines(11, "reduce_scatter", "only the own rows get a gradient", 0, {
+        "x.gradient += gathered(comm, y.gradient)": "np.split(x.gradient, comm.size)[comm.rank] += y.gradient",
+    }, """\
+my_tape.py:67, 3 ranks, x.gradient: rank 0 has 1 at [8, 0], expected 0.381
+Hint: Only this rank's rows have a gradient. The other rows of x have gone into the results of other ranks: allgather y.gradient.
+"""),
+    WrongLines(11, "reduce_scatter", "the own gradient is repeated", 0, {
+        "gathered(comm, y.gradient)": "np.tile(y.gradient, (comm.size, 1))",
+    }, """\
+my_tape.py:67, 3 ranks, x.gradient: rank 0 has 3.041 at [8, 0], expected 0.381
+Hint: This is the rank's own y.gradient, repeated. Each rank has another one: allgather them.
+"""),
+    WrongLines(11, "reduce_scatter", "the gradient is divided", 0, {
+        "gathered(comm, y.gradient)": "gathered(comm, y.gradient) / comm.size",
+    }, """\
+my_tape.py:67, 3 ranks, x.gradient: rank 0 has 1.68 at [0, 0], expected 3.041
+Hint: Each term of a sum gets the whole gradient: do not divide.
+"""),
+    WrongLines(11, "reduce_scatter", "the backward is the forward", 0, {
+        "gathered(comm, y.gradient)": "own_sum(comm, y.gradient)",
+    }, """\
+my_tape.py:47, called in line 67: ValueError: mismatch in send count 64 and receive count 48
+Hint: Check both arrays. In Allgather(part, whole) and Reduce_scatter_block(whole, part), the whole has comm.size times the rows of a part.
+"""),
+    WrongLines(11, "reduce_scatter", "the forward does not sum", 0, {
+        "own_sum(comm, x.array)": "np.split(x.array, comm.size)[comm.rank]",
+    }, """\
+my_tape.py:70, 3 ranks, y.array: rank 0 has -0.644 at [0, 0], expected -0.02
+Hint: These are rows of this rank's x: y has the sum over all ranks.
+"""),
+    WrongLines(11, "reduce_scatter", "an array is returned", 0, {
+        "return y": "return y.array",
+    }, """\
+my_tape.py:70: it returns an array, expected a Value
+Hint: The next operation needs a Value, for its gradient: return y, not y.array.
+"""),
+    WrongLines(11, "two_layers", "no collectives", 0, {
+        "all_gather(comm, tape, x)": "x",
+        "reduce_scatter(comm, tape, matmul(tape, hidden, v))": "matmul(tape, hidden, v)",
+    }, """\
+my_tape.py:77, 3 ranks, y.array: rank 0 has 1.421 at [0, 0], expected 6.726
+Hint: The rank's rows have met only its own part of the weights. Gather all rows first, and sum the parts at the end.
+"""),
+    WrongLines(11, "two_layers", "the parts are not summed", 0, {
+        "reduce_scatter(comm, tape, matmul(tape, hidden, v))": "matmul(tape, hidden, v)",
+    }, """\
+my_tape.py:77, 3 ranks, y.array: rank 0 has an array of shape 24 x 24, expected 8 x 24
+Hint: This is a part of each sum, for all rows: end with reduce_scatter.
+"""),
+    WrongLines(11, "two_layers", "an allgather beside the tape", 0, {
+        "all_gather(comm, tape, x)": "Value(gathered(comm, x.array))",
+    }, """\
+my_tape.py:77, 3 ranks, x.gradient: rank 0 has 1 at [0, 0], expected 3.973
+Hint: The gradient does not reach x: some step is not on the tape. Use all_gather, matmul, relu and reduce_scatter for all steps, and no call of comm or NumPy.
+"""),
+    WrongLines(11, "two_layers", "the relu comes last", 0, {
+        "relu(tape, matmul(tape, whole, w))": "matmul(tape, whole, w)",
+        "reduce_scatter(comm, tape, matmul(tape, hidden, v))": "relu(tape, reduce_scatter(comm, tape, matmul(tape, hidden, v)))",
+    }, """\
+my_tape.py:77, 3 ranks, y.array: rank 0 has 23.4 at [0, 0], expected 6.726
+Hint: The order is: all_gather, matmul with w, relu, matmul with v, reduce_scatter.
+"""),
+    WrongLines(11, "two_layers", "the weights are gathered", 0, {
+        "whole, w)": "whole, all_gather(comm, tape, w))",
+    }, """\
+my_tape.py:16, called in line 76: ValueError: matmul: Input operand 1 has a mismatch in its core dimension 0, with gufunc signature (n?,k),(k,m?)->(n?,m?) (size 72 is different from 24)
+Hint: Do not gather the weights: each rank multiplies all rows of x by its own part of w.
+"""),
+    WrongLines(11, "two_layers", "the results travel twice", 2.8, {
+        "return reduce_scatter(comm, tape, matmul(tape, hidden, v))": "y = all_gather(comm, tape, reduce_scatter(comm, tape, matmul(tape, hidden, v)))\n    return reduce_scatter(comm, tape, matmul(tape, y, Value(np.eye(y.array.shape[1]) / comm.size)))",
+    }, """\
+my_tape.py:40, 3 ranks: right, but rank 0 sends 24,576 bytes, most in this Allgather: 12,288 are enough
+Hint: One all_gather before the first layer and one reduce_scatter after the second are enough: nothing is sent between the layers.
+"""),
+)  # fmt: skip
