@@ -8,7 +8,7 @@ from mpitrain.analysis.price import price
 from mpitrain.analysis.price.curve import schedule_for
 from mpitrain.analysis.price.quick import MEETING, Links, terms
 from mpitrain.collectives.algorithm import segments_of
-from mpitrain.collectives.catalogue import CATALOGUE, trusted
+from mpitrain.collectives.catalogue import CATALOGUE, find, trusted
 from mpitrain.interconnect import Network, read
 from mpitrain.interconnect.topology import Wire
 
@@ -93,11 +93,11 @@ def test_auto_is_close_to_the_best_algorithm(network):
 )
 def test_auto_follows_the_routes(network):
     for collective, nbytes in (("allreduce", 1 << 10), ("allreduce", 16 << 20), ("allgather", 1 << 20)):
-        times = {
-            name: virtual.simulate(schedule_for(algorithm, 16, nbytes, network), nbytes, network)
-            for name, algorithm in CATALOGUE[collective].items()
-        }
         chosen = virtual.run(lambda world, call=(collective, nbytes): world.explain(*call), 16, network).results[0]
+        times = {
+            name: virtual.simulate(schedule_for(find(collective, name), 16, nbytes, network), nbytes, network)
+            for name in (*CATALOGUE[collective], chosen.algorithm)
+        }
         assert times[chosen.algorithm] <= 1.3 * min(times.values()), (chosen.algorithm, times)
 
 

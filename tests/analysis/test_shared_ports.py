@@ -34,15 +34,15 @@ def test_what_leaves_a_node_passes_its_port():
 
 
 def test_many_ranks_are_not_walked():
-    """A tree's upper bound is left away where it is not had from a few ranks; the others have one."""
+    """A few ranks give no upper bound for a tree without segments; the others have one."""
     unknown = set()
-    for name in ("ring", "halving_doubling", "swing", "torus", "hierarchical", "double_tree"):
+    for name in ("ring", "halving_doubling", "swing", "torus", "hierarchical", "double_tree", "binomial_tree"):
         algorithm = find("allreduce", name).fitted(segments=64, ranks_per_node=4)
-        found = estimate(algorithm.schedule(4096), NETWORK)
+        found = estimate(algorithm.schedule(8192), NETWORK)
         assert found.how in ("alike", "bounds", "at least")
         if found.how == "at least":
             unknown.add(name)
-    assert unknown == {"double_tree"}
+    assert unknown == {"binomial_tree"}
 
 
 @pytest.mark.parametrize("shape", [(128,), (16, 16, 16)])

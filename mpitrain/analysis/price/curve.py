@@ -203,7 +203,8 @@ def winners(curves: Sequence[Curve]) -> list[Reign]:
     uppers = {curve.name: list(curve.lines()) for curve in curves}
     lowers = {curve.name: list(_pieces(curve.starts, [found.lower for found in curve.estimates])) for curve in curves}
     ruling = reigns(curves)
-    edges = sorted({first for lines in (*uppers.values(), *lowers.values(), ruling) for first, _ in lines})
+    bends = {first for lines in (*uppers.values(), *lowers.values()) for first, _ in lines}
+    edges = sorted(bends.union(reign.first for reign in ruling))
     found: list[Reign] = []
     for start, stop in pairwise((*edges, inf)):
         name = _at(ruling, start)

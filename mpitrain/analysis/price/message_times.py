@@ -186,7 +186,7 @@ def _most_eager_chunks(eager: int | None, chunk_bytes: Number) -> float:
         return 0
     if eager is None or chunk_bytes == 0:
         return inf
-    return 0 if chunk_bytes == inf else eager // chunk_bytes  # type: ignore[return-value]
+    return 0 if chunk_bytes == inf else eager // chunk_bytes
 
 
 def numbers_of(network: Network) -> Iterator[object]:

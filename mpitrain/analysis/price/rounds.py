@@ -23,6 +23,9 @@ from mpitrain.interconnect.topology import Link, Torus
 MESSAGES, PASSAGES = 300_000, 3_000_000
 """The most messages of different rounds that are looked at, and the most links that they may pass together."""
 
+SMALL_BLOCK = 256
+"""Ranks of a node, switch or group up to which one in the middle is watched, besides the first and the last."""
+
 Round = tuple[tuple[int, int, int], ...]
 """The messages of a round, each as (source, target, chunks)."""
 
@@ -47,7 +50,7 @@ class Rounds(NamedTuple):
 
 def lines_through(rank: int, sides: Sequence[int]) -> list[int]:
     """Return the ranks of a torus that differ from `rank` in at most one coordinate."""
-    found = []
+    found: list[int] = []
     for axis, width in enumerate(sides):
         stride = prod(sides[axis + 1 :])
         first = rank - rank // stride % width * stride
@@ -123,7 +126,7 @@ def _watched(
         if all(len(topology.legs(rank, peer)) == 1 for rank, peer in sample.pairs()):
             return lines, topology
     each = topology.block(size)
-    firsts = {rank - rank % each for rank in (0, size // 2, size - 1)}
+    firsts = {rank - rank % each for rank in (0, size // 2 if each <= SMALL_BLOCK else 0, size - 1)}
     return [rank for first in sorted(firsts) for rank in range(first, min(first + each, size))], None
 
 

@@ -5,9 +5,10 @@ lower that rate, and a port for each link raises it. Some ranks' programs show b
 its slowest port or its fullest link.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Hashable, Sequence
 from functools import cache
+from typing import NamedTuple
 
 from mpitrain.analysis.price import classes
 from mpitrain.analysis.price.rounds import Round, lines_through, rounds_of, turned_round
@@ -18,6 +19,16 @@ from mpitrain.interconnect.topology import Flat, Link, Nodes
 
 WATCHED, MESSAGES = 128, 8000
 """The most ranks that are looked at, and about the most messages."""
+
+
+class Way(NamedTuple):
+    """A route in floats, with the beta of each shared link, and its ports."""
+
+    alpha: float
+    beta: float
+    links: dict[Link, float]
+    port_out: Hashable
+    port_in: Hashable | None
 
 
 class Routes:
@@ -60,33 +71,37 @@ class Routes:
             rounds[turned_round((some, receives), watched, size)] += count
         return rounds
 
-    def _find_way(self, source: int, target: int) -> tuple[float, float, tuple[Link, ...], tuple[Hashable, Hashable]]:
+    def _find_way(self, source: int, target: int) -> Way:
         ends = self._members[source], self._members[target]
         alpha, beta, links = self._network.route(*ends)
-        return float(alpha), float(beta), links, self._network.ports_of(*ends)
+        betas = {link: float(self._network.beta_of(link)) for link in links}
+        return Way(float(alpha), float(beta), betas, *self._network.ports_of(*ends))
 
     def _round(self, messages: Round) -> tuple[float, float, int, int]:
-        """Return a round's latency and its seconds for chunks of a byte; and the busiest rank's messages and chunks."""
-        latencies, sending = dict[Hashable, float](), dict[Hashable, float]()
-        on_link, count, volume = Counter[Link](), Counter[Hashable](), Counter[Hashable]()
-        for source, target, chunks in messages:
-            alpha, beta, links, (first, last) = self._way(source, target)
-            for port in (("out", first), ("in", last))[: 1 if last is None else 2]:
-                latencies[port] = latencies.get(port, 0.0) + alpha
-                sending[port] = sending.get(port, 0.0) + beta * chunks
-            for link in links:
-                on_link[link] += chunks
+        """Return a round's latency and its seconds for chunks of a byte; and the busiest rank's messages and chunks.
+
+        The seconds are half way between two cases: all links are busy without a pause, or each message meets one from
+        every other port that uses its links. If each port sends one message, and all are alike, these are equal.
+        """
+        ways = [self._way(source, target) for source, target, _ in messages]
+        ports = Counter(link for link, _ in {(link, way.port_out) for way in ways for link in way.links})
+        latency, free, held_up = (defaultdict[Hashable, float](float) for _ in range(3))
+        count, volume = Counter[Hashable](), Counter[Hashable]()
+        for (source, target, chunks), way in zip(messages, ways, strict=True):
+            for port in (("out", way.port_out), ("in", way.port_in))[: 1 if way.port_in is None else 2]:
+                latency[port] += way.alpha
+                free[port] += way.beta * chunks
+            for link, beta in way.links.items():
+                free[link] += beta * chunks
+            held_up[way.port_out] += chunks * max([way.beta, *(ports[link] * beta for link, beta in way.links.items())])
             for rank in (("out", source), ("in", target)):
                 count[rank] += 1
                 volume[rank] += chunks
-        shared = (chunks * float(self._network.beta_of(link)) for link, chunks in on_link.items())
-        slowest = max([0.0, *sending.values(), *shared])
-        return (
-            max(latencies.values(), default=0),
-            slowest,
-            max(count.values(), default=0),
-            max(volume.values(), default=0),
-        )
+        if not messages:
+            return 0.0, 0.0, 0, 0
+        least = max(free.values())
+        seconds = (least + max(least, *held_up.values())) / 2
+        return max(latency.values()), seconds, max(count.values()), max(volume.values())
 
 
 def sides_of(network: Network, members: Sequence[int]) -> tuple[int, ...]:
