@@ -189,7 +189,8 @@ def _show_sequence(ranks: int, network: Network, sizes: Mapping[str, int], ring:
     for name, rows in (("forward", ring[:1]), ("backward", ring)):
         cells = []
         for nbytes in sizes.values():
-            lower, upper = (sum(row.quotes[nbytes][side] for row in rows) for side in (0, 1))
+            quotes = [row.quotes[nbytes] for row in rows]
+            lower, upper = sum(quote.lower for quote in quotes), sum(quote.upper for quote in quotes)
             cells.append(time_range(lower, upper))
             known = None if upper == inf else upper
             found.append({"pass": name, "ranks": ranks, "nbytes": nbytes, "lower": lower, "upper": known})

@@ -6,7 +6,7 @@ switches do. A changed topology keeps its own routes wherever all their links st
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from heapq import heappop, heappush
@@ -16,8 +16,8 @@ from typing import NamedTuple
 from mpitrain.interconnect.cuts import narrowest_cuts
 from mpitrain.interconnect.topology import Cut, Edge, Link, Number, Route, Topology, Vertex, Wire, is_own, rate_of
 
-MOST_LISTED = 1 << 12
-"""Ranks of a listed network: the routes to each of them take a search through all links."""
+MOST_LISTED, MOST_CHANGED = 1 << 10, 1 << 12
+"""Ranks of a listed network, where the routes to each rank take a search through all links; and of a changed one."""
 
 
 class Cable(NamedTuple):
@@ -135,11 +135,10 @@ class Graph(Topology):
     def latencies(self, ranks: int) -> tuple[Number, Number]:
         out, into = self._adjacent
         least = min((edge.alpha for rank in range(ranks) for edge in out[rank]), default=0)
-        return least, max(least, min(_farthest(out, ranks), _farthest(into, ranks)))
+        return least, max(least, min(_farthest(out, ranks, _latency), _farthest(into, ranks, _latency)))
 
     def slowest(self, ranks: int) -> Wire:
-        longest = max(len(self._path(rank, 0)) for rank in range(ranks))
-        longest += max(len(self._path(0, rank)) for rank in range(ranks))  # no best path is longer than one by rank 0
+        longest = sum(_farthest(edges, ranks, _one) for edges in self._adjacent)  # of a path through rank 0
         if self.base is not None:
             longest = max(longest, *(2 * len(path_of(self.base, 0, rank)) for rank in range(ranks)))
         alpha = longest * max((max(edge.alpha, edge.hop) for edge in self.listed), default=0)
@@ -148,7 +147,7 @@ class Graph(Topology):
     def check_connected(self) -> None:
         """Raise ValueError unless every rank can reach every other."""
         for edges, text in zip(self._adjacent, ("from rank 0 to rank {}", "from rank {} to rank 0"), strict=True):
-            reached = _distances(edges)
+            reached = _distances(edges, _one)
             for rank in range(self.size):
                 if rank not in reached:
                     raise ValueError(f"no path leads {text.format(rank)}: expected links that join all ranks")
@@ -160,22 +159,30 @@ class Graph(Topology):
         return f"graph of {self.size} ranks, {len(switches)} switches and {self.changes} links"
 
 
-def _distances(edges: dict[Vertex, list[Edge]]) -> dict[Vertex, Number]:
-    """Return the least latency between rank 0 and each vertex that these links reach (Dijkstra)."""
+def _one(edge: Edge) -> int:
+    return 1
+
+
+def _latency(edge: Edge) -> Number:
+    return min(edge.alpha, edge.hop)
+
+
+def _distances(edges: dict[Vertex, list[Edge]], length: Callable[[Edge], Number]) -> dict[Vertex, Number]:
+    """Return the least distance between rank 0 and each vertex that these links reach (Dijkstra)."""
     found: dict[Vertex, Number] = {}
     waiting: list[tuple[Number, bool, Vertex]] = [(0, False, 0)]
     while waiting:
-        latency, _, vertex = heappop(waiting)
+        distance, _, vertex = heappop(waiting)
         if vertex not in found:
-            found[vertex] = latency
+            found[vertex] = distance
             for edge in edges[vertex]:
                 other = edge.target if edge.source == vertex else edge.source
-                heappush(waiting, (latency + min(edge.alpha, edge.hop), isinstance(other, str), other))
+                heappush(waiting, (distance + length(edge), isinstance(other, str), other))
     return found
 
 
-def _farthest(edges: dict[Vertex, list[Edge]], ranks: int) -> Number:
-    distances = _distances(edges)
+def _farthest(edges: dict[Vertex, list[Edge]], ranks: int, length: Callable[[Edge], Number]) -> Number:
+    distances = _distances(edges, length)
     return max(distances[rank] for rank in range(ranks))
 
 
@@ -211,10 +218,8 @@ def changed(base: Topology, cables: Sequence[Cable], usual: Wire) -> Topology:
     if not cables:
         return base
     assert base.ranks is not None
-    if base.ranks > MOST_LISTED:
-        raise ValueError(
-            f"{cables[0]}: expected at most {MOST_LISTED} ranks where links are listed, found {base.ranks}"
-        )
+    if base.ranks > MOST_CHANGED:
+        raise ValueError(f"{cables[0]}: expected at most {MOST_CHANGED} ranks where links differ, found {base.ranks}")
     edges = {(edge.source, edge.target): edge for edge in base.edges(base.ranks)}
     for cable in cables:
         for rank in (cable.source, cable.target):

@@ -12,6 +12,7 @@ from mpitrain.analysis.price.curve import schedule_for
 from mpitrain.analysis.price.estimate import estimate_between
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.errors import ScheduleError
+from mpitrain.interconnect import Cable, Network
 
 ALGORITHMS = [(collective, name) for collective, family in CATALOGUE.items() for name in family]
 ROUNDING = 1e-9
@@ -54,3 +55,33 @@ def test_an_exact_price_is_the_virtual_time_and_bounds_are_bounds(collective, na
 def test_some_of_these_cases(kind):
     for collective, name in Random(kind).sample(ALGORITHMS, 2):
         check(collective, name, kind, seed=2)
+
+
+LARGER = {
+    "nodes": (Network.nodes(4, (5e-7, 1e-10), (2e-6, 1e-9), 3e-10), 64),
+    "a node that is not full": (Network.nodes(8, (5e-7, 2e-9), (2e-6, 1e-9), 0, rails=2, ports="links"), 60),
+    "torus": (Network.torus((8, 8), 1e-6, 1e-9, 3e-10), 64),
+    "torus with ports": (Network.torus((4, 2, 8), 1e-6, 1e-9, 0, hop=3e-7, ports="links"), 64),
+    "torus of threes": (Network.torus((9, 6), 1e-6, 1e-9, 0, ports="links"), 54),
+    "slow link": (Network.torus((6, 8), 1e-6, 1e-9, 0, links=[Cable(20, 21, beta=5e-9)]), 48),
+    "fat tree": (Network.fat_tree((4, 2), 1e-6, 1e-9, 0, (2, 2), hop=2e-7), 64),
+    "dragonfly": (Network.dragonfly((8, 4, 2), 1e-6, 1e-9, 0), 64),
+    "direct dragonfly": (Network.dragonfly((8, 8), 1e-6, 1e-9, 0, far=(1e-6, 2e-9), ports="links"), 64),
+}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("kind", LARGER)
+def test_some_ranks_speak_for_all(kind):
+    """With more ranks than a sample has, priced as if they were too many to follow."""
+    (network, ranks), nbytes = LARGER[kind], 100_000
+    for collective, name in ALGORITHMS:
+        try:
+            schedule = schedule_for(CATALOGUE[collective][name], ranks, nbytes, network)
+            found = estimate_between(schedule, network, (nbytes, nbytes), quick=0, most=0)
+        except ScheduleError:
+            continue
+        if found.upper is not None and (found.messages < ranks // 2 or (collective, name) == ("allgather", "ring")):
+            took = virtual.simulate(schedule, nbytes, network)
+            lower, upper = (float(lines.at(nbytes)) for lines in found[:2])
+            assert lower <= took * (1 + ROUNDING) and took <= upper * (1 + ROUNDING), (schedule, lower, took, upper)

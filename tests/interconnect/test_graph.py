@@ -51,7 +51,7 @@ def test_a_file_lists_ranks_switches_and_links(tmp_path):
         ("alpha = 3", "latency = 3", "link 3: latency is unknown: expected one of between, from, to, alpha, beta, "),
         ("alpha = 3", "broken = true", "is broken, but the network has no such link"),
         ("beta = 2", "", "link between 0 and 'left': beta is missing"),
-        ("ranks = 3", "ranks = 5000", "ranks 5000: expected 1 to 4096"),
+        ("ranks = 3", "ranks = 5000", "ranks 5000: expected 1 to 1024"),
         ("ranks = 3", 'ranks = 3\nports = "all"', """ports = 'all': expected "one" or "links\""""),
     ],
 )

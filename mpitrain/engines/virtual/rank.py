@@ -123,7 +123,7 @@ class Rank:
             seconds = seconds * (1 + most * self._random())
         self._spend("compute", seconds)
 
-    def reduce(self, nbytes: int) -> None:
+    def reduce(self, nbytes: Number) -> None:
         """By one of its tasks: the time that combining takes."""
         if seconds := self.gamma * nbytes:
             self._spend("reduce", seconds)
