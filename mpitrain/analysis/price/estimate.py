@@ -23,7 +23,7 @@ from mpitrain.analysis.price import classes
 from mpitrain.analysis.price.message_times import ZERO, Costs, Envelope, Lines, highest, numbers_of, plus
 from mpitrain.analysis.price.rounds import TooManyLinks, bounded, find_rounds, in_step, links_of
 from mpitrain.analysis.price.traffic import Traffic
-from mpitrain.analysis.price.walk import Sample, Walked, alone, one_after_the_other, program_cost, walk, works_of
+from mpitrain.analysis.price.walk import Sample, Walked, alone, program_cost, walk, works_of
 from mpitrain.collectives.schedule import Schedule, check_schedule
 from mpitrain.garbage import collector_paused
 from mpitrain.interconnect import Network, Number, read
@@ -61,20 +61,20 @@ def beginning(schedule: Schedule) -> Schedule | None:
 
 
 def pipelined(first: Sample, found: Walked, segments: int, costs: Costs) -> Envelope | None:
-    """The price of all segments, if `found` is that of the first two; None if a rank's work is no line."""
-    c = (0, 0)
-    for rank in first.programs:
-        less, more = (
-            one_after_the_other(
-                work.envelope for work in works_of(rank, program_cost(of_segments(first.schedule, count), rank), costs)
-            )
-            for count in (STEADY, STEADY + 2)
-        )
-        if len(less) > 1 or len(more) > 1 or found.lower != found.upper:
+    """Return the price of all segments from that of the first two; None if the busiest rank's work is no line."""
+    busiest = []
+    for count in (STEADY, STEADY + 2, max(segments, STEADY + 4)):
+        schedule = of_segments(first.schedule, count)
+        works = [alone(works_of(rank, program_cost(schedule, rank), costs)) for rank in first.programs]
+        if found.lower != found.upper or any(len(work) > 1 for work in works):
             return None
-        c = max(c[0], more[0][0] - less[0][0]), max(c[1], more[0][1] - less[0][1])
-    pairs = (segments - WALKED) // 2
-    return plus(found.upper, (pairs * c[0], pairs * c[1]))
+        busiest.append([max(work[0][part] for work in works) for part in (0, 1)])
+    less, more, last = busiest
+    a, b = more[0] - less[0], more[1] - less[1]
+    further, pairs = (max(segments, STEADY + 4) - STEADY) // 2, (segments - WALKED) // 2
+    if last != [less[0] + further * a, less[1] + further * b]:
+        return None
+    return plus(found.upper, (pairs * a, pairs * b))
 
 
 QUICK, PER_RANK = 20_000, 5
