@@ -118,7 +118,7 @@ class OnRanks:
             return None, f": {difference(f'{who} returns', found, expected)}"
         if not self._has_parts(found):
             what = (
-                counted(len(found), "thing") if isinstance(found, list) else "nothing" if found is None else "one thing"
+                counted(len(found), "value") if isinstance(found, list) else "nothing" if found is None else "one value"
             )
             names = " and ".join(self.parts) if len(self.parts) == 2 else f"{self.parts[0]} to {self.parts[-1]}"
             return None, f": {who} returns {what}, expected a list of {len(self.parts)}: {names}"

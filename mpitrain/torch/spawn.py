@@ -275,7 +275,8 @@ class Started:
 
     def _run(self, run: Callable[[], None]) -> None:
         try:
-            self.ended.set_result(run())
+            run()
+            self.ended.set_result(None)
         except BaseException as error:
             self.ended.set_exception(error)
 

@@ -255,7 +255,7 @@ Hint: This is the mean of the blocks' results, but a block with high scores must
         "np.exp(highest - new), np.exp(scores - new)": "1, np.exp(scores)",
     }, """\
 my_tokens.py:25, 5 ranks: rank 0 returns nan at [1, 0], expected -0.53
-Hint: The scores are large here, and np.exp overflows. Subtract the highest score so far.
+Hint: The scores are large here, and np.exp overflows. Subtract the highest score so far. Each query has its own.
 """),
     WrongLines(10, "ring_attention", "one pass too many", 2.1, {
         "if step > 0:": "if True:",

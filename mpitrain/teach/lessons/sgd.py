@@ -120,7 +120,7 @@ def of_layers(size: int, shapes: Sequence[tuple[int, ...]]) -> list[list[np.ndar
 
 
 def summed(given: Any) -> list[np.ndarray]:
-    return [sum(of_ranks) for of_ranks in zip(*(own[0] for own in given), strict=True)]
+    return [np.sum(of_ranks, axis=0) for of_ranks in zip(*(own[0] for own in given), strict=True)]
 
 
 def allreduce_bytes(given: Any) -> float:

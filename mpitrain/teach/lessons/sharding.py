@@ -124,6 +124,7 @@ OF_LAYERS = [
 ]  # fmt: skip
 LIKE_ONE_RANK = {
     "nothing": "Reduce_scatter_block and Allgather return nothing: they write into their second array.",
+    "array of shape": "A part is a matrix: len(w) // comm.size rows, with all columns.",
     "expected": "Compare with `gradients`: each backward gets the weights and the input of its own layer, and the dy "
     "of the layer after it. dy belongs to this rank's samples: do not send it.",
 }

@@ -66,6 +66,7 @@ NAMES = ("y.array", "x.gradient")
 NOT_ADDED = "Nothing was added to x.gradient. Is the backward on the tape, and does it read y.gradient when it runs?"
 REPLACED = "x.gradient has lost what other uses of x had added: write +=, not =."
 ON_TAPE = {
+    "for @": "Values have no @: write matmul(tape, x, w).",
     "expected a Value": "The next operation needs a Value, for its gradient: return y, not y.array.",
     "expected functions": "Put the function itself on the tape, without calling it: tape.append(backward).",
     "expecting buffer|'Value'|attribute '(array|gradient)'": "MPI and NumPy work on arrays: x.array and y.gradient. "

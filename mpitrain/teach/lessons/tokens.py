@@ -79,7 +79,7 @@ def ring_task(name: str, sees: Callable[[Any, Any], Any], slips: list[Slip], hin
         name, 3, with_queries, partial(on_one_rank, sees=sees), [*slips, unscaled],
         hints | {
             r"returns -?(nan|inf)": "The scores are large here, and np.exp overflows. Subtract the highest score "
-            "so far.",
+            "so far. Each query has its own.",
             "NoneType": "Sendrecv returns nothing: it writes into its recvbuf.",
             "which has ended": "A rank must pass on every block, also those that it does not need itself.",
             **{pattern: WAITS[pattern] for pattern in ("message: expecting", "ERR_RANK", "deadlock")},
@@ -88,7 +88,7 @@ def ring_task(name: str, sees: Callable[[Any, Any], Any], slips: list[Slip], hin
             "expected": "Check three things. There are comm.size steps, and k and v move on between them. Both sums "
             "shrink when the highest score rises. You divide once, after the last step.",
         },
-        only=(*MESSAGES_ONLY, "isend", "irecv", "wait"),
+        only=(*MESSAGES_ONLY, "isend", "irecv", "wait", "test", "get_"),
         budgets=[
             Budget("bytes", lambda given: 2 * block * (len(given) - 1), "Only k and v travel, comm.size - 1 times: "
                    "after the last step nobody needs them."),
