@@ -196,8 +196,8 @@ def _prove_sums(schedule: Schedule) -> Proof:
     memory = Memory[Sum](schedule, domain_of(schedule))
     _walk(schedule, memory)
     if schedule.algorithm.kind.by_blocks and schedule.chunks % schedule.size:
-        found = f"{schedule.chunks} chunk{'s' * (schedule.chunks != 1)}"
-        raise told(schedule, f"{found}: expected as many for each rank's block, as with chunks=per_rank")
+        chunks = f"{schedule.chunks} chunk{'s' * (schedule.chunks != 1)}"
+        raise told(schedule, f"{chunks}: expected as many for each rank's block, as with chunks=per_rank")
     after = PROMISES[schedule.algorithm.collective].after
     roundings, ordered, alike = 0, True, True
     named: dict[Contributions, int] = {}

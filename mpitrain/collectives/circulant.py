@@ -17,6 +17,7 @@ k segments, which no broadcast can beat if a rank sends one segment at a time.
 """
 
 from collections.abc import Iterator
+from functools import lru_cache
 
 from mpitrain.collectives.algorithm import collective, per_rank, per_segment
 from mpitrain.collectives.steps import Copy, Reduce, Send, Step, backwards
@@ -75,7 +76,8 @@ def skips_of(size: int) -> list[int]:
     return [*skips_of((size + 1) // 2), size] if size > 1 else [1]
 
 
-def arrivals(distance: int, skips: list[int]) -> list[int]:
+@lru_cache(maxsize=1 << 14)  # a price asks for the same ranks with each number of segments
+def arrivals(distance: int, size: int) -> list[int]:
     """Return which segment a rank gets over each skip in a lap, counted from the first one that the root sends in it.
 
     A segment leaves the root over the skip of its number, and goes on over longer skips. So the shortest skip on the
@@ -83,12 +85,13 @@ def arrivals(distance: int, skips: list[int]) -> list[int]:
     others are of the lap before, and negative. For those, the search goes through the ways to `size + distance`, the
     longest first: each skip gets an unused segment that its sender already has.
     """
+    skips = skips_of(size)
     count = own = len(skips) - 1
     rest = distance
     for index in reversed(range(count)):
         if skips[index] <= rest:
             rest, own = rest - skips[index], index
-    goal, found = skips[-1] + distance, list[int]()
+    goal, found = size + distance, list[int]()
 
     def is_before(place: int, skip: int) -> bool:
         return skip <= count and place + skips[skip] <= goal
@@ -105,7 +108,7 @@ def arrivals(distance: int, skips: list[int]) -> list[int]:
             found.append(index)
             limit = further
 
-    search(0, 2 * skips[-1], count)
+    search(0, 2 * size, count)
     return [own if index == count else index - count for index in found]
 
 
@@ -122,8 +125,8 @@ def bcast(rank: int, size: int, root: int = 0, segments: int = 4) -> Iterator[St
     count = len(skips) - 1
     if not count:
         return
-    mine = arrivals(distance, skips)
-    theirs = [arrivals((distance + skips[index]) % size, skips)[index] for index in range(count)]
+    mine = arrivals(distance, size)
+    theirs = [arrivals((distance + skips[index]) % size, size)[index] for index in range(count)]
     unused = (1 - segments) % count  # steps of the first lap, so that the last segment begins a lap of its own
     for number in range(unused, unused + segments - 1 + count):
         index = number % count

@@ -12,11 +12,11 @@ last rank stands aside, and exchanges single chunks with half of the others, the
     sections 3.2 and 4
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 
 from mpitrain.collectives.algorithm import collective
-from mpitrain.collectives.dimensions import Part, RingStep, Sides, allreduce_of, as_ranges, places_of, shape_of
+from mpitrain.collectives.dimensions import Message, Part, RingStep, Sides, allreduce_of, as_ranges, places_of, shape_of
 from mpitrain.collectives.steps import Step
 from mpitrain.collectives.swing import partner, share_of
 
@@ -77,10 +77,12 @@ def _any_ring(place: int, side: int) -> Iterator[RingStep]:
 
 def along_ring(place: int, side: int, way: int) -> list[RingStep]:
     """Return the reduce-scatter of the rank at this place; with `way` -1, its mirror image."""
-    return [
-        RingStep(*([(way * peer % side, owners) for peer, owners in part] for part in (sends, receives)), keeps=keeps)
-        for sends, receives, keeps in (_any_ring if side & (side - 1) else _halving)(way * place % side, side)
-    ]
+
+    def mirrored(messages: Sequence[Message]) -> list[Message]:
+        return [(way * peer % side, owners) for peer, owners in messages]
+
+    steps = (_any_ring if side & (side - 1) else _halving)(way * place % side, side)
+    return [RingStep(mirrored(sends), mirrored(receives), keeps) for sends, receives, keeps in steps]
 
 
 def terms(collective: str, size: int, sides: Sides) -> Mapping[str, tuple[int, ...]]:

@@ -104,7 +104,7 @@ def allreduce(rank: int, size: int, sides: Sides = ()) -> Iterator[Step]:
     """Send a third to the left and a third to the right, three times as far in each step; then the sums back.
 
     steps      2 * sum(ceil_log3(side) for side in sides)
-    where      sides are those of the torus, or p alone
+    where      sides are those of the torus, or p alone; ceil_log3 is log3, rounded up
     bytes      2 * n * (p - 1) / p
     roundings  at most sum(additions(side) for side in sides)
     paper      Juerss, Addanki and Schmid, arXiv 2602.17254, 2026

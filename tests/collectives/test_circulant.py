@@ -9,11 +9,13 @@ from math import ceil, log2
 import pytest
 
 from mpitrain.analysis.price import price
+from mpitrain.analysis.price.estimate import estimate
 from mpitrain.analysis.price.quick import Links, terms
 from mpitrain.analysis.prove import prove
 from mpitrain.analysis.replay import rounds
 from mpitrain.collectives import circulant, hierarchical
 from mpitrain.collectives.steps import Reduce, chunk_count, scratch_chunks
+from mpitrain.interconnect import Network
 from mpitrain.interconnect.topology import Wire
 
 
@@ -75,3 +77,10 @@ def test_auto_does_not_price_what_nobody_has_measured():
     priced = {f"{one.algorithm}.{name}" for name in ("allreduce", "bcast") for one in terms(name, 6)}
     assert "circulant.allreduce" in priced
     assert not priced & {"circulant.bcast", "trivance.allreduce", "multiport_swing.allreduce"}
+
+
+@pytest.mark.parametrize("size", [5, 11, 33])
+def test_the_price_of_a_broadcast_is_that_of_its_rounds(size):
+    """Also where it is found from the first segments alone, as on many ranks."""
+    found = estimate(circulant.bcast.schedule(size, segments=64), Network.flat(1, 1, 0), quick=0)
+    assert found.lower.at(64) == found.upper.at(64) == 2 * (64 - 1 + ceil(log2(size)))

@@ -15,13 +15,15 @@ no time in it. The tag counts the messages between two ranks, so that they match
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from mpitrain.collectives.schedule import Schedule
-from mpitrain.collectives.steps import Send, chunk_count
+from mpitrain.collectives.steps import Copy, Reduce, Send, chunk_count
 from mpitrain.errors import ScheduleError
 
 MOST_LINES = 1 << 23
+
+Messages = dict[tuple[str, str], Sequence[Sequence[Send | Copy | Reduce]]]
 
 
 def to_goal(schedule: Schedule, nbytes: int) -> str:
@@ -47,10 +49,10 @@ def _operations(schedule: Schedule, rank: int, nbytes: int) -> Iterator[str]:
             yield f"end{number - 1}: calc 0"
             yield from (f"end{number - 1} requires {label}" for label in before)
             before = [f"end{number - 1}"]
-        labels = []
-        for messages in (step.outgoing, step.incoming):
+        labels: list[str] = []
+        parts: Messages = {("send", "to"): step.outgoing, ("recv", "from"): step.incoming}
+        for (verb, way), messages in parts.items():
             for index, message in enumerate(messages):
-                verb, way = ("send", "to") if isinstance(message[0], Send) else ("recv", "from")
                 label, peer = f"{verb[0]}{number}_{index}", message[0].peer
                 length = max(1, -(-nbytes * chunk_count(message) // schedule.chunks))
                 yield f"{label}: {verb} {length}b {way} {peer} tag {tags[verb, peer]}"

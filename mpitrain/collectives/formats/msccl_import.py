@@ -224,7 +224,7 @@ class _Reader:
     def _write(self, step: Instruction, slots: Sequence[Slot], values: Sequence[Value]) -> None:
         held = self._cells[step.block.rank]
         cells = [held[slot] for slot in slots if slot in held]
-        self._check_follows(step, [other for cell in cells for other in cell.readers or [cell.writer]])
+        self._check_follows(step, [other for cell in cells for other in (*cell.readers, cell.writer)])
         held.update((slot, _Cell(value, step)) for slot, value in zip(slots, values, strict=True))
 
     def _check_follows(self, step: Instruction, others: Sequence[Instruction | None]) -> None:
