@@ -82,7 +82,7 @@ WORDS = {
 LEFT_OUT = (
     r"cuda|--size small|--torch|--hosts|calibration\.\w+|autopsy|survive|images\.npy|new/|submissions|teach check|"
     r"bench COLLECTIVE|run -n \w+ examples|examples/ring|job\.py|program\.py|my_tree|trace\.json|calls$|runs/2|"
-    r"--model \w+[\w-]*/|--model NAME|--layout transformers|"
+    r"--model \w+[\w-]*/|--model NAME|--layout transformers|damaged\.toml|"
     r"eval runs/weighted|RUN --data PATH|openmpi FILE|sbatch|exec benchmarks/|[^-]--\w+$"
 )
 """Commands that need a GPU, or files that only other tests have, such as published models; and parts of commands."""

@@ -20,7 +20,16 @@ COMMANDS = {
     "Train": ("train", "data", "sweep", "compare", "run", "submit", "runs", "report", "models", "mesh"),
     "Use what a run has learnt": ("eval", "predict", "generate", "checkpoint"),
     "Run programs written for mpi4py or PyTorch": ("exec",),
-    "Study algorithms, without MPI": ("prove", "draw", "gallery", "price", "export-schedule", "scale", "teach"),
+    "Study algorithms, without MPI": (
+        "prove",
+        "draw",
+        "gallery",
+        "price",
+        "export-schedule",
+        "synthesise",
+        "scale",
+        "teach",
+    ),
     "Measure and check this machine": ("doctor", "autopsy", "bench", "tune", "explain", "calibrate"),
 }
 """Each is the function of its name in the file of its name, which is loaded when the command is used."""

@@ -1,0 +1,1 @@
+"""Make an allgather, a reduce-scatter or an allreduce for one network, without a solver."""
