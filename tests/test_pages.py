@@ -23,14 +23,14 @@ ROOT = Path(__file__).parents[1]
 PAGES = {path.name: path.read_text(encoding="utf-8") for path in (*ROOT.glob("docs/*.md"), ROOT / "README.md")}
 BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
-SAME = re.compile(r"(python -m )?mpitrain (draw|exec --virtual|mesh|price|prove|scale) ")
+SAME = re.compile(r"(python -m )?mpitrain (draw|exec --virtual|export-schedule|mesh|price|prove|scale) ")
 """Commands that print the same on every machine."""
 
 
 def shown():
-    """Such commands, the file of one's own that stands above them, and what they print."""
+    """Such commands, the file of one's own and the exports that stand above them, and what they print."""
     for name, page in PAGES.items():
-        head, own = "", source(RING)
+        head, own, exports = "", source(RING), ()
         for kind, block in BLOCK.findall(page):
             if kind == "python" and "@collective" in block:
                 head = head or block.partition("@collective")[0]
@@ -38,20 +38,22 @@ def shown():
             for example in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
                 command, _, output = example.partition("\n")
                 if SAME.match(command):
-                    yield pytest.param(command, own, output, id=f"{name}: {command}")
+                    yield pytest.param((*exports, command), own, output, id=f"{name}: {command}")
+                    exports += (command,) * (" export-schedule " in command)
 
 
-@pytest.mark.parametrize(("command", "own", "output"), list(shown()))
+@pytest.mark.parametrize(("commands", "own", "output"), list(shown()))
 @pytest.mark.gate
-def test_what_is_shown_is_printed(tmp_path, monkeypatch, capsys, command, own, output):
+def test_what_is_shown_is_printed(tmp_path, monkeypatch, capsys, commands, own, output):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "100")
     Path("my_ring.py").write_text(own)
     Path("examples").symlink_to(ROOT / "examples")
     algorithms_in.cache_clear()
-    with pytest.raises(SystemExit):
-        main(shlex.split(command.partition("mpitrain ")[2]))
-    printed = "".join(capsys.readouterr())
+    for command in commands:
+        with pytest.raises(SystemExit):
+            main(shlex.split(command.partition("mpitrain ")[2]))
+        printed = "".join(capsys.readouterr())
     assert OutputChecker().check_output(output, printed, ELLIPSIS | NORMALIZE_WHITESPACE), printed
 
 
