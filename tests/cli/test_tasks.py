@@ -13,13 +13,13 @@ from task_data import LETTERS, TAGS, sentences, write_jsonl, write_task_data, wr
 
 import mpitrain
 from mpitrain.engines.solo import SoloWorld
-from mpitrain.models import preference, pretrained, save_pretrained
+from mpitrain.models import embedding, preference, pretrained, save_pretrained
 from mpitrain.optim import AdamW
 
 RUNS = {
     "tags": ("bert", "tags.conll", ""),
     "embeddings": ("bert", "pairs.csv", "--global-batch 18"),
-    "preferences": ("llama", "preferences.jsonl", ""),
+    "preferences": ("llama", "preferences.jsonl --target chosen,rejected", ""),
     "transcription": ("wav2vec2, large", "speech", ""),
 }
 thorough = pytest.mark.thorough
@@ -118,7 +118,7 @@ def test_a_run_continues_and_exports_without_the_original(command, task, lora):
         command(f"checkpoint export {run_folder(name)} -o {name}")
     whole, halves = (load_file(f"{name}/model.safetensors") for name in ("whole", "halves"))
     assert all(np.array_equal(whole[name], halves[name]) for name in whole)
-    assert pretrained("whole").task_name == task.replace("preferences", "next token")
+    assert pretrained("whole").published.task == task.replace("preferences", "next token")
 
 
 @thorough
@@ -171,7 +171,7 @@ def test_a_published_head_is_kept_and_grows(command, tmp_path, name, task, known
     write_jsonl(tmp_path / "more.jsonl", [{"words": ["tea", "is", "you"], "tags": ["B-DISH", "O", "B-NEW"]}] * 10)
     command(f"train --model tiny --data {data} --steps 1 --lr 1e-12")
     command(f"checkpoint export {run_folder()} -o out")
-    assert list(pretrained("out").classes) == known + new
+    assert list(pretrained("out", task=task).classes) == known + new
     before, after = (load_file(f"{folder}/model.safetensors")[f"{module}.weight"] for folder in ("tiny", "out"))
     np.testing.assert_allclose(after, [*before, before.mean(axis=0)], atol=1e-7)
 
@@ -182,7 +182,7 @@ def test_a_published_head_is_kept_and_grows(command, tmp_path, name, task, known
     [
         ("tags", "for each word, 4 classes: O (40), B-DISH (26), I-DISH (20), B-PER (13)"),
         ("embeddings", "anchor is to be close to positive, and not to negative"),
-        ("preferences", "--ignore rejected trains on the chosen answers alone"),
+        ("preferences", "chosen is to be more likely than rejected"),
         ("transcription", "letters: <pad> <unk> | a b c"),
     ],
 )
@@ -205,3 +205,23 @@ def test_preferences_in_a_program(command, tmp_path, lora):
     model, ids = mpitrain.load("run", pretrained(tiny, task="preferences", lora=lora)), np.array([[5, 7, 20]])
     save_pretrained(model, "out")
     np.testing.assert_allclose(pretrained("out").predict(ids), model.predict(ids), atol=1e-4)
+
+
+@pytest.mark.parametrize("freeze", [["!block1"], ["*", "!*block1*"]])
+def test_freeze_chooses_among_the_policy_and_never_the_reference(command, tmp_path, freeze):
+    tiny = write_model(tmp_path / "tiny", "llama, untied")
+    model = pretrained(tiny, task="preferences")
+    samples = mpitrain.data.load("preferences.jsonl", preprocessing=model.preprocessing)
+    with mpitrain.Trainer(SoloWorld(), model, model.task, samples, lr=0.1, global_batch=9, freeze=freeze) as trainer:
+        assert {name.partition(".")[0] for name in model.shapes().keys() - trainer.frozen} == {"block1"}
+    model = pretrained(tiny, task="preferences", lora=2)
+    with pytest.raises(mpitrain.UsageError, match=r"freeze: block1\S+ would learn, expected it frozen, since the ref"):
+        mpitrain.Trainer(SoloWorld(), model, model.task, samples, lr=0.1, global_batch=9, freeze=freeze)
+
+
+def test_the_task_of_pairs_refuses_rows_with_a_negative(command, tmp_path):
+    model = pretrained(write_model(tmp_path / "tiny", "bert"), task="embeddings")
+    samples = mpitrain.data.load("pairs.csv", preprocessing=model.preprocessing)
+    with pytest.raises(mpitrain.UsageError, match=r"3 texts in a row, expected 2 for this task; use .*\(texts=3\)"):
+        mpitrain.Trainer(SoloWorld(), model, model.task, samples, lr=0.1, global_batch=18)
+    mpitrain.Trainer(SoloWorld(), model, embedding(texts=3), samples, lr=0.1, global_batch=18).close()

@@ -12,7 +12,8 @@ from refusals import refused
 
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import generate, pretrained, save_pretrained
-from mpitrain.models.published.model import Pretrained, Published
+from mpitrain.models.published.model import Pretrained
+from mpitrain.models.published.source import Published
 
 SIZES = (
     "model_type", "vocab_size", "hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads",
@@ -84,6 +85,7 @@ def test_a_common_checkpoint_has_its_published_size_and_no_note(name, tmp_path):
         ("llama, 3.1", {"partial_rotary_factor": 0.4}, "partial_rotary_factor = 0.4"),
         ("qwen2", {"rope_parameters": {"mrope_section": [1, 1]}}, "rope_parameters: mrope_section = [1, 1]"),
         ("qwen2", {"use_mrope": True}, "use_mrope = true"),
+        ("qwen3", {"is_causal": False}, "is_causal = false"),
         ("qwen3", {"layer_types": ["linear_attention"] * 2}, 'layer_types = ["linear_attention", "linear_attention"]'),
         (
             "qwen3",

@@ -13,6 +13,7 @@ from skipping import compute_all, skip
 import mpitrain
 from mpitrain import Trainer, memory, nn, virtual
 from mpitrain.data import IGNORED, Batch
+from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import CLASSES, NEXT_TOKEN, Task, pretrained
 from mpitrain.nn import linear
 from mpitrain.nn.activation import SoftCap
@@ -153,6 +154,31 @@ def test_padding_is_computed_if_a_later_layer_reads_it(monkeypatch):
     assert_same(monkeypatch, make, batch_of("llama"))
 
 
+class UnitLength(nn.Layer):
+    positionwise = True
+
+    def forward(self, x, call):
+        lengths = np.linalg.norm(x, axis=-1, keepdims=True)
+        return x / lengths, (x / lengths, lengths)
+
+    def backward_input(self, context, dy):
+        y, lengths = context
+        return (dy - y * (y * dy).sum(axis=-1, keepdims=True)) / lengths
+
+
+class MeanWithPadding(nn.GlobalAveragePool):
+    def forward(self, x, call):
+        return super().forward(x, call._replace(mask=None))
+
+
+@pytest.mark.parametrize("last", [(UnitLength, nn.GlobalAveragePool), (MeanWithPadding,)])
+def test_a_users_layer_gets_the_padding(last, monkeypatch):
+    def make():
+        return nn.Sequential(nn.Embedding(53, 8), nn.Attention(8, 2), *(kind() for kind in last), nn.Linear(8, 3))
+
+    assert_same(monkeypatch, make, batch_of("llama")._replace(targets=np.arange(6) % 3), task=CLASSES)
+
+
 @pytest.mark.parametrize("name", ["llama", "bert"])
 def test_products_have_rows_for_real_positions_only(name, tmp_path, monkeypatch, rows):
     skip(monkeypatch, 1 << 20)
@@ -207,3 +233,13 @@ def test_2048_positions_of_152000_tokens_take_200_mib(capped, monkeypatch):
         assert tracemalloc.get_traced_memory()[1] < 200 << 20
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize("is_padded", [False, True])
+def test_the_summary_has_no_rate_that_counts_skipped_operations(is_padded, tmp_path):
+    batch = batch_of("bert")
+    batch = batch if is_padded else batch._replace(mask=np.ones_like(batch.mask))
+    model = pretrained(write_model(tmp_path / "tiny", "bert"))
+    with Trainer(SoloWorld(), model, CLASSES, OneBatch(batch), lr=0.1, global_batch=6, epochs=2) as trainer:
+        summary = mpitrain.fit(trainer, tmp_path / "run", progress="none")
+    assert (summary["flops_per_second"] is None) == is_padded

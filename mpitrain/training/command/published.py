@@ -19,8 +19,9 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, Model, Task
 from mpitrain.models.published.files import CONFIG, read_config
-from mpitrain.models.published.model import TIED, Pretrained, Published, network_for
+from mpitrain.models.published.model import Pretrained, network_for
 from mpitrain.models.published.reference import ONLY_DATA_RANKS
+from mpitrain.models.published.source import TIED, Published
 from mpitrain.models.published.tasks import TASKS, task_of
 from mpitrain.nn.layer import Layer
 from mpitrain.training.command.auto_mesh import global_batch_of
@@ -72,7 +73,7 @@ class PublishedConfig(Config):
         """Return the loss and the metrics for these samples. Raise `UsageError` for options that they do not allow."""
         schema = schema_in(samples)
         task = task_of(samples.kind, self.published.family.takes, schema)
-        if task == "preferences" and not self.takes_weights:
+        if task == "preferences" and (self.from_scratch or self.init_weights is not None):
             raise UsageError(
                 f"--{'from-scratch' if self.from_scratch else 'init-weights'}: expected none for preferences, whose "
                 f"reference is the --model; to go on from a run, export it, and give that folder as --model"

@@ -167,13 +167,19 @@ class Trainer:
         self.partition, self.device, self.update = self.replica.partition, self.replica.device, self.strategy.update
         self.frozen = frozenset(self._run.learners[0].frozen)
         self.layout = self.partition.unpadded
-        self.resources = Resources(self.strategy.close, self.partition.close)
+        self.resources = Resources(self.strategy.close, self.partition.close, self.replica.frozen.close)
         self._rates = Rates(given.lr)
         self.done = 0
         self.last_loss = math.nan
         self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
         self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
         self._take(samples, shown)
+
+    def _start_again(self, weights: Mapping[str, Any]) -> None:
+        """Set the trainer up anew from these `weights`, after its network has changed."""
+        given = self._given._replace(samples=self.samples, mesh=self.mesh, initial=weights, reinitialise=())
+        self.close()
+        self._set_up(self.world, self._run, given)
 
     def use(self, samples: Any) -> None:
         """Train and evaluate on these `samples` from now on. They must have the shapes of the earlier ones."""

@@ -23,7 +23,7 @@ from mpitrain.nn.linear import Linear
 from mpitrain.nn.logits import DeferredHead, DeferredLogits, final_layers, has_large_head
 from mpitrain.nn.loss import Scored, softmax_cross_entropy
 from mpitrain.nn.module import Module
-from mpitrain.nn.notes import annotate, notes_on, rebind
+from mpitrain.nn.notes import annotate, is_built_in, notes_on, rebind
 from mpitrain.nn.outline import all_with_conditions, with_conditions
 from mpitrain.nn.packing import packed, skippable
 from mpitrain.nn.positions import Positions
@@ -84,8 +84,7 @@ def _forgets_result(layer: Layer) -> bool:
     """Return whether the result is known to be an array of its own that no backward needs."""
     while isinstance(layer, Sequential) and type(layer).forward is Sequential.forward and layer.layers:
         *_, layer = layer.layers.values()
-    ours = isinstance(layer, Linear) and type(layer).__module__.startswith("mpitrain.")
-    return ours and getattr(layer, "activation", "") == "identity"
+    return isinstance(layer, Linear) and is_built_in(layer) and layer.activation == "identity"
 
 
 class Forgetting(Wrapper):
@@ -131,6 +130,8 @@ class Replica:
     `values` are the parameters that learn, a flat vector that a strategy keeps. `frozen` are the others.
     `buffers` are what the layers keep, and `terms` what its modules add to the loss.
     """
+
+    skips_unused = False  # see `skip_unused`
 
     def __init__(self, partition: ModelPartition, task: Task, values: Array, device: Device, frozen: FrozenWeights):
         self.partition, self.model, self.layout = partition, partition.model, partition.layout
@@ -225,7 +226,7 @@ class Replica:
 
     def check_loaded(self) -> None:
         """Raise `UsageError` if `load_weights` has given the network other weights than this replica has."""
-        if not notes_on(self._whole).loaded:
+        if not notes_on(self._whole).loaded or self.frozen.is_divided:
             return
         for bound in self._learning:
             for name, own in () if isinstance(bound.values, Guarded) else bound.values.items():
@@ -386,6 +387,7 @@ class Replica:
             if stage.place(len(parts) - 1) == stage.last:
                 parts[-1] = self._deferring(parts[-1], whole, name)
         stage.parts = [packed(part, paths) for part in parts]
+        self.skips_unused = bool(paths) or (has_labels and has_large_head(whole))
 
     def _deferring(self, last: Any, whole: Any, name: str) -> Layer:
         """Return the `last` part of the `whole` network, with a `DeferredHead` for the layer of this `name`."""
