@@ -18,7 +18,7 @@ class Clock {
       input: () => this.moveTo((this.scrubber.value / 1000) * this.end),
     });
     this.speed = element("select", { id: "speed" }, ...SPEEDS.map((s) => element("option", { value: s, selected: s === 1 }, `${s}×`)));
-    this.controls = [this.back, this.play, this.forth, element("label", { class: "scrub" }, this.scrubber), element("label", {}, "Speed", this.speed)];
+    this.controls = [element("span", { class: "steps" }, this.back, this.play, this.forth), element("label", { class: "scrub" }, this.scrubber), element("label", {}, "Speed", this.speed)];
     document.addEventListener("keydown", (event) => this.key(event));
     for (const button of [this.play, this.back, this.forth]) button.addEventListener("click", (event) => event.detail && button.blur()); // after a mouse's click, space plays
   }

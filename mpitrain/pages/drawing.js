@@ -18,8 +18,10 @@ function svg(name, attributes, ...children) {
   return made;
 }
 
-const COLOURS = ["#0072b2", "#e69f00", "#009e73", "#d55e00", "#56b4e9", "#cc79a7", "#f0e442", "#8c8c8c"];
-const ON_COLOUR = ["white", "black", "white", "white", "black", "black", "black", "white"];
+const COLOURS = ["#0072b2", "#e69f00", "#009e73", "#d55e00", "#56b4e9", "#cc79a7", "#f0e442", "#8c8c8c",
+  "#332288", "#f6cf9a", "#a5dcc0", "#882255", "#c5e3f6", "#f3c9e0", "#6b6b00", "#3a3a3a"];
+const ON_COLOUR = ["white", "black", "white", "white", "black", "black", "black", "white",
+  "white", "black", "black", "white", "black", "black", "white", "white"];
 const INK = "#1d232b", FAINT = "#4d5761", LINE = "#d5dae0", GROUND = "#eef0f3", WRONG = "#b3261e", KEY = "#0072b2";
 const FONT = "system-ui, 'DejaVu Sans', sans-serif";
 
@@ -38,10 +40,10 @@ function arrow(pen, path, colour, width, dashes = []) {
   pen.setLineDash(dashes);
   pen.beginPath();
   pen.moveTo(...from);
-  pen.quadraticCurveTo(...bend, ...to);
+  const angle = Math.atan2(to[1] - bend[1], to[0] - bend[0]), long = 5 + 1.7 * width;
+  pen.quadraticCurveTo(...bend, to[0] - 0.8 * long * Math.cos(angle), to[1] - 0.8 * long * Math.sin(angle)); // up to the head
   pen.stroke();
   pen.setLineDash([]);
-  const angle = Math.atan2(to[1] - bend[1], to[0] - bend[0]), long = 5 + 2 * width;
   pen.beginPath();
   pen.moveTo(...to);
   for (const side of [-0.45, 0.45]) pen.lineTo(to[0] - long * Math.cos(angle + side), to[1] - long * Math.sin(angle + side));

@@ -11,6 +11,7 @@ a + b n, for data of n bytes: so a page can show it at any size. `times` lists t
                round and time in which it leaves, round and time in which it has come, joined]
               One for each range of a message. joined: 1 if it travels with the range before it, else 0
     fault     of a wrong schedule: what is wrong, at which rank and rows, and who waits for whom
+    torus     on a torus: its ranks, links and routes (film_torus.py)
 """
 
 import ast
@@ -40,6 +41,7 @@ from mpitrain.collectives.source_lines import file_of, lines
 from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Chunks, Send, Side, Space, Step, scratch_chunks
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.interconnect import Network, read
+from mpitrain.pages.film_torus import torus_of
 from mpitrain.pages.page import Page, films
 from mpitrain.parallel.pipeline_schedules import SCHEDULES, named
 from mpitrain.parallel.pipeline_timeline import Timed, bubble, timeline
@@ -47,7 +49,7 @@ from mpitrain.rank_names import numbered
 
 Film = dict[str, Any]
 
-FEW = 8
+FEW = 16
 """Ranks up to which a page shows whose contributions a chunk holds; of more, how many, or whose it is."""
 
 MOST_ROUNDS = 60
@@ -56,6 +58,7 @@ MOST_ROUNDS = 60
 
 def film(algorithm: Algorithm, size: int, network: Network, root: int = 0) -> tuple[Film, ScheduleError | None]:
     """An algorithm's film, and its fault if it is wrong: the film ends there."""
+    check_room(network, size)
     algorithm = algorithm.fitted(ranks_per_node=nodes_of(network, size), sides=network.sides(size))
     schedule = algorithm.schedule(size, **({"root": root} if algorithm.rooted else {}))
     proof, fault, shown = "", None, schedule
@@ -73,13 +76,15 @@ def film(algorithm: Algorithm, size: int, network: Network, root: int = 0) -> tu
     with suppress(ScheduleError):
         replay(shown, seen)
     at = [_lines(schedule, rank, len(program)) for rank, program in enumerate(shown.programs)]
+    messages = list(_messages(shown, ended, rows, clock))
     made = {
         "kind": "gossip" if gossip else "chunks", "name": str(algorithm), "collective": algorithm.collective,
         "own": not algorithm.built_in,
         "size": size, "root": root if algorithm.rooted else None, "chunks": schedule.chunks,
         "about": about(algorithm.steps), "card": _card(algorithm), "proof": proof,
         "network": str(network), "nodes": list(network.node_sizes(size)), "rows": rows.titles, "start": seen.start,
-        "values": list(seen.values), "times": clock.times, "messages": list(_messages(shown, ended, rows, clock)),
+        "values": list(seen.values), "times": clock.times, "messages": messages,
+        "torus": torus_of(network, size, ((source, target) for source, target, *_ in messages)),
         "programs": [
             [
                 (ended[rank][number], clock.of(rank, number), at[rank][number], _told(program[number]), writes)
@@ -92,6 +97,12 @@ def film(algorithm: Algorithm, size: int, network: Network, root: int = 0) -> tu
         "fault": None if fault is None else _fault(fault, ended, waiting, rows),
     }  # fmt: skip
     return made, fault
+
+
+def check_room(network: Network, size: int) -> None:
+    """Raise UsageError if the network has fewer than `size` ranks."""
+    if (most := network.topology.ranks) is not None and size > most:
+        raise UsageError(f"{size} ranks on {network.topology}: expected at most {most}, or a larger network")
 
 
 def _fault(
@@ -259,9 +270,7 @@ class _Clock:
         return list(self._names)
 
 
-def _messages(
-    schedule: Schedule, ended: Sequence[Sequence[int]], rows: _Rows, clock: _Clock
-) -> Iterator[list[int | None]]:
+def _messages(schedule: Schedule, ended: Sequence[Sequence[int]], rows: _Rows, clock: _Clock) -> Iterator[list[Any]]:
     """All that are sent and received; those of a pair of ranks meet in their order."""
     sent: dict[tuple[int, int], list[tuple[int, Send]]] = {}
     received: dict[tuple[int, int], list[Chunks]] = {}
@@ -271,7 +280,7 @@ def _messages(
                 sent.setdefault((rank, send.peer), []).append((number, send))
             for receive in step.recv:
                 received.setdefault((receive.peer, rank), []).append(receive.chunks)
-    for wire in sent.keys() & received.keys():
+    for wire in sorted(sent.keys() & received.keys()):
         flown, place = clock.flown.get(wire, []), -1
         for (number, send), into in zip(sent[wire], received[wire], strict=False):
             place += not send.joined
@@ -361,7 +370,7 @@ def play(
         ranks: The number of ranks.
         root: The root, for collectives that have one.
         microbatches: The microbatches of a pipeline.
-        network: The network on which they are priced, or its name.
+        network: The network on which they are priced, or its name. On a torus they are drawn with each link's load.
         code: Whether to show how the algorithms are written. False is for people who are to write them.
 
     Returns:

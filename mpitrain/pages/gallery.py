@@ -11,11 +11,12 @@ from typing import NamedTuple
 
 from mpitrain.allowance import cores
 from mpitrain.analysis.card import NAMES, claims
-from mpitrain.analysis.price import Curve, Reign, curves, reigns
+from mpitrain.analysis.price import Curve, Reign, curves
+from mpitrain.analysis.price.curve import UNDECIDED, winners
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.interconnect import Network
-from mpitrain.pages.film import Film, about, film
+from mpitrain.pages.film import Film, about, check_room, film
 from mpitrain.pages.page import Figure, page
 
 SIZES = [1 << power for power in range(3, 31)]
@@ -28,14 +29,20 @@ COLOURS = ("#0072b2", "#e69f00", "#009e73", "#d55e00", "#56b4e9", "#cc79a7", "#f
 BLACK_ON = ("#e69f00", "#56b4e9", "#cc79a7", "#f0e442", "#bbbbbb")
 
 
-def gallery(ranks: int, network: Network, code: bool = True) -> Iterator[tuple[str, str]]:
-    """Yield the name and the text of each page; the pages hold the algorithms' `code`, or not."""
+def gallery(ranks: int, network: Network, code: bool = True, most: int = RANKS[-1]) -> Iterator[tuple[str, str]]:
+    """Yield the name and the text of each page, with films of so many `ranks`, and the algorithms' `code` or not.
+
+    The overview names the best algorithms for up to `most` ranks, or as many as the network has.
+    """
+    check_room(network, ranks)
+    whole = network.topology.ranks or most
+    sizes = sorted(size for size in {*RANKS, whole} if size <= min(most, whole))
     priced = [collective for collective in CATALOGUE if collective != "gossip"]
-    cases = [(collective, size) for size in reversed(RANKS) for collective in priced]
+    cases = [(collective, size) for size in reversed(sizes) for collective in priced if collective != "barrier"]
     with ProcessPoolExecutor(cores(), get_context("fork")) as pool:
-        best = dict(zip(cases, pool.map(partial(_reigns, network), cases), strict=True))
+        best = dict(zip(cases, pool.map(partial(_winners, network), cases), strict=True))
     yield "index.html", _index(network, code, {
-        collective: {size: best[collective, size] for size in RANKS} for collective in priced
+        collective: {size: best[collective, size] for size in sizes} for collective, _ in cases
     })  # fmt: skip
     for collective, family in CATALOGUE.items():
         found = {name: film(algorithm, ranks, network)[0] for name, algorithm in family.items()}
@@ -53,8 +60,8 @@ def gallery(ranks: int, network: Network, code: bool = True) -> Iterator[tuple[s
             )
 
 
-def _reigns(network: Network, case: tuple[str, int]) -> list[Reign]:
-    return reigns(curves(*case, network))
+def _winners(network: Network, case: tuple[str, int]) -> list[Reign]:
+    return winners(curves(*case, network))
 
 
 def _page(title: str, films: Sequence[Film], prices: Figure | None) -> str:
@@ -71,7 +78,10 @@ def _prices(collective: str, ranks: int, prices: Sequence[Curve], name: str = ""
         {"name": curve.name, "points": [(n, curve.known(n) / fastest[n]) for n in SIZES], "main": curve.name == name}
         for curve in prices
     ]
-    title = f"{collective} on {ranks} ranks: how many times as long as the fastest"
+    exact = all(found.lower == found.upper for curve in prices for found in curve.estimates)
+    title = (
+        f"{collective} on {ranks} ranks: how many times as long as the fastest{'' if exact else ', by upper bounds'}"
+    )
     x, y = {"title": "size of the data", "log": True, "unit": "bytes"}, {"title": "", "log": True, "unit": "times"}
     return Figure("chart", {"title": title, "x": x, "y": y, "series": series})
 
@@ -95,11 +105,17 @@ def _index(network: Network, code: bool, best: Mapping[str, Mapping[int, list[Re
         f"which, as computed for this network: {escape(str(network))}.</p>",
         f"<p>In the tables, {NAMES}.</p>",
     ]  # fmt: skip
+    if any(name == UNDECIDED for rows in best.values() for found in rows.values() for _, name in found):
+        parts.append(
+            f"<p>Where a bar says <i>{UNDECIDED}</i>, the prices of the cheapest algorithms are ranges that overlap. "
+            "<code>mpitrain price --simulate</code> settles it.</p>"
+        )
+    parts.append(f"<p>{' · '.join(f'<a href=#{collective}>{collective}</a>' for collective in CATALOGUE)}</p>")
     for collective, family in CATALOGUE.items():
         parts.append(f'<h2 id="{collective}"><a href="{collective}.html">{collective}</a></h2>')
-        if collective in best and collective != "barrier":
+        if collective in best:
             parts += _map(collective, best[collective])
-        parts.append("<table><tr><th>algorithm<th>what it does<th>steps<th>bytes sent by a rank<th>where")
+        parts.append('<table><tr><th>algorithm<th width="32%">what it does<th>steps<th>bytes sent by a rank<th>where')
         parts += [_row(name, algorithm) for name, algorithm in family.items()]
         parts.append("</table>")
     return page("Collective algorithms", "\n".join(parts))
@@ -117,12 +133,15 @@ def _row(name: str, algorithm: Algorithm) -> str:
 
 def _map(collective: str, best: Mapping[int, list[Reign]]) -> Iterable[str]:
     """A row for each number of ranks, from small to large data."""
-    names = list(dict.fromkeys(reign.name for found in best.values() for reign in found))
+    names = list(dict.fromkeys(reign.name for found in best.values() for reign in found if reign.name != UNDECIDED))
     colours = {name: COLOURS[number % len(COLOURS)] for number, name in enumerate(names)}
     yield f'<div class="map" role="table" aria-label="The fastest algorithms for {collective}">'
     for ranks, found in best.items():
         yield f'<div class="row" role="row"><span role="rowheader">{ranks} ranks</span>'
         for width, name in _bars(found):
+            if name == UNDECIDED:
+                yield f'<i role="cell" title="{name}" style="flex: {width:.3f} 0 0">{name}</i>'
+                continue
             ink = "black" if colours[name] in BLACK_ON else "white"
             look = f"flex: {width:.3f} 0 0; background: {colours[name]}; color: {ink}"
             yield f'<a role="cell" href="{collective}-{name}.html" title="{name}" style="{look}">{name}</a>'

@@ -6,7 +6,7 @@ from html import escape
 from importlib.resources import files
 from typing import Any, NamedTuple
 
-SCRIPTS = ("drawing.js", "clock.js", "scenes.js", "player.js", "chart.js", "figures.js", "timeline.js")
+SCRIPTS = ("drawing.js", "clock.js", "scenes.js", "torus.js", "player.js", "chart.js", "figures.js", "timeline.js")
 
 
 class Figure(NamedTuple):
@@ -27,7 +27,8 @@ class Page(str):
 
     def _repr_html_(self) -> str:
         fit = "this.style.height = this.contentDocument.documentElement.scrollHeight + 20 + 'px'"
-        return f'<iframe srcdoc="{escape(self)}" onload="{fit}" style="width: 100%; height: 820px; border: 0"></iframe>'
+        look = "width: 100%; height: 820px; border: 0"
+        return f'<iframe title="A page of mpitrain" srcdoc="{escape(self)}" onload="{fit}" style="{look}"></iframe>'
 
 
 def page(title: str, body: str, figures: Mapping[str, Figure] | None = None) -> Page:

@@ -2,11 +2,18 @@
 
 const NARROWEST = 860; // pixels that every scene fits into
 
+/** The height of the window. In a frame it is that of the page around it, as the frame grows with the film. */
+const screenHeight = () => (frameElement ? parent : window).innerHeight;
+
 class Player {
   constructor(root, films) {
     this.root = root;
     this.films = films;
     this.scenes = films.map((film) => new SCENES[film.kind](film));
+    this.tori = films.map((film, at) => film.torus && new TorusScene(film, this.scenes[at]));
+    const views = [element("option", { value: "torus" }, "torus"), element("option", { value: "usual" }, films[0].kind === "gossip" ? "values" : "chunks")];
+    this.view = element("select", { id: "view", "aria-label": "What is drawn", hidden: this.tori.some(Boolean) ? null : "", change: () => this.choose() }, ...views);
+    if (films.some((film) => film.fault)) this.view.value = "usual"; // which points at the fault
     this.shown = [0];
     this.chosen = 0;
     this.clock = new Clock(() => this.draw());
@@ -25,12 +32,17 @@ class Player {
     const pickers = films.length > 1 ? [this.first, element("label", {}, "beside", this.second)] : [];
     const picture = element("button", { id: "picture", title: "Save what is shown as a picture", click: () => this.save() }, "Save picture");
     this.whole = element("button", { id: "fullscreen", title: "Show the picture alone, as large as the screen (F)", click: (event) => (event.detail && this.whole.blur(), this.project(!this.projecting)) }, "Full screen");
-    const controls = element("nav", { class: "controls", "aria-label": "Controls" }, ...pickers, ...this.clock.controls, element("label", {}, "Clock", this.by), this.sizeLabel, picture);
+    const controls = element("nav", { class: "controls", "aria-label": "Controls" }, ...pickers, ...this.clock.controls, element("label", {}, "Clock", this.by), this.sizeLabel);
+    const tools = element("div", { class: "tools" }, this.view, picture, this.whole);
     this.legend = element("span");
     this.hint = element("span", {}, `Click a ${films[0].kind === "pipeline" ? "stage" : "rank"} to see its program.`);
     const keys = element("p", { class: "keys" }, this.legend, " Keys: space plays, ← and → step, Home and End jump, F fills the screen. ", this.hint);
-    root.append(this.head, controls, this.status, this.figures, this.fault, keys, this.panels);
+    root.append(tools, this.head, controls, this.status, this.figures, this.fault, keys, this.panels);
     new ResizeObserver(() => this.draw()).observe(this.figures);
+    if (frameElement) {
+      document.body.classList.add("framed");
+      new ResizeObserver(() => this.projecting || (frameElement.style.height = `${document.body.offsetHeight + 2}px`)).observe(document.body);
+    }
     document.addEventListener("keydown", (event) => this.key(event));
     document.addEventListener("fullscreenchange", () => document.fullscreenElement || this.project(false));
     const own = films.findIndex((film) => film.own);
@@ -49,15 +61,17 @@ class Player {
     this.hint.hidden = this.racing = this.shown.length > 1;
     this.chosen = film.fault?.rank ?? Math.min(this.chosen, film.size - 1);
     const ranks = film.kind === "pipeline" ? `${film.size} stages, ${film.microbatches} microbatches` : `${film.size} ranks${film.root === null ? "" : `, root ${film.root}`}`;
-    this.head.replaceChildren(this.whole, element("h1", {}, film.name, element("span", { class: "faint" }, `  ${ranks}`)), element("p", {}, film.about));
+    this.head.replaceChildren(element("h1", {}, film.name, element("span", { class: "faint" }, `  ${ranks}`)), element("p", {}, film.about));
     this.canvases = this.shown.map((at) => {
-      const canvas = element("canvas", { role: "img", "aria-label": `${this.films[at].name}: see the text below`, click: (event) => this.pick(at, event) });
-      const caption = element("figcaption");
-      this.figures.append(element("figure", {}, caption, canvas));
-      return { canvas, caption, scene: this.scenes[at] };
+      const scene = (this.view.value === "torus" && this.tori[at]) || this.scenes[at], caption = element("figcaption");
+      const canvas = element("canvas", { role: "img", "aria-label": `${this.films[at].name}: see the text below` });
+      const view = { canvas, caption, scene, zoom: 1 }, place = (event) => [event.offsetX / view.zoom, event.offsetY / view.zoom];
+      canvas.addEventListener("click", (event) => this.pick(scene.rankAt(...place(event))));
+      canvas.addEventListener("pointermove", (event) => (canvas.title = scene.describe?.(...place(event)) ?? ""));
+      return view;
     });
-    this.legend.textContent = this.canvases[0].scene.legend;
-    this.figures.replaceChildren(...this.canvases.map(({ canvas }) => canvas.parentElement));
+    this.figures.replaceChildren(...this.canvases.map(({ canvas, caption }) => element("figure", {}, caption, canvas)));
+    this.beside = this.figures.classList.toggle("beside", this.racing && this.canvases.every(({ scene }) => scene.narrow));
     const clocks = this.canvases.map(({ scene }) => scene.clocks).reduce((a, b) => a.filter((clock) => b.includes(clock)));
     const before = this.by.value;
     const titles = { rounds: film.kind === "pipeline" ? "units" : "rounds", time: "seconds" };
@@ -85,14 +99,16 @@ class Player {
 
   /** Give a scene its size for a canvas of this width; returns by how much it is to be magnified. */
   fit(scene, width) {
+    const stacked = this.racing && !this.beside;
     if (!this.projecting) {
-      // A page is to show two, or one and its code (page.css); but rows of less than 17 pixels are hard to read.
-      scene.fit(this.racing ? 150 : Math.min(430, Math.max(innerHeight / 2 - 210, 17 * scene.rows)));
+      const room = (screenHeight() - this.figures.offsetTop) / (stacked ? 2 : 1) - (this.racing ? 34 : 4) - scene.margins;
+      scene.fit(Math.min(scene.wish, Math.max(stacked ? 130 : 260, room)));
       scene.layout?.(width);
       return 1;
     }
-    const height = this.figures.clientHeight / this.canvases.length - (this.racing ? 44 : 10);
-    const zoom = Math.max(1, Math.min(width / NARROWEST, height / (scene.rows ? scene.margins + 24 * scene.rows : scene.height)));
+    const height = this.figures.clientHeight / (stacked ? 2 : 1) - (this.racing ? 44 : 10);
+    const least = scene.rows ? scene.margins + 24 * scene.rows : (scene.wish ?? scene.height) + (scene.margins ?? 0);
+    const zoom = Math.max(1, Math.min(width / (scene.narrowest ?? NARROWEST), height / least));
     scene.fit(height / zoom - (scene.margins ?? 0), 120);
     scene.layout?.(width / zoom);
     return Math.max(0.1, Math.min(zoom, height / scene.height));
@@ -102,7 +118,7 @@ class Player {
   reset() {
     const nbytes = 2 ** this.size.value;
     this.sizeText.textContent = bytes(nbytes);
-    this.scenes.forEach((scene) => scene.of(nbytes));
+    for (const scene of [...this.scenes, ...this.tori]) scene?.of(nbytes);
     const stops = [...new Set(this.canvases.flatMap(({ scene }) => scene.stops(this.by.value)))].sort((a, b) => a - b);
     this.fill();
     this.clock.reset(stops, this.by.value === "rounds" ? 1 : stops.at(-1) / 10);
@@ -128,14 +144,13 @@ class Player {
       element("section", {}, element("h2", {}, film.kind === "pipeline" ? "Stages" : "Rounds", element("span", { class: "faint" }, ` ${total}`)),
         element("div", { class: "scroll", tabindex: 0 }, element("table", {}, element("thead", {}, row(head, "th")), element("tbody", {}, ...this.rounds)))),
       element("section", {}, element("h2", {}, "Program of ", rank), element("div", { class: "scroll", tabindex: 0 }, element("table", {}, element("tbody", {}, ...this.steps)))),
-      element("section", {}, element("h2", {}, this.code.length ? "Code" : "Costs"),
-        ...(this.code.length ? [element("div", { class: "scroll code", tabindex: 0 }, ...this.code)] : []),
+      ...(this.code.length ? [element("section", {}, element("h2", {}, "Code"), element("div", { class: "scroll code", tabindex: 0 }, ...this.code))] : []),
+      element("section", { class: this.code.length ? "below" : null, hidden: facts.length ? null : "" }, element("h2", {}, "Costs"),
         element("dl", {}, ...facts.flatMap(([name, value]) => [element("dt", {}, name), element("dd", {}, value)]))),
     );
   }
 
-  pick(at, event) {
-    const { zoom } = this.canvases[0], rank = this.scenes[at].rankAt(event.offsetX / zoom, event.offsetY / zoom);
+  pick(rank) {
     if (rank === null || this.racing) return;
     this.chosen = rank;
     this.fill();
@@ -162,6 +177,8 @@ class Player {
       const ends = scene.film.fault ? `wrong: ${scene.film.fault.text}` : ended ? `done after ${when}` : `takes ${when}`;
       caption.textContent = this.racing ? `${scene.film.name}: ${ends}` : "";
     }
+    const { legend } = this.canvases[0].scene;
+    if (this.legend.textContent !== legend) this.legend.textContent = legend;
     this.tell(now, by);
   }
 

@@ -1,7 +1,8 @@
 // What can be drawn at any moment: an algorithm's chunks, a gossip's values, a pipeline's stages.
 //
 // A scene has `stops(clock)`, the moments at which a step ends; `draw(pen, width, clock, now)`; `table(clock)`; and the
-// program of each rank. `clock` is "rounds" or "time"; time is in microseconds, for `nbytes` of data.
+// program of each rank. `fit(height)` gives it room; on a page it has a `wish` for so many pixels, besides its `margins`.
+// `clock` is "rounds" or "time"; time is in microseconds, for `nbytes` of data.
 
 /** Steps and messages of a film, by either clock. */
 class Scene {
@@ -57,6 +58,20 @@ class Scene {
     return this.programs[rank].map(({ round, line, text }) => ({ when: round, line, text }));
   }
 
+  /** The messages that are on their way, or that have just come, each with the `share` of its way that it has gone. */
+  flying(clock, now) {
+    const rounds = clock === "rounds";
+    const flights = this.once(`flights ${clock}`, () => this.messages.map(({ to, left, leftTime, came, cameTime }) => {
+      if (rounds) return [left, came, came];
+      const there = this.time(cameTime);
+      return [this.time(leftTime), there, this.ends(to, clock).find((end) => end >= there * (1 - 1e-9)) ?? there]; // summed, too
+    }));
+    return flights.flatMap(([left, came, used], at) => {
+      if (now <= left || now > used * (1 + 1e-9)) return [];
+      return { ...this.messages[at], waits: now > came && now < used * (1 - 1e-9), share: Math.min(1, (now - left) / (came - left)) };
+    });
+  }
+
   /** Until which time each round lasts: the last of its steps. */
   roundEnds() {
     return this.once("round ends", () => {
@@ -92,6 +107,7 @@ class Scene {
 }
 
 const MOST_ARROWS = 600, GAP = 24, TOP = 54; // messages that are drawn at one time; pixels between the spaces, and above them
+const PART = "#a9d3ee", COMPLETE = "#003f63"; // of a sum: some ranks' data, and those of all
 const IN_FLIGHT = 0.6; // of its size, a chunk on its way
 
 /** Every rank a column of chunks, which show whose data they hold. */
@@ -109,9 +125,23 @@ class ChunksScene extends Scene {
     this.rows = rows;
     this.margins = TOP + GAP * film.rows.length;
     this.fit(430);
-    this.legend = this.few
-      ? "The numbers in a chunk say whose data it holds."
-      : this.whole > 1 ? "The longer the bar, the more ranks' data are in the chunk. A full bar has the data of all." : "The colour of a chunk says whose data it holds.";
+    this.faceLegend = `Below a rank's number are its chunks, from left to right${this.whole > 1 ? ": dark when they hold the data of all" : ""}.`;
+  }
+
+  /** A page is to show the picture and its code (page.css); but low rows are hard to read. */
+  get wish() {
+    return Math.max(screenHeight() / 2 - 210, (this.few ? 17 : 26) * this.rows);
+  }
+
+  /** Whether a sum has room for the number of each rank. */
+  get spelt() {
+    return this.few || (this.size <= 10 && this.cell / this.size >= 10 && this.rowHeight > 13);
+  }
+
+  get legend() {
+    if (this.rowHeight <= 11 || this.cell <= 20) return `${this.whole === 1 ? "The colour of a chunk says whose data it holds" : "The more of a chunk is filled, the more ranks' data it holds"}. Point at it to read whose.`;
+    if (this.whole === 1 || this.spelt) return "The numbers in a chunk say whose data it holds.";
+    return "The number in a chunk says how many ranks' data it holds. Point at it to read whose.";
   }
 
   /** Fit the rows into so many pixels, if the chunks stay visible; none gets higher than `most`. */
@@ -129,7 +159,7 @@ class ChunksScene extends Scene {
   layout(width) {
     this.left = 82;
     this.column = (width - this.left) / this.size;
-    this.cell = this.column * (this.few ? 0.84 : 0.78);
+    this.cell = this.column * (this.size <= 10 ? 0.84 : 0.78);
     this.top = TOP;
     this.tops = [];
     let y = this.top;
@@ -154,6 +184,25 @@ class ChunksScene extends Scene {
     return rank >= 0 && rank < this.size ? rank : null;
   }
 
+  /** What is at this place, in words. */
+  describe(x, y) {
+    const rank = this.rankAt(x), row = this.tops.findIndex((top) => top <= y && y < top + this.rowHeight);
+    const value = rank === null || row < 0 ? -1 : this.held(rank, row, this.done[rank]);
+    return value < 0 ? "" : this.film.values[value][0];
+  }
+
+  /** A rank's output after so many steps, as a small strip: each chunk a column, as high as it is complete. */
+  face(pen, rank, steps, [left, top, width, height]) {
+    const count = this.film.chunks, first = this.film.rows[0][0] === "input" ? count : 0, wide = width / count;
+    pen.fillStyle = GROUND;
+    pen.fillRect(left, top, width, height);
+    for (let chunk = 0; chunk < count; chunk++) {
+      const value = this.held(rank, first + chunk, steps), share = value < 0 ? 0 : this.film.values[value][1] / this.whole;
+      pen.fillStyle = share < 1 ? "#4a9fd0" : COMPLETE;
+      pen.fillRect(left + chunk * wide, top + height * (1 - share), wide > 4 ? wide - 1 : wide + 0.3, height * share);
+    }
+  }
+
   draw(pen, width, clock, now, chosen) {
     this.layout(width);
     const { film } = this, fault = film.fault, stopped = fault && now >= fault.round;
@@ -164,15 +213,15 @@ class ChunksScene extends Scene {
       for (let row = 0; row < count; row += every) write(pen, `chunk ${row}`, this.left - 8, y + (row + 0.5) * this.rowHeight, 14.5, INK, "right");
       y += count * this.rowHeight + GAP;
     }
-    const done = this.programs.map((_, rank) => upTo(this.ends(rank, clock), now * (1 + 1e-9)));
+    const done = (this.done = this.programs.map((_, rank) => upTo(this.ends(rank, clock), now * (1 + 1e-9))));
     for (let rank = 0; rank < this.size; rank++) {
       const wrong = stopped && fault.rank === rank;
       if (rank === chosen || wrong) {
         pen.fillStyle = wrong ? "#fdeceb" : "#fff6d9";
         pen.fillRect(this.x(rank) - this.column / 2, 4, this.column, this.height - 10);
       }
-      const name = this.column > 60 ? `rank ${rank}` : this.column > 24 || rank % 4 === 0 ? rank : "";
-      write(pen, wrong ? `✗ ${name}` : name, this.x(rank), 18, this.few ? 16 : 13, wrong ? WRONG : INK, "center", "600");
+      const name = this.column > (this.size > 10 ? 68 : 60) ? `rank ${rank}` : this.column > 24 || rank % 4 === 0 ? rank : "";
+      write(pen, wrong ? `✗ ${name}` : name, this.x(rank), 18, this.size <= 10 ? 16 : this.size <= 16 ? 14 : 13, wrong ? WRONG : INK, "center", "600");
       this.tops.forEach((_, row) => this.chunk(pen, this.x(rank), this.y(row), this.held(rank, row, done[rank]), rank));
     }
     this.nodes(pen);
@@ -199,25 +248,30 @@ class ChunksScene extends Scene {
     pen.fillStyle = flying ? "white" : GROUND;
     pen.fillRect(left, top, this.cell, height);
     if (value >= 0) {
-      const [text, count, ranks] = this.film.values[value], text_ = this.rowHeight > 13;
-      if (!this.few) {
-        pen.fillStyle = this.whole === 1 ? shade(ranks[0] / (this.size - 1)) : count === this.whole ? "#003f63" : "#4a9fd0";
-        pen.fillRect(left, top, (this.cell * count) / this.whole, height);
-      } else if (this.whole === 1) {
-        pen.fillStyle = COLOURS[ranks[0]];
+      const [text, count, ranks] = this.film.values[value], tall = this.rowHeight > 11;
+      if (this.whole === 1) {
+        const named = this.size <= COLOURS.length, share = ranks[0] / (this.size - 1);
+        pen.fillStyle = named ? COLOURS[ranks[0]] : shade(share);
         pen.fillRect(left, top, this.cell, height);
-        const pair = this.film.collective === "alltoall" ? text.match(/\d+/g).join("→") : ranks[0];
-        if (text_) write(pen, pair, x, y + 1, Math.min(height * 0.8, this.cell / 2.5), ON_COLOUR[ranks[0]], "center", "600");
+        const pair = this.film.collective === "alltoall" ? text.match(/\d+/g).join("→") : `${ranks[0]}`;
+        const size = Math.min(Math.max(11, height * 0.8), this.cell / Math.max(2, 0.7 * pair.length));
+        if (tall && size > 8) write(pen, pair, x, y + 1, size, named ? ON_COLOUR[ranks[0]] : share < 0.25 ? "white" : "black", "center", "600");
+      } else if (!this.spelt) {
+        const complete = count === this.whole, slot = this.cell / this.size;
+        pen.fillStyle = complete ? COMPLETE : tall ? PART : "#4a9fd0";
+        if (complete || !ranks.length) pen.fillRect(left, top, slot * count, height);
+        else for (const of of ranks) pen.fillRect(left + of * slot, top, slot + 0.3, height);
+        if (tall && this.cell > 20) write(pen, complete ? "all" : count, x, y + 1, Math.min(16, Math.max(11, height * 0.8)), complete ? "white" : INK, "center", "600");
       } else {
         const slot = this.cell / this.size;
         for (const of of ranks) {
           pen.fillStyle = COLOURS[of];
           pen.fillRect(left + of * slot + 0.5, top, slot - 1, height);
-          if (text_ && slot > 8) write(pen, of, left + (of + 0.5) * slot, y + 1, Math.min(height * 0.9, slot), ON_COLOUR[of], "center", "600");
+          if (tall && slot > 8) write(pen, of, left + (of + 0.5) * slot, y + 1, Math.min(Math.max(10, height * 0.9), 1.2 * slot), ON_COLOUR[of], "center", "600");
         }
       }
     }
-    const whole = value >= 0 && this.few && this.whole > 1 && this.film.values[value][1] === this.whole;
+    const whole = value >= 0 && this.spelt && this.whole > 1 && this.film.values[value][1] === this.whole;
     pen.lineWidth = flying || whole ? 2 : 1;
     pen.strokeStyle = flying || whole ? INK : LINE;
     if (this.rowHeight > 9 || flying) pen.strokeRect(left, top, this.cell, height);
@@ -232,19 +286,13 @@ class ChunksScene extends Scene {
     return [[x + edge, y + middle], [(x + end) / 2, Math.max(6, (y + goal) / 2 + middle - 2 * bend + 2 * aside)], [end - edge, goal + middle]];
   }
 
-  /** The messages that are on their way, or that have just come; of very many, those of one rank. */
+  /** Draw the messages under way. Where they would hide the chunks, those of one rank stand out, and the others fade. */
   fly(pen, clock, now, chosen) {
-    let flying = [], note = "";
-    for (const message of this.messages) {
-      const rounds = clock === "rounds";
-      const left = rounds ? message.left : this.time(message.leftTime), came = rounds ? message.came : this.time(message.cameTime);
-      const used = rounds ? came : this.ends(message.to, clock).find((end) => end >= came * (1 - 1e-9)) ?? came; // summed, too
-      const waits = now > came && now < used * (1 - 1e-9);
-      if (now > left && now <= used * (1 + 1e-9)) flying.push({ ...message, waits, share: Math.min(1, (now - left) / (came - left)), path: this.path(message) });
-    }
-    if (flying.length > MOST_ARROWS) {
-      const one = chosen ?? 0;
-      note = `${flying.filter(({ joined }) => !joined).length} messages: those of rank ${one} are drawn`;
+    let flying = this.flying(clock, now).map((message) => ({ ...message, path: this.path(message) })), note = "";
+    if (flying.length > (this.few ? MOST_ARROWS : this.size)) {
+      const one = chosen ?? flying[0].from, messages = flying.filter(({ joined }) => !joined);
+      if (messages.length <= 4 * this.size) for (const { path } of messages) arrow(pen, path, "rgba(60,70,80,.22)", 0.8);
+      note = `${messages.length} messages: those of rank ${one} are shown.${chosen === null ? "" : " Click another rank to see its own."}`;
       flying = flying.filter(({ from, to }) => from === one || to === one);
     }
     const many = flying.length > 120;
@@ -259,11 +307,7 @@ class ChunksScene extends Scene {
         this.chunk(pen, 0, (at - (count - 1) / 2) * this.rowHeight, this.held(from, row + at, step), from, true);
       pen.restore();
     }
-    if (note) {
-      pen.fillStyle = "white";
-      pen.fillRect(this.left, 28, 330, 20);
-      write(pen, note, this.left + 4, 39, 14, INK, "left");
-    }
+    write(pen, note, this.left + 4, this.height - 12, 14, INK, "left");
   }
 
   /** What is wrong, at the place where it is. */
@@ -296,12 +340,22 @@ class GossipScene extends Scene {
       }));
     this.height = 470;
     this.legend = "The colour of a rank is its value. Arrows are messages.";
+    this.faceLegend = "Below a rank's number is its value.";
+  }
+
+  /** A rank's value after so many steps, as a small strip. */
+  face(pen, rank, steps, [left, top, width, height]) {
+    const value = this.values[steps][rank];
+    pen.fillStyle = this.colour(value);
+    pen.fillRect(left, top, width, height);
+    if (height > 12 && width > 34) write(pen, value.toFixed(2), left + width / 2, top + height / 2 + 1, 13, value / (this.size - 1) < 0.25 ? "white" : "black");
   }
 
   fit() {}
 
-  rankAt() {
-    return null;
+  rankAt(x, y) {
+    const rank = this.places.findIndex((place) => Math.hypot(place[0] - x, place[1] - y) <= this.dotRadius);
+    return rank < 0 ? null : rank;
   }
 
   colour(value) {
@@ -318,6 +372,7 @@ class GossipScene extends Scene {
       const angle = (2 * Math.PI * rank) / this.size - Math.PI / 2;
       return [middle + radius * Math.cos(angle), centre + radius * Math.sin(angle)];
     });
+    Object.assign(this, { places, dotRadius: dot });
     const shown = part > 0 ? round : round - 1; // the round that is going on, or has just ended
     const messages = this.messages.filter(({ left }) => left === shown);
     for (const { from, to } of messages) {

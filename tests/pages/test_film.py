@@ -1,12 +1,15 @@
 """Films: what a page is told of a schedule."""
 
+from collections import Counter
+from fractions import Fraction
 from textwrap import dedent, indent
 
 import pytest
 from clocked_price import clocked
 
 from mpitrain.collectives.catalogue import CATALOGUE, find
-from mpitrain.interconnect import Network
+from mpitrain.errors import UsageError
+from mpitrain.interconnect import Cable, Network
 from mpitrain.interconnect.read import read
 from mpitrain.pages.film import film, pipeline
 
@@ -122,3 +125,48 @@ def test_a_pipeline_is_busy_for_what_its_stages_do():
     made = pipeline("1f1b", 4, 8)
     assert all(sum(ended - begun for begun, ended, *_ in program) == 24 for program in made["programs"])
     assert made["end"] == 24 + 3 * 3 and made["idle"] == pytest.approx(9 / 33)
+
+
+def torus(shape, **others):
+    return Network.torus(shape, alpha=1e-6, beta=1e-10, gamma=0, **others)
+
+
+def loads(made):
+    """Return the share of the data that crosses each link of a film's torus, by the link's ends."""
+    links, found = made["torus"]["links"], Counter()
+    for source, target, _, _, _, chunks, *_ in made["messages"]:
+        for link in made["torus"]["routes"][f"{source} {target}"]:
+            found[links[link][:2]] += Fraction(chunks, made["chunks"])
+    return found
+
+
+@pytest.mark.parametrize("size", [2, 3, 5, 8])
+def test_a_ring_on_a_loop_loads_the_links_of_one_direction(size):
+    made, _ = film(find("allreduce", "ring"), size, torus((size,)))
+    assert loads(made) == {(rank, (rank + 1) % size): Fraction(2 * (size - 1), size) for rank in range(size)}
+
+
+def test_trivance_spreads_its_bytes_over_all_links_of_a_torus():
+    made, _ = film(find("allreduce", "trivance"), 9, torus((3, 3), ports="links"))
+    assert made["torus"]["shape"] == [3, 3]
+    assert list(loads(made).values()) == [Fraction(2 * 8, 9) / 4] * 36
+
+
+def test_a_message_goes_round_a_broken_link():
+    changed = torus((5,), links=[Cable(0, 1, broken=True), Cable(2, 3, beta=4e-10)])
+    made, _ = film(find("bcast", "linear"), 2, changed)
+    assert loads(made) == {(0, 4): 1, (4, 3): 1, (3, 2): 1, (2, 1): 1}
+    unusual = {(source, target): slow for source, target, slow in made["torus"]["links"] if slow != 1}
+    assert unusual == {(0, 1): None, (1, 0): None, (2, 3): 4, (3, 2): 4}
+
+
+def test_more_ranks_than_the_network_has_are_refused():
+    with pytest.raises(UsageError, match=r"^5 ranks on torus 2 x 2, .*: expected at most 4, or a larger network$"):
+        film(find("allreduce", "ring"), 5, torus((2, 2)))
+
+
+def test_only_the_part_of_a_torus_that_the_job_uses_is_drawn():
+    made, _ = film(find("allreduce", "ring"), 16, torus((4, 4, 4)))
+    assert (made["torus"]["shape"], made["torus"]["ranks"]) == ([4, 4], list(range(16)))
+    assert film(find("allreduce", "ring"), 1, torus((4, 4)))[0]["torus"] is None
+    assert film(find("allreduce", "ring"), 4, FLAT)[0]["torus"] is None

@@ -15,3 +15,15 @@ def browser():
         browser = playwright.chromium.launch(executable_path=found, args=[*quiet, "--disable-sync"])
         yield browser
         browser.close()
+
+
+@pytest.fixture
+def page(browser):
+    """A projector's. Whatever a page asks of a network, and every error in it, fails the test."""
+    page = browser.new_page(viewport={"width": 1280, "height": 800})
+    faults = []
+    page.on("pageerror", lambda error: faults.append(str(error)))
+    page.on("request", lambda request: request.url.startswith(("file:", "data:")) or faults.append(request.url))
+    yield page
+    assert faults == []
+    page.close()

@@ -26,18 +26,6 @@ def mine(rank, size):
 """
 
 
-@pytest.fixture
-def page(browser):
-    """A projector's. Whatever a page asks of a network, and every error in it, fails the test."""
-    page = browser.new_page(viewport={"width": 1280, "height": 800})
-    faults = []
-    page.on("pageerror", lambda error: faults.append(str(error)))
-    page.on("request", lambda request: request.url.startswith(("file:", "data:")) or faults.append(request.url))
-    yield page
-    assert faults == []
-    page.close()
-
-
 def mpitrain(*arguments, cwd, code=0):
     done = subprocess.run([sys.executable, "-m", "mpitrain", *arguments], cwd=cwd, capture_output=True, text=True)
     assert done.returncode == code, done.stderr
@@ -162,6 +150,75 @@ def test_a_wrong_algorithm_stops_at_its_fault(page, tmp_path):
     expect(page.locator("#fault")).to_be_hidden()
 
 
+TORUS = 'topology = "torus"\nshape = {}\nalpha = "1 us"\nbeta = "10 GB/s"\ngamma = "50 GB/s"\nports = "links"\n'
+
+WRITTEN = """() => {
+    const texts = [], pen = CanvasRenderingContext2D.prototype, usual = pen.fillText;
+    pen.fillText = function (text, x, y) {
+        texts.push({ text: `${text}`, x, y, size: +this.font.match(/([\\d.]+)px/)[1] });
+        usual.call(this, text, x, y);
+    };
+    document.querySelector("#scrub").dispatchEvent(new Event("input"));
+    pen.fillText = usual;
+    return texts.filter(({ text }) => text);
+}"""
+"""Draws the picture again, and returns each text in it with its place and its size."""
+
+
+def open_film(page, folder, *arguments, shape=None):
+    """Open the film of an allreduce in a window of 1280 x 720; on a torus, if it has a `shape`."""
+    if shape:
+        (folder / "torus.toml").write_text(TORUS.format(shape))
+        arguments = (*arguments, "--network", "torus.toml", "-n", str(math.prod(shape)))
+    mpitrain("draw", "--html", "film.html", "--algorithm", *arguments, cwd=folder)
+    page.set_viewport_size({"width": 1280, "height": 720})
+    page.goto(f"file://{folder}/film.html")
+
+
+@pytest.mark.parametrize("algorithm", ["ring", "multiport_swing", "trivance"])
+@pytest.mark.parametrize("ranks", [9, 16])
+def test_every_chunk_can_be_read_on_9_and_16_ranks(page, tmp_path, algorithm, ranks):
+    open_film(page, tmp_path, algorithm, "-n", str(ranks))
+    texts = page.evaluate(WRITTEN)
+    assert sum(one["text"].isdigit() for one in texts) >= ranks * ranks
+    assert min(one["size"] for one in texts) >= 11 and bottom(page, "canvas") <= 720
+    page.keyboard.press("End")
+    page.locator("canvas").hover(position={"x": 120, "y": 60})
+    expect(page.locator("canvas")).to_have_attribute("title", f"ranks 0-{ranks - 1}")
+
+
+@pytest.mark.parametrize(("shape", "links"), [([16], 32), ([4, 4], 64), ([8, 8], 256), ([4, 4, 4], 384), ([2] * 4, 64)])
+def test_a_torus_shows_the_load_of_each_link(page, tmp_path, shape, links):
+    """In its first round, Swing on all ports sends half of the data to the neighbours, in equal parts."""
+    open_film(page, tmp_path, "multiport_swing", shape=shape)
+    page.locator("#nbytes").fill("22")
+    page.locator("#scrub").fill("1")
+    ranks, texts = math.prod(shape), page.evaluate(WRITTEN)
+    assert sum(one["text"] == str(round(2048 * ranks / links)) for one in texts) == links
+    assert {str(rank) for rank in range(ranks)} <= {one["text"] for one in texts}
+    box = page.locator("canvas").bounding_box()
+    assert all(0 < one["x"] < box["width"] and 0 < one["y"] < box["height"] and one["size"] >= 11 for one in texts)
+    assert bottom(page, "canvas") <= 720
+    page.locator("#view").select_option(label="chunks")
+    assert "chunk 0" in {one["text"] for one in page.evaluate(WRITTEN)}
+
+
+def test_two_algorithms_race_beside_each_other_on_a_torus(page, tmp_path):
+    open_film(page, tmp_path, "trivance,ring", shape=[3, 3])
+    left, right = (canvas.bounding_box() for canvas in page.locator("canvas").all())
+    assert left["x"] + left["width"] <= right["x"] and right["y"] + right["height"] <= 720
+    texts = [one["text"] for one in page.evaluate(WRITTEN)]
+    assert texts.count("455") == 36 and texts.count("1820") == 12  # 2 * 8 / 9 MiB, over four links or one
+
+
+def test_the_gallery_of_a_torus_names_no_winner_where_ranges_overlap(page, tmp_path):
+    (tmp_path / "torus.toml").write_text(TORUS.format([3, 3]))
+    mpitrain("gallery", "site", "-n", "9", "--network", "torus.toml", cwd=tmp_path)
+    page.goto(f"file://{tmp_path}/site/index.html")
+    assert page.locator(".map").first.get_by_role("rowheader").all_inner_texts()[-2:] == ["8 ranks", "9 ranks"]
+    assert page.locator(".map i").count() > 0 and page.locator("a", has_text="undecided").count() == 0
+
+
 @pytest.fixture(scope="module")
 def gallery(tmp_path_factory):
     folder = tmp_path_factory.mktemp("site")
@@ -175,7 +232,7 @@ def test_all_pages_of_the_gallery_move(page, gallery):
     for path in pages:
         page.goto(f"file://{path}")
         for link in page.locator("a").all()[:3]:
-            assert (gallery / link.get_attribute("href")).exists()
+            assert (gallery / link.get_attribute("href").partition("#")[0]).exists()
         if path.name != "index.html":
             page.keyboard.press("End")
             expect(page.locator("#status")).to_have_text(re.compile(r"(\d.*) of \1"))
