@@ -5,19 +5,24 @@ The pages are plain Markdown, so Sphinx reads a copy of them with these addition
     navigation   the groups and links of docs/README.md; a page that is missing there is an error
     reference    a page for each module of docs/reference.md, from its docstrings
     generated    all commands, and the fields of metrics.jsonl, at the end of their pages
-    files        a page for each source file, notebook and folder that a page links to
+    lessons      the notebooks of the course, with their output and their films
+    gallery      a film of every algorithm, to which docs/gallery.md and docs/algorithms.md link
+    files        a page for each source file and folder that a page links to
 """
 
-import json
 import os
 import re
 import shutil
+import subprocess
 import sys
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from gallery_pages import gallery_page, link_films
 from generated_pages import generated_pages
+from lesson_pages import lesson_page
 from public_names import ROOT, file_of
 from reference_pages import reference_pages
 
@@ -64,12 +69,11 @@ def show(root: Path, path: Path) -> str:
         return f"# `{path}`\n\n" + "".join(f"- [`{name}`]({path.name}/{name})\n" for name in names)
     text = (root / path).read_text("utf-8")
     if path.suffix == ".md":
-        return text
+        return link_films(text) if path == Path("docs/algorithms.md") else text
     download = f"{{download}}`Download {path.name} <{path.name}>`"
-    if path.suffix != ".ipynb":
-        return f"# `{path}`\n\n{download}\n\n``````{LANGUAGES.get(path.suffix, 'text')}\n{text}\n``````\n"
-    cells = [(cell["cell_type"], "".join(cell["source"])) for cell in json.loads(text)["cells"]]
-    return "\n\n".join([*(f"```python\n{text}\n```" if kind == "code" else text for kind, text in cells), download])
+    if path.suffix == ".ipynb":
+        return f"{lesson_page(root / path)}\n{download}"
+    return f"# `{path}`\n\n{download}\n\n``````{LANGUAGES.get(path.suffix, 'text')}\n{text}\n``````\n"
 
 
 def copy_pages(root: Path, copy: Path, reference: Mapping[str, str], generated: Mapping[str, str]) -> None:
@@ -77,8 +81,11 @@ def copy_pages(root: Path, copy: Path, reference: Mapping[str, str], generated: 
 
     `generated` has text for the end of some pages, by their paths.
     """
-    manual = [path.relative_to(root) for path in (*root.glob("*.md"), *root.glob("docs/**/*.md"))]
-    lessons = sorted(path.relative_to(root) for path in root.glob("docs/course/*/lesson.ipynb"))
+    manual = sorted(path.relative_to(root) for path in (*root.glob("*.md"), *root.glob("docs/**/*.md")))
+    lessons = [path.relative_to(root) for path in root.glob("docs/course/*/lesson.ipynb")]
+    lessons.sort(key=lambda path: int(path.parent.name.partition("_")[0]))
+    with ThreadPoolExecutor(2) as pool:
+        texts = dict(zip(lessons, pool.map(lambda path: show(root, path), lessons), strict=True))
     modules = {file_of(module).relative_to(ROOT): Path(f"reference/{module}.md") for module in reference}
     endings = {
         Path("README.md"): navigation(root),
@@ -105,7 +112,7 @@ def copy_pages(root: Path, copy: Path, reference: Mapping[str, str], generated: 
             shutil.copyfile(root / path, copy / path)
         if path.suffix not in PICTURES:
             head = "" if path in manual + lessons else "---\norphan: true\nnosearch: true\n---\n"
-            text = show(root, path)
+            text = texts.get(path) or show(root, path)
             if path.suffix in (".md", ".ipynb") or (root / path).is_dir():
                 text = LINK.sub(relink, text)
             (copy / page_of(path)).write_text(head + text + endings.get(path, ""), "utf-8")
@@ -116,16 +123,21 @@ def copy_pages(root: Path, copy: Path, reference: Mapping[str, str], generated: 
 
 def build(root: Path, site: Path, reference: Mapping[str, str], generated: Mapping[str, str]) -> int:
     """Build the site of the manual in `root` into the folder `site`. Return the exit code of Sphinx."""
-    from sphinx.cmd.build import main
+    from sphinx.cmd.build import main as sphinx
 
     with TemporaryDirectory() as folder:
         copy = Path(folder, "pages")
         copy_pages(root, copy, reference, generated)
         options = ["--quiet", "--fail-on-warning", "--jobs", "auto", "--conf-dir", str(Path(__file__).parent)]
-        return main([*options, "--doctree-dir", f"{folder}/doctrees", str(copy), str(site)])
+        return sphinx([*options, "--doctree-dir", f"{folder}/doctrees", str(copy), str(site)])
+
+
+def main(site: Path) -> int:
+    """Build the whole site, and return the exit code. The galleries are written meanwhile, by another process."""
+    with subprocess.Popen([sys.executable, Path(__file__).with_name("gallery_pages.py"), site]) as galleries:
+        code = build(ROOT, site, reference_pages(), generated_pages() | {"docs/gallery.md": gallery_page()})
+    return code or galleries.returncode
 
 
 if __name__ == "__main__":
-    sys.exit(
-        build(ROOT, Path(sys.argv[1]) if sys.argv[1:] else ROOT / "build/site", reference_pages(), generated_pages())
-    )
+    sys.exit(main(Path(sys.argv[1]) if sys.argv[1:] else ROOT / "build/site"))
