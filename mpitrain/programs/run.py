@@ -36,8 +36,8 @@ from mpitrain.world import World
 
 @dataclass
 class Finished:
-    """A run, what its calls cost, the messages that nobody received, and the receives that nobody waited for: by which
-    rank, their names, and where."""
+    """A run, what its calls cost, the messages that nobody received, and the receives and collectives that nobody
+    waited for: by which rank, their names, and where."""
 
     outcome: Outcome
     report: Report | None

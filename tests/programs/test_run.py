@@ -235,6 +235,18 @@ def test_a_receive_that_nobody_waits_for():
     assert finished.left_over == []
 
 
+def test_a_collective_that_nobody_waits_for_although_it_has_ended():
+    def program():
+        from mpi4py import MPI
+
+        comm, arrays = MPI.COMM_WORLD, np.ones((2, 3))
+        comm.Iallreduce(MPI.IN_PLACE, arrays[0])
+        comm.Ibcast(arrays[1]).Wait()
+        comm.Barrier()
+
+    assert sorted(found[:2] for found in run(program, 2).unwaited) == [(0, "Iallreduce"), (1, "Iallreduce")]
+
+
 def test_what_each_rank_leaves_open_is_its_own(capsys, monkeypatch):
     """stdout, logging, arguments, the environment: as of processes."""
 

@@ -69,10 +69,13 @@ def blocking_with_status(name: str, start: Start) -> Any:
 
 def nonblocking(name: str, start: Start) -> Any:
     receives = "recv" in name
+    collective = not receives and "send" not in name
 
     def method(self: Any, *args: Any, **named: Any) -> Request:
         pending = start(self, *args, **named)
-        if receives and not pending.done:
+        if not name.islower():
+            pending.buffers = [*args, *named.values()]
+        if collective or (receives and not pending.done):
             running().open[pending] = here().number, name, in_program()
         return Request.of(pending)
 

@@ -79,9 +79,9 @@ class Running:
     """A job whose ranks run a program. Messages of up to `eager` bytes do not wait for their receivers.
 
     `places`: by the handle of a communicator and the rank; all ranks share the objects COMM_WORLD and COMM_SELF, which
-    are `lasting`. `open`: receives that nobody has waited for. `timed`: computing takes the time that it really takes,
-    counted since `since`; `inside` are the ranks that are in a call. `entered` returns the rank whose modules are in
-    place.
+    are `lasting`. `open`: receives and collectives that nobody has waited for. `timed`: computing takes the time that
+    it really takes, counted since `since`; `inside` are the ranks that are in a call. `entered` returns the rank whose
+    modules are in place.
     """
 
     job: Job

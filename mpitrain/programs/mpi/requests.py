@@ -47,6 +47,7 @@ class Pending:
     ):
         self._place, self._messages, self._work = place, messages or [], work
         self._after, self._load, self._envelope = after, load, envelope
+        self.buffers: Sequence[Any] = ()  # the arguments that MPI needs until the call has ended
         self._value: Any = None
         self._error: Exception | None = None
         self.cancelled = self._ended = False
