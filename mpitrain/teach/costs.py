@@ -46,13 +46,13 @@ def run_measured(call: Callable[[Any, Watch], Any], size: int, path: str, measur
     def trace(frame: FrameType, event: str, argument: Any) -> Any:
         return watches[here().number].trace(frame, event, argument) if frame.f_code.co_filename == path else None
 
-    sys.settrace(trace if "memory" in measures else None)
+    sys.settrace(trace if {"memory", "growth"} & set(measures) else None)
     try:
         done = run(with_comm(main), size, ideal_network() if measures else "flat", report=True, arguments=(path,))
     finally:
         sys.settrace(None)
     assert done.report is not None
-    for rank, name, site in done.unwaited:
+    for rank, name, site in sorted(done.unwaited, key=lambda found: found[0]):
         raise ScheduleError(f"{_at(site)}rank {rank} does not wait for its {name}: call wait() on what it returns")
     for lost in done.left_over:
         raise ScheduleError(
@@ -67,10 +67,11 @@ def run_measured(call: Callable[[Any, Watch], Any], size: int, path: str, measur
             "bytes": (nbytes, *_dearest(started, "nbytes")),
             "calls": (sum(cost.calls for cost in started.values()), *_dearest(started, "calls")),
             "seconds": (seconds, *_dearest(calls, "seconds")),
-            "memory": (watch.kept, *reversed(watch.largest)),
+            "memory": (watch.kept, watch.variables.get(watch.largest, (0, ""))[1], watch.largest),
         }
         names = sorted((one.name, one.line) for one in calls)
-        ranks.append({"result": result, "lines": watch.lines, "calls": names, "costs": costs, "headers": headers})
+        details = {"headers": headers, "variables": watch.variables, "kept_if_copied": watch.kept_if_copied}
+        ranks.append({"result": result, "lines": watch.lines, "calls": names, "costs": costs} | details)
     return ranks
 
 

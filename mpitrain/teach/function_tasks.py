@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
@@ -18,6 +19,11 @@ SLACK = 1.1
 MOST_SHOWN = 40
 """Letters of arguments."""
 
+FEW = 4
+"""The number of ranks from which the growth of memory is measured."""
+
+NO_COPY = "A slice is no copy: it keeps its whole array in memory. Take .copy() of the part that you need."
+
 
 class Slip(NamedTuple):
     """What many return instead: made from the arguments of all ranks, a result for each; and the hint for them.
@@ -31,9 +37,12 @@ class Slip(NamedTuple):
 
 
 class Budget(NamedTuple):
-    """What is `enough` for one rank, from the arguments of all ranks; and the hint for those who need more."""
+    """What is `enough` for one rank, from the arguments of all ranks; and the hint for those who need more.
 
-    measure: Literal["bytes", "calls", "memory", "seconds"]
+    "growth" is the memory that it needs more on the most ranks than on `FEW`. Of "least calls" it may not make fewer.
+    """
+
+    measure: Literal["bytes", "calls", "least calls", "memory", "growth", "seconds"]
     enough: Callable[[Any], float]
     hint: str
 
@@ -41,6 +50,7 @@ class Budget(NamedTuple):
 EXCESS = {
     "bytes": "sends {found:,.0f} bytes, most in this {name}: {enough:,.0f} are enough",
     "calls": "makes {found} calls, most with this {name}: {enough} would do",
+    "least calls": "makes only {found} of the {enough} calls that are expected",
     "memory": "keeps {found:,.0f} bytes at one time, most in `{name}`: {enough:,.0f} are enough",
     "seconds": "takes {found:.4f} s, and waits longest in this {name}: {enough:.4f} s are enough",
 }
@@ -51,8 +61,8 @@ class OnRanks:
     """A function of (comm, ...) that runs on each rank.
 
     `given(size)` returns each rank's arguments, and `results`, from those of all ranks, what each returns. `parts`
-    names the items of a result that is a list. `only` are the calls of MPI that it may make, if not all. `caller` is
-    one of `watching.CALLERS`.
+    names the items of a result that is a list. `only` are the calls of MPI that it may make, if not all, besides
+    questions such as Get_rank. `caller` is one of `watching.CALLERS`.
     """
 
     name: str
@@ -77,20 +87,22 @@ class OnRanks:
         }
 
     def mark(self, answer: Answer) -> Mark:
-        for points, find in ((0, self._fault), (round(RIGHT * self.points, 1), self._excess)):
-            for size, case in zip(self.sizes, answer["cases"], strict=True):
+        cases = dict(zip(self.sizes, answer["cases"], strict=True))
+        excess = partial(self._excess, cases=cases)
+        for points, find in ((0, self._fault), (round(RIGHT * self.points, 1), excess)):
+            for size, case in cases.items():
                 if text := find(self.given(size), case["ranks"]):
                     return Mark(self.name, points, self.points, text, printed=case["printed"])
         text = f"right on {', '.join(map(str, sorted(self.sizes)))} ranks"
         if self.budgets:
-            ranks = answer["cases"][self.sizes.index(max(self.sizes))]["ranks"]
+            ranks = cases[max(cases)]["ranks"]
             text += f"; on {len(ranks)}, a rank sends {max(rank['costs']['bytes'][0] for rank in ranks):,} bytes"
         return Mark(self.name, self.points, self.points, text)
 
     def _fault(self, given: Any, ranks: Sequence[Answer]) -> str:
         """Return where and why a case is wrong, with a hint; "" if it is right."""
         for call, line in sorted(tuple(call) for rank in ranks for call in rank["calls"]):
-            if self.only and not re.match("|".join(self.only), call.lower()):
+            if self.only and not re.match("|".join([*self.only, "get_"]), call.lower()):
                 return f"{line}: uses comm.{call}: here you may use {', '.join(self.only[:3]).title()} only"
         expected, found = self.results(given), [arrays(rank["result"]) for rank in ranks]
         wrong = next((rank for rank in range(len(ranks)) if not self._alike(found[rank], expected[rank])), None)
@@ -125,16 +137,46 @@ class OnRanks:
         part = list(map(alike, found, expected)).index(False)
         return part, f", {self.parts[part]}: {difference(f'{who} has', found[part], expected[part])}"
 
-    def _excess(self, given: Any, ranks: Sequence[Answer]) -> str:
+    def _excess(self, given: Any, ranks: Sequence[Answer], cases: Mapping[int, Answer]) -> str:
         """Return where a case is over its first budget, with a hint; "" if it is within all. One rank has none."""
-        for measure, enough, hint in self.budgets if len(ranks) > 1 else ():
-            costs = [rank["costs"][measure][0] - rank["headers"] * (measure == "bytes") for rank in ranks]
-            if max(costs) > SLACK * enough(given):
-                rank = costs.index(max(costs))
-                found, line, name = ranks[rank]["costs"][measure]
-                excess = EXCESS[measure].format(found=found, name=name, enough=enough(given))
-                return with_hint(f"{line}, {len(ranks)} ranks: right, but rank {rank} {excess}", hint)
+        for budget in self.budgets if len(ranks) > 1 else ():
+            if budget.measure != "growth":
+                text = _over_budget(budget, budget.enough(given), ranks)
+            elif len(ranks) == max(cases):
+                text = _growth(budget, budget.enough(given), ranks, cases[FEW]["ranks"])
+            else:
+                continue
+            if text:
+                return text
         return ""
+
+
+def _over_budget(budget: Budget, enough: float, ranks: Sequence[Answer]) -> str:
+    """Return where the worst rank misses a budget, with a hint; "" if none does."""
+    measure, least = budget.measure.removeprefix("least "), budget.measure.startswith("least ")
+    costs = [rank["costs"][measure][0] - rank["headers"] * (measure == "bytes") for rank in ranks]
+    if min(costs) >= enough if least else max(costs) <= SLACK * enough:
+        return ""
+    rank = costs.index(min(costs) if least else max(costs))
+    found, line, name = ranks[rank]["costs"][measure]
+    excess = EXCESS[budget.measure].format(found=found, name=name, enough=enough)
+    hint = NO_COPY if measure == "memory" and ranks[rank]["kept_if_copied"] <= SLACK * enough else budget.hint
+    return with_hint(f"{line}, {len(ranks)} ranks: right, but rank {rank} {excess}", hint)
+
+
+def _growth(budget: Budget, enough: float, many: Sequence[Answer], few: Sequence[Answer]) -> str:
+    """Return the variable that grows most from `few` ranks to `many`, with a hint; "" if memory grows little."""
+
+    def kept(rank: Answer) -> int:
+        return rank["costs"]["memory"][0]
+
+    before, after = max(few, key=kept), max(many, key=kept)
+    if kept(after) - kept(before) <= SLACK * enough:
+        return ""
+    sizes = {name: size for name, (size, _) in before["variables"].items()}
+    name, (_, line) = max(after["variables"].items(), key=lambda item: item[1][0] - sizes.get(item[0], 0))
+    growth = f"a rank keeps {kept(before):,} bytes on {len(few)} ranks, and {kept(after):,} on {len(many)}"
+    return with_hint(f"{line}: right, but {growth}: `{name}` grows most", budget.hint)
 
 
 @dataclass(frozen=True)

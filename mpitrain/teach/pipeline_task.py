@@ -29,21 +29,26 @@ class Stages:
         return {"kind": "alone", "function": self.name, "cases": cases}
 
     def mark(self, answer: Answer) -> Mark:
+        """Mark all sizes, and return the first of the worst marks."""
         results, places = iter(answer["results"]), iter(answer["lines"])
-        for stages, count in self.sizes:
-            texts, lines = list(islice(results, stages)), list(islice(places, stages))
-            lines = [own + own[-1:] * 2 * count for own in lines]  # a list that is returned has one line for all
-            pipeline, found = None, _malformed(texts, lines, count)
-            if found is None:
-                made = [[(Forward if text[0] == "F" else Backward)(int(text[1:])) for text in own] for own in texts]
-                pipeline = Pipeline(made, lines)
-                found = _deadlock(pipeline) or _slowness(pipeline) or _crowding(pipeline)
-            if found is not None:
-                share, line, fault = found
-                text = f"{counted(stages, 'stage')}, {counted(count, 'microbatch', 'es')}: {fault}"
-                points = round(share * self.points, 1)
-                return Mark(self.name, points, self.points, f"{line}, {hinted(text, self.hints)}", pipeline)
-        return Mark(self.name, self.points, self.points, "right, and as fast as can be")
+        marks = [
+            self._mark_size(list(islice(results, stages)), list(islice(places, stages)), count)
+            for stages, count in self.sizes
+        ]
+        return min(marks, key=lambda found: found.points)
+
+    def _mark_size(self, texts: Sequence[Any], lines: Sequence[list[str]], count: int) -> Mark:
+        lines = [own + own[-1:] * 2 * count for own in lines]  # a list that is returned has one line for all
+        pipeline, found = None, _malformed(texts, lines, count)
+        if found is None:
+            made = [[(Forward if text[0] == "F" else Backward)(int(text[1:])) for text in own] for own in texts]
+            pipeline = Pipeline(made, lines)
+            found = _deadlock(pipeline) or _slowness(pipeline) or _crowding(pipeline)
+        if found is None:
+            return Mark(self.name, self.points, self.points, "right, and as fast as can be")
+        share, line, fault = found
+        text = hinted(f"{counted(len(texts), 'stage')}, {counted(count, 'microbatch', 'es')}: {fault}", self.hints)
+        return Mark(self.name, round(share * self.points, 1), self.points, f"{line}, {text}", pipeline)
 
 
 Fault = tuple[float, str, str]
@@ -78,8 +83,12 @@ def _deadlock(pipeline: Pipeline) -> Fault | None:
 
 
 def _slowness(pipeline: Pipeline) -> Fault | None:
-    """Return the fault of a slow schedule, at the action for which a stage waits longest."""
+    """Return the fault of a slow schedule, at the action for which a stage waits longest.
+
+    GPipe is as fast as 1F1B. From their time to that without any overlap, the points fall along a straight line.
+    """
     best = 3 * (pipeline.microbatches + pipeline.stages - 1)
+    serial = 3 * pipeline.microbatches * pipeline.stages
     if pipeline.end <= best:
         return None
     waits = []  # of equal ones, the first counts
@@ -89,9 +98,9 @@ def _slowness(pipeline: Pipeline) -> Fault | None:
     wait, stage, at = max(waits, key=lambda found: found[0])
     waiting = f"stage {stage} waits {wait:g} of them for {name_of(pipeline.programs[stage][at])}"
     fault = f"it takes {pipeline.end} units of time, {best} are enough; {waiting}"
-    if pipeline.end == 3 * pipeline.microbatches * pipeline.stages:
-        return NO_OVERLAP, pipeline.lines[stage][at], f"no two stages ever work at the same time: {fault}"
-    return RIGHT, pipeline.lines[stage][at], fault
+    if pipeline.end == serial:
+        fault = f"no two stages ever work at the same time: {fault}"
+    return RIGHT - (RIGHT - NO_OVERLAP) * (pipeline.end - best) / (serial - best), pipeline.lines[stage][at], fault
 
 
 def _crowding(pipeline: Pipeline) -> Fault | None:

@@ -290,7 +290,7 @@ def on_ranks(path: str, question: Mapping[str, Any]) -> Answer:
 
         def call(comm: Any, watch: Watch, given: Any = case) -> Any:
             function, arguments = function_in(path, question), arrays(given[comm.rank])
-            with watch.memory(arguments):
+            with watch.memory(function, arguments):
                 return plain(CALLERS[question["caller"]](watch, function, comm, *arguments))
 
         ranks = run_measured(call, len(case), path, question["measures"])

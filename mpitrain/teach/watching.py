@@ -1,13 +1,14 @@
 """Call a student's function, in the student's process, and watch it: where it returns, and which arrays it keeps."""
 
+import gc
 import sys
 import time
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
-from types import FrameType
+from types import FrameType, FunctionType, ModuleType, NoneType
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,11 @@ LAYER_SECONDS = 0.002
 
 BYTES_PER_SECOND = 1_000_000
 """The rate of the network on which costs are measured."""
+
+CONTAINERS = ("builtins", "collections", "functools", "itertools", "types")
+"""The modules whose objects are searched for arrays. Others, such as a communicator, lead to all ranks."""
+
+NOT_SEARCHED = (int, float, str, NoneType, ModuleType, FrameType)
 
 
 def frames_in(path: str, frame: FrameType | None) -> list[FrameType]:
@@ -35,16 +41,17 @@ class Watch:
     """What one rank's calls in the file `path` show.
 
     `lines` has the place of each result, as `file.py:line`. `kept` is the most bytes that its variables have held at
-    one time; `largest` then was the name of the largest, and the place where that last grew.
+    one time; `largest` then was the name of the largest. `kept_if_copied` is the same if slices were copies.
+    `variables` has the most bytes of each, and the place where it last grew.
     """
 
     def __init__(self, path: str):
         self._path, self._name = path, Path(path).name
         self.lines: list[str] = []
-        self.kept, self.largest = 0, ("", "")
+        self.kept = self.kept_if_copied = 0
+        self.largest = ""
+        self.variables: dict[str, tuple[int, str]] = {}
         self._given: Mapping[int, np.ndarray] | None = None
-        self._sizes: dict[str, int] = {}
-        self._grown: dict[str, int] = {}
         self._last_lines: dict[FrameType, int] = {}
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
@@ -77,9 +84,11 @@ class Watch:
         return items
 
     @contextmanager
-    def memory(self, given: Any) -> Iterator[None]:
-        """Count the arrays of the student's variables after each line, but not those that were `given`."""
-        self._given = _arrays_in(given)
+    def memory(self, function: Callable[..., Any], arguments: Any) -> Iterator[None]:
+        """Count the arrays of the student's variables after each line, but no arguments, and no earlier globals."""
+        names = getattr(function, "__globals__", {})
+        given = _arrays_in([arguments, _globals(names)], names.get("__name__", ""))
+        self._given = {id(base): base for base in map(_base, given)}
         yield
         self._given = None
 
@@ -89,28 +98,59 @@ class Watch:
             return None
         held: dict[int, np.ndarray] = {}
         sizes: dict[str, int] = {}
-        for own in frames_in(self._path, frame):
-            for name, value in own.f_locals.items():
-                arrays = {key: array for key, array in _arrays_in(value).items() if key not in self._given}
+        module = frame.f_globals["__name__"]
+        scopes = [(own, own.f_locals) for own in frames_in(self._path, frame)]
+        for own, variables in [*scopes, (frame, _globals(frame.f_globals))]:
+            for name, value in variables.items():
+                arrays = {id(one): one for one in _arrays_in(value, module) if id(_base(one)) not in self._given}
                 held |= arrays
-                sizes[name] = max(sizes.get(name, 0), sum(array.nbytes for array in arrays.values()))
-                if sizes[name] > self._sizes.get(name, 0):
-                    self._sizes[name], self._grown[name] = sizes[name], self._last_lines.get(own, own.f_lineno)
+                if arrays and name.isidentifier():
+                    sizes[name] = max(sizes.get(name, 0), _bytes_kept(arrays.values()))
+                    if sizes[name] > self.variables.get(name, (-1,))[0]:
+                        self.variables[name] = sizes[name], f"{self._name}:{self._last_lines.get(own, own.f_lineno)}"
         self._last_lines[frame] = frame.f_lineno
-        if (kept := sum(array.nbytes for array in held.values())) > self.kept:
-            name = max(filter(str.isidentifier, sizes), key=sizes.__getitem__)
-            self.kept, self.largest = kept, (name, f"{self._name}:{self._grown[name]}")
+        kept = _bytes_kept(held.values())
+        if sizes and kept > self.kept:
+            self.kept, self.largest = kept, max(sizes, key=sizes.__getitem__)
+        self.kept_if_copied = max(self.kept_if_copied, min(kept, sum(array.nbytes for array in held.values())))
         return self.trace
 
 
-def _arrays_in(value: Any, depth: int = 4) -> dict[int, np.ndarray]:
-    """Return the arrays that a value keeps alive, by their ids. A view keeps all of its base."""
-    if isinstance(value, np.ndarray):
-        while isinstance(value.base, np.ndarray):
-            value = value.base
-        return {id(value): value}
-    items = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else ()
-    return {key: array for item in items if depth for key, array in _arrays_in(item, depth - 1).items()}
+def _globals(names: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in names.items() if not name.startswith("__")}
+
+
+def _arrays_in(value: Any, module: str) -> list[np.ndarray]:
+    """Return the arrays that a value keeps alive: in containers and requests, in objects and closures of `module`."""
+    found, seen, left = [], set(), [value]
+    while left:
+        item = left.pop()
+        if isinstance(item, np.ndarray):
+            found.append(item)
+        elif id(item) not in seen and not isinstance(item, NOT_SEARCHED):
+            seen.add(id(item))
+            if isinstance(item, FunctionType):
+                if item.__module__ == module:
+                    left += [item.__closure__, item.__defaults__, item.__kwdefaults__, vars(item)]
+            elif isinstance(item, type):
+                if item.__module__ == module:
+                    left += _globals(vars(item)).values()
+            elif type(item).__module__ in (module, *CONTAINERS):
+                left += gc.get_referents(item)
+            elif pending := getattr(item, "pending", None):  # a request that nobody has waited for yet
+                left += getattr(pending, "buffers", ())
+    return found
+
+
+def _base(array: np.ndarray) -> np.ndarray:
+    while isinstance(array.base, np.ndarray):
+        array = array.base
+    return array
+
+
+def _bytes_kept(arrays: Iterable[np.ndarray]) -> int:
+    """Return the memory of some arrays. A view keeps all of its base."""
+    return sum({id(base): base.nbytes for base in map(_base, arrays)}.values())
 
 
 # How exercises call their functions.

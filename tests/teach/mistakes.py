@@ -518,6 +518,7 @@ def my_pipeline(stage, stages, microbatches):
         yield f"B{microbatch}"
 """, """\
 my_parallel.py:32, 4 stages, 8 microbatches: stage 0 yields F8, expected F0 to F7 and B0 to B7
+Hint: The number of microbatches varies, and the first is 0: use range(microbatches).
 """),
     Mistake(6, "gradient", """
 def gradient(comm, w, x, y):

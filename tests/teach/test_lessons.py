@@ -75,10 +75,15 @@ def test_each_function_with_a_budget_is_tried_with_five_mistakes():
 @pytest.mark.parametrize(
     ("number", "task", "right", "other"),
     [
+        (1, "shift", "comm.rank", "comm.Get_rank()"),
+        (1, "collect", "comm.size", "comm.Get_size()"),
         (6, "overlapped", "    for request in requests:\n        request.Wait()", "    MPI.Request.Waitall(requests)"),
         (9, "sharded_gradients", "return found[::-1]", "return np.array(found[::-1])"),
         (9, "fully_sharded", "return whole\n", "return whole\n\n\ndef gathered(comm, part):\n"
          "    return np.concatenate(comm.allgather(part))\n"),
+        (9, "fully_sharded", "import numpy as np\n", "import numpy as np\n\nLEFT_FROM_A_TRIAL = np.ones(100_000)\n"),
+        (9, "fully_sharded", "inputs = []", "inputs, loop = [], [comm, comm.Allgather, lambda: (loop, parts)]"),
+        (10, "ring_attention", "highest = new\n", "highest, buffers = new, np.empty((20, *k.shape))\n"),
         (10, "ring_attention", "k, v = passed_on(comm, k), passed_on(comm, v)",
          "r, p = comm.Get_rank(), comm.Get_size(); k, v = comm.sendrecv((k, v), (r + 1) % p, source=(r - 1) % p)"),
         (10, "ring_attention", "    return theirs\n", "    return theirs\n\n\ndef passed_on(comm, block):\n"

@@ -58,6 +58,18 @@ Hint: Cut the bucket into pieces, and give each the shape of its gradient: piece
 my_sgd.py:36: ValueError: cannot reshape array of size 10 into shape (10,24)
 Hint: A gradient has gradient.size numbers. len(gradient) counts only its rows.
 """),
+    WrongLines(6, "bucket_sum", "an allreduce of the list", 0, {
+        "return sums": "return comm.allreduce(gradients)",
+    }, """\
+my_sgd.py:38, 3 ranks: rank 0 returns 12 values, expected a list of 4: sum 0 to sum 3
+Hint: allreduce adds with +, and + joins lists. Put all gradients into one vector first: np.concatenate. Then sum that.
+"""),
+    WrongLines(6, "bucket_sum", "the bucket is returned", 0, {
+        "return sums": "return bucket",
+    }, """\
+my_sgd.py:38, 3 ranks: rank 0 returns one value, expected a list of 4: sum 0 to sum 3
+Hint: Cut the bucket into pieces, and give each the shape of its gradient: piece.reshape(gradient.shape).
+"""),
     WrongLines(6, "overlapped", "the last bucket is forgotten", 0, {
         "if waiting:": "if False:",
     }, """\
@@ -79,7 +91,7 @@ Hint: Nothing is sent while the backward computes. Start each bucket inside the 
     WrongLines(6, "overlapped", "it never waits", 0, {
         "request.Wait()": "pass",
     }, """\
-my_sgd.py:58, 3 ranks: rank 0 returns 2.67 at [560], expected 1.57
+my_sgd.py:47: rank 0 does not wait for its Iallreduce: call wait() on what it returns
 Hint: Iallreduce only starts a sum. Call Wait() on every request, and do not read or change a bucket before that.
 """),
     WrongLines(6, "overlapped", "no buckets", 2.1, {
@@ -94,6 +106,30 @@ Hint: Collect `each` gradients, then make one call for them.
 my_sgd.py:58, 3 ranks: rank 0 returns an array of shape 1080, expected 840
 Hint: Return one vector, with each gradient once. After a bucket has left, begin an empty one.
 """),
+    WrongLines(6, "overlapped", "it waits for the last request only", 0, {
+        "in requests:": "in requests[-1:]:",
+    }, """\
+my_sgd.py:47: rank 0 does not wait for its Iallreduce: call wait() on what it returns
+Hint: Iallreduce only starts a sum. Call Wait() on every request, and do not read or change a bucket before that.
+"""),
+    WrongLines(6, "overlapped", "one gradient too many in a bucket", 2.1, {
+        "== each": "> each",
+    }, """\
+my_sgd.py:47, 3 ranks: right, but rank 0 makes only 3 of the 4 calls that are expected
+Hint: The buckets are too large: start one as soon as it has `each` gradients.
+"""),
+    WrongLines(6, "overlapped", "always two in a bucket", 2.1, {
+        "== each": "== 2",
+    }, """\
+my_sgd.py:47, 2 ranks: right, but rank 0 makes 4 calls, most with this Iallreduce: 3 would do
+Hint: Collect `each` gradients, then make one call for them.
+"""),
+    WrongLines(6, "overlapped", "an empty last bucket", 0, {
+        "if waiting:": "if True:",
+    }, """\
+my_sgd.py:46, called in line 55: ValueError: need at least one array to concatenate
+Hint: The last bucket may be empty: start it only if it has gradients.
+"""),
     WrongLines(7, "my_pipeline", "later stages go further ahead", 0, {
         "min(stages - stage - 1, microbatches)": "min(stage, microbatches)",
     }, """\
@@ -106,10 +142,22 @@ Hint: F3 waits for F3 of the stage before, and B3 for B3 of the next one. So bef
 my_parallel.py:25, 4 stages, 8 microbatches: deadlock: stage 3 waits in B0 for its own F0
 Hint: A stage can do B3 only after its own F3.
 """),
-    WrongLines(7, "my_pipeline", "too few forwards ahead", 2.8, {
+    WrongLines(7, "my_pipeline", "too few forwards ahead", 2.1, {
         "min(stages - stage - 1, microbatches)": "min(1, stages - stage - 1)",
     }, """\
 my_parallel.py:27, 4 stages, 8 microbatches: it takes 69 units of time, 33 are enough; stage 0 waits 8 of them for B0
+Hint: Before its first backward, a stage does one forward, and one more for each later stage.
+"""),
+    WrongLines(7, "my_pipeline", "GPipe for 8 microbatches only", 0, {
+        "min(stages - stage - 1, microbatches)": "microbatches = 8",
+    }, """\
+my_parallel.py:23, 2 stages, 4 microbatches: stage 0 yields F4, expected F0 to F3 and B0 to B3
+Hint: The number of microbatches varies, and the first is 0: use range(microbatches).
+"""),
+    WrongLines(7, "my_pipeline", "only one forward overlaps", 1.7, {
+        "ahead = min(stages - stage - 1, microbatches)": "order = [f\"{kind}{number}\" for number in range(microbatches) for kind in \"FB\"]\n    if stage == 0: order[1:3] = order[2:0:-1]\n    yield from order\n    return",
+    }, """\
+my_parallel.py:23, 4 stages, 8 microbatches: it takes 93 units of time, 33 are enough; stage 0 waits 9 of them for B2
 Hint: Before its first backward, a stage does one forward, and one more for each later stage.
 """),
     WrongLines(9, "sharded_step", "the gradient is not summed", 0, {
@@ -154,6 +202,25 @@ Hint: This is the mean of the ranks' gradients: take their sum, and do not divid
 my_sharding.py:33: ValueError: message: cannot infer count, number of entries 320 is not a multiple of required number of blocks 3
 Hint: Check both arrays. In Allgather(part, whole) and Reduce_scatter_block(whole, part), the whole has comm.size times the rows of a part.
 """),
+    WrongLines(9, "sharded_step", "the call's result is used", 0, {
+        "gathered(comm, mine), m": "comm.Allgather(mine, w), m",
+    }, """\
+my_sharding.py:35, 3 ranks, w: rank 0 has nothing, expected an array of shape 960: is a `return` missing? (Recv and Allreduce write into an array, and return nothing.)
+Hint: Calls in capitals return nothing: they write into their second array.
+"""),
+    WrongLines(9, "sharded_step", "the step takes the gradient", 0, {
+        "+ own_sum(comm, g)": "+ (g := own_sum(comm, g))",
+        "- lr * m": "- lr * g",
+    }, """\
+my_sharding.py:35, 3 ranks, w: rank 0 has 2.022 at [0], expected 2.007
+Hint: w has moved by the gradient, without the momentum: w = w - lr * m, with the new m.
+"""),
+    WrongLines(9, "sharded_step", "a length is a float", 0, {
+        "own_sum(comm, g)": "np.empty(len(w) / comm.size)",
+    }, """\
+my_sharding.py:33: TypeError: expected a sequence of integers or a single integer, got '320.0'
+Hint: Lengths and positions are whole numbers: divide by //, not by /.
+"""),
     WrongLines(9, "sharded_gradients", "all gradients are kept", 2.1, {
         "own_sum(comm, dw)": "dw",
         "found[::-1]": "[own_sum(comm, dw) for dw in found[::-1]]",
@@ -191,6 +258,53 @@ Hint: All items of the list are one array, which each layer overwrites: receive 
     }, """\
 my_sharding.py:48, 3 ranks, the gradient of layer 0: rank 0 has 5.163 at [0, 0], expected 1.067
 Hint: Compare with `gradients`: each backward gets the weights and the input of its own layer, and the dy of the layer after it. dy belongs to this rank's samples: do not send it.
+"""),
+    WrongLines(9, "sharded_gradients", "a slice keeps the whole gradient", 2.1, {
+        "found.append(own_sum(comm, dw))": "comm.Reduce_scatter_block(MPI.IN_PLACE, dw), found.append(dw[: len(dw) // comm.size])",
+        "inputs = []": "from mpi4py import MPI\n    inputs = []",
+    }, """\
+my_sharding.py:48, 5 ranks: right, but rank 0 keeps 42,560 bytes at one time, most in `found`: 35,840 are enough
+Hint: A slice is no copy: it keeps its whole array in memory. Take .copy() of the part that you need.
+"""),
+    WrongLines(9, "sharded_gradients", "requests keep the whole gradients", 2.1, {
+        "dy, found = x - y, []": "dy, found, requests = x - y, [], []",
+        "found.append(own_sum(comm, dw))": "found.append(np.empty_like(dw[:: comm.size])), requests.append(comm.Ireduce_scatter_block(dw, found[-1]))",
+        "return found": "for request in requests: request.Wait()\n    return found",
+    }, """\
+my_sharding.py:47, 3 ranks: right, but rank 0 keeps 78,720 bytes at one time, most in `requests`: 64,512 are enough
+Hint: The whole gradients of all layers are kept. Sum each one at once, inside the backward's loop, and keep only the part.
+"""),
+    WrongLines(9, "fully_sharded", "objects keep the layers", 2.8, {
+        "inputs = []": "class Layer:\n        def __init__(self, w): self.w = w\n    inputs, layers = [], []",
+        "x = forward(gathered(comm, part), x)": "w = gathered(comm, part)\n        layers.append(Layer(w))\n        x = forward(w, x)",
+        "gathered(comm, parts[layer])": "layers[layer].w",
+    }, """\
+my_sharding.py:59, 3 ranks: right, but rank 0 keeps 83,328 bytes at one time, most in `layers`: 64,512 are enough
+Hint: All layers are kept whole. Gather a layer only when it is needed, and forget it then: the backward gathers it again. Of a gradient keep only the part.
+"""),
+    WrongLines(9, "fully_sharded", "closures keep the layers", 2.8, {
+        "inputs = []": "inputs, tape = [], []",
+        "x = forward(gathered(comm, part), x)": "w = gathered(comm, part)\n        tape.append((lambda w: lambda: w)(w))\n        x = forward(w, x)",
+        "gathered(comm, parts[layer])": "tape[layer]()",
+    }, """\
+my_sharding.py:57, 3 ranks: right, but rank 0 keeps 83,328 bytes at one time, most in `tape`: 64,512 are enough
+Hint: All layers are kept whole. Gather a layer only when it is needed, and forget it then: the backward gathers it again. Of a gradient keep only the part.
+"""),
+    WrongLines(9, "fully_sharded", "default arguments keep the layers", 2.8, {
+        "inputs = []": "inputs, tape = [], []",
+        "x = forward(gathered(comm, part), x)": "w = gathered(comm, part)\n        tape.append(lambda w=w: w)\n        x = forward(w, x)",
+        "gathered(comm, parts[layer])": "tape[layer]()",
+    }, """\
+my_sharding.py:57, 3 ranks: right, but rank 0 keeps 83,328 bytes at one time, most in `tape`: 64,512 are enough
+Hint: All layers are kept whole. Gather a layer only when it is needed, and forget it then: the backward gathers it again. Of a gradient keep only the part.
+"""),
+    WrongLines(9, "fully_sharded", "a global keeps the layers", 2.8, {
+        "inputs = []": "global WHOLE\n    inputs, WHOLE = [], []",
+        "x = forward(gathered(comm, part), x)": "w = gathered(comm, part)\n        WHOLE.append(w)\n        x = forward(w, x)",
+        "gathered(comm, parts[layer])": "WHOLE[layer]",
+    }, """\
+my_sharding.py:58, 3 ranks: right, but rank 0 keeps 83,328 bytes at one time, most in `WHOLE`: 64,512 are enough
+Hint: All layers are kept whole. Gather a layer only when it is needed, and forget it then: the backward gathers it again. Of a gradient keep only the part.
 """),
     WrongLines(9, "fully_sharded", "all layers are gathered first", 2.8, {
         "inputs = []": "inputs, weights = [], [gathered(comm, part) for part in parts]",
@@ -281,8 +395,8 @@ my_tokens.py:18: uses comm.allgather: here you may use Send, Recv, Sendrecv only
         "highest, top, bottom = -np.inf, 0, 0": "highest, top, bottom, seen = -np.inf, 0, 0, []",
         "highest = new": "highest, seen = new, [*seen, k, v]",
     }, """\
-my_tokens.py:24, 8 ranks: right, but rank 0 keeps 23,808 bytes at one time, most in `seen`: 18,432 are enough
-Hint: The blocks of all ranks are kept. Use each block when it comes, pass it on, and forget it.
+my_tokens.py:24: right, but a rank keeps 11,520 bytes on 4 ranks, and 23,808 on 8: `seen` grows most
+Hint: More ranks must not need more memory on each. Use each block when it comes, pass it on, and forget it and its scores.
 """),
     WrongLines(10, "causal_attention", "no mask", 0, {
         "scores[keys > queries[:, None]] = -np.inf": "pass",
@@ -329,6 +443,20 @@ Hint: A rank must pass on every block, also those that it does not need itself.
 my_tokens.py:43, 3 ranks: rank 0 returns -0.1299 at [0, 0], expected 1.94
 Hint: A score of 0 still has a weight, since np.exp(0) is 1. Set hidden scores to -np.inf.
 """),
+    WrongLines(10, "causal_attention", "all values and scores are kept", 2.1, {
+        "highest, top, bottom = -np.inf, 0, 0": "highest, top, bottom, seen = -np.inf, 0, 0, []",
+        "highest = new": "highest, seen = new, [*seen, (scores, v)]",
+    }, """\
+my_tokens.py:42: right, but a rank keeps 9,408 bytes on 4 ranks, and 16,704 on 8: `seen` grows most
+Hint: More ranks must not need more memory on each. Use each block when it comes, pass it on, and forget it and its scores.
+"""),
+    WrongLines(10, "causal_attention", "all scores are kept", 2.1, {
+        "highest, top, bottom = -np.inf, 0, 0": "highest, top, bottom, seen = -np.inf, 0, 0, []",
+        "highest = new": "highest, seen = new, [*seen, scores]",
+    }, """\
+my_tokens.py:42: right, but a rank keeps 7,536 bytes on 4 ranks, and 8,688 on 8: `seen` grows most
+Hint: More ranks must not need more memory on each. Use each block when it comes, pass it on, and forget it and its scores.
+"""),
     WrongLines(10, "route", "the order is lost", 0, {
         "return y": "return np.concatenate(back)",
     }, """\
@@ -370,6 +498,12 @@ deadlock at 24 us: no rank can continue; rank 2 waits for rank 1, which has ende
   rank 1: ended
   rank 3 has not received 8 bytes from rank 0
 Hint: All ranks must make both calls, also a rank without tokens: its expert has work.
+"""),
+    WrongLines(10, "route", "no columns on a rank without tokens", 0, {
+        "return y": "return np.array(list(y))",
+    }, """\
+my_tokens.py:53, 5 ranks: rank 1 returns an array of shape 0, expected 0 x 32
+Hint: Rank 1 has no tokens here. Its result has no rows, but all columns, and np.array([]) has none: begin with y = np.empty((len(x), w.shape[1])).
 """),
     WrongLines(11, "all_gather", "a slice for a sum", 0, {
         "own_sum(comm, y.gradient)": "np.split(y.gradient, comm.size)[comm.rank]",
@@ -417,7 +551,7 @@ Hint: Only this rank's rows have a gradient. The other rows of x have gone into 
         "gathered(comm, y.gradient)": "np.tile(y.gradient, (comm.size, 1))",
     }, """\
 my_tape.py:67, 3 ranks, x.gradient: rank 0 has 3.041 at [8, 0], expected 0.381
-Hint: This is the rank's own y.gradient, repeated. Each rank has another one: allgather them.
+Hint: This is the rank's own y.gradient, repeated. Each rank has a different one: allgather them.
 """),
     WrongLines(11, "reduce_scatter", "the gradient is divided", 0, {
         "gathered(comm, y.gradient)": "gathered(comm, y.gradient) / comm.size",

@@ -45,7 +45,7 @@ def train(comm, x, y, steps, lr):
 def bucket_sum(comm, gradients):
     """`gradients` is a list of arrays of different shapes. Return a list with the sum of each over all ranks.
 
-    Make only ONE call of MPI.
+    Make only ONE call of MPI: Allreduce, which sends fewer bytes than allreduce.
     """
     raise NotImplementedError
 

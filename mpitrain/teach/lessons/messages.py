@@ -42,8 +42,10 @@ NO_RESULT = {
 BLOCKS = {
     "ERR_TRUNCATE|mismatch in send|cannot infer count|not a multiple": "Check both arrays. In "
     "Allgather(part, whole) and Reduce_scatter_block(whole, part), the whole has comm.size times the rows of a part.",
-    r"NoneType|dtype\('O'\)|not have enough dimensions": "Calls in capitals return nothing: they write into their "
-    "second array.",
+    r"NoneType|dtype\('O'\)|not have enough dimensions|has nothing": "Calls in capitals return nothing: they write "
+    "into their second array.",
+    r"single integer, got '[\d.]+'|'float' object cannot be interpreted|slice indices must be": "Lengths and positions "
+    "are whole numbers: divide by //, not by /.",
     "which has ended|different calls": "All ranks must make the same calls, in the same order.",
     "not contiguous": "MPI needs one piece of memory: cut by rows, or take np.ascontiguousarray.",
 }

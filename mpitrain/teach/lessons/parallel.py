@@ -47,6 +47,7 @@ PARALLEL = (
     Stages(
         "my_pipeline", 4,
         hints={
+            "expected F0 to": "The number of microbatches varies, and the first is 0: use range(microbatches).",
             "its own": "A stage can do B3 only after its own F3.",
             "deadlock": "F3 waits for F3 of the stage before, and B3 for B3 of the next one. So before a backward, a "
             "stage must do at least the forwards that the next stage does before that backward.",

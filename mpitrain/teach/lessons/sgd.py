@@ -109,8 +109,11 @@ SGD = (
 # Buckets and overlap.
 
 SHAPES = ((10, 24), (24,), (24, 12), (48,))
-LAYERS, EACH, LENGTH = 7, 2, 120
-"""Gradients of a backward, those in a bucket, and the numbers in each."""
+LAYERS, LENGTH = 7, 120
+"""Gradients of a backward, and the numbers in each."""
+
+EACH = {1: 2, 2: 3, 3: 2, 4: 1, 5: 4, 8: 3}
+"""Gradients in a bucket, by the number of ranks."""
 
 
 def of_layers(size: int, shapes: Sequence[tuple[int, ...]]) -> list[list[np.ndarray]]:
@@ -125,6 +128,15 @@ def summed(given: Any) -> list[np.ndarray]:
 
 def allreduce_bytes(given: Any) -> float:
     return 2 * (len(given) - 1) / len(given) * sum(gradient.nbytes for gradient in given[0][0])
+
+
+def bucket_count(given: Any) -> int:
+    return -(-LAYERS // EACH[len(given)])
+
+
+def overlapped_seconds(given: Any) -> float:
+    """Return the time of the backward, and after it that of one full bucket."""
+    return LAYERS * LAYER_SECONDS + allreduce_bytes(given) * EACH[len(given)] / LAYERS / BYTES_PER_SECOND
 
 
 def summed_until(given: Any, stop: int) -> list[np.ndarray]:
@@ -153,8 +165,10 @@ BUCKETS = (
             "same number of dimensions|along dimension": "Matrices and vectors do not fit together. Make a vector of "
             "each first: gradient.ravel().",
             "cannot reshape": "A gradient has gradient.size numbers. len(gradient) counts only its rows.",
-            "array of shape": "Cut the bucket into pieces, and give each the shape of its gradient: "
-            "piece.reshape(gradient.shape).",
+            f"^3 ranks: .* returns {3 * len(SHAPES)} values": "allreduce adds with +, and + joins lists. Put all "
+            "gradients into one vector first: np.concatenate. Then sum that.",
+            r"array of shape|returns \w+ value": "Cut the bucket into pieces, and give each the shape of its "
+            "gradient: piece.reshape(gradient.shape).",
         } | NO_RESULT,
         slips=[
             Slip(lambda g: [own for (own,) in g], "These are the rank's own gradients. The bucket is a copy: the sums "
@@ -164,29 +178,28 @@ BUCKETS = (
         ],
     ),
     OnRanks(
-        "overlapped", 3, lambda size: [[own, EACH] for own in of_layers(size, [(LENGTH,)] * LAYERS)],
+        "overlapped", 3, lambda size: [[own, EACH[size]] for own in of_layers(size, [(LENGTH,)] * LAYERS)],
         lambda given: summed_until(given, LAYERS), caller="during_backward",
         budgets=[
-            Budget("calls", lambda given: -(-LAYERS // EACH), "Collect `each` gradients, then make one call for them."),
+            Budget("calls", bucket_count, "Collect `each` gradients, then make one call for them."),
+            Budget("least calls", bucket_count, "The buckets are too large: start one as soon as it has `each` "
+                   "gradients."),
             Budget("bytes", allreduce_bytes, "Send each gradient once, by Iallreduce."),
-            Budget(
-                "seconds",
-                lambda given: LAYERS * LAYER_SECONDS + allreduce_bytes(given) * EACH / LAYERS / BYTES_PER_SECOND,
-                "Nothing is sent while the backward computes. Start each bucket inside the loop, by Iallreduce, and "
-                "wait only after the loop.",
-            ),
+            Budget("seconds", overlapped_seconds, "Nothing is sent while the backward computes. Start each bucket "
+                   "inside the loop, by Iallreduce, and wait only after the loop."),
         ],
         hints={
-            "no rank received": WAIT,
+            "no rank received|does not wait": WAIT,
+            "need at least one array": "The last bucket may be empty: start it only if it has gradients.",
             "has no len|not subscriptable": "`backward` is no list: its gradients do not exist yet. Use `for`.",
-            f"shape {LAYERS // EACH * EACH * LENGTH},": LAST_BUCKET,
+            f"shape {(LAYERS - LAYERS % EACH[3]) * LENGTH},": LAST_BUCKET,
             "array of shape|unlike things": "Return one vector, with each gradient once. After a bucket has left, "
             "begin an empty one.",
             "message: expecting": "Iallreduce needs one array, and no list: np.concatenate makes it.",
             r" at \[": WAIT,
         },
         slips=[
-            Slip(lambda g: summed_until(g, LAYERS // EACH * EACH), LAST_BUCKET),
+            Slip(lambda g: summed_until(g, LAYERS - LAYERS % EACH[len(g)]), LAST_BUCKET),
             Slip(lambda g: summed_until(g, 0), "These are the rank's own gradients: return the buckets that "
                  "Iallreduce has written into."),
         ],

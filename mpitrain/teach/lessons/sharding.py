@@ -143,6 +143,8 @@ SHARDING = (
             Slip(lambda g: stepped(g, own_gradients(g)), NOT_SUMMED),
             Slip(lambda g: stepped(g, total(g) / len(g)), MEAN),
             Slip(lambda g: stepped(g, total(g), 0), "The old m is missing: m = 0.9 * m + gradient."),
+            Slip(lambda g: [g[0][0] - g[0][3] * total(g)] * len(g), "w has moved by the gradient, without the "
+                 "momentum: w = w - lr * m, with the new m.", 0),
             Slip(only_own_part, "Only this rank's part of w is new: Allgather brings the other parts.", 0),
             Slip(from_first_part, "All ranks have taken the first part of w: take "
                  "np.split(w, comm.size)[comm.rank].", 0),

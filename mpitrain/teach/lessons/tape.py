@@ -108,7 +108,7 @@ TAPE = (
             Slip(lambda g: [1 + gathered(g, 0) / len(g)] * len(g), "Each term of a sum gets the whole gradient: do not "
                  "divide.", 1),
             Slip(lambda g: [1 + np.tile(own[0], (len(g), 1)) for own in g], "This is the rank's own y.gradient, "
-                 "repeated. Each rank has another one: allgather them.", 1),
+                 "repeated. Each rank has a different one: allgather them.", 1),
             Slip(lambda g: [gathered(g, 0)] * len(g), REPLACED, 1),
             Slip(untouched, NOT_ADDED, 1),
         ],

@@ -88,12 +88,12 @@ def ring_task(name: str, sees: Callable[[Any, Any], Any], slips: list[Slip], hin
             "expected": "Check three things. There are comm.size steps, and k and v move on between them. Both sums "
             "shrink when the highest score rises. You divide once, after the last step.",
         },
-        only=(*MESSAGES_ONLY, "isend", "irecv", "wait", "test", "get_"),
+        only=(*MESSAGES_ONLY, "isend", "irecv", "wait", "test"),
         budgets=[
             Budget("bytes", lambda given: 2 * block * (len(given) - 1), "Only k and v travel, comm.size - 1 times: "
                    "after the last step nobody needs them."),
-            Budget("memory", lambda given: 12 * block, "The blocks of all ranks are kept. Use each block when it "
-                   "comes, pass it on, and forget it."),
+            Budget("growth", lambda given: block / 2, "More ranks must not need more memory on each. Use each block "
+                   "when it comes, pass it on, and forget it and its scores."),
         ],
     )  # fmt: skip
 
@@ -198,6 +198,8 @@ ROUTE = OnRanks(
         "even then; an empty list has not.",
         "ERR_TRUNCATE|not a multiple|cannot infer": "Alltoall needs equally many tokens for each rank. Here they "
         "differ: use alltoall, with a small a.",
+        "^5 ranks: rank 1 returns": "Rank 1 has no tokens here. Its result has no rows, but all columns, and "
+        "np.array([]) has none: begin with y = np.empty((len(x), w.shape[1])).",
         "expected": "Check three things. Item r of the first alltoall is x[chosen == r]. The expert multiplies each "
         f"item that comes, and sends it back. {PUT_BACK}",
     },
