@@ -46,6 +46,9 @@ PICTURES = {
 }
 """The file, what is played on how many ranks, and after how many steps."""
 
+WITHOUT_ARROWS = {"10_tokens/alltoall.png"}
+"""In each round of these, an arrow would cross the labels of other ranks."""
+
 
 def running_sum(comm):
     """Lesson 1: each rank waits for the one before."""
@@ -75,6 +78,8 @@ def main() -> None:
             path = Path(folder) / "film.html"
             path.write_text(mpitrain.play(*algorithms, ranks=ranks), encoding="utf-8")
             page.goto(f"file://{path}")
+            if name in WITHOUT_ARROWS:
+                page.evaluate("() => { arrow = () => {}; }")
             page.locator("#speed").select_option("4")
             if steps == 99:
                 page.keyboard.press("End")
