@@ -1,15 +1,16 @@
 """On every kind of network an exact price is the time of virtual ranks, and bounds are bounds."""
 
-from math import lcm
+from math import inf, lcm
 from random import Random
 
 import pytest
 from networks import KINDS, random_network, virtual_seconds
 
 from mpitrain import virtual
-from mpitrain.analysis.price import bound, curve
+from mpitrain.analysis.price import bound, curve, rounds
 from mpitrain.analysis.price.curve import schedule_for
 from mpitrain.analysis.price.estimate import estimate_between
+from mpitrain.analysis.price.walk import Sample
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect import Cable, Network
@@ -67,21 +68,48 @@ LARGER = {
     "fat tree": (Network.fat_tree((4, 2), 1e-6, 1e-9, 0, (2, 2), hop=2e-7), 64),
     "dragonfly": (Network.dragonfly((8, 4, 2), 1e-6, 1e-9, 0), 64),
     "direct dragonfly": (Network.dragonfly((8, 8), 1e-6, 1e-9, 0, far=(1e-6, 2e-9), ports="links"), 64),
+    "rows across switches": (Network.fat_tree((4,), 1e-6, 1e-9, 0, (4,)), 60),
+    "rows across nodes": (Network.nodes(6, (1e-6, 1e-9), (1e-6, 1e-9), 0), 81),
+    "a dragonfly that is not full": (Network.dragonfly((11, 3, 2), 1e-6, 1e-9, 0), 64),
 }
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("kind", LARGER)
-def test_some_ranks_speak_for_all(kind):
-    """With more ranks than a sample has, priced as if they were too many to follow."""
+def test_some_ranks_speak_for_all(kind, monkeypatch):
+    """With more ranks than a sample has, priced as if they were too many to follow, and then too many to watch."""
     (network, ranks), nbytes = LARGER[kind], 100_000
     for collective, name in ALGORITHMS:
         try:
             schedule = schedule_for(CATALOGUE[collective][name], ranks, nbytes, network)
-            found = estimate_between(schedule, network, (nbytes, nbytes), quick=0, most=0)
+            found, of_some = sampled_prices(schedule, network, nbytes, monkeypatch)
         except ScheduleError:
             continue
         if found.upper is not None and (found.messages < ranks // 2 or (collective, name) == ("allgather", "ring")):
             took = virtual.simulate(schedule, nbytes, network)
-            lower, upper = (float(lines.at(nbytes)) for lines in found[:2])
-            assert lower <= took * (1 + ROUNDING) and took <= upper * (1 + ROUNDING), (schedule, lower, took, upper)
+            assert holds(found, nbytes, took) and holds(of_some, nbytes, took), schedule
+
+
+def sampled_prices(schedule, network, nbytes, monkeypatch):
+    """Return two estimates that follow no single messages: with room to watch all ranks, and without."""
+    found = estimate_between(schedule, network, (nbytes, nbytes), quick=0, most=0)
+    with monkeypatch.context() as patch:
+        patch.setattr(rounds, "MESSAGES", Sample(schedule).weight * (schedule.size - 1))
+        return found, estimate_between(schedule, network, (nbytes, nbytes), quick=0, most=0)
+
+
+def holds(found, nbytes, took):
+    lower, upper = (inf if lines is None else float(lines.at(nbytes)) for lines in found[:2])
+    return lower <= took * (1 + ROUNDING) and took <= upper * (1 + ROUNDING)
+
+
+@pytest.mark.parametrize(
+    ("name", "ranks", "exact"), [("torus", 60, False), ("torus", 64, True), ("halving_doubling", 32, True)]
+)
+def test_some_switches_give_an_exact_price_only_if_the_messages_repeat(name, ranks, exact, monkeypatch):
+    """Of 60 ranks, a row ends within a switch of 4. That switch sends twice as much as the first and the last."""
+    network, nbytes = Network.fat_tree((4,), 1e-6, 1e-9, 0, (4,)), 1 << 20
+    schedule = schedule_for(CATALOGUE["allreduce"][name], ranks, nbytes, network)
+    took = virtual.simulate(schedule, nbytes, network)
+    for found in sampled_prices(schedule, network, nbytes, monkeypatch):
+        assert holds(found, nbytes, took) and found.exact == exact

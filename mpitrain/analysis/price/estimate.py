@@ -154,7 +154,7 @@ def estimate_between(
             quick = max(QUICK, PER_RANK * schedule.size) if quick is None else quick
             lower, upper, how = _flat(sample, costs, Limits(quick, most, most), begun)
         else:
-            lower, upper, how = _routed(sample, costs, max(quick or 0, min(most, MOST_SHARED)), begun)
+            lower, upper, how = _on_shared_links(sample, costs, max(quick or 0, min(most, MOST_SHARED)), begun)
     how = "at least" if upper is None else how if lower == upper else "bounds"
     lines = [None if found is None else Lines.of(found, costs.unit, schedule.chunks) for found in (lower, upper)]
     assert lines[0] is not None
@@ -170,7 +170,7 @@ def _simplest(network: Network, ranks: int) -> Network:
     return network
 
 
-def _routed(sample: Sample, costs: Costs, most: int, begun: Begun) -> tuple[Envelope, Envelope | None, str]:
+def _on_shared_links(sample: Sample, costs: Costs, most: int, begun: Begun) -> tuple[Envelope, Envelope | None, str]:
     """Return lower, upper, and how they were found, on any network. Up to `most` messages are followed one by one."""
     followed, links = sample.messages <= most, links_of(costs.network)
     rounds, found = find_rounds(sample, costs.network, most), None
@@ -184,7 +184,7 @@ def _routed(sample: Sample, costs: Costs, most: int, begun: Begun) -> tuple[Enve
     programs = sample.programs | sample.others(found.slowest if found else ())
     lower = highest(chain.from_iterable(alone(works_of(rank, program, costs)) for rank, program in programs.items()))
     if found is not None:
-        return highest((*lower, *found.lower)), found.upper, "alike"
+        return highest((*lower, *found.lower)), found.upper or _at_worst(sample, costs, begun), "alike"
     return lower, _at_worst(sample, costs, begun), "bounds"
 
 

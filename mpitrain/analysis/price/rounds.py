@@ -4,7 +4,8 @@ If all messages of a round are alike, and meet equally many others on their full
 The ranks then keep in step, and the price is exact although links are shared. Otherwise no rank is later than if all
 waited for the slowest after each round.
 
-Of many ranks only some are *watched*: enough to see all messages that pass their links.
+Of many ranks only some are *watched*: enough to see all messages that pass their links. They speak for the others only
+if the messages repeat from block to block, or from line to line of a torus. Otherwise they give just a lower bound.
 """
 
 from collections import Counter, defaultdict
@@ -18,7 +19,7 @@ from mpitrain.analysis.price import classes
 from mpitrain.analysis.price.message_times import Costs, Envelope, Line, highest, later, plus
 from mpitrain.analysis.price.walk import ProgramCost, Sample, StepCost, total_of
 from mpitrain.interconnect import Network
-from mpitrain.interconnect.topology import Link, Torus
+from mpitrain.interconnect.topology import Dragonfly, Link, Torus
 
 MESSAGES, PASSAGES = 300_000, 3_000_000
 """The most messages of different rounds that are looked at, and the most links that they may pass together."""
@@ -40,12 +41,14 @@ class Rounds(NamedTuple):
         sums: The chunks that the rank which sums most in a round sums there, added over all rounds.
         even: In each round all ranks take part, and sum equally much.
         whole: The programs of all ranks were read.
+        typical: The links of the other ranks carry the same as those of the watched ones.
     """
 
     counts: Counter[Round]
     sums: int
     even: bool
     whole: bool
+    typical: bool
 
 
 def lines_through(rank: int, sides: Sequence[int]) -> list[int]:
@@ -77,57 +80,113 @@ def turned_round(step: classes.Turned, ranks: Sequence[int], size: int) -> Round
 def find_rounds(sample: Sample, network: Network, most: int) -> Rounds | None:
     """Return the rounds of a schedule; None if it has none, or too many messages.
 
-    All ranks are watched if they send at most `most` messages.
+    Up to `most` messages, the programs of all ranks are read even if all sampled ranks do the same.
     """
     size = sample.schedule.size
     if len(set(map(len, sample.programs.values()))) > 1:
         return None
-    turned = classes.turned(sample)
-    watched, keep = (range(size), None) if sample.messages <= most else _watched(sample, network, turned)
-    whole = len(watched) == size and (turned is None or sample.messages <= most)
-    if turned is not None and not whole:
-        steps = Counter(turned)
-        if sum(len(sends) for sends, _ in steps) * len(watched) > MESSAGES:
+    turned = classes.turned(sample) if sample.messages > most else None
+    steps = Counter(turned or ())
+    watch = Watch(range(size), True)
+    if sample.messages > most:
+        room = MESSAGES // max(1, sample.weight if turned is None else sum(len(sends) for sends, _ in steps))
+        watch = _watch(sample, network, turned, room)
+        if len(watch.ranks) > room:
             return None
-        counts = Counter({turned_round(step, watched, size): count for step, count in steps.items()})
+    whole, programs = turned is None and len(watch.ranks) == size, {}
+    if turned is not None:
+        counts = Counter({turned_round(step, watch.ranks, size): count for step, count in steps.items()})
     else:
-        if sample.weight * len(watched) > MESSAGES:
-            return None
-        programs = {rank: sample.program(rank) for rank in watched} if whole else sample.others(watched)
+        programs = {rank: sample.program(rank) for rank in watch.ranks} if whole else sample.others(watch.ranks)
         if not _meet_in_rounds(programs) or not (whole or classes.meet_in_rounds(sample)):
             return None
         counts = Counter(rounds_of(programs))
-    if keep is not None:
-        every, counts = counts, Counter()
+    if watch.lines_of is not None:
+        every, counts, inside = counts, Counter(), set(watch.ranks)
         for messages, count in every.items():
-            if not all(len(keep.legs(source, target)) == 1 for source, target, _ in messages):
+            if not all(len(watch.lines_of.legs(source, target)) == 1 for source, target, _ in messages):
                 return None
-            inside = set(watched)
             counts[tuple(one for one in messages if one[0] in inside and one[1] in inside)] += count
-    seen = [*sample.programs.values(), *(programs.values() if turned is None else ())]
+    seen = [*sample.programs.values(), *programs.values()]
     if len(set(map(len, seen))) > 1:
         return None
     sums, even = 0, True
     for same_round in zip(*seen, strict=True):
         kinds = {(step.sums, bool(step.sends or step.receives)) for step in same_round}
         sums, even = sums + max(kinds)[0], even and len(kinds) == 1
-    return Rounds(counts, sums, even, whole)
+    return Rounds(counts, sums, even, whole, watch.typical)
 
 
-def _watched(
-    sample: Sample, network: Network, turned: list[classes.Turned] | None
-) -> tuple[Sequence[int], Torus | None]:
-    """Return the ranks to watch; and the torus, if only messages along its lines through rank 0 count."""
+class Watch(NamedTuple):
+    """The `ranks` to watch. `typical`: no other link carries more or other messages than theirs.
+
+    `lines_of` is the torus, if only messages along its lines through rank 0 count.
+    """
+
+    ranks: Sequence[int]
+    typical: bool
+    lines_of: Torus | None = None
+
+
+def _watch(sample: Sample, network: Network, turned: list[classes.Turned] | None, room: int) -> Watch:
+    """Choose the ranks to watch, if there is `room` for the messages of so many."""
     size, topology = sample.schedule.size, network.topology
     if isinstance(topology, Torus) and topology.ranks == size:
         lines = lines_through(0, topology.shape)
         if turned is not None and all(place in (1, size - 1) for sends, _ in set(turned) for place, _ in sends):
-            return sorted({*lines, *lines_through(size - 1, topology.shape)}), None
-        if all(len(topology.legs(rank, peer)) == 1 for rank, peer in sample.pairs()):
-            return lines, topology
+            return Watch(sorted({*lines, *lines_through(size - 1, topology.shape)}), True)
+        if len(lines) <= room and _lines_repeat(sample, topology):
+            return Watch(lines, True, topology)
     each = topology.block(size)
     firsts = {rank - rank % each for rank in (0, size // 2 if each <= SMALL_BLOCK else 0, size - 1)}
-    return [rank for first in sorted(firsts) for rank in range(first, min(first + each, size))], None
+    ranks = [rank for first in sorted(firsts) for rank in range(first, min(first + each, size))]
+    # In a dragonfly the route depends on how far away the other group is, counted round all groups.
+    around = topology.ranks if isinstance(topology, Dragonfly) else None
+    if turned is not None and around in (None, size):
+        return Watch(ranks, True)
+    if size <= room:
+        return Watch(range(size), True)
+    return Watch(ranks, turned is None and len(ranks) <= room and _blocks_repeat(sample, ranks, each, around))
+
+
+def _blocks_repeat(sample: Sample, ranks: Sequence[int], each: int, around: int | None) -> bool:
+    """Return True if these ranks and the sampled ones have the messages of the rank at their place in the first block.
+
+    A peer is known by its place in its block, and whether that is another block; with `around`, by its distance.
+    """
+
+    def pattern(rank: int) -> list[list[tuple[Hashable, int]]]:
+        def place(peer: int) -> Hashable:
+            return (peer - rank) % around if around else (peer % each, peer // each == rank // each)
+
+        return [[(place(peer), chunks) for peer, chunks in way] for way in _ways(sample, rank)]
+
+    first = cache(pattern)
+    return all(pattern(rank) == first(rank % each) for rank in [*sample.programs, *ranks] if rank >= each)
+
+
+def _lines_repeat(sample: Sample, torus: Torus) -> bool:
+    """Return True if the sampled ranks send only along lines, and on each as on the parallel line through rank 0."""
+    if not all(len(torus.legs(rank, peer)) == 1 for rank, peer in sample.pairs()):
+        return False
+    legs = cache(torus.legs)
+
+    def along(rank: int, axis: int) -> list[list[tuple[Hashable, int]]]:
+        return [
+            [(leg, chunks) for peer, chunks in way for leg in legs(rank, peer) if leg[0] == axis]
+            for way in _ways(sample, rank)
+        ]
+
+    return all(
+        along(rank, axis) == along(at * prod(torus.shape[axis + 1 :]), axis)
+        for rank in sample.programs
+        for axis, at in enumerate(torus.place(rank))
+    )
+
+
+def _ways(sample: Sample, rank: int) -> list[tuple[tuple[int, int], ...]]:
+    """Return the sends and the receives of each step of a rank, in turn."""
+    return [way for step in sample.others([rank])[rank] for way in (step.sends, step.receives)]
 
 
 def _meet_in_rounds(programs: Mapping[int, ProgramCost]) -> bool:
@@ -144,7 +203,7 @@ def _meet_in_rounds(programs: Mapping[int, ProgramCost]) -> bool:
     return True
 
 
-Links = Callable[[int, int], tuple[Link, ...]]
+SharedLinks = Callable[[int, int], tuple[Link, ...]]
 """Gives the shared links from one rank to another."""
 
 
@@ -152,7 +211,7 @@ class TooManyLinks(Exception):
     """The routes of the watched ranks are too long to be listed."""
 
 
-def links_of(network: Network) -> Links:
+def links_of(network: Network) -> SharedLinks:
     """Return a function that lists routes and keeps them, until they are too many."""
     room = PASSAGES
 
@@ -167,9 +226,9 @@ def links_of(network: Network) -> Links:
     return links
 
 
-def in_step(rounds: Rounds, costs: Costs, links: Links) -> tuple[Envelope, Envelope] | None:
+def in_step(rounds: Rounds, costs: Costs, links: SharedLinks) -> tuple[Envelope, Envelope] | None:
     """Return the least and the most time if all ranks keep in step, else None. They differ only by `rendezvous`."""
-    if not rounds.even:
+    if not (rounds.even and rounds.typical):
         return None
     alpha = beta = asking = 0
     for messages, count in rounds.counts.items():
@@ -195,14 +254,17 @@ def in_step(rounds: Rounds, costs: Costs, links: Links) -> tuple[Envelope, Envel
 
 
 class Bounded(NamedTuple):
-    """What the busiest link needs, the most that the schedule takes, and the senders of the slowest messages."""
+    """What the busiest link needs, the most that the schedule takes, and the senders of the slowest messages.
+
+    `upper` is None if the watched ranks are not typical.
+    """
 
     lower: Envelope
-    upper: Envelope
+    upper: Envelope | None
     slowest: set[int]
 
 
-def bounded(rounds: Rounds, costs: Costs, links: Links) -> Bounded:
+def bounded(rounds: Rounds, costs: Costs, links: SharedLinks) -> Bounded:
     """Return bounds on the time. A message may share a link with every port that ever sends over it."""
     load, senders = Counter[Link](), defaultdict[Link, set[Hashable]](set)
     ports_of = cache(costs.network.ports_of)
@@ -228,7 +290,7 @@ def bounded(rounds: Rounds, costs: Costs, links: Links) -> Bounded:
         end = highest((a + c + asking, b + d) for a, b in sending for c, d in waiting)
         steps[later(end, highest([(0, 0), *(_sum(lines, sum) for lines in into.values())]))] += count
     busiest = max((chunks * costs.link(link) for link, chunks in load.items()), default=0)
-    upper = plus(total_of(steps), (0, costs.gamma * rounds.sums))
+    upper = plus(total_of(steps), (0, costs.gamma * rounds.sums)) if rounds.typical else None
     return Bounded(((0, busiest),), upper, {slowest[line] for line in highest(slowest)})
 
 
