@@ -101,6 +101,29 @@ def test_auto_follows_the_routes(network):
         assert times[chosen.algorithm] <= 1.3 * min(times.values()), (chosen.algorithm, times)
 
 
+@pytest.mark.parametrize(
+    ("shape", "nbytes"),
+    [
+        ((4, 8), 256 << 10),
+        *(
+            pytest.param(shape, nbytes, marks=pytest.mark.thorough)
+            for shape in ((8, 8), (4, 4, 4), (32,))
+            for nbytes in (256 << 10, 1 << 20)
+        ),
+    ],
+    ids=str,
+)
+def test_auto_broadcasts_well_on_a_torus(shape, nbytes):
+    """`circulant` has the fewest steps, but its messages share links. Its ranks begin in different rounds."""
+    network, ranks = Network.torus(shape, 1e-6, 1e-10, 5e-11), int(np.prod(shape))
+    chosen = virtual.run(lambda world: world.explain("bcast", nbytes), ranks, network).results[0]
+    times = {
+        name: virtual.simulate(schedule_for(algorithm, ranks, nbytes, network), nbytes, network)
+        for name, algorithm in CATALOGUE["bcast"].items()
+    }
+    assert times[chosen.algorithm] <= 1.35 * min(times.values()), (chosen.algorithm, times)
+
+
 @pytest.mark.parametrize("segments", [1, 4, 64])
 def test_a_chain_takes_all_its_steps(segments):
     """Pjesivac-Grbovic et al.: p - 2 + s messages, each of n / s bytes, until the last rank has everything."""

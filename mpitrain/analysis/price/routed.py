@@ -62,7 +62,10 @@ class Routes:
         watched = (lines_through(0, self.sides) if self.sides and size > WATCHED else range(size))[:WATCHED]
         turned = classes.turned(sample)
         if turned is None:
-            return Counter(rounds_of(sample.others(watched[: max(8, 2 * MESSAGES // (sample.weight + 1))])))
+            programs = sample.others(watched[: max(8, 2 * MESSAGES // (sample.weight + 1))])
+            if schedule.algorithm.collective == "bcast":  # ranks begin when the data reach them, and end together
+                programs = {rank: program[::-1] for rank, program in programs.items()}
+            return Counter(rounds_of(programs))
         steps, room = Counter(turned), MESSAGES // len(watched)
         every = -(-sum(len(sends) for sends, _ in steps) // room) | 1  # odd, since steps often alternate
         rounds = Counter[Round]()
