@@ -11,6 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import lru_cache
+from math import prod
 from typing import Any
 
 from mpitrain.analysis.replay import replay, rounds_so_far
@@ -28,7 +29,7 @@ from mpitrain.analysis.values import (
     domain_of,
     spell,
 )
-from mpitrain.collectives.algorithm import Algorithm, Opaque
+from mpitrain.collectives.algorithm import Algorithm, Opaque, sides_of
 from mpitrain.collectives.catalogue import catalogued
 from mpitrain.collectives.schedule import Schedule, check_schedule
 from mpitrain.collectives.source_lines import place, told
@@ -259,28 +260,51 @@ IN_THE_PLACE_OF_MORE = (*range(2, 17), 64)
 """The sizes that are proved for a larger world."""
 
 
-@lru_cache(maxsize=1024)
 def proved(algorithm: Algorithm, size: int, root: int = 0) -> str:
     """Prove an algorithm from outside the catalogue for this world; gives what was proved, in words.
 
     It takes time once only. `ScheduleError` is alike on all ranks, since nothing but the algorithm decides.
     """
+    return _prove_for_world(algorithm, size, root)[0]
+
+
+def bits_differ(allreduce: Algorithm, size: int) -> bool:
+    """Return True if `proved` finds that the ranks get different bits from an allreduce."""
+    return not _prove_for_world(allreduce, size, 0)[1]
+
+
+@lru_cache(maxsize=1024)
+def _prove_for_world(algorithm: Algorithm, size: int, root: int) -> tuple[str, bool]:
+    """Return what was proved, and whether all proofs are `alike`."""
     if catalogued(algorithm):
-        return ""
-    if size <= MOST or table_of(algorithm) or (size <= MORE and _moves(algorithm, size, root) <= MOVES):
-        _prove(algorithm, size, root)
-        return f"proved at {size} rank{'s' * (size > 1)}"
-    # An algorithm for powers of two may run on 128 ranks, though it does not work on 3.
-    alike = [other for other in IN_THE_PLACE_OF_MORE if size & (size - 1) or not other & (other - 1)]
-    sizes = applicable(algorithm, alike)
-    for other in sizes:
+        return "", True
+    is_quick = size <= MOST or table_of(algorithm) or (size <= MORE and _moves(algorithm, size, root) <= MOVES)
+    if is_quick or not (smaller := _smaller_worlds(algorithm, size)):
+        return f"proved at {size} rank{'s' * (size > 1)}", _prove(algorithm, size, root).alike
+    sizes, alike = shown(list(smaller)), True
+    for other, fitted in smaller.items():
         for at in sorted({0, min(root, other - 1), other - 1}) if algorithm.rooted else [0]:
             try:
-                _prove(algorithm, other, at)
+                alike &= _prove(fitted, other, at).alike
             except ScheduleError as error:
-                why = f"{size} ranks take too long to prove, so sizes {shown(sizes)} are proved instead"
+                why = f"{size} ranks take too long to prove, so sizes {sizes} are proved instead"
                 raise ScheduleError(f"{str(error).rstrip('.')} ({why})") from None
-    return f"proved at sizes {shown(sizes)}"
+    return f"proved at sizes {sizes}", alike
+
+
+def _smaller_worlds(algorithm: Algorithm, size: int) -> dict[int, Algorithm]:
+    """Return the sizes to prove in the place of a large one, each with its algorithm: a torus gets shorter sides."""
+    # An algorithm for powers of two may run on 128 ranks, though it does not work on 3.
+    similar = [other for other in IN_THE_PLACE_OF_MORE if size & (size - 1) or not other & (other - 1)]
+    if not (sides := sides_of(algorithm)):
+        return dict.fromkeys(applicable(algorithm, similar), algorithm)
+    found = {}
+    for shape in (tuple(min(side, longest) for side in sides) for longest in similar):
+        if prod(shape) <= MOST:
+            with suppress(ScheduleError):  # it refuses this shape
+                shorter = algorithm.with_given(sides=shape)
+                found |= dict.fromkeys(applicable(shorter, [prod(shape)]), shorter)
+    return found
 
 
 def _moves(algorithm: Algorithm, size: int, root: int) -> int:
@@ -317,17 +341,18 @@ def shown(sizes: Sequence[int]) -> str:
     return numbered(sizes).partition(" ")[2]
 
 
-def _prove(algorithm: Algorithm, size: int, root: int) -> None:
+def _prove(algorithm: Algorithm, size: int, root: int) -> Proof:
     schedule = algorithm.schedule(size, root=root) if algorithm.rooted else algorithm.schedule(size)
     try:
-        prove(schedule)
+        return prove(schedule)
     except ScheduleError as error:
         raise with_sizes(error, schedule) from None
 
 
 def with_sizes(error: ScheduleError, failed: Schedule) -> ScheduleError:
     """The same fault, and which sizes work, if the next power of two does: the usual fate of what halves or doubles."""
-    if failed.size >= 16 or table_of(failed.algorithm) or not _works(failed.algorithm, 1 << failed.size.bit_length()):
+    has_one_size = table_of(failed.algorithm) or sides_of(failed.algorithm)
+    if failed.size >= 16 or has_one_size or not _works(failed.algorithm, 1 << failed.size.bit_length()):
         return error
     works = [size for size in range(1, 17) if _works(failed.algorithm, size)]
     return ScheduleError(f"{str(error).rstrip('.')}; sizes {shown(works)} work")

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import suppress
 from functools import partial
 from math import inf
 from multiprocessing import get_context
@@ -13,7 +14,7 @@ from rich.table import Table
 
 from mpitrain import allowance
 from mpitrain.analysis.price import bound, curve
-from mpitrain.analysis.price.curve import schedule_for
+from mpitrain.analysis.price.curve import fitted_for, schedule_for
 from mpitrain.analysis.price.traffic import LinkLoad, busiest_links
 from mpitrain.analysis.price.walk import Sample
 from mpitrain.analysis.prove import proved
@@ -28,9 +29,9 @@ from mpitrain.errors import Deadlock, RankFailed, ScheduleError, UsageError
 from mpitrain.escaping import csv_text
 from mpitrain.files import check_writable, write_asked, write_json
 from mpitrain.interconnect import Network, read
-from mpitrain.interconnect.topology import Flat
+from mpitrain.interconnect.topology import Flat, Torus
 
-MOST_RANKS = 1 << 18
+RANKS, MOST_RANKS = 8, 1 << 18
 
 MANY_RANKS = 1 << 13
 """From here on some algorithms take seconds."""
@@ -69,7 +70,8 @@ def price(
         An algorithm of the collective, or a file with your own: my_ring.py, or my_ring.py:my_allreduce. Several:
         all,my_ring.py. Default: all.
     ranks
-        Number of ranks, up to 262144. Default: 8, or that of an XML file.
+        Number of ranks, up to 262144. Default: that of an XML file; all ranks of a graph, a dragonfly, or a torus that
+        is small or has `link` or `ports = "links"`; else 8.
     nbytes
         Sizes of the data, such as 4096 64K 1M.
     network
@@ -81,21 +83,22 @@ def price(
     gamma
         Seconds for each byte summed (default: 5e-11).
     simulate
-        Where a price is a range, run the algorithm on virtual ranks and print that time.
+        Where a price is a range, or comes from only some ranks of a network with shared links, run the algorithm on
+        virtual ranks and print that time.
     csv
         Also write a row for each algorithm and size to this file, in seconds and bytes.
     json
         Also write them to this file, as JSON.
     """
     asked = {} if collective == "sequence" else algorithms(collective, algorithm)
-    ranks = ranks_for(asked.values(), ranks, 8)
+    found = network_of(network, alpha=alpha, beta=beta, gamma=gamma)
+    given, ranks = ranks is not None, ranks_for(asked.values(), ranks, _default_ranks(found))
     check_ranks(ranks, MOST_RANKS)
     sizes = {text: nbytes_of(text) for several in nbytes for text in several.split(",")}
-    found = network_of(network, alpha=alpha, beta=beta, gamma=gamma)
     try:
         found.check_ranks(ranks)
     except ValueError as error:
-        raise UsageError(f"--ranks {ranks}: {error}") from None
+        raise UsageError(f"--ranks {ranks}: {error}" if given else f"{ranks} ranks, without --ranks: {error}") from None
     for option, path in (("--csv", csv), ("--json", json)):
         if path is not None:
             check_writable(option, path)
@@ -106,12 +109,13 @@ def price(
     for one in asked.values():
         if not isinstance(one, Algorithm):
             raise ScheduleError(f"{one}: the MPI library does not show its steps, so there is nothing to price")
+    root = _common_root(asked)
     priced = _in_parallel(partial(_named_row, quote, collective), list(asked), ranks >= MANY_RANKS)
     rows = [row for row in priced if isinstance(row, Row)]
     missing = [told for told in priced if isinstance(told, str)]
     if not rows:
         raise ScheduleError("; ".join(missing))
-    prices = Prices(collective, ranks, found, sizes, rows, bound(collective, ranks, found), simulate)
+    prices = Prices(collective, ranks, found, sizes, rows, bound(collective, ranks, found, root), simulate)
     show(prices)
     for told in missing:
         print(f"left out: {told}")
@@ -119,6 +123,27 @@ def price(
     if simulate and ranges:
         print(f"not simulated, with more than {SIMULATED:,} messages: {', '.join(ranges)}")
     _write(records(prices), found, csv, json)
+
+
+def _default_ranks(network: Network) -> int:
+    """Return the size of a network that has one. A plain torus gets `RANKS` if they fit: scripts rely on that."""
+    size = network.topology.ranks
+    if size is None:
+        return RANKS
+    if isinstance(network.topology, Torus) and network.ports == "one":
+        with suppress(ValueError):
+            network.check_ranks(RANKS)
+            return RANKS
+    return size
+
+
+def _common_root(asked: Mapping[str, object]) -> int:
+    """Return the root for which all these algorithms are priced. Raise `UsageError` if they have different ones."""
+    names = {root_for(one): name for name, one in reversed(list(asked.items()))}
+    if len(names) > 1:
+        found = " and ".join(f"root {root} in {name}" for root, name in sorted(names.items()))
+        raise UsageError(f"--algorithm: expected one root, found {found}: price them one by one")
+    return next(iter(names))
 
 
 def _write(found: list[dict[str, Any]], network: Network, csv: Path | None, json: Path | None) -> None:
@@ -140,17 +165,19 @@ def _named_row(quote: Callable[[Algorithm], Row], collective: str, name: str) ->
 
 def _row(ranks: int, network: Network, sizes: Sequence[int], simulate: bool, algorithm: Algorithm) -> Row:
     """Price an algorithm at these sizes. With `simulate`, virtual ranks give each time that the price leaves open."""
-    proved(algorithm, ranks, root_for(algorithm))
+    for fitted in dict.fromkeys(fitted_for(algorithm, ranks, nbytes, network) for nbytes in sizes):
+        proved(fitted, ranks, root_for(algorithm))
+    routed = not isinstance(network.topology, Flat)
     found, quotes = curve(algorithm.name, algorithm, ranks, network), {}
     links: dict[int, list[LinkLoad]] = {}  # by the number of chunks
     for nbytes in sizes:
         schedule, estimate = schedule_for(algorithm, ranks, nbytes, network), found.at(nbytes)
         if schedule.chunks not in links:
-            counted = not isinstance(network.topology, Flat) and _has_at_most(COUNTED, schedule, estimate.messages)
+            counted = routed and _has_at_most(COUNTED, schedule, estimate.messages)
             links[schedule.chunks] = busiest_links(schedule, network) if counted else []
         lower, upper = (inf if lines is None else float(lines.at(nbytes)) for lines in estimate[:2])
         how = estimate.how
-        unsure = lower != upper or network.stragglers or network.faults
+        unsure = lower != upper or (routed and how != "walked") or network.stragglers or network.faults
         if simulate and unsure and _has_at_most(SIMULATED, schedule, estimate.messages):
             lower = upper = _simulated(schedule, nbytes, network)
             how = "simulated"

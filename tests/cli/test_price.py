@@ -113,3 +113,80 @@ def test_a_file_that_cannot_be_written_is_refused_first(here):
         "",
         "mpitrain: --csv no/a.csv: expected a file in a folder where you can write\n",
     )
+
+
+@pytest.mark.thorough
+def test_a_simulation_also_checks_a_price_that_comes_from_some_ranks(here):
+    """A ring of 104 ranks has over 10,000 messages."""
+    call = "price", "allgather", "-n", "104", "--algorithm", "ring", "--nbytes", "1M", "--network", "cluster"
+    assert " alike " in here(*call)[1]
+    assert " simulated " in here(*call, "--simulate")[1]
+
+
+RING = """\
+from math import prod
+from mpitrain.collectives.algorithm import collective, per_rank
+from mpitrain.collectives.steps import Copy, Send, Step
+
+@collective("allgather", chunks=per_rank, sides=())
+def mine(rank, size, sides=()):
+    assert not sides or prod(sides) == size
+    for k in range(size - 1 - (len(sides) == WRONG)):
+        yield Step([Send((rank + 1) % size, (rank - k) % size)], [Copy((rank - 1) % size, (rank - k - 1) % size)])
+"""
+
+
+@pytest.mark.parametrize("side", [4, pytest.param(16, marks=pytest.mark.thorough)])
+def test_an_algorithm_is_proved_for_the_torus_on_which_it_is_priced(here, tmp_path, side):
+    """It leaves out its last step on a torus of so many dimensions. For 256 ranks, smaller tori are proved."""
+    (tmp_path / "net.toml").write_text(TORUS.replace("4", str(side)))
+    for dimensions in (2, 3):
+        (tmp_path / f"wrong{dimensions}.py").write_text(RING.replace("WRONG", str(dimensions)))
+        code, _, err = here(
+            "price", "allgather", "-n", str(side**2), "--algorithm", f"wrong{dimensions}.py", "--network", "net.toml"
+        )
+        assert (code, "sides=" in err) == ((2, True) if dimensions == 2 else (0, False)), err
+
+
+STAR = """\
+topology = "graph"
+ranks = 4
+alpha = 0
+beta = "1 GB/s"
+gamma = 0
+ports = "links"
+link = [{ between = [1, 0] }, { between = [1, 2] }, { between = [1, 3] }]
+"""
+
+
+def test_the_bound_is_for_the_root_of_a_file(here, tmp_path):
+    """The middle of a star sends a quarter over each link at once. Rank 0 would send three over one."""
+    (tmp_path / "star.toml").write_text(STAR)
+    here("export-schedule", "scatter", "--algorithm", "linear", "-n", "4", "--root", "1", "--output", "a.xml")
+    call = "price", "scatter", "--network", "star.toml", "--nbytes", "4000", "--json", "a.json", "--algorithm"
+    assert here(*call, "a.xml")[0] == 0
+    (record,) = json.loads((tmp_path / "a.json").read_text())["records"]
+    assert record["seconds"] == pytest.approx(1e-6) == record["lower_bound"]
+    assert here(*call, "linear,a.xml") == (
+        2,
+        "",
+        "mpitrain: --algorithm: expected one root, found root 0 in linear and root 1 in a.xml: price them one by one\n",
+    )
+
+
+@pytest.mark.parametrize(
+    ("network", "ranks"),
+    [
+        (STAR, 4),
+        (TORUS, 8),
+        (TORUS.replace("4", "2"), 4),
+        (TORUS + 'ports = "links"', 16),
+        (TORUS + "link = [{ between = [0, 1], broken = true }]", 16),
+        (TORUS.replace("torus", "dragonfly"), 16),
+    ],
+    ids=["graph", "torus", "small torus", "torus with ports", "broken torus", "dragonfly"],
+)
+def test_without_a_number_of_ranks(here, tmp_path, network, ranks):
+    (tmp_path / "net.toml").write_text(network)
+    out = here("price", "--algorithm", "ring", "--nbytes", "1K", "--network", "net.toml")[1]
+    assert out.startswith(f"allreduce on {ranks} ranks")

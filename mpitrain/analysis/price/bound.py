@@ -16,7 +16,7 @@ from fractions import Fraction
 from typing import NamedTuple
 
 from mpitrain.interconnect import Network
-from mpitrain.interconnect.topology import Cut, Flat
+from mpitrain.interconnect.topology import Cut, Flat, Torus
 
 
 class Least(NamedTuple):
@@ -103,13 +103,14 @@ INWARDS = ("gather", "reduce")
 """The collectives in which no rank's data have to reach all others."""
 
 
-def bound(collective: str, ranks: int, network: Network) -> Bound | None:
+def bound(collective: str, ranks: int, network: Network, root: int = 0) -> Bound | None:
     """Compute a lower bound on the time of a collective, from the degree, the diameter and the cuts of a network.
 
     Args:
-        collective: the name of the collective, such as "allreduce". If it has a root, that is rank 0.
+        collective: the name of the collective, such as "allreduce".
         ranks: the number of ranks.
         network: the model of the network.
+        root: the root, if the collective has one. For another than 0, the bound is one that holds for every root.
 
     Returns:
         The `Bound`; None for gossip, which promises no result.
@@ -123,15 +124,20 @@ def bound(collective: str, ranks: int, network: Network) -> Bound | None:
     sent = float(least.sent(ranks)) / sum(rates)
     summed = float(least.summed(ranks)) * float(network.gamma)
     quickest, diameter = map(float, topology.latencies(ranks))
+    cuts = list(topology.cuts(ranks))
+    by_cuts = [CROSSING[collective](cut, ranks) / cut.rate for cut in cuts]
+    if root and not (isinstance(topology, Flat) or (isinstance(topology, Torus) and topology.ranks == ranks)):
+        # A topology knows the distances and the cuts only of rank 0. Another root may be on either side of a cut.
+        others = [CROSSING[collective](cut._replace(first=not cut.first), ranks) / cut.rate for cut in cuts]
+        diameter, by_cuts = quickest, list(map(min, by_cuts, others))
     chain = _rounds(ranks, len(rates)) * quickest
     # With a port for each link, messages arrive side by side, also while their receiver sums.
     if network.ports == "links" and collective in INWARDS:
         chain, sent = 0.0, 0.0
     if network.ports == "links" and collective not in ("allreduce", "reduce_scatter"):
         sent, summed = (sent, 0.0) if sent >= summed else (0.0, summed)
-    by_cuts = max(CROSSING[collective](cut, ranks) / cut.rate for cut in topology.cuts(ranks))
-    if by_cuts > (sent + summed) * (1 + 1e-12):
-        sent, summed = by_cuts, 0.0
+    if max(by_cuts) > (sent + summed) * (1 + 1e-12):
+        sent, summed = max(by_cuts), 0.0
     together = least.together if isinstance(topology, Flat) else "perhaps no algorithm reaches both"
     return Bound(max(chain, diameter), sent, summed, together)
 

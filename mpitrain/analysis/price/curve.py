@@ -108,10 +108,17 @@ def schedule_for(
     algorithm: Algorithm, ranks: int, nbytes: int, network: Network, nodes: int | tuple[int, ...] = ()
 ) -> Schedule:
     """Return the schedule that virtual ranks run for so many bytes. `nodes` replaces the network's ranks per node."""
-    nodes = nodes or nodes_of(network, ranks) or 1
-    fitted = algorithm.fitted(segments=segments_of(nbytes), ranks_per_node=nodes, sides=network.sides(ranks))
+    fitted = fitted_for(algorithm, ranks, nbytes, network, nodes)
     root = root_for(algorithm) if algorithm.rooted else 0
     return fitted.schedule(ranks, root=root) if root else fitted.schedule(ranks)
+
+
+def fitted_for(
+    algorithm: Algorithm, ranks: int, nbytes: int, network: Network, nodes: int | tuple[int, ...] = ()
+) -> Algorithm:
+    """Return the algorithm with the parameters that follow from the size of the data and from the network."""
+    nodes = nodes or nodes_of(network, ranks) or 1
+    return algorithm.fitted(segments=segments_of(nbytes), ranks_per_node=nodes, sides=network.sides(ranks))
 
 
 def _asking_from(schedule: Schedule, network: Network) -> list[int]:
