@@ -11,8 +11,8 @@ from mpitrain.collectives.catalogue import CATALOGUE, find
 from mpitrain.interconnect import Network, read
 from mpitrain.pages.gallery import gallery
 
-MOST_RANKS = 64
-"""Of the overview. The rows up to 256 ranks would take four times as long."""
+MOST_RANKS = 32
+"""Of the overview. The rows up to 256 ranks would take most of the time of a build."""
 
 
 def torus(side: int) -> Network:

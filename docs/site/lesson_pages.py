@@ -16,8 +16,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-CLOCK = {r"(?<=runs/)\d{8}-\d{6}": "YYYYMMDD-HHMMSS", r"(?<= events) in [\d.,]+ s \([\d,]+ a second\)": ""}
-"""What a training prints of the date and of the real time, and what stands in its place: each build is the same."""
+VARYING = {r"(?<=runs/)\d{8}-\d{6}": "YYYYMMDD-HHMMSS", r"\n\d+ virtual ranks, .* events in .*": ""}
+"""What a training prints of the date and of the simulation's own speed, and what each build shows in its place."""
 
 SETTINGS = {"COLUMNS": "100", "FORCE_COLOR": "", "OMP_NUM_THREADS": "1", "PYTHONHASHSEED": "0", "PYTHONUTF8": "1"}
 """The environment variables on which the output depends."""
@@ -49,7 +49,7 @@ def run_cells(notebook: Path) -> str:
                 print(repr(value))
         parts.append(f"```python\n{source}\n```")
         text = printed.getvalue().rstrip()
-        for pattern, fixed in CLOCK.items():
+        for pattern, fixed in VARYING.items():
             text = re.sub(pattern, fixed, text)
         if text:
             parts.append(f"```{{code-block}} text\n:class: output\n\n{text}\n```")

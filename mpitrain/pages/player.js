@@ -173,7 +173,7 @@ class Player {
       pen.fillRect(0, 0, width, scene.height);
       scene.draw(pen, width, by, now, this.racing ? null : this.chosen);
       const end = scene.stops(by).at(-1), ended = now >= end * (1 - 1e-9);
-      const when = by === "time" ? microseconds(end) : `${end} rounds`;
+      const when = by === "time" ? microseconds(end) : `${end} ${scene.film.kind === "pipeline" ? "units of time" : "rounds"}`;
       const ends = scene.film.fault ? `wrong: ${scene.film.fault.text}` : ended ? `done after ${when}` : `takes ${when}`;
       caption.textContent = this.racing ? `${scene.film.name}: ${ends}` : "";
     }

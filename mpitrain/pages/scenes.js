@@ -442,7 +442,7 @@ class PipelineScene {
     this.film = film;
     this.programs = film.programs.map((program) => program.map(([begun, ended, line, kind, microbatch, part, text]) => ({ begun, ended, line, kind, microbatch, part, text })));
     this.size = film.size;
-    this.height = 46 + film.size * 46 + 40;
+    this.height = 12 + film.size * 46 + 30;
     this.clocks = ["rounds"];
     this.legend = "";
   }
@@ -457,7 +457,7 @@ class PipelineScene {
   };
 
   rankAt(x, y) {
-    const stage = Math.floor((y - 36) / 46);
+    const stage = Math.floor((y - 12) / 46);
     return stage >= 0 && stage < this.size ? stage : null;
   }
 
@@ -477,7 +477,7 @@ class PipelineScene {
   draw(pen, width, clock, now, chosen) {
     const { film } = this, left = 84, unit = (width - left - 8) / film.end;
     for (let stage = 0; stage < this.size; stage++) {
-      const y = 36 + 46 * stage;
+      const y = 12 + 46 * stage;
       write(pen, `stage ${stage}`, 4, y + 20, 15, INK, "left", stage === chosen ? "700" : "");
       pen.fillStyle = GROUND;
       pen.fillRect(left, y, film.end * unit, 40);
@@ -508,13 +508,13 @@ class PipelineScene {
     pen.strokeStyle = WRONG;
     pen.lineWidth = 2;
     pen.beginPath();
-    pen.moveTo(x, 28);
-    pen.lineTo(x, 36 + 46 * this.size);
+    pen.moveTo(x, 4);
+    pen.lineTo(x, 12 + 46 * this.size);
     pen.stroke();
     const second = film.parts > 1 ? "  White: the stage's second part." : "";
     const legend = this.programs.flat().some(({ kind }) => kind === "Weights")
       ? "F: forward  I: gradient of the input  W: gradients of the weights" : "F: forward  B: backward";
-    write(pen, `${legend}  Striped: the stage waits.${second}`, left, 36 + 46 * this.size + 16, 14, FAINT, "left");
+    write(pen, `${legend}  Striped: the stage waits.${second}`, left, 12 + 46 * this.size + 16, 14, FAINT, "left");
   }
 
   /** How long each stage waits, and how many microbatches it keeps. */

@@ -134,7 +134,7 @@ def test_a_pipeline_can_be_read_before_it_plays(page, tmp_path):
     page.goto(f"file://{tmp_path}/film.html")
     expect(page.locator("#status")).to_have_text("0 of 24 units of time")
     expect(page.locator(".keys")).to_contain_text("Click a stage to see its program.")
-    first = "[...document.querySelector('canvas').getContext('2d').getImageData(90, 40, 36, 32).data]"
+    first = "[...document.querySelector('canvas').getContext('2d').getImageData(90, 16, 36, 32).data]"
     pixels = page.evaluate(first)
     assert min(map(max, zip(pixels[::4], pixels[1::4], pixels[2::4], strict=True))) < 64  # "F0" is in dark ink
 

@@ -46,7 +46,7 @@ def test_nothing_is_cut_off_on_the_right(page, site):
 def test_lessons_are_in_their_order_with_their_output_and_films(page, site):
     for number, lesson in enumerate(LESSONS, 1):
         page.goto((site / lesson.relative_to(ROOT)).as_uri() + ".html")
-        expect(page.locator(".toctree-l2 > a").nth(number - 1)).to_contain_text(f"Lesson {number}:")
+        expect(page.locator(".toctree-l1.current .toctree-l2 > a").nth(number - 1)).to_contain_text(f"Lesson {number}:")
         assert page.locator(".output").count() > 0
         films = page.frames[1:]
         assert len(films) == lesson.read_text("utf-8").count('"mpitrain.play(')
