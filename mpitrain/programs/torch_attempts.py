@@ -43,7 +43,7 @@ class Interrupted(RuntimeError):
     """The attempt cannot succeed any more."""
 
 
-class Outcome(NamedTuple):
+class AttemptOutcome(NamedTuple):
     """What a rank brings to a meeting. `dragged`: it has failed only after another rank had."""
 
     content: Any
@@ -64,10 +64,13 @@ class Stall(NamedTuple):
     text: str | None
 
 
-def culprit(outcomes: Sequence[Outcome]) -> int | None:
-    """Return the lowest rank that has failed by itself, else the lowest that has failed; None if none has."""
-    failed = [(one.dragged, rank) for rank, one in enumerate(outcomes) if one.failed]
-    return min(failed)[1] if failed else None
+def culprit(outcomes: Sequence[AttemptOutcome], suspects: Sequence[int] = ()) -> int | None:
+    """Return the lowest rank that has failed by itself, else the lowest that has failed; None if none has.
+
+    If there are `suspects`, it is one of them.
+    """
+    failed = suspects or [rank for rank, one in enumerate(outcomes) if one.failed]
+    return min(failed, key=lambda rank: (outcomes[rank].dragged, rank), default=None)
 
 
 class Attempts:
@@ -79,14 +82,14 @@ class Attempts:
         self._limit = starting.asked[0].warn
         self._stderr = os.dup(2)  # pytest takes the other one
         self._news = threading.Condition()
-        self._inboxes = [deque[Outcome | Joining]() for _ in range(WORLD.size)]
+        self._inboxes = [deque[AttemptOutcome | Joining]() for _ in range(WORLD.size)]
         self._sent: list[MPI.Request] = []
         self._stalls: dict[int, str | None] = {}
         self._thread = threading.get_ident()
         self._stamp: object = None
         self._moved = self._heard = time.monotonic()
         self._stopped = self._signalled = math.inf  # when this attempt was stopped, and its last signal
-        self._meeting = self._dragged = self._interruptible = self._over = False
+        self._meeting = self._dragged = self._interruptible = self._reporting = self._over = False
         signal.signal(INTERRUPT, self._interrupt)
         self._listener = threading.Thread(target=self._listen, name="mpitrain attempts", daemon=True)
         self._listener.start()
@@ -102,12 +105,21 @@ class Attempts:
         finally:
             self._thread, self._interruptible = before
 
-    def meet(self, contents: Sequence[Any], failed: bool) -> list[Outcome]:
+    @contextmanager
+    def reporting(self) -> Iterator[None]:
+        """Mark code that ends by itself, but may be slow on a busy machine: its time does not end the job."""
+        self._reporting = True
+        try:
+            yield
+        finally:
+            self._reporting = False
+
+    def meet(self, contents: Sequence[Any], failed: bool) -> list[AttemptOutcome]:
         """End this attempt, and begin the next. Each rank gets one of `contents`; return the outcome of each."""
         with self._news:
             self._meeting, groups = True, own_groups()
             for rank, content in enumerate(contents):
-                self._send(Outcome(content, failed or ENGINE.stopped is not None, self._dragged, groups), rank)
+                self._send(AttemptOutcome(content, failed or ENGINE.stopped is not None, self._dragged, groups), rank)
             self._news.wait_for(lambda: None not in self._outcomes())
             outcomes = [self._take_outcome(inbox) for inbox in self._inboxes]
         if any(one.failed for one in outcomes):
@@ -121,13 +133,13 @@ class Attempts:
             self._stopped = self._signalled = math.inf
         return outcomes
 
-    def _outcomes(self) -> list[Outcome | None]:
+    def _outcomes(self) -> list[AttemptOutcome | None]:
         """Return what each rank has brought to the next meeting; None if it has not come yet."""
-        return [next((one for one in inbox if isinstance(one, Outcome)), None) for inbox in self._inboxes]
+        return [next((one for one in inbox if isinstance(one, AttemptOutcome)), None) for inbox in self._inboxes]
 
     @staticmethod
-    def _take_outcome(inbox: deque[Outcome | Joining]) -> Outcome:
-        while not isinstance(message := inbox.popleft(), Outcome):
+    def _take_outcome(inbox: deque[AttemptOutcome | Joining]) -> AttemptOutcome:
+        while not isinstance(message := inbox.popleft(), AttemptOutcome):
             pass
         return message
 
@@ -225,6 +237,8 @@ class Attempts:
     def _press(self) -> None:
         """Interrupt an attempt that goes on although it was stopped. End the job if that does not help."""
         now = time.monotonic()
+        if self._reporting:
+            self._stopped = max(self._stopped, now)
         if now - self._stopped > max(self._limit, 10 * GRACE):
             where = place_of(self._thread)
             text = f"mpitrain: the job ends: {ENGINE.stopped}, and rank {WORLD.rank} cannot be interrupted at {where}\n"

@@ -1,16 +1,16 @@
 """`exec --torch -m pytest`: each rank has a pytest, and rank 0 reports for all. A failed test ends no other.
 
 Each phase of a test is an attempt (`torch_attempts.py`), and fails if it fails on any rank. Tests may be written for
-torchrun, or call `mp.spawn`. From the first spawn on, only rank 0 runs tests; the others make the calls that it orders.
+torchrun, or call `mp.spawn`. At a spawn rank 0 goes on as the parent; the others leave the test, and make its calls.
 """
 
 import os
 import pickle
 import sys
 import traceback
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, wait
-from contextlib import nullcontext, redirect_stdout
+from contextlib import contextmanager, nullcontext, redirect_stdout
 from functools import partial
 from io import StringIO
 from typing import Any, NamedTuple, NoReturn
@@ -19,7 +19,7 @@ import pytest
 import torch.distributed as dist
 from torch.multiprocessing import ProcessRaisedException
 
-from mpitrain.programs.torch_attempts import Attempts, Outcome, culprit
+from mpitrain.programs.torch_attempts import AttemptOutcome, Attempts, culprit
 from mpitrain.torch import spawn
 from mpitrain.torch.engine import WORLD
 
@@ -34,10 +34,15 @@ def run_pytest(arguments: Sequence[str]) -> NoReturn:
 
 
 class Stop(NamedTuple):
-    """Where a rank's pytest is when it comes to a meeting, and what it has to `tell` there."""
+    """Where a rank's pytest is when it comes to a meeting, and what it has to `tell` there.
+
+    `is_failure`: it tells a report of failure, not of an expected one. `failures` counts those before, for --maxfail.
+    """
 
     place: str
     tell: Any = None
+    is_failure: bool = False
+    failures: int = 0
 
 
 class OnRealRanks:
@@ -47,7 +52,9 @@ class OnRealRanks:
         self._attempts = Attempts()
         self._environment, self._stdout = dict(os.environ), sys.stdout
         self._started: list[Future[None]] = []  # spawns that nobody has to join
-        self._has_spawned = False  # since then only rank 0 runs tests
+        self._has_spawned = False  # in this test; from there on only rank 0's reports count
+        self._is_in_phase = False  # a report that is made now is a subtest's
+        self._failed_subtests: list[pytest.TestReport] = []
         self._is_absent = False  # this rank has skipped the setup of this test
         self._is_apart = False  # the ranks run different tests, and meet no more
         self._errors: list[str] = []  # of the collection
@@ -73,39 +80,72 @@ class OnRealRanks:
 
     @pytest.hookimpl(wrapper=True, trylast=True)
     def pytest_runtest_setup(self) -> Generator[None, None, None]:
-        if self._has_spawned and WORLD.rank:
-            pytest.skip("rank 0 runs this test")
-        with self._attempts.interruptible():
+        self._has_spawned = False
+        with self._phase(), self._attempts.interruptible():
             return (yield)
 
     @pytest.hookimpl(wrapper=True, trylast=True)
     def pytest_runtest_call(self) -> Generator[None, None, None]:
         if self._is_absent:
             pytest.skip("other ranks run this test")
-        with self._attempts.interruptible():
+        with self._phase(), self._attempts.interruptible():
             return (yield)
+
+    @pytest.hookimpl(wrapper=True, trylast=True)
+    def pytest_runtest_teardown(self) -> Generator[None, None, None]:
+        with self._phase():
+            return (yield)
+
+    @contextmanager
+    def _phase(self) -> Iterator[None]:
+        self._is_in_phase = True
+        try:
+            yield
+        finally:
+            self._is_in_phase = False
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        if self._is_in_phase and report.failed:
+            self._failed_subtests.append(report)
 
     @pytest.hookimpl(wrapper=True, tryfirst=True)
     def pytest_runtest_makereport(self, item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, Any]:
-        """Return the same report on all ranks: that of the rank that has failed first, else rank 0's."""
-        report = yield
-        hook, config = item.config.hook, item.config
+        """Return the same report of a phase on all ranks: that of the rank that has failed first, else rank 0's."""
+        with self._attempts.reporting():
+            report = yield
+        if self._is_in_phase:  # ranks may come to different subtests, so they do not meet there
+            return report
+        hook, config, session = item.config.hook, item.config, item.session
+        self._add_failed_subtests(report)
         self._is_absent = not report.passed
-        failed = report.failed or (call.excinfo is not None and hasattr(report, "wasxfail"))
+        counts = not (self._has_spawned and WORLD.rank)
+        is_failure = counts and report.failed
+        is_expected = counts and call.excinfo is not None and hasattr(report, "wasxfail")
         told = hook.pytest_report_to_serializable(config=config, report=report)
-        outcomes = self._meet(Stop(f"is in the {call.when} of {item.nodeid}", told), failed)
-        rank = culprit(outcomes)
-        if (rank or 0) != WORLD.rank:
-            report = hook.pytest_report_from_serializable(config=config, data=outcomes[rank or 0].content.tell)
-        if report.failed and WORLD.size > 1 and not self._has_spawned:
+        stop = Stop(f"is in the {call.when} of {item.nodeid}", told, is_failure, session.testsfailed)
+        outcomes = self._meet(stop, is_failure or is_expected)
+        session.testsfailed = max(one.content.failures for one in outcomes)
+        rank = culprit(outcomes, [rank for rank, one in enumerate(outcomes) if one.content.is_failure]) or 0
+        if rank != WORLD.rank:
+            report = hook.pytest_report_from_serializable(config=config, data=outcomes[rank].content.tell)
+        if report.failed and WORLD.size > 1 and (rank or not self._has_spawned):
             report.sections.append(("mpitrain", f"This is the report of rank {rank} of {WORLD.size}."))
         return report
+
+    def _add_failed_subtests(self, report: pytest.TestReport) -> None:
+        """Let a phase fail with its first failed subtest: only rank 0 shows the reports of subtests themselves."""
+        failed, self._failed_subtests = self._failed_subtests, []
+        if failed:
+            report.sections.append(("failed subtests", "\n".join(str(one.head_line) for one in failed)))
+            if not report.failed:
+                report.outcome, report.longrepr = "failed", failed[0].longrepr
+                vars(report).pop("wasxfail", None)
 
     def pytest_sessionfinish(self) -> None:
         if not self._is_apart:
             self._meet(Stop("has ended"), failed=False)
 
-    def _meet(self, stop: Stop, failed: bool) -> list[Outcome]:
+    def _meet(self, stop: Stop, failed: bool) -> list[AttemptOutcome]:
         """Wait for all ranks, and make the calls that rank 0 orders meanwhile. End pytest if the ranks are apart."""
         wait(self._started)
         self._started.clear()
@@ -133,6 +173,7 @@ class OnRealRanks:
     ) -> spawn.Started | None:
         """Call `fn(rank, *args)` on every rank. Rank 0 returns, or raises what PyTorch raises for a failed child."""
         __tracebackhide__ = True
+        self._has_spawned = True
         if WORLD.rank:
             pytest.skip("rank 0 is the parent")
         spawn.check_processes(nprocs)
@@ -156,9 +197,9 @@ class OnRealRanks:
             text = f"\n\n-- Process {rank} terminated with the following error:\n{ended.error}"
             raise ProcessRaisedException(text, rank, ended.process)
 
-    def _run_child(self, order: spawn.Order) -> list[Outcome]:
+    def _run_child(self, order: spawn.Order) -> list[AttemptOutcome]:
         """Make this rank's call, and end its groups, as the end of a child process would. Return all outcomes."""
-        printed, error, self._has_spawned = StringIO(), "", True
+        printed, error = StringIO(), ""
         with spawn.settings_kept(), redirect_stdout(printed) if WORLD.rank else nullcontext():
             order.adopt(self._environment)
             spawn.reset_settings()

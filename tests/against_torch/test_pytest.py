@@ -68,8 +68,61 @@ def test_all_ranks_stop_at_the_first_failure_if_asked(tmp_path):
     assert done.returncode == 1 and "1 failed, 1 passed" in done.stdout, done.stdout + done.stderr
 
 
+def test_a_rank_that_is_slow_with_its_report_does_not_end_the_job(tmp_path):
+    (tmp_path / "conftest.py").write_text(
+        "import os, time\ndef pytest_runtest_makereport(call):\n"
+        "    time.sleep(12 if call.when == 'call' and os.environ['RANK'] == '0' else 0)\n"
+    )
+    (tmp_path / "test_one.py").write_text("import os\ndef test_it(): assert os.environ['RANK'] == '0'\n")
+    done = run(tmp_path, 2)
+    assert done.returncode == 1 and "1 failed in" in done.stdout, done.stdout + done.stderr
+
+
 def test_ranks_that_collect_different_tests_are_named(tmp_path):
     (tmp_path / "test_apart.py").write_text("import os\n1 / (1 - int(os.environ['RANK']))\ndef test_it(): pass\n")
     done = run(tmp_path, 2)
     assert done.returncode == 2 and "ZeroDivisionError" in done.stdout, done.stdout + done.stderr
     assert "rank 0 has collected 1 tests, but rank 1 has collected 0 tests and an error" in done.stdout
+
+
+ON_ONE_RANK = """\
+import os, unittest, pytest, torch.multiprocessing as mp
+FIRST = os.environ["RANK"] == "0"
+def child(rank): pass
+def test_right_spawn():
+    try:
+        mp.spawn(child, nprocs=2)
+    finally:
+        assert FIRST, "only the parent counts"
+def test_after_a_spawn(): assert os.environ["RANK"] == "0", "rank 1"
+@pytest.mark.xfail(FIRST, reason="on rank 0 only")
+def test_beside_an_expected_failure(): assert False, "rank 1"
+def test_before_a_subtest(subtests):
+    assert FIRST, "rank 1"
+    with subtests.test(): pass
+def test_in_subtests(subtests):
+    for number in range(3):
+        with subtests.test(number=number): assert FIRST, "rank 1"
+class Case(unittest.TestCase):
+    def test_before_a_unittest_subtest(self):
+        assert FIRST, "rank 1"
+        with self.subTest(): pass
+    def test_in_a_unittest_subtest(self):
+        with self.subTest(): assert FIRST, "rank 1"
+def test_right_at_last(): pass
+"""
+
+
+def test_nothing_hides_a_failure_on_one_rank(tmp_path):
+    (tmp_path / "test_it.py").write_text(ON_ONE_RANK)
+    done = run(tmp_path, 2)
+    assert done.returncode == 1 and "6 failed, 2 passed" in done.stdout, done.stdout + done.stderr
+    for name, message in marks(tmp_path).items():
+        assert message.startswith("AssertionError: rank 1") if "right" not in name else not message, name
+    assert "test_in_subtests (number=2)" in done.stdout
+
+
+def test_subtests_that_fail_on_one_rank_count_for_maxfail_on_all(tmp_path):
+    (tmp_path / "test_it.py").write_text(ON_ONE_RANK)
+    done = run(tmp_path, 2, "--maxfail=2", "-k", "in_subtests or at_last")
+    assert done.returncode == 1 and "1 failed, 6 deselected" in done.stdout, done.stdout + done.stderr
