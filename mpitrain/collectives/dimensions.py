@@ -34,7 +34,7 @@ class RingStep(NamedTuple):
     keeps: Sequence[range]
 
 
-class Part(NamedTuple):
+class DataShare(NamedTuple):
     """A share of the data: the dimension that it begins with, and a rank's steps along each ring."""
 
     first: int
@@ -61,7 +61,7 @@ def as_ranges(numbers: Sequence[int]) -> list[range]:
     return [range(ordered[a], ordered[b - 1] + 1) for a, b in zip([0, *gaps], [*gaps, len(ordered)], strict=True) if b]
 
 
-def allreduce_of(rank: int, shape: Sequence[int], parts: Sequence[Part]) -> Iterator[Step]:
+def allreduce_of(rank: int, shape: Sequence[int], parts: Sequence[DataShare]) -> Iterator[Step]:
     """Yield the steps of all parts together. What they have for the same peer in a step is one message."""
     steps = []
     for turns in zip(*(_messages(rank, shape, part, number) for number, part in enumerate(parts)), strict=True):
@@ -75,7 +75,7 @@ def allreduce_of(rank: int, shape: Sequence[int], parts: Sequence[Part]) -> Iter
     yield from backwards(steps, Copy)
 
 
-def _messages(rank: int, shape: Sequence[int], part: Part, number: int) -> Iterator[list[list[Message]]]:
+def _messages(rank: int, shape: Sequence[int], part: DataShare, number: int) -> Iterator[list[list[Message]]]:
     """Yield what a part sends and what it receives in each step, as ranks and chunks of the whole."""
     axes, places = [(part.first + turn) % len(shape) for turn in range(len(shape))], places_of(rank, shape)
     kept: dict[int, Sequence[range]] = {axis: [range(shape[axis])] for axis in axes}

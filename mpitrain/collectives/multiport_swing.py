@@ -16,7 +16,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 
 from mpitrain.collectives.algorithm import collective
-from mpitrain.collectives.dimensions import Message, Part, RingStep, Sides, allreduce_of, as_ranges, places_of, shape_of
+from mpitrain.collectives.dimensions import (
+    DataShare,
+    Message,
+    RingStep,
+    Sides,
+    allreduce_of,
+    as_ranges,
+    places_of,
+    shape_of,
+)
 from mpitrain.collectives.steps import Step
 from mpitrain.collectives.swing import partner, share_of
 
@@ -109,5 +118,5 @@ def allreduce(rank: int, size: int, sides: Sides = ()) -> Iterator[Step]:
     parts = []
     for way in (1, -1):
         rings = [along_ring(place, side, way) for place, side in zip(places_of(rank, shape), shape, strict=True)]
-        parts += [Part(first, rings) for first in range(len(shape))]
+        parts += [DataShare(first, rings) for first in range(len(shape))]
     yield from allreduce_of(rank, shape, parts)

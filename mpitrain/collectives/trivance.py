@@ -19,7 +19,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from mpitrain.collectives.algorithm import collective
-from mpitrain.collectives.dimensions import Part, RingStep, Sides, allreduce_of, as_ranges, places_of, shape_of
+from mpitrain.collectives.dimensions import DataShare, RingStep, Sides, allreduce_of, as_ranges, places_of, shape_of
 from mpitrain.collectives.steps import Step
 
 
@@ -111,4 +111,4 @@ def allreduce(rank: int, size: int, sides: Sides = ()) -> Iterator[Step]:
     """
     shape = shape_of(size, sides)
     rings = [along_ring(place, side) for place, side in zip(places_of(rank, shape), shape, strict=True)]
-    yield from allreduce_of(rank, shape, [Part(first, rings) for first in range(len(shape))])
+    yield from allreduce_of(rank, shape, [DataShare(first, rings) for first in range(len(shape))])

@@ -1,9 +1,9 @@
 """Plan an allgather round by round: fill each port and link with chunks that their receivers lack.
 
-In a round the ranks take turns. Each asks for one chunk: the one that it brings nearest to all who still lack it. So a
-narrow cut carries what is missing behind it, and nothing twice. Of the neighbours that have the chunk, the least busy
-one sends it. A busy one may make room by leaving another chunk to a third (an augmenting path). The round is over when
-nobody can get more.
+In a round the ranks take turns. Each asks for one chunk. It chooses the chunk whose move most shortens the
+way to the other ranks that lack it. So a narrow cut carries what is missing behind it, and nothing twice. Of the
+neighbours that have the chunk, the least busy one sends it. A busy one may make room by leaving another chunk to a
+third (an augmenting path). The round is over when nobody can get more.
 
 Short rounds keep all links busy. Rounds without a limit are a breadth-first broadcast, which needs the fewest.
 

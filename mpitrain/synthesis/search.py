@@ -60,7 +60,7 @@ class Timed(NamedTuple):
     seconds: float
 
 
-class Outcome(NamedTuple):
+class Synthesis(NamedTuple):
     """The fastest schedule that was `made`, the `catalogue`'s fastest, and the lower `bound` in seconds."""
 
     made: Timed
@@ -73,14 +73,14 @@ class Outcome(NamedTuple):
         return self.made if self.made.seconds * SLACK < self.catalogue.seconds else self.catalogue
 
 
-def synthesise(collective: str, ranks: int, network: Network, nbytes: int) -> Outcome:
+def synthesise(collective: str, ranks: int, network: Network, nbytes: int) -> Synthesis:
     """Make a collective of `PHASES` for data of `nbytes` bytes in all. Stragglers and faults are ignored."""
     network = replace(network, stragglers=(), faults=())
     least = bound(collective, ranks, network)
     assert least is not None
     catalogue = _fastest_of_catalogue(collective, ranks, network, nbytes)
     made = _fastest_plan(collective, ranks, network, nbytes, least.at(nbytes), catalogue.seconds)
-    return Outcome(made, catalogue, least.at(nbytes))
+    return Synthesis(made, catalogue, least.at(nbytes))
 
 
 def _fastest_of_catalogue(collective: str, ranks: int, network: Network, nbytes: int) -> Timed:

@@ -55,7 +55,7 @@ class Value:
 
 
 @dataclass(eq=False)
-class Sums:
+class Additions:
     """Additions of one rank: each of `results` is one of `own` plus one of `others`."""
 
     time: Time
@@ -79,10 +79,10 @@ class Transfer:
     sent: Sequence[Value]
     received: Sequence[Value]
     lines: tuple[int, int]
-    sums: Sums | None = None
+    sums: Additions | None = None
 
 
-def can_add_on_arrival(transfer: Transfer, sums: Sums) -> bool:
+def can_add_on_arrival(transfer: Transfer, sums: Additions) -> bool:
     """Return True if the message can be added into the memory of the sums' own terms, when it arrives."""
     arrival = transfer.received_at
     return arrival.step == sums.time.step and all(
@@ -90,7 +90,7 @@ def can_add_on_arrival(transfer: Transfer, sums: Sums) -> bool:
     )
 
 
-class Memory:
+class SlotAllocator:
     """The slots of one rank.
 
     Args:
@@ -149,19 +149,19 @@ Action = tuple[type[Move] | type[Combine], Slot, Slot]
 class RankSteps:
     """Collects what one rank does, gives memory to its values, and then makes its steps."""
 
-    def __init__(self, rank: int, memory: Memory):
+    def __init__(self, rank: int, memory: SlotAllocator):
         self.rank, self.memory = rank, memory
         self.given: list[Value] = []
         self.results: list[Value] = []
         self.transfers: list[Transfer] = []
-        self.sums: list[Sums] = []
+        self.sums: list[Additions] = []
         self.slots: dict[Transfer, list[Slot]] = {}
         self._actions = defaultdict[int, list[Action]](list)
         self._lines: dict[int, int] = {}
 
-    def time_of(self, event: Transfer | Sums) -> Time:
+    def time_of(self, event: Transfer | Additions) -> Time:
         """Return when this rank does its part of a transfer, or makes some sums."""
-        if isinstance(event, Sums):
+        if isinstance(event, Additions):
             return event.time
         return event.sent_at if event.sender == self.rank else event.received_at
 
@@ -171,10 +171,10 @@ class RankSteps:
         for value in self.given:
             memory.place(value, value.slot)
         memory.release(self.given)
-        events: list[Transfer | Sums] = [*self.transfers, *self.sums]
+        events: list[Transfer | Additions] = [*self.transfers, *self.sums]
         for event in sorted(events, key=self.time_of):
             step = self.time_of(event).step
-            if isinstance(event, Sums):
+            if isinstance(event, Additions):
                 self._lines[step] = event.line
                 for terms in zip(event.own, event.others, event.results, strict=True):
                     self._actions[step] += self._add(*terms)

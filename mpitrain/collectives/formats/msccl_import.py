@@ -20,10 +20,10 @@ from mpitrain.collectives.formats.dataflow import (
     RECEIVE,
     SEND,
     START,
-    Memory,
+    Additions,
     RankSteps,
     Slot,
-    Sums,
+    SlotAllocator,
     Time,
     Transfer,
     Value,
@@ -116,7 +116,7 @@ class _Reader:
         self._ranks = [self._begin(rank) for rank in range(file.size)]
         self._rounds: dict[Instruction, int] = {}  # in which each instruction ends
         self._sent: dict[Instruction, Sequence[Value]] = {}
-        self._sums: list[tuple[RankSteps, Sums, Transfer | None]] = []
+        self._sums: list[tuple[RankSteps, Additions, Transfer | None]] = []
 
     def table(self) -> StepTable:
         file, ranks = self._file, self._ranks
@@ -179,7 +179,7 @@ class _Reader:
         chunks, crossed = self._file.chunks, self._collective == "alltoall"
         labels = [(None, chunk) for chunk in range(chunks)] if self._kind.in_place else self._labels(rank, OUTPUT)
         homes = {label: index if crossed else label[1] for index, label in enumerate(labels)}
-        steps = RankSteps(rank, Memory(homes, self._block if crossed else chunks))
+        steps = RankSteps(rank, SlotAllocator(homes, self._block if crossed else chunks))
         space = OUTPUT if self._kind.in_place else INPUT
         steps.given = [Value(chunk, origin, START, (space, chunk)) for origin, chunk in self._labels(rank, INPUT)]
         slots = self._slots(rank, Chunks(INPUT, 0, len(steps.given)))
@@ -290,7 +290,7 @@ class _Reader:
         time = Time(now, LOCAL, (self._order.index[step],))
         self._use(step, [*own, *others], time)
         results = [Value(value.chunk, None, time) for value in own]
-        self._sums.append((self._ranks[step.block.rank], Sums(time, own, others, results, step.line), transfer))
+        self._sums.append((self._ranks[step.block.rank], Additions(time, own, others, results, step.line), transfer))
         return results
 
     def _use(self, step: Instruction, values: Sequence[Value], time: Time) -> None:
