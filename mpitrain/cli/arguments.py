@@ -2,14 +2,15 @@
 
 from collections.abc import Iterable, Mapping
 from importlib.util import find_spec
+from math import prod
 from pathlib import Path
 from typing import Annotated
 
 from cyclopts import Parameter
 
 from mpitrain.collectives import ring
-from mpitrain.collectives.algorithm import Algorithm, Opaque
-from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, find, listed
+from mpitrain.collectives.algorithm import Algorithm, Opaque, sides_of
+from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, find, listed, own_file
 from mpitrain.collectives.step_table import table_of
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable
@@ -29,15 +30,29 @@ def algorithms(collective: str, names: str | None) -> Mapping[str, Algorithm | O
         raise UsageError(f"no collective {collective!r}: expected one of {', '.join(CATALOGUE)}{meant}")
     found: dict[str, Algorithm | Opaque] = {}
     for name in listed(names or "all"):
-        found |= CATALOGUE[collective] if name == "all" else {name: find(collective, name)}
+        found |= CATALOGUE[collective] if name == "all" else {name: find_typed(collective, name)}
     return found
 
 
+def find_typed(collective: str, name: str) -> Algorithm | Opaque:
+    """Return the algorithm of this name. If it is an XML file for another collective, the error says what to type."""
+    if (own_file(name) or "").lower().endswith(".xml") and (of := collectives_of(name)) and collective not in of:
+        remedy = f"type `{of[0]} --algorithm {name}` after the command"
+        raise UsageError(f"{name} is for {of[0]}, not for {collective}: {remedy}")
+    return find(collective, name)
+
+
+def own_size(algorithm: Algorithm | Opaque) -> int | None:
+    """Return the only number of ranks that an algorithm is for: that of its table of steps, or of its `sides`."""
+    table, sides = table_of(algorithm), sides_of(algorithm)
+    return table.size if table else prod(sides) if sides else None
+
+
 def ranks_for(found: Iterable[Algorithm | Opaque], ranks: int | None, default: int) -> int:
-    """Return the `ranks` that were given; else those that the first table of steps is made for; else `default`."""
+    """Return the `ranks` that were given; else the first `own_size`; else `default`."""
     if ranks is not None:
         return ranks
-    return next((table.size for table in map(table_of, found) if table), default)
+    return next(filter(None, map(own_size, found)), default)
 
 
 def check_ranks(ranks: int, most: int) -> None:

@@ -11,11 +11,11 @@ import numpy as np
 from cyclopts import App, Parameter
 
 from mpitrain.cli import bench_predict
-from mpitrain.cli.arguments import Sizes, check_picture, sizes_of
+from mpitrain.cli.arguments import Sizes, check_picture, find_typed, sizes_of
 from mpitrain.cli.bench_memory import memory
 from mpitrain.cli.bench_step import step
 from mpitrain.cli.explain import explained
-from mpitrain.collectives.catalogue import find, listed
+from mpitrain.collectives.catalogue import listed
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.files import check_writable, write_json
@@ -115,7 +115,7 @@ class Options:
             raise UsageError(f"no collective {collective!r} to measure: expected one of {', '.join(BENCHED)}")
         for name in listed(self.algorithm):
             if name not in ("auto", "all"):
-                find(collective, name)
+                find_typed(collective, name)
         if self.dtype not in DTYPES:
             raise UsageError(f"--dtype {self.dtype}: expected one of {', '.join(DTYPES)}")
         for name, value, least in (("rounds", self.rounds, 1), ("seed", self.seed, 0)):

@@ -32,11 +32,12 @@ def export_schedule(
         allreduce, reduce_scatter, allgather, bcast, reduce, gather, scatter, alltoall, scan or exscan. For GOAL also
         barrier or gossip.
     algorithm
-        An algorithm of the collective, or a file with your own: my_ring.py, or ring.xml.
+        An algorithm of the collective, or a file with your own: my_ring.py, or ring.xml. For a torus, give its sides:
+        "multiport_swing(sides=4+4)".
     output
         The file to write: NAME.xml for MSCCL, NAME.goal for LogGOPSim.
     ranks
-        Number of ranks. Default: 8, or that of an XML file.
+        Number of ranks. Default: 8, or that of an XML file or of the sides.
     root
         The root, for bcast, reduce, gather and scatter. Default: 0, or that of an XML file.
     nbytes

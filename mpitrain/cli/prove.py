@@ -2,7 +2,7 @@
 
 import time
 
-from mpitrain.cli.arguments import Ranks, algorithms, check_ranks, ranks_for
+from mpitrain.cli.arguments import Ranks, algorithms, check_ranks, own_size, ranks_for
 from mpitrain.collectives.algorithm import Opaque
 from mpitrain.collectives.catalogue import CATALOGUE, collectives_of, find, near, own_file
 from mpitrain.collectives.schedule import spell
@@ -25,7 +25,8 @@ def prove(collective: str | None = None, *, algorithm: str | None = None, ranks:
         An algorithm of the collective, or a file with your own: my_ring.py, my_ring.py:my_allreduce, or MSCCL's
         ring.xml. Default: all.
     ranks
-        The largest number of ranks. Default: 16. An XML file is proved for its own number, and its own root.
+        The largest number of ranks. Default: 16. An XML file is proved for its own number, and its own root;
+        an algorithm with sides=4+4 for the 16 ranks of that torus.
     """
     from mpitrain.analysis import card
     from mpitrain.analysis.card import measured
@@ -46,7 +47,10 @@ def prove(collective: str | None = None, *, algorithm: str | None = None, ranks:
             began = time.perf_counter()
             table, most = table_of(found), ranks_for([found], ranks, 16)
             check_ranks(most, max(256, table.size if table else 0))
-            sizes = applicable(found, [min(most, table.size)] if table else range(1, most + 1))
+            only = own_size(found)
+            if only and only > most and not table:
+                raise UsageError(f"--ranks {most}: expected {only}, the product of the sides of {found}")
+            sizes = applicable(found, range(1, most + 1) if only is None else [min(most, only)])
             proofs = []
             for schedule in [table.schedule] if table else (one for size in sizes for one in found.schedules(size)):
                 try:
@@ -60,8 +64,8 @@ def prove(collective: str | None = None, *, algorithm: str | None = None, ranks:
             if family == "gossip" and (apart := [size for size in sizes if not joins_all(found, size)]):
                 print(f"    but at sizes {shown(apart)} some ranks never hear of others")
             claims = card.claims(found)
-            if table:
-                claims = {name: card.spelled(name, cost) for name, cost in card.costs(proofs[0]).items()}
+            if only and not claims.keys() >= set(card.LINES):  # one size shows no formula
+                claims = {name: card.spelled(name, cost) for name, cost in card.costs(proofs[0]).items()} | claims
             elif not claims.keys() >= set(card.LINES):
                 missing = ", ".join(line for line in card.LINES if line not in claims)
                 lacks = f"its card lacks {missing}" if claims else "it has no card yet"

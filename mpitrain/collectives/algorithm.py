@@ -205,6 +205,12 @@ class Algorithm:
         return [self.schedule(size, root=root) for root in range(size)] if self.rooted else [self.schedule(size)]
 
 
+def sides_of(algorithm: object) -> tuple[int, ...]:
+    """Return the sides of the torus that an algorithm is set to; () if it is set to none."""
+    sides = dict(getattr(algorithm, "parameters", ())).get("sides")
+    return sides if isinstance(sides, tuple) else ()
+
+
 @lru_cache(maxsize=1024)
 def _needs_root(steps: Callable[..., object]) -> bool:
     """Whether it has a root without a default."""
@@ -269,7 +275,7 @@ def collective(
         **parameters: the algorithm's own parameters, with their defaults. The function and `chunks` take them by name.
 
     Raises:
-        ScheduleError: there is no such collective, or `chunks` is not a function.
+        ScheduleError: there is no such collective, `chunks` is not a function, or only the function has `sides=()`.
     """
     if name not in KINDS:
         raise ScheduleError(f"no collective {name!r}: expected one of {', '.join(KINDS)}")
@@ -277,6 +283,9 @@ def collective(
         raise ScheduleError(f"chunks={chunks!r}: expected a function of the size, such as whole or per_rank")
 
     def made(steps: Steps) -> Algorithm:
+        sides = signature(steps).parameters.get("sides")
+        if sides is not None and sides.default == () and "sides" not in parameters:
+            raise ScheduleError(f"{steps.__name__} would never get its sides: expected @collective(..., sides=())")
         module = steps.__module__.rpartition(".")[2]
         called = module if steps.__name__ == name and module != "__main__" else steps.__name__
         return Algorithm(name, called, steps, chunks, ordered, equal_blocks, tuple(parameters.items()))

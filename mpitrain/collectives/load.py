@@ -3,11 +3,13 @@
 A file whose name ends in .xml is MSCCL's, and holds one algorithm for one number of ranks.
 """
 
+import ast
 import runpy
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
+from importlib.util import find_spec
 from pathlib import Path
 
 from mpitrain.collectives.algorithm import Algorithm, home
@@ -54,6 +56,7 @@ def algorithms_in(path: str) -> Mapping[str, Algorithm]:
     try:
         with _importing_from(Path(path).resolve().parent):
             content = runpy.run_path(path, run_name=name)
+        tree = ast.parse(Path(path).read_bytes(), path)
     except OSError as error:
         raise ScheduleError(f"cannot read {seen(path)}: {error.strerror}") from None
     except SyntaxError as error:
@@ -61,6 +64,7 @@ def algorithms_in(path: str) -> Mapping[str, Algorithm]:
     except Exception as error:
         where = line_raised(error.__traceback__, path) or seen(path)
         raise ScheduleError(f"{where}: {in_words(error)}") from error
+    _check_imports(path, tree)
     return {
         key: found for key, found in content.items()
         if isinstance(found, Algorithm) and home(found.steps) == name
@@ -75,8 +79,8 @@ def _is_msccl(path: str) -> bool:
 def _importing_from(folder: Path) -> Iterator[None]:
     """Let a file import the modules beside it, as a script can.
 
-    Afterwards the folder is searched last, so that none of its files hides a module that we import later. Its modules
-    are forgotten, since the next algorithm may have others of the same names.
+    Afterwards the folder is not searched and its modules are forgotten: the next algorithm may have others of the same
+    names.
     """
     known = set(sys.modules)
     sys.path.insert(0, str(folder))
@@ -84,10 +88,28 @@ def _importing_from(folder: Path) -> Iterator[None]:
         yield
     finally:
         sys.path.remove(str(folder))
-        if str(folder) not in sys.path:
-            sys.path.append(str(folder))
         for name in sys.modules.keys() - known:
             top = name.partition(".")[0]
             file = Path(getattr(sys.modules[name], "__file__", None) or "")
             if top not in known and (file == folder / f"{top}.py" or file.is_relative_to(folder / top)):
                 del sys.modules[name]
+
+
+def _check_imports(path: str, tree: ast.AST) -> None:
+    """Raise `ScheduleError` if an import names a module beside the file, but gets another one of that name."""
+    folder = Path(path).resolve().parent
+    late = {node for function in ast.walk(tree) if isinstance(function, ast.FunctionDef) for node in ast.walk(function)}
+    for node in ast.walk(tree):
+        if not isinstance(node, ast.Import | ast.ImportFrom):
+            continue
+        names = [one.name for one in node.names] if isinstance(node, ast.Import) else [node.module or ""]
+        for name in {one.partition(".")[0] for one in names} - {"", "mpitrain", *sys.stdlib_module_names}:
+            own = [file.resolve() for file in (folder / f"{name}.py", folder / name / "__init__.py") if file.is_file()]
+            if name in sys.modules:
+                other, remedy = getattr(sys.modules[name], "__file__", None), "rename one of them"
+            else:
+                spec = find_spec(name) if own and node in late else None
+                other, remedy = spec.origin if spec else None, "import it at the top of the file"
+            if own and other and Path(other).resolve() not in own:
+                found = f"{name} is {seen(other)} here, expected {seen(str(own[-1]))}"
+                raise ScheduleError(f"{spot(path, node.lineno)}: {found}: {remedy}")

@@ -103,8 +103,10 @@ def all_steps(schedule: "Schedule", rank: int) -> tuple[Step, ...]:
     except Exception as error:
         if schedule.algorithm.built_in:
             raise  # a bug of ours, which nobody may take for an algorithm that does not apply
-        line = line_raised(error.__traceback__, file)
-        raise told(schedule, f"rank {rank}'s program raises {in_words(error)}", rank, at=line) from error
+        line, fault = line_raised(error.__traceback__, file), in_words(error)
+        if isinstance(error, ModuleNotFoundError):
+            fault += ". A module beside the file must be imported at the top, not in a function"
+        raise told(schedule, f"rank {rank}'s program raises {fault}", rank, at=line) from error
     if len(program) > most:
         fault = f"rank {rank}'s program does not end: it has yielded more than {most:,} steps. {LOOP}"
         last = _line(steps, file)

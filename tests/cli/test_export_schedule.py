@@ -31,9 +31,13 @@ def test_an_exported_ring_is_a_ring_in_every_command(export, here):
     assert "ring.xml (requested, proved at 3 ranks)" in here("--virtual", 3, *small)[1]
     for command in (("train", "--virtual", 4, *small), ("draw", "--algorithm", "ring.xml", "-n", 4)):
         assert here(*command)[::2] == (2, "mpitrain: ring.xml is for 3 ranks only: found 4\n")
-    assert here("draw", "bcast", "--algorithm", "ring.xml")[2] == (
-        "mpitrain: ring.xml is for allreduce: expected one for bcast\n"
-    )
+
+
+def test_a_file_for_another_collective_says_what_to_type(export, here):
+    export("allgather --algorithm ring -n 3 --output a.xml")
+    line = "mpitrain: a.xml is for allgather, not for allreduce: type `allgather --algorithm a.xml` after the command\n"
+    for command in (["price"], ["draw"], ["bench"], ["export-schedule", "--output", "b.xml"]):
+        assert here(*command, "--algorithm", "a.xml") == (2, "", line)
 
 
 def test_a_file_brings_its_root(export, here):

@@ -7,6 +7,8 @@ from pathlib import Path
 import pytest
 from wrong_programs import DOUBLING, HEAD, RING, WRONG, source
 
+from mpitrain.analysis.prove import proved
+from mpitrain.collectives.catalogue import find
 from mpitrain.collectives.load import algorithms_in
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "own_algorithm.py"
@@ -197,3 +199,73 @@ def test_a_gossip_that_does_not_join_all_ranks_is_named_and_refused(command):
 def test_a_page_may_keep_the_code_to_itself(command, option):
     command(source(RING), "draw", "--algorithm", "my_ring.py", "--html", "ring.html", option)
     assert ("yield Step" in Path("ring.html").read_text()) == (option == "--code")
+
+
+def test_no_file_gets_the_module_beside_another(here, monkeypatch):
+    late = PASS_ON.partition("\n")[2].replace("    before =", "    from ways import after\n    before =")
+    for folder in ("a", "b"):
+        Path(folder).mkdir()
+        Path(folder, "ways.py").write_text("def after(rank, size):\n    return (rank + 1) % size\n")
+        Path(folder, "late.py").write_text(late)
+    Path("b/early.py").write_text(PASS_ON)
+
+    def fault(names):
+        algorithms_in.cache_clear()
+        return here("draw", "gossip", "--algorithm", names)[2]
+
+    assert "'ways'. A module beside the file must be imported at the top" in fault("a/late.py,b/late.py")
+    monkeypatch.syspath_prepend(Path("a").resolve())
+    mixed = "ways is a/ways.py here, expected b/ways.py"
+    assert fault("b/late.py") == f"mpitrain: b/late.py:6: {mixed}: import it at the top of the file\n"
+    try:
+        assert fault("a/late.py") == ""
+        assert fault("b/early.py") == f"mpitrain: b/early.py:1: {mixed}: rename one of them\n"
+    finally:
+        sys.modules.pop("ways", None)
+
+
+ALL_TO_ALL = """\
+from mpitrain.collectives.algorithm import collective, whole
+from mpitrain.collectives.steps import Reduce, Send, Step
+
+@collective("allreduce", chunks=whole)
+def mine(rank, size):
+    others = [peer for peer in range(size) if peer != rank]
+    yield Step(send=[Send(peer, 0) for peer in others], recv=[Reduce(peer, 0) for peer in others])
+"""
+"""On 4 ranks, rank 0 adds ((0 + 1) + 2) + 3 and rank 3 adds ((3 + 0) + 1) + 2."""
+
+ON_A_TORUS = """\
+from math import prod
+from mpitrain.collectives import ring
+from mpitrain.collectives.algorithm import collective, per_rank
+
+@collective("allreduce", chunks=per_rank, sides=())
+def mine(rank, size, sides=()):
+    yield from ring.allreduce(rank, prod(sides))
+"""
+
+
+@pytest.mark.parametrize(("text", "warnings"), [(ALL_TO_ALL, 1), (source(RING), 0)], ids=["different", "same"])
+def test_a_training_warns_if_its_ranks_get_different_bits(command, text, warnings):
+    code, _, err = command(text, "--virtual", 4, "--algorithm", "my_ring.py", "--steps", 1, "--hidden", 4)
+    assert code == 0 and err.count("mine adds in different orders on its 4 ranks") == warnings
+
+
+def test_sides_that_would_never_be_given_are_refused(command):
+    code, _, err = command(ON_A_TORUS.replace("per_rank, sides=()", "per_rank"), "prove", "--algorithm", "my_ring.py")
+    assert code == 2 and err.endswith("mine would never get its sides: expected @collective(..., sides=())\n")
+
+
+def test_a_torus_is_proved_at_the_size_of_its_sides(command):
+    for ranks in ([], ["-n", 16]):
+        code, out, _ = command(ON_A_TORUS, "prove", "--algorithm", "my_ring.py(sides=2+3)", *ranks)
+        assert code == 0 and " proved at sizes 6 (" in out and "    steps      10\n" in out
+    assert command(ON_A_TORUS, "prove", "--algorithm", "my_ring.py(sides=2+3)", "-n", 5)[2] == (
+        "mpitrain: --ranks 5: expected 6, the product of the sides of mine(sides=2+3).allreduce\n"
+    )
+
+
+def test_a_large_torus_is_proved_on_smaller_ones(tmp_path):
+    (tmp_path / "torus.py").write_text(ON_A_TORUS)
+    assert proved(find("allreduce", f"{tmp_path}/torus.py(sides=16+16)"), 256) == "proved at sizes 4, 16, 64"

@@ -8,7 +8,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.analysis.prove import bits_differ
 from mpitrain.array import Array
+from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.data import Stream
 from mpitrain.data.samples.protocols import Inputs
 from mpitrain.data.samples.schema import schema_in
@@ -143,12 +145,26 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         _bind(replica, strategy, mesh, model, own_part(first.inputs, mesh), options.recompute)
     except InputMismatch as error:
         raise UsageError(f"the network does not take {name_of(samples)}: {error}", agreed=True) from error
+    if world.rank == 0:
+        _warn_of_different_bits(strategy)
     if not run.own_step:
         replica.skip_unused(model, is_padded=first.padded_length > 0)
     passes = _kind_of_passes(run, making)(options, mesh, replica, strategy, first.padded_length)
     if not run.own_step and _needs_probe(given.task, options, mesh):
         passes.probe = CouplingProbe(replica, given.task.loss)
     return Assembly(run, passes, samples, shown, first.positions)
+
+
+def _warn_of_different_bits(strategy: Strategy) -> None:
+    """Warn of an allreduce that rounds differently on each rank, where all replicas should stay identical."""
+    size = strategy.world.size
+    used = [getattr(plan, "found", None) for plan in strategy.plans if strategy.alike]
+    sums = [one for one in used if isinstance(one, Algorithm) and one.collective == "allreduce"]
+    if name := next((one.name for one in sums if bits_differ(one, size)), None):
+        logger.warning(
+            "%s adds in different orders on its %d ranks, so their parameters will drift apart: expected an allreduce "
+            "for which `mpitrain prove` says `alike yes`; the training goes on", name, size,
+        )  # fmt: skip
 
 
 def _needs_probe(task: Task, options: Options, mesh: Mesh) -> bool:
