@@ -298,7 +298,7 @@ def _smaller_worlds(algorithm: Algorithm, size: int) -> dict[int, Algorithm]:
     similar = [other for other in IN_THE_PLACE_OF_MORE if size & (size - 1) or not other & (other - 1)]
     if not (sides := sides_of(algorithm)):
         return dict.fromkeys(applicable(algorithm, similar), algorithm)
-    found = {}
+    found: dict[int, Algorithm] = {}
     for shape in (tuple(min(side, longest) for side in sides) for longest in similar):
         if prod(shape) <= MOST:
             with suppress(ScheduleError):  # it refuses this shape
