@@ -70,8 +70,8 @@ def price(
         An algorithm of the collective, or a file with your own: my_ring.py, or my_ring.py:my_allreduce. Several:
         all,my_ring.py. Default: all.
     ranks
-        Number of ranks, up to 262144. Default: that of an XML file; all ranks of a graph, a dragonfly, or a torus that
-        is small or has `link` or `ports = "links"`; else 8.
+        Number of ranks, up to 262144. Default: that of an XML file or of the sides; all ranks of a graph, a dragonfly,
+        or a torus that is small or has `link` or `ports = "links"`; else 8.
     nbytes
         Sizes of the data, such as 4096 64K 1M.
     network

@@ -104,11 +104,12 @@ def holds(found, nbytes, took):
 
 
 @pytest.mark.parametrize(
-    ("name", "ranks", "exact"), [("torus", 60, False), ("torus", 64, True), ("halving_doubling", 32, True)]
+    ("name", "ranks", "radix", "exact"),
+    [("torus", 48, 6, False), ("torus", 36, 3, True), ("halving_doubling", 32, 4, True)],
 )
-def test_some_switches_give_an_exact_price_only_if_the_messages_repeat(name, ranks, exact, monkeypatch):
-    """Of 60 ranks, a row ends within a switch of 4. That switch sends twice as much as the first and the last."""
-    network, nbytes = Network.fat_tree((4,), 1e-6, 1e-9, 0, (4,)), 1 << 20
+def test_some_switches_give_an_exact_price_only_if_the_messages_repeat(name, ranks, radix, exact, monkeypatch):
+    """Rows of 8 end within some switches of 6. Those send twice as much as the first, the middle and the last one."""
+    network, nbytes = Network.fat_tree((radix,), 1e-6, 1e-9, 0, (radix,)), 1 << 20
     schedule = schedule_for(CATALOGUE["allreduce"][name], ranks, nbytes, network)
     took = virtual.simulate(schedule, nbytes, network)
     for found in sampled_prices(schedule, network, nbytes, monkeypatch):

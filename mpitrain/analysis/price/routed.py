@@ -21,7 +21,7 @@ WATCHED, MESSAGES = 128, 8000
 """The most ranks that are looked at, and about the most messages."""
 
 
-class Way(NamedTuple):
+class RouteCosts(NamedTuple):
     """A route in floats, with the beta of each shared link, and its ports."""
 
     alpha: float
@@ -74,11 +74,11 @@ class Routes:
             rounds[turned_round((some, receives), watched, size)] += count
         return rounds
 
-    def _find_way(self, source: int, target: int) -> Way:
+    def _find_way(self, source: int, target: int) -> RouteCosts:
         ends = self._members[source], self._members[target]
         alpha, beta, links = self._network.route(*ends)
         betas = {link: float(self._network.beta_of(link)) for link in links}
-        return Way(float(alpha), float(beta), betas, *self._network.ports_of(*ends))
+        return RouteCosts(float(alpha), float(beta), betas, *self._network.ports_of(*ends))
 
     def _round(self, messages: Round) -> tuple[float, float, int, int]:
         """Return a round's latency and its seconds for chunks of a byte; and the busiest rank's messages and chunks.

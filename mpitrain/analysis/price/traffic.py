@@ -112,8 +112,12 @@ class Traffic:
         order = self._order(costs)
         free = [costs.sending(message.source, message.target, message.chunks) for message in self.messages]
         earliest = self._walk(order, costs, free, upper=False)
+        slowed = self._slowed(order, costs, free)
+        alone = all(len(step.receives) <= 1 for steps in self.steps for step in steps)
+        if slowed == free and alone and not any(costs.may_ask(message.chunks) for message in self.messages):
+            return earliest.end, earliest.end  # no two messages meet, so the second walk would be the first again
         lower = highest([*earliest.end, *self._link_bounds(costs, earliest, free)])
-        return lower, self._walk(order, costs, self._slowed(order, costs, free), upper=True).end
+        return lower, self._walk(order, costs, slowed, upper=True).end
 
     def likely_times(self, costs: Costs) -> tuple[list[list[Envelope]], list[tuple[Envelope, Envelope]]]:
         """Return when each rank's steps end, and when each message begins to leave and has arrived. For pictures.
