@@ -75,8 +75,7 @@ WRONG = {
     ),
     "one lap is a step too short": Program(
         RING.replace("range(1, size)", "range(1, size - 1)"),
-        "my_ring.py, 4 ranks, at the end: rank 0's chunk 0 lacks the data of ranks 1-3; "
-        "no rank ever had the full sum",
+        "my_ring.py, 4 ranks, at the end: rank 0's chunk 0 lacks the data of ranks 1-3; no rank ever had the full sum",
     ),
     "sender and receiver name different chunks": Program(
         RING.replace("rank - k - 1", "rank - k"),
