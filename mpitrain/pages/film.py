@@ -11,6 +11,7 @@ a + b n, for data of n bytes: so a page can show it at any size. `times` lists t
                round and time in which it leaves, round and time in which it has come, joined]
               One for each range of a message. joined: 1 if it travels with the range before it, else 0
     fault     of a wrong schedule: what is wrong, at which rank and rows, and who waits for whom
+    torus     on a torus: its ranks, links and routes (film_torus.py)
 """
 
 import ast
@@ -30,7 +31,7 @@ from mpitrain.analysis.consensus import consensus
 from mpitrain.analysis.draw import in_words
 from mpitrain.analysis.price.curve import nodes_of
 from mpitrain.analysis.price.message_times import Costs, Envelope, Lines
-from mpitrain.analysis.price.walk import flows_of, times
+from mpitrain.analysis.price.traffic import Traffic
 from mpitrain.analysis.prove import prove
 from mpitrain.analysis.replay import Waiting, replay, rounds_so_far
 from mpitrain.analysis.values import Contribution, Memory, Payload, Sum, Value, domain_of
@@ -40,7 +41,7 @@ from mpitrain.collectives.source_lines import file_of, lines
 from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Chunks, Send, Side, Space, Step, scratch_chunks
 from mpitrain.errors import ScheduleError, UsageError
 from mpitrain.interconnect import Network, read
-from mpitrain.interconnect.topology import Flat
+from mpitrain.pages.film_torus import torus_of
 from mpitrain.pages.page import Page, films
 from mpitrain.parallel.pipeline_schedules import SCHEDULES, named
 from mpitrain.parallel.pipeline_timeline import Timed, bubble, timeline
@@ -48,7 +49,7 @@ from mpitrain.rank_names import numbered
 
 Film = dict[str, Any]
 
-FEW = 8
+FEW = 16
 """Ranks up to which a page shows whose contributions a chunk holds; of more, how many, or whose it is."""
 
 MOST_ROUNDS = 60
@@ -57,7 +58,8 @@ MOST_ROUNDS = 60
 
 def film(algorithm: Algorithm, size: int, network: Network, root: int = 0) -> tuple[Film, ScheduleError | None]:
     """An algorithm's film, and its fault if it is wrong: the film ends there."""
-    algorithm = algorithm.fitted(ranks_per_node=nodes_of(network, size))
+    check_room(network, size)
+    algorithm = algorithm.fitted(ranks_per_node=nodes_of(network, size), sides=network.sides(size))
     schedule = algorithm.schedule(size, **({"root": root} if algorithm.rooted else {}))
     proof, fault, shown = "", None, schedule
     try:
@@ -74,13 +76,15 @@ def film(algorithm: Algorithm, size: int, network: Network, root: int = 0) -> tu
     with suppress(ScheduleError):
         replay(shown, seen)
     at = [_lines(schedule, rank, len(program)) for rank, program in enumerate(shown.programs)]
+    messages = list(_messages(shown, ended, rows, clock))
     made = {
         "kind": "gossip" if gossip else "chunks", "name": str(algorithm), "collective": algorithm.collective,
         "own": not algorithm.built_in,
         "size": size, "root": root if algorithm.rooted else None, "chunks": schedule.chunks,
         "about": about(algorithm.steps), "card": _card(algorithm), "proof": proof,
         "network": str(network), "nodes": list(network.node_sizes(size)), "rows": rows.titles, "start": seen.start,
-        "values": list(seen.values), "times": clock.times, "messages": list(_messages(shown, ended, rows, clock)),
+        "values": list(seen.values), "times": clock.times, "messages": messages,
+        "torus": torus_of(network, size, ((source, target) for source, target, *_ in messages)),
         "programs": [
             [
                 (ended[rank][number], clock.of(rank, number), at[rank][number], _told(program[number]), writes)
@@ -93,6 +97,12 @@ def film(algorithm: Algorithm, size: int, network: Network, root: int = 0) -> tu
         "fault": None if fault is None else _fault(fault, ended, waiting, rows),
     }  # fmt: skip
     return made, fault
+
+
+def check_room(network: Network, size: int) -> None:
+    """Raise UsageError if the network has fewer than `size` ranks."""
+    if (most := network.topology.ranks) is not None and size > most:
+        raise UsageError(f"{size} ranks on {network.topology}: expected at most {most}, or a larger network")
 
 
 def _fault(
@@ -239,13 +249,11 @@ class _Clock:
         self.flown: dict[tuple[int, int], list[tuple[int, int]]] = {}
         if not right:
             return
-        free = Costs(network, schedule.size)
-        flat = isinstance(network.topology, Flat)
-        costs = free if flat else Costs(network, schedule.size, shared=True, flows=flows_of(schedule, free))
-        ended, flights = times(schedule, costs)
+        traffic, costs = Traffic(schedule, network), Costs(replace(network, eager=None))
+        ended, flights = traffic.likely_times(costs)
         name = partial(self._name, costs.unit, schedule.chunks)
         self.ended = [list(map(name, own)) for own in ended]
-        for source, target, left, came in flights:
+        for (source, target, *_), (left, came) in zip(traffic.messages, flights, strict=True):
             self.flown.setdefault((source, target), []).append((name(left), name(came)))
 
     def _name(self, unit: int, chunks: int, envelope: Envelope) -> int:
@@ -262,9 +270,7 @@ class _Clock:
         return list(self._names)
 
 
-def _messages(
-    schedule: Schedule, ended: Sequence[Sequence[int]], rows: _Rows, clock: _Clock
-) -> Iterator[list[int | None]]:
+def _messages(schedule: Schedule, ended: Sequence[Sequence[int]], rows: _Rows, clock: _Clock) -> Iterator[list[Any]]:
     """All that are sent and received; those of a pair of ranks meet in their order."""
     sent: dict[tuple[int, int], list[tuple[int, Send]]] = {}
     received: dict[tuple[int, int], list[Chunks]] = {}
@@ -274,7 +280,7 @@ def _messages(
                 sent.setdefault((rank, send.peer), []).append((number, send))
             for receive in step.recv:
                 received.setdefault((receive.peer, rank), []).append(receive.chunks)
-    for wire in sent.keys() & received.keys():
+    for wire in sorted(sent.keys() & received.keys()):
         flown, place = clock.flown.get(wire, []), -1
         for (number, send), into in zip(sent[wire], received[wire], strict=False):
             place += not send.joined
@@ -364,7 +370,7 @@ def play(
         ranks: The number of ranks.
         root: The root, for collectives that have one.
         microbatches: The microbatches of a pipeline.
-        network: The network on which they are priced, or its name.
+        network: The network on which they are priced, or its name. On a torus they are drawn with each link's load.
         code: Whether to show how the algorithms are written. False is for people who are to write them.
 
     Returns:

@@ -5,10 +5,11 @@ import pytest
 
 from mpitrain import virtual
 from mpitrain.analysis.price import price
+from mpitrain.analysis.price.curve import schedule_for
 from mpitrain.analysis.price.quick import MEETING, Links, terms
 from mpitrain.collectives.algorithm import segments_of
-from mpitrain.collectives.catalogue import CATALOGUE
-from mpitrain.interconnect import read
+from mpitrain.collectives.catalogue import CATALOGUE, find, trusted
+from mpitrain.interconnect import Network, read
 from mpitrain.interconnect.topology import Wire
 
 FLAT = Links(Wire(1.5e-6, 8e-11), Wire(1.5e-6, 8e-11), 5e-11)
@@ -74,9 +75,53 @@ def test_auto_is_close_to_the_best_algorithm(network):
 
         return virtual.run(main, 16, read(network)).seconds
 
-    ratios = {call: seconds(*call, "auto") / min(seconds(*call, name) for name in CATALOGUE[call[0]]) for call in CALLS}
+    ratios = {call: seconds(*call, "auto") / min(seconds(*call, name) for name in trusted(call[0])) for call in CALLS}
     assert max(ratios.values()) <= 1.3, ratios
     assert sum(ratios.values()) / len(ratios) <= 1.1, ratios
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "network",
+    [
+        Network.torus((4, 4), 1e-6, 1e-10, 2e-11, ports="links"),
+        Network.torus((16,), 1e-6, 1e-10, 2e-11),
+        Network.dragonfly((4, 2, 2), 5e-7, 1e-10, 2e-11),
+        Network.nodes(4, (5e-7, 2e-11), (2e-6, 1e-10), 2e-11, rails=4),
+    ],
+    ids=str,
+)
+def test_auto_follows_the_routes(network):
+    for collective, nbytes in (("allreduce", 1 << 10), ("allreduce", 16 << 20), ("allgather", 1 << 20)):
+        chosen = virtual.run(lambda world, call=(collective, nbytes): world.explain(*call), 16, network).results[0]
+        times = {
+            name: virtual.simulate(schedule_for(find(collective, name), 16, nbytes, network), nbytes, network)
+            for name in (*CATALOGUE[collective], chosen.algorithm)
+        }
+        assert times[chosen.algorithm] <= 1.3 * min(times.values()), (chosen.algorithm, times)
+
+
+@pytest.mark.parametrize(
+    ("shape", "nbytes"),
+    [
+        ((4, 8), 256 << 10),
+        *(
+            pytest.param(shape, nbytes, marks=pytest.mark.thorough)
+            for shape in ((8, 8), (4, 4, 4), (32,))
+            for nbytes in (256 << 10, 1 << 20)
+        ),
+    ],
+    ids=str,
+)
+def test_auto_broadcasts_well_on_a_torus(shape, nbytes):
+    """`circulant` has the fewest steps, but its messages share links. Its ranks begin in different rounds."""
+    network, ranks = Network.torus(shape, 1e-6, 1e-10, 5e-11), int(np.prod(shape))
+    chosen = virtual.run(lambda world: world.explain("bcast", nbytes), ranks, network).results[0]
+    times = {
+        name: virtual.simulate(schedule_for(algorithm, ranks, nbytes, network), nbytes, network)
+        for name, algorithm in CATALOGUE["bcast"].items()
+    }
+    assert times[chosen.algorithm] <= 1.35 * min(times.values()), (chosen.algorithm, times)
 
 
 @pytest.mark.parametrize("segments", [1, 4, 64])
