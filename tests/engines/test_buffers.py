@@ -79,10 +79,10 @@ def test_of_a_gather_only_the_root_has_the_whole():
 def test_no_rank_knows_the_whole_of_an_alltoall_with_counts():
     call = Call("alltoall", 1, 2, ONES, counts=[1, 2], received_counts=[3, 2])
     assert (call.count, call.nbytes, call.received.size) == (0, 0, 5)
-    assert [call.layout(2).of(1, space) for space in (INPUT, OUTPUT)] == [[1, 2], [3, 2]]
-    assert call.layout(2).of(0, INPUT) == [0, 0]
+    assert [list(call.layout(2).of(1, space)) for space in (INPUT, OUTPUT)] == [[1, 2], [3, 2]]
+    assert list(call.layout(2).of(0, INPUT)) == [0, 0]
     call.known = [([4, 3], [4, 1]), ([1, 2], [3, 2])]
-    assert call.layout(2).of(0, INPUT) == [4, 3]
+    assert list(call.layout(2).of(0, INPUT)) == [4, 3]
 
 
 def pipelined(rank, size, segments=4, ranks_per_node=()):
