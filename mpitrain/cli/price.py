@@ -33,8 +33,8 @@ from mpitrain.interconnect.topology import Flat, Torus
 
 RANKS, MOST_RANKS = 8, 1 << 18
 
-MANY_RANKS = 1 << 13
-"""From here on some algorithms take seconds."""
+MANY_RANKS, MANY_ROUTED_RANKS = 1 << 13, 48
+"""From here on some algorithms take seconds: on a flat network, and on one with shared links."""
 
 COUNTED, SIMULATED = 100_000, 500_000
 """The most messages of a schedule whose links are counted, and of one that is simulated."""
@@ -110,7 +110,8 @@ def price(
         if not isinstance(one, Algorithm):
             raise ScheduleError(f"{one}: the MPI library does not show its steps, so there is nothing to price")
     root = _common_root(asked)
-    priced = _in_parallel(partial(_named_row, quote, collective), list(asked), ranks >= MANY_RANKS)
+    slow = ranks >= (MANY_RANKS if isinstance(found.topology, Flat) else MANY_ROUTED_RANKS)
+    priced = _in_parallel(partial(_named_row, quote, collective), list(asked), slow)
     rows = [row for row in priced if isinstance(row, Row)]
     missing = [told for told in priced if isinstance(told, str)]
     if not rows:

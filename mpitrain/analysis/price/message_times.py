@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 from fractions import Fraction
 from functools import cache
 from math import inf, lcm
+from operator import itemgetter
 from typing import NamedTuple
 
 from mpitrain.interconnect import Network, Number
@@ -23,23 +24,27 @@ Envelope = tuple[Line, ...]
 
 ZERO: Envelope = ((0, 0),)
 
+BY_SLOPE = itemgetter(1, 0)
+
 
 def plus(envelope: Envelope, line: Line) -> Envelope:
     """Later by so much."""
     if len(envelope) == 1:
         return ((envelope[0][0] + line[0], envelope[0][1] + line[1]),)
-    return tuple((a + line[0], b + line[1]) for a, b in envelope)
+    return tuple([(a + line[0], b + line[1]) for a, b in envelope])
 
 
 def later(first: Envelope, second: Envelope) -> Envelope:
-    """The later of two."""
+    """Return the later of two times, at each size."""
+    if first == second:
+        return first
     if len(first) == 1 and len(second) == 1:
         (a, b), (c, d) = first[0], second[0]
         if a >= c and b >= d:
             return first
         if a <= c and b <= d:
             return second
-    return highest((*first, *second))
+    return highest(first + second)
 
 
 def never_before(first: Envelope, second: Envelope) -> bool:
@@ -50,12 +55,12 @@ def never_before(first: Envelope, second: Envelope) -> bool:
 
 
 def highest(lines: Iterable[Line]) -> Envelope:
-    """The envelope of any lines."""
+    """Return the envelope of any lines."""
     found: list[Line] = []
-    for a, b in sorted(set(lines), key=lambda line: (line[1], line[0])):
-        while found and (found[-1][0] <= a or (len(found) > 1 and _hidden(found[-2], found[-1], (a, b)))):
+    for line in sorted(lines, key=BY_SLOPE):
+        while found and (found[-1][0] <= line[0] or (len(found) > 1 and _hidden(found[-2], found[-1], line))):
             found.pop()
-        found.append((a, b))
+        found.append(line)
     return tuple(found)
 
 
