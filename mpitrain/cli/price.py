@@ -19,7 +19,7 @@ from mpitrain.analysis.price.traffic import LinkLoad, busiest_links
 from mpitrain.analysis.price.walk import Sample
 from mpitrain.analysis.prove import proved
 from mpitrain.cli.arguments import Ranks, Sizes, algorithms, check_ranks, nbytes_of, ranks_for, ring_of_sequence
-from mpitrain.cli.price_table import Prices, Quote, Row, records, show, time_range
+from mpitrain.cli.price_table import PriceRow, Prices, Quote, records, show, time_range
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.step_table import root_for
@@ -112,7 +112,7 @@ def price(
     root = _common_root(asked)
     slow = ranks >= (MANY_RANKS if isinstance(found.topology, Flat) else MANY_ROUTED_RANKS)
     priced = _in_parallel(partial(_named_row, quote, collective), list(asked), slow)
-    rows = [row for row in priced if isinstance(row, Row)]
+    rows = [row for row in priced if isinstance(row, PriceRow)]
     missing = [told for told in priced if isinstance(told, str)]
     if not rows:
         raise ScheduleError("; ".join(missing))
@@ -154,7 +154,7 @@ def _write(found: list[dict[str, Any]], network: Network, csv: Path | None, json
         write_json(json, {"network": str(network), "records": found})
 
 
-def _named_row(quote: Callable[[Algorithm], Row], collective: str, name: str) -> Row | str:
+def _named_row(quote: Callable[[Algorithm], PriceRow], collective: str, name: str) -> PriceRow | str:
     """Return the row of the algorithm with this name, or why there is none."""
     (found,) = algorithms(collective, name).values()
     assert isinstance(found, Algorithm)
@@ -164,7 +164,7 @@ def _named_row(quote: Callable[[Algorithm], Row], collective: str, name: str) ->
         return str(error)
 
 
-def _row(ranks: int, network: Network, sizes: Sequence[int], simulate: bool, algorithm: Algorithm) -> Row:
+def _row(ranks: int, network: Network, sizes: Sequence[int], simulate: bool, algorithm: Algorithm) -> PriceRow:
     """Price an algorithm at these sizes. With `simulate`, virtual ranks give each time that the price leaves open."""
     for fitted in dict.fromkeys(fitted_for(algorithm, ranks, nbytes, network) for nbytes in sizes):
         proved(fitted, ranks, root_for(algorithm))
@@ -184,7 +184,7 @@ def _row(ranks: int, network: Network, sizes: Sequence[int], simulate: bool, alg
             how = "simulated"
         counts = estimate.steps, estimate.messages, schedule.chunks
         quotes[nbytes] = Quote(lower, upper, how, *counts, links[schedule.chunks])
-    return Row(found, quotes)
+    return PriceRow(found, quotes)
 
 
 def _has_at_most(messages: int, schedule: Schedule, of_busiest_rank: int) -> bool:
@@ -198,7 +198,7 @@ def _simulated(schedule: Schedule, nbytes: int, network: Network) -> float:
         raise ScheduleError(f"{schedule} does not end on this network: {str(error).splitlines()[0]}") from None
 
 
-def _in_parallel(price_one: Callable[[str], Row | str], names: list[str], slow: bool) -> list[Row | str]:
+def _in_parallel(price_one: Callable[[str], PriceRow | str], names: list[str], slow: bool) -> list[PriceRow | str]:
     """For all names, in their order; where that is `slow`, on as many cores as there are."""
     cores = allowance.cores()
     if not slow or len(names) == 1 or cores == 1:
@@ -208,7 +208,9 @@ def _in_parallel(price_one: Callable[[str], Row | str], names: list[str], slow: 
         return list(found)[::-1]
 
 
-def _show_sequence(ranks: int, network: Network, sizes: Mapping[str, int], ring: Sequence[Row]) -> list[dict[str, Any]]:
+def _show_sequence(
+    ranks: int, network: Network, sizes: Mapping[str, int], ring: Sequence[PriceRow]
+) -> list[dict[str, Any]]:
     """Print the times of a layer of ring attention: an allgather, then that and a reduce-scatter. Return records."""
     table, found = Table(), list[dict[str, Any]]()
     table.add_column("pass")

@@ -53,7 +53,7 @@ class Quote(NamedTuple):
     links: Sequence[LinkLoad]
 
 
-class Row(NamedTuple):
+class PriceRow(NamedTuple):
     """An algorithm's `curve`, and its quote for each number of bytes that was asked for."""
 
     curve: Curve
@@ -67,7 +67,7 @@ class Prices(NamedTuple):
     ranks: int
     network: Network
     sizes: Mapping[str, int]
-    rows: Sequence[Row]
+    rows: Sequence[PriceRow]
     bound: Bound | None
     simulated: bool
 
@@ -77,8 +77,8 @@ class Prices(NamedTuple):
         return list(self.sizes.items())[-1]
 
     @property
-    def ranked(self) -> list[Row]:
-        def seconds(row: Row) -> float:
+    def ranked(self) -> list[PriceRow]:
+        def seconds(row: PriceRow) -> float:
             quote = row.quotes[self.last[1]]
             return float(f"{quote.lower if quote.upper == inf else quote.upper:.12g}")
 
@@ -153,7 +153,7 @@ def _range(lower: str, upper: str) -> str:
     return lower if upper == lower else f"{lower} or more" if upper == "inf" else f"{lower} to {upper}"
 
 
-def _ratio(rows: Sequence[Row], bound: Bound, nbytes: int) -> str:
+def _ratio(rows: Sequence[PriceRow], bound: Bound, nbytes: int) -> str:
     least, quotes = bound.at(nbytes), [row.quotes[nbytes] for row in rows]
     if not least:
         return "-"

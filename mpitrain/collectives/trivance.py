@@ -28,7 +28,7 @@ def ceil_log3(side: int) -> int:
     return next(steps for steps in range(side) if 3**steps >= side)
 
 
-class Split(NamedTuple):
+class RingSplit(NamedTuple):
     """One step on a ring. Owners are counted from the rank itself, to the right; all ranks do alike."""
 
     distance: int
@@ -38,16 +38,16 @@ class Split(NamedTuple):
 
 
 @lru_cache(maxsize=16)
-def splits(side: int) -> list[Split]:
+def splits(side: int) -> list[RingSplit]:
     """Return the steps on a ring. A rank sends what its partner keeps, unless it keeps that too."""
-    found: list[Split] = []
+    found: list[RingSplit] = []
     held = {0}
     for step in reversed(range(ceil_log3(side))):
         distance, kept = 3**step if found else (side - 3**step + 1) // 2, list(held)
         right = {(owner + distance) % side for owner in kept} - held
         left = {(owner - distance) % side for owner in kept} - held - right
         held |= right | left
-        found.insert(0, Split(distance, kept, list(right), list(left)))
+        found.insert(0, RingSplit(distance, kept, list(right), list(left)))
     return found
 
 

@@ -11,7 +11,7 @@ from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from math import inf
 
-from mpitrain.interconnect.topology import Cut, Edge, Vertex, rate_of
+from mpitrain.interconnect.topology import Edge, NetworkCut, Vertex, rate_of
 
 SEARCHED = 1 << 16
 """Ranks times links up to which all cuts are searched. Beyond, only those around single ranks count."""
@@ -20,31 +20,31 @@ Rates = Mapping[Vertex, Mapping[Vertex, float]]
 """The bytes a second from each vertex to each of its neighbours."""
 
 
-def narrowest_cuts(edges: Sequence[Edge], ranks: int) -> Iterator[Cut]:
+def narrowest_cuts(edges: Sequence[Edge], ranks: int) -> Iterator[NetworkCut]:
     """Yield the cuts around single ranks, and the narrowest for data that spread and for data that are summed."""
     forwards: dict[Vertex, dict[Vertex, float]] = defaultdict(dict)
     backwards: dict[Vertex, dict[Vertex, float]] = defaultdict(dict)
     for edge in edges:
         forwards[edge.source][edge.target] = backwards[edge.target][edge.source] = rate_of(edge.beta)
     for rank in range(ranks if ranks > 1 else 0):
-        yield Cut(1, sum(forwards[rank].values()), rank == 0)
-        yield Cut(ranks - 1, sum(backwards[rank].values()), rank != 0)
+        yield NetworkCut(1, sum(forwards[rank].values()), rank == 0)
+        yield NetworkCut(ranks - 1, sum(backwards[rank].values()), rank != 0)
     if ranks > 1 and ranks * len(edges) <= SEARCHED:
         for sources in (range(ranks), range(1)):
             yield from _narrowing(forwards, sources, ranks)
             yield from (
-                Cut(ranks - cut.inside, cut.rate, not cut.first) for cut in _narrowing(backwards, sources, ranks)
+                NetworkCut(ranks - cut.inside, cut.rate, not cut.first) for cut in _narrowing(backwards, sources, ranks)
             )
 
 
-def _narrowing(rates: Rates, sources: range, ranks: int) -> Iterator[Cut]:
+def _narrowing(rates: Rates, sources: range, ranks: int) -> Iterator[NetworkCut]:
     """Yield cuts with ever less rate for each of the `sources` inside. The last one has the least of all."""
     supply = 2 * sum(rate for own in rates.values() for rate in own.values() if rate < inf)
     for sink in range(ranks):
         while inside := _stuck(rates, dict.fromkeys(sources, supply), sink):
             rate = sum(rate for vertex in inside for other, rate in rates[vertex].items() if other not in inside)
             supply = rate / len(inside.intersection(sources))
-            yield Cut(len(inside.intersection(range(ranks))), rate, 0 in inside)
+            yield NetworkCut(len(inside.intersection(range(ranks))), rate, 0 in inside)
 
 
 def _stuck(rates: Rates, supplies: dict[Vertex, float], sink: int) -> set[Vertex]:

@@ -14,7 +14,18 @@ from itertools import zip_longest
 from typing import NamedTuple
 
 from mpitrain.interconnect.cuts import narrowest_cuts
-from mpitrain.interconnect.topology import Cut, Edge, Link, Number, Route, Topology, Vertex, Wire, is_own, rate_of
+from mpitrain.interconnect.topology import (
+    Edge,
+    Link,
+    NetworkCut,
+    Number,
+    Route,
+    Topology,
+    Vertex,
+    Wire,
+    is_own,
+    rate_of,
+)
 
 MOST_LISTED, MOST_CHANGED = 1 << 10, 1 << 12
 """Ranks of a listed network, where the routes to each rank take a search through all links; and of a changed one."""
@@ -125,7 +136,7 @@ class Graph(Topology):
     def node(self, rank: int) -> int:
         return rank // self.ranks_per_node
 
-    def cuts(self, ranks: int) -> Iterator[Cut]:
+    def cuts(self, ranks: int) -> Iterator[NetworkCut]:
         return narrowest_cuts(self.listed, ranks)
 
     def rates(self, ranks: int) -> list[float]:

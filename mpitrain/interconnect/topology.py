@@ -77,7 +77,7 @@ class Edge(NamedTuple):
     hop: Number
 
 
-class Cut(NamedTuple):
+class NetworkCut(NamedTuple):
     """A part of a network with `inside` ranks, whose links outwards carry `rate` bytes a second together.
 
     `first`: rank 0 is inside. `parts`: all ranks are in so many parts, none of which has a higher rate outwards.
@@ -135,7 +135,7 @@ class Topology:
         """Return the size of the blocks of consecutive ranks whose links carry only messages from or to the block."""
         return ranks
 
-    def cuts(self, ranks: int) -> Iterator[Cut]:
+    def cuts(self, ranks: int) -> Iterator[NetworkCut]:
         """Yield the narrow places of the network."""
         raise NotImplementedError
 
@@ -166,12 +166,12 @@ def _own_edges(rank: int, switch: str, wire: Wire, *which: str, last: Number = 0
     yield Edge(("into rank", rank, *which), switch, rank, last, wire.beta, last)
 
 
-def _block_cuts(ranks: int, each: int, rate: float) -> Iterator[Cut]:
+def _block_cuts(ranks: int, each: int, rate: float) -> Iterator[NetworkCut]:
     """Yield the cuts around the first and the last block of `each` ranks, which have `rate` each way."""
     if each < ranks:
         for inside, first in ((each, True), ((ranks - 1) % each + 1, False)):
-            yield Cut(inside, rate, first, parts=-(-ranks // each))
-            yield Cut(ranks - inside, rate, not first)
+            yield NetworkCut(inside, rate, first, parts=-(-ranks // each))
+            yield NetworkCut(ranks - inside, rate, not first)
 
 
 @dataclass(frozen=True)
@@ -193,7 +193,7 @@ class Flat(Topology):
     def block(self, ranks: int) -> int:
         return 1
 
-    def cuts(self, ranks: int) -> Iterator[Cut]:
+    def cuts(self, ranks: int) -> Iterator[NetworkCut]:
         return _block_cuts(ranks, 1, rate_of(self.wire.beta))
 
     def rates(self, ranks: int) -> list[float]:
@@ -253,7 +253,7 @@ class Nodes(Topology):
     def block(self, ranks: int) -> int:
         return min(ranks, self.ranks_per_node)
 
-    def cuts(self, ranks: int) -> Iterator[Cut]:
+    def cuts(self, ranks: int) -> Iterator[NetworkCut]:
         yield from _block_cuts(ranks, 1, sum(self.rates(ranks)))
         outwards = min(self.rails * rate_of(self.port), self.ranks_per_node * rate_of(self.far.beta))
         yield from _block_cuts(ranks, self.ranks_per_node, outwards)
@@ -353,13 +353,15 @@ class Torus(Topology):
     def beta_of(self, link: Link) -> Number:
         return self.wire.beta
 
-    def cuts(self, ranks: int) -> Iterator[Cut]:
+    def cuts(self, ranks: int) -> Iterator[NetworkCut]:
         yield from _block_cuts(ranks, 1, sum(self.rates(ranks)))
         for width in self.shape if ranks == self.ranks else ():
             if width > 1:
                 half = width // 2 * ranks // width
                 rate = min(2, width - 1) * ranks // width * rate_of(self.wire.beta)
-                yield from (Cut(inside, rate, first) for inside in (half, ranks - half) for first in (True, False))
+                yield from (
+                    NetworkCut(inside, rate, first) for inside in (half, ranks - half) for first in (True, False)
+                )
 
     def rates(self, ranks: int) -> list[float]:
         return [rate_of(self.wire.beta)] * sum(min(2, width - 1) for width in self.shape)
@@ -429,7 +431,7 @@ class FatTree(Topology):
     def block(self, ranks: int) -> int:
         return max(self._blocks(ranks), default=1)
 
-    def cuts(self, ranks: int) -> Iterator[Cut]:
+    def cuts(self, ranks: int) -> Iterator[NetworkCut]:
         yield from _block_cuts(ranks, 1, rate_of(self.wire.beta))
         for level, below in enumerate(self._blocks(ranks)):
             yield from _block_cuts(ranks, below, rate_of(self._uplink(level)))
@@ -527,17 +529,17 @@ class Dragonfly(Topology):
         outwards = len(range(router, self.groups - 1, self.routers))
         return [rate_of(self.wire.beta)] * (self.routers - 1) + [rate_of(self.far.beta)] * outwards
 
-    def cuts(self, ranks: int) -> Iterator[Cut]:
+    def cuts(self, ranks: int) -> Iterator[NetworkCut]:
         each, used = self.each or 1, -(-ranks // self._group)
         yield from _block_cuts(ranks, 1, sum(self.rates(ranks)))
         yield from _block_cuts(ranks, each, sum(self._router(0)))
         if ranks >= self._group and self.routers > 1:
             rate = sum(self._router(self.routers - 1))
-            yield from (Cut(each, rate, False), Cut(ranks - each, rate, True))
+            yield from (NetworkCut(each, rate, False), NetworkCut(ranks - each, rate, True))
         if used > 1:
             yield from _block_cuts(ranks, self._group, (used - 1) * rate_of(self.far.beta))
             rate = used // 2 * (used - used // 2) * rate_of(self.far.beta)
-            yield Cut(used // 2 * self._group, rate, True)
+            yield NetworkCut(used // 2 * self._group, rate, True)
 
     def rates(self, ranks: int) -> list[float]:
         return [rate_of(self.wire.beta)] if self.each else self._router(0)

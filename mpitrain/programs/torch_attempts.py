@@ -28,7 +28,7 @@ from mpitrain.engines.watch.tally import stamp
 from mpitrain.engines.watch.whereabouts import place_of, waiting_of
 from mpitrain.rank_names import listed
 from mpitrain.torch.engine import ENGINE, WORLD
-from mpitrain.torch.renewal import Groups, Renewal, own_groups
+from mpitrain.torch.renewal import ProcessGroupNames, Renewal, own_groups
 
 LOOK = 0.005
 """Seconds between two looks for messages."""
@@ -39,7 +39,7 @@ GRACE = 1.0
 INTERRUPT = signal.SIGRTMIN + 2
 
 
-class Interrupted(RuntimeError):
+class AttemptFailed(RuntimeError):
     """The attempt cannot succeed any more."""
 
 
@@ -49,7 +49,7 @@ class AttemptOutcome(NamedTuple):
     content: Any
     failed: bool
     dragged: bool
-    groups: Groups
+    groups: ProcessGroupNames
 
 
 class Joining(NamedTuple):
@@ -164,7 +164,7 @@ class Attempts:
                     return
                 self._look()
                 self._stop(f"rank {(absent() or ranks)[0]} does not make this group")
-            raise Interrupted(f"the group of ranks {list(ranks)}: {ENGINE.stopped}")
+            raise AttemptFailed(f"the group of ranks {list(ranks)}: {ENGINE.stopped}")
 
     def _send(self, message: object, rank: int) -> None:
         self._sent.append(self._comm.isend(message, rank))
@@ -249,7 +249,7 @@ class Attempts:
             signal.pthread_kill(self._thread, INTERRUPT)
 
     def _interrupt(self, number: int, frame: FrameType | None) -> None:
-        """Raise `Interrupted`, unless the rank is in the midst of our own code."""
+        """Raise `AttemptFailed`, unless the rank is in the midst of our own code."""
         ours = frame is None or any(one.f_code.co_filename.startswith((*INSIDE, __file__)) for one in outwards(frame))
         if self._interruptible and ENGINE.stopped is not None and not ours:
-            raise Interrupted(ENGINE.stopped)
+            raise AttemptFailed(ENGINE.stopped)

@@ -214,10 +214,10 @@ class OnRealRanks:
                     error = traceback.format_exc()
         if dist.is_initialized():
             dist.destroy_process_group()
-        return self._attempts.meet([Ended(error, printed.getvalue(), os.getpid())] * WORLD.size, bool(error))
+        return self._attempts.meet([SpawnOutcome(error, printed.getvalue(), os.getpid())] * WORLD.size, bool(error))
 
 
-class Ended(NamedTuple):
+class SpawnOutcome(NamedTuple):
     """How a rank's call of a spawned function has ended: its traceback, if any, and what it has printed."""
 
     error: str

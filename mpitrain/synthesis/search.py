@@ -53,7 +53,7 @@ WORK = 2_000_000
 """The limit of `_work` for all plans together, but for the first: about 15 seconds."""
 
 
-class Timed(NamedTuple):
+class TimedSchedule(NamedTuple):
     """A schedule, and the seconds that virtual ranks take for it."""
 
     schedule: Schedule
@@ -63,12 +63,12 @@ class Timed(NamedTuple):
 class Synthesis(NamedTuple):
     """The fastest schedule that was `made`, the `catalogue`'s fastest, and the lower `bound` in seconds."""
 
-    made: Timed
-    catalogue: Timed
+    made: TimedSchedule
+    catalogue: TimedSchedule
     bound: float
 
     @property
-    def best(self) -> Timed:
+    def best(self) -> TimedSchedule:
         """Return the faster one. Of two equal ones that is the catalogue's, which works for any number of ranks."""
         return self.made if self.made.seconds * SLACK < self.catalogue.seconds else self.catalogue
 
@@ -83,27 +83,29 @@ def synthesise(collective: str, ranks: int, network: Network, nbytes: int) -> Sy
     return Synthesis(made, catalogue, least.at(nbytes))
 
 
-def _fastest_of_catalogue(collective: str, ranks: int, network: Network, nbytes: int) -> Timed:
+def _fastest_of_catalogue(collective: str, ranks: int, network: Network, nbytes: int) -> TimedSchedule:
     """Return the catalogue's best. Virtual ranks run only those whose price leaves them a chance."""
     priced = []
     for algorithm in CATALOGUE[collective].values():
         with suppress(ScheduleError):  # not for so many ranks
             schedule = schedule_for(algorithm, ranks, nbytes, network)
-            priced.append(Timed(schedule, float(estimate(schedule, network).lower.at(nbytes))))
-    best = Timed(priced[0].schedule, inf)
+            priced.append(TimedSchedule(schedule, float(estimate(schedule, network).lower.at(nbytes))))
+    best = TimedSchedule(priced[0].schedule, inf)
     for schedule, lower in sorted(priced, key=lambda one: one.seconds):
         if lower * SLACK < best.seconds and (timed := _timed(schedule, nbytes, network)).seconds * SLACK < best.seconds:
             best = timed
     return best
 
 
-def _timed(schedule: Schedule, nbytes: int, network: Network) -> Timed:
-    return Timed(schedule, float(simulate(schedule, nbytes, network)))
+def _timed(schedule: Schedule, nbytes: int, network: Network) -> TimedSchedule:
+    return TimedSchedule(schedule, float(simulate(schedule, nbytes, network)))
 
 
-def _fastest_plan(collective: str, ranks: int, network: Network, nbytes: int, least: float, rival: float) -> Timed:
+def _fastest_plan(
+    collective: str, ranks: int, network: Network, nbytes: int, least: float, rival: float
+) -> TimedSchedule:
     """Return the best of the plans that promise most. None can take under `least` seconds, or helps above `rival`."""
-    best = Timed(StepTable(collective, NAME, 1, [()]).schedule, inf if ranks > 1 else 0.0)
+    best = TimedSchedule(StepTable(collective, NAME, 1, [()]).schedule, inf if ranks > 1 else 0.0)
     if ranks == 1:
         return best
     phases = {back: connections_of(network, ranks, back) for back in PHASES[collective]}

@@ -14,7 +14,7 @@ from mpitrain.interconnect import Network, read
 from mpitrain.programs.mpi.place import here
 from mpitrain.programs.mpi.report import Call, Cost
 from mpitrain.programs.run import run, with_comm
-from mpitrain.teach.watching import BYTES_PER_SECOND, Watch
+from mpitrain.teach.watching import BYTES_PER_SECOND, CallWatch
 
 PICKLE = 256
 """Bytes of each message that are not counted if a call pickles: an array's header takes about 140."""
@@ -32,13 +32,13 @@ def ideal_network() -> Network:
         return read(path)
 
 
-def run_measured(call: Callable[[Any, Watch], Any], size: int, path: str, measures: Sequence[str]) -> list[Any]:
+def run_measured(call: Callable[[Any, CallWatch], Any], size: int, path: str, measures: Sequence[str]) -> list[Any]:
     """Return each rank's `result` of `call(comm, watch)`, its `lines`, its `calls` of MPI, and its `costs`.
 
     A cost is an amount, the line that causes most of it, and the name of the call or variable there. `ScheduleError` if
     a message is left over. `measures` are the costs that count: with any, it runs on the ideal network.
     """
-    watches = [Watch(path) for _ in range(size)]
+    watches = [CallWatch(path) for _ in range(size)]
 
     def main(comm: Any) -> tuple[Any, int, float]:
         return call(comm, watches[comm.rank]), here().nbytes, float(here().now())

@@ -57,7 +57,7 @@ EXCESS = {
 
 
 @dataclass(frozen=True)
-class OnRanks:
+class RankFunction:
     """A function of (comm, ...) that runs on each rank.
 
     `given(size)` returns each rank's arguments, and `results`, from those of all ranks, what each returns. `parts`

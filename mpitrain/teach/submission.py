@@ -36,7 +36,7 @@ from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.source_lines import file_of, in_words, line_raised, lines, spot
 from mpitrain.collectives.steps import Chunks, Combine, Copy, Move, Reduce, Send, Side, Space, Step
 from mpitrain.errors import ScheduleError
-from mpitrain.teach.watching import CALLERS, Watch, frames_in
+from mpitrain.teach.watching import CALLERS, CallWatch, frames_in
 
 Answer = dict[str, Any]
 
@@ -288,7 +288,7 @@ def on_ranks(path: str, question: Mapping[str, Any]) -> Answer:
     for case in question["cases"]:
         forget_printed()
 
-        def call(comm: Any, watch: Watch, given: Any = case) -> Any:
+        def call(comm: Any, watch: CallWatch, given: Any = case) -> Any:
             function, arguments = function_in(path, question), arrays(given[comm.rank])
             with watch.memory(function, arguments):
                 return plain(CALLERS[question["caller"]](watch, function, comm, *arguments))
@@ -302,7 +302,7 @@ def alone(path: str, question: Mapping[str, Any]) -> Answer:
     """Return what a function gives for each of some arguments, and in which line; a generator has a line for each."""
     function, results, places = function_in(path, question), [], []
     for arguments in question["cases"]:
-        watch = Watch(path)
+        watch = CallWatch(path)
         result = watch.call(function, *map(arrays, arguments))
         if isinstance(result, GeneratorType):
             result = watch.items(result, MOST_ITEMS)

@@ -37,7 +37,7 @@ def frames_in(path: str, frame: FrameType | None) -> list[FrameType]:
     return found
 
 
-class Watch:
+class CallWatch:
     """What one rank's calls in the file `path` show.
 
     `lines` has the place of each result, as `file.py:line`. `kept` is the most bytes that its variables have held at
@@ -157,7 +157,7 @@ def _bytes_kept(arrays: Iterable[np.ndarray]) -> int:
 
 
 def during_backward(
-    watch: Watch, function: Callable[..., Any], comm: Any, gradients: Sequence[np.ndarray], each: int
+    watch: CallWatch, function: Callable[..., Any], comm: Any, gradients: Sequence[np.ndarray], each: int
 ) -> Any:
     """Give the function its gradients one by one, as a backward computes them."""
 
@@ -177,7 +177,9 @@ class Value:
     gradient: np.ndarray
 
 
-def on_tape(watch: Watch, function: Callable[..., Any], comm: Any, dy: np.ndarray, *arrays: np.ndarray) -> list[Any]:
+def on_tape(
+    watch: CallWatch, function: Callable[..., Any], comm: Any, dy: np.ndarray, *arrays: np.ndarray
+) -> list[Any]:
     """Call an operation, and run its tape back from the gradient `dy`. Return its result and all inputs' gradients.
 
     Those begin at 1, as if another use of the inputs had added to them.
@@ -200,7 +202,7 @@ def on_tape(watch: Watch, function: Callable[..., Any], comm: Any, dy: np.ndarra
 
 
 CALLERS: Mapping[str, Callable[..., Any]] = {
-    "plain": Watch.call,
+    "plain": CallWatch.call,
     "during_backward": during_backward,
     "on_tape": on_tape,
 }

@@ -20,7 +20,7 @@ from mpitrain.torch.engine import ENGINE, WORLD
 from mpitrain.torch.group import Group
 
 
-class Groups(NamedTuple):
+class ProcessGroupNames(NamedTuple):
     """One rank's: the `names` of those that live, and the two counts from which later names are made."""
 
     names: frozenset[str]
@@ -28,9 +28,9 @@ class Groups(NamedTuple):
     starts: int
 
 
-def own_groups() -> Groups:
+def own_groups() -> ProcessGroupNames:
     known = distributed_c10d._world
-    return Groups(frozenset(known.pg_names.values()), known.group_count, HISTORY.starts)
+    return ProcessGroupNames(frozenset(known.pg_names.values()), known.group_count, HISTORY.starts)
 
 
 class Renewal:
@@ -54,7 +54,7 @@ class Renewal:
 
         dist.init_process_group = distributed_c10d.init_process_group = init_process_group
 
-    def renew(self, groups: Sequence[Groups]) -> None:
+    def renew(self, groups: Sequence[ProcessGroupNames]) -> None:
         """Give each group a new world, and destroy those that some of their ranks have destroyed. Collective.
 
         `groups` are those of each rank. The engine must be stopped, with nothing under way.

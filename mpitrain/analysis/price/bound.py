@@ -16,7 +16,7 @@ from fractions import Fraction
 from typing import NamedTuple
 
 from mpitrain.interconnect import Network
-from mpitrain.interconnect.topology import Cut, Flat, Torus
+from mpitrain.interconnect.topology import Flat, NetworkCut, Torus
 
 
 class Least(NamedTuple):
@@ -82,7 +82,7 @@ class Bound(NamedTuple):
         return max(self.messages, (self.sent + self.summed) * nbytes)
 
 
-Crossing = Callable[[Cut, int], float]
+Crossing = Callable[[NetworkCut, int], float]
 """The multiple of n bytes that must leave a cut, on p ranks. The root is rank 0."""
 
 CROSSING: Mapping[str, Crossing] = {

@@ -87,7 +87,7 @@ def find_rounds(sample: Sample, network: Network, most: int) -> Rounds | None:
         return None
     turned = classes.turned(sample) if sample.messages > most else None
     steps = Counter(turned or ())
-    watch = Watch(range(size), True)
+    watch = WatchedRanks(range(size), True)
     if sample.messages > most:
         room = MESSAGES // max(1, sample.weight if turned is None else sum(len(sends) for sends, _ in steps))
         watch = _watch(sample, network, turned, room)
@@ -117,7 +117,7 @@ def find_rounds(sample: Sample, network: Network, most: int) -> Rounds | None:
     return Rounds(counts, sums, even, whole, watch.typical)
 
 
-class Watch(NamedTuple):
+class WatchedRanks(NamedTuple):
     """The `ranks` to watch. `typical`: no other link carries more or other messages than theirs.
 
     `lines_of` is the torus, if only messages along its lines through rank 0 count.
@@ -128,25 +128,25 @@ class Watch(NamedTuple):
     lines_of: Torus | None = None
 
 
-def _watch(sample: Sample, network: Network, turned: list[classes.Turned] | None, room: int) -> Watch:
+def _watch(sample: Sample, network: Network, turned: list[classes.Turned] | None, room: int) -> WatchedRanks:
     """Choose the ranks to watch, if there is `room` for the messages of so many."""
     size, topology = sample.schedule.size, network.topology
     if isinstance(topology, Torus) and topology.ranks == size:
         lines = lines_through(0, topology.shape)
         if turned is not None and all(place in (1, size - 1) for sends, _ in set(turned) for place, _ in sends):
-            return Watch(sorted({*lines, *lines_through(size - 1, topology.shape)}), True)
+            return WatchedRanks(sorted({*lines, *lines_through(size - 1, topology.shape)}), True)
         if len(lines) <= room and _lines_repeat(sample, topology):
-            return Watch(lines, True, topology)
+            return WatchedRanks(lines, True, topology)
     each = topology.block(size)
     firsts = {rank - rank % each for rank in (0, size // 2 if each <= SMALL_BLOCK else 0, size - 1)}
     ranks = [rank for first in sorted(firsts) for rank in range(first, min(first + each, size))]
     # In a dragonfly the route depends on how far away the other group is, counted round all groups.
     around = topology.ranks if isinstance(topology, Dragonfly) else None
     if turned is not None and around in (None, size):
-        return Watch(ranks, True)
+        return WatchedRanks(ranks, True)
     if size <= room:
-        return Watch(range(size), True)
-    return Watch(ranks, turned is None and len(ranks) <= room and _blocks_repeat(sample, ranks, each, around))
+        return WatchedRanks(range(size), True)
+    return WatchedRanks(ranks, turned is None and len(ranks) <= room and _blocks_repeat(sample, ranks, each, around))
 
 
 def _blocks_repeat(sample: Sample, ranks: Sequence[int], each: int, around: int | None) -> bool:

@@ -43,7 +43,7 @@ CLOCK_ENTRIES, COMPARED = 10_000_000, 2000
 """Messages times ranks, and messages on one link, beyond which any two messages of different ports may meet."""
 
 
-class Message(NamedTuple):
+class RoutedMessage(NamedTuple):
     """A message of so many `chunks`. `sent` and `received` are the numbers of its steps in the two programs."""
 
     source: int
@@ -56,7 +56,7 @@ class Message(NamedTuple):
     port_in: Hashable | None
 
 
-class Exchange(NamedTuple):
+class StepMessages(NamedTuple):
     """A step: the numbers of the messages that it sends and receives, and the chunks that it sums."""
 
     sends: list[int]
@@ -64,7 +64,7 @@ class Exchange(NamedTuple):
     sums: int
 
 
-class Times(NamedTuple):
+class StepTimes(NamedTuple):
     """When each rank begins each step, and ends the last one; when each message has left its sender."""
 
     starts: list[list[Envelope]]
@@ -80,13 +80,13 @@ class Traffic:
 
     def __init__(self, schedule: Schedule, network: Network):
         self.schedule, self.network = schedule, network
-        self.messages: list[Message] = []
-        self.steps: list[list[Exchange]] = []
+        self.messages: list[RoutedMessage] = []
+        self.steps: list[list[StepMessages]] = []
         size, sending = schedule.size, []
         awaited = defaultdict[tuple[int, int], deque[int]](deque)
         for rank in range(size):
             program = list(schedule.algorithm(rank, size, **schedule.parameters))
-            self.steps.append([Exchange([], [], combined_chunks(step)) for step in program])
+            self.steps.append([StepMessages([], [], combined_chunks(step)) for step in program])
             for number, step in enumerate(program):
                 sending += [(rank, peer, chunks, number) for peer, chunks in messages_of(step.send)]
                 for peer, _ in messages_of(step.recv):
@@ -99,7 +99,7 @@ class Traffic:
             self.steps[source][sent].sends.append(len(self.messages))
             self.steps[target][received].receives.append(len(self.messages))
             way = route(source, target), *ports(source, target)
-            self.messages.append(Message(source, target, chunks, sent, received, *way))
+            self.messages.append(RoutedMessage(source, target, chunks, sent, received, *way))
         for source, target in sorted(pair for pair, steps in awaited.items() if steps):
             raise ScheduleError(f"{schedule}: rank {target} waits for ever for a message from rank {source}")
         self.on_link = defaultdict[Link, list[int]](list)
@@ -173,7 +173,7 @@ class Traffic:
             raise ScheduleError(f"{self.schedule}: rank {rank} waits for ever for rank {begun[-1][0]}")
         return order
 
-    def _partners(self, step: Exchange, asks: Callable[[int], bool]) -> Iterator[tuple[int, int]]:
+    def _partners(self, step: StepMessages, asks: Callable[[int], bool]) -> Iterator[tuple[int, int]]:
         """Yield (rank, number) of the steps that must have begun before this one can end."""
         for number in step.receives:
             yield self.messages[number].source, self.messages[number].sent
@@ -181,7 +181,7 @@ class Traffic:
             if asks(self.messages[number].chunks):
                 yield self.messages[number].target, self.messages[number].received
 
-    def _queues(self, step: Exchange) -> list[list[int]]:
+    def _queues(self, step: StepMessages) -> list[list[int]]:
         """Return the messages that a step sends, by their ports."""
         if len(step.sends) == 1:
             return [step.sends]
@@ -197,7 +197,7 @@ class Traffic:
         sending: Sequence[Line],
         upper: bool,
         take: Callable[[Envelope, list[Arrival]], Envelope] | None = None,
-    ) -> Times:
+    ) -> StepTimes:
         """Return the latest or the earliest times, if each message needs `sending` to leave its port."""
         messages, starts = self.messages, [[ZERO] for _ in self.steps]
         take = take or (taken_at_most if upper else taken_at_least)
@@ -241,9 +241,9 @@ class Traffic:
             for one in step.sends:
                 end = later(end, leave(one))
             starts[rank].append(plus(end, (0, costs.gamma * step.sums)))
-        return Times(starts, left)
+        return StepTimes(starts, left)
 
-    def _link_bounds(self, costs: Costs, earliest: Times, free: Sequence[Line]) -> Iterator[Line]:
+    def _link_bounds(self, costs: Costs, earliest: StepTimes, free: Sequence[Line]) -> Iterator[Line]:
         """Yield for each link: the time until its first byte, that of all its bytes, and what must follow the last."""
         after = []  # what each rank has still to send and to sum, once a step's messages are there
         for steps in self.steps:

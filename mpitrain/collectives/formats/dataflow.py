@@ -34,7 +34,7 @@ START = Time(0, SEND)
 
 
 @dataclass(eq=False, slots=True)
-class Value:
+class ChunkValue:
     """What one rank has of chunk `chunk`, from the time at which it is `made`. In an alltoall it is of rank `origin`.
 
     `uses` counts its readers, and `last_uses` says when the last two take it. `is_result`: it is needed at the end.
@@ -59,14 +59,14 @@ class Additions:
     """Additions of one rank: each of `results` is one of `own` plus one of `others`."""
 
     time: Time
-    own: Sequence[Value]
-    others: Sequence[Value]
-    results: Sequence[Value]
+    own: Sequence[ChunkValue]
+    others: Sequence[ChunkValue]
+    results: Sequence[ChunkValue]
     line: int
 
 
 @dataclass(eq=False)
-class Transfer:
+class ValueTransfer:
     """Values that go from one rank to another. Transfers with the same times at both ends make one message.
 
     `sums` are set if what arrives is added at once, by a `Reduce`.
@@ -76,13 +76,13 @@ class Transfer:
     receiver: int
     sent_at: Time
     received_at: Time
-    sent: Sequence[Value]
-    received: Sequence[Value]
+    sent: Sequence[ChunkValue]
+    received: Sequence[ChunkValue]
     lines: tuple[int, int]
     sums: Additions | None = None
 
 
-def can_add_on_arrival(transfer: Transfer, sums: Additions) -> bool:
+def can_add_on_arrival(transfer: ValueTransfer, sums: Additions) -> bool:
     """Return True if the message can be added into the memory of the sums' own terms, when it arrives."""
     arrival = transfer.received_at
     return arrival.step == sums.time.step and all(
@@ -105,25 +105,25 @@ class SlotAllocator:
         self._never_used: dict[int, int] = {}
         self.scratch = 0
 
-    def home(self, value: Value) -> Slot | None:
+    def home(self, value: ChunkValue) -> Slot | None:
         """Return the slot of the output that fits a value, if there is one."""
         chunk = self._homes.get((value.origin, value.chunk))
         return None if chunk is None else (OUTPUT, chunk)
 
-    def place(self, value: Value, slot: Slot | None = None) -> Slot:
+    def place(self, value: ChunkValue, slot: Slot | None = None) -> Slot:
         """Put a value into `slot`, or else into the best one that is free. Return that slot."""
         home = self.home(value)
         value.slot = slot = slot or (home if home and home not in self._taken else self._scratch_for(value))
         self._taken.add(slot)
         return slot
 
-    def read(self, value: Value) -> Slot:
+    def read(self, value: ChunkValue) -> Slot:
         """Return the slot of a value, and count one of its uses."""
         value.uses -= 1
         assert value.slot is not None
         return value.slot
 
-    def release(self, values: Iterable[Value]) -> None:
+    def release(self, values: Iterable[ChunkValue]) -> None:
         """Free the slots of those values that are not needed again."""
         for value in values:
             if value.slot is not None and not (value.uses or value.is_result):
@@ -132,7 +132,7 @@ class SlotAllocator:
                     heappush(self._free[value.chunk % self._period], value.slot[1])
                 value.slot = None
 
-    def _scratch_for(self, value: Value) -> Slot:
+    def _scratch_for(self, value: ChunkValue) -> Slot:
         kind = value.chunk % self._period
         if self._free[kind]:
             return SCRATCH, heappop(self._free[kind])
@@ -151,15 +151,15 @@ class RankSteps:
 
     def __init__(self, rank: int, memory: SlotAllocator):
         self.rank, self.memory = rank, memory
-        self.given: list[Value] = []
-        self.results: list[Value] = []
-        self.transfers: list[Transfer] = []
+        self.given: list[ChunkValue] = []
+        self.results: list[ChunkValue] = []
+        self.transfers: list[ValueTransfer] = []
         self.sums: list[Additions] = []
-        self.slots: dict[Transfer, list[Slot]] = {}
+        self.slots: dict[ValueTransfer, list[Slot]] = {}
         self._actions = defaultdict[int, list[Action]](list)
         self._lines: dict[int, int] = {}
 
-    def time_of(self, event: Transfer | Additions) -> Time:
+    def time_of(self, event: ValueTransfer | Additions) -> Time:
         """Return when this rank does its part of a transfer, or makes some sums."""
         if isinstance(event, Additions):
             return event.time
@@ -171,7 +171,7 @@ class RankSteps:
         for value in self.given:
             memory.place(value, value.slot)
         memory.release(self.given)
-        events: list[Transfer | Additions] = [*self.transfers, *self.sums]
+        events: list[ValueTransfer | Additions] = [*self.transfers, *self.sums]
         for event in sorted(events, key=self.time_of):
             step = self.time_of(event).step
             if isinstance(event, Additions):
@@ -188,12 +188,12 @@ class RankSteps:
             if value.slot != home:
                 self._actions[last].append((Move, value.slot, home))
 
-    def _send(self, transfer: Transfer) -> list[Slot]:
+    def _send(self, transfer: ValueTransfer) -> list[Slot]:
         slots = [self.memory.read(value) for value in transfer.sent]
         self.memory.release(transfer.sent)
         return slots
 
-    def _receive(self, transfer: Transfer) -> list[Slot]:
+    def _receive(self, transfer: ValueTransfer) -> list[Slot]:
         memory, sums = self.memory, transfer.sums
         if sums is None:
             slots = [memory.place(value) for value in transfer.received]
@@ -202,7 +202,7 @@ class RankSteps:
         memory.release(transfer.received if sums is None else sums.results)
         return slots
 
-    def _add(self, own: Value, other: Value, total: Value) -> Iterator[Action]:
+    def _add(self, own: ChunkValue, other: ChunkValue, total: ChunkValue) -> Iterator[Action]:
         memory = self.memory
         first, second = memory.read(own), memory.read(other)
         spent = [term for term in (own, other) if not (term.uses or term.is_result)]
@@ -240,7 +240,7 @@ class RankSteps:
             yield Step(sends[step], receives[step], local), self._lines.get(step, 0)
 
 
-def _message_of(transfer: Transfer) -> tuple[object, ...]:
+def _message_of(transfer: ValueTransfer) -> tuple[object, ...]:
     return transfer.sender, transfer.receiver, transfer.sent_at, transfer.received_at, transfer.sums is None
 
 

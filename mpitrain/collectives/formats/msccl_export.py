@@ -17,8 +17,8 @@ from mpitrain.collectives.formats.msccl_file import (
     MOST_RANKS,
     NAMED,
     Gpu,
-    Instruction,
     MscclFile,
+    MscclInstruction,
     ThreadBlock,
     as_text,
     buffer_chunks,
@@ -31,14 +31,14 @@ MOST_COUNT, PEERS_PER_CHANNEL = 71, 32
 """Limits of MSCCL's runtime that every file can keep: chunks in one instruction, and peers on one channel."""
 
 
-class Exported(NamedTuple):
+class MscclText(NamedTuple):
     """The `text` of a file, and a sentence for each limit of MSCCL's runtime that it exceeds."""
 
     text: str
     beyond_runtime: list[str]
 
 
-def to_msccl(schedule: Schedule) -> Exported:
+def to_msccl(schedule: Schedule) -> MscclText:
     """Return a proved schedule as MSCCL's XML. Raise `ScheduleError` if the format cannot express it."""
     algorithm, size = schedule.algorithm, schedule.size
     if algorithm.collective not in (*NAMED.values(), *CUSTOM):
@@ -55,7 +55,7 @@ def to_msccl(schedule: Schedule) -> Exported:
         moves += sum(1 + sum(max(step.count, 1) for step in block.instructions) for block in gpu.blocks.values())
         if moves > MOST_MOVES or gpu.buffers[SCRATCH] > MOST_CHUNKS:
             raise ScheduleError(f"{too_large} {MOST_MOVES:,} chunks in all steps, and {MOST_CHUNKS:,} of scratch")
-    return Exported(as_text(file, algorithm.name), list(_beyond_runtime(file)))
+    return MscclText(as_text(file, algorithm.name), list(_beyond_runtime(file)))
 
 
 def _beyond_runtime(file: MscclFile) -> Iterator[str]:
@@ -110,12 +110,12 @@ class _GpuWriter:
         )
         self.gpu = Gpu({INPUT: given, OUTPUT: wanted, SCRATCH: len(used)})
         self._blocks: dict[tuple[int, int], ThreadBlock] = {}
-        self._writers: dict[tuple[Space, int], Instruction] = {}
-        self._readers = defaultdict[tuple[Space, int], list[Instruction]](list)
+        self._writers: dict[tuple[Space, int], MscclInstruction] = {}
+        self._readers = defaultdict[tuple[Space, int], list[MscclInstruction]](list)
         self._awaited: dict[
             tuple[ThreadBlock, ThreadBlock], int
         ] = {}  # the last step of the second that the first knows
-        self._last_message: Instruction | None = None
+        self._last_message: MscclInstruction | None = None
         for number, step in enumerate(program, 1):
             self._round, self._staged, self._round_before = number, len(used), self._last_message
             self._write(step)
@@ -184,11 +184,11 @@ class _GpuWriter:
                 Chunks(one.space, one.start + first, one.start + first + length) if one else None
                 for one in (source, target)
             )
-            step = Instruction(block, 0, kind, length, read, written, mark=(self._round, message))
+            step = MscclInstruction(block, 0, kind, length, read, written, mark=(self._round, message))
             step.awaited = kind == "re"  # else MSCCL joins it with the next into the same chunk, whatever their cnt
             self._append(step, self._conflicts(step))
 
-    def _conflicts(self, step: Instruction) -> list[Instruction]:
+    def _conflicts(self, step: MscclInstruction) -> list[MscclInstruction]:
         """Return the instructions that must be done before this one may use its chunks, and record that it does."""
         earlier = []
         for chunk in _each(step.source):
@@ -200,21 +200,21 @@ class _GpuWriter:
             self._writers[chunk] = step
         return earlier
 
-    def _append(self, step: Instruction, earlier: list[Instruction]) -> None:
+    def _append(self, step: MscclInstruction, earlier: list[MscclInstruction]) -> None:
         block = step.block
         waits = self._waits(block, earlier)
         if step.type == "s" and not waits and not block.instructions and self._round_before:
             waits = self._waits(block, [self._round_before])  # else a rank would send to all its peers at once
         for other in waits[:-1]:  # an instruction waits for one other only
             awaits = other.block.number, other.number
-            block.instructions.append(Instruction(block, len(block.instructions), "nop", 0, awaits=awaits))
+            block.instructions.append(MscclInstruction(block, len(block.instructions), "nop", 0, awaits=awaits))
         step.number = len(block.instructions)
         step.awaits = (waits[-1].block.number, waits[-1].number) if waits else None
         block.instructions.append(step)
         if step.effect.sends or step.effect.receives:
             self._last_message = step
 
-    def _waits(self, block: ThreadBlock, earlier: list[Instruction]) -> list[Instruction]:
+    def _waits(self, block: ThreadBlock, earlier: list[MscclInstruction]) -> list[MscclInstruction]:
         """Return the last of them in each other block, unless `block` has already waited for that one."""
         waits = []
         for other in sorted(earlier, key=lambda step: -step.number):

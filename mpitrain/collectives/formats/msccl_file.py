@@ -69,7 +69,7 @@ TYPES = {
 
 
 @dataclass(eq=False, slots=True)
-class Instruction:
+class MscclInstruction:
     """One <step>, number `number` of its thread block.
 
     `awaits` is the (block, step) that it waits for; `awaited` says that others may wait for it. `mark` is its (round,
@@ -104,7 +104,7 @@ class ThreadBlock:
     send: int
     recv: int
     channel: int
-    instructions: list[Instruction] = field(default_factory=list, repr=False)
+    instructions: list[MscclInstruction] = field(default_factory=list, repr=False)
 
     def __str__(self) -> str:
         return f"tb {self.number} of gpu {self.rank}"
@@ -239,7 +239,7 @@ class _Parser:
                 raise self._error(f'type="{kind}" in a tb with {name}="-1": expected a peer there')
         count = self._number("cnt", int(effect.sends or effect.receives), MOST_CHUNKS) if kind != "nop" else 0
         self._count(max(count, 1))
-        step = Instruction(block, number, kind, count, line=self._expat.CurrentLineNumber)
+        step = MscclInstruction(block, number, kind, count, line=self._expat.CurrentLineNumber)
         step.source = self._chunks("src", count) if effect.reads and count else None
         step.target = self._chunks("dst", count) if effect.writes and count else None
         if (other := self._number("depid", -1, MOST_CHUNKS)) >= 0:
@@ -307,7 +307,7 @@ def as_text(file: MscclFile, name: str) -> str:
     return "\n".join([*lines, "</algo>", ""])
 
 
-def _step_attributes(step: Instruction) -> dict[str, object]:
+def _step_attributes(step: MscclInstruction) -> dict[str, object]:
     attributes: dict[str, object] = {"s": step.number, "type": step.type}
     for end, chunks in (("src", step.source or step.target), ("dst", step.target or step.source)):
         attributes[f"{end}buf"] = chunks.space.value[0] if chunks else "i"

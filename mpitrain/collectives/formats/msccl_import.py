@@ -21,16 +21,23 @@ from mpitrain.collectives.formats.dataflow import (
     SEND,
     START,
     Additions,
+    ChunkValue,
     RankSteps,
     Slot,
     SlotAllocator,
     Time,
-    Transfer,
-    Value,
+    ValueTransfer,
     can_add_on_arrival,
 )
-from mpitrain.collectives.formats.msccl_file import MOST_BYTES, MOST_MOVES, Instruction, MscclFile, buffer_chunks, parse
-from mpitrain.collectives.formats.msccl_order import Order
+from mpitrain.collectives.formats.msccl_file import (
+    MOST_BYTES,
+    MOST_MOVES,
+    MscclFile,
+    MscclInstruction,
+    buffer_chunks,
+    parse,
+)
+from mpitrain.collectives.formats.msccl_order import InstructionOrder
 from mpitrain.collectives.source_lines import seen
 from mpitrain.collectives.step_table import StepTable
 from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Chunks, Space
@@ -90,12 +97,12 @@ def _root_of(file: MscclFile, collective: str) -> int:
 
 
 @dataclass(slots=True)
-class _Cell:
+class _BufferChunk:
     """A chunk of a GPU's buffer: its value, the instruction that wrote it, and those that have read it since."""
 
-    value: Value
-    writer: Instruction | None = None
-    readers: list[Instruction] = field(default_factory=list)
+    value: ChunkValue
+    writer: MscclInstruction | None = None
+    readers: list[MscclInstruction] = field(default_factory=list)
 
 
 class _Reader:
@@ -107,16 +114,16 @@ class _Reader:
         if file.in_place and self._collective in ("gather", "scatter"):
             raise file.error(f'inplace="1": expected 0 in a {self._collective}')
         self._sizes = [self._buffers(rank) for rank in range(file.size)]
-        self._order = Order(file)
+        self._order = InstructionOrder(file)
         self._marked = all(
             step.type == "nop" or (step.mark and not (step.effect.receives and step.effect.sends))
             for step in self._order.index
         )
-        self._cells: list[dict[Slot, _Cell]] = [{} for _ in range(file.size)]
+        self._cells: list[dict[Slot, _BufferChunk]] = [{} for _ in range(file.size)]
         self._ranks = [self._begin(rank) for rank in range(file.size)]
-        self._rounds: dict[Instruction, int] = {}  # in which each instruction ends
-        self._sent: dict[Instruction, Sequence[Value]] = {}
-        self._sums: list[tuple[RankSteps, Additions, Transfer | None]] = []
+        self._rounds: dict[MscclInstruction, int] = {}  # in which each instruction ends
+        self._sent: dict[MscclInstruction, Sequence[ChunkValue]] = {}
+        self._sums: list[tuple[RankSteps, Additions, ValueTransfer | None]] = []
 
     def table(self) -> StepTable:
         file, ranks = self._file, self._ranks
@@ -181,9 +188,9 @@ class _Reader:
         homes = {label: index if crossed else label[1] for index, label in enumerate(labels)}
         steps = RankSteps(rank, SlotAllocator(homes, self._block if crossed else chunks))
         space = OUTPUT if self._kind.in_place else INPUT
-        steps.given = [Value(chunk, origin, START, (space, chunk)) for origin, chunk in self._labels(rank, INPUT)]
+        steps.given = [ChunkValue(chunk, origin, START, (space, chunk)) for origin, chunk in self._labels(rank, INPUT)]
         slots = self._slots(rank, Chunks(INPUT, 0, len(steps.given)))
-        self._cells[rank] = {slot: _Cell(value) for slot, value in zip(slots, steps.given, strict=True)}
+        self._cells[rank] = {slot: _BufferChunk(value) for slot, value in zip(slots, steps.given, strict=True)}
         return steps
 
     def _end(self, steps: RankSteps) -> None:
@@ -201,7 +208,7 @@ class _Reader:
             cell.value.is_result = True
             steps.results.append(cell.value)
 
-    def _checked_slots(self, step: Instruction, chunks: Chunks | None) -> list[Slot]:
+    def _checked_slots(self, step: MscclInstruction, chunks: Chunks | None) -> list[Slot]:
         if chunks is None:
             return []
         rank = step.block.rank
@@ -210,7 +217,7 @@ class _Reader:
             raise self._file.error(f"{fault}: expected a smaller offset or cnt", step.line)
         return self._slots(rank, chunks)
 
-    def _read(self, step: Instruction, slots: Sequence[Slot]) -> list[Value]:
+    def _read(self, step: MscclInstruction, slots: Sequence[Slot]) -> list[ChunkValue]:
         held = self._cells[step.block.rank]
         if any(slot not in held for slot in slots):
             fault = f"{step} reads a chunk that may hold nothing yet"
@@ -221,13 +228,13 @@ class _Reader:
             cell.readers.append(step)
         return [cell.value for cell in cells]
 
-    def _write(self, step: Instruction, slots: Sequence[Slot], values: Sequence[Value]) -> None:
+    def _write(self, step: MscclInstruction, slots: Sequence[Slot], values: Sequence[ChunkValue]) -> None:
         held = self._cells[step.block.rank]
         cells = [held[slot] for slot in slots if slot in held]
         self._check_follows(step, [other for cell in cells for other in (*cell.readers, cell.writer)])
-        held.update((slot, _Cell(value, step)) for slot, value in zip(slots, values, strict=True))
+        held.update((slot, _BufferChunk(value, step)) for slot, value in zip(slots, values, strict=True))
 
-    def _check_follows(self, step: Instruction, others: Sequence[Instruction | None]) -> None:
+    def _check_follows(self, step: MscclInstruction, others: Sequence[MscclInstruction | None]) -> None:
         for other in dict.fromkeys(others):
             if other is not None and not self._order.precedes(other, step):
                 raise self._file.error(
@@ -238,7 +245,7 @@ class _Reader:
 
     # The instructions.
 
-    def _run(self, step: Instruction) -> None:
+    def _run(self, step: MscclInstruction) -> None:
         effect = step.effect
         source, target = self._checked_slots(step, step.source), self._checked_slots(step, step.target)
         if source != target and not set(source).isdisjoint(target):
@@ -263,7 +270,7 @@ class _Reader:
             self._sent[step] = values
         self._rounds[step] = now
 
-    def _receive(self, step: Instruction) -> Transfer:
+    def _receive(self, step: MscclInstruction) -> ValueTransfer:
         send = self._order.sender[step]
         sender, receiver, index = send.block.rank, step.block.rank, self._order.index[step]
         if self._marked and send.mark and step.mark:
@@ -272,15 +279,20 @@ class _Reader:
             sent_at = Time(self._rounds[send], SEND, ((receiver - sender) % self._file.size, index))
             received_at = Time(self._rounds[send], RECEIVE, (index,))
         sent = self._sent.pop(send)
-        received = [Value(value.chunk, value.origin, received_at) for value in sent]
-        transfer = Transfer(sender, receiver, sent_at, received_at, sent, received, (send.line, step.line))
+        received = [ChunkValue(value.chunk, value.origin, received_at) for value in sent]
+        transfer = ValueTransfer(sender, receiver, sent_at, received_at, sent, received, (send.line, step.line))
         self._ranks[sender].transfers.append(transfer)
         self._ranks[receiver].transfers.append(transfer)
         return transfer
 
     def _add(
-        self, step: Instruction, now: int, own: Sequence[Value], others: Sequence[Value], transfer: Transfer | None
-    ) -> list[Value]:
+        self,
+        step: MscclInstruction,
+        now: int,
+        own: Sequence[ChunkValue],
+        others: Sequence[ChunkValue],
+        transfer: ValueTransfer | None,
+    ) -> list[ChunkValue]:
         if not self._kind.reduces:
             raise self._file.error(f'type="{step.type}" adds: expected only copies in {self._collective}', step.line)
         for one, other in zip(own, others, strict=True):
@@ -289,11 +301,11 @@ class _Reader:
                 raise self._file.error(f"{fault}: expected the same chunk", step.line)
         time = Time(now, LOCAL, (self._order.index[step],))
         self._use(step, [*own, *others], time)
-        results = [Value(value.chunk, None, time) for value in own]
+        results = [ChunkValue(value.chunk, None, time) for value in own]
         self._sums.append((self._ranks[step.block.rank], Additions(time, own, others, results, step.line), transfer))
         return results
 
-    def _use(self, step: Instruction, values: Sequence[Value], time: Time) -> None:
+    def _use(self, step: MscclInstruction, values: Sequence[ChunkValue], time: Time) -> None:
         for value in values:
             if value.made > time:
                 raise self._file.error(WRONG_MARKS, step.line)
@@ -311,7 +323,7 @@ class _Reader:
 
     def _check_messages_match(self, rank: RankSteps) -> None:
         """Raise `ScheduleError` unless each peer receives the rank's messages in the order in which they leave."""
-        by_peer = defaultdict[int, list[Transfer]](list)
+        by_peer = defaultdict[int, list[ValueTransfer]](list)
         for transfer in sorted(rank.transfers, key=rank.time_of):
             if transfer.sender == rank.rank:
                 by_peer[transfer.receiver].append(transfer)

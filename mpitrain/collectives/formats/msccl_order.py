@@ -6,16 +6,16 @@ A send does not wait for its receiver here. msccl-tools relies on that: two of i
 from collections import defaultdict, deque
 from collections.abc import Iterator
 
-from mpitrain.collectives.formats.msccl_file import Instruction, MscclFile, ThreadBlock
+from mpitrain.collectives.formats.msccl_file import MscclFile, MscclInstruction, ThreadBlock
 
 SEARCH_STEPS = 200
-"""Instructions that `Order.precedes` may visit, on average for each one of the file."""
+"""Instructions that `InstructionOrder.precedes` may visit, on average for each one of the file."""
 
 Connection = tuple[int, int, int]
 """The sender, the receiver and the channel."""
 
 
-class Order:
+class InstructionOrder:
     """The graph of a file's instructions. Raises `ScheduleError` if some of them can never run.
 
     `earlier[x]` are those of its own GPU that x waits for, and `sender[x]` is the one whose message it receives.
@@ -29,9 +29,9 @@ class Order:
         self.index = {step: index for index, step in enumerate(self._sorted())}
         self._visits_left = SEARCH_STEPS * (len(self.index) + 1000)
 
-    def precedes(self, first: Instruction, second: Instruction) -> bool:
+    def precedes(self, first: MscclInstruction, second: MscclInstruction) -> bool:
         """Return True if `second` cannot run before `first` is done. `first` has the lower index."""
-        lowest, queue, visited = self.index[first], deque([second]), set[Instruction]()
+        lowest, queue, visited = self.index[first], deque([second]), set[MscclInstruction]()
         while queue:
             step = queue.popleft()
             if step in visited or self.index[step] < lowest:
@@ -48,7 +48,7 @@ class Order:
                 queue.append(self.sender[step])
         return False
 
-    def _awaited(self, step: Instruction) -> Iterator[Instruction]:
+    def _awaited(self, step: MscclInstruction) -> Iterator[MscclInstruction]:
         if step.number:
             yield step.block.instructions[step.number - 1]
         if step.awaits is None:
@@ -63,9 +63,9 @@ class Order:
             raise self._file.error(fault, step.line)
         yield block.instructions[index]
 
-    def _messages(self) -> Iterator[tuple[Instruction, Instruction]]:
+    def _messages(self) -> Iterator[tuple[MscclInstruction, MscclInstruction]]:
         """Yield each instruction that receives, with the one that sends to it."""
-        sends, receives = dict[Connection, list[Instruction]](), dict[Connection, list[Instruction]]()
+        sends, receives = dict[Connection, list[MscclInstruction]](), dict[Connection, list[MscclInstruction]]()
         for block in self._file.blocks():
             self._connect(sends, block, (block.rank, block.send, block.channel), "sends")
             self._connect(receives, block, (block.recv, block.rank, block.channel), "receives")
@@ -85,18 +85,18 @@ class Order:
                 yield receive, send
 
     def _connect(
-        self, ends: dict[Connection, list[Instruction]], block: ThreadBlock, connection: Connection, does: str
+        self, ends: dict[Connection, list[MscclInstruction]], block: ThreadBlock, connection: Connection, does: str
     ) -> None:
         steps = [step for step in block.instructions if getattr(step.effect, does)]
         if steps and (other := ends.setdefault(connection, steps)) is not steps:
             fault = f"{block} {does} with the same peer and channel as tb {other[0].block.number}"
             raise self._file.error(f"{fault}: expected one tb for each", steps[0].line)
 
-    def _before(self, step: Instruction) -> tuple[Instruction, ...]:
+    def _before(self, step: MscclInstruction) -> tuple[MscclInstruction, ...]:
         return (*self.earlier[step], self.sender[step]) if step in self.sender else self.earlier[step]
 
-    def _sorted(self) -> list[Instruction]:
-        missing, later = dict[Instruction, int](), defaultdict(list)
+    def _sorted(self) -> list[MscclInstruction]:
+        missing, later = dict[MscclInstruction, int](), defaultdict(list)
         for step in self.earlier:
             missing[step] = len(self._before(step))
             for other in self._before(step):
@@ -110,7 +110,7 @@ class Order:
                     ready.append(other)
         if not missing:
             return ready
-        step, path = next(iter(missing)), dict[Instruction, int]()
+        step, path = next(iter(missing)), dict[MscclInstruction, int]()
         while step not in path:
             path[step] = len(path)
             step = next(other for other in self._before(step) if other in missing)

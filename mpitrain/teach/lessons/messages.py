@@ -4,7 +4,7 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from mpitrain.teach.function_tasks import OnRanks, Slip
+from mpitrain.teach.function_tasks import RankFunction, Slip
 
 
 def vectors(size: int) -> list[list[np.ndarray]]:
@@ -53,7 +53,7 @@ ONE_ARRAY = "All these rows are one array: receive into another one each time."
 MESSAGES_ONLY = ("send", "recv", "sendrecv")
 
 MESSAGES = (
-    OnRanks(
+    RankFunction(
         "shift", 4, vectors, lambda given: [given[rank - 1][0] for rank in range(len(given))], hints=WAITS,
         only=MESSAGES_ONLY,
         slips=[
@@ -62,7 +62,7 @@ MESSAGES = (
             Slip(lambda g: [own for (own,) in g], "This is the rank's own array: return the one that it has received."),
         ],
     ),
-    OnRanks(
+    RankFunction(
         "running_sum", 3, vectors, lambda given: list(accumulate(own for (own,) in given)),
         hints=WAITS | {"ERR_RANK": "Receive from comm.rank - 1 and send to comm.rank + 1, where there is such a rank: "
                        "the last one has no next."},
@@ -75,7 +75,7 @@ MESSAGES = (
                  "Pass on the sum so far, and not only this rank's own array."),
         ],
     ),
-    OnRanks(
+    RankFunction(
         "collect", 3, vectors, lambda given: [np.array([own for (own,) in given]), *[None] * (len(given) - 1)],
         hints=WAITS | {r"rank (\d+) waits for rank \1\b": "Only rank 0 receives, and copies its own array."},
         only=MESSAGES_ONLY,

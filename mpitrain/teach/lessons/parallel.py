@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from mpitrain.teach.function_tasks import OnRanks, Slip
+from mpitrain.teach.function_tasks import RankFunction, Slip
 from mpitrain.teach.lessons.messages import NO_RESULT
 from mpitrain.teach.pipeline_task import Stages
 
@@ -24,7 +24,7 @@ def cut_by_rows(size: int) -> list[list[np.ndarray]]:
 
 
 PARALLEL = (
-    OnRanks(
+    RankFunction(
         "by_columns", 3, cut_by_columns, lambda given: [np.concatenate([x @ w for x, w in given], axis=1)] * len(given),
         hints=NO_RESULT,
         slips=[
@@ -35,7 +35,7 @@ PARALLEL = (
                  "Here the parts are different columns of the result: gather them, do not add them."),
         ],
     ),
-    OnRanks(
+    RankFunction(
         "by_rows", 3, cut_by_rows, lambda given: [sum(x @ w for x, w in given)] * len(given), hints=NO_RESULT,
         slips=[
             Slip(lambda g: [x @ w for x, w in g], "This is a part of each sum: add the parts of all ranks."),

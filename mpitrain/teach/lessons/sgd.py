@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.teach.function_tasks import Budget, OnRanks, Slip
+from mpitrain.teach.function_tasks import Budget, RankFunction, Slip
 from mpitrain.teach.lessons.messages import NO_RESULT
 from mpitrain.teach.watching import BYTES_PER_SECOND, LAYER_SECONDS
 
@@ -56,7 +56,7 @@ def own_parts(size: int) -> list[list[Any]]:
 
 
 SGD = (
-    OnRanks(
+    RankFunction(
         "part", 3, lambda size: [[11]] * size, lambda given: shares(given[0][0], len(given)),
         slips=[
             Slip(lambda g: [(r * 11 / len(g), (r + 1) * 11 / len(g)) for r in range(len(g))],
@@ -70,7 +70,7 @@ SGD = (
                  "The last ranks get too few: no rank may have two samples more than another."),
         ],
     ),
-    OnRanks(
+    RankFunction(
         "gradient", 4, with_weights,
         lambda given: [sum(gradients(*own) for own in given) / sum(len(x) for _, x, _ in given)] * len(given),
         hints=NO_RESULT | {
@@ -91,7 +91,7 @@ SGD = (
                  "divide by the number of all samples."),
         ],
     ),
-    OnRanks(
+    RankFunction(
         "train", 3, own_parts, lambda given: [trained(*whole_set(len(given)), 5, 0.1)] * len(given),
         hints={
             "does not have enough dimensions|array is 0-dimensional": "w has a number for each column of x: "
@@ -154,7 +154,7 @@ LAST_BUCKET = "The last bucket may have fewer gradients: start its Iallreduce af
 WAIT = "Iallreduce only starts a sum. Call Wait() on every request, and do not read or change a bucket before that."
 
 BUCKETS = (
-    OnRanks(
+    RankFunction(
         "bucket_sum", 2, lambda size: [[own] for own in of_layers(size, SHAPES)],
         lambda given: [summed(given)] * len(given), parts=[f"sum {number}" for number in range(len(SHAPES))],
         budgets=[
@@ -177,7 +177,7 @@ BUCKETS = (
             Slip(lambda g: [[total / len(g) for total in summed(g)]] * len(g), "This is the mean: return the sum."),
         ],
     ),
-    OnRanks(
+    RankFunction(
         "overlapped", 3, lambda size: [[own, EACH[size]] for own in of_layers(size, [(LENGTH,)] * LAYERS)],
         lambda given: summed_until(given, LAYERS), caller="during_backward",
         budgets=[

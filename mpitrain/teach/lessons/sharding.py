@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.teach.function_tasks import Budget, OnRanks, Slip
+from mpitrain.teach.function_tasks import Budget, RankFunction, Slip
 from mpitrain.teach.lessons.messages import BLOCKS
 
 LAYERS = 12
@@ -130,7 +130,7 @@ LIKE_ONE_RANK = {
 }
 
 SHARDING = (
-    OnRanks(
+    RankFunction(
         "sharded_step", 3, with_state, lambda given: stepped(given, total(given)), parts=("w", "m"),
         budgets=[Budget("bytes", lambda g: 2 * g[0][0].nbytes * (len(g) - 1) / len(g), f"{HALF} And m never travels.")],
         hints=BLOCKS | {
@@ -151,7 +151,7 @@ SHARDING = (
             Slip(lambda g: [own[2] for own in g], "This is the old m: return the new one.", 1),
         ],
     ),
-    OnRanks(
+    RankFunction(
         "sharded_gradients", 3, with_weights, parts(), OF_LAYERS, BLOCKS | LIKE_ONE_RANK, parts=NAMES,
         budgets=[
             Budget("bytes", one_way, HALF),
@@ -159,7 +159,7 @@ SHARDING = (
                    "backward's loop, and keep only the part."),
         ],
     ),
-    OnRanks(
+    RankFunction(
         "fully_sharded", 4, with_parts, parts(), parts=NAMES,
         budgets=[
             Budget("bytes", lambda given: 3 * one_way(given), "A layer needs three calls: an Allgather before its "

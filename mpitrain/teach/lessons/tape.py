@@ -4,7 +4,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.teach.function_tasks import Budget, OnRanks, Slip
+from mpitrain.teach.function_tasks import Budget, RankFunction, Slip
 from mpitrain.teach.lessons.messages import BLOCKS
 
 ROWS, WIDTH, HIDDEN = 8, 24, 5
@@ -74,7 +74,7 @@ ON_TAPE = {
 } | BLOCKS
 
 TAPE = (
-    OnRanks(
+    RankFunction(
         "all_gather", 3, lambda size: drawn(size, (size * ROWS, WIDTH), (ROWS, WIDTH)),
         lambda given: [(gathered(given, 1), 1 + own) for own in scattered(given, 0)], parts=NAMES, caller="on_tape",
         budgets=[Budget("bytes", moved(2), "A rank needs only its own rows of the sum. Reduce_scatter_block sends half "
@@ -92,7 +92,7 @@ TAPE = (
             Slip(untouched, NOT_ADDED, 1),
         ],
     ),
-    OnRanks(
+    RankFunction(
         "reduce_scatter", 3, lambda size: drawn(size, (ROWS, WIDTH), (size * ROWS, WIDTH)),
         lambda given: [(own, 1 + gathered(given, 0)) for own in scattered(given, 1)], parts=NAMES, caller="on_tape",
         budgets=[Budget("bytes", moved(2), "One Reduce_scatter_block in the forward and one Allgather in the backward "
@@ -113,7 +113,7 @@ TAPE = (
             Slip(untouched, NOT_ADDED, 1),
         ],
     ),
-    OnRanks(
+    RankFunction(
         "two_layers", 4, lambda size: drawn(size, (ROWS, WIDTH), (ROWS, WIDTH), (WIDTH, HIDDEN), (HIDDEN, WIDTH)),
         two_layers, parts=(*NAMES, "w.gradient", "v.gradient"), caller="on_tape",
         budgets=[Budget("bytes", moved(4), "One all_gather before the first layer and one reduce_scatter after the "

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.teach.function_tasks import Budget, OnRanks, Slip
+from mpitrain.teach.function_tasks import Budget, RankFunction, Slip
 from mpitrain.teach.lessons.messages import MESSAGES_ONLY, WAITS
 
 TOKENS_OF_RANK, WIDTH = 6, 32
@@ -72,10 +72,10 @@ def wrong_owner(given: Any) -> list[Any]:
     return on_one_rank(given, sees)
 
 
-def ring_task(name: str, sees: Callable[[Any, Any], Any], slips: list[Slip], hints: dict[str, str]) -> OnRanks:
+def ring_task(name: str, sees: Callable[[Any, Any], Any], slips: list[Slip], hints: dict[str, str]) -> RankFunction:
     block = 8 * TOKENS_OF_RANK * WIDTH
     unscaled = Slip(partial(on_one_rank, sees=sees, scale=1), "Divide the scores by the square root of q.shape[1].")
-    return OnRanks(
+    return RankFunction(
         name, 3, with_queries, partial(on_one_rank, sees=sees), [*slips, unscaled],
         hints | {
             r"returns -?(nan|inf)": "The scores are large here, and np.exp overflows. Subtract the highest score "
@@ -177,7 +177,7 @@ def not_sent_back(given: Any) -> list[np.ndarray]:
 
 PUT_BACK = "Put each result into the row of its token: y[chosen == expert] = what that expert has sent."
 
-ROUTE = OnRanks(
+ROUTE = RankFunction(
     "route", 4, with_choices, routed,
     [
         Slip(lambda g: [x @ w for x, _, w in g], "All tokens have gone through this rank's expert: send each to the "
