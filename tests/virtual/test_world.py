@@ -31,6 +31,21 @@ def test_an_error_is_that_of_the_work_that_met_it(monkeypatch, progress):
     assert virtual.run(program, 3, network).results == [None, [7.0] * 3, None]
 
 
+@pytest.mark.parametrize("ranks", [3, 5, 8])
+def test_a_crash_at_any_time_is_no_mismatch_of_calls(ranks):
+    def program(world):
+        try:
+            for _ in range(6):
+                world.allreduce(np.ones(1000), algorithm="direct")
+        except RankFailed as failure:
+            return failure.rank
+
+    healthy = virtual.run(program, ranks, Network.flat(1e-6, 1e-9, 0)).seconds
+    for at in np.linspace(0, healthy / 2, 23):
+        network = Network.flat(1e-6, 1e-9, 0, faults=(Fault("crash", 1, at=float(at)),))
+        assert virtual.run(program, ranks, network).results == [1, None, *[1] * (ranks - 2)], at
+
+
 def test_a_network_may_cost_nothing():
     found = virtual.run(lambda world: world.allreduce(np.ones(3)).tolist(), 4, Network.flat(0, 0, 0))
     assert (found.results, found.seconds) == ([[4.0] * 3] * 4, 0)

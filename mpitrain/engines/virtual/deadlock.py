@@ -29,6 +29,8 @@ def check_all_ended(job: Job, mains: list[Task]) -> None:
             if message.send.done and (type(message.context) is Own or (message.source, message.target) in awaited)
         ]  # fmt: skip
         raise _report(job.ranks, waiting, sent, job.faults)
+    if any(rank.crashed is not None for rank in job.ranks):
+        return  # a rank that hears of a crash leaves its call, and what the others still send to it is never received
     lost = next((message for message in job.fabric.left_over() if type(message.context) is not Own), None)
     if lost is not None:
         raise CollectiveMismatch(
