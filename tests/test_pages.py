@@ -61,7 +61,7 @@ def test_what_is_shown_is_printed(tmp_path, monkeypatch, capsys, commands, own, 
 
 SHORTER = {
     r"mpitrain (run -n \w+ )?(checkpoint|doctor|explain|mesh|models|prove|price|draw|scale|report|teach)\b": "",
-    r"mpitrain (run -n \w+ )?(data|eval|predict) ": "",
+    r"mpitrain (run -n \w+ )?(data|eval|predict|synthesise) ": "",
     "--help": "",
     "gallery": "-n 3",
     "submit": "--dry-run",
@@ -84,7 +84,7 @@ WORDS = {
 LEFT_OUT = (
     r"cuda|--size small|--torch|--hosts|calibration\.\w+|autopsy|survive|images\.npy|new/|submissions|teach check|"
     r"bench COLLECTIVE|run -n \w+ examples|examples/ring|job\.py|program\.py|my_tree|trace\.json|calls$|runs/2|"
-    r"--model \w+[\w-]*/|--model NAME|--layout transformers|damaged\.toml|"
+    r"--model \w+[\w-]*/|--model NAME|--layout (transformers|peft)|damaged\.toml|FILE\.xml|"
     r"eval runs/weighted|RUN --data PATH|openmpi FILE|sbatch|exec benchmarks/|[^-]--\w+$"
 )
 """Commands that need a GPU, or files that only other tests have, such as published models; and parts of commands."""
@@ -92,7 +92,7 @@ LEFT_OUT = (
 
 def commands():
     """Lines of blocks, and text between backticks if it has arguments; but for those whose output is compared."""
-    compared = {example.values[0] for example in shown()}
+    compared = {example.values[0][-1] for example in shown()}
     for page in PAGES.values():
         lines = [line for kind, block in BLOCK.findall(page) if not kind for line in block.splitlines()]
         for paragraph in BLOCK.sub("", page).split("\n\n"):
@@ -125,6 +125,7 @@ def test_commands_of_the_pages(tmp_path, command):
     if "start" not in command:
         (tmp_path / "my_ring.py").write_text(source(RING))
     (tmp_path / "examples").symlink_to(ROOT / "examples")
+    (tmp_path / "my_torus.toml").write_text('topology = "torus"\nshape = [3, 3]\nalpha = 1e-6\nbeta = 1e-10\ngamma = 0')
     np.savez(tmp_path / "disc.npz", features=np.eye(50, 2, dtype="float32"), labels=np.arange(50) % 2)
     for name in ("plants.csv", "next_year.csv"):
         write_table(tmp_path / name, [HEADER, *plants()])
