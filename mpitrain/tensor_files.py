@@ -58,6 +58,21 @@ def safetensors(
     return chain([len(head).to_bytes(LENGTH, "little"), head], numbers)
 
 
+def pack_arrays(arrays: Mapping[str, np.ndarray]) -> np.ndarray:
+    """Return named arrays as one array of bytes, for a message to another rank."""
+    from safetensors.numpy import save  # here, since the check of a GPU trains one rank with NumPy alone
+
+    content = save({name: np.ascontiguousarray(array) for name, array in arrays.items()})
+    return np.frombuffer(content, np.uint8).copy()
+
+
+def unpack_arrays(packed: np.ndarray) -> dict[str, np.ndarray]:
+    """Return the named arrays of which `pack_arrays` has made these bytes."""
+    from safetensors.numpy import load
+
+    return load(packed.tobytes())
+
+
 class TensorFile(NamedTuple):
     """The tensors of a file by name, in the order of their bytes, as read-only views of it; and its metadata."""
 

@@ -7,11 +7,10 @@ import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from safetensors import SafetensorError, safe_open
-
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted
 from mpitrain.files import parsing
+from mpitrain.tensor_files import map_safetensors
 
 FIELDS = (
     "kind", "shape", "mean", "deviation", "value_range", "columns", "classes", "targets", "target_mean",
@@ -52,9 +51,8 @@ def describe_metadata(schema: Schema, metadata: Mapping[str, str]) -> Iterator[s
 def exported_schema(path: Path) -> Schema | None:
     """Return the schema in the metadata of a file of weights; None if it has none. Raise `UsageError` if damaged."""
     expected = "expected those that `mpitrain checkpoint export` writes"
-    with parsing(f"{path}: damaged metadata", expected, SafetensorError, OSError, TypeError, AttributeError):
-        with safe_open(path, framework="numpy") as file:
-            metadata = file.metadata() or {}
+    with parsing(f"{path}: damaged metadata", expected, OSError, TypeError, AttributeError):
+        metadata = map_safetensors(path).about
         if not {"kind", "target_mean"} <= metadata.keys():
             return None
         schema = Schema.from_json(json.dumps({name: json.loads(metadata[name]) for name in FIELDS if name in metadata}))

@@ -13,7 +13,6 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
-import safetensors.numpy
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data.samples.batch import Batch
@@ -24,6 +23,7 @@ from mpitrain.models.function_loss import FunctionLoss, name_of_function
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import widened_copy
 from mpitrain.tape.traced import flattened, is_inexact, mapped
+from mpitrain.tensor_files import pack_arrays, unpack_arrays
 from mpitrain.training.trainer.replica import Replica
 from mpitrain.world import World
 
@@ -92,12 +92,12 @@ class Pieces:
                 # As bytes, since several targets are one array of records.
                 arrays[f"{place} targets"] = np.ascontiguousarray(targets, self._type)[..., np.newaxis].view(np.uint8)
                 arrays |= {} if counted is None else {f"{place} counted": counted}
-            content = safetensors.numpy.save({name: np.ascontiguousarray(array) for name, array in arrays.items()})
+            content = pack_arrays(arrays)
             sizes = rows(world, np.array([len(content)]))[:, 0].tolist()
             every, ends = np.empty(sum(sizes), np.uint8), np.cumsum(sizes)
-            every[ends[world.rank] - len(content) : ends[world.rank]] = np.frombuffer(content, np.uint8)
+            every[ends[world.rank] - len(content) : ends[world.rank]] = content
             for block in np.split(world.allgather(every, sizes), ends[:-1]):
-                arrays |= safetensors.numpy.load(block.tobytes())
+                arrays |= unpack_arrays(block)
             pieces = {place: self._piece(place, arrays) for place in {int(name.split()[0]) for name in arrays}}
         return dict(sorted(pieces.items()))
 

@@ -9,11 +9,11 @@ from functools import reduce
 from typing import Any, NamedTuple, Self
 
 import numpy as np
-import safetensors.numpy
 
 from mpitrain.data.samples.batch import Batch
 from mpitrain.models.task import Task
 from mpitrain.nn.layer import Call
+from mpitrain.tensor_files import pack_arrays, unpack_arrays
 from mpitrain.world import World
 
 MOST_CLASSES = 100
@@ -301,12 +301,12 @@ class Tallies:
 
     def _send(self, world: World, parts: dict[int, Any], peer: int) -> None:
         arrays = {f"{part} {name}": array for part, tally in parts.items() for name, array in tally._asdict().items()}
-        content = safetensors.numpy.save({name: np.ascontiguousarray(array) for name, array in arrays.items()})
+        content = pack_arrays(arrays)
         world.send(np.array([len(content)]), peer, TAG)
-        world.send(np.frombuffer(content, np.uint8).copy(), peer, TAG)
+        world.send(content, peer, TAG)
 
     def _receive(self, world: World, peer: int) -> dict[int, Any]:
         length = int(world.recv(np.array([0]), peer, TAG)[0])
-        arrays = safetensors.numpy.load(world.recv(np.empty(length, np.uint8), peer, TAG).tobytes())
+        arrays = unpack_arrays(world.recv(np.empty(length, np.uint8), peer, TAG))
         parts = {int(name.split()[0]) for name in arrays}
         return {part: self.kind(*(arrays[f"{part} {name}"] for name in self.kind._fields)) for part in parts}
