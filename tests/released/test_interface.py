@@ -99,6 +99,28 @@ def test_the_examples_of_a2523c3_run(launch, example, printed):
     assert printed in out
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("example", "printed"),
+    [
+        ("cart_pole.py", "the pole stays up for"),
+        ("fourier_operator.py", "on a grid four times as fine"),
+        ("gan.py", "mean distance from the circle"),
+        ("graph_network.py", "judged rightly"),
+        ("heat_physics.py", "against the closed form"),
+        ("knowledge_graph.py", "by chance: 1.7%"),
+        ("two_towers.py", "recall@1 among 500 items"),
+        ("vae.py", "negative ELBO"),
+    ],
+)
+def test_the_examples_of_ff214f8_run(launch, example, printed):
+    """These write only the forward. Its optuna_search.py needs Optuna, and its others are those of a2523c3."""
+    job = launch(2, HERE / "ff214f8/examples" / example)
+    out, err = job.communicate(timeout=300)
+    assert job.returncode == 0, err
+    assert printed in out
+
+
 # The guards themselves.
 
 

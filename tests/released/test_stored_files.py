@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 from stored_runs import files_in, final_metrics, parse_eval, weights_digest
 
+from mpitrain import virtual
 from mpitrain.collectives import ring
+from mpitrain.collectives.catalogue import find
 from mpitrain.interconnect import read
 from mpitrain.measure.costs.file import read_calibrations
 from mpitrain.training.store.formats import FORMAT
@@ -21,14 +23,19 @@ RUNS = {
     for path in sorted(HERE.glob("*/runs.json"))
     for name, entry in json.loads(path.read_text()).items()
 }
-QUICK = ("fit_own_layers", "fit_own_container", "table", "published")
-"""The runs of 0.3.0 that `make test` takes. The others are left to `make test-thorough`."""
+QUICK = {"a2523c3": ("fit_own_layers", "fit_own_container", "table", "published"), "ff214f8": ("table",)}
+"""The runs of 0.3.0 and 0.4.0 that `make test` takes. Their others are left to `make test-thorough`."""
+
+
+def is_slow(run):
+    folder, _, name = run.split("/")
+    return folder in QUICK and name not in QUICK[folder]
 
 
 def cases(having=None):
     """Return the stored runs whose entry has this key, each in its suite."""
     return [
-        pytest.param(run, marks=[pytest.mark.thorough] * (run.startswith("a2523c3") and Path(run).name not in QUICK))
+        pytest.param(run, marks=[pytest.mark.thorough] * is_slow(run))
         for run, entry in RUNS.items()
         if having is None or entry.get(having)
     ]
@@ -143,3 +150,25 @@ def test_the_calibration_prices_as_it_did(here):
     code, out, err = here("price", "allreduce", "-n", 4, "--nbytes", "1M", "--network", network)
     assert (code, err) == (0, "")
     assert re.search(r"halving_doubling +│ +2,788 ", out)
+
+
+def test_the_tuning_table_and_the_calibrations_of_ff214f8_hold():
+    (table,) = read_tables(HERE / "ff214f8/tuning.json")
+    choice = choose("allreduce", 1024, Tuning(table.place, table.collectives))
+    assert (choice.algorithm, choice.engine) == ("recursive_multiplying", "shared") and "(0.9 us)" in str(choice)
+    (calibration,) = read_calibrations(HERE / "ff214f8/calibration.json", "--predict")
+    found = {engine: model.predict(ring.allreduce.schedule(2), 20_000) for engine, model in calibration.models.items()}
+    assert found == pytest.approx({"shared": 2.8708302e-05, "mpi": 8.4204697e-05})
+    network = read(HERE / "ff214f8/calibration.toml")
+    assert (network.alpha, network.beta, network.gamma) == (4.549e-05, 3.323e-10, 0)
+
+
+def test_the_schedules_and_networks_of_ff214f8_take_their_times():
+    folder, mib = HERE / "ff214f8", 1 << 20
+    circulant = find("allreduce", str(folder / "circulant.xml")).schedule(6)
+    assert virtual.simulate(circulant, 6 * mib, "flat") == pytest.approx(6 * 1.5e-6 + mib * (10 / 12.5e9 + 5 / 20e9))
+    # The ranks beside the broken link get 15 of 16 blocks over their three others, in five steps.
+    synthesised = find("allgather", str(folder / "synthesised.xml")).schedule(16)
+    seconds = virtual.simulate(synthesised, 16 * mib, read(folder / "damaged_torus.toml"))
+    assert seconds == pytest.approx(5 * 1e-6 + 15 * mib / (3 * 10e9))
+    assert virtual.simulate(ring.allreduce.schedule(4), mib, read(folder / "graph.toml")) == pytest.approx(5.786381e-4)
