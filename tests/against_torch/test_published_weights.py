@@ -123,7 +123,7 @@ def test_the_page_leads_from_a_text_to_a_model_that_transformers_loads(tmp_path)
     (tmp_path / "news.conll").write_text("Anna B-PER\nleft O\nRome B-LOC\n\n" * 20)
     variables = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     for kind, block in re.findall(r"^```(\w*)\n(.*?)^```$", page, re.MULTILINE | re.DOTALL):
-        if "transformers import" in block:  # which imports torchvision here, since timm has installed it
+        if kind == "python":  # transformers and PEFT import torchvision here, since timm has installed it
             block = f"import runpy; runpy.run_path({theirs.__file__!r})\n{block}"
         lines = [line.partition("  #")[0] for line in block.splitlines() if line.startswith("mpitrain")]
         for line in [f"python -c {shlex.quote(block)}"] if kind == "python" else lines:
