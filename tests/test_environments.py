@@ -31,7 +31,8 @@ def test_ranks_in_pid_namespaces_of_their_own(launch, options, engine):
     if subprocess.run([*UNSHARE, *options, "true"], capture_output=True).returncode:
         pytest.skip("may not make namespaces")
     program = f"import os; os.execvp('unshare', {[*UNSHARE, *options, sys.executable, '-c', SUMS]})"
-    job = launch(3, "-c", program, OMPI_MCA_btl="tcp,self", OMPI_MCA_btl_tcp_if_include="lo", UCX_TLS="tcp,self")
+    libraries = {"OMPI_MCA_btl": "tcp,self", "OMPI_MCA_btl_tcp_if_include": "lo", "UCX_TLS": "tcp,self"}
+    job = launch(3, "-c", program, **libraries, MPIR_CVAR_CH4_CMA_ENABLE="0")
     out, err = job.communicate(timeout=60)
     assert (job.returncode, out) == (0, f"{engine}\n"), err
     assert err.count("the ranks cannot share memory, so they send messages") == (engine == "mpi")
