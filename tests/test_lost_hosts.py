@@ -111,6 +111,8 @@ class Job:
 
 def send(processes, number):
     assert processes
+    if number == signal.SIGKILL:  # they die together, as on a host that fails: none sees the end of another
+        send(processes, signal.SIGSTOP)
     for pid in processes:
         with suppress(ProcessLookupError):
             os.kill(pid, number)
