@@ -187,6 +187,7 @@ def test_with_the_dev_shm_of_a_container(tmp_path, words, code, told):
     done = subprocess.run(
         [*private, f'{mount} && exec "$0" -m mpitrain {words}', sys.executable], cwd=tmp_path, text=True, timeout=120,
         stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
+        env=os.environ,  # without the variables that the start of MPI in an earlier test has set
     )  # fmt: skip
     assert done.returncode == code and told in done.stdout and "Traceback" not in done.stdout, done.stdout
     assert done.stdout.count("mpitrain: ") == (code == 2)

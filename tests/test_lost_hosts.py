@@ -176,8 +176,9 @@ def test_stall_abort_ends_a_job_with_a_silent_host(start):
 def test_the_middle_one_of_three_hosts_is_named(start, victims, number):
     """The program makes no call in which a stall could be seen. A short limit for stalls would also be one for the
     start of MPI, which a busy machine exceeds."""
-    if number == signal.SIGTERM and survey(os.environ).launcher.family != "openmpi":
-        pytest.skip("MPICH's daemon outlives SIGTERM")
+    launcher = survey(os.environ).launcher
+    if number == signal.SIGTERM and (launcher.family != "openmpi" or launcher.is_before_openmpi_5):
+        pytest.skip("MPICH's daemon outlives SIGTERM, and that of Open MPI 4 may first end its ranks, as in an abort")
     job = start(THREE, "program.py", "sleep")
     job.await_ranks(4)
     send(getattr(job, victims)("host2"), number)
