@@ -120,14 +120,30 @@ def into(place: Place, buf: Any, post: Post) -> Pending:
     request = post(None)
 
     def unpack() -> None:
-        room, data = simple(buf, True), request.array
-        if data.nbytes > room.nbytes:  # which Open MPI cuts off in silence in a message to oneself
+        (nbytes, dtype), data = _size_and_type(buf), request.array
+        if data.nbytes > nbytes:  # which Open MPI cuts off in silence in a message to oneself
             raise MPI.Exception(MPI.ERR_TRUNCATE)
-        if room.form.dtype is not None and room.form.dtype.kind != "V" and unlike(data.dtype, room.form.dtype):
+        if dtype is not None and dtype.kind != "V" and unlike(data.dtype, dtype):
             raise MPI.Exception(MPI.ERR_TYPE)
         convert([data, MPI.PACKED], buf)
 
     return Pending(place, [request], [unpack]).of_buffer(buf)
+
+
+def _size_and_type(buf: Any) -> tuple[int, np.dtype | None]:
+    """Return the bytes that a buffer can receive, and the type of its elements if that is known.
+
+    mpi4py takes more kinds of foreign arrays than `simple` does, so it measures those itself.
+    """
+    memory = buf[0] if isinstance(buf, list | tuple) else buf
+    if isinstance(memory, np.ndarray):
+        is_foreign = not memory.dtype.isnative
+    else:
+        is_foreign = hasattr(memory, "__dlpack__") or hasattr(memory, "__cuda_array_interface__")
+    if is_foreign:
+        return packed(buf).nbytes, None
+    room = simple(buf, True)
+    return room.nbytes, room.form.dtype
 
 
 def dumped(value: object) -> np.ndarray:
