@@ -244,6 +244,13 @@ def test_other_hosts(where, command):
     assert plan({}, where, None, PROGRAM, hosts=hosts_of("a:8,b")).command == (*command.split(), *PROGRAM)
 
 
+@pytest.mark.parametrize(("hosts", "words"), [("a:8,b:8", "a,b -ppn 8 -n 16"), ("a:4,b:2", "a,a,b -ppn 2 -n 6")])
+def test_intels_launcher_gets_no_counts_after_the_names_of_hosts(hosts, words):
+    intel = machine(Launcher("/venv/bin/mpiexec", "mpich", "on the PATH", (2021, 19, 2)))
+    command = f"/venv/bin/mpiexec -launcher ssh -launcher-exec ssh -hosts {words}"
+    assert plan({}, intel, None, PROGRAM, hosts=hosts_of(hosts)).command == (*command.split(), *PROGRAM)
+
+
 def test_a_permission_to_oversubscribe_does_not_put_all_ranks_on_one_node():
     told = {"PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe"}
     assert "-n 4 --map-by slot --bind-to none " in str(

@@ -4,6 +4,7 @@ Looking (`survey`) and deciding (`plan`) are apart: a plan is a pure function of
 Python, since it runs before any MPI does.
 """
 
+import math
 import os
 import re
 import shlex
@@ -48,6 +49,11 @@ class Launcher:
     def is_before_openmpi_5(self) -> bool:
         """Whether it has the older names of Open MPI's options."""
         return self.family == "openmpi" and () < self.version < (5,)
+
+    @property
+    def is_intel(self) -> bool:
+        """Return True for the launcher of Intel MPI: the only one of MPICH's family whose versions are years."""
+        return self.family == "mpich" and self.version > (2000,)
 
 
 @dataclass(frozen=True)
@@ -246,7 +252,12 @@ def _remote(launcher: Launcher, hosts: Sequence[Host], ssh: str, environment: Ma
             raise UsageError(
                 f"--ssh {ssh!r}: expected the name of one program with MPICH; put its options into a script"
             )
-        return ("-launcher", "ssh", "-launcher-exec", ssh, "-hosts", where)
+        login = ("-launcher", "ssh", "-launcher-exec", ssh)
+        if launcher.is_intel:  # it ignores a count after a name, but takes a name several times
+            each = math.gcd(*(host.ranks for host in hosts))
+            names = ",".join(host.name for host in hosts for _ in range(host.ranks // each))
+            return (*login, "-hosts", names, "-ppn", str(each))
+        return (*login, "-hosts", where)
     ours = sorted({name for name in environment if name.startswith("MPITRAIN_")} | {"MPITRAIN_TERMINAL"})
     agent = ("--mca", "plm_rsh_agent") if launcher.is_before_openmpi_5 else ("--prtemca", "plm_ssh_agent")
     return ("--host", where, *agent, ssh, *(word for name in ours for word in ("-x", name)))
