@@ -34,7 +34,7 @@ from mpitrain.interconnect.topology import Flat, Torus
 RANKS, MOST_RANKS = 8, 1 << 18
 
 MANY_RANKS, MANY_ROUTED_RANKS = 1 << 13, 48
-"""From here on some algorithms take seconds: on a flat network, and on one with shared links."""
+"""The numbers of ranks from which algorithms are priced on all cores: on a flat network, and on any other."""
 
 COUNTED, SIMULATED = 100_000, 500_000
 """The most messages of a schedule whose links are counted, and of one that is simulated."""
