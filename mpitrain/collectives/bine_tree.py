@@ -43,7 +43,9 @@ from mpitrain.collectives.steps import (
 
 @collective("bcast", chunks=whole, ordered=True)
 def bcast(rank: int, size: int, root: int = 0) -> Iterator[Step]:
-    """From the root down, the largest subtree first.
+    """Send the data down a Bine tree, whose messages go less far than a binomial tree's.
+
+    From the root down, the largest subtree first.
 
     steps      ceil_log2(p)
     bytes      n * ceil_log2(p)
@@ -59,7 +61,9 @@ def bcast(rank: int, size: int, root: int = 0) -> Iterator[Step]:
 
 @collective("reduce", chunks=whole)
 def reduce(rank: int, size: int, root: int = 0) -> Iterator[Step]:
-    """From the leaves up, the smallest subtree first.
+    """Reduce towards the root of a Bine tree, whose messages go less far than a binomial tree's.
+
+    From the leaves up, the smallest subtree first.
 
     steps      ceil_log2(p)
     bytes      n if p > 1 else 0
@@ -75,7 +79,7 @@ def reduce(rank: int, size: int, root: int = 0) -> Iterator[Step]:
 
 @collective("allreduce", chunks=whole)
 def allreduce(rank: int, size: int) -> Iterator[Step]:
-    """Reduce to rank 0, then broadcast from it.
+    """Reduce to rank 0 up a Bine tree, whose messages go less far, then broadcast down it.
 
     The authors' allreduce for small data takes half the steps, but its ranks add in different orders: from 8 ranks on
     their results would differ in their last bits.
@@ -91,7 +95,9 @@ def allreduce(rank: int, size: int) -> Iterator[Step]:
 
 @collective("gather", chunks=per_rank, ordered=True)
 def gather(rank: int, size: int, root: int = 0) -> Iterator[Step]:
-    """From the leaves up, the smallest subtree first. On the way, blocks gather in scratch.
+    """Gather the blocks up a Bine tree, whose messages go less far than a binomial tree's.
+
+    From the leaves up, the smallest subtree first. On the way, blocks gather in scratch.
 
     steps      ceil_log2(p)
     bytes      n / p * (p // 2)
@@ -110,7 +116,9 @@ def gather(rank: int, size: int, root: int = 0) -> Iterator[Step]:
 
 @collective("scatter", chunks=per_rank, ordered=True)
 def scatter(rank: int, size: int, root: int = 0) -> Iterator[Step]:
-    """From the root down, the largest subtree first. On the way, blocks stay in scratch.
+    """Scatter the blocks down a Bine tree, whose messages go less far than a binomial tree's.
+
+    From the root down, the largest subtree first. On the way, blocks stay in scratch.
 
     steps      ceil_log2(p)
     bytes      n * (p - 1) / p
@@ -170,7 +178,7 @@ def place(count: int) -> int:
 
 @collective("reduce_scatter", chunks=per_rank)
 def reduce_scatter(rank: int, size: int) -> Iterator[Step]:
-    """The first half of `swing`, where the nearest ranks exchange most data; then every block goes to its rank.
+    """Run the first half of Swing, where the nearest ranks exchange most data; then send each block to its rank.
 
     The last step is the price for messages in one piece: blocks that lie side by side do not end at their ranks. A rank
     beyond a power of two is the guest of the one that ends with its block.

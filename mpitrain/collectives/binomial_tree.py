@@ -54,7 +54,7 @@ def reduce(rank: int, size: int, root: int = 0) -> Iterator[Step]:
 
 @collective("allreduce", chunks=whole, ordered=True)
 def allreduce(rank: int, size: int) -> Iterator[Step]:
-    """Reduce to rank 0, then broadcast from it.
+    """Reduce to rank 0 up a binomial tree, then broadcast down it.
 
     steps      2 * ceil_log2(p)
     bytes      n * ceil_log2(p)
@@ -67,7 +67,9 @@ def allreduce(rank: int, size: int) -> Iterator[Step]:
 
 @collective("barrier", chunks=whole, ordered=True)
 def barrier(rank: int, size: int) -> Iterator[Step]:
-    """Who has come is told up the tree, then down. The data are a token, which stands for those who have come.
+    """Signal up a binomial tree that all have come, then release them down it.
+
+    The data are a token, which stands for those who have come.
 
     steps      2 * ceil_log2(p)
     bytes      n * ceil_log2(p)

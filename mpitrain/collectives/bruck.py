@@ -19,7 +19,9 @@ from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Copy, Move, Send,
 
 @collective("alltoall", chunks=per_rank, ordered=True, equal_blocks=True)
 def alltoall(rank: int, size: int) -> Iterator[Step]:
-    """Input chunk d is the block for rank d; output chunk s is the block from rank s.
+    """Move each block 1, 2, 4, ... places, as the bits of its distance say, with one message in each step.
+
+    Input chunk d is the block for rank d; output chunk s is the block from rank s.
 
     Scratch block j is the one that is, or was, bound for rank + j; those that travel lie in runs of `distance`. The
     output serves to pack and unpack messages.
@@ -49,7 +51,9 @@ def alltoall(rank: int, size: int) -> Iterator[Step]:
 
 @collective("allgather", chunks=per_rank, ordered=True)
 def allgather(rank: int, size: int) -> Iterator[Step]:
-    """Rows go on from chunk p - 1 to 0 in scratch, whose chunk p is as long as chunk 0: one message each.
+    """Double the chunks that a rank holds in each step, with those of the rank 1, 2, 4, ... places to its right.
+
+    Rows go on from chunk p - 1 to 0 in scratch, whose chunk p is as long as chunk 0: one message each.
 
     steps      ceil_log2(p)
     bytes      n * (p - 1) / p

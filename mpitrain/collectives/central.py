@@ -15,7 +15,9 @@ from mpitrain.collectives.steps import Reduce, Send, Step
 
 @collective("barrier", chunks=whole, ordered=True)
 def barrier(rank: int, size: int) -> Iterator[Step]:
-    """The data are a token, which stands for those who have come.
+    """Signal rank 0, which waits for all ranks and then releases them.
+
+    The data are a token, which stands for those who have come.
 
     steps      2 if p > 1 else 0
     bytes      n * (p - 1)

@@ -16,7 +16,9 @@ from mpitrain.collectives.steps import LEFT, RIGHT, Copy, Reduce, Send, Step
 
 @collective("bcast", chunks=per_segment, ordered=True, segments=4)
 def bcast(rank: int, size: int, segments: int, root: int = 0) -> Iterator[Step]:
-    """From the root to the right, and on from rank p - 1 to rank 0.
+    """Pass the data on from rank to rank, segment by segment, starting at the root.
+
+    The chain goes from the root to the right, and on from rank p - 1 to rank 0.
 
     steps      p - 2 + segments if p > 1 else 0
     bytes      n if p > 1 else 0
@@ -33,7 +35,9 @@ def bcast(rank: int, size: int, segments: int, root: int = 0) -> Iterator[Step]:
 
 @collective("reduce", chunks=per_segment, ordered=True, segments=4)
 def reduce(rank: int, size: int, segments: int, root: int = 0) -> Iterator[Step]:
-    """From root + 1 up to rank p - 1, on from root - 1 down to rank 0, and to the root: a sum that grows at its ends.
+    """Pass a growing sum on from rank to rank, segment by segment, until it reaches the root.
+
+    From root + 1 up to rank p - 1, on from root - 1 down to rank 0, and to the root: a sum that grows at its ends.
 
     The root adds its own last, if it is the lowest or the highest rank. Else it has to come first, to keep rank order:
     the chain is then a ring, and one step longer.

@@ -20,7 +20,9 @@ from mpitrain.collectives.steps import LEFT, RIGHT, Copy, Reduce, Send, Step
 
 @collective("reduce_scatter", chunks=per_rank, ordered=True)
 def reduce_scatter(rank: int, size: int) -> Iterator[Step]:
-    """Everyone sums its own share straight from all: downwards to rank 0 on the left, then upwards on the right.
+    """Send each chunk straight to its rank, all at once; that rank adds them.
+
+    It adds the lower ranks' downwards on the left, then the higher ranks' upwards on the right.
 
     steps      1 if p > 1 else 0
     bytes      n * (p - 1) / p

@@ -14,7 +14,9 @@ from mpitrain.collectives.steps import Reduce, Send, Step
 
 @collective("barrier", chunks=whole, ordered=True)
 def barrier(rank: int, size: int) -> Iterator[Step]:
-    """The data are a token, which stands for those who have come.
+    """Signal the rank 1, 2, 4, ... places to the right, until every rank has heard of all.
+
+    The data are a token, which stands for those who have come.
 
     steps      ceil_log2(p)
     bytes      n * ceil_log2(p)

@@ -52,7 +52,9 @@ def bcast(rank: int, size: int, segments: int, root: int = 0) -> Iterator[Step]:
 
 @collective("reduce", chunks=per_segment, segments=4)
 def reduce(rank: int, size: int, segments: int, root: int = 0) -> Iterator[Step]:
-    """The broadcast backwards. Contributions stand in the order of the ranks counted from the root.
+    """Reduce towards the root of two binary trees, each with half of the segments: the broadcast backwards.
+
+    Contributions stand in the order of the ranks counted from the root.
 
     steps      last_step(p, segments, 'up')
     where      last_step, when the last message arrives, is at most segments + 2 * log2(p)
@@ -70,7 +72,7 @@ def reduce(rank: int, size: int, segments: int, root: int = 0) -> Iterator[Step]
 
 @collective("allreduce", chunks=per_segment, ordered=True, segments=4)
 def allreduce(rank: int, size: int, segments: int) -> Iterator[Step]:
-    """Reduce to rank 0, then broadcast from it.
+    """Reduce to rank 0 up two binary trees, each with half of the data, then broadcast down them.
 
     steps      last_step(p, segments, 'up', 'down')
     where      last_step, when the last message arrives, is at most 2 * (segments + 2 * log2(p))

@@ -17,7 +17,9 @@ from mpitrain.collectives.steps import Copy, Reduce, Send, Step
 
 @collective("allreduce", chunks=core_size, ordered=True)
 def allreduce(rank: int, size: int) -> Iterator[Step]:
-    """Halves are exchanged and summed, then the sums are collected; a partner does it for each extra rank.
+    """Exchange and sum halves, quarters and so on, then collect the sums in the reverse order.
+
+    A partner does this for each rank beyond a power of two.
 
     steps      2 * log2(core) + (2 if guests else 0)
     bytes      2 * n * (core - 1) / core + (n if guests else 0)

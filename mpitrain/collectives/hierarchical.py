@@ -157,7 +157,9 @@ def allreduce(
 def reduce_scatter(
     rank: int, size: int, ranks_per_node: NodeSizes = (), inner: str = "direct", outer: str = "ring"
 ) -> Iterator[Step]:
-    """In the node every rank sums what is for the ranks of its lane; in the lane it comes to them.
+    """Reduce-scatter within each node, then between the nodes.
+
+    In the node every rank sums what is for the ranks of its lane; in the lane it comes to them.
 
     steps      at most steps(inside, q) + turns * steps(between, m)
     bytes      at most n * (padding * bytes(inside, q) + share * bytes(between, m))
@@ -174,7 +176,9 @@ def reduce_scatter(
 def allgather(
     rank: int, size: int, ranks_per_node: NodeSizes = (), inner: str = "direct", outer: str = "ring"
 ) -> Iterator[Step]:
-    """In the lane every rank gathers what its ranks have; in the node they hand it to each other.
+    """Allgather between the nodes, then within each node.
+
+    In the lane every rank gathers what its ranks have; in the node they hand it to each other.
 
     steps      at most steps(inside, q) + turns * steps(between, m)
     bytes      at most n * (padding * bytes(inside, q) + share * bytes(between, m))

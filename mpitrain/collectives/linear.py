@@ -34,7 +34,9 @@ def bcast(rank: int, size: int, root: int = 0) -> Iterator[Step]:
 
 @collective("reduce", chunks=whole, ordered=True)
 def reduce(rank: int, size: int, root: int = 0) -> Iterator[Step]:
-    """The root adds one rank after the other: downwards to rank 0 on the left, then upwards on the right.
+    """Send all data to the root, which adds one rank after the other.
+
+    It adds the lower ranks' downwards on the left, then the higher ranks' upwards on the right.
 
     steps      p - 1
     bytes      n if p > 1 else 0
@@ -52,7 +54,7 @@ def reduce(rank: int, size: int, root: int = 0) -> Iterator[Step]:
 
 @collective("allreduce", chunks=whole, ordered=True)
 def allreduce(rank: int, size: int) -> Iterator[Step]:
-    """Reduce to rank 0, then broadcast from it.
+    """Send all data to rank 0, which adds them and sends the sum to every rank.
 
     steps      p if p > 1 else 0
     bytes      n * (p - 1)
@@ -130,7 +132,9 @@ def scan(rank: int, size: int) -> Iterator[Step]:
 
 @collective("exscan", chunks=whole, ordered=True)
 def exscan(rank: int, size: int) -> Iterator[Step]:
-    """As a scan, but each rank keeps what came (scratch 0) once it has handed the sum on. Rank 0 keeps its own.
+    """Pass a growing sum on from rank to rank; each keeps the sum of the ranks before it.
+
+    A rank holds what came in scratch until it has handed the sum on. Rank 0 keeps its own data.
 
     steps      p - 1
     bytes      n if p > 1 else 0

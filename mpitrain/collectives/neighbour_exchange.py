@@ -18,7 +18,9 @@ from mpitrain.collectives.steps import Copy, Send, Step
 
 @collective("allgather", chunks=per_rank, ordered=True)
 def allgather(rank: int, size: int) -> Iterator[Step]:
-    """The chunks of a pair lie side by side; those of the last pair have the guest's beside them.
+    """Exchange with the left and the right neighbour in turn, passing on the two chunks that came last.
+
+    The chunks of a pair lie side by side; those of the last pair have the guest's beside them.
 
     steps      p // 2 + (2 if p % 2 and p > 1 else 0)
     bytes      n / p * (p - 1 if p % 2 == 0 or p == 1 else 2 * p - (1 if p > 3 else 2))

@@ -14,7 +14,9 @@ from mpitrain.collectives.steps import INPUT, LEFT, OUTPUT, RIGHT, SCRATCH, Comb
 
 @collective("alltoall", chunks=per_rank, ordered=True)
 def alltoall(rank: int, size: int) -> Iterator[Step]:
-    """Input chunk d is the block for rank d; output chunk s is the block from rank s.
+    """In step k, send the rank k places to the right its block, and receive from the rank k places to the left.
+
+    Input chunk d is the block for rank d; output chunk s is the block from rank s.
 
     steps      p - 1
     bytes      n * (p - 1) / p
@@ -29,7 +31,9 @@ def alltoall(rank: int, size: int) -> Iterator[Step]:
 
 @collective("reduce_scatter", chunks=per_rank, ordered=True)
 def reduce_scatter(rank: int, size: int) -> Iterator[Step]:
-    """Chunk c is summed at rank c: the lower ranks' downwards from c - 1, then the higher ones' downwards from p - 1.
+    """In step k, send the rank k places to the right its chunk, which it adds.
+
+    Chunk c is summed at rank c: the lower ranks' downwards from c - 1, then the higher ones' downwards from p - 1.
 
     To keep rank order, the higher ranks' sum grows in scratch, and is added on the right at the end.
 

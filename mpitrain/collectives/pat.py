@@ -22,7 +22,9 @@ from mpitrain.collectives.steps import Copy, Reduce, Send, Step, backwards
 
 @collective("allgather", chunks=per_rank, ordered=True)
 def allgather(rank: int, size: int) -> Iterator[Step]:
-    """Down the trees: a rank sends its own chunk, and what has come from farther away.
+    """Send each chunk down a binomial tree from its rank, farthest first, in all trees at once.
+
+    A rank sends its own chunk, and what has come from farther away.
 
     steps      ceil_log2(p)
     bytes      n * (p - 1) / p
@@ -41,7 +43,7 @@ def allgather(rank: int, size: int) -> Iterator[Step]:
 
 @collective("reduce_scatter", chunks=per_rank)
 def reduce_scatter(rank: int, size: int) -> Iterator[Step]:
-    """Up the trees: the allgather backwards.
+    """Sum each chunk up a binomial tree to its rank, in all trees at once: the allgather backwards.
 
     steps      ceil_log2(p)
     bytes      n * (p - 1) / p

@@ -81,7 +81,9 @@ def spread(index: int, size: int, chunks: ChunksOf, rank_of: RankOf = core_rank)
 
 @collective("scan", chunks=whole, ordered=True)
 def scan(rank: int, size: int) -> Iterator[Step]:
-    """What comes from a lower partner is added to the own sum on the left.
+    """Exchange totals with the partner at distance 1, 2, 4, ..., and add those of lower partners to the result.
+
+    What comes from a lower partner is added to the own sum on the left.
 
     steps      ceil_log2(p)
     bytes      n * ceil_log2(p)
@@ -93,7 +95,9 @@ def scan(rank: int, size: int) -> Iterator[Step]:
 
 @collective("exscan", chunks=whole, ordered=True)
 def exscan(rank: int, size: int) -> Iterator[Step]:
-    """As a scan, but what comes first takes the place of the own. Rank 0's output is not defined, as in MPI.
+    """Run the scan by recursive doubling, but leave a rank's own data out of its result.
+
+    The first total from a lower partner replaces the rank's data. Rank 0's output is not defined, as in MPI.
 
     steps      ceil_log2(p)
     bytes      n * ceil_log2(p)

@@ -31,7 +31,9 @@ def halve(index: int, size: int, chunks: ChunksOf, rank_of: RankOf = core_rank) 
 
 @collective("reduce_scatter", chunks=per_rank)
 def reduce_scatter(rank: int, size: int) -> Iterator[Step]:
-    """A host ends with its guest's chunk as well, and hands it over.
+    """Exchange and sum halves, quarters and so on, until each rank has the sum of its own chunk.
+
+    A rank beyond a power of two is the guest of another, which sums its chunk, too, and hands it over.
 
     steps      log2(core) + (2 if guests else 0)
     bytes      n if guests else n * (p - 1) / p

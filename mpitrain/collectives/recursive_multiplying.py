@@ -20,7 +20,9 @@ from mpitrain.errors import ScheduleError
 
 @collective("allreduce", chunks=whole, ordered=True, radix=4)
 def allreduce(rank: int, size: int, radix: int = 4) -> Iterator[Step]:
-    """All members of a group add what they got in the same order, from the lowest rank to the highest.
+    """Exchange all data within small groups of ranks, and form new groups in each step.
+
+    All members of a group add what they got in the same order, from the lowest rank to the highest.
 
     steps      len(groups(p, radix)) + (2 if p > prod(groups(p, radix)) else 0)
     where      groups are the sizes of the groups that exchange in each step

@@ -23,7 +23,9 @@ def terms(collective: str, size: int, allgather: str, root: int = 0) -> Mapping[
 
 @collective("bcast", chunks=per_rank, ordered=True, allgather="ring")
 def bcast(rank: int, size: int, allgather: str = "ring", root: int = 0) -> Iterator[Step]:
-    """Chunk c is for the rank that comes c places after the root; a child gets those of its whole subtree.
+    """Scatter the chunks down a binomial tree, then allgather them.
+
+    Chunk c is for the rank that comes c places after the root; a child gets those of its whole subtree.
 
     steps      at most ceil_log2(p) + steps(gathering, p)
     where      gathering is the allgather after the scatter

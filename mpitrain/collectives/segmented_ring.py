@@ -29,7 +29,7 @@ def chunks_of(size: int, segments: int) -> int:
 
 @collective("allreduce", chunks=chunks_of, segments=16)
 def allreduce(rank: int, size: int, segments: int = 16) -> Iterator[Step]:
-    """As the ring, piece by piece.
+    """Run the ring with short messages: the pieces of a chunk follow each other round it.
 
     steps      2 * (p - 1) * pieces(p, segments)
     where      pieces is segments / p, rounded up

@@ -21,7 +21,9 @@ from mpitrain.collectives.steps import Copy, Reduce, Send, Step
 
 @collective("allreduce", chunks=core_size)
 def allreduce(rank: int, size: int) -> Iterator[Step]:
-    """Partners exchange halves of what they are both still summing; on the way back, the shares they have.
+    """Halve and double with partners that swing left and right, 1, 1, 3, 5, 11, ... places away.
+
+    Partners exchange halves of what they are both still summing; on the way back, the shares they have.
 
     steps      2 * log2(core) + (2 if guests else 0)
     bytes      2 * n * (core - 1) / core + (n if guests else 0)

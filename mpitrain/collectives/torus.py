@@ -37,7 +37,9 @@ def chunks_of(size: int, rows: int) -> int:
 
 @collective("allreduce", chunks=chunks_of, rows=0)
 def allreduce(rank: int, size: int, rows: int = 0) -> Iterator[Step]:
-    """Rank r stands in row r // columns; a prime number of ranks is one ring.
+    """Reduce-scatter along each row, allreduce along each column, and allgather along each row.
+
+    Rank r stands in row r // columns; a prime number of ranks is one ring.
 
     steps      2 * (rows + columns - 2)
     where      rows * columns = p
