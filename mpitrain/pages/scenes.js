@@ -16,7 +16,7 @@ class Scene {
 
   /** Times are those of data of so many bytes. */
   of(nbytes) {
-    this.nbytes = nbytes;
+    this.nbytes = this.film.collective === "barrier" ? 1 : nbytes; // a barrier sends only its token
     this.known = {};
   }
 

@@ -125,7 +125,8 @@ class TorusScene extends Scene {
     const when = !now ? "in all rounds together" : clock === "rounds" ? `in round ${Math.ceil(now - 1e-9)}` : "of the messages under way";
     write(pen, `${bytes(unit).slice(2)} on each link, ${when}`, 2, 14, 16, INK, "left", "600");
     const working = this.links.filter(({ broken }) => !broken).length;
-    write(pen, `${loads.filter(Boolean).length} of ${working} links in use; at most ${bytes(most)}. Orange: the busiest.`, 2, 35, 14, FAINT, "left");
+    const used = most ? `${loads.filter(Boolean).length} of ${working} links in use; at most ${bytes(most)}. Orange: the busiest.` : "No link is in use.";
+    write(pen, used, 2, 35, 14, FAINT, "left");
     pen.strokeStyle = IDLE;
     pen.lineWidth = 1;
     if (this.planes > 1) for (const [x, y, wide, high] of this.frames) pen.strokeRect(x + 2, y + 2, wide - 4, high - 4);

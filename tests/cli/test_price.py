@@ -59,6 +59,13 @@ def test_a_network_by_name(here):
     assert "\nnetwork: cluster: nodes of 8 ranks" in out
 
 
+def test_a_barrier_costs_its_messages_alone(here, tmp_path):
+    """Dissemination takes log2(p) messages, one after the other (Hensgen et al.)."""
+    assert here("price", "barrier", "-n", "8", "--alpha", "1e-6", "--json", str(tmp_path / "barrier.json"))[0] == 0
+    records = json.loads((tmp_path / "barrier.json").read_text())["records"]
+    assert [one["upper"] for one in records if one["algorithm"] == "dissemination"] == [pytest.approx(3e-6, rel=1e-3)]
+
+
 def test_a_collective_without_a_bound(here):
     out = here("price", "gossip", "-n", "4", "--nbytes", "1K")[1]
     assert "lower bound" not in out

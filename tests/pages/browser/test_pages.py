@@ -106,6 +106,19 @@ def test_the_clock_can_show_seconds_for_any_size(page, ring):
     expect(page.locator("#status")).to_have_text("0 µs of 21 µs")  # 14 messages
 
 
+def test_a_barrier_takes_the_time_of_its_messages_alone(page, tmp_path):
+    open_film(page, tmp_path, "dissemination", "barrier", "-n", "8")
+    page.locator("#clock").select_option("time")
+    expect(page.locator("#status")).to_have_text("0 µs of 4.5 µs")  # log2(8) messages of 1.5 us
+
+
+def test_no_line_of_the_code_hides_the_number_of_another(page, tmp_path):
+    open_film(page, tmp_path, "double_tree", "reduce", "-n", "8")
+    lines = page.locator(".code div").all()
+    assert "" in [line.text_content() for line in lines]
+    assert min(line.bounding_box()["height"] for line in lines) > 14
+
+
 def test_a_picture_can_be_saved(page, ring, tmp_path):
     page.goto(ring)
     with page.expect_download() as download:
