@@ -5,6 +5,7 @@ import gzip
 import json
 import lzma
 import zipfile
+from pathlib import Path
 
 import numpy as np
 import openpyxl
@@ -105,3 +106,4 @@ def test_workbooks(part, end, more, said, tmp_path):
         for name in good.namelist():
             bad.writestr(name, good.read(name).replace(end, more * (name == part) + end))
     assert refused(load, path).startswith(f"{path}: {said}")
+    assert path.resolve() not in [link.resolve() for link in Path("/proc/self/fd").iterdir()]  # it is closed

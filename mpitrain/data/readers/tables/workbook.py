@@ -4,7 +4,7 @@ import marshal
 import warnings
 import zipfile
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -72,6 +72,7 @@ class _Archive(zipfile.ZipFile):
     """The parts of a workbook. One is opened only if the budget has room for what openpyxl makes of it."""
 
     def __init__(self, path: Path):
+        self._parts = ExitStack()
         super().__init__(path)
         self.budget, self.checked = Budget(path), set[str]()
 
@@ -81,7 +82,12 @@ class _Archive(zipfile.ZipFile):
             with super().open(part) as file:
                 self.budget.check(_memory_for(file), f"its part {part.filename}")
             self.checked.add(part.filename)
-        return super().open(part, *arguments, **options)
+        return self._parts.enter_context(super().open(part, *arguments, **options))
+
+    def close(self) -> None:
+        """Close the file and its parts. openpyxl 3.1.2 leaves a sheet open that is not read to its end."""
+        self._parts.close()
+        super().close()
 
 
 def _memory_for(part: IO[bytes]) -> int:
