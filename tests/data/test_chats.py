@@ -445,9 +445,10 @@ def test_release_0_3_took_such_a_string_for_messages_and_learnt_all_parts(read):
 
 
 def test_parquet_gives_what_json_gives(read):
+    """The keys of a tool are in alphabetical order, since pyarrow 18 sorts them when it writes."""
     other = {"type": "function", "function": {"name": "rate", "arguments": {"coin": "yen"}}}
     records = [
-        answered(content="", tool_calls=[call]) | {"tools": [{"name": "f", "about": {key: "text"}}]}
+        answered(content="", tool_calls=[call]) | {"tools": [{"about": {key: "text"}, "name": "f"}]}
         for call, key in ((CALL, "port"), (other, "coin"))
     ]
     template = plain(STYLES["tools"])

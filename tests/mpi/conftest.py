@@ -63,9 +63,9 @@ def pytest_configure(config):
     config.add_cleanup(temporary.cleanup)
     config.pluginmanager.register(first_failure)
     if first_failure.comm.rank != 0:
-        config.pluginmanager.unregister(name="terminalreporter")
+        reporter = config.pluginmanager.unregister(name="terminalreporter")
         nowhere = open(os.devnull, "w")  # noqa: SIM115 - open as long as the reporter
-        config.pluginmanager.register(pytest.TerminalReporter(config, nowhere), "terminalreporter")
+        config.pluginmanager.register(type(reporter)(config, nowhere), "terminalreporter")
 
 
 def pytest_ignore_collect(config):

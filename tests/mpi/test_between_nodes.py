@@ -167,6 +167,7 @@ def resident_bytes():
 )
 def test_scratch_memory_does_not_grow_with_the_array(world_of, collective, name):
     world, data = world_of(2, 0), np.ones(5 << 20)
+    world_of(2, 0).plan(collective, data, algorithm=name).run()  # Intel MPI touches 12 MiB of its own buffers once
     before = resident_bytes()
     plan = world.plan(collective, data, algorithm=name)
     plan.run()
