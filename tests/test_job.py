@@ -177,7 +177,8 @@ def test_a_signal_that_comes_after_the_end_changes_nothing(launch, ranks):
         process.send_signal(signal.SIGUSR1)
         time.sleep(0.01)
     errors = process.communicate()[1].replace("mpirun: Forwarding signal 10 to job\n", "")  # of Open MPI 4.1
-    assert (process.returncode, errors) == (0, "")
+    # A launcher may die of the signal in its own last moments. If a rank did, it would say so and exit with 138.
+    assert process.returncode in ((0, -signal.SIGUSR1) if ranks else (0,)) and errors == ""
 
 
 @pytest.mark.gate
