@@ -41,9 +41,6 @@ COUNTED, SIMULATED = 100_000, 500_000
 
 SIZES = ("1K", "64K", "1M", "16M")
 
-TOKEN = {"1": 1}
-"""The one size of a barrier: the byte that it sends."""
-
 ALPHA, BETA, GAMMA = 1.5e-6, 1 / 12.5e9, 1 / 20e9
 """Of a flat network: 1.5 us a message, 100 Gb/s, 20 GB/s summed."""
 
@@ -53,7 +50,7 @@ def price(
     *,
     algorithm: str | None = None,
     ranks: Ranks | None = None,
-    nbytes: Sizes = SIZES,
+    nbytes: Annotated[Sizes, Parameter(show_default=False)] = (),
     network: str | None = None,
     alpha: float | None = None,
     beta: float | None = None,
@@ -78,7 +75,7 @@ def price(
         Number of ranks, up to 262144. Default: that of an XML file or of the sides; all ranks of a graph, a dragonfly,
         or a torus that is small or has `link` or `ports = "links"`; else 8.
     nbytes
-        Sizes of the data, such as 4096 64K 1M. A barrier has no data: by default it is priced for its token of 1 byte.
+        Sizes of the data, such as 4096 64K 1M. Default: 1K 64K 1M 16M; for a barrier 1, the byte that it sends.
     network
         A TOML file, or a network that is included: cluster, ethernet, fat_tree, flat, horovod or torus. Default: flat.
     alpha
@@ -99,9 +96,8 @@ def price(
     found = network_of(network, alpha=alpha, beta=beta, gamma=gamma)
     given, ranks = ranks is not None, ranks_for(asked.values(), ranks, _default_ranks(found))
     check_ranks(ranks, MOST_RANKS)
+    nbytes = nbytes or (("1",) if collective == "barrier" else SIZES)
     sizes = {text: nbytes_of(text) for several in nbytes for text in several.split(",")}
-    if collective == "barrier" and nbytes == SIZES:
-        sizes = TOKEN
     try:
         found.check_ranks(ranks)
     except ValueError as error:

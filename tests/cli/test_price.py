@@ -64,6 +64,7 @@ def test_a_barrier_costs_its_messages_alone(here, tmp_path):
     assert here("price", "barrier", "-n", "8", "--alpha", "1e-6", "--json", str(tmp_path / "barrier.json"))[0] == 0
     records = json.loads((tmp_path / "barrier.json").read_text())["records"]
     assert [one["upper"] for one in records if one["algorithm"] == "dissemination"] == [pytest.approx(3e-6, rel=1e-3)]
+    assert "sorted by 16M" in here("price", "barrier", "--nbytes", "1K", "64K", "1M", "16M")[1]
 
 
 def test_a_collective_without_a_bound(here):
