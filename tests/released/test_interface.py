@@ -113,9 +113,9 @@ def test_the_examples_of_a2523c3_run(launch, example, printed):
         ("vae.py", "negative ELBO"),
     ],
 )
-def test_the_examples_of_ff214f8_run(launch, example, printed):
+def test_the_examples_of_931fe60_run(launch, example, printed):
     """These write only the forward. Its optuna_search.py needs Optuna, and its others are those of a2523c3."""
-    job = launch(2, HERE / "ff214f8/examples" / example)
+    job = launch(2, HERE / "931fe60/examples" / example)
     out, err = job.communicate(timeout=300)
     assert job.returncode == 0, err
     assert printed in out

@@ -7,12 +7,14 @@ from pathlib import Path
 
 import pytest
 from stored_runs import files_in, final_metrics, parse_eval, weights_digest
+from stored_sweeps import trial_results, trial_states
 
 from mpitrain import virtual
 from mpitrain.collectives import ring
 from mpitrain.collectives.catalogue import find
 from mpitrain.interconnect import read
 from mpitrain.measure.costs.file import read_calibrations
+from mpitrain.training.store import sweep_folder
 from mpitrain.training.store.formats import FORMAT
 from mpitrain.tuning import Tuning, choose
 from mpitrain.tuning.measured import read_tables
@@ -23,7 +25,12 @@ RUNS = {
     for path in sorted(HERE.glob("*/runs.json"))
     for name, entry in json.loads(path.read_text()).items()
 }
-QUICK = {"a2523c3": ("fit_own_layers", "fit_own_container", "table", "published"), "ff214f8": ("table",)}
+SWEEPS = {
+    f"{path.parent.name}/sweeps/{name}": entry
+    for path in sorted(HERE.glob("*/sweeps.json"))
+    for name, entry in json.loads(path.read_text()).items()
+}
+QUICK = {"a2523c3": ("fit_own_layers", "fit_own_container", "table", "published"), "931fe60": ("table",)}
 """The runs of 0.3.0 and 0.4.0 that `make test` takes. Their others are left to `make test-thorough`."""
 
 
@@ -43,6 +50,14 @@ def cases(having=None):
 
 LOSS = 1e-4  # other kernels and processors round differently
 SCORE = 0.01  # relative; rounding may put a sample into another class
+
+
+def up_to_rounding(metrics):
+    """Return the last metrics of a run, each with its tolerance."""
+    return {
+        key: pytest.approx(value, abs=LOSS) if key.endswith(("loss", "step")) else pytest.approx(value, rel=SCORE)
+        for key, value in metrics.items()
+    }
 
 
 @pytest.fixture
@@ -100,10 +115,34 @@ def test_a_run_resumes_to_the_same_end(launch, expected, tmp_path):
     out = out.partition("\n")[2] if "harvest" in made_by and out.startswith(("line 202", "1 row")) else out  # its note
     assert out.startswith(f"runs/stored continues at step {expected['killed_after']} of ")  # nothing was dropped
     assert (run / "metrics.jsonl").read_text().startswith(first_step)
-    assert final_metrics(run) == {
-        key: pytest.approx(value, abs=LOSS) if key.endswith(("loss", "step")) else pytest.approx(value, rel=SCORE)
-        for key, value in expected["final"].items()
+    assert final_metrics(run) == up_to_rounding(expected["final"])
+
+
+def test_every_format_of_sweeps_has_a_stored_sweep():
+    formats = {json.loads((HERE / stored / "sweep.json").read_text())["format"] for stored in SWEEPS}
+    assert formats == set(range(1, sweep_folder.FORMAT + 1))
+
+
+@pytest.mark.parametrize("stored", SWEEPS)
+def test_a_sweep_is_listed_and_reported_and_continues_to_the_same_end(here, stored, tmp_path):
+    expected, sweep = SWEEPS[stored], tmp_path / "sweep"
+    shutil.copytree(HERE / stored, sweep)
+    shutil.copytree(HERE / "inputs", tmp_path / "inputs")
+    before = files_in(sweep)
+    code, out, _ = here("runs", "sweep")
+    assert (code, trial_states(out)) == (0, expected["states"])
+    assert here("report", "sweep")[::2] == (0, "")
+    assert files_in(sweep) == before
+
+    code, _, err = here("sweep", "--folder", "sweep", *expected["continued_by"].split())
+    assert code == 0, err
+    assert trial_results(sweep) == {
+        name: final if final == "diverged" else up_to_rounding(final) for name, final in expected["final"].items()
     }
+    for name, state in expected["states"].items():  # nothing was trained again
+        metrics = sweep / name / "metrics.jsonl"
+        if state != "not started":
+            assert metrics.read_bytes().startswith(before[metrics].partition(b"\n")[0])
 
 
 def test_the_tuning_table_decides_as_it_did():
@@ -152,19 +191,19 @@ def test_the_calibration_prices_as_it_did(here):
     assert re.search(r"halving_doubling +│ +2,788 ", out)
 
 
-def test_the_tuning_table_and_the_calibrations_of_ff214f8_hold():
-    (table,) = read_tables(HERE / "ff214f8/tuning.json")
+def test_the_tuning_table_and_the_calibrations_of_931fe60_hold():
+    (table,) = read_tables(HERE / "931fe60/tuning.json")
     choice = choose("allreduce", 1024, Tuning(table.place, table.collectives))
     assert (choice.algorithm, choice.engine) == ("recursive_multiplying", "shared") and "(0.9 us)" in str(choice)
-    (calibration,) = read_calibrations(HERE / "ff214f8/calibration.json", "--predict")
+    (calibration,) = read_calibrations(HERE / "931fe60/calibration.json", "--predict")
     found = {engine: model.predict(ring.allreduce.schedule(2), 20_000) for engine, model in calibration.models.items()}
     assert found == pytest.approx({"shared": 2.8708302e-05, "mpi": 8.4204697e-05})
-    network = read(HERE / "ff214f8/calibration.toml")
+    network = read(HERE / "931fe60/calibration.toml")
     assert (network.alpha, network.beta, network.gamma) == (4.549e-05, 3.323e-10, 0)
 
 
-def test_the_schedules_and_networks_of_ff214f8_take_their_times():
-    folder, mib = HERE / "ff214f8", 1 << 20
+def test_the_schedules_and_networks_of_931fe60_take_their_times():
+    folder, mib = HERE / "931fe60", 1 << 20
     circulant = find("allreduce", str(folder / "circulant.xml")).schedule(6)
     assert virtual.simulate(circulant, 6 * mib, "flat") == pytest.approx(6 * 1.5e-6 + mib * (10 / 12.5e9 + 5 / 20e9))
     # The ranks beside the broken link get 15 of 16 blocks over their three others, in five steps.
