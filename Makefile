@@ -129,7 +129,7 @@ lint: $(VENV)/installed-lint  ## ruff, clang-format, the layers of imports, type
 	$(BIN)/lint-imports
 	$(BIN)/mypy
 
-# The extra `lint` includes `docs`: a stamp of its own would compile the kernels once more.
+# The extra `lint` includes `docs`.
 docs: $(VENV)/installed-lint  ## the manual as a site with search and reference: build/site/index.html; broken links fail it
 	rm -rf build/site
 	$(BIN)/python docs/site/build.py
@@ -145,20 +145,23 @@ gpu-check:  ## all that only a GPU can tell, with PYTHON=python3 as it is; write
 clean:  ## remove the environments and what tools left behind
 	rm -rf .venv .venv-* build kernels/*.so *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 
-# Stamps: what is installed is installed again only when these files say something new. That compiles the kernels.
+# Stamps: what is installed is installed again only when these files say something new.
 PACKAGE := setup.cfg setup.py pyproject.toml $(C_SOURCES)
+# All environments share the extension in kernels/. An install compiles it only if it is missing or out of date.
+OUTDATED    = $(shell find setup.py $(C_SOURCES) -newer kernels/_native.abi3.so 2>&1)
+PIP_INSTALL = $(if $(OUTDATED),,MPITRAIN_KERNELS_ARE_BUILT=1 )$(BIN)/python -m pip install --quiet
 $(BIN)/python:
 	$(PYTHON) -m venv $(VENV)
 
 $(VENV)/installed: $(PACKAGE) | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --editable '.[$(WHEEL)plot,tables,images,hub]'
+	$(PIP_INSTALL) --editable '.[$(WHEEL)plot,tables,images,hub]'
 	$(SETTINGS_OF_$(MPI))
 	@touch $@
 
 # The tools of the tests, and one extra. Few of their modules are used: Python compiles those itself.
 READERS = $(if $(filter test-frameworks test-published test-torch test-trainers,$*),,data$(COMMA))
 $(VENV)/installed-%: $(PACKAGE) $(CONSTRAINTS) | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --no-compile $(CONSTRAINTS:%=--constraint %) --editable '.[$(WHEEL)plot,$(READERS)test,$*]'
+	$(PIP_INSTALL) --no-compile $(CONSTRAINTS:%=--constraint %) --editable '.[$(WHEEL)plot,$(READERS)test,$*]'
 	$(SETTINGS_OF_$(MPI))
 	@touch $@ $(VENV)/installed-test $(VENV)/installed
 

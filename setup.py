@@ -1,5 +1,6 @@
 """The kernels for CPUs, which setup.cfg has no way to declare. Everything else stands there."""
 
+import os
 import sysconfig
 from glob import glob
 
@@ -24,7 +25,9 @@ KERNELS = Extension(
 )
 
 if __name__ == "__main__":
-    if sysconfig.get_config_var("Py_GIL_DISABLED"):  # it has no limited API, and the kernels rely on the GIL
+    # A free-threaded Python has no limited API, and the kernels rely on the GIL. The variable is set by the Makefile,
+    # whose editable installs share one build.
+    if sysconfig.get_config_var("Py_GIL_DISABLED") or os.environ.get("MPITRAIN_KERNELS_ARE_BUILT"):
         setup()
     else:
         setup(ext_modules=[KERNELS], options={"bdist_wheel": {"py_limited_api": "cp311"}})
