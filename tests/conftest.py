@@ -2,13 +2,13 @@
 
 import contextlib
 import os
-import re
 import shutil
 import subprocess
 import sys
 import tempfile
 
 import pytest
+from suites import PLAIN, SUITES, may_have_tests_of, misplaced, suite_of
 
 from mpitrain.errors import UsageError
 from mpitrain.launch.launcher import plan, survey
@@ -17,8 +17,6 @@ from mpitrain.log import printing
 # Before NumPy is loaded, and for what tests launch: several processes share the cores, and a thread that waits spins.
 for library in ("OPENBLAS", "OMP", "MKL"):
     os.environ.setdefault(f"{library}_NUM_THREADS", "1")
-
-PLAIN = "plain"
 
 
 @pytest.fixture(autouse=True)
@@ -29,44 +27,31 @@ def printed_log(request):
 
 
 def pytest_addoption(parser):
-    parser.addoption("--suite", help="as --suite=NAME: run the tests with this marker; plain: those of no suite")
+    meaning = "as --suite=NAME, once or more: run the tests with this marker; plain: those of no suite"
+    parser.addoption("--suite", action="append", choices=(PLAIN, *SUITES), help=meaning)
 
 
 def pytest_configure(config):
-    if config.getoption("--suite") not in (None, PLAIN, *suites(config)):
-        raise pytest.UsageError(f"--suite: expected one of {', '.join((PLAIN, *suites(config)))}")
     if config.pluginmanager.has_plugin("hypothesispytest") and not config.getoption("--hypothesis-profile"):
         seed_hypothesis()
 
 
-def suites(config):
-    """Return the markers that setup.cfg calls suites."""
-    return [line.partition(":")[0] for line in config.getini("markers") if ": (suite) " in line]
-
-
 def pytest_ignore_collect(collection_path, config):
-    """Import no file of another suite: it may need packages that are not installed, or start MPI."""
-    suite = config.getoption("--suite")
-    if suite is None or not collection_path.match("test_*.py"):
+    """Import no file of another suite."""
+    chosen = config.getoption("--suite")
+    if chosen is None or not collection_path.match("test_*.py"):
         return None
-    text = collection_path.read_text(encoding="utf-8")
-    if suite != PLAIN:
-        return None if f"mark.{suite}" in text else True
-    first_mark = re.search(r"^pytestmark = \[?\s*pytest\.mark\.(\w+)", text, re.MULTILINE)
-    return True if first_mark and first_mark[1] in suites(config) else None
+    return None if any(may_have_tests_of(suite, collection_path) for suite in chosen) else True
 
 
+@pytest.hookimpl(tryfirst=True)  # before -k and -m have removed cases
 def pytest_collection_modifyitems(config, items):
-    """Keep the tests of the suite. A test belongs to the suite whose marker is closest to it."""
-    suite, known = config.getoption("--suite"), suites(config)
-    if suite is None:
-        return
-    kept, others = [], []
-    for item in items:
-        own = next((mark.name for mark in item.iter_markers() if mark.name in known), PLAIN)
-        (kept if own == suite else others).append(item)
-    config.hook.pytest_deselected(items=others)
-    items[:] = kept
+    """Keep the tests of the chosen suites. Refuse markers that would silently drop a test from the gate or from all."""
+    if chosen := config.getoption("--suite"):
+        if not any("::" in argument for argument in config.args) and (faults := list(misplaced(items))):
+            raise pytest.UsageError("\n".join(faults))
+        config.hook.pytest_deselected(items=[item for item in items if suite_of(item) not in chosen])
+        items[:] = [item for item in items if suite_of(item) in chosen]
 
 
 def seed_hypothesis():

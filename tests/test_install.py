@@ -5,12 +5,14 @@ import shutil
 import subprocess
 import sys
 import sysconfig
+import tarfile
 from importlib import resources
 from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.install, pytest.mark.gate]
+pytestmark = pytest.mark.install
+gate = pytest.mark.gate
 
 ROOT = Path(__file__).parent.parent
 INGREDIENTS = ["pyproject.toml", "setup.cfg", "setup.py", "README.md", "LICENSE", "mpitrain", "kernels", "docs"]
@@ -28,6 +30,9 @@ def install(folders, **environment):
         else:
             shutil.copy(ROOT / name, source)
     python(source, "-c", "from setuptools.build_meta import build_sdist; build_sdist('dist')")
+    with tarfile.open(*source.glob("dist/*.tar.gz")) as archive:  # an install without a compiler would not miss these
+        packed = {Path(name).name for name in archive.getnames() if "/kernels/native/" in name}
+    assert packed >= {path.name for path in ROOT.glob("kernels/native/*.[ch]")}
     pip = ("-m", "pip", "install", "--no-deps", "--no-index", "--no-build-isolation", "--no-cache-dir")
     python(target, *pip, "--target", target, *source.glob("dist/*.tar.gz"), **environment)
     return target
@@ -35,6 +40,11 @@ def install(folders, **environment):
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory):
+    return install(tmp_path_factory, CC="no-such-compiler")
+
+
+@pytest.fixture(scope="module")
+def compiled(tmp_path_factory):
     return install(tmp_path_factory, CFLAGS="-Ofast -ffast-math")  # as a cluster's modules may set them
 
 
@@ -47,11 +57,13 @@ def python(folder, *arguments, **environment):
 WHERE = "import mpitrain, mpitrain.kernels; print(mpitrain.__file__); print(mpitrain.kernels.__file__)"
 
 
+@gate
 def test_plain_install_stands_alone(installed, tmp_path):
     where = python(tmp_path, "-c", WHERE, PYTHONPATH=str(installed)).stdout.split()
     assert where == [f"{installed}/mpitrain/__init__.py", f"{installed}/mpitrain/kernels/__init__.py"]
 
 
+@gate
 def test_plain_install_has_every_file(installed):
     """The same modules, CUDA sources, images and tables as the clone: nothing forgotten in setup.cfg."""
     kinds = ("*.py", "*.cu", "*.cuh", "*.h", "*.gz", "*.csv", "*.toml", "*.js", "*.css", "py.typed")
@@ -67,22 +79,24 @@ def test_plain_install_has_every_file(installed):
     assert [path for path in files(installed / "mpitrain") if path.suffix == ".gz"]
 
 
+@gate
 def test_plain_install_has_the_licences(installed):
     """Ours, and the embedded images' own, whose terms are that it travels with them."""
     assert "Zalando" in (installed / "mpitrain" / "data" / "fashion6k" / "LICENSE").read_text()
     assert list(installed.glob("mpitrain-*.dist-info/**/LICENSE"))
 
 
+@gate
 def test_plain_install_runs(installed, tmp_path):
     done = python(tmp_path, "-m", "mpitrain", "--help", PYTHONPATH=str(installed), NO_COLOR="1")
     assert "--epochs" in done.stdout
 
 
-def test_plain_install_has_the_compiled_kernels_for_every_python(installed, tmp_path):
-    assert "Tag: cp311-abi3-" in next(installed.glob("mpitrain-*.dist-info/WHEEL")).read_text()
+def test_plain_install_has_the_compiled_kernels_for_every_python(compiled, tmp_path):
+    assert "Tag: cp311-abi3-" in next(compiled.glob("mpitrain-*.dist-info/WHEEL")).read_text()
     where = "import mpitrain.native as n; print(n.extension().__file__, n.kernel_path().name)"
-    file, path = python(tmp_path, "-c", where, PYTHONPATH=str(installed), MPITRAIN_KERNELS="auto").stdout.split()
-    assert file == f"{installed}/mpitrain/kernels/_native.abi3.so" and path != "numpy"
+    file, path = python(tmp_path, "-c", where, PYTHONPATH=str(compiled), MPITRAIN_KERNELS="auto").stdout.split()
+    assert file == f"{compiled}/mpitrain/kernels/_native.abi3.so" and path != "numpy"
 
 
 SIGMOID = """
@@ -92,14 +106,15 @@ print(Sigmoid().forward(np.float32([1]), Call(False))[0][0], np.float32(1e-30) *
 """
 
 
-def test_fast_math_in_cflags_changes_no_number(installed, tmp_path):
-    done = python(tmp_path, "-c", SIGMOID, PYTHONPATH=str(installed), MPITRAIN_KERNELS="portable")
+def test_fast_math_in_cflags_changes_no_number(compiled, tmp_path):
+    done = python(tmp_path, "-c", SIGMOID, PYTHONPATH=str(compiled), MPITRAIN_KERNELS="portable")
     sigmoid, keeps_subnormals = done.stdout.split()
     assert float(sigmoid) == pytest.approx(0.7310586) and keeps_subnormals == "True"
 
 
-def test_without_a_compiler_it_installs_and_trains_and_says_what_is_lost(tmp_path_factory, tmp_path):
-    target = install(tmp_path_factory, CC="no-such-compiler")
+@gate
+def test_without_a_compiler_it_installs_and_trains_and_says_what_is_lost(installed, tmp_path):
+    target = shutil.copytree(installed, tmp_path / "installed")
     # With -S the clone, which is installed for development, cannot lend its extension.
     found = {"PYTHONPATH": f"{target}:{sysconfig.get_path('purelib')}", "COLUMNS": "200", "MPITRAIN_KERNELS": ""}
     done = python(tmp_path, "-S", "-m", "mpitrain", "--steps", "2", **found)
@@ -117,16 +132,19 @@ runpy.run_path("setup.py", run_name="__main__")
 """
 
 
+@gate
 def test_a_free_threaded_python_is_not_asked_for_the_limited_api(tmp_path):
     """It has none, and setuptools would refuse in the first step of `pip install`."""
     python(ROOT, "-c", FREE_THREADED, tmp_path)
     assert list(tmp_path.glob("mpitrain-*.dist-info/METADATA"))
 
 
+@gate
 def test_editable_install_is_this_folder(tmp_path):
     where = python(tmp_path, "-c", WHERE).stdout.split()
     assert where == [f"{ROOT}/mpitrain/__init__.py", f"{ROOT}/kernels/__init__.py"]
 
 
+@gate
 def test_kernels_are_found_by_name():
     assert [file.name for file in resources.files("mpitrain.kernels").iterdir() if file.name.endswith(".cu")]

@@ -100,6 +100,7 @@ def test_the_summary_says_what_numpy_costs(choose, here, tmp_path):
     assert summary["flops_per_second"] * summary["computing_seconds"] == pytest.approx(flops, rel=0.002)
 
 
+@pytest.mark.thorough
 def test_one_rank_gets_all_cores_and_the_same_bits(mpitrain, tmp_path):
     summaries = []
     for threads in ("1", ""):
@@ -120,6 +121,7 @@ main(["--steps", "5", "--clip", "0.1", *sys.argv[2:]])
 """
 
 
+@pytest.mark.thorough(except_for=["numpy"])
 @pytest.mark.parametrize(
     ("paths", "options"),
     [
@@ -135,6 +137,7 @@ def test_replicas_on_unlike_paths_stay_identical(launch, tmp_path, paths, option
     assert summary_in(tmp_path)["replicas_alike"] and "portable" in summary_in(tmp_path)["kernels"]
 
 
+@pytest.mark.thorough(except_for=["muon"])
 @pytest.mark.parametrize("option", ["--optimiser muon", "--compress powersgd"])
 def test_ranks_that_multiply_in_different_ways_are_refused(launch, option):
     process = launch(2, "-c", UNLIKE, "auto,numpy", *option.split())

@@ -38,12 +38,12 @@ def shown():
             for example in re.split(r"^\$ ", block, flags=re.MULTILINE)[1:]:
                 command, _, output = example.partition("\n")
                 if SAME.match(command):
-                    yield pytest.param((*exports, command), own, output, id=f"{name}: {command}")
+                    marks = [pytest.mark.gate] * ("--ranks 65536" not in command)  # which takes a minute
+                    yield pytest.param((*exports, command), own, output, id=f"{name}: {command}", marks=marks)
                     exports += (command,) * (" export-schedule " in command)
 
 
 @pytest.mark.parametrize(("commands", "own", "output"), list(shown()))
-@pytest.mark.gate
 def test_what_is_shown_is_printed(tmp_path, monkeypatch, capsys, commands, own, output):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("COLUMNS", "100")
@@ -153,7 +153,7 @@ PROMISED = {
 }
 """What the examples of the library print, and between which numbers that lies."""
 
-IN_THE_GATE = ("gated_layer.py", "heat_surrogate.py", "two_towers.py", "heat_physics.py")
+IN_THE_GATE = ("gated_layer.py", "two_towers.py")
 
 
 @pytest.mark.parametrize(

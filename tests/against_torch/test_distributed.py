@@ -87,7 +87,7 @@ def test_unusual_programs(tmp_path):
 
 @pytest.mark.parametrize(
     ("ranks", "per_node", "cases"),
-    [(1, 1, 500), (2, 2, 2000), pytest.param(3, 3, 600, marks=pytest.mark.gate), (5, 2, 500), (8, 8, 500)],
+    [(1, 1, 500), (2, 2, 2000), (3, 3, 600), (5, 2, 500), (8, 8, 500)],
 )
 def test_random_calls_give_what_gloo_gives(ranks, per_node, cases, tmp_path, monkeypatch):
     monkeypatch.setenv("MPITRAIN_RANKS_PER_NODE", str(per_node))
@@ -96,7 +96,6 @@ def test_random_calls_give_what_gloo_gives(ranks, per_node, cases, tmp_path, mon
     assert min(found["answered"].values()) >= 3, found["answered"]
 
 
-@pytest.mark.gate
 def test_memory_and_means_of_integers(tmp_path):
     found = results(3, "torch_limits.py", tmp_path)
     assert found["rows of a large table"] == [0, 1, 2]
@@ -142,7 +141,6 @@ def test_spawned_ranks_that_have_saved_end_the_job_with_75(tmp_path):
     assert (done.returncode, done.stdout, "Traceback" in done.stderr) == (75, "saved\n", False), done.stderr
 
 
-@pytest.mark.gate
 def test_a_script_that_spawns_its_ranks_prints_what_it_prints_alone(tmp_path):
     expected = run(tmp_path, sys.executable, SUPPORT / "torch_spawning.py", "spawn", "2")
     found = spawning(tmp_path, 2, "spawn", "2")

@@ -36,6 +36,7 @@ def test_proved_and_exactly_as_its_card_says(algorithm, sizes):
     assert algorithm.ordered == all(proof.ordered for proof in proofs)
 
 
+@pytest.mark.thorough(except_for=["ring.allreduce"])
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 def test_proved_at_64_ranks(algorithm):
     schedule = algorithm.schedule(64)

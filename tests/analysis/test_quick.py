@@ -67,6 +67,7 @@ CALLS = (
 )  # fmt: skip
 
 
+@pytest.mark.thorough(except_for=["cluster"])
 @pytest.mark.parametrize("network", ["flat", "cluster", "ethernet"])
 def test_auto_is_close_to_the_best_algorithm(network):
     def seconds(collective, nbytes, algorithm):

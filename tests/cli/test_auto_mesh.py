@@ -86,6 +86,7 @@ def test_real_ranks_plan_for_the_memory_that_is_free(here, monkeypatch):
     )
 
 
+@pytest.mark.thorough(except_for=["options0", "options1", "options2"])
 @pytest.mark.parametrize(
     ("options", "text"),
     [
@@ -112,6 +113,7 @@ def test_one_line_for_what_is_wrong(here, options, text):
     assert "on rank" not in err
 
 
+@pytest.mark.thorough
 def test_a_device_has_its_own_memory(here):
     """The emulated one has 1 GiB."""
     assert " of 870 MiB on a rank" in trained(here, *MODEL, "--mesh", "auto", "--device", "emulated", "--steps", 1)

@@ -35,6 +35,7 @@ def test_options_that_are_typed_together_are_still_refused(here):
     assert code == 2 and "--pipeline gpipe: expected --mesh pipeline=2 or more with it" in err
 
 
+@pytest.mark.thorough
 def test_a_run_of_virtual_ranks_continues_on_real_ones(here, mpitrain, tmp_path):
     assert here(*f"--virtual 3 --network cluster {SMALL}".split())[0] == 0
     code, out, err = mpitrain("--resume", "run", "--steps", 2, ranks=2)

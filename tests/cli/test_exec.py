@@ -61,6 +61,7 @@ print(data[0], comm.size, comm.explain("allreduce", 16).algorithm)
 """
 
 
+@pytest.mark.thorough(except_for=["options0"])
 @pytest.mark.parametrize("options", [("--virtual", 3), ()])
 def test_a_communicator_with_algorithms(mpitrain, write, options):
     write(CHOSEN)
@@ -88,6 +89,7 @@ ENDS = {
 }
 
 
+@pytest.mark.thorough(except_for=["1 // 0"])
 @pytest.mark.parametrize("line", ENDS)
 def test_a_rank_ends_the_job(mpitrain, write, line):
     write(
@@ -100,6 +102,7 @@ def test_a_rank_ends_the_job(mpitrain, write, line):
     assert "mpitrain/" not in err
 
 
+@pytest.mark.thorough(except_for=["command0"])
 @pytest.mark.parametrize("command", [["program.py"], ["-m", "program"]])
 def test_a_syntax_error_is_all_that_is_shown(mpitrain, write, command):
     write("comm = \n")
@@ -127,6 +130,7 @@ WRONG = {
 }
 
 
+@pytest.mark.thorough(except_for=["none.py"])
 @pytest.mark.parametrize("options", WRONG)
 def test_what_is_wrong_in_one_line(mpitrain, write, options):
     write(LOST)
@@ -135,6 +139,7 @@ def test_what_is_wrong_in_one_line(mpitrain, write, options):
     assert err.startswith(f"mpitrain: {WRONG[options]}")
 
 
+@pytest.mark.thorough(except_for=["options0"])
 @pytest.mark.parametrize("options", [(), ("--virtual", 2)])
 def test_a_script_for_torchrun(mpitrain, write, options):
     write("import os\nos.environ['LOCAL_RANK']\n")
@@ -150,6 +155,7 @@ def test_on_real_ranks(mpitrain, write):
     assert sorted(out.splitlines()) == [f"rank {rank} --report" for rank in range(3)]
 
 
+@pytest.mark.thorough
 def test_a_report_of_real_ranks(mpitrain, write, tmp_path):
     write(RING.replace("comm.Send(own", "request = comm.Isend(own") + "request.Wait()\ncomm.barrier()\n")
     assert mpitrain("exec", "--json", "r.json", "program.py", ranks=3)[0] == 0
@@ -185,6 +191,7 @@ WAITS = {
 }  # fmt: skip
 
 
+@pytest.mark.thorough(except_for=["comm.Barrier"])
 @pytest.mark.parametrize("line", WAITS)
 def test_each_wait_in_words(mpitrain, write, line):
     """Rank 0 has ended: who waits for it, or for anybody, waits in vain."""
@@ -209,6 +216,7 @@ if comm.rank == 0:
 """
 
 
+@pytest.mark.thorough
 def test_a_file_silences_reports_only_while_it_is_open(mpitrain, write):
     write(FILE)
     code, out, err = mpitrain("exec", "program.py", ranks=2, MPITRAIN_STALL_WARN="1", MPITRAIN_STALL_ABORT="2")
@@ -216,6 +224,7 @@ def test_a_file_silences_reports_only_while_it_is_open(mpitrain, write):
     assert "rank 0" in err and "recv from rank 1" in err
 
 
+@pytest.mark.thorough(except_for=["2"])
 @pytest.mark.parametrize("ranks", [0, 2])
 def test_a_missing_script_is_one_line_on_real_ranks(mpitrain, ranks):
     code, out, err = mpitrain("exec", "nothere.py", ranks=ranks)
@@ -279,6 +288,7 @@ states.append(MPI.Is_initialized())
 """
 
 
+@pytest.mark.thorough
 def test_each_rank_has_what_it_has_under_mpirun(launch, write, tmp_path):
     write(OWN)
     exec_ = "-m", "mpitrain", "exec"
@@ -294,12 +304,14 @@ def test_each_rank_has_what_it_has_under_mpirun(launch, write, tmp_path):
     assert found["virtual"] == found["mpirun"]
 
 
+@pytest.mark.thorough
 def test_a_rank_that_finalizes_early_is_reported(mpitrain, write):
     write("from mpi4py import MPI\nMPI.COMM_WORLD.rank or MPI.COMM_WORLD.recv(source=1)\nMPI.Finalize()\n")
     code, _, err = mpitrain("exec", "program.py", ranks=2)
     assert (code, "rank 1 of 2 has ended, and rank 0 waits for it" in err) == (1, True), err
 
 
+@pytest.mark.thorough
 def test_a_report_of_a_program_that_finalizes(mpitrain, write):
     write("from mpi4py import MPI\nMPI.COMM_WORLD.Barrier()\nMPI.Finalize()\n")
     code, out, _ = mpitrain("exec", "--report", "program.py", ranks=2)
@@ -320,6 +332,7 @@ WRONG_TYPES = {
 }
 
 
+@pytest.mark.thorough(except_for=["comm.Bcast"])
 @pytest.mark.parametrize("line", WRONG_TYPES)
 def test_a_buffer_of_the_wrong_type_is_named(mpitrain, write, line):
     names = "comm, long, short = MPI.COMM_WORLD, np.ones(3), np.ones(3, 'i')"

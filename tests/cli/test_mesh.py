@@ -130,6 +130,7 @@ def test_options_that_save_memory(here, tmp_path, less):
     assert listed(here(*asked, *less.split())[1])[0][0] < 0.95 * listed(here(*asked)[1])[0][0]
 
 
+@pytest.mark.thorough(except_for=["resnet", "wav2vec2"])
 @pytest.mark.parametrize("kind", ["bert", "resnet", "wav2vec2"])
 def test_other_families_are_listed(here, tmp_path, kind):
     code, out, _ = here("mesh", "--model", folder_with(tmp_path, {"model_type": kind}), "-n", 2)

@@ -120,6 +120,7 @@ def test_what_is_wrong_with_a_file_is_one_line(command, text, arguments):
     assert command(text, *arguments, "--algorithm", "my_ring.py") == (2, "", f"mpitrain: {FAULTS[text]}\n")
 
 
+@pytest.mark.thorough
 def test_each_file_imports_the_modules_beside_it(here, monkeypatch):
     monkeypatch.setattr(sys, "path", [*sys.path])
     for folder, way in (("up", "+"), ("down", "-")):
@@ -157,6 +158,7 @@ def test_one_of_several_is_named(command):
     )
 
 
+@pytest.mark.thorough
 def test_on_real_ranks(mpitrain, tmp_path):
     (tmp_path / "my_ring.py").write_text(source(RING))
     code, out, _ = mpitrain("bench", "--algorithm", "my_ring.py", "--nbytes", "1K", "--rounds", 2, ranks=3)

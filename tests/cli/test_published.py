@@ -40,6 +40,7 @@ def metrics(run, kind="step"):
     return [line for line in lines if line["kind"] == kind]
 
 
+@pytest.mark.thorough(except_for=["gpt2"])
 @pytest.mark.parametrize(
     ("name", "data", "score"),
     [

@@ -84,6 +84,7 @@ def test_all_numbers_are_written(scale, tmp_path):
     assert ["buckets of 64 MiB", "Horovod, docs/tensor-fusion"] in written["assumptions"]
 
 
+@pytest.mark.thorough
 def test_the_cheapest_algorithm_is_named(scale):
     out = scale("--model", "resnet50", "--network", "flat", "--ranks", 4096, "--algorithm", "auto")[1]
     (line,) = [line for line in out.splitlines() if line.startswith("  4096")]
@@ -98,6 +99,7 @@ def test_a_bound_is_marked_as_one(scale):
     assert "% swing" in flat and told not in flat
 
 
+@pytest.mark.thorough(except_for=["flat"])
 @pytest.mark.parametrize("network", ["horovod", "flat"])
 def test_the_picture_names_what_is_drawn(scale, tmp_path, network):
     pytest.importorskip("matplotlib")

@@ -25,6 +25,7 @@ def test_a_run_is_a_run_as_usual(mpitrain, tmp_path):
     assert {"compute", "reduce", "send", "receive", "wait", "collective"} <= {event.get("cat") for event in trace}
 
 
+@pytest.mark.thorough(except_for=["--virtual 65"])
 @pytest.mark.parametrize(
     ("options", "text"),
     [

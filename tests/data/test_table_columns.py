@@ -145,6 +145,7 @@ LATE = {
 }
 
 
+@pytest.mark.thorough(except_for=["column", "decimal commas"])
 @pytest.mark.parametrize("cell", LATE)
 def test_a_large_table_is_read_as_a_small_one(tmp_path, cell, request, monkeypatch):
     cells = [LATE[cell](n) for n in range(900)]

@@ -31,6 +31,7 @@ def test_built_once(cache, monkeypatch):
     assert list(cache.glob("*.so")) == [built]
 
 
+@pytest.mark.thorough
 def test_many_processes_build_once(cache, tmp_path):
     """A g++ that keeps a count stands in front of the real one on the path."""
     count, compiler = tmp_path / "count", tmp_path / "g++"

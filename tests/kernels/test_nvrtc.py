@@ -17,13 +17,17 @@ SHARED = 48 << 10  # bytes
 
 
 @pytest.mark.parametrize(
-    "architecture", [pytest.param(name, marks=pytest.mark.gate if name == "sm_80" else ()) for name in ARCHITECTURES]
+    ("architecture", "file"),
+    [  # Attention takes longer to compile than all other files together.
+        pytest.param(name, file, marks=[pytest.mark.gate] * (name == "sm_80" and not file.startswith("attention")))
+        for name in ARCHITECTURES
+        for file in SOURCES
+    ],
 )
-def test_compiles_without_spills(architecture):
-    for file in SOURCES:
-        kernels = compile_(source(file), options(file), architecture)
-        assert kernels, f"no kernel in {file}"
-        assert [name for name, memory in kernels.items() if memory.spilled or memory.shared > SHARED] == [], file
+def test_compiles_without_spills(architecture, file):
+    kernels = compile_(source(file), options(file), architecture)
+    assert kernels
+    assert [name for name, memory in kernels.items() if memory.spilled or memory.shared > SHARED] == []
 
 
 @pytest.mark.gate

@@ -168,6 +168,7 @@ def samples_of(truth):
     ]
 
 
+@pytest.mark.thorough(except_for=["shared"])
 @pytest.mark.parametrize("engine", COUNTED, ids="engine {}".format)
 def test_a_fit_tells_what_algorithms_take_that_it_has_not_seen(engine):
     truth = known(engine)

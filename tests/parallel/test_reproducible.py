@@ -87,12 +87,14 @@ def test_sharded(ranks, shard):
     assert_same_bits(f"data={ranks}", shard=shard, bucket=3000)
 
 
+@pytest.mark.thorough(except_for=["1f1b"])
 @pytest.mark.parametrize("schedule", ["gpipe", "1f1b", "zero_bubble", "interleaved"])
 @pytest.mark.parametrize("case", ["gpt", "ties"])
 def test_pipelines_with_tied_weights(case, schedule):
     assert_same_bits("data=3,pipeline=2", case, pipeline=schedule, shard="optimiser" if schedule == "1f1b" else None)
 
 
+@pytest.mark.thorough(except_for=["batch norm", "ties"])
 @pytest.mark.parametrize("case", list(CASES)[1:])
 def test_other_networks_and_optimisers(case):
     assert_same_bits("data=3", case, shard="parameters", bucket=500, recompute=True)
@@ -107,6 +109,7 @@ def test_any_number_of_parts(parts, shard):
         assert_same_bits(f"data={ranks}", "ties", parts, shard=shard)
 
 
+@pytest.mark.thorough
 def test_a_rank_whose_place_in_the_collective_has_no_part_helps_others():
     assert not all(homes_of(sum_tree(recursive_halving.reduce_scatter, 6), range(6)).values())
     assert_same_bits("data=6,pipeline=2", "ties", 6, shard="optimiser", pipeline="interleaved")

@@ -66,6 +66,7 @@ def test_published_models_with_masks_and_rotary_positions(tmp_path, name, mesh, 
     same(model, OneBatch(batch_for("LlamaForCausalLM", vocabulary=VOCABULARY)), mesh=mesh, epochs=2)
 
 
+@pytest.mark.thorough(except_for=["expert=2,sequence=2"])
 @pytest.mark.parametrize(
     ("mesh", "options"),
     [

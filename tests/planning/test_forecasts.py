@@ -102,6 +102,7 @@ def trainer_of(world, network, samples, arrangement, batch, precision="fp32"):
     )  # fmt: skip
 
 
+@pytest.mark.thorough(except_for=["gpt-flat", "gpt-cluster"])
 @pytest.mark.parametrize(
     ("name", "network", "options"),
     [
@@ -154,6 +155,7 @@ def test_the_idle_share_of_a_pipeline_is_the_papers():
     assert forecast_of(network, samples, arrangement, free, 90).timing.idle == pytest.approx(3 / 12, abs=0.01)
 
 
+@pytest.mark.thorough(except_for=["--microbatches 4", "lora"])
 @pytest.mark.parametrize(
     ("name", "precision", "options"),
     [

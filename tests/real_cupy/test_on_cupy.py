@@ -55,7 +55,7 @@ def said(done):
     [
         pytest.param(0, ALONE, "device", {}, marks=gate, id="alone"),
         pytest.param(2, TOGETHER, "nccl", {}, marks=gate, id="nccl"),
-        pytest.param(4, MESHES, "nccl", {}, marks=gate, id="meshes"),
+        pytest.param(4, MESHES, "nccl", {}, id="meshes"),
         pytest.param(2, TOGETHER[:1], "staged", {"WITHOUT_NCCL": "1"}, marks=gate, id="without nccl"),
         pytest.param(2, TOGETHER, "staged", {"WITHOUT_NCCL": "1"}, id="staged"),
         pytest.param(0, ALONE, "device", {"COMPILING": "1"}, id="alone, compiled"),

@@ -51,6 +51,7 @@ def test_commands_and_flags_are_accepted(release):
     assert command_lines.missing(released, command_lines.listing()) == []
 
 
+@pytest.mark.thorough(except_for=["own_algorithm", "own_loop", "own_strategy", "jax_training"])
 @pytest.mark.parametrize(
     ("example", "arguments", "printed"),
     [
@@ -70,6 +71,7 @@ def test_the_examples_of_dc2c79a_run(launch, example, arguments, printed):
     assert printed in out
 
 
+@pytest.mark.thorough(except_for=["own_algorithm"])
 @pytest.mark.parametrize(
     ("example", "ranks", "printed"), [("own_algorithm.py", 3, "there_and_back "), ("virtual_ranks.py", 0, "3: crashed")]
 )

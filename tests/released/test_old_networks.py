@@ -80,6 +80,7 @@ def test_a_run_resumes_to_the_same_end_after_its_layers_have_gained_attributes(r
 NETWORK = r"a network of \d+ parameters \(\w{8}\)"
 
 
+@pytest.mark.thorough(except_for=["dc2c79a", "container", "transformer"])
 @pytest.mark.parametrize(
     ("stored", "old", "new", "was", "now"),
     [
@@ -107,6 +108,7 @@ def text_with(checksum):
     return f"a network of 1 parameters ({checksum})"
 
 
+@pytest.mark.thorough(except_for=["nn."])
 @pytest.mark.parametrize("source", CHECKSUMS)
 def test_each_layer_of_a2523c3_is_known_by_its_checksum_and_by_no_other(source):
     for model in (built(source), grown(built(source))):

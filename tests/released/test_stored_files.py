@@ -33,6 +33,21 @@ SWEEPS = {
 QUICK = {"a2523c3": ("fit_own_layers", "fit_own_container", "table", "published"), "931fe60": ("table",)}
 """The runs of 0.3.0 and 0.4.0 that `make test` takes. Their others are left to `make test-thorough`."""
 
+ONE_OF_EACH_FORMAT = [
+    "d70d923/runs/adamw",
+    "dc2c79a/runs/data_parallel",
+    "format3/runs/fit",
+    "format4/runs/table",
+    "format5/runs/frozen",
+    "format6/runs/published",
+    "a2523c3/runs/fit_own_layers",
+    "format8/runs/table",
+    "format9/runs/harvest",
+    "format10/runs/fit_learners",
+    "931fe60/runs/table",
+]
+"""The runs that `make test` also resumes, which takes a job of real ranks for each."""
+
 
 def is_slow(run):
     folder, _, name = run.split("/")
@@ -104,6 +119,7 @@ def test_a_run_evaluates_as_it_did(here, expected):
     }
 
 
+@pytest.mark.thorough(except_for=ONE_OF_EACH_FORMAT)
 @pytest.mark.parametrize("stored", cases("killed_after"))
 def test_a_run_resumes_to_the_same_end(launch, expected, tmp_path):
     made_by, run = expected["made_by"], tmp_path / "runs/stored"

@@ -31,9 +31,11 @@ WARNINGS = ("-Wall", "-Wextra", "-Wno-unused-parameter", "-Wno-missing-field-ini
 
 assert native.extension() is not None, "the kernels are not compiled: pip install -v --editable . says why"
 INSTALLED = list(native.extension().paths())
-PATHS = [*INSTALLED, *(["16 lanes"] if "avx2" in INSTALLED else []), *([] if FLAGS else ["clang"])]
+REBUILT = [*(["16 lanes"] if "avx2" in INSTALLED else []), *([] if FLAGS else ["clang"])]
 
-every_path = pytest.mark.parametrize("path", PATHS)
+every_path = pytest.mark.parametrize(
+    "path", [*INSTALLED, *(pytest.param(path, marks=pytest.mark.rebuilds) for path in REBUILT)]
+)
 
 # Around the sizes of vectors, tiles and groups of rows, and primes.
 SIZES = st.sampled_from([0, 1, 2, 3, 5, 6, 7, 8, 13, 16, 17, 31, 32, 48, 53, 64, 67, 131])

@@ -78,6 +78,7 @@ def test_the_result_is_that_of_one_rank(ranks, options):
             np.testing.assert_allclose(own_weights[name], array, atol=1e-6, err_msg=name)
 
 
+@pytest.mark.thorough(except_for=["{}"])
 @pytest.mark.parametrize("options", [{}, {"norm": True}, {"strategy": SHARDED["parameters"]}], ids=str)
 def test_shares_follow_the_speeds_when_these_change(options):
     """Speeds of 3, 3, 3 and 1 divide 120 samples into 36, 36, 36 and 12; waiting for others is not slowness."""
@@ -154,6 +155,7 @@ def test_a_run_continues_on_other_ranks_with_or_without_it(tmp_path):
     assert last["test_loss"] == pytest.approx(whole["test_loss"], rel=1e-6)
 
 
+@pytest.mark.thorough(except_for=["{2: 3}}", "{}-"])
 @pytest.mark.parametrize(
     ("options", "text"),
     [

@@ -112,6 +112,7 @@ def test_one_rank_stops_all_at_once(tmp_path, ranks):
     assert {(summary["steps"], summary["stopped"]) for summary in summaries} == {(6, "enough")}
 
 
+@pytest.mark.thorough(except_for=["adpsgd", "server"])
 @pytest.mark.parametrize("strategy", ["local", "sgp", "adpsgd", "server"])
 def test_replicas_with_their_own_models_stop_together(tmp_path, strategy):
     def program(world):
@@ -143,6 +144,7 @@ class Scripted(Callback):
             run.log(quality=self.values[run.epoch - 1] if run.step % 4 == 0 else -9)
 
 
+@pytest.mark.thorough(except_for=["0-6-8", "0.5-5-14"])
 @pytest.mark.parametrize("pause", [None, 8, 14, 16])
 @pytest.mark.parametrize(("min_delta", "last"), [(0, 6), (0.5, 5)])
 def test_patience_and_the_best_weights_survive_a_pause(tmp_path, pause, min_delta, last):

@@ -78,6 +78,7 @@ def test_without_a_remedy_on_these_nodes(monkeypatch):
     )
 
 
+@pytest.mark.thorough(except_for=["20000 20000"])
 @pytest.mark.parametrize(
     ("options", "start"),
     [

@@ -53,6 +53,7 @@ def resumed(here, tmp_path):
     return run
 
 
+@pytest.mark.thorough(except_for=["--optimiser", "--hidden", "--nesterov"])
 @pytest.mark.parametrize(
     ("before", "after", "was"),
     [
@@ -78,6 +79,7 @@ def test_the_command_line_names_the_flag_and_both_values(resumed, here, before, 
     )
 
 
+@pytest.mark.thorough(except_for=["--epochs", "--shard"])
 @pytest.mark.parametrize(
     "after",
     [
@@ -102,6 +104,7 @@ def test_the_command_line_warns_of_another_rate(resumed):
     assert code == 0 and "--lr 0.5 has changed to --lr 0.25; the run continues with that" in err
 
 
+@pytest.mark.thorough(except_for=["--slow 2:4", "tensor=2"])
 @pytest.mark.parametrize(
     ("before", "ranks", "left"),
     [

@@ -203,6 +203,7 @@ def test_a_run_of_a_release_keeps_its_split(tmp_path, capsys):
     assert "changed" not in capsys.readouterr().err
 
 
+@pytest.mark.thorough
 def test_a_sweep_frees_what_earlier_trainers_held(tmp_path):
     def program(world):
         kept, held, used, mesh = trainer(world, epochs=1), [], [], Mesh(world, tensor=2)

@@ -67,6 +67,7 @@ def test_the_list_of_runs_names_it(here, newer):
     assert code == 0 and out.endswith("  stored by a newer mpitrain\n")
 
 
+@pytest.mark.thorough(except_for=["fit"])
 @pytest.mark.parametrize(
     ("name", "command"), [("data_parallel", "-m mpitrain --resume run"), ("fit", "inputs/disc.py run")]
 )
@@ -88,6 +89,7 @@ def test_a_resumed_run_is_stored_in_the_format_of_today(here, tmp_path):
 # Folders that hold something else.
 
 
+@pytest.mark.thorough(except_for=["weights.safetensors", "model.pt"])
 @pytest.mark.parametrize(
     "name",
     [

@@ -34,6 +34,7 @@ def own_loss(output, targets, scale):
     return softmax_cross_entropy(output, targets, scale)
 
 
+@pytest.mark.thorough(except_for=["1-1", "2-3", "5-7-own"])
 @pytest.mark.parametrize("task", [TASK, Task(own_loss)], ids=["ours", "own"])
 @pytest.mark.parametrize(("ranks", "microbatches"), [(1, 1), (2, 3), (3, 1), (5, 7), (8, 4)])
 def test_the_loss_is_the_mean_over_the_real_targets(task, ranks, microbatches):
@@ -107,6 +108,7 @@ def test_a_target_mask_for_numbers_leaves_out_what_is_missing():
     np.testing.assert_allclose(training.gradients()["weight"], expected)
 
 
+@pytest.mark.thorough(except_for=["2", "3", "5"])
 @pytest.mark.parametrize("ranks", [1, 2, 3, 5, 8, 17])
 def test_metrics_are_those_of_all_samples(ranks):
     def confusions(logits, labels):

@@ -10,10 +10,11 @@ from mpitrain.parallel.strategies.catalogue import COMPRESSED, STRATEGIES
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.train import train
 
-pytestmark = [pytest.mark.thorough, pytest.mark.gate]
+pytestmark = pytest.mark.thorough
+gate = pytest.mark.gate
 
-GRID = [(name, None, ranks) for name in STRATEGIES for ranks in (1, 2, 5)]
-GRID += [(name, how, 3) for name in COMPRESSED for how in COMPRESSORS]
+GRID = [pytest.param(name, None, ranks, marks=[gate] * (ranks == 5)) for name in STRATEGIES for ranks in (1, 2, 5)]
+GRID += [pytest.param(name, how, 3, marks=[gate] * (name == "sync")) for name in COMPRESSED for how in COMPRESSORS]
 
 
 def run(settings, ranks, resumed=None):

@@ -1,0 +1,51 @@
+"""Which suite a test belongs to. setup.cfg names the suites; a test without such a marker is plain.
+
+`@pytest.mark.thorough(except_for=["fp32"])` moves a test into that suite, except for the cases with "fp32" in their id.
+"""
+
+import re
+from collections import defaultdict
+from pathlib import Path
+
+PLAIN = "plain"
+SETUP = Path(__file__).parents[2] / "setup.cfg"
+SUITES = tuple(re.findall(r"^ *(\w+): \(suite\) ", SETUP.read_text(encoding="utf-8"), re.MULTILINE))
+
+
+def suite_of(item):
+    """Return the suite of a collected test: the one whose marker is closest to the test, and does not except it."""
+    marks = (mark for mark in item.iter_markers() if mark.name in SUITES)
+    return next((mark.name for mark in marks if not any(part in _case_id(item) for part in _exceptions(mark))), PLAIN)
+
+
+def misplaced(items):
+    """Yield a line for each test that no suite would collect, and for each `except_for` that matches no case."""
+    for path, suite in sorted({(item.path, suite_of(item)) for item in items}):
+        if not may_have_tests_of(suite, path):
+            yield f"{path}: --suite={suite} would skip this file, which has such tests; write their marker in the file"
+    matched = defaultdict(bool)
+    for item in items:
+        for part in (part for mark in item.iter_markers() for part in _exceptions(mark)):
+            matched[item.nodeid.partition("[")[0], part] |= part in _case_id(item)
+    for test, part in (key for key, found in matched.items() if not found):
+        yield f"{test}: except_for has {part!r}, which is in the id of no case; correct or remove it"
+
+
+def _exceptions(mark):
+    return mark.kwargs.get("except_for", ())
+
+
+def _case_id(item):
+    return item.callspec.id if hasattr(item, "callspec") else ""
+
+
+def may_have_tests_of(suite, path):
+    """Return False if the text of a test file shows that the file has no test of `suite`.
+
+    The file is not imported: it may need packages that are not installed, or start MPI.
+    """
+    text = path.read_text(encoding="utf-8")
+    if suite != PLAIN:
+        return f"mark.{suite}" in text
+    first_mark = re.search(r"^pytestmark = \[?\s*pytest\.mark\.(\w+)", text, re.MULTILINE)
+    return not (first_mark and first_mark[1] in SUITES)
