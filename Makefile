@@ -29,7 +29,7 @@ ELSEWHERE := test-mpich test-openmpi4 test-intel test-lowest
 C_SOURCES := $(wildcard kernels/native/*.[ch])
 PYTEST    = $(BIN)/python -m pytest $(if $(ONLY),-m '$(ONLY)')
 
-.PHONY: help train test test-all $(SUITES) $(LAUNCHES) $(ELSEWHERE) test-asan soak fuzz lint docs bench gpu-check clean
+.PHONY: help train quick durations test test-all $(SUITES) $(LAUNCHES) $(ELSEWHERE) test-asan soak fuzz lint docs bench gpu-check clean
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
 
@@ -38,6 +38,16 @@ help:  ## this list
 
 train: $(VENV)/installed  ## train on RANKS=8 processes; ARGS="--model cnn --epochs 20" are passed on
 	$(strip $(ROOT) $(MPIRUN) -n $(RANKS) $(BIN)/python -m mpitrain $(ARGS))
+
+quick: $(VENV)/installed-lint  ## in 2 minutes: ruff, imports, and the fast tests of what is uncommitted, or changed SINCE=COMMIT
+	$(BIN)/ruff check --quiet
+	$(BIN)/ruff format --quiet --diff
+	@report=$$($(BIN)/lint-imports) || { echo "$$report"; false; }
+	@MAKE='$(MAKE)' $(BIN)/python tests/quick/quick.py $(SINCE)
+
+durations:  ## measure anew the table by which `make quick` knows slow tests; on a quiet machine
+	$(MAKE) test-plain ONLY='not rebuilds' ARGS='--suite=kernels -p durations --store-durations'
+	$(MAKE) test-mpi-3 ARGS='-p durations --store-durations'
 
 test: test-plain test-mpi-3  ## the main tests, in some minutes: plain ones, and 3 real ranks
 
@@ -64,7 +74,7 @@ CLANG_FORMAT ?= clang-format
 lint: PROGRAM = $(CLANG_FORMAT)
 lint: DEBIAN = clang-format
 test-kernels: PROGRAM = clang
-test-kernels: DEBIAN = clang
+test-kernels: DEBIAN = $(if $(findstring not rebuilds,$(ONLY)),,clang)
 test-pages: PROGRAM = chromium
 test-pages: DEBIAN = chromium fonts-dejavu-core
 test-simgrid: PROGRAM = smpirun
@@ -83,8 +93,9 @@ test-busy test-install test-mpi4py test-pages test-published test-recipes test-s
 
 # test-mpi-N: ## tests/mpi on N real ranks: 1, 2, 3, 4, 5, 7 or 8
 $(LAUNCHES): test-mpi-%: $(VENV)/installed-test
-	$(strip $(ROOT) timeout -k 5 $(LIMIT) env $(MPIRUN) -n $* $(PYTEST) tests/mpi $(AS_RANK) $(ARGS))
+	$(strip $(ROOT) timeout -k 5 $(LIMIT) env $(MPIRUN) -n $* $(PYTEST) $(MPI_TESTS) $(AS_RANK) $(ARGS))
 
+MPI_TESTS = tests/mpi
 # Without the plugins that every rank would load for nothing. 7 ranks matter to the algorithms alone.
 AS_RANK := --with-mpi $(addprefix -p no:,cacheprovider hypothesispytest xdist)
 test-mpi-7: AS_RANK += -k test_collectives
