@@ -37,6 +37,11 @@ def changed_files(root, since=None):
     return git("show", "-z", "--name-only", "--no-renames", "--first-parent", "--format=")
 
 
+def may_be_quick(path):
+    """Return False if a test file has only tests of the suites that `make quick` does not run."""
+    return may_have_tests_of(PLAIN, path) or may_have_tests_of("kernels", path)
+
+
 def on_ranks(test):
     """Return True if a test file runs under mpirun."""
     return test.startswith("tests/mpi/")
@@ -70,9 +75,9 @@ def main(root, since=None):
     except subprocess.CalledProcessError:
         print(f"quick: git cannot compare with {since or 'HEAD'}: expected a commit of this clone", file=sys.stderr)
         return 2
-    files = root.glob("tests/**/test_*.py")
-    files = [path for path in files if may_have_tests_of(PLAIN, path) or may_have_tests_of("kernels", path)]
-    closeness = mirrors(root, changed, [str(path.relative_to(root)) for path in files])
+    closeness = mirrors(root, changed, [str(path.relative_to(root)) for path in root.glob("tests/**/test_*.py")])
+    elsewhere = [test for test in sorted(sorted(closeness), key=closeness.get) if not may_be_quick(root / test)]
+    closeness = {test: way for test, way in closeness.items() if test not in elsewhere}
     chosen, omitted = choose(closeness, read_table(root / TABLE), BUDGET)
 
     code, options = 0, "--quiet -p durations --omit-slow"
@@ -80,9 +85,10 @@ def main(root, since=None):
         code = run(root, "test-plain", "ONLY=not rebuilds", f"ARGS=--suite=kernels {options} {shlex.join(alone)}")
     if launched := [test for test in chosen if on_ranks(test)]:
         code = code or run(root, "test-mpi-3", f"MPI_TESTS={shlex.join(launched)}", f"ARGS={options}")
-    print(f"quick: changed files: {len(changed)}; test files that mirror them: {len(closeness)}; taken: {len(chosen)}")
-    if omitted:
-        print("quick: no time for", *omitted[:8], *["..."] * (len(omitted) > 8))
+    print(f"quick: changed files: {len(changed)}; test files taken: {len(chosen)}")
+    for why, tests in (("for lack of time", omitted), ("in slower suites", elsewhere)):
+        if tests:
+            print(f"quick: not run, {why}:", *tests[:8], *["..."] * (len(tests) > 8))
     return code
 
 
