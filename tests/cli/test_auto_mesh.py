@@ -45,6 +45,7 @@ def test_given_options_stay(here, tmp_path):
     assert stored(tmp_path)[0]["chosen"].endswith("--shard gradients --microbatches 2")
 
 
+@pytest.mark.thorough
 def test_a_run_keeps_its_choice_on_the_same_ranks_and_plans_again_on_others(here, tmp_path):
     trained(here, *MODEL, *VIRTUAL, "--mesh", "auto", "--memory", "2M", "--steps", 1)
     chosen = stored(tmp_path)[0]["chosen"]

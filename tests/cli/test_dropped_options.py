@@ -11,6 +11,7 @@ def options(tmp_path):
     return tomllib.loads((tmp_path / "run/config.toml").read_text())
 
 
+@pytest.mark.thorough(except_for=["zero_bubble", "sgp"])
 @pytest.mark.parametrize(
     ("before", "after", "dropped"),
     [

@@ -169,6 +169,7 @@ def test_a_report_of_real_ranks(mpitrain, write, tmp_path):
     }  # fmt: skip
 
 
+@pytest.mark.thorough
 def test_a_wait_on_real_ranks_is_explained(mpitrain, write):
     write(RING)
     code, _, err = mpitrain(

@@ -77,7 +77,8 @@ def test_meshes_that_fit_are_listed(capsys):
     assert "pipeline" not in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("ranks", [64, pytest.param(1024, marks=pytest.mark.thorough)])
+@pytest.mark.thorough
+@pytest.mark.parametrize("ranks", [64, 1024])
 def test_eight_billion_parameters_need_only_their_config(here, tmp_path, ranks):
     model = folder_with(tmp_path, LLAMA_3_8B, "[bold]llama")
     code, out, err = here(

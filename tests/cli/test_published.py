@@ -161,6 +161,7 @@ def test_a_stored_run_keeps_its_network_whatever_the_models_files_say_today(comm
     assert "lm_head.weight" not in tensors and len(tensors["model.embed_tokens.weight"]) == VOCABULARY
 
 
+@pytest.mark.thorough
 def test_a_new_head_is_named_and_predicts_by_name(command, tmp_path):
     write_model(tmp_path / "tiny", "bert, masked words")
     out = command("--model tiny --data reviews.csv --target stars --inputs text --lr 0.01 --epochs 8 --folder run")

@@ -58,6 +58,7 @@ def test_class_weights_find_the_rare_class_and_eval_shows_it(here, table, tmp_pa
     assert f"loss {json.loads((tmp_path / 'run/summary.json').read_text())['test_loss']:.4f}" in here("eval", "run")[1]
 
 
+@pytest.mark.thorough
 def test_numbers_are_judged_in_their_own_unit(here, table, tmp_path):
     options = [*OPTIONS, "--target", "price", "--inputs", "x"]
     line = "mpitrain: --class-weights balanced: expected classes to predict, but table.csv has numbers"

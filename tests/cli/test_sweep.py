@@ -163,6 +163,7 @@ def test_a_free_rank_takes_the_next_trial(here, monkeypatch):
     assert sorted(taken.values()) == [[1, 2, 3, 4], [9, 5]]
 
 
+@pytest.mark.thorough(except_for=["accuracy"])
 @pytest.mark.parametrize(("data", "key", "sign"), [("disc.npz", "accuracy", -1), ("plane.npz", "rmse", 1)])
 def test_the_best_comes_first_in_all_three_tables(here, data, key, sign):
     _, out, _ = here("sweep", "--vary", "lr=0.01,0.3,1e-6", "--folder", "F", *TABLE, "--data", data)
@@ -340,6 +341,7 @@ def test_under_run_a_signal_saves_all_running_trials(launch, number, code):
     assert out.count("stopped, saved at step") == 2 and "--resume" not in err
 
 
+@pytest.mark.thorough
 def test_with_class_weights_the_balanced_accuracy_decides(here):
     points = np.load("disc.npz")["features"]
     np.savez("rare.npz", features=points, labels=(points[:, 0] > 0.6).astype(np.int64))

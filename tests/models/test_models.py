@@ -103,6 +103,7 @@ def test_float32_all_the_way(name):
     assert trained.model.forward(trained.data.batch(slice(0, 2))[0], TRAINING)[0].dtype == np.float32
 
 
+@pytest.mark.thorough(except_for=["shape0"])
 @pytest.mark.parametrize("shape", [(5, 6, 2), (7, 2)])
 def test_gradients_of_unet_agree_with_differences(shape):
     check_gradients(unet(shape, 2, (2, 3, 2)), np.random.default_rng(0).standard_normal((3, *shape)))

@@ -73,6 +73,7 @@ def assert_same_bits(mesh, case="gpt", parts=8, **options):
         assert found == alone(case, parts)
 
 
+@pytest.mark.thorough(except_for=["2", "3", "5", "8"])
 @pytest.mark.parametrize("ranks", range(2, 9))
 def test_any_number_of_ranks(ranks):
     assert_same_bits(f"data={ranks}", bucket=100 * ranks**3)

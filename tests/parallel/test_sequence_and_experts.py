@@ -150,6 +150,7 @@ def test_a_rank_keeps_a_share_of_the_activations():
     assert run("sequence=4").results == pytest.approx([alone / 4] * 4, rel=0.02)
 
 
+@pytest.mark.thorough(except_for=["data=2"])
 @pytest.mark.parametrize(
     ("first", "second"),
     [("expert=3,sequence=2", "pipeline=2,tensor=2"), ("data=2", "expert=2,sequence=3"), ("expert=2", "expert=5")],

@@ -87,17 +87,16 @@ def test_the_emulated_device_refuses_what_cupy_refuses(on_cupy):
     assert [name for name, (real, _) in found.items() if real] == ["stacks", "sort", "record a sum"]
 
 
-@gate
 @pytest.mark.parametrize(
     ("ranks", "program", "expected"),
     [
         (0, "many_classes", 5),
-        (0, "recording", "waits for stream 0"),
-        (0, "alignment", [0, True]),
-        (2, "thread_moves", [True, True]),
+        pytest.param(0, "recording", "waits for stream 0", marks=gate),
+        pytest.param(0, "alignment", [0, True], marks=gate),
+        pytest.param(2, "thread_moves", [True, True], marks=gate),
         (4, "mesh", [1, True, 4]),
         (2, "message_with_gaps", [3, 2]),
-        (2, "reduce_keeps", 1 << 20),
+        pytest.param(2, "reduce_keeps", 1 << 20, marks=gate),
         (2, "time_of_the_gpu nccl", [True]),
         (2, "time_of_the_gpu staged", [True]),
     ],

@@ -147,6 +147,7 @@ def test_a_renamed_exercise_is_known_by_its_first_line_or_its_functions(number):
         assert lesson_of(Path("final.py")) == number
 
 
+@pytest.mark.thorough
 def test_a_folder_is_graded(capsys):
     for student, number, file in (("ann", 3, "solution.py"), ("bob", 3, "my_ring.py"), ("ann", 6, "solution.py")):
         folder = Path("all") / student
@@ -217,6 +218,7 @@ def test_students_are_found_in_sections_and_downloads(files, students):
     assert list(files_by_student(Path("all"), ())) == students.split()
 
 
+@pytest.mark.thorough(except_for=["rank + 1 % size"])
 @pytest.mark.parametrize(
     ("lesson", "right", "wrong", "hint"),
     [

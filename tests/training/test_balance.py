@@ -54,6 +54,7 @@ def test_the_slowest_replica_keeps_a_sample_by_which_it_is_measured():
     assert apportioned(100, np.array([1, 1, 1e-6])).tolist() == [50, 49, 1]
 
 
+@pytest.mark.thorough(except_for=["3-", "mesh"])
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [

@@ -320,6 +320,7 @@ def tied_run(folder, steps, patience, ranks=1):
     return summary["best"]["step"], summary["steps"]
 
 
+@pytest.mark.thorough(except_for=["None-1", "12-3"])
 @pytest.mark.parametrize(("pause", "ranks"), [(None, 1), (8, 2), (12, 3), (16, 5)])
 def test_the_loss_breaks_ties(tmp_path, pause, ranks):
     if pause:

@@ -91,6 +91,7 @@ def test_ranks_save_load_and_gather_in_blocks(tmp_path, ranks, mesh):
     assert set(found) == {digest(trainer(init("solo")))}
 
 
+@pytest.mark.thorough(except_for=["options0"])
 @pytest.mark.parametrize("options", [{"average": 0.9}, {"strategy": SHARDED["optimiser"], "freeze": "a"}])
 def test_it_resumes_to_the_same_bits(tmp_path, options):
     def program(folder, epochs, world):

@@ -42,6 +42,7 @@ def first(here):
     assert here("--data", "first.csv", "--folder", "first", "--epochs", 3, "--hidden", 8)[0] == 0
 
 
+@pytest.mark.thorough(except_for=["exported"])
 @pytest.mark.parametrize("source", ["first", "first/weights.safetensors", "exported"])
 def test_classes_columns_and_categories_are_matched_by_name(here, first, source):
     assert here("checkpoint", "export", "first", "--layout", "mpitrain", "-o", "exported")[0] == 0

@@ -34,6 +34,7 @@ def test_any_order_that_the_waits_allow_is_right(algorithm, size):
 WASTEFUL = ("scatter_allgather.bcast", "dissemination.barrier", "direct.barrier")
 
 
+@pytest.mark.thorough(except_for=["-2", "-3"])
 @pytest.mark.parametrize(("algorithm", "size"), [case for case in EVERYWHERE if str(case.values[0]) not in WASTEFUL])
 def test_no_wait_can_be_left_out(algorithm, size):
     schedule = algorithm.schedule(size)
