@@ -9,17 +9,19 @@ Formulas are Python in p (ranks), n (bytes), core (the largest power of two up t
 algorithm's parameters, functions of its module, and what a function `terms` of its module adds for the collective and
 its parameters. steps(a, sizes), bytes and roundings stand for the cards of an algorithm, or of several after each
 other, at the size where they cost most. A formula that begins with "at most" is a bound. A line "where" may say what
-names mean. A line that begins with "counted:" lists counts for which no formula is known, and is not checked.
+names mean. A line that begins with "counted:" lists counts for which no formula is known, and is not checked. Where
+steps have many messages, a line "messages" says how many the root, or else rank 0, sends or receives in all its steps.
 """
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from fractions import Fraction
 from functools import partial
 from inspect import isfunction, unwrap
 from itertools import groupby
 from math import prod
+from typing import Any
 
 from mpitrain.analysis.prove import Proof, shown
 from mpitrain.analysis.replay import rounds
@@ -27,6 +29,7 @@ from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.collectives.folding import core_size
 from mpitrain.collectives.schedule import Schedule
+from mpitrain.collectives.steps import Step
 from mpitrain.errors import ScheduleError
 
 LINES = ("steps", "bytes", "roundings", "paper")
@@ -37,7 +40,9 @@ NAMES = "p: ranks, n: bytes, core: the largest power of two up to p, guests: p -
 
 def claims(algorithm: Algorithm) -> dict[str, str]:
     """The lines of the card in the algorithm's docstring, as many as there are."""
-    return dict(re.findall(rf"^\s*({'|'.join(LINES)}|where) {{2,}}(.+)$", algorithm.steps.__doc__ or "", re.MULTILINE))
+    return dict(
+        re.findall(rf"^\s*({'|'.join(LINES)}|messages|where) {{2,}}(.+)$", algorithm.steps.__doc__ or "", re.MULTILINE)
+    )
 
 
 def read(algorithm: Algorithm) -> dict[str, str]:
@@ -49,11 +54,27 @@ def read(algorithm: Algorithm) -> dict[str, str]:
     return card
 
 
+def outline(schedule: Schedule, rank: int) -> Iterator[Step]:
+    """Yield a rank's steps with the right messages and numbers of chunks, but perhaps not the right chunks.
+
+    Where programs name as many ranges as there are ranks, a function `outline` of their module gives shorter ones.
+    """
+    algorithm = schedule.algorithm
+    shorter = _module_of(algorithm).get("outline")
+    steps = algorithm if shorter is None else partial(shorter, algorithm.collective)
+    return steps(rank, schedule.size, **schedule.parameters)
+
+
+def _module_of(algorithm: Algorithm) -> dict[str, Any]:
+    """Return the names of the module in which an algorithm is written."""
+    return getattr(unwrap(algorithm.steps), "__globals__", {})
+
+
 def evaluate(formula: str, schedule: Schedule) -> Fraction:
     """A card's formula for one schedule, for n = 1."""
     size = schedule.size
     core = core_size(size)
-    written_in = getattr(unwrap(schedule.algorithm.steps), "__globals__", {})
+    written_in = _module_of(schedule.algorithm)
     terms = written_in.get("terms")
     names = {
         **{name: value for name, value in written_in.items() if isfunction(value)}, **schedule.parameters,
@@ -102,7 +123,8 @@ def costs(proof: Proof) -> dict[str, Fraction]:
 def check(schedule: Schedule, proof: Proof) -> None:
     """`ScheduleError` where the schedule is not what its card says."""
     card = claims(schedule.algorithm)
-    for name, found in costs(proof).items():
+    messages = sum(max(len(step.outgoing), len(step.incoming)) for step in schedule.programs[schedule.root])
+    for name, found in (costs(proof) | {"messages": Fraction(messages)}).items():
         if name not in card or card[name].startswith(COUNTED):
             continue
         expected = evaluate(card[name], schedule)

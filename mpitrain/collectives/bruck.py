@@ -73,3 +73,18 @@ def allgather(rank: int, size: int) -> Iterator[Step]:
         distance *= 2
     others = [(rank + 1, size), (size, size + rank)]
     yield Step(local=[Move(SCRATCH[a:b], OUTPUT[a % size : (b - 1) % size + 1]) for a, b in others if a < b])
+
+
+def outline(collective: str, rank: int, size: int) -> Iterator[Step]:
+    """Yield steps with the same messages as the algorithm's, but with few ranges: enough to predict a time."""
+    if collective == "allgather":
+        yield from allgather(rank, size)
+        return
+    everything = Step(local=[Move(INPUT[0:size], SCRATCH[0:size])])
+    yield everything
+    for distance in (1 << bit for bit in range((size - 1).bit_length())):
+        runs, rest = divmod(size, 2 * distance)
+        half = OUTPUT[0 : runs * distance + max(rest - distance, 0)]
+        yield Step(local=[Move(half, half)])
+        yield Step([Send((rank + distance) % size, half)], [Copy((rank - distance) % size, half)], [Move(half, half)])
+    yield everything

@@ -20,6 +20,7 @@ def barrier(rank: int, size: int) -> Iterator[Step]:
     The data are a token, which stands for those who have come.
 
     steps      2 if p > 1 else 0
+    messages   2 * (p - 1)
     bytes      n * (p - 1)
     roundings  0
     paper      Open MPI, coll_base_barrier.c; Mellor-Crummey and Scott, ACM TOCS 9(1), 1991

@@ -25,6 +25,7 @@ def reduce_scatter(rank: int, size: int) -> Iterator[Step]:
     It adds the lower ranks' downwards on the left, then the higher ranks' upwards on the right.
 
     steps      1 if p > 1 else 0
+    messages   p - 1
     bytes      n * (p - 1) / p
     roundings  p - 1
     paper      Cowan et al., ASPLOS 2023, half of all pairs
@@ -40,6 +41,7 @@ def allgather(rank: int, size: int) -> Iterator[Step]:
     """Everyone hands its own share straight to all.
 
     steps      1 if p > 1 else 0
+    messages   p - 1
     bytes      n * (p - 1) / p
     roundings  0
     paper      Cowan et al., ASPLOS 2023, half of all pairs
@@ -56,6 +58,7 @@ def allreduce(rank: int, size: int) -> Iterator[Step]:
     """Everyone sums its own share, then hands it to all.
 
     steps      2 if p > 1 else 0
+    messages   2 * (p - 1)
     bytes      2 * n * (p - 1) / p
     roundings  p - 1
     paper      Cowan et al., ASPLOS 2023, all pairs
@@ -69,6 +72,7 @@ def reduce(rank: int, size: int, root: int = 0) -> Iterator[Step]:
     """Everyone sums its own share, then hands it to the root.
 
     steps      2 if p > 1 else 0
+    messages   2 * (p - 1)
     bytes      n if p > 1 else 0
     roundings  p - 1
     paper      Rabenseifner, ICCS 2004, with all its steps at once
@@ -85,6 +89,7 @@ def bcast(rank: int, size: int, root: int = 0) -> Iterator[Step]:
     """The root deals out the shares, then everyone hands its own to all who lack it.
 
     steps      2 if p > 1 else 0
+    messages   2 * (p - 1)
     bytes      2 * n * (p - 1) / p
     roundings  0
     paper      Barnett et al., Supercomputing 1994, with all its steps at once
@@ -103,6 +108,7 @@ def barrier(rank: int, size: int) -> Iterator[Step]:
     """Everyone tells everyone that it has come.
 
     steps      1 if p > 1 else 0
+    messages   p - 1
     bytes      n * (p - 1)
     roundings  0
     paper      Hensgen, Finkel and Manber, Int. J. Parallel Programming 17(1), 1988, with all its steps at once

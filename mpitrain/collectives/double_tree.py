@@ -19,9 +19,10 @@ children, so that it sends one message and receives one message a step.
 
 from collections.abc import Iterator
 from functools import lru_cache
-from itertools import groupby
-from operator import itemgetter
+from itertools import permutations
 from typing import NamedTuple
+
+import numpy as np
 
 from mpitrain.collectives.algorithm import collective, per_segment
 from mpitrain.collectives.steps import LEFT, RIGHT, Chunks, Copy, Reduce, Send, Step, backwards
@@ -100,7 +101,7 @@ def two_trees(size: int) -> tuple[Tree, Tree]:
     for tree in (0, 1):
         for rank in range(1, size):
             children[tree][parents[tree][rank]].append(rank)
-    colours = two_colours(size, parents, children)
+    colours = two_colours(size, children)
     first, second = (Tree(parents[t], children[t], starts(children[t], colours[t])) for t in (0, 1))
     return first, second
 
@@ -116,22 +117,21 @@ def parent(rank: int, shift: int, size: int) -> int:
     return 0
 
 
-def two_colours(size: int, parents: list[list[int]], children: list[list[list[int]]]) -> list[list[int]]:
+def two_colours(size: int, children: list[list[list[int]]]) -> list[list[int]]:
     """The colour of the edge to each rank's parent, in both trees: 0 for even steps, 1 for odd ones.
 
     What must differ are the edges to a rank's two parents, and those to its children (of whom the root has one in each
     tree). Each edge has at most one such neighbour of either kind: they form rows and even circles.
     """
-    colours = [[-1] * size for _ in parents]
+    siblings = {(tree, a): (tree, b) for tree in (0, 1) for two in children[tree] for a, b in permutations(two, 2)}
+    siblings |= permutations([(tree, child) for tree in (0, 1) for child in children[tree][0]], 2)
+    colours = [[-1] * size for _ in children]
     for first in [*children[0][0], *range(1, size)]:
-        row = [(0, first, 0)]
-        while row:
-            tree, rank, colour = row.pop()
-            if colours[tree][rank] < 0:
-                colours[tree][rank] = colour
-                above = parents[tree][rank]
-                siblings = [(t, child) for t in ((0, 1) if above == 0 else (tree,)) for child in children[t][above]]
-                row += [(t, r, 1 - colour) for t, r in [(1 - tree, rank), *siblings] if (t, r) != (tree, rank)]
+        for edge, colour in ((0, first), 0), (siblings.get((0, first)), 1):  # along the row, both ways
+            while edge is not None and colours[edge[0]][edge[1]] < 0:
+                tree, rank = edge
+                colours[tree][rank], colours[1 - tree][rank] = colour, 1 - colour
+                edge = siblings.get((1 - tree, rank))
     return colours
 
 
@@ -151,33 +151,31 @@ def last_step(size: int, segments: int, *ways: str) -> int:
 
     Every message takes one step, and leaves once both ends have done with those before.
     """
-    ended = [0] * size
+    ended = np.zeros(size, int)
     for way in ways:
-        for messages in in_turn(size, segments, way):
-            arrived = [(sender, receiver, ended[sender], ended[receiver]) for _, sender, receiver in messages]
-            for sender, receiver, sent, free in arrived:
-                ended[sender] = max(ended[sender], sent + 1)
-                ended[receiver] = max(ended[receiver], sent + 1, free + 1)
-    return max(ended)
+        for _, senders, receivers in in_turn(size, segments, way):
+            sent, free = ended[senders] + 1, ended[receivers] + 1
+            ended[senders] = sent
+            ended[receivers] = np.maximum(sent, free)
+    return int(ended.max())
 
 
 def longest_sum(size: int, segments: int) -> int:
     """The most additions that follow each other on the way up."""
-    additions: dict[tuple[int, int], int] = {}
-    for messages in in_turn(size, segments, "up"):
-        for segment, sender, receiver in messages:
-            both = (additions.get((segment, rank), 0) for rank in (sender, receiver))
-            additions[segment, receiver] = max(both) + 1
-    return max(additions.values(), default=0)
+    additions = np.zeros((segments, size), int)
+    for which, senders, receivers in in_turn(size, segments, "up"):
+        additions[which, receivers] = np.maximum(additions[which, senders], additions[which, receivers]) + 1
+    return int(additions.max())
 
 
-def in_turn(size: int, segments: int, way: str) -> Iterator[list[tuple[int, int, int]]]:
-    """The messages of all ranks that travel at one time: (segment, sender, receiver)."""
-    edges = [
-        (tree.starts[rank] + 2 * (segment // 2), segment, tree.parents[rank], rank)
-        for segment in range(segments)
-        for tree in two_trees(size)[segment % 2 : segment % 2 + 1]
-        for rank in range(1, size)
-    ]
-    for _, together in groupby(sorted(edges, reverse=way == "up"), itemgetter(0)):
-        yield [(segment, *((child, above) if way == "up" else (above, child))) for _, segment, above, child in together]
+def in_turn(size: int, segments: int, way: str) -> Iterator[tuple[np.ndarray, np.ndarray, np.ndarray]]:
+    """Yield the messages of all ranks that travel at one time: their segments, their senders, their receivers."""
+    trees, below = np.repeat([0, 1], size - 1), np.tile(np.arange(1, size), 2)
+    above = np.array([tree.parents[1:] for tree in two_trees(size)], int).ravel()
+    firsts = np.array([tree.starts[1:] for tree in two_trees(size)], int).ravel()
+    steps = range(firsts.max(initial=0) + segments)
+    for step in reversed(steps) if way == "up" else steps:
+        turns = step - firsts
+        [busy] = np.nonzero((turns >= 0) & (turns & 1 == 0) & (turns + trees < segments))
+        ends = (below[busy], above[busy]) if way == "up" else (above[busy], below[busy])
+        yield turns[busy] + trees[busy], *ends

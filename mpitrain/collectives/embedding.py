@@ -9,6 +9,7 @@ if they are empty. Scratch goes along: as many chunks of it for each chunk that 
 """
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from functools import cache
 
 from mpitrain.collectives.algorithm import Algorithm, in_family, near, written_for
@@ -19,9 +20,28 @@ Ranges = Sequence[range]
 """Chunks of the whole that make one chunk of an inner program: one range, several, or none."""
 
 
-def embed(
-    algorithm: Algorithm, rank: int, ranks: Sequence[int], chunks: Sequence[Ranges], total: int
-) -> Iterator[Step]:
+@dataclass(frozen=True)
+class Consecutive:
+    """Chunks of an inner program that follow each other in the whole: chunk c is `range(cuts[c], cuts[c + 1])`."""
+
+    cuts: Sequence[int]
+
+    def __len__(self) -> int:
+        return len(self.cuts) - 1
+
+
+InnerChunks = Sequence[Ranges] | Consecutive
+"""Where all chunks of an inner program are in the whole."""
+
+
+def ranges_of(chunks: InnerChunks, start: int, stop: int) -> list[range]:
+    """Return the ranges of the whole that make the inner chunks from `start` to before `stop`."""
+    if isinstance(chunks, Consecutive):
+        return [range(chunks.cuts[start], chunks.cuts[min(stop, len(chunks))])]
+    return [piece for ranges in chunks[start:stop] for piece in ranges]
+
+
+def embed(algorithm: Algorithm, rank: int, ranks: Sequence[int], chunks: InnerChunks, total: int) -> Iterator[Step]:
     """The steps of `rank`, one of `ranks`, in `algorithm` on these chunks of a whole of `total` chunks."""
     parameters, size = dict(algorithm.parameters), len(ranks)
     if algorithm.equal_blocks:
@@ -46,7 +66,7 @@ def embed(
             yield Step(send, recv, local)
 
 
-def whole(part: Chunks, chunks: Sequence[Ranges], total: int) -> list[Chunks]:
+def whole(part: Chunks, chunks: InnerChunks, total: int) -> list[Chunks]:
     """The whole's chunks for these of an inner program, as few contiguous pieces as can be.
 
     Both ends of a message find the same pieces, be they output or scratch, since chunks of one length are made of the
@@ -55,9 +75,9 @@ def whole(part: Chunks, chunks: Sequence[Ranges], total: int) -> list[Chunks]:
     found: list[Chunks] = []
     for turn in range(part.start // len(chunks), (part.stop - 1) // len(chunks) + 1):
         first = turn * len(chunks)
-        mine = chunks[max(part.start - first, 0) : part.stop - first]
+        mine = ranges_of(chunks, max(part.start - first, 0), part.stop - first)
         pieces: list[list[int]] = []
-        for start, stop in sorted((piece.start, piece.stop) for ranges in mine for piece in ranges if piece):
+        for start, stop in sorted((piece.start, piece.stop) for piece in mine if piece):
             if pieces and pieces[-1][1] == start:
                 pieces[-1][1] = stop
             else:
@@ -66,11 +86,11 @@ def whole(part: Chunks, chunks: Sequence[Ranges], total: int) -> list[Chunks]:
     return found
 
 
-def cut(chunks: range, parts: int) -> list[Ranges]:
+def cut(chunks: range, parts: int) -> Consecutive:
     """These chunks of the whole as so many equal ranges, one for each chunk of an inner program."""
     length, rest = divmod(len(chunks), parts)
     assert rest == 0
-    return [[chunks[at * length : (at + 1) * length]] for at in range(parts)]
+    return Consecutive(range(chunks.start, chunks.stop + 1, length))
 
 
 def part(collective: str, name: str) -> Algorithm:

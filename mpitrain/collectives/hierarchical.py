@@ -10,13 +10,17 @@ each other node, instead of one from each rank to each rank.
     Traeff and Hunold, Decomposing MPI collectives for exploiting multi-lane communication, CLUSTER 2020
 """
 
+from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from fractions import Fraction
-from itertools import accumulate, pairwise
+from functools import lru_cache
+from itertools import accumulate, pairwise, starmap
 from math import isqrt, lcm
+from operator import attrgetter
+from typing import Any
 
 from mpitrain.collectives.algorithm import Algorithm, collective, in_family
-from mpitrain.collectives.embedding import Ranges, cut, embed, part
+from mpitrain.collectives.embedding import Consecutive, InnerChunks, cut, embed, part, ranges_of
 from mpitrain.collectives.node_pairs import exchange, shifts_by_turn
 from mpitrain.collectives.steps import Step
 from mpitrain.errors import ScheduleError
@@ -30,6 +34,7 @@ from mpitrain.errors import ScheduleError
 #     ranks_per_node=3+2    lane 0: ranks 0, 3    lane 1: ranks 1, 4    lane 2: ranks 2, 3
 
 
+@lru_cache(maxsize=64)
 def nodes_of(size: int, ranks_per_node: int | tuple[int, ...]) -> tuple[range, ...]:
     """The nodes of a world; a number of ranks leaves the last node what remains, no numbers make them almost square.
 
@@ -41,7 +46,7 @@ def nodes_of(size: int, ranks_per_node: int | tuple[int, ...]) -> tuple[range, .
     if min(widths, default=0) < 1 or sum(widths) != size:
         asked = ranks_per_node if isinstance(ranks_per_node, int) else "+".join(map(str, ranks_per_node))
         raise ScheduleError(f"ranks_per_node={asked} at size {size}: expected numbers of 1 or more with the sum {size}")
-    return tuple(range(first, stop) for first, stop in pairwise((0, *accumulate(widths))))
+    return tuple(starmap(range, pairwise((0, *accumulate(widths)))))
 
 
 def square(size: int) -> int:
@@ -50,13 +55,25 @@ def square(size: int) -> int:
 
 
 def node_of(rank: int, nodes: Sequence[range]) -> range:
-    """The rank's."""
-    return next(node for node in nodes if rank in node)
+    """Return the node of a rank."""
+    return nodes[bisect_right(nodes, rank, key=attrgetter("start")) - 1]
+
+
+def lane_count(nodes: Sequence[range]) -> int:
+    """Return the number of lanes: that of the ranks of the largest node."""
+    return max(map(len, nodes))
+
+
+def lane_of(nodes: Sequence[range], lane: int) -> Sequence[int]:
+    """Return the ranks of a lane, one of every node."""
+    if (width := lane_count(nodes)) * len(nodes) == nodes[-1].stop:
+        return range(lane, nodes[-1].stop, width)
+    return [node[lane % len(node)] for node in nodes]
 
 
 def lanes_of(nodes: Sequence[range]) -> list[list[int]]:
-    """Each lane's ranks, one of every node."""
-    return [[node[lane % len(node)] for node in nodes] for lane in range(max(map(len, nodes)))]
+    """Return the ranks of each lane."""
+    return [[node[lane % len(node)] for node in nodes] for lane in range(lane_count(nodes))]
 
 
 def turns(lanes: list[list[int]]) -> int:
@@ -94,7 +111,8 @@ def parts(collective: str, inner: str, outer: str) -> tuple[tuple[Algorithm, ...
 def terms(collective: str, size: int, ranks_per_node: NodeSizes, **names: str) -> Mapping[str, object]:
     """What the cards' formulas are made of, besides what all cards know."""
     nodes = nodes_of(size, ranks_per_node)
-    lanes, widths = lanes_of(nodes), [len(node) for node in nodes]
+    by_width = dict(zip(map(len, nodes), nodes, strict=True))  # nodes of one width cost the same
+    lanes, widths = lanes_of([*by_width.values()]), [*by_width]
     if collective == "alltoall":
         forwarded = max(widths) * max((width - 1) * -(-(len(nodes) - 1) // width) for width in widths)
         return {"q": max(widths), "m": len(nodes), "turns": len(shifts_by_turn(nodes)), "forwarded": forwarded}
@@ -116,14 +134,14 @@ def in_rank_order(algorithm: Algorithm) -> bool:
 
 def per_rank_of_nodes(size: int, ranks_per_node: NodeSizes, **names: str) -> int:
     """One chunk per rank, if there are such nodes."""
-    return sum(map(len, nodes_of(size, ranks_per_node)))
+    return nodes_of(size, ranks_per_node)[-1].stop
 
 
 def sliced(size: int, ranks_per_node: NodeSizes, inner: str, outer: str) -> int:
     """A slice for each lane, cut as the outer algorithm wants it; the whole as an inner allreduce does."""
     nodes, (before, _), between = nodes_of(size, ranks_per_node), halves(inner), part("allreduce", outer)
-    whole = {before.schedule(len(node)).chunks for node in nodes} if before.collective == "allreduce" else ()
-    return lcm(len(lanes_of(nodes)) * between.schedule(len(nodes)).chunks, *whole)
+    whole = {before.schedule(q).chunks for q in {*map(len, nodes)}} if before.collective == "allreduce" else ()
+    return lcm(lane_count(nodes) * between.schedule(len(nodes)).chunks, *whole)
 
 
 @collective("allreduce", chunks=sliced, ordered=in_rank_order, ranks_per_node=(), inner="direct", outer="ring")
@@ -141,7 +159,7 @@ def allreduce(
     total = sliced(size, ranks_per_node, inner, outer)
     nodes, (before, after), between = nodes_of(size, ranks_per_node), halves(inner), part("allreduce", outer)
     shares = between.schedule(len(nodes)).chunks
-    lanes = [cut(part, shares) for [part] in cut(range(total), len(lanes_of(nodes)))]
+    lanes = [cut(range(*ends), shares) for ends in pairwise(cut(range(total), lane_count(nodes)).cuts)]
     if before.collective == "allreduce":
         node = node_of(rank, nodes)
         yield from embed(before, rank, node, cut(range(total), before.schedule(len(node)).chunks), total)
@@ -168,8 +186,9 @@ def reduce_scatter(
     paper      Traeff and Hunold, CLUSTER 2020
     """
     nodes, ((inside,), between) = nodes_of(size, ranks_per_node), parts("reduce_scatter", inner, outer)
-    yield from in_node(inside, rank, nodes, blocks(nodes), size)
-    yield from in_lanes(between, rank, nodes, blocks(nodes), size)
+    lanes = blocks(nodes)
+    yield from in_node(inside, rank, nodes, lanes, size)
+    yield from in_lanes(between, rank, nodes, lanes, size)
 
 
 @collective("allgather", chunks=per_rank_of_nodes, ordered=True, ranks_per_node=(), inner="direct", outer="ring")
@@ -187,8 +206,9 @@ def allgather(
     paper      Traeff and Hunold, CLUSTER 2020
     """
     nodes, ((inside,), between) = nodes_of(size, ranks_per_node), parts("allgather", inner, outer)
-    yield from in_lanes(between, rank, nodes, blocks(nodes), size)
-    yield from in_node(inside, rank, nodes, blocks(nodes), size)
+    lanes = blocks(nodes)
+    yield from in_lanes(between, rank, nodes, lanes, size)
+    yield from in_node(inside, rank, nodes, lanes, size)
 
 
 @collective("alltoall", chunks=per_rank_of_nodes, ordered=True, equal_blocks=True, ranks_per_node=())
@@ -204,28 +224,67 @@ def alltoall(rank: int, size: int, ranks_per_node: NodeSizes = ()) -> Iterator[S
     yield from exchange(rank, nodes_of(size, ranks_per_node))
 
 
-def blocks(nodes: Sequence[range]) -> list[list[Ranges]]:
+def outline(collective: str, rank: int, size: int, ranks_per_node: NodeSizes, **names: str) -> Iterator[Step]:
+    """Yield steps with the same messages as the algorithm's, but with few ranges: enough to predict a time."""
+    nodes = nodes_of(size, ranks_per_node)
+    if collective == "allreduce":
+        yield from allreduce(rank, size, ranks_per_node=ranks_per_node, **names)
+    elif collective == "alltoall":
+        yield from exchange(rank, nodes, outlined=True)
+    else:
+        ((inside,), between), lanes = parts(collective, **names), blocks_side_by_side(nodes)
+        phases = [in_node(inside, rank, nodes, lanes, size), in_lanes(between, rank, nodes, lanes, size)]
+        for phase in reversed(phases) if collective == "allgather" else phases:
+            yield from phase
+
+
+def rotates_in(node: Sequence[int], algorithm: Algorithm, size: int) -> bool:
+    """Return True if all ranks of `node` send each other alike in `algorithm`, each counted from the sender on.
+
+    That means: in the same steps, in the same order, with as many ranges of the same numbers of chunks.
+    """
+    parameters: dict[str, Any] = dict(algorithm.parameters)
+    if (
+        algorithm.steps not in (allreduce.steps, reduce_scatter.steps, allgather.steps)
+        or parameters["inner"] != "direct"
+    ):
+        return False
+    nodes = nodes_of(size, parameters["ranks_per_node"])
+    full = [*node] == [*node_of(node[0], nodes)] and len(node) == lane_count(nodes)
+    return full and (algorithm.collective == "allreduce" or len(node) * len(nodes) == size)
+
+
+def blocks(nodes: Sequence[range]) -> list[InnerChunks]:
     """For each lane, each node's chunk: that of its rank with this number, none if it has fewer."""
-    return [[[node[lane : lane + 1]] for node in nodes] for lane in range(max(map(len, nodes)))]
+    return [[(node[lane : lane + 1],) for node in nodes] for lane in range(lane_count(nodes))]
+
+
+def blocks_side_by_side(nodes: Sequence[range]) -> list[InnerChunks]:
+    """Return what `blocks` would if the blocks of each lane followed each other."""
+    lanes: list[InnerChunks] = []
+    first = 0
+    for lane in range(lane_count(nodes)):
+        lanes.append(Consecutive(cuts := [*accumulate(map(lane.__lt__, map(len, nodes)), initial=first)]))
+        first = cuts[-1]
+    return lanes
 
 
 def in_node(
-    algorithm: Algorithm, rank: int, nodes: Sequence[range], lanes: Sequence[Sequence[Ranges]], total: int
+    algorithm: Algorithm, rank: int, nodes: Sequence[range], lanes: Sequence[InnerChunks], total: int
 ) -> Iterator[Step]:
     """The algorithm on the ranks of a node: chunk c of it is all that its rank c drives."""
     node = node_of(rank, nodes)
     driven = [
-        [piece for lane in lanes[number :: len(node)] for ranges in lane for piece in ranges]
+        [piece for lane in lanes[number :: len(node)] for piece in ranges_of(lane, 0, len(lane))]
         for number in range(len(node))
     ]
     return embed(algorithm, rank, node, driven, total)
 
 
 def in_lanes(
-    algorithm: Algorithm, rank: int, nodes: Sequence[range], lanes: Sequence[Sequence[Ranges]], total: int
+    algorithm: Algorithm, rank: int, nodes: Sequence[range], lanes: Sequence[InnerChunks], total: int
 ) -> Iterator[Step]:
     """The algorithm in each of the rank's lanes."""
     node = node_of(rank, nodes)
-    ranks = lanes_of(nodes)
     for lane in range(node.index(rank), len(lanes), len(node)):
-        yield from embed(algorithm, rank, ranks[lane], lanes[lane], total)
+        yield from embed(algorithm, rank, lane_of(nodes, lane), lanes[lane], total)

@@ -22,6 +22,7 @@ def bcast(rank: int, size: int, root: int = 0) -> Iterator[Step]:
     """The root sends the whole to everyone.
 
     steps      1 if p > 1 else 0
+    messages   p - 1
     bytes      n * (p - 1)
     roundings  0
     paper      Pjesivac-Grbovic et al., Cluster Computing 10(2), 2007
@@ -70,6 +71,7 @@ def gather(rank: int, size: int, root: int = 0) -> Iterator[Step]:
     """Everyone sends its block to the root.
 
     steps      1 if p > 1 else 0
+    messages   p - 1
     bytes      n / p if p > 1 else 0
     roundings  0
     paper      Open MPI, coll_base_gather.c
@@ -87,6 +89,7 @@ def scatter(rank: int, size: int, root: int = 0) -> Iterator[Step]:
     """The root sends everyone its block.
 
     steps      1 if p > 1 else 0
+    messages   p - 1
     bytes      n * (p - 1) / p
     roundings  0
     paper      Open MPI, coll_base_scatter.c
@@ -104,6 +107,7 @@ def alltoall(rank: int, size: int) -> Iterator[Step]:
     """Everyone sends everyone its block, all at once. Input chunk d is for rank d; output chunk s is from rank s.
 
     steps      1 if p > 1 else 0
+    messages   p - 1
     bytes      n * (p - 1) / p
     roundings  0
     paper      Pjesivac-Grbovic et al., Cluster Computing 10(2), 2007

@@ -33,12 +33,16 @@ def server(node: range, shift: int) -> int:
     return node[(shift - 1) % len(node)]
 
 
-def exchange(rank: int, nodes: Sequence[range]) -> Iterator[Step]:
-    """Yield the steps of `rank`. Input chunk d is the block for rank d; output chunk s is the block from rank s."""
+def exchange(rank: int, nodes: Sequence[range], outlined: bool = False) -> Iterator[Step]:
+    """Yield the steps of `rank`. Input chunk d is the block for rank d; output chunk s is the block from rank s.
+
+    `outlined` steps have the right messages, but not the right chunks: they serve to predict a time.
+    """
     number = next(number for number, node in enumerate(nodes) if rank in node)
     for shifts in shifts_by_turn(nodes):
         turn = _Turn(rank, nodes, number, shifts)
-        yield from (step for step in (turn.gather(), turn.exchange(), turn.hand_out()) if any(step))
+        last = turn.hand_out_in_outline() if outlined else turn.hand_out()
+        yield from (step for step in (turn.gather(), turn.exchange(), last) if any(step))
 
 
 class _Room:
@@ -115,6 +119,15 @@ class _Turn:
             for mate, shifts in self.served.items()
         }
         return self._within_node(given, taken)._replace(local=tuple(map(Move, given[self.rank], taken[self.rank])))
+
+    def hand_out_in_outline(self) -> Step:
+        """Return what `hand_out` does, with one range for each message."""
+        if not self.mates:
+            return Step()
+        counts = {mate: sum(len(self.sources[shift]) for shift in shifts) for mate, shifts in self.served.items()}
+        taken = {mate: [OUTPUT[0:count]] if count else [] for mate, count in counts.items()}
+        own = taken[self.rank]
+        return self._within_node(dict.fromkeys(self.mates, own), taken)._replace(local=tuple(map(Move, own, own)))
 
     def _within_node(self, given: dict[int, list[Chunks]], taken: dict[int, list[Chunks]]) -> Step:
         """Return a step with one message to each rank that is given chunks, and one from each that has some."""

@@ -27,6 +27,7 @@ def allgather(rank: int, size: int) -> Iterator[Step]:
     A rank sends its own chunk, and what has come from farther away.
 
     steps      ceil_log2(p)
+    messages   p - 1
     bytes      n * (p - 1) / p
     roundings  0
     paper      Jeaugey, arXiv 2506.20252, 2025
@@ -46,6 +47,7 @@ def reduce_scatter(rank: int, size: int) -> Iterator[Step]:
     """Sum each chunk up a binomial tree to its rank, in all trees at once: the allgather backwards.
 
     steps      ceil_log2(p)
+    messages   p - 1
     bytes      n * (p - 1) / p
     roundings  ceil_log2(p)
     paper      Jeaugey, arXiv 2506.20252, 2025

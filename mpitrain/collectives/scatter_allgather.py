@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 
 from mpitrain.collectives.algorithm import Algorithm, collective, per_rank
 from mpitrain.collectives.binomial_tree import family
-from mpitrain.collectives.embedding import embed, part
+from mpitrain.collectives.embedding import cut, embed, part
 from mpitrain.collectives.steps import Copy, Send, Step
 
 
@@ -43,4 +43,4 @@ def bcast(rank: int, size: int, allgather: str = "ring", root: int = 0) -> Itera
         yield Step(send=[Send(child, range(start, stop))])
         stop = start
     ranks = [(root + place) % size for place in range(size)]
-    yield from embed(part("allgather", allgather), rank, ranks, [[range(c, c + 1)] for c in range(size)], size)
+    yield from embed(part("allgather", allgather), rank, ranks, cut(range(size), size), size)

@@ -5,10 +5,11 @@ from functools import lru_cache
 from math import inf
 from typing import NamedTuple
 
-from mpitrain.analysis.price.quick import Links, routed, terms
+from mpitrain.analysis.price.quick import Links, claimed, routed
 from mpitrain.collectives.algorithm import segments_of
 from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.errors import ScheduleError
+from mpitrain.garbage import collector_paused
 from mpitrain.interconnect.topology import Wire
 from mpitrain.sizes import KIB, format_size
 from mpitrain.tuning.candidates import THE_LIBRARY, Allowed, Candidate, Choice, told
@@ -113,6 +114,7 @@ BLIND = 1.05
 Besides, the ranks must compare its call first."""
 
 
+@collector_paused()
 def priced(
     collective: str,
     nbytes: int,
@@ -122,21 +124,24 @@ def priced(
     links: Links = UNKNOWN,
 ) -> Choice:
     """The cheapest by messages. `ScheduleError` where nothing can do it."""
-    costs: dict[Candidate, float] = {}
-    every = []
     job = place.ranks, node_sizes, segments_of(nbytes)
-    candidates = terms(collective, *job, links.routes)
+    candidates = claimed(collective, *job, links.routes)
     best = links if links.routes is None else links._replace(far=links.routes.best, near=links.routes.best)
-    for found in sorted(candidates, key=lambda found: found.seconds(nbytes, best)):
-        if links.routes is not None and len(costs) > 1 and found.seconds(nbytes, best) > min(costs.values()):
-            break  # the others cannot win, and their routes take time to follow
-        every.append(found.seconds(nbytes, routed(collective, found.algorithm, *job, links)) + found.steps * links.step)
-        if allowed.allows(collective, way := Candidate("mpi", found.algorithm)):
-            costs[way] = every[-1]
-    costs = {way: costs[way] for found in candidates if (way := Candidate("mpi", found.algorithm)) in costs}
-    if every and allowed.allows(collective, THE_LIBRARY):
-        comparison = (place.ranks - 1).bit_length() * (float(links.far.alpha) + links.step)
-        costs[THE_LIBRARY] = min(every) * BLIND + comparison
+    comparison = (place.ranks - 1).bit_length() * (float(links.far.alpha) + links.step)
+    costs: dict[Candidate, float] = {}
+    for claims in sorted(candidates, key=lambda claims: claims.least_seconds(nbytes, best) + claims.steps * links.step):
+        # To write out programs, and to follow their routes, takes time: not for what can be neither first nor second.
+        second = [*sorted(costs.values()), inf, inf][1] * (1 + 1e-9)
+        found = None if claims.exceeds(second, nbytes, best) else claims.terms()
+        if found is None or found.seconds(nbytes, best) > second:
+            continue
+        seconds = found.seconds(nbytes, routed(collective, claims.name, *job, links)) + found.steps * links.step
+        if allowed.allows(collective, way := Candidate("mpi", claims.name)):
+            costs[way] = seconds
+        if allowed.allows(collective, THE_LIBRARY):
+            costs[THE_LIBRARY] = min(costs.get(THE_LIBRARY, inf), seconds * BLIND + comparison)
+    ways = [*(Candidate("mpi", claims.name) for claims in candidates), THE_LIBRARY]  # of equals, the first wins
+    costs = {way: costs[way] for way in ways if way in costs}
     if not costs:
         raise ScheduleError(
             f"no algorithm of {collective} runs on {place.ranks} ranks with what this call needs: choose one by name"

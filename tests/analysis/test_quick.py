@@ -4,13 +4,16 @@ import numpy as np
 import pytest
 
 from mpitrain import virtual
+from mpitrain.analysis import card
 from mpitrain.analysis.price import price
 from mpitrain.analysis.price.curve import schedule_for
-from mpitrain.analysis.price.quick import MEETING, Links, terms
+from mpitrain.analysis.price.quick import MEETING, Links, claimed, terms
 from mpitrain.collectives.algorithm import segments_of
 from mpitrain.collectives.catalogue import CATALOGUE, find, trusted
+from mpitrain.collectives.steps import chunk_count
 from mpitrain.interconnect import Network, read
 from mpitrain.interconnect.topology import Wire
+from mpitrain.tuning.choose import CHOSEN, UNKNOWN
 
 FLAT = Links(Wire(1.5e-6, 8e-11), Wire(1.5e-6, 8e-11), 5e-11)
 """The network `flat`."""
@@ -138,3 +141,38 @@ def test_a_reduce_is_a_broadcast_backwards():
     bcast, reduce = (by_name(collective, 8, (4, 4))["binomial_tree"] for collective in ("bcast", "reduce"))
     assert (reduce.far, reduce.near) == (bcast.far, bcast.near)
     assert [port[:2] for port in reduce.ports] == [port[:2] for port in bcast.ports]
+
+
+JOBS = [(1,) * 7, (2, 2), (3, 3, 3), (4, 1, 2), (2, 5, 5, 3), (8,) * 9]
+
+
+def messages_of(steps):
+    """Return the peer and the number of chunks of each message, and the chunks of local actions, step by step."""
+    return [
+        (
+            [
+                [(type(one[0]), one[0].peer, chunk_count(one)) for one in side]
+                for side in (step.outgoing, step.incoming)
+            ],
+            sum(action.target.stop - action.target.start for action in step.local),
+        )
+        for step in steps
+    ]
+
+
+@pytest.mark.parametrize("node_sizes", JOBS)
+def test_an_outline_has_the_messages_of_the_program(node_sizes):
+    for collective in ("allreduce", "reduce_scatter", "allgather", "alltoall"):
+        for claims in claimed(collective, sum(node_sizes), node_sizes, 1, None):
+            schedule = claims.algorithm.schedule(claims.ranks)
+            for rank in range(min(claims.ranks, 15) if claims.name.startswith(("hierarchical", "bruck")) else 0):
+                assert messages_of(card.outline(schedule, rank)) == messages_of(schedule.program(rank)), schedule
+
+
+@pytest.mark.parametrize("node_sizes", JOBS)
+def test_no_algorithm_is_ruled_out_by_its_card_at_the_time_that_its_programs_give(node_sizes):
+    for collective in CHOSEN:
+        for claims in claimed(collective, sum(node_sizes), node_sizes, 4, None):
+            for nbytes in (0, 1 << 12, 1 << 30):
+                seconds = claims.terms().seconds(nbytes, UNKNOWN) + claims.steps * UNKNOWN.step
+                assert not claims.exceeds(seconds * (1 + 1e-9), nbytes, UNKNOWN), (claims.algorithm, nbytes)

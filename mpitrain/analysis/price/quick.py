@@ -10,10 +10,14 @@ other is added up:
     local      the bytes that a rank copies or combines between its steps
     steps      what each costs besides, such as the wait for its slowest message
 
+A program may be as long as the job has ranks. So `auto` first takes a lower bound from each card alone (`Claimed`), and
+looks at the programs of those algorithms only that may still win.
+
 Hockney, The communication challenge for MPP: Intel Paragon and Meiko CS-2, Parallel Computing 20(3), 1994
 """
 
 from collections import defaultdict
+from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -21,7 +25,7 @@ from mpitrain.analysis import card
 from mpitrain.analysis.price.routed import Routes
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, find, trusted
-from mpitrain.collectives.steps import Combine, Program, Reduce, chunk_count
+from mpitrain.collectives.steps import Combine, Program, Reduce, Step, chunk_count
 from mpitrain.errors import ScheduleError
 from mpitrain.interconnect.topology import Wire
 
@@ -34,6 +38,12 @@ BETWEEN_NODES = {
     "allgather": ("circulant",),
 }
 """What is priced as the outer algorithm of `hierarchical`, besides the ring that the catalogue's has."""
+
+LEAVING = {"allreduce": 2, "reduce_scatter": 1, "allgather": 1, "bcast": 1, "reduce": 1, "gather": 1, "scatter": 1}
+"""How often the other nodes' share of the data passes the port of the first node, whatever the algorithm."""
+
+LONG = 256
+"""Programs of more messages are ruled out by `LEAVING`, too. Shorter ones are cheap to read, and their terms decide."""
 
 
 class Links(NamedTuple):
@@ -75,6 +85,45 @@ class Terms(NamedTuple):
         return self.far * alphas[0] + self.near * alphas[1] + nbytes * (busiest + self.local * links.local)
 
 
+class Claimed(NamedTuple):
+    """What its card says of an algorithm on so many `ranks`, of which the first node has `node`."""
+
+    name: str
+    algorithm: Algorithm
+    ranks: int
+    node: int
+    steps: float
+    messages: float  # of rank 0
+    sent: float  # as in `Terms`
+
+    def least_seconds(self, nbytes: int, links: Links) -> float:
+        """Return a time that `Terms.seconds` does not fall below, without what steps cost besides."""
+        alpha, beta = (float(min(both)) for both in zip(links.far, links.near, strict=True))
+        messages, leaving = max(self.steps, self.messages), 0.0
+        if messages > LONG:
+            collective, others = self.algorithm.collective, (self.ranks - self.node) / self.ranks
+            leaving = others * (self.node if collective == "alltoall" else LEAVING.get(collective, 0))
+        return messages * alpha + nbytes * max(self.sent * beta, leaving * float(links.far.beta))
+
+    def exceeds(self, limit: float, nbytes: int, links: Links) -> bool:
+        """Return True if it surely takes more than `limit` seconds. Read rank 0's program only as far as needed."""
+        least = self.least_seconds(nbytes, links) + self.steps * links.step
+        dearer = float(links.far.alpha - links.near.alpha)
+        if least > limit or least + dearer * max(self.steps, self.messages) <= limit:
+            return least > limit
+        with suppress(ScheduleError):
+            for step in card.outline(self.algorithm.schedule(self.ranks), 0):
+                if any(message.peer >= self.node for message in (*step.send, *step.recv)):
+                    least += dearer * _messages(step)
+                if least > limit:
+                    return True
+        return False
+
+    def terms(self) -> Terms | None:
+        """Return the terms, from the programs of some ranks; None if the algorithm does not apply at this size."""
+        return _terms(self)
+
+
 @lru_cache(maxsize=256)
 def terms(
     collective: str,
@@ -84,12 +133,23 @@ def terms(
     routes: Routes | None = None,
 ) -> tuple[Terms, ...]:
     """Of all algorithms that apply at this size. With `routes`, what ranks share is left to those."""
+    found = (candidate.terms() for candidate in claimed(collective, ranks, node_sizes, segments, routes))
+    return tuple(terms for terms in found if terms is not None)
+
+
+@lru_cache(maxsize=256)
+def claimed(
+    collective: str, ranks: int, node_sizes: tuple[int, ...] | None, segments: int, routes: Routes | None
+) -> tuple[Claimed, ...]:
+    """Return what the cards say of the algorithms among which `auto` chooses. No program is written out."""
     node = node_sizes[0] if node_sizes and routes is None else 1
     names = list(CATALOGUE[collective] if routes else trusted(collective))
     if node_sizes and 1 < len(node_sizes) < ranks:  # else it would be the outer algorithm alone
         names += (f"hierarchical(outer={outer})" for outer in BETWEEN_NODES.get(collective, ()))
-    found = [_terms(name, _fitted(collective, name, node_sizes or (), segments, routes), ranks, node) for name in names]
-    return tuple(terms for terms in found if terms is not None)
+    found = (
+        _claims(name, _fitted(collective, name, node_sizes or (), segments, routes), ranks, node) for name in names
+    )
+    return tuple(claims for claims in found if claims is not None)
 
 
 def routed(
@@ -109,15 +169,25 @@ def _fitted(collective: str, name: str, node_sizes: tuple[int, ...], segments: i
 
 
 @lru_cache(maxsize=1024)
-def _terms(name: str, algorithm: Algorithm, ranks: int, node: int) -> Terms | None:
-    """`node`: how many ranks the first node has. Kept: most algorithms have no segments, and are alike at all sizes."""
-    asked = sorted({0, node // 3, 2 * node // 3, node - 1})
+def _claims(name: str, algorithm: Algorithm, ranks: int, node: int) -> Claimed | None:
+    """Evaluate a card. The result is kept: most algorithms have no segments, and are alike at all sizes."""
     try:
         schedule = algorithm.schedule(ranks)
-        claims = card.read(algorithm)
-        steps, most = (float(card.evaluate(claims[line], schedule)) for line in ("steps", "bytes"))
-        programs = [schedule.program(rank) for rank in asked]
+        claims = {"messages": "0"} | card.read(algorithm)
+        counts = [float(card.evaluate(claims[line], schedule)) for line in ("steps", "messages", "bytes")]
     except ScheduleError:  # it does not apply at this size
+        return None
+    return Claimed(name, algorithm, ranks, node, *counts)
+
+
+@lru_cache(maxsize=1024)
+def _terms(claims: Claimed) -> Terms | None:
+    name, algorithm, ranks, node, steps, _, most = claims
+    asked = sorted({0, node // 3, 2 * node // 3, node - 1})
+    schedule = algorithm.schedule(ranks)
+    try:
+        programs = [tuple(card.outline(schedule, rank)) for rank in asked]
+    except ScheduleError:
         return None
     away = {
         number
@@ -125,7 +195,7 @@ def _terms(name: str, algorithm: Algorithm, ranks: int, node: int) -> Terms | No
         for number, step in enumerate(program)
         if any(message.peer >= node for message in (*step.send, *step.recv))
     }
-    counts = [max(len(step.outgoing), len(step.incoming)) for step in programs[0]]
+    counts = [*map(_messages, programs[0])]
     own, far = sum(counts), float(sum(count for number, count in enumerate(counts) if number in away))
     waits = max(0.0, steps - own)  # for messages of others
     between = (ranks - 1) // node / max(1, ranks - 1)  # of the hops from rank to rank
@@ -180,6 +250,10 @@ def habits(
             hops[distance, peer in answering].append(chunk_count(message))
     found = (Hop(*where, len(chunks), sum(chunks) / schedule.chunks) for where, chunks in hops.items())
     return summed / schedule.chunks, tuple(found)
+
+
+def _messages(step: Step) -> int:
+    return max(len(step.outgoing), len(step.incoming))
 
 
 def _local_chunks(program: Program) -> int:
