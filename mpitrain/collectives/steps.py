@@ -37,6 +37,8 @@ class Space(Enum):
     OUTPUT = "out"
     SCRATCH = "scratch"
 
+    __hash__ = object.__hash__  # that of Enum is written in Python, and chunks are keys wherever programs are followed
+
     def __getitem__(self, index: int | slice) -> "Chunks":
         if isinstance(index, int):
             return Chunks(self, index, index + 1)
@@ -340,9 +342,7 @@ class Step(_Step):
 
         That is so if it is combined, or if another message of the step uses the same chunks.
         """
-        receive = self.recv[number]
-        others = [send.chunks for send in self.send] + [r.chunks for i, r in enumerate(self.recv) if i != number]
-        return isinstance(receive, Reduce) or any(receive.chunks.overlaps(chunks) for chunks in others)
+        return staged_receives(self)[number]
 
     @property
     def written(self) -> list[Chunks]:
@@ -352,6 +352,22 @@ class Step(_Step):
 
 Program = tuple[Step, ...]
 """One rank's steps."""
+
+
+def staged_receives(step: Step) -> list[bool]:
+    """Return `Step.must_stage` of each receive, in a time that is about linear in their number."""
+    staged = [isinstance(receive, Reduce) for receive in step.recv]
+    if all(staged):
+        return staged
+    entries = enumerate((*step.recv, *step.send))
+    ranges = sorted((id(entry.chunks.space), *entry.chunks[1:], number) for number, entry in entries)
+    staged += [False] * len(step.send)
+    furthest = 0, 0, 0  # the space, the end and the number of the range that reaches furthest so far
+    for space, start, stop, number in ranges:
+        if (space, start) < furthest[:2]:
+            staged[number] = staged[furthest[2]] = True
+        furthest = max(furthest, (space, stop, number))
+    return staged[: len(step.recv)]
 
 
 def backwards(steps: Iterable[Step], receive: Callable[[int, list[Chunks]], Copy | Reduce]) -> Iterator[Step]:

@@ -7,7 +7,7 @@ empty, since they know the lengths.
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
-from itertools import accumulate, pairwise
+from itertools import accumulate, compress, pairwise
 from typing import NamedTuple
 
 import numpy as np
@@ -27,6 +27,7 @@ from mpitrain.collectives.steps import (
     Space,
     Step,
     scratch_chunks,
+    staged_receives,
 )
 from mpitrain.engines.chunks import scratch_cuts
 from mpitrain.engines.reductions import HOST, Action, Arithmetic, Op, copying, is_float
@@ -140,9 +141,7 @@ class _Binder:
     def staged(self, step: Step) -> int:
         """Elements that this step must stage."""
         weighted = sum(self.view(send.chunks).size for send in step.send if send.weight is not None)
-        return weighted + sum(
-            self.view(receive.chunks).size for i, receive in enumerate(step.recv) if step.must_stage(i)
-        )
+        return weighted + sum(self.view(receive.chunks).size for receive in compress(step.recv, staged_receives(step)))
 
     def stage(self, step: Step, staging: np.ndarray) -> Stage:
         before: list[Action] = []
@@ -164,9 +163,9 @@ class _Binder:
                 before.append(partial(does.scale, source, weighted, float(send.weight)))
                 source = weighted
             sends.append((send.peer, source))
-        for i, receive in enumerate(step.recv):
+        for receive, staged in zip(step.recv, staged_receives(step), strict=True):
             target = self.view(receive.chunks)
-            arrival = take(target.size) if step.must_stage(i) else target
+            arrival = take(target.size) if staged else target
             receives.append((receive.peer, arrival))
             if isinstance(receive, Copy):
                 if arrival is not target:

@@ -2,7 +2,8 @@
 
 from collections.abc import Sequence
 from functools import lru_cache
-from itertools import accumulate, pairwise
+from itertools import accumulate, cycle, islice, repeat
+from operator import floordiv, sub
 from typing import NamedTuple
 
 from mpitrain.collectives.steps import INPUT, OUTPUT, SCRATCH, Space
@@ -28,11 +29,11 @@ class ChunkLengths(NamedTuple):
             return cut_blocks(self.exchanged[rank][space is OUTPUT], self.block_chunks)
         if self.collective not in ("gather", "scatter") or space is SCRATCH:
             return self.lengths
-        whole, block = (OUTPUT, INPUT) if self.collective == "gather" else (INPUT, OUTPUT)
-        if space is whole:
+        if space is (OUTPUT if self.collective == "gather" else INPUT):
             return self.lengths if rank == self.root else [0] * len(self.lengths)
-        own = range(rank * self.block_chunks, (rank + 1) * self.block_chunks) if space is block else ()
-        return [length if chunk in own else 0 for chunk, length in enumerate(self.lengths)]
+        lengths, own = [0] * len(self.lengths), slice(rank * self.block_chunks, (rank + 1) * self.block_chunks)
+        lengths[own] = self.lengths[own]
+        return lengths
 
     def cuts(self, rank: int, space: Space) -> Sequence[int]:
         """Where this rank's chunks begin and end in that space."""
@@ -42,13 +43,14 @@ class ChunkLengths(NamedTuple):
 @lru_cache(maxsize=64)
 def even_cuts(count: int, chunks: int) -> tuple[int, ...]:
     """Boundaries of `chunks` ranges of `count` elements, as even as can be. Kept: many ranks may share them."""
-    return tuple(i * count // chunks for i in range(chunks + 1))
+    return tuple(map(floordiv, accumulate(repeat(count, chunks), initial=0), repeat(chunks)))
 
 
 @lru_cache(maxsize=64)
 def even_lengths(count: int, chunks: int) -> tuple[int, ...]:
     """How long those ranges are."""
-    return tuple(stop - start for start, stop in pairwise(even_cuts(count, chunks)))
+    cuts = even_cuts(count, chunks)
+    return tuple(map(sub, cuts[1:], cuts))
 
 
 def cut_blocks(blocks: Sequence[int], chunks: int) -> tuple[int, ...]:
@@ -69,4 +71,4 @@ def _cuts_of(lengths: tuple[int, ...]) -> tuple[int, ...]:
 
 def scratch_cuts(lengths: Sequence[int], used: int) -> tuple[int, ...]:
     """Where `used` chunks of scratch begin: each is as long as the chunk of its number, modulo their number."""
-    return cuts_of([lengths[j % len(lengths)] for j in range(used)])
+    return cuts_of([*islice(cycle(lengths), used)])
