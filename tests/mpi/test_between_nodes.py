@@ -17,6 +17,7 @@ from mpitrain.engines.executor.rows import POST, SEND, SEND_FRAME
 from mpitrain.engines.mpi import link, transport
 from mpitrain.engines.mpi.start import MANY_THREADS
 from mpitrain.engines.mpi.world import MPIWorld
+from mpitrain.engines.wire import tables
 from mpitrain.errors import CollectiveFailed, UsageError
 
 pytestmark = [
@@ -57,6 +58,16 @@ def test_every_algorithm_gives_numpys_result(world_of, width, segment):
     for collective, name in CALLED:
         for count in (0, world.size + 1, 1003) if applies(name, world.size) else ():
             check_calls(world, collective, name, count)
+
+
+@pytest.mark.parametrize(("width", "segment"), [(2, 240), (3, None)])
+def test_rows_by_ranges_give_numpys_result(world_of, monkeypatch, width, segment):
+    """As on thousands of ranks. Frames of 240 bytes cut the messages."""
+    monkeypatch.setattr(tables, "MANY_CHUNKS", 0)
+    world = world_of(width, segment)
+    for collective, name in CALLED:
+        if applies(name, world.size):
+            check_calls(world, collective, name, 29 * world.size - 1)
 
 
 def test_python_serves_on_a_rank_that_cannot_have_the_librarys_functions(world_of, monkeypatch):

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from fractions import Fraction
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 
@@ -88,11 +88,22 @@ def instruction_of(
     source: Place,
 ) -> Instruction:  # fmt: skip
     """Return what gives `target` the value of `source`, or that combined with `own`, as `how` and `weight` say."""
-    if isinstance(how, Copy | Move):
-        return Instruction(COPY if weight is None else SCALE, 0, 0, chunks, target, source, None, float(weight or 0))
+    does, left, right = arithmetic_of(how, weight, own, source)
+    return Instruction(does, 0, 0, chunks, target, left, right, float(weight or 0))
+
+
+Value = TypeVar("Value")
+
+
+def arithmetic_of(
+    how: Copy | Reduce | Move | Combine, weight: Fraction | None, own: Value, source: Value
+) -> tuple[int, Value, Value | None]:
+    """Return what a row does that applies `source` to `own`, and its left and its right operand."""
+    if isinstance(how, (Copy, Move)):
+        return COPY if weight is None else SCALE, source, None
     if weight is not None:
-        return Instruction(MIX, 0, 0, chunks, target, own, source, float(weight))
-    return Instruction(COMBINE, 0, 0, chunks, target, *((source, own) if how.side is LEFT else (own, source)))
+        return MIX, own, source
+    return (COMBINE, source, own) if how.side is LEFT else (COMBINE, own, source)
 
 
 def pairs_of(source: Chunks, target: Chunks) -> Iterator[tuple[int, int]]:

@@ -96,14 +96,18 @@ def rounded(nbytes: int, multiple: int) -> int:
 
 def packed(table: Table, rank: int = 0, dtype: np.dtype | None = None, op: Op | None = None) -> Table:
     """Return the table with its bytes for the compiled executor. Operands of `rank` are this process's own."""
-    needed = dict.fromkeys(Memory, 0)
+    needed, memories = dict.fromkeys(Memory, 0), len(Memory)
     rows = []
-    for does, peer, value, *operands, weight in table.rows:
+    for does, peer, value, target, also, left, right, weight in table.rows:
         words: list[int] = []
-        for operand in operands:
-            words += (-1, 0) if operand is None else (len(Memory) * operand.rank + operand.memory, operand.offset)
-            if operand is not None and operand.rank == rank:
-                needed[operand.memory] = max(needed[operand.memory], operand.offset + value)
+        for operand in (target, also, left, right):
+            if operand is None:
+                words += -1, 0
+                continue
+            owner, memory, offset = operand
+            words += memories * owner + memory, offset
+            if owner == rank and offset + value > needed[memory]:
+                needed[memory] = offset + value
         rows.append(_ROW.pack(does, peer, value, *words, weight))
     numbers = (0, 0) if dtype is None else numbers_of(dtype, op)
     sizes = needed[Memory.INPUT], needed[Memory.OUTPUT]

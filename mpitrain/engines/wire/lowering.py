@@ -5,11 +5,10 @@
     send cell 0;   receive cell 1;  await;  output 0 = input 0 + cell 1
 
 - Only chunks of the result are written to the caller's memory. Other values stay in *cells*, which are used again.
-- A message to a rank that shares memory with this one is a copy into a shared cell, and a flag. The receiver finds that
-  cell by the sender's program. So a rank looks at the programs of its own node only.
+- A message to a rank that shares memory with this one is a copy into a shared cell, and a flag. `outbox` says which.
 """
 
-from collections import Counter, defaultdict, deque
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from fractions import Fraction
 from functools import lru_cache
@@ -21,6 +20,7 @@ from mpitrain.collectives.steps import INPUT, OUTPUT, Combine, Copy, Move, Progr
 from mpitrain.engines.binding import program_of, schedule_of
 from mpitrain.engines.executor.instructions import Chunk, Instruction, Place, instruction_of, pairs_of, result_of
 from mpitrain.engines.executor.rows import COPY, POST, WAIT, Memory
+from mpitrain.engines.wire.outbox import inbox_of, outbox_of
 
 OWN = 0
 """The `rank` of a place in this process. The shared cells of rank r of the node have the rank 1 + r."""
@@ -51,50 +51,21 @@ class Lowered(NamedTuple):
     widest: int
 
 
-class Outbox(NamedTuple):
-    """What a rank hands to its node, in so many shared `cells`.
-
-    `copies` are the entries of each step that fill cells, with their first cell. `handed` has, for each receiver and in
-    order, the flag and the first cell of each entry.
-    """
-
-    cells: int
-    copies: dict[int, list[tuple[Send, int]]]
-    handed: dict[int, list[tuple[int, int]]]
-
-
-@lru_cache(maxsize=1024)
-def outbox_of(algorithm: Algorithm, size: int, root: int, rank: int, node: tuple[int, ...]) -> Outbox:
-    """Return what a rank hands to the ranks of its `node`. A value that a step sends to several is copied once."""
-    cells, neighbours = 0, set(node)
-    copies, handed = defaultdict(list), defaultdict(list)
-    for flag, step in enumerate(program_of(algorithm, rank, size, root), 1):
-        firsts: dict[object, int] = {}
-        for send in (send for send in step.send if send.peer in neighbours):
-            if (send.chunks, send.weight) not in firsts:
-                firsts[send.chunks, send.weight] = cells
-                copies[flag].append((send, cells))
-                cells += send.chunks.stop - send.chunks.start
-            handed[send.peer].append((flag, firsts[send.chunks, send.weight]))
-    return Outbox(cells, dict(copies), dict(handed))
-
-
 @lru_cache(maxsize=256)
 def lowered_of(algorithm: Algorithm, size: int, root: int, rank: int, node: tuple[int, ...] = ()) -> Lowered:
     """Lower the steps of one rank. `node` are the ranks that share memory, this one among them, or none."""
-    outboxes = {each: outbox_of(algorithm, size, root, each, node) for each in node}
-    program = program_of(algorithm, rank, size, root)
-    return _Lowering(schedule_of(algorithm, size, root), rank, outboxes).lowered(program)
+    return _Lowering(schedule_of(algorithm, size, root), rank, node).lowered(program_of(algorithm, rank, size, root))
 
 
 class _Lowering:
     """Follows where the value of each chunk is."""
 
-    def __init__(self, schedule: Schedule, rank: int, outboxes: dict[int, Outbox]):
+    def __init__(self, schedule: Schedule, rank: int, node: tuple[int, ...]):
         self._rank, self._in_place, self._results = rank, schedule.algorithm.kind.in_place, result_of(schedule, rank)
-        self._local = {each: number for number, each in enumerate(outboxes)}
-        self._copies = outboxes[rank].copies if outboxes else {}
-        self._inbox = {each: deque(outbox.handed.get(rank, ())) for each, outbox in outboxes.items()}
+        self._local = {each: number for number, each in enumerate(node)}
+        key = schedule.algorithm, schedule.size, schedule.root, rank, node
+        self._copies = outbox_of(*key).copies
+        self._inbox = inbox_of(*key)
         self._written: set[Chunk] = set()  # chunks of the result that are in the output
         self._held: dict[Chunk, Place] = {}  # other chunks that were written, and their cells
         self._cells = 0
@@ -143,7 +114,7 @@ class _Lowering:
 
     def _take_from_node(self, entries: Sequence[Copy | Reduce]) -> Iterator[Instruction]:
         for entry in entries:
-            peer, (flag, first) = self._local[entry.peer], self._inbox[entry.peer].popleft()
+            peer, (flag, first) = self._local[entry.peer], next(self._inbox[entry.peer])
             if not entry.joined:
                 yield Instruction(WAIT, peer, flag)
             for number, chunk in enumerate(self._chunks([entry]), first):

@@ -4,6 +4,8 @@ As on one node, segment s has the same `step` bytes of every chunk. So staging m
 and passed on while it is in the cache, and no sum's order depends on the length of a segment.
 
 Short chunks of a message are copied into a *frame*, behind a stamp. A long chunk travels by itself, from where it is.
+
+A row serves one chunk. Where chunks are many and short, that would be too many rows: see `by_ranges`.
 """
 
 import sys
@@ -38,19 +40,31 @@ from mpitrain.engines.executor.rows import (
     packed,
     rounded,
 )
-from mpitrain.engines.wire.lowering import OWN, LoweredStep, Message, lowered_of, outbox_of
+from mpitrain.engines.wire.by_ranges import RangeRows
+from mpitrain.engines.wire.lowering import OWN, LoweredStep, Message, lowered_of
+from mpitrain.engines.wire.outbox import is_quickly_shared, outbox_of, shared_cells
 from mpitrain.engines.wire.protocol import REQUEST_BYTES, STAMP_BYTES
 from mpitrain.engines.wire.transport import Link
+from mpitrain.garbage import collector_paused
 from mpitrain.tuning.candidates import NODES
 
 OWN_BYTES, SHARED_BYTES = 6 << 20, 8 << 20
-"""The most staging memory of a rank, for all its strands: its own, and what it shares with its node."""
+"""The most staging memory of a rank, for all its strands: its own, and what it shares with its node. It is more only
+where `SHORT` bytes of every chunk need more."""
+
+MANY_CHUNKS, SHORT = 64, 4 << 10
+"""More chunks than so many, of at most so many bytes, get their rows by ranges. Nor does a segment of such chunks get
+shorter to save staging memory."""
 
 FEW_FRAMES = 3
 """A chunk that so many frames hold travels in frames. One long message would need a greeting and a handshake."""
 
 SAMPLED = 16
 """Up to so many ranks, the length of a segment suits what every rank stages. Of more ranks a sample counts."""
+
+
+Nodes = tuple[tuple[int, ...], ...]
+"""The ranks of each node."""
 
 
 class Geometry(NamedTuple):
@@ -60,13 +74,14 @@ class Geometry(NamedTuple):
     """
 
     link: Link
-    nodes: tuple[tuple[int, ...], ...] = ()
+    nodes: Nodes = ()
     shares: bool = False
 
     @property
     def buffer_bytes(self) -> int:
         """Return the bytes of one shared staging buffer."""
-        return SHARED_BYTES // (BUFFERS * self.link.strands) // LINE * LINE
+        chunks = len(self.nodes) * max(map(len, self.nodes), default=0)  # of the hierarchical algorithms
+        return max(SHARED_BYTES // (BUFFERS * self.link.strands) // LINE * LINE, SHORT * chunks)
 
 
 class Needs(NamedTuple):
@@ -83,7 +98,7 @@ def node_of(rank: int, nodes: Iterable[tuple[int, ...]]) -> tuple[int, ...]:
 
 
 @lru_cache(maxsize=256)
-def needs_of(algorithm: Algorithm, size: int, root: int, nodes: tuple[tuple[int, ...], ...]) -> Needs:
+def needs_of(algorithm: Algorithm, size: int, root: int, nodes: Nodes) -> Needs:
     """Return what the ranks stage, by a sample that is the same on all of them."""
     offsets = range(size) if size <= SAMPLED else (0, 1, size // 2, size - 1)
     needs = []
@@ -94,42 +109,59 @@ def needs_of(algorithm: Algorithm, size: int, root: int, nodes: tuple[tuple[int,
     return Needs(*map(max, zip(*needs, strict=True)))
 
 
+@collector_paused()
 def table_of(shape: Shape, geometry: Geometry, shifts: tuple[int, int] = (0, 0)) -> tuple[Table, int]:
     """Return the table of a call, and the bytes of a shared buffer that it needs on every rank of this node.
 
     In a `pairwise` shape no length of a segment depends on the counts, and the two ranks of each message compare its
     length.
     """
-    key, unit, pairwise = (shape.algorithm, shape.size, shape.lengths.root), shape.unit, shape.pairwise
-    longest = shape.dtype.itemsize * max(length for space in Space for length in shape.lengths.of(shape.rank, space))
-    nodes = () if pairwise else geometry.nodes
-    step = _longest_step(needs_of(*key, nodes), geometry, sys.maxsize if pairwise else longest, unit)
+    key, link = (shape.algorithm, shape.size, shape.lengths.root), geometry.link
+    longest = shape.dtype.itemsize * max(max(shape.lengths.of(shape.rank, space)) for space in Space)
+    nodes = () if shape.pairwise else geometry.nodes
+    if nodes and not is_quickly_shared(*key, max(nodes, key=len)):
+        nodes = ()
+    by_ranges = not shape.pairwise and len(shape.lengths.lengths) > MANY_CHUNKS and longest <= min(SHORT, link.segment)
+    step, nodes = (longest or 1, nodes) if by_ranges else _segment_of(shape, geometry, nodes, longest)
+    node = node_of(shape.rank, nodes) if geometry.shares else ()
+    shared = shared_cells(*key, shape.rank, node) * step
+    if not 0 < shared <= geometry.buffer_bytes:
+        node, shared = (), 0
+    if by_ranges:
+        return _table_by_ranges(shape, RangeRows(shape, node, link.frame, step, shifts), bool(node), shifts), shared
+    return _Builder(shape, link, shifts, step, longest).table(node), shared
+
+
+def _table_by_ranges(shape: Shape, body: RangeRows, shares: bool, shifts: tuple[int, int]) -> Table:
+    """Return a table of one strand and one segment."""
+    greetings, staged = _greeting_rows({}, {}, _meeting_rounds(shape.rank, shape.size) if shape.meets else [])
+    rows = [*greetings, *([Row(RESERVE)] if shares else []), *body.rows, Row(LOOP)]
+    step = max(1, *(row.value for row in rows))
+    table = Table(rows, step, 0, 0, rounded(max(staged, body.staged), LINE), shifts, 1, len(greetings))
+    return packed(table, OWN, shape.dtype, shape.op)
+
+
+def _segment_of(shape: Shape, geometry: Geometry, nodes: Nodes, longest: int) -> tuple[int, Nodes]:
+    """Return the bytes of a chunk in one segment, and the `nodes`, or none if it is better not to share memory."""
+    key, unit = (shape.algorithm, shape.size, shape.lengths.root), shape.unit
+    step = _longest_step(needs_of(*key, nodes), geometry, sys.maxsize if shape.pairwise else longest, unit)
     if nodes and longest > FEW_FRAMES * step and NODES not in dict(shape.algorithm.parameters):
         nodes = ()  # a flat algorithm would need short segments for all its cells; the library copies once
         step = _longest_step(needs_of(*key, nodes), geometry, longest, unit)
-    if not pairwise:  # segments of about equal length
+    if not shape.pairwise:  # segments of about equal length
         step = rounded(-(-longest // -(-longest // step)), unit) if longest else unit
-    node = node_of(shape.rank, nodes) if geometry.shares else ()
-    shared = _shared_cells(*key, node) * step
-    if not 0 < shared <= geometry.buffer_bytes:
-        node, shared = (), 0
-    return _Builder(shape, geometry.link, shifts, step, longest).table(node), shared
-
-
-@lru_cache(maxsize=256)
-def _shared_cells(algorithm: Algorithm, size: int, root: int, node: tuple[int, ...]) -> int:
-    return max((outbox_of(algorithm, size, root, rank, node).cells for rank in node), default=0)
+    return step, nodes
 
 
 def _longest_step(needs: Needs, geometry: Geometry, longest: int, unit: int) -> int:
     """Return the most bytes of a chunk in one segment, if the longest chunk has so many."""
     link, own = geometry.link, OWN_BYTES // geometry.link.strands
-    step = min(link.segment, own // needs.cells if needs.cells else link.segment)
+    step = min(link.segment, max(own // needs.cells, SHORT) if needs.cells else link.segment)
     step = min(step, geometry.buffer_bytes // needs.shared if needs.shared else step)
     if longest <= FEW_FRAMES * link.frame:
         step = min(step, link.frame)
     if step <= link.frame:
-        step = min(step, own // max(needs.cells + needs.framed, 1))
+        step = min(step, max(own // max(needs.cells + needs.framed, 1), SHORT))
     return step // unit * unit or unit
 
 
