@@ -31,7 +31,6 @@ from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.steps import (
     INPUT,
     OUTPUT,
-    SCRATCH,
     Chunks,
     Combine,
     Copy,
@@ -302,12 +301,11 @@ class Tasks:
         return len(self.ranks) - 1
 
     def _own_all(self, rank: int) -> int:
-        """The caller may have written, or may write, everything."""
+        """The caller may have written, or may write, everything. What the rank's program never names, nobody uses."""
         task = self._task(rank)
-        chunks = self.schedule.chunks
-        scratch = scratch_chunks(self.schedule.programs[rank])
-        for everything in (Chunks(INPUT, 0, chunks), Chunks(OUTPUT, 0, chunks), Chunks(SCRATCH, 0, scratch)):
-            self.conflicts.writes(task, Location(rank, everything).cells())
+        named = set(_named(self.schedule.programs[rank]))
+        named |= {chunks._replace(space=INPUT) for chunks in named if self.moved[rank] and chunks.space is OUTPUT}
+        self.conflicts.writes(task, {cell for chunks in named for cell in Location(rank, chunks).cells()})
         return task
 
     def _read(self, source: Location) -> int:

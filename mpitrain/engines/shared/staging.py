@@ -17,14 +17,11 @@ straight from that cell. Nobody waits for a reader, since no cell is written whi
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from fractions import Fraction
-from functools import lru_cache
 from typing import NamedTuple
 
 from mpitrain.analysis.replay import replay
-from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.schedule import Schedule
 from mpitrain.collectives.steps import INPUT, OUTPUT, Combine, Copy, Move, Reduce, Space, Step
-from mpitrain.engines.binding import schedule_of
 from mpitrain.engines.executor.instructions import Chunk, Instruction, Place, instruction_of, pairs_of, result_of
 from mpitrain.engines.executor.rows import COPY, POST, WAIT, Memory
 
@@ -147,10 +144,8 @@ class _Staging:
             self.listed.append(instruction)
 
 
-@lru_cache(maxsize=256)
-def staged_listing(algorithm: Algorithm, size: int, root: int, rank: int) -> Listing:
+def staged_listing(schedule: Schedule, rank: int) -> Listing:
     """Return a rank's instructions; a `ScheduleError` of the walk, such as a deadlock, is passed on."""
-    schedule = schedule_of(algorithm, size, root)
     staging = _Staging(schedule, rank)
     replay(schedule, staging)
     listed = staging.listed

@@ -33,10 +33,12 @@ from mpitrain.engines.executor.rows import (
     packed,
     rounded,
 )
+from mpitrain.engines.shared.lockstep import goes_in_lockstep, lockstep_listing
 from mpitrain.engines.shared.lowering import Location, lowered_of
 from mpitrain.engines.shared.protocol import HEADER_BYTES, SLOT_DATA
 from mpitrain.engines.shared.staging import Listing, staged_listing
 from mpitrain.errors import ScheduleError
+from mpitrain.garbage import collector_paused
 
 TILE = 256 << 10
 """Bytes of a chunk that actions in place go through together, while they are in the cache."""
@@ -85,7 +87,7 @@ def _copy_own_block(shape: Shape) -> Iterator[Instruction]:
 
 def staged_table(shape: Shape, buffer_bytes: int, shifts: tuple[int, int] = (0, 0)) -> Table:
     """Return the table that stages all messages. `ScheduleError` if a buffer cannot hold an element of each cell."""
-    listing = staged_listing(shape.algorithm, shape.size, shape.lengths.root, shape.rank)
+    listing = _staged_listing(shape.algorithm, shape.size, shape.lengths.root, shape.rank)
     return _Builder(shape, listing.cells, buffer_bytes, shifts).in_segments(listing)
 
 
@@ -97,8 +99,21 @@ def in_place_table(shape: Shape, buffer_bytes: int) -> Table:
 
 
 @lru_cache(maxsize=256)
+@collector_paused()
+def _staged_listing(algorithm: Algorithm, size: int, root: int, rank: int) -> Listing:
+    schedule = schedule_of(algorithm, size, root)
+    if goes_in_lockstep(algorithm, size):
+        return lockstep_listing(schedule, rank, staged=True)
+    return staged_listing(schedule, rank)
+
+
+@lru_cache(maxsize=256)
+@collector_paused()
 def _in_place_listing(algorithm: Algorithm, size: int, root: int, rank: int) -> tuple[Listing, bool]:
     """Return a rank's instructions, and whether all ranks do nothing but copy into chunks of results."""
+    schedule = schedule_of(algorithm, size, root)
+    if goes_in_lockstep(algorithm, size):
+        return lockstep_listing(schedule, rank, staged=False), not algorithm.kind.reduces
     lowered = lowered_of(algorithm, size, root)
     cells: list[dict[tuple[int | None, Space, int], int]] = [{} for _ in range(size)]
 
@@ -122,7 +137,6 @@ def _in_place_listing(algorithm: Algorithm, size: int, root: int, rank: int) -> 
                     listed.append(instruction_of(how, either, chunks, own, own, place(source, first)))
             listed.append(Instruction(POST if awaited else LOOP, flag=flag))  # either ends the group
         listings.append(listed)
-    schedule = schedule_of(algorithm, size, root)
     targets = (each.target for listed in listings for each in listed if each.target is not None)
     only_results = (
         not any(cells)

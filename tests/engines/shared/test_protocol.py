@@ -11,7 +11,7 @@ from one_node import BUFFER_BYTES, WAYS, channels, parts
 from mpitrain import native
 from mpitrain.engines.executor.channel import Run, announcement_of
 from mpitrain.engines.executor.rows import COPY
-from mpitrain.engines.shared import protocol, tables
+from mpitrain.engines.shared import lockstep, protocol, tables
 from mpitrain.engines.shared.tables import ANNOUNCING, MEETING
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import CollectiveFailed, CollectiveMismatch
@@ -62,6 +62,28 @@ def test_every_algorithm_in_any_order_of_the_ranks(executor, collective, algorit
         size += 1
     cases = [(count, way) for count in (0, 1, size + 1, 1103) for way in WAYS if count > 1 or way == "staged"]
     random.Random(size).shuffle(cases)
+    calls = [parts(collective, algorithm, size, count, way, seed) for seed, (count, way) in enumerate(cases)]
+    play(channels(size), calls, size, check_and_overwrite)
+
+
+@pytest.fixture
+def in_lockstep(monkeypatch):
+    """Lower as on a wide node, at every size."""
+    kept = tables._staged_listing, tables._in_place_listing
+    monkeypatch.setattr(lockstep, "WALKED", 1)
+    for listings in kept:
+        listings.cache_clear()
+    yield
+    for listings in kept:
+        listings.cache_clear()
+
+
+@pytest.mark.thorough(except_for=["-3"])
+@pytest.mark.parametrize("size", [2, 3, 5, 8, 17])
+@pytest.mark.parametrize("name", sorted(lockstep.LOCKSTEP - {"direct.barrier"}))
+def test_in_lockstep_in_any_order_of_the_ranks(executor, in_lockstep, name, size):
+    algorithm, collective = name.split(".")
+    cases = [(count, way) for count in (0, 1, size + 1, 1103) for way in WAYS if count > 1 or way == "staged"]
     calls = [parts(collective, algorithm, size, count, way, seed) for seed, (count, way) in enumerate(cases)]
     play(channels(size), calls, size, check_and_overwrite)
 
