@@ -12,11 +12,16 @@ from typing import Any, NamedTuple
 from mpitrain.analysis.replay import replay
 from mpitrain.analysis.values import PROMISES, Contribution, Memory
 from mpitrain.collectives.algorithm import Algorithm
+from mpitrain.collectives.catalogue import catalogued
+from mpitrain.collectives.folding import core_size
 from mpitrain.collectives.steps import Side
 from mpitrain.errors import ScheduleError
 
 Tree = Any
 """A rank, or a pair of trees."""
+
+WALKED = 32
+"""Up to so many ranks every tree is found by a walk through the programs."""
 
 
 class Branch(NamedTuple):
@@ -55,6 +60,8 @@ def sum_tree(algorithm: Algorithm, size: int) -> Tree | None:
     Return None if the trees differ, as in a ring, if the tree is deeper than log2(size) rounded up, or if the algorithm
     does not run on so many ranks.
     """
+    if size > WALKED and catalogued(algorithm) and not algorithm.parameters and str(algorithm) != "bine_tree.allreduce":
+        return _known_tree(str(algorithm), size)
     try:
         schedule = algorithm.schedule(size)
         memory = Memory[Branch](schedule, Trees((size - 1).bit_length()))
@@ -65,3 +72,25 @@ def sum_tree(algorithm: Algorithm, size: int) -> Tree | None:
     places = ((rank, chunk) for rank in range(size) for chunk in range(schedule.chunks) if after(schedule, rank, chunk))
     first, *others = (memory.result(rank, chunk) for rank, chunk in places)
     return first.tree if first is not None and all(other == first for other in others) else None
+
+
+def _known_tree(name: str, size: int) -> Tree | None:
+    """Return the tree of an algorithm of the catalogue by its formula. A walk costs up to the square of the ranks."""
+    guests = size - core_size(size)
+    folded: list[Tree] = [*((2 * host, 2 * host + 1) for host in range(guests)), *range(2 * guests, size)]
+    if name in ("recursive_doubling.allreduce", "halving_doubling.allreduce"):
+        return _near_first(folded)
+    if name == "binomial_tree.allreduce":
+        return _near_first([*range(size)])
+    if name == "recursive_halving.reduce_scatter" or (name.startswith("circulant.") and not guests):
+        while len(folded) > 1:
+            folded = [*zip(folded[: len(folded) // 2], folded[len(folded) // 2 :], strict=True)]
+        return folded[0]
+    return None
+
+
+def _near_first(trees: list[Tree]) -> Tree:
+    """Join neighbours in pairs until one tree is left."""
+    while len(trees) > 1:
+        trees = [*zip(trees[::2], trees[1::2], strict=False), *trees[len(trees) // 2 * 2 :]]
+    return trees[0]
