@@ -55,6 +55,34 @@ def test_every_algorithm_survives_the_round_trip(size):
         prove(read(unmarked(text)).schedule)
 
 
+IN_RCCL = ("reduce", "broadcast", "allreduce", "reducescatter", "allgather", "gather", "scatter", "alltoall")
+"""The collectives of RCCL's src/misc/msccl/msccl_parser.cc, but for send, recv and alltoallv."""
+
+
+@pytest.mark.parametrize("collective", [*COLLECTIVES, "scan"])
+def test_a_file_has_what_the_reader_of_rccl_asks_for(collective):
+    text, beyond_runtime = to_msccl(next(a for a in EXPRESSED if a.collective == collective).schedules(3)[0])
+    algo = ElementTree.fromstring(text).attrib
+    assert int(algo["inplace"]) + int(algo["outofplace"]) == 1 and int(algo["minBytes"]) < int(algo["maxBytes"])
+    assert len(algo) <= 16 and (algo["coll"] in IN_RCCL) == (not beyond_runtime) == (collective != "scan")
+
+
+@pytest.mark.parametrize("collective", ["gather", "scatter"])
+def test_both_dialects_of_a_gather_and_a_scatter_are_read(collective):
+    """RCCL divides the count of one rank by nchunksperloop; msccl-tools writes the chunks of all."""
+    schedule = find(collective, "binomial_tree").schedule(3)
+    text = to_msccl(schedule).text
+    assert f'nchunksperloop="1" ngpus="3" coll="{collective}"' in text
+    older = text.replace('loop="1"', 'loop="3"').replace(f'coll="{collective}"', 'coll="custom"')
+    assert messages(read(text).schedule) == messages(read(older).schedule) == messages(schedule)
+
+
+@pytest.mark.parametrize("name", ["reducescatter", "reduce_scatter"])
+def test_both_names_of_a_reduce_scatter_are_read(name):
+    text = re.sub(r'coll="\w+"', f'coll="{name}"', to_msccl(ring.reduce_scatter.schedule(3)).text)
+    assert read(text).collective == "reduce_scatter"
+
+
 def test_sums_keep_their_order():
     for name in ("recursive_doubling", "halving_doubling", "binomial_tree"):
         algorithm = find("allreduce", name)
@@ -89,6 +117,9 @@ def test_files_keep_the_limits_of_the_runtime_or_say_which_they_exceed():
             assert sum(tb.get(end) != "-1" and tb.get("chan") == "0" for tb in gpu) <= 32
     assert to_msccl(chain.bcast.schedule(2, segments=258)).beyond_runtime == [
         "it has 258 steps in a thread block, and MSCCL takes 256"
+    ]
+    assert to_msccl(chain.bcast.schedule(2, segments=65)).beyond_runtime == [
+        "it has 65 steps in a thread block, and the MSCCL in RCCL takes 64"
     ]
 
 

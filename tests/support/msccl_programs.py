@@ -47,6 +47,8 @@ def runs_right(text, collective, root=0, seed=0, buffered=True):
     """
     algo, chance, numbers = ElementTree.fromstring(text), Random(seed), np.random.default_rng(seed)
     size, chunks = int(algo.get("ngpus")), int(algo.get("nchunksperloop"))
+    if algo.get("coll") in ("gather", "scatter"):  # RCCL divides the count of one rank by it
+        chunks *= size
     inputs, outputs, blocks, wires, flags = [], [], [], defaultdict(deque), defaultdict(lambda: -1)
 
     def block(rank, tb, memory):

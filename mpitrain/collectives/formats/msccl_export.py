@@ -61,15 +61,17 @@ def to_msccl(schedule: Schedule) -> MscclText:
 def _beyond_runtime(file: MscclFile) -> Iterator[str]:
     gpus = [gpu.blocks.values() for gpu in file.gpus.values()]
     elements = max(sum(1 + len(block.instructions) for block in blocks) for blocks in gpus) + file.size + 1
-    for found, most, what in (
-        (max((len(block.instructions) for block in file.blocks()), default=0), 256, "steps in a thread block"),
-        (max(map(len, gpus)), 128, "thread blocks on a GPU"),  # it has 216, but stores a depid in a signed byte
-        (elements, 4095, "XML elements for a GPU"),
+    for found, most, most_in_rccl, what in (
+        (max((len(block.instructions) for block in file.blocks()), default=0), 256, 64, "steps in a thread block"),
+        (max(map(len, gpus)), 128, 64, "thread blocks on a GPU"),  # it has 216, but stores a depid in a signed byte
+        (elements, 4095, 4095, "XML elements for a GPU"),
     ):
         if found > most:
             yield f"it has {found:,} {what}, and MSCCL takes {most:,}"
-    if file.collective in ("gather", "scatter") and file.size > 1:
-        yield f"MSCCL takes no custom collective whose input and output differ in length, as in a {file.collective}"
+        elif found > most_in_rccl:
+            yield f"it has {found:,} {what}, and the MSCCL in RCCL takes {most_in_rccl:,}"
+    if file.collective not in NAMED.values():
+        yield f'RCCL and Azure\'s MSCCL take no coll="custom", and have no name for {file.collective}'
 
 
 class _Channels:

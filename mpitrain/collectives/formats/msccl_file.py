@@ -1,6 +1,7 @@
 """MSCCL's XML as it is written: thread blocks of instructions, for each GPU.
 
-    <algo name="ring" coll="allgather" ngpus="2" nchunksperloop="2" inplace="1" nchannels="1" proto="Simple">
+    <algo name="ring" coll="allgather" ngpus="2" nchunksperloop="2" inplace="1" nchannels="1" proto="Simple"
+          outofplace="0" minBytes="0" maxBytes="134217728">
       <gpu id="0" i_chunks="1" o_chunks="2" s_chunks="0">
         <tb id="0" send="1" recv="-1" chan="0">
           <step s="0" type="s" srcbuf="o" srcoff="0" dstbuf="o" dstoff="0" cnt="1" depid="-1" deps="-1" hasdep="0"/>
@@ -8,11 +9,15 @@
 A thread block does its instructions in order. It sends to one GPU and receives from one, on one channel, where messages
 match in order. An instruction may first wait for one of another block of its GPU: block `depid`, step `deps`.
 
+There are two dialects. RCCL and Azure's MSCCL share a reader, which has other names for some collectives than the first
+MSCCL, and needs the three attributes of the second line. We read both dialects, and write the newer.
+
 MSCCL ignores attributes that it does not know, and we add four. On <algo>: `root`, and `computes` for a collective that
 MSCCL calls "custom". On <step>: `round` and `message` say in which of our steps it was, and in which of its messages.
 
     Cowan, Maleki, Musuvathi, Saarikivi and Xiong, MSCCLang: Microsoft collective communication language, ASPLOS 2023
     MSCCL, src/graph/topo.cc (the reader) and src/collectives/device/msccl_interpreter.h
+    RCCL, src/misc/msccl/msccl_parser.cc (the newer reader) and msccl_setup.cc
 """
 
 import re
@@ -33,14 +38,21 @@ MOST_CHUNKS = 32767
 MOST_MOVES = 1 << 21
 """Chunks that all instructions of a file handle together, and chunks that all ranks hold: a proof visits each."""
 
+MAX_BYTES = 1 << 27
+"""The longest call for which a runtime takes our files. The first MSCCL has this default, and allocates by it."""
+
 NAMED = {
-    "allreduce": "allreduce", "allgather": "allgather", "reduce_scatter": "reduce_scatter", "alltoall": "alltoall",
-    "broadcast": "bcast", "reduce": "reduce",
+    "allreduce": "allreduce", "allgather": "allgather", "reducescatter": "reduce_scatter",
+    "reduce_scatter": "reduce_scatter", "alltoall": "alltoall", "broadcast": "bcast", "reduce": "reduce",
+    "gather": "gather", "scatter": "scatter",
 }  # fmt: skip
-"""The collectives that MSCCL has a name for, and our names."""
+"""The collectives that MSCCL has a name for, and our names. Of two names we write the first."""
 
 CUSTOM = ("gather", "scatter", "scan", "exscan")
-"""Those that it can run as "custom"."""
+"""Those that the first MSCCL calls "custom"."""
+
+COUNTED_BY_BLOCK = ("gather", "scatter")
+"""Under these names RCCL takes `nchunksperloop` for the chunks of one rank's block, not for those of all."""
 
 BUFFERS = {"i": INPUT, "o": OUTPUT, "s": SCRATCH}
 
@@ -121,7 +133,10 @@ class Gpu:
 
 @dataclass
 class MscclFile:
-    """One <algo>. `collective` is our name for it, or "custom"; `root` is None if the file does not say."""
+    """One <algo>. `collective` is our name for it, or "custom"; `root` is None if the file does not say.
+
+    All data have so many `chunks`; `per_loop` is the number that a file which was read gives for that.
+    """
 
     path: str
     collective: str
@@ -129,6 +144,7 @@ class MscclFile:
     chunks: int
     in_place: bool
     root: int | None = None
+    per_loop: int = 0
     gpus: dict[int, Gpu] = field(default_factory=dict)
 
     def blocks(self) -> Iterator[ThreadBlock]:
@@ -203,15 +219,18 @@ class _Parser:
         self._depth -= 1
 
     def _algo(self) -> None:
-        collective = NAMED.get(self._word("coll", (*NAMED, "custom")), "custom")
+        coll = self._word("coll", (*NAMED, "custom"))
+        collective = NAMED.get(coll, "custom")
         if collective == "custom" and "computes" in self._attributes:
             collective = self._word("computes", CUSTOM)
         size = self._number("ngpus", 1, MOST_RANKS)
-        chunks = self._number("nchunksperloop", 1, min(MOST_CHUNKS, MOST_MOVES // size))
+        blocks = size if coll in COUNTED_BY_BLOCK else 1
+        chunks = blocks * self._number("nchunksperloop", 1, min(MOST_CHUNKS, MOST_MOVES // size) // blocks)
         if collective in KINDS and KINDS[collective].by_blocks and chunks % size:
             raise self._error(f'nchunksperloop="{chunks}": expected a multiple of ngpus="{size}" in {collective}')
         root = self._number("root", 0, size - 1) if "root" in self._attributes else None
-        self._file = MscclFile(self._path, collective, size, chunks, bool(self._number("inplace", 0, 1)), root)
+        in_place = bool(self._number("inplace", 0, 1))
+        self._file = MscclFile(self._path, collective, size, chunks, in_place, root, chunks // blocks)
 
     def _gpu(self) -> None:
         self._rank = self._number("id", 0, self._file.size - 1)
@@ -291,8 +310,10 @@ def as_text(file: MscclFile, name: str) -> str:
     coll = next((theirs for theirs, ours in NAMED.items() if ours == file.collective), "custom")
     algo = {
         "name": re.sub(r"[^\w.=+-]+", "_", name, flags=re.ASCII).strip("_")[:63], "proto": "Simple",
-        "nchannels": 1 + max((block.channel for block in file.blocks()), default=0), "nchunksperloop": file.chunks,
-        "ngpus": file.size, "coll": coll, "inplace": int(file.in_place),
+        "nchannels": 1 + max((block.channel for block in file.blocks()), default=0),
+        "nchunksperloop": file.chunks // (file.size if coll in COUNTED_BY_BLOCK else 1), "ngpus": file.size,
+        "coll": coll, "inplace": int(file.in_place), "outofplace": int(not file.in_place), "minBytes": 0,
+        "maxBytes": MAX_BYTES,
         "computes": file.collective if coll == "custom" else None, "root": file.root,
     }  # fmt: skip
     lines = [f"<algo {_attributes(algo)}>"]

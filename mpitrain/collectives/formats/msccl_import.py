@@ -160,7 +160,7 @@ class _Reader:
         for space, size in sizes.items():
             if size and gpu.buffers[space] > size:
                 fault = f'{space.value[0]}_chunks="{gpu.buffers[space]}": expected {size}'
-                raise file.error(f'{fault} in {self._collective} with nchunksperloop="{file.chunks}"', gpu.line)
+                raise file.error(f'{fault} in {self._collective} with nchunksperloop="{file.per_loop}"', gpu.line)
         return sizes | {SCRATCH: gpu.buffers[SCRATCH]}
 
     def _slots(self, rank: int, chunks: Chunks) -> list[Slot]:
