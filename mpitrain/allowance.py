@@ -7,8 +7,11 @@
       of version 1    cpu.cfs_quota_us                    memory.limit_in_bytes, memory.memsw.limit_in_bytes
     SLURM             the job's CPUs on the node,         --mem, --mem-per-cpu
                       --cpus-per-task
+    PBS, LSF,         the job's CPUs on the node
+      Grid Engine
 
-A control group is also limited by all groups above it. SLURM's variables count because many sites do not enforce them.
+A control group is also limited by all groups above it. The variables of batch systems count because many sites do not
+enforce them.
 Needs nothing but Python.
 """
 
@@ -23,6 +26,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 PROC, CGROUPS, CPUS = Path("/proc"), Path("/sys/fs/cgroup"), Path("/sys/devices/system/cpu")
+
+RANK_VARIABLES = (
+    "OMPI_COMM_WORLD_RANK", "PMI_RANK", "PMI_ID", "PMIX_RANK", "MV2_COMM_WORLD_RANK", "MVP_COMM_WORLD_RANK",
+    "PALS_RANKID", "ALPS_APP_PE", "SLURM_PROCID",
+)  # fmt: skip
+"""The variables in which launchers tell a process its rank."""
 
 _PROCESS = os.urandom(16).hex()  # in containers, ranks of one host may have the same process number
 
@@ -47,6 +56,14 @@ class Limit(NamedTuple):
     free: int
     private: bool = True
     shared: bool = True
+
+
+class BatchShare(NamedTuple):
+    """What a job of PBS, LSF or Grid Engine has on this host: `slots` for ranks, and `cpus` for all of them."""
+
+    system: str
+    slots: int
+    cpus: int
 
 
 # CPUs.
@@ -78,10 +95,29 @@ def cores_of_job() -> tuple[int, str]:
 
 def is_crowded(ranks: int) -> bool:
     """Return whether so many ranks of this host cannot all run at the same time, so that none should spin."""
-    threads = hardware_threads()
-    with suppress(OSError):  # the launcher may have bound this rank to one of its own; it may belong to another user
-        threads |= os.sched_getaffinity(os.getppid())
+    threads = hardware_threads() | _threads_of_launcher()  # which may have bound this rank to one of them
     return ranks > max(1, min([len(threads), *(quota.cpus for quota in quotas() if quota.key)]))
+
+
+def _threads_of_launcher() -> set[int]:
+    """Return the hardware threads of the nearest ancestor that is no wrapper of this rank, such as a script.
+
+    A wrapper has the rank's variables. One that hides them, as a container's setuid starter does, has the same user.
+    """
+    marks = {f"{name}={os.environ[name]}" for name in RANK_VARIABLES if name in os.environ}
+    process = os.getppid()
+    while marks and process:
+        status = dict(re.findall(r"^(PPid|Uid):\s*(\d+)", _text(PROC / f"{process}/status"), re.MULTILINE))
+        variables = _text(PROC / f"{process}/environ")
+        if status.get("Uid") != str(os.getuid()) or (variables and not marks <= set(variables.split("\0"))):
+            break
+        process = int(status["PPid"])
+    if marks and not process:  # the launcher is outside this container's process numbers
+        return set(range(os.cpu_count() or 1))
+    try:
+        return os.sched_getaffinity(process)
+    except OSError:
+        return set()
 
 
 def quotas() -> list[Quota]:
@@ -96,6 +132,9 @@ def quotas() -> list[Quota]:
         found.append(Quota(f"{host} SLURM", f"the SLURM job's {_cpus(on_node)} on this node", on_node))
     if of_task := slurm_cpus_per_task(os.environ):
         found.append(Quota("", f"SLURM's {_cpus(of_task)} for a task", of_task))
+    if share := batch_share(os.environ):
+        what = f"the {share.system} job's {_cpus(share.cpus)} on this node"
+        found.append(Quota(f"{host} {share.system}", what, share.cpus))
     return found
 
 
@@ -103,13 +142,59 @@ def _cpus(count: float) -> str:
     return f"{count:.3g} CPU{'s' * (count != 1)}"
 
 
+# What PBS, LSF and Grid Engine say.
+
+
+def batch_share(environment: Mapping[str, str]) -> BatchShare | None:
+    """Return what a job of PBS, LSF or Grid Engine has on this host; None if there is none, or it does not say."""
+    each = 1
+    if "SLURM_JOB_ID" in environment:  # some sites set the variables of other systems, too
+        return None
+    if "PBS_NODEFILE" in environment:  # it has a line for each rank
+        system, slots = "PBS", _slots_here(_text(Path(environment["PBS_NODEFILE"])), r"^({})\s*?()$")
+        # NCPUS is `ompthreads`, or else all `ncpus` of a chunk, as in ncpus=8:mpiprocs=8. Torque does not set it.
+        each = 1 if _count(environment, "NCPUS") in (0, slots) else _count(environment, "NCPUS")
+    elif "LSB_JOBID" in environment and "LSB_BIND_CPU_LIST" not in environment:  # a bound slot may have several cores
+        system, slots = "LSF", _slots_here(environment.get("LSB_MCPU_HOSTS", ""), r"(?<!\S)({}) +(\d+)(?!\S)")
+        slots = slots if "LSB_MCPU_HOSTS" in environment else _count(environment, "LSB_DJOB_NUMPROC")
+    elif "JOB_ID" in environment and _count(environment, "NHOSTS") > 1:
+        system, slots = "Grid Engine", _slots_here(_text(Path(environment.get("PE_HOSTFILE", ""))), r"^({}) +(\d+)")
+    elif "JOB_ID" in environment:
+        system, slots = "Grid Engine", _count(environment, "NSLOTS")
+    else:
+        return None
+    return BatchShare(system, slots, slots * each) if slots else None
+
+
+def _slots_here(text: str, entry: str) -> int:
+    """Return the slots that a list of hosts gives to this one. The pattern `entry` has a name and a number, or else 1.
+
+    Domains are not compared. A list of one host is about this one, by whatever name.
+    """
+    own = re.escape(socket.gethostname().partition(".")[0]) + r"(?:\.\S*)?"
+    found = re.findall(entry.format(own), text, re.MULTILINE | re.IGNORECASE)
+    if not found:
+        found = re.findall(entry.format(r"\S+"), text, re.MULTILINE)
+        found = found if len(dict(found)) == 1 else []
+    return sum(int(number or 1) for _, number in found)
+
+
+def _count(environment: Mapping[str, str], name: str) -> int:
+    """Return the number in a variable; 0 if there is none."""
+    return int(told) if (told := environment.get(name, "")).isdecimal() else 0
+
+
 # What SLURM says.
 
 
 def _of_slurm(environment: Mapping[str, str], name: str) -> int:
     """Return the number in the variable SLURM_`name`; 0 if there is none, or no job."""
-    told = environment.get(f"SLURM_{name}", "")
-    return int(told) if told.isdecimal() and "SLURM_JOB_ID" in environment else 0
+    return _count(environment, f"SLURM_{name}") if "SLURM_JOB_ID" in environment else 0
+
+
+def slurm_runs(told: str) -> list[tuple[int, int]]:
+    """Read SLURM's numbers for each node, such as 4(x2),3, as pairs of a number and how many nodes in a row have it."""
+    return [(int(number), int(times or 1)) for number, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", told)]
 
 
 def slurm_cpus_per_task(environment: Mapping[str, str]) -> int:
@@ -119,8 +204,7 @@ def slurm_cpus_per_task(environment: Mapping[str, str]) -> int:
 
 def slurm_cpus_of_nodes(environment: Mapping[str, str]) -> list[int]:
     """Return the job's CPUs on each of its nodes. Most sites count each hardware thread as a CPU."""
-    told = environment.get("SLURM_JOB_CPUS_PER_NODE", "")  # such as 4(x2),3
-    found = [int(cpus) for cpus, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", told) for _ in range(int(times or 1))]
+    found = [cpus for cpus, times in slurm_runs(environment.get("SLURM_JOB_CPUS_PER_NODE", "")) for _ in range(times)]
     if not found and (on_node := _of_slurm(environment, "CPUS_ON_NODE")):
         return [on_node] * (_of_slurm(environment, "JOB_NUM_NODES") or 1)
     return found
@@ -142,7 +226,10 @@ def _slurm_cpus_on_node(environment: Mapping[str, str]) -> int:
     """Return the CPUs that SLURM has given to the ranks of this node; 0 if it does not say."""
     on_node = _of_slurm(environment, "CPUS_ON_NODE")
     if on_node and ("OMPI_COMM_WORLD_RANK" in environment or "MPI_LOCALNRANKS" in environment):
-        return max(on_node, min(slurm_cpus_of_nodes(environment)))  # it may be that of the step of mpirun's daemon
+        # It may be that of the step of mpirun's daemon. So take the job's smallest node with room for these ranks.
+        ranks = _count(environment, "OMPI_COMM_WORLD_LOCAL_SIZE") or _count(environment, "MPI_LOCALNRANKS")
+        sizes = {cpus for cpus, _ in slurm_runs(environment.get("SLURM_JOB_CPUS_PER_NODE", ""))} or {on_node}
+        return max(on_node, min((cpus for cpus in sizes if cpus >= ranks), default=max(sizes)))
     return on_node
 
 

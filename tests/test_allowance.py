@@ -82,6 +82,7 @@ def test_a_container_sees_only_its_part_of_the_groups(host, tmp_path):
         ({}, JOB | {"SLURM_CPUS_ON_NODE": "6"}, 3, 6),
         ({}, JOB | {"SLURM_CPUS_ON_NODE": "6", "SLURM_CPUS_PER_TASK": "2"}, 2, 6),
         ({}, JOB | {"SLURM_CPUS_ON_NODE": "1", "SLURM_JOB_CPUS_PER_NODE": "4(x2)", "MPI_LOCALNRANKS": "2"}, 2, 4),
+        ({}, JOB | {"SLURM_CPUS_ON_NODE": "1", "SLURM_JOB_CPUS_PER_NODE": "1,2", "MPI_LOCALNRANKS": "2"}, 1, 2),
         ({}, JOB | {"SLURM_CPUS_PER_TASK": "many"}, 4, 16),
         ({}, {"SLURM_CPUS_PER_TASK": "1"}, 4, 16),
     ],
@@ -89,6 +90,65 @@ def test_a_container_sees_only_its_part_of_the_groups(host, tmp_path):
 def test_two_ranks_share_what_the_job_has_and_spin_only_within_it(host, files, variables, each, most):
     host(V2, files, **variables)
     assert list(virtual.run(cores_of_rank, 2, read("cluster")).results) == [each, each]
+    assert (allowance.is_crowded(most), allowance.is_crowded(most + 1)) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("listed", "variables", "cpus"),
+    [
+        ("n1\n", {"PBS_NODEFILE": "list", "NCPUS": "3"}, 3),  # select=1:ncpus=3
+        ("n1.site\n" * 3 + "n10\n" * 3, {"PBS_NODEFILE": "list", "NCPUS": "3"}, 3),  # select=2:ncpus=3:mpiprocs=3
+        ("n1\n" * 2, {"PBS_NODEFILE": "list", "NCPUS": "3"}, 6),  # select=1:ncpus=6:mpiprocs=2:ompthreads=3
+        ("n0\n" * 5 + "N1\n" * 2, {"PBS_NODEFILE": "list"}, 2),  # Torque
+        ("n1-ib\n" * 2, {"PBS_NODEFILE": "list"}, 2),
+        ("", {"PBS_NODEFILE": "on the first host only", "NCPUS": "1"}, 8),
+        ("", {"LSB_JOBID": "7", "LSB_MCPU_HOSTS": "an1 4 n1 2 n11 5 ", "LSB_DJOB_NUMPROC": "11"}, 2),
+        ("", {"LSB_JOBID": "7", "LSB_MCPU_HOSTS": "a 4 b 2"}, 8),
+        ("", {"LSB_JOBID": "7", "LSB_MCPU_HOSTS": "n1 1", "LSB_BIND_CPU_LIST": "0,1,2,3"}, 8),
+        ("", {"LSB_JOBID": "7", "LSB_DJOB_NUMPROC": "3"}, 3),
+        ("", {"JOB_ID": "7", "NSLOTS": "5", "NHOSTS": "1"}, 5),
+        (
+            "n0 4 a@n0 UNDEFINED\nn1 2 a@n1 UNDEFINED\nn1 1 b@n1 0,0",
+            {"JOB_ID": "7", "NHOSTS": "2", "PE_HOSTFILE": "list"},
+            3,
+        ),
+        ("", {"JOB_ID": "of something else"}, 8),
+    ],
+)
+def test_the_cpus_of_pbs_lsf_and_grid_engine(host, tmp_path, monkeypatch, listed, variables, cpus):
+    host(**variables)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(socket, "gethostname", lambda: "n1.cluster")
+    (tmp_path / "list").write_text(listed)
+    assert allowance.cores_of_job()[0] == cpus
+
+
+RANK = {"OMPI_COMM_WORLD_RANK": "1", "SLURM_PROCID": "0"}
+WRAPPER, DAEMON = "A=1\0OMPI_COMM_WORLD_RANK=1\0SLURM_PROCID=0\0", "SLURM_PROCID=0\0"
+
+
+@pytest.mark.parametrize(
+    ("ancestors", "most"),
+    [
+        ([(DAEMON, 4), (DAEMON, 16)], 4),
+        ([(WRAPPER, 1), (WRAPPER, 1), (DAEMON, 4), (DAEMON, 16)], 4),
+        ([(WRAPPER, 1), ("", 1), (DAEMON, 4), (DAEMON, 16)], 4),  # a setuid starter of containers
+        ([(WRAPPER, 1), (DAEMON, 1), (DAEMON, 16)], 1),  # taskset -c 0 mpirun
+        ([(WRAPPER, 1)], 16),  # the first process of a container
+    ],
+)
+def test_a_bound_rank_counts_the_cores_of_its_launcher_behind_any_wrappers(
+    host, tmp_path, monkeypatch, ancestors, most
+):
+    host(**RANK)
+    threads = {0: 1}
+    for number, (variables, threads[number]) in enumerate(reversed(ancestors), 1):
+        (folder := tmp_path / f"proc/{number}").mkdir()
+        (folder / "status").write_text(f"Name:\tsh\nPPid:\t{number - 1}\nUid:\t{os.getuid()}\t0\t0\t0\n")
+        (folder / "environ").write_text(variables)
+    monkeypatch.setattr(os, "getppid", lambda: len(ancestors))
+    monkeypatch.setattr(os, "cpu_count", lambda: 16)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda process: set(range(threads[process])))
     assert (allowance.is_crowded(most), allowance.is_crowded(most + 1)) == (False, True)
 
 

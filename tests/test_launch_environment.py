@@ -203,6 +203,9 @@ def test_launcher_writes_to_a_terminal(launch, tmp_path):
         ({"MPI_LOCALNRANKS": "3"}, 3),
         ({"SLURM_STEP_TASKS_PER_NODE": "4(x2),3"}, 4),
         ({"SLURM_STEP_TASKS_PER_NODE": "2"}, 2),
+        ({"SLURM_STEP_TASKS_PER_NODE": "4(x2),3,5", "SLURM_NODEID": "1"}, 4),
+        ({"SLURM_STEP_TASKS_PER_NODE": "4(x2),3,5", "SLURM_NODEID": "2"}, 3),
+        ({"SLURM_STEP_TASKS_PER_NODE": "8(x4095),1", "SLURM_NODEID": "4095"}, 1),
     ],
 )
 def test_ranks_on_this_host(environment, ranks):

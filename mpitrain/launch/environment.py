@@ -5,12 +5,15 @@ whether the MPI library understood its launcher, and where rank 0's output reall
 """
 
 import ctypes
+import math
 import os
 import re
 import sys
 from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import NamedTuple
+
+from mpitrain.allowance import slurm_runs
 
 SURVIVE = "MPITRAIN_SURVIVE"
 """Set if a job is to go on when a rank dies."""
@@ -70,15 +73,28 @@ def _in_shell_of_srun(environment: Mapping[str, str]) -> bool:
 
 
 def ranks_on_host(environment: Mapping[str, str]) -> int:
-    """How many ranks the launcher started on this host, as far as it tells; SLURM tells the most on any host."""
+    """Return how many ranks the launcher started on this host, as far as it tells."""
     for name in (
         "OMPI_COMM_WORLD_LOCAL_SIZE", "MV2_COMM_WORLD_LOCAL_SIZE", "MVP_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS",
         "PALS_LOCAL_SIZE", "PMI_LOCAL_SIZE",
     ):  # fmt: skip
         if name in environment:
             return int(environment[name])
-    per_node = re.sub(r"\(x\d+\)", "", environment.get("SLURM_STEP_TASKS_PER_NODE", "1"))  # such as 4(x2),3
-    return max(map(int, per_node.split(",")))
+    runs = slurm_runs(environment.get("SLURM_STEP_TASKS_PER_NODE", ""))
+    if (node := environment.get("SLURM_NODEID", "")).isdecimal():
+        nodes = 0
+        for tasks, times in runs:
+            if (nodes := nodes + times) > int(node):
+                return tasks
+    return max((tasks for tasks, _ in runs), default=1)
+
+
+def extra_start_seconds(ranks: int) -> int:
+    """Return how much longer than a few ranks so many may take to start: 20 s for 64, 220 for 4,096, 640 for 32,768.
+
+    They load their code from one file system, and the launcher exchanges the addresses of all.
+    """
+    return 10 * math.isqrt(ranks // 8)
 
 
 def stdout_terminal(environment: Mapping[str, str]) -> tuple[int, int] | None:
