@@ -8,7 +8,7 @@
 # The same happens if a node fails or the job is preempted, from the last save (--save-every, 10 minutes by default).
 #
 # The lines below are defaults; the same options given to sbatch win:  sbatch --nodes=8 --partition=long ...
-# You may have to add what your site asks for: --account, --partition, --gres.
+# You may have to add what your site asks for: --account, --partition, --gres, --mem.
 #
 #SBATCH --job-name=mpitrain
 #SBATCH --nodes=2

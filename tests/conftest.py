@@ -18,6 +18,8 @@ from mpitrain.log import printing
 for library in ("OPENBLAS", "OMP", "MKL"):
     os.environ.setdefault(f"{library}_NUM_THREADS", "1")
 
+os.environ["SLURM_CONF"] = os.devnull  # SLURM's commands, if they are installed, must not ask this machine's cluster
+
 
 @pytest.fixture(autouse=True)
 def printed_log(request):

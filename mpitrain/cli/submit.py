@@ -19,6 +19,7 @@ from mpitrain.cli.run import as_command, with_delimiter
 from mpitrain.errors import UsageError
 from mpitrain.files import toml
 from mpitrain.launch.job_script import EARLY, Folder, Job, Swept, early, swept_by
+from mpitrain.launch.slurm import limits_memory
 
 __all__ = ["submit", "with_delimiter"]
 
@@ -35,7 +36,13 @@ JOB, TASK = "$SLURM_JOB_ID", "$SLURM_ARRAY_JOB_ID-$SLURM_ARRAY_TASK_ID"
 NEEDED = ("requeue", "no-requeue", "open-mode", "array")
 """Options of sbatch that the script relies on."""
 
-VARIABLES = {"time": "SBATCH_TIMELIMIT", "array": "SBATCH_ARRAY_INX"}
+MEMORY = {"mem": "SBATCH_MEM_PER_NODE", "mem-per-cpu": "SBATCH_MEM_PER_CPU", "mem-per-gpu": "SBATCH_MEM_PER_GPU"}
+"""The options by which a job asks for memory, and their variables. sbatch takes only one of them."""
+
+ALL_MEMORY = "0"
+"""The value of --mem that asks for all of a node's memory; --exclusive gives only all its CPUs."""
+
+VARIABLES = {"time": "SBATCH_TIMELIMIT", "array": "SBATCH_ARRAY_INX", "mem": MEMORY["mem"]}
 """Those of sbatch that are not named after their options."""
 
 OF_THE_SITE = ("SLURM_CONF", "SLURM_CLUSTERS", "SLURM_JWT", "SLURM_TIME_FORMAT")
@@ -72,6 +79,7 @@ def submit(
     job_name: Annotated[str | None, Parameter(alias="-J")] = None,
     exclusive: bool | None = None,
     preflight: bool = True,
+    mem: str | None = None,
     dry_run: Annotated[bool, Parameter(negative="")] = False,
 ) -> int:
     """Train in a SLURM job: mpitrain submit --nodes 2-4 --ranks-per-node 8 --time 2:00:00 [train options]
@@ -106,6 +114,8 @@ def submit(
         Take whole nodes, which is the default; else a core for each of --ranks-per-node, or one.
     preflight
         Before a training, check all nodes and the links between them.
+    mem
+        Memory on each node, such as 64G. Default: all of a whole node, unless the site sets a limit.
     dry_run
         Only show the job script.
     """
@@ -113,11 +123,13 @@ def submit(
         job_name, arguments = arguments[1], arguments[2:]
     asked = {
         "nodes": nodes, "time": time, "gpus-per-node": gpus_per_node, "partition": partition, "account": account,
-        "job-name": job_name, "exclusive": exclusive,
+        "job-name": job_name, "exclusive": exclusive, "mem": mem,
     }  # fmt: skip
     typed = {name: value for name, value in asked.items() if value is not None}
     if ranks_per_node is not None and ranks_per_node < 1:
         raise UsageError(f"--ranks-per-node {ranks_per_node}: expected 1 or more")
+    if mem is not None and not re.fullmatch(r"[0-9]+([KMGT]B?)?", mem, re.IGNORECASE):
+        raise UsageError(f"--mem {mem}: expected a whole number with K, M, G or T, such as 64G, or 0 for all")
     swept = None if array is None else swept_by(array)
     if (command := as_command(arguments)[1])[:1] == ("exec",):
         training, folder, name = None, None, _name_of_program(command)
@@ -219,9 +231,14 @@ def _job(
     setup = str(site.pop("setup", "")).strip()
     requeue = bool(site.pop("requeue", not site.pop("no-requeue", False))) and "SBATCH_NO_REQUEUE" not in os.environ
     limit = typed.get("time", os.environ.get(VARIABLES["time"], site.get("time")))
+    if "mem" in typed:
+        site = {name: value for name, value in site.items() if name not in MEMORY}
     options = {"signal": f"B:USR1@{early(limit)}", "job-name": name, "nodes": "1"} | site | typed
     if not options.setdefault("exclusive", True) and ranks_per_node is not None:
         options |= {"ntasks-per-node": ranks_per_node, "ntasks-per-core": options.get("ntasks-per-core", 1)}
+    if options["exclusive"] is True and not any(name in options or told in os.environ for name, told in MEMORY.items()):
+        partition = typed.get("partition", os.environ.get("SBATCH_PARTITION", site.get("partition", "")))
+        options["mem"] = False if limits_memory(str(partition)) else ALL_MEMORY
     options |= {"requeue" if requeue and folder is not None else "no-requeue": True, "open-mode": "append"}
     options.setdefault("output", f"%x-{'%j' if swept is None else '%A-%a'}.out")
     options |= {} if swept is None else {"array": swept.tasks}
@@ -256,9 +273,10 @@ def _queued(job: Job, text: str, ranks_per_node: int | None) -> str:
     tasks = [f"--ntasks-per-node={ranks_per_node}"] * (ranks_per_node is not None)
     if NEVER in sbatch("--test-only", *tasks).stderr:  # it would wait for ever, or have more ranks than cores
         cores = f" with cores for {ranks_per_node} ranks each" * (ranks_per_node is not None)
+        memory = f" and --mem {job.options.get('mem')}" * (job.options.get("mem", 0) not in (0, ALL_MEMORY))
         raise UsageError(
-            f"sbatch: no partition has {job.options['nodes']} nodes{cores}: `sinfo -o '%P %D %c'` lists partitions, "
-            f"their nodes and cores"
+            f"sbatch: no partition has {job.options['nodes']} nodes{cores}{memory}: `sinfo -o '%P %D %c %m'` lists "
+            f"partitions, their nodes, cores and MiB"
         )
     done = sbatch("--parsable")
     if done.returncode:

@@ -1,4 +1,4 @@
-"""How the srun of a SLURM job starts the ranks of an MPI library. Needs nothing but Python."""
+"""What we ask of SLURM, and how its srun starts the ranks of an MPI library. Needs nothing but Python."""
 
 import re
 import shutil
@@ -11,6 +11,7 @@ from mpitrain.allowance import (
     slurm_cpus_per_core,
     slurm_cpus_per_task,
 )
+from mpitrain.errors import UsageError
 from mpitrain.launch.library import answer, name_of
 
 OF_A_TASK = ("PMI_RANK", "PMI_SIZE", "PMI_FD", "PMI_JOBID", "PMIX_RANK", "PALS_RANKID", "SLURM_CPU_BIND")
@@ -59,6 +60,41 @@ def srun(environment: Mapping[str, str], kind: str | None, ranks: int, per_node:
     if "SLURM_STEP_ID" in environment:  # in a shell of `srun --pty`: its step holds the cores we are about to use
         options.append("--overlap")
     return ("srun", *options, "-n", str(ranks))
+
+
+def refuse_heterogeneous(environment: Mapping[str, str]) -> None:
+    """Raise `UsageError` in a job of several components: srun and mpirun would use only the first."""
+    told = environment.get("SLURM_HET_SIZE") or environment.get("SLURM_PACK_SIZE", "")  # the name before 20.02
+    if "SLURM_JOB_ID" in environment and told.isdecimal() and int(told) > 1:
+        raise UsageError(
+            f"SLURM job {environment['SLURM_JOB_ID']} is heterogeneous, and `run` would use only the first of its "
+            f"{told} components: expected a job of one; or start all with srun --het-group=0-{int(told) - 1} "
+            f"python -m mpitrain"
+        )
+
+
+def is_suspended(environment: Mapping[str, str]) -> bool:
+    """Return whether SLURM says that it has suspended this job; False if it does not answer."""
+    job = environment.get("SLURM_JOB_ID")
+    try:
+        states = answer("squeue", "--noheader", "--states=all", f"--jobs={job}", "--format=%A %T")[1]
+    except UsageError:
+        return False
+    return not {f"{job} SUSPENDED", f"{job} STOPPED"}.isdisjoint(states.splitlines())  # an array lists other tasks, too
+
+
+def limits_memory(partitions: str) -> bool:
+    """Return whether the site limits a job's memory on a node of these partitions, or of the default one for "".
+
+    There a job that asks for all memory may wait for ever, and `sbatch --test-only` does not tell.
+    """
+    if shutil.which("scontrol") is None:
+        return False
+    marks = {f"PartitionName={name}" for name in partitions.split(",")} if partitions else {"Default=YES"}
+    listed = answer("scontrol", "--all", "--oneliner", "show", "partition")[1].splitlines()
+    chosen = [line for line in listed if not marks.isdisjoint(line.split())]
+    settings = [*chosen, answer("scontrol", "show", "config")[1]] if chosen else []
+    return any(re.search(r"\bMaxMemPer(Node|CPU) *= *[1-9]", text) for text in settings)
 
 
 def without_task(environment: Collection[str]) -> tuple[str, ...]:

@@ -1,6 +1,7 @@
 """The job script that `mpitrain submit` writes; tests/clusters gives it to a real SLURM."""
 
 import os
+import re
 import subprocess
 import sys
 
@@ -16,6 +17,7 @@ SCRIPT = f"""\
 #SBATCH --account=physics
 #SBATCH --time=2:00:00
 #SBATCH --exclusive
+#SBATCH --mem=0
 #SBATCH --requeue
 #SBATCH --open-mode=append
 #SBATCH --output=%x-%j.out
@@ -119,6 +121,27 @@ def test_options_without_a_value(told):
     assert "exclusive" not in text and "#SBATCH --ntasks-per-node=3\n#SBATCH --ntasks-per-core=1\n" in text
 
 
+@pytest.mark.parametrize(
+    ("words", "site", "variables", "asked"),
+    [
+        ("", "", {}, ["mem=0"]),
+        ("--mem 64G", "", {}, ["mem=64G"]),
+        ("--no-exclusive", "", {}, []),
+        ("--no-exclusive --mem=900", "", {}, ["mem=900"]),
+        ("", 'exclusive = "user"', {}, []),
+        ("", "mem = false", {}, []),
+        ("", 'mem-per-cpu = "2G"', {}, ["mem-per-cpu=2G"]),
+        ("--mem 1T", 'mem-per-gpu = "2G"', {}, ["mem=1T"]),
+        ("", "", {"SBATCH_MEM_PER_CPU": "2G"}, []),
+    ],
+)
+def test_a_whole_node_comes_with_its_memory(told, monkeypatch, words, site, variables, asked):
+    """sbatch(1): --exclusive gives no memory, --mem=0 gives all, and the options for memory exclude each other."""
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert re.findall(r"#SBATCH --(mem.*)", told(*words.split(), site=f"[submit]\n{site}")) == asked
+
+
 def test_a_dry_run_names_variables_that_would_beat_its_lines(told, monkeypatch):
     for name in ("SBATCH_ACCOUNT", "SBATCH_TIMELIMIT", "SBATCH_PARTITION"):
         monkeypatch.setenv(name, "9")
@@ -187,6 +210,7 @@ def test_data_that_are_missing_are_reported_before_anything_starts(command, tmp_
         (("--array", "0-9"), "", "--array 0-9: expected an option and its values, such as seed=0-9 or lr=0.1,0.03"),
         (("--model", "foo"), "", "--model foo: expected auto, mlp, cnn,"),
         (("--time", "1h"), "", "--time 1h: expected minutes, or hours as in 2:00:00"),
+        (("--mem", "1.5G"), "", "--mem 1.5G: expected a whole number with K, M, G or T, such as 64G, or 0 for all"),
         (("--gpus", "1"), "", "; in a SLURM job, mpitrain submit --gpus-per-node N"),
         (("--batch", "0"), "", "--batch 0: expected 1 or more"),
         (("--array", "sead=0-9"), "", "Unknown option: --sead. Did you mean --seed?"),

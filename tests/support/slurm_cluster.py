@@ -31,7 +31,8 @@ JobAcctGatherType=jobacct_gather/none
 JobCompType=jobcomp/filetxt
 JobCompLoc={folder}/finished
 SelectType=select/cons_tres
-SelectTypeParameters=CR_Core
+SelectTypeParameters=CR_Core_Memory
+DefMemPerCPU=450
 SlurmdParameters=config_overrides
 SwitchType=switch/none
 PlugStackConfig={folder}/plugstack.conf
@@ -47,6 +48,7 @@ PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP
 PartitionName=urgent Nodes=ALL PriorityTier=2 MaxTime=INFINITE State=UP
+PartitionName=capped Nodes=ALL MaxMemPerNode=1900 MaxTime=INFINITE State=UP
 """
 
 
