@@ -4,7 +4,7 @@ import pytest
 from refusals import refused
 
 from mpitrain.errors import UsageError
-from mpitrain.launch.hosts import hosts_of
+from mpitrain.launch.hosts import has_host_file, hosts_of
 from mpitrain.launch.launcher import Launcher, Machine, plan, survey
 from mpitrain.launch.library import description, settings_of_wheel
 
@@ -287,3 +287,36 @@ def test_run_inside_a_launch():
     assert refused(plan, {"OMPI_COMM_WORLD_RANK": "0", "OMPI_COMM_WORLD_SIZE": "2"}, machine(OPENMPI), 2, PROGRAM) == (
         "`mpitrain run` inside a launch: Open MPI's mpirun started this process; omit `run`: python -m mpitrain"
     )
+
+
+@pytest.mark.parametrize("name", ["SLURM_HET_SIZE", "SLURM_PACK_SIZE"])
+def test_a_heterogeneous_job_is_refused(name):
+    with pytest.raises(UsageError) as error:
+        plan(JOB | {name: "3"}, machine(OPENMPI, slurm_kinds=["pmix"]), None, PROGRAM)
+    assert str(error.value) == (
+        "SLURM job 7 is heterogeneous, and `run` would use only the first of its 3 components: expected a job of one; "
+        "or start all with srun --het-group=0-2 python -m mpitrain"
+    )
+
+
+def test_a_pbs_job_with_fewer_slots_than_cpus_may_use_all_cpus():
+    assert plan({}, machine(OPENMPI, slots=1), None, ()).environment == OVERSUBSCRIBE | PLAIN
+
+
+@pytest.mark.parametrize(
+    ("variables", "file", "text", "found"),
+    [
+        ({}, "etc/prte-default-hostfile", "# a slots=2\n\n", False),
+        ({}, "etc/prte-default-hostfile", "# a\n b slots=2\n", True),
+        ({}, "etc/openmpi-mca-params.conf", "# orte_default_hostfile = x\nbtl = ^ofi\n", False),
+        ({}, ".prte/mca-params.conf", "prte_default_hostfile = /x\n", True),
+        ({"OMPI_MCA_orte_default_hostfile": "/etc/mpi/hostfile"}, "x", "", True),
+        ({"HYDRA_HOST_FILE": "/etc/mpi/hostfile"}, "x", "", True),
+        ({"I_MPI_HYDRA_HOST_FILE": "/etc/mpi/hostfile"}, "x", "", True),
+        ({"HYDRA_HOST_FILE": ""}, "x", "", False),
+    ],
+)
+def test_a_host_file_is_found_in_variables_and_in_settings(tmp_path, variables, file, text, found):
+    (tmp_path / file).parent.mkdir(exist_ok=True)
+    (tmp_path / file).write_text(text)
+    assert has_host_file(variables | {"HOME": str(tmp_path)}, f"{tmp_path}/bin/mpirun") == found

@@ -120,7 +120,7 @@ def send(processes, number):
 
 @pytest.fixture
 def start(launch, tmp_path, tmp_path_factory):
-    """Start `mpitrain run --hosts` with these words, and return its `Job`."""
+    """Start `mpitrain run` on these hosts, if any, with these words, and return its `Job`."""
     (tmp_path / "ssh").write_text(SSH)
     (tmp_path / "ssh").chmod(0o755)
     (tmp_path / "program.py").write_text(PROGRAM)
@@ -128,7 +128,8 @@ def start(launch, tmp_path, tmp_path_factory):
 
     def start(hosts, *words, **variables):
         variables |= SETTINGS | {"OF_JOB": str(tmp_path), "TMPDIR": str(tmp_path_factory.mktemp("t"))}
-        command = ("-m", "mpitrain", "run", "--hosts", hosts, "--ssh", str(tmp_path / "ssh"), *words)
+        where = ("--hosts", hosts, "--ssh", str(tmp_path / "ssh")) if hosts else ()
+        command = ("-m", "mpitrain", "run", *where, *words)
         jobs.append(Job(launch(0, *command, **variables), tmp_path))
         return jobs[-1]
 
@@ -216,6 +217,22 @@ def test_the_exit_code_of_a_program_is_that_of_the_job(start, how, code):
     if how == "exec" and survey(os.environ).launcher.family != "openmpi":
         pytest.skip("MPICH's own mpiexec kills a job whose rank becomes another program")
     assert start(THREE, "program.py", how).outcome() == (code, [])
+
+
+@pytest.mark.parametrize("how", ["end", "sleep"])
+def test_a_host_file_may_put_no_rank_beside_run(start, tmp_path, how):
+    if survey(os.environ).launcher.family != "openmpi":
+        pytest.skip("the variables are those of Open MPI")
+    (tmp_path / "hosts").write_text("127.0.0.2 slots=2\n")
+    (tmp_path / "ssh").write_text(SSH.replace("mkdir", "unset MPITRAIN_LIFELINE; mkdir"))  # as a real login
+    variables = dict.fromkeys(("OMPI_MCA_orte_default_hostfile", "PRTE_MCA_prte_default_hostfile"), f"{tmp_path}/hosts")
+    variables |= dict.fromkeys(("OMPI_MCA_plm_rsh_agent", "PRTE_MCA_plm_ssh_agent"), f"{tmp_path}/ssh")
+    job = start("", "-n", "2", "program.py", how, **variables)
+    job.await_ranks(2)
+    if how == "sleep":
+        send(job.processes("host2"), signal.SIGKILL)
+    lost = (69, ["host host2 was lost, with ranks 0, 1: its processes were killed"])
+    assert job.outcome() == ((0, []) if how == "end" else lost) and (tmp_path / "on0").read_text() == "host2"
 
 
 def test_no_rank_outlives_run(start):

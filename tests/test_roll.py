@@ -1,17 +1,15 @@
 """What `mpitrain run` concludes from the lines of its ranks: every case as data, no launcher needed."""
 
-import os
 import signal
-import socket
+import sys
 from signal import SIGHUP, SIGINT, SIGTERM, SIGUSR1
 from types import SimpleNamespace
 
 import pytest
 
 from mpitrain.launch import supervisor
-from mpitrain.launch.hosts import hosts_of
+from mpitrain.launch.hosts import Host, hosts_of
 from mpitrain.launch.roll import Expected, Node, Roll
-from mpitrain.launch.supervisor import Switchboard
 
 THREE = Expected(3, hosts_of("a,b,c"), {"a": "a", "b": "b.site", "c": "c"})
 KILLED = "host b was lost, with rank 1: its processes were killed"
@@ -140,16 +138,88 @@ def test_placement_of_so_many_ranks_on_each_node():
     assert roll_of(Expected(4, per_node=2), "aaab").verdict.line.startswith("--ranks-per-node 2: the launcher has ")
 
 
-@pytest.mark.parametrize("sent", [b"hello wrong 0 a 1\nexit 0\n", b"exit 0\n", b"\xff\n", b"x" * 2000])
-def test_a_caller_without_the_key_is_no_rank(sent):
-    board = Switchboard(roll := Roll(Expected(1)), other_hosts=False)
-    with socket.create_connection(("127.0.0.1", board.port)) as caller:
-        caller.sendall(sent)
-        board.listen()
-        board.listen()
-        assert not board.callers and not roll.members
-    board.close()
-    assert roll.conclude(os.EX_OK).code == 1
+def large_roll(ranks, joined=None):
+    """Return the roll of a job with 8 ranks on each host, of which so many have said hello."""
+    hosts = [Host(f"n{number}", 8) for number in range(ranks // 8)]
+    roll = Roll(Expected(ranks, hosts, {host.name: host.name for host in hosts}))
+    for rank in range(ranks if joined is None else joined):
+        roll.join(rank, Node(f"n{rank // 8}", 1))
+    return roll
+
+
+def steps_of_python(work):
+    """Return how many lines a call runs."""
+    steps, before = 0, sys.gettrace()
+
+    def count(*_):
+        nonlocal steps
+        steps += 1
+        return count
+
+    sys.settrace(count)
+    try:
+        work()
+    finally:
+        sys.settrace(before)
+    return steps
+
+
+def test_a_second_and_the_loss_of_a_host_cost_the_same_in_a_larger_job():
+    def costs(ranks):
+        roll = large_roll(ranks, ranks - 1)
+        second = steps_of_python(lambda: [roll.hear(rank, "here") for rank in roll.tick()] and roll.is_over)
+        loss = steps_of_python(lambda: [roll.hear(rank, "dropped") for rank in range(8)])
+        assert roll.verdict.line == "host n0 was lost, with ranks 0-7: its processes were killed"
+        return second, loss
+
+    assert costs(2048) == costs(8192) == costs(32768)
+
+
+@pytest.mark.parametrize("script", ["dropped", "orphaned", "never"])
+def test_the_end_of_all_ranks_costs_the_same_for_each(script):
+    def cost(ranks):
+        roll = large_roll(ranks, ranks - 8)
+        ending = range(0 if script == "never" else ranks - 8)
+        return steps_of_python(lambda: ([roll.hear(rank, script) for rank in ending], roll.conclude(1))) / ranks
+
+    assert max(cost(256), cost(1024)) < 1.2 * cost(64)
+
+
+@pytest.mark.parametrize(("ranks", "within"), [(8, 31), (2048, 31), (32768, 31 + 2 * 16)])
+def test_hosts_answer_in_turns_and_a_silent_one_is_found(ranks, within):
+    roll, silent = large_roll(ranks), range(ranks - 8, ranks)
+    while roll.verdict is None:
+        asked = roll.tick()
+        assert len(asked) == min(ranks // 8, 256) and roll.now <= within
+        for rank in set(asked) - set(silent):
+            roll.hear(rank, "here")
+    assert roll.verdict.line.startswith(
+        f"host n{ranks // 8 - 1} was lost, with ranks {silent[0]}-{silent[-1]}: it has "
+    )
+
+
+def test_one_sentry_that_is_stopped_does_not_lose_its_host():
+    roll = large_roll(8)
+    for _ in range(99):
+        for rank in set(roll.tick()) - {0}:
+            roll.hear(rank, "here")
+    assert roll.verdict is None
+
+
+@pytest.mark.parametrize(("ranks", "seconds"), [(64, 50), (1024, 140), (32768, 670)])
+def test_a_larger_job_may_take_longer_to_start(ranks, seconds):
+    roll = large_roll(ranks, 0)
+    while roll.verdict is None:
+        roll.tick()
+    assert roll.verdict.line.endswith(f"no rank has started there within {seconds} s")
+
+
+def test_each_rank_that_starts_gives_the_others_more_time():
+    roll = roll_of(THREE, ["a"])
+    play(roll, "0 answer 29")
+    roll.join(1, Node("b.site", 1))
+    play(roll, "01 answer 29")
+    assert roll.verdict is None
 
 
 @pytest.mark.parametrize(

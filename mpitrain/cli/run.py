@@ -74,7 +74,7 @@ def run(
     Parameters
     ----------
     ranks:
-        Number of processes. Default: the tasks of the SLURM job, or one for each core.
+        Number of processes. Default: the tasks of the SLURM job, or one for each core that the job may use.
     ranks_per_node:
         The same for each node of the SLURM job.
     hosts:
@@ -100,8 +100,9 @@ def run(
         check_data(asked)
     command = (sys.executable, *interpreter, "-m", "mpitrain", *arguments)
     others = () if hosts is None else hosts_of(hosts)
+    machine = survey(os.environ)
     launch_in = partial(
-        plan, machine=survey(os.environ), ranks=ranks, program=command, per_node=ranks_per_node, hosts=others, ssh=ssh,
+        plan, machine=machine, ranks=ranks, program=command, per_node=ranks_per_node, hosts=others, ssh=ssh,
         survive=survive,
     )  # fmt: skip
     launch = launch_in(os.environ)
@@ -110,9 +111,9 @@ def run(
         return 0
     scheduler = "srun" if launch.family == "srun" else "slurm" * ("SLURM_JOB_ID" in os.environ)
     silence = _silence(None if asked is None else asked.config.stall_abort, scheduler)
-    outside = bool(scheduler) and "SLURMD_NODENAME" not in os.environ
+    outside = machine.has_host_file or (bool(scheduler) and "SLURMD_NODENAME" not in os.environ)
     roll = Roll(Expected(launch.ranks, others, {}, launch.per_node, survive, scheduler, silence, outside=outside))
-    board = Switchboard(roll, other_hosts=bool(others) or any(name in os.environ for name in OF_BATCH_JOBS))
+    board = Switchboard(roll, other_hosts=bool(others) or outside or any(name in os.environ for name in OF_BATCH_JOBS))
     if others:
         _check_hosts(board, ssh)
     environment = os.environ | {LIFELINE: board.variable}
@@ -135,7 +136,7 @@ def _check_hosts(board: Switchboard, ssh: str) -> None:
         logins = check_alike(board.roll.expected.hosts, ssh, way_back)
     hostnames = {name: login.hostname for name, login in logins.items()}
     unwatched = [name for name, login in logins.items() if not login.reaches_run]
-    board.roll.expected = board.roll.expected._replace(hostnames=hostnames, unwatched=unwatched)
+    board.roll.expect(board.roll.expected._replace(hostnames=hostnames, unwatched=unwatched))
     if unwatched:
         print(
             f"mpitrain: {', '.join(unwatched)} cannot reach this host at TCP port {board.port}, as behind a firewall; "

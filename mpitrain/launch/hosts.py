@@ -1,19 +1,20 @@
 """Several machines without a batch system: a list of hosts that this one reaches by ssh.
 
 A job on them needs the same Python, MPI and mpitrain under the same paths everywhere. To find out takes one ssh to each
-host, all at the same time, before any rank starts. The same login tests whether the host can reach `mpitrain run`.
+host, many at a time, before any rank starts. The same login tests whether the host can reach `mpitrain run`.
 """
 
-import fcntl
+import ctypes
+import ipaddress
 import json
 import os
 import re
 import shlex
 import socket
-import struct
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -22,6 +23,9 @@ from mpitrain.errors import UsageError
 
 PATIENCE = 30.0
 """Seconds that a host may take to answer."""
+
+LOGINS = 64
+"""How many logins run at a time. Each takes a process and two open files."""
 
 
 class Host(NamedTuple):
@@ -47,15 +51,43 @@ def hosts_of(text: str) -> tuple[Host, ...]:
     return tuple(found)
 
 
+HOST_SETTING = r"(?:\w+_)?(?:default_hostfile|default_dash_host|rankfile|rank_file_path|rankfile_path)"
+"""The names of Open MPI's settings that list hosts."""
+
+
+def has_host_file(environment: Mapping[str, str], launcher: str) -> bool:
+    """Return whether the launcher at this path may take hosts from its settings, as Kubeflow's MPIJob has it."""
+    variable = rf"(OMPI|PRTE)_MCA_{HOST_SETTING}|(I_MPI_)?HYDRA_HOST_FILE|PALS_HOST(FILE|LIST)"
+    if any(value and re.fullmatch(variable, name) for name, value in environment.items()):
+        return True
+    home = Path(environment.get("HOME", "/"))
+    settings = [home / ".openmpi/mca-params.conf", home / ".prte/mca-params.conf"]
+    settings += map(Path, re.split("[,:]", environment.get("OMPI_MCA_mca_base_param_files", "")))
+    lists: list[Path] = []
+    prefix = Path(os.path.realpath(launcher)).parent.parent
+    for folder in [Path("/etc/openmpi"), Path("/etc/prte")] if prefix == Path("/usr") else [prefix / "etc"]:
+        settings += folder.glob("*-mca-params.conf")
+        lists += folder.glob("*-default-hostfile")
+    in_settings = any(_has_line(path, rf"{HOST_SETTING}\s*=") for path in settings)
+    return in_settings or any(_has_line(path, r"[^#\s]") for path in lists)
+
+
+def _has_line(path: Path, start: str) -> bool:
+    """Return whether a file can be read, and one of its lines starts with this pattern."""
+    with suppress(OSError):
+        return bool(re.search(rf"^[ \t]*{start}", path.read_text("latin-1"), re.MULTILINE))
+    return False
+
+
 PROBE = """
 import json, os, socket, sys
 from mpitrain.launch.installation import installation
 from mpitrain.launch.launcher import survey
 launcher = survey(os.environ).launcher
 try:
-    from mpitrain.launch.lifeline import first_to_greet
-    greeting, port, *addresses = sys.argv[2:]
-    reaches_run = first_to_greet(addresses, int(port), greeting.encode()) is not None
+    from mpitrain.launch.lifeline import find_run
+    key, port, *addresses = sys.argv[2:]
+    reaches_run = find_run(addresses, int(port), key) is not None
 except ImportError:  # another version, which the comparison names
     reaches_run = False
 print(json.dumps(installation() | {
@@ -68,18 +100,14 @@ print(json.dumps(installation() | {
 
 
 def check_alike(hosts: Sequence[Host], ssh: str, way_back: Sequence[str]) -> dict[str, Login]:
-    """Log in to each host, and return the results by its name. `way_back`: a greeting, a port and addresses of `run`.
+    """Log in to each host, and return the results by its name. `way_back`: a key, a port and addresses of `run`.
 
     `UsageError` names the first host that does not answer, or is unlike this one.
     """
     probe = (sys.executable, "-c", PROBE, os.getcwd(), *way_back)
     names = [host.name for host in hosts]
-    asked = [_start(probe), *(_start((*shlex.split(ssh), name, shlex.join(probe))) for name in names)]
-    try:
-        here, *others = [_answer(process, name) for process, name in zip(asked, ["this one", *names], strict=True)]
-    finally:
-        for process in asked:
-            process.kill()
+    logins = [(name, (*shlex.split(ssh), name, shlex.join(probe))) for name in names]
+    here, *others = _answers([("this one", probe), *logins])
     del here["reaches run"]
     own = {"localhost", "127.0.0.1", here.pop("hostname"), *own_addresses()}  # launchers do not log in to these
     for name, there in zip(names, others, strict=True):
@@ -97,23 +125,50 @@ def check_alike(hosts: Sequence[Host], ssh: str, way_back: Sequence[str]) -> dic
     }
 
 
-SIOCGIFADDR = 0x8915
-"""Linux's request for the IPv4 address of an interface."""
+class _InterfaceAddress(ctypes.Structure):
+    """The start of `struct ifaddrs`, a link in the list that getifaddrs(3) returns."""
+
+    _fields_ = (
+        ("next", ctypes.c_void_p), ("name", ctypes.c_char_p), ("flags", ctypes.c_uint), ("address", ctypes.c_void_p),
+    )  # fmt: skip
+
+
+IN_SOCKADDR: dict[int, tuple[int, int]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
+"""The offset and the length of the address in a `struct sockaddr`, by its family."""
 
 
 def own_addresses() -> list[str]:
-    """Return the addresses by which other hosts may reach this one: of IPv4, and the global ones of IPv6."""
-    found = []
-    with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as asking:
-        for _, name in socket.if_nameindex():
-            with suppress(OSError):  # it has none
-                answer = fcntl.ioctl(asking, SIOCGIFADDR, struct.pack("40s", name.encode()))
-                found.append(socket.inet_ntoa(answer[20:24]))
-    with suppress(OSError):
-        for address, _, _, scope, *_ in map(str.split, Path("/proc/net/if_inet6").read_text().splitlines()):
-            if scope == "00":
-                found.append(socket.inet_ntop(socket.AF_INET6, bytes.fromhex(address)))
-    return [address for address in found if not address.startswith("127.")]
+    """Return all addresses by which other hosts may reach this one: of IPv4, and those of IPv6 that are routed."""
+    libc, first, found = ctypes.CDLL(None), ctypes.c_void_p(), []
+    if libc.getifaddrs(ctypes.byref(first)):
+        return []
+    link = first.value
+    while link:
+        entry = _InterfaceAddress.from_address(link)
+        if entry.address and (family := ctypes.c_ushort.from_address(entry.address).value) in IN_SOCKADDR:
+            offset, length = IN_SOCKADDR[family]
+            packed = ctypes.string_at(entry.address + offset, length)
+            address = ipaddress.ip_address(packed)
+            if not address.is_loopback and not (address.version == 6 and address.is_link_local):
+                found.append(socket.inet_ntop(family, packed))
+        link = entry.next
+    libc.freeifaddrs(first)
+    return list(dict.fromkeys(found))
+
+
+def _answers(commands: Sequence[tuple[str, Sequence[str]]]) -> Iterator[dict[str, str | bool | None]]:
+    """Run a command for each host's name, `LOGINS` at a time, and yield their answers in the same order."""
+    running = deque[tuple[subprocess.Popen[str], str]]()
+    try:
+        for name, command in commands:
+            running.append((_start(command), name))
+            if len(running) == LOGINS:
+                yield _answer(*running.popleft())
+        while running:
+            yield _answer(*running.popleft())
+    finally:
+        for process, _ in running:
+            process.kill()
 
 
 def _start(command: Sequence[str]) -> subprocess.Popen[str]:

@@ -4,12 +4,14 @@ Launchers cannot be trusted with that: Open MPI's returns 0 if it loses a host, 
 each rank connects to `run` by TCP before it does anything else, and says how far it has come. It shares the connection
 with its sentry (sentry.py), a small process that answers while the rank is busy, and outlives it.
 
+    rank      prove CHALLENGE                a random word, sent to each address of `run`
+    run       PROOF                          that it knows the key; no other listener gets to hear more
     rank      hello KEY RANK HOST DAEMON     DAEMON: the number of the process that started it for the launcher
               started                        MPI has started, so all ranks are there
               saved                          the work is saved, but not finished
               finalized                      all ranks have come to the end of MPI
               exit CODE                      the program has ended
-    run       ?                              every second; it closes the connection to end the rank
+    run       ?                              to one sentry of a host; it hangs up to end the rank
     sentry    here                           the answer
               ended, orphaned, swept         what is gone: the rank, its daemon, or both
 
@@ -22,7 +24,6 @@ import select
 import signal
 import socket
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -30,11 +31,11 @@ from pathlib import Path
 from mpitrain.launch.environment import environment_rank, launcher_on_host
 
 LIFELINE = "MPITRAIN_LIFELINE"
-"""Holds, with commas between them: the greeting of `run`, the key that ranks answer with, the seconds for which a host
-may be silent, the port of `run`, and its addresses. Then, each after a slash, the hostnames that cannot reach it."""
+"""Holds, with commas between them: the seconds in which `run` must answer a rank, the job's key, the seconds for which
+a host may be silent, the port of `run`, and its addresses. Then, each after a slash, hostnames that cannot reach it."""
 
-PATIENCE = 10.0
-"""Seconds in which `run` must greet a rank."""
+PATIENCE = 10
+"""Seconds in which `run` must answer a rank of a small job."""
 
 OF_A_RANK = ("OMPI_", "PMI_", "PMIX_", "SLURM_PROCID")
 """How the variables begin by which tools find the ranks of a job. A sentry does not get them."""
@@ -77,11 +78,11 @@ def _connect() -> None:
     if not told or launched is None:
         return
     way, *unwatched = told.split("/")
-    greeting, key, silence, port, *addresses = way.split(",")
+    patience, key, silence, port, *addresses = way.split(",")
     host, daemon = socket.gethostname(), launcher_on_host()
     if host in unwatched:  # `run` has said so
         return
-    connection = first_to_greet(addresses, int(port), greeting.encode())
+    connection = find_run(addresses, int(port), key, int(patience))
     if connection is None:
         sys.stderr.write(
             f"mpitrain: rank {launched.rank} on {host} cannot reach `mpitrain run` at port {port} of "
@@ -101,29 +102,47 @@ def _forget() -> None:
         _connections.pop().close()
 
 
-def first_to_greet(addresses: Sequence[str], port: int, greeting: bytes) -> socket.socket | None:
-    """Try all addresses at once, and return the first connection on which the greeting arrives.
+def proof(key: str, challenge: str, address: str) -> bytes:
+    """Return the answer of `run` to a challenge that has come to one of its addresses.
 
-    Some lead nowhere from this host, and some to another machine. Nothing is sent to those.
+    It depends on the address, so that another machine cannot pass a challenge on to `run`, and the answer back.
     """
-    poll, trying, deadline = select.poll(), {}, time.monotonic() + PATIENCE
+    import hmac  # here, since it loads OpenSSL, and most processes never get here
+
+    return hmac.digest(key.encode(), f"{challenge} {address.removeprefix('::ffff:')}".encode(), "sha256")
+
+
+def find_run(addresses: Sequence[str], port: int, key: str, patience: int = PATIENCE) -> socket.socket | None:
+    """Try all addresses at once, and return the first connection whose other end proves that it knows the key.
+
+    Some lead nowhere from this host, and some to another machine. Those get only a random word. The `patience` is
+    counted second by second, so that it does not run out while the job is suspended.
+    """
+    poll, trying, challenge = select.poll(), {}, os.urandom(16).hex()
     with ExitStack() as stack:
         for address in addresses:
             with suppress(OSError):
                 one = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET))
                 one.setblocking(False)
                 one.connect_ex((address, port))
-                trying[one.fileno()] = one
-                poll.register(one, select.POLLIN)
-        while trying and (left := deadline - time.monotonic()) > 0:
-            for descriptor, _ in poll.poll(1000 * left):
-                poll.unregister(descriptor)
-                one = trying.pop(descriptor)
+                trying[one.fileno()] = one, proof(key, challenge, address)
+                poll.register(one, select.POLLOUT)
+        while trying and patience:
+            ready = poll.poll(1000)
+            patience -= not ready
+            for descriptor, events in ready:
+                one, expected = trying[descriptor]
                 with suppress(OSError):
-                    if one.recv(len(greeting)) == greeting:
+                    if events == select.POLLOUT:
+                        one.send(f"prove {challenge}\n".encode(), socket.MSG_NOSIGNAL)
+                        poll.modify(descriptor, select.POLLIN)
+                        continue
+                    if one.recv(len(expected)) == expected:
                         one.setblocking(True)
                         one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                         return one.dup()
+                poll.unregister(descriptor)
+                del trying[descriptor]
     return None
 
 

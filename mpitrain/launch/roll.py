@@ -1,15 +1,17 @@
 """What `mpitrain run` knows of its ranks, and what follows from it: which host is lost, and the job's exit code.
 
 Pure bookkeeping. It gets the lines of lifeline.py, and a `tick` for each second in which `run` itself was running: so
-the time for which a job is suspended does not count as silence.
+the time for which a job is suspended does not count as silence. No line and no tick costs more in a larger job.
 """
 
 import os
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import NamedTuple
 
+from mpitrain.launch.environment import extra_start_seconds
 from mpitrain.launch.hosts import Host
 from mpitrain.rank_names import numbered
 
@@ -32,6 +34,9 @@ The launcher gets twice as long to end the other ranks."""
 LINGERING = 15
 """Seconds that the launcher may go on after its last rank."""
 
+ASKED = 256
+"""How many nodes are asked for a sign of life in one second. If there are more, they take turns."""
+
 DROPPED = "dropped"
 """Stands for the last word of a connection that was closed without one: the sentry was killed, too."""
 
@@ -48,7 +53,7 @@ class Expected(NamedTuple):
         scheduler: "srun" if that is the launcher, "slurm" for another one in a SLURM job, else "".
         silence: Seconds without an answer after which a host is lost.
         unwatched: The names of those `hosts` that cannot reach `run`, so that their ranks will not call.
-        outside: Whether `run` is on no node of its SLURM job, as after `salloc` on a login node.
+        outside: Whether no rank may run beside `run`, as with a host file, or after `salloc` on a login node.
     """
 
     ranks: int
@@ -64,7 +69,8 @@ class Expected(NamedTuple):
     @property
     def callers(self) -> int:
         """Return the number of ranks that are expected to call."""
-        return self.ranks - sum(host.ranks for host in self.hosts if host.name in self.unwatched)
+        unwatched = set(self.unwatched)
+        return self.ranks - sum(host.ranks for host in self.hosts if host.name in unwatched)
 
 
 class Node(NamedTuple):
@@ -92,6 +98,21 @@ class Member:
         return self.code is not None or ("finalized" in self.said and self.last_word == "ended")
 
 
+@dataclass
+class Crew:
+    """The ranks of one node.
+
+    Attributes:
+        members: All of them.
+        living: Those whose sentries have not said their last word; the first is asked next.
+        asked: The tick of the first question since the node's latest line; None if there has been none.
+    """
+
+    members: list[Member] = field(default_factory=list)
+    living: OrderedDict[int, None] = field(default_factory=OrderedDict)
+    asked: int | None = None
+
+
 class Verdict(NamedTuple):
     """The exit code of `run`, and its line, if it has one to say."""
 
@@ -103,19 +124,50 @@ class Roll:
     """The ranks of one job. `verdict` is set once the job has to be ended, whatever its launcher does."""
 
     def __init__(self, expected: Expected):
-        self.expected = expected
+        self.expect(expected)
         self.launcher: Node | None = None  # the ranks of this node are children of the launcher itself
         self.launcher_has_ended = False
         self.members: dict[int, Member] = {}
         self.verdict: Verdict | None = None
-        self._now = 0
+        self.now = 0
+        self.silence = 0  # the longest that the latest tick has seen, in seconds
+        self._joined = self._pardoned = 0  # the ticks of the latest hello, and of the latest `pardon`
         self._started = False
+        self._crews: dict[Node, Crew] = {}
+        self._turns = OrderedDict[Node, Crew]()  # those with living sentries; the first is asked next
         self._gone: list[Member] = []  # in the order of their last words
         self._failed: list[Member] = []  # those of them that end the job
 
+    def expect(self, expected: Expected) -> None:
+        """Note which job was asked for."""
+        self.expected, self._callers = expected, expected.callers
+        self._host_of_rank = [host.name for host in expected.hosts for _ in range(host.ranks)]
+        self._aliases: dict[str, list[str]] = {}
+        for name, hostname in expected.hostnames.items():
+            self._aliases.setdefault(hostname, []).append(name)
+
+    def expect_no_more(self) -> None:
+        """Leave the ranks that have not called yet to the launcher, since `run` may have no room for them."""
+        self._callers = min(self._callers, len(self.members))
+
+    def pardon(self) -> None:
+        """Forget all silence so far: the ranks are suspended."""
+        self._pardoned = self.now
+
+    @property
+    def round_seconds(self) -> int:
+        """Return the seconds after which every node has had another turn, beyond those of a small job."""
+        return 2 * (len(self._crews) // ASKED)
+
     def join(self, rank: int, node: Node) -> None:
         """Note a rank's hello. After the last one, check where all of them run."""
-        self.members[rank] = Member(rank, node, self._now)
+        if rank in self.members:  # processes that believe to be the same rank count as one
+            return
+        member = self.members[rank] = Member(rank, node, self.now)
+        crew = self._turns[node] = self._crews.setdefault(node, Crew())
+        crew.members.append(member)
+        crew.living[rank] = crew.asked = None
+        self._joined = self.now
         if len(self.members) == self.expected.ranks and (fault := self._misplacement()):
             self._decide(2, fault)
 
@@ -125,7 +177,8 @@ class Roll:
         if member.last_word:
             return
         word, _, rest = line.partition(" ")
-        member.heard = self._now
+        member.heard = self.now
+        self._crews[member.node].asked = None
         member.said.add(word)
         self._started |= word == "started"
         if word == "exit":
@@ -135,6 +188,10 @@ class Roll:
             self._note_end(member)
 
     def _note_end(self, member: Member) -> None:
+        crew = self._crews[member.node]
+        del crew.living[member.rank]
+        if not crew.living:
+            del self._turns[member.node]
         # SLURM kills all processes of a step that ends, so there a dropped connection may only be a consequence.
         swept = self.expected.scheduler == "srun" or (self.expected.scheduler and self._failed)
         if member.node != self.launcher:
@@ -148,9 +205,11 @@ class Roll:
 
     def _is_wiped_out(self, node: Node) -> bool:
         """Return whether no sentry of a node is left, and one has been killed in the midst of its rank's work."""
+        if node in self._turns:
+            return False
         there = self._at(node)
         killed = any(one.last_word == DROPPED and one.code is None for one in there)
-        return killed and all(one.last_word and (one.last_word == DROPPED or one.finished) for one in there)
+        return killed and all(one.last_word == DROPPED or one.finished for one in there)
 
     def _first_victim(self) -> Node | None:
         """Return the node that was wiped out before any other rank failed, if all other sentries have outlived their
@@ -160,37 +219,55 @@ class Roll:
         others = [one for one in self.members.values() if one.node != node]
         return node if others and all(one.last_word == "ended" for one in others) else None
 
-    def tick(self) -> None:
-        """Let a second pass."""
-        self._now += 1
+    def tick(self) -> list[int]:
+        """Let a second pass. Return the ranks whose sentries are to be asked for a sign of life."""
+        self.now += 1
+        turn = list(islice(self._turns, ASKED))
+        self._check_silence(turn)
+        if not self.launcher_has_ended:
+            self._check_progress()
+        return [self._ask(node) for node in turn]
+
+    def _ask(self, node: Node) -> int:
+        """Return the rank that answers for a node this time, and send both to the end of their queues."""
+        crew = self._turns[node]
+        rank = next(iter(crew.living))
+        crew.living.move_to_end(rank)
+        self._turns.move_to_end(node)
+        crew.asked = self.now if crew.asked is None else crew.asked
+        return rank
+
+    def _check_silence(self, nodes: Sequence[Node]) -> None:
+        """Lose the one of these nodes that has been silent for the longest time, if that is too long."""
+        since = {node: asked for node in nodes if (asked := self._turns[node].asked) is not None}
+        first = min(since, key=since.__getitem__, default=None)
+        self.silence = 0 if first is None else self.now - max(since[first], self._pardoned)
         limit = ENDING if self._failed or self.launcher_has_ended else self.expected.silence
-        heard: dict[Node, int] = {}
-        for member in self.members.values():
-            if not member.last_word:
-                heard[member.node] = max(member.heard, heard.get(member.node, 0))
-        for node in sorted(heard, key=heard.__getitem__):
-            if self._now - heard[node] > limit:
-                self._lose(node, f"it has not answered for {self._now - heard[node] - 1} s")
-        if self.launcher_has_ended:
-            return
-        if heard and self._failed and self._now - self._failed[0].heard > 2 * ENDING:
+        if first is not None and self.silence >= limit:
+            self._lose(first, f"it has not answered for {self.silence} s")
+
+    def _check_progress(self) -> None:
+        """End a job whose ranks outlive a failed one for too long, or do not start."""
+        if self._turns and self._failed and self.now - self._failed[0].heard > 2 * ENDING + self.round_seconds:
             first = self._failed[0]
             if first.last_word != "ended":
                 self._lose(first.node, "its processes were killed")
             self._decide(1, f"rank {first.rank} on host {self._name(first.node)} has died, so the job ends")
-        if self._lacks_hosts and self._now > max(SILENCE, self.expected.silence):
-            self._lose_unstarted(f" within {self._now - 1} s")
+        limit = max(SILENCE, self.expected.silence) + extra_start_seconds(self.expected.ranks)
+        if self._lacks_hosts and self.now - self._joined > limit:
+            self._lose_unstarted(f" within {self.now - 1} s")
 
     @property
     def _lacks_hosts(self) -> bool:
         """Whether the job of --hosts is still waiting for ranks to start."""
-        return bool(self.expected.hosts) and not self._started and len(self.members) < self.expected.callers
+        return bool(self.expected.hosts) and not self._started and len(self.members) < self._callers
 
     @property
     def is_over(self) -> bool:
         """Whether all ranks have ended, so that the launcher has nothing left to do."""
-        others_work = len(self.members) < self.expected.ranks and (self._started or bool(self.expected.unwatched))
-        return bool(self.members) and len(self._gone) == len(self.members) and (not others_work or bool(self._failed))
+        ranks = self.expected.ranks
+        others_work = len(self.members) < ranks and (self._started or self._callers < ranks)
+        return bool(self.members) and not self._turns and (not others_work or bool(self._failed))
 
     def conclude(self, code: int | None) -> Verdict:
         """Return the outcome of a job whose launcher has ended with `code`; None if it had to be ended."""
@@ -233,7 +310,7 @@ class Roll:
         """Return whether the work is done. `trusted`: the launcher has heard the ranks' exit codes, and says 0."""
         members = self.members.values()
         if not members:
-            return trusted and self.expected.callers == 0
+            return trusted and self._callers == 0
         if self.expected.survive:
             return any(one.code is not None for one in members)
         if trusted and self.expected.scheduler == "srun":  # it knows, and it may kill a sentry before its last word
@@ -242,11 +319,11 @@ class Roll:
             return False
         # Ranks that could not reach us have finished if another one has met them at the end of MPI.
         vouched = trusted and any("finalized" in one.said for one in members)
-        return len(members) >= (self.expected.callers if trusted else self.expected.ranks) or vouched
+        return len(members) >= (self._callers if trusted else self.expected.ranks) or vouched
 
     def _killed(self, code: int) -> str:
         """Say who was killed, if the launcher's exit code tells of that."""
-        several = len({one.node for one in self.members.values()}) > 1
+        several = len(self._crews) > 1
         where = f" on host {self._name(self._failed[0].node)}" if several and self._failed else ""
         return f"a rank was killed{where}" if code == 128 + 9 else ""
 
@@ -255,17 +332,18 @@ class Roll:
         self.verdict = self.verdict or Verdict(code, line)
 
     def _lose(self, node: Node, why: str) -> None:
-        ranks = numbered(sorted(one.rank for one in self._at(node)))
-        self._decide(HOST_LOST, f"host {self._name(node)} was lost, with {ranks}: {why}")
+        if self.verdict is None:
+            ranks = numbered(sorted(one.rank for one in self._at(node)))
+            self._decide(HOST_LOST, f"host {self._name(node)} was lost, with {ranks}: {why}")
 
     def _at(self, node: Node) -> list[Member]:
-        return [one for one in self.members.values() if one.node == node]
+        return self._crews[node].members
 
     def _names(self, node: Node) -> list[str]:
         """Return the hosts of --hosts that a node may be: by its hostname, or else by its first rank."""
-        named = [name for name, hostname in self.expected.hostnames.items() if hostname == node.hostname]
+        named = self._aliases.get(node.hostname, [])
         first = min(one.rank for one in self._at(node))
-        by_rank = [host.name for host in self.expected.hosts for _ in range(host.ranks)][first : first + 1]
+        by_rank = self._host_of_rank[first : first + 1]
         return by_rank if not named or set(by_rank) <= set(named) else named
 
     def _name(self, node: Node) -> str:
@@ -275,7 +353,7 @@ class Roll:
 
     def _unstarted(self) -> list[str]:
         """Return the other hosts from which no rank has spoken. Open MPI starts none until all have answered."""
-        there = {name for node in {one.node for one in self.members.values()} for name in self._names(node)[:1]}
+        there = {name for node in self._crews for name in self._names(node)[:1]}
         names = list(dict.fromkeys(host.name for host in self.expected.hosts))
         missing = [name for name in names if name not in there] or names
         own = None if self.launcher is None else self.launcher.hostname
@@ -293,7 +371,7 @@ class Roll:
         by_node = Counter(self.members[rank].node for rank in sorted(self.members))
         found = Counter(one.node.hostname for one in self.members.values())
         if hosts:
-            by_name = Counter(host.name for host in hosts for _ in range(host.ranks))
+            by_name = Counter(self._host_of_rank)
             asked = Counter(self.expected.hostnames.get(name, name) for name in by_name.elements())
             # A host may call itself otherwise in each login, as containers do: then only the numbers can be compared.
             renamed = found.keys() != asked.keys() and sorted(by_node.values()) == sorted(by_name.values())

@@ -4,6 +4,7 @@ lifeline.py has what the ranks say, and roll.py what follows from it. Here are t
 """
 
 import ctypes
+import errno
 import os
 import resource
 import secrets
@@ -15,6 +16,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -23,8 +25,11 @@ from pathlib import Path
 from typing import IO
 
 from mpitrain.errors import UsageError
+from mpitrain.launch import slurm
+from mpitrain.launch.environment import extra_start_seconds
 from mpitrain.launch.hosts import own_addresses
 from mpitrain.launch.launcher import Launch
+from mpitrain.launch.lifeline import PATIENCE, proof
 from mpitrain.launch.roll import DROPPED, ENDING, LINGERING, Node, Roll, Verdict
 
 PR_SET_PDEATHSIG, PR_SET_CHILD_SUBREAPER = 1, 36
@@ -39,6 +44,20 @@ GRACE = 3.0
 LONGEST = 1000
 """The most bytes of one line on a lifeline. A caller that sends more is no rank, and is disconnected."""
 
+BACKLOG = 65535
+"""How many calls may wait to be accepted. The kernel lowers this to net.core.somaxconn."""
+
+ACCEPTED = 64
+"""How many of them are accepted at one wake-up."""
+
+SPARE_FILES = 24
+"""How many of the files that `run` may open are not given to callers."""
+
+NO_ROOM = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+
+STRANGER = 60
+"""Seconds that a caller has to give the key."""
+
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 ECHO = 5.0
@@ -49,9 +68,9 @@ ECHO = 5.0
 
 @dataclass
 class Caller:
-    """A connection: when it was made, its `rank` once that has given the key, and the start of the next line."""
+    """A connection: the roll's tick at its start, its `rank` once it has given the key, and the start of a line."""
 
-    since: float
+    since: int
     rank: int | None = None
     rest: bytes = b""
 
@@ -59,23 +78,29 @@ class Caller:
 class Switchboard:
     """The end of all lifelines in `run`. It hands their lines to a `roll`; `variable` tells ranks how to connect.
 
-    Only with `other_hosts` does it listen beyond the loopback address.
+    Only with `other_hosts` does it listen beyond the loopback address. It raises this process's soft limit of open
+    files when callers need that; `file_limits` are those from before.
     """
 
     def __init__(self, roll: Roll, other_hosts: bool):
-        self.roll, self._greeting, self._key = roll, secrets.token_hex(8), secrets.token_hex(16)
+        self.roll, self._key = roll, secrets.token_hex(16)
+        self._proven_key = self._key
+        self.file_limits = resource.getrlimit(resource.RLIMIT_NOFILE)
         self._addresses = (own_addresses() if other_hosts else []) + ["127.0.0.1"]
         both = any(":" in address for address in self._addresses) and socket.has_dualstack_ipv6()
         try:
             self._server = socket.create_server(
                 ("" if other_hosts else "127.0.0.1", 0), family=socket.AF_INET6 if both else socket.AF_INET,
-                backlog=socket.SOMAXCONN, dualstack_ipv6=both,
+                backlog=BACKLOG, dualstack_ipv6=both,
             )  # fmt: skip
         except OSError as error:
             raise UsageError(f"cannot listen for the ranks on a TCP port: {error.strerror}") from error
         self._server.setblocking(False)
         self.port: int = self._server.getsockname()[1]
         self.callers: dict[socket.socket, Caller] = {}
+        self._strangers = OrderedDict[socket.socket, Caller]()  # the callers that have not given the key, oldest first
+        self._of_rank: dict[int, socket.socket] = {}
+        self._is_paused = False
         self._next_tick = time.monotonic() + 1
         self.selector = selectors.DefaultSelector()
         self.selector.register(self._server, selectors.EVENT_READ, self._accept)
@@ -84,51 +109,47 @@ class Switchboard:
     def variable(self) -> str:
         """Return the value of lifeline.py's `LIFELINE` for the ranks."""
         expected = self.roll.expected
-        way = ",".join(map(str, (self._greeting, self._key, expected.silence, self.port, *self._addresses)))
-        watched = {hostname for name, hostname in expected.hostnames.items() if name not in expected.unwatched}
+        patience = PATIENCE + extra_start_seconds(expected.ranks) // 10  # they may all call at once
+        way = ",".join(map(str, (patience, self._key, expected.silence, self.port, *self._addresses)))
+        watched = {expected.hostnames[name] for name in expected.hostnames.keys() - set(expected.unwatched)}
         return "/".join((way, *sorted(set(expected.hostnames.values()) - watched)))
 
     @contextmanager
     def answering_probes(self) -> Iterator[tuple[str, ...]]:
-        """Greet all callers and hang up, while this lasts. Yield the greeting, the port and the addresses.
+        """Answer the challenges of callers while this lasts. Yield a key, the port and the addresses.
 
-        The greeting is not that for the ranks, since it will stand on command lines.
+        The key is not that of the ranks, since it will stand on command lines.
         """
-        greeting, done = secrets.token_hex(8), threading.Event()
+        self._proven_key, done = secrets.token_hex(16), threading.Event()
 
         def answer() -> None:
             while not done.is_set():
-                if self.selector.select(LOOK):
-                    with suppress(OSError), self._server.accept()[0] as connection:
-                        connection.send(greeting.encode())
+                self._serve(LOOK)
 
         thread = threading.Thread(target=answer, daemon=True)
         thread.start()
         try:
-            yield (greeting, str(self.port), *self._addresses)
+            yield (self._proven_key, str(self.port), *self._addresses)
         finally:
             done.set()
             thread.join()
+            self._proven_key = self._key
 
     def listen(self) -> bool:
         """Take in what arrives next, or let the roll's next second begin. Return True for the latter."""
-        for key, _ in self.selector.select(max(0.0, self._next_tick - time.monotonic())):
-            key.data()
+        self._serve(max(0.0, self._next_tick - time.monotonic()))
         if time.monotonic() < self._next_tick:
             return False
+        self._pardon_suspended()
         self._next_tick = time.monotonic() + 1
-        self.roll.tick()
-        self._ask()
+        for rank in self.roll.tick():
+            with suppress(OSError):  # reading tells what became of it
+                self._of_rank[rank].send(b"?")
+        while self._strangers and next(iter(self._strangers.values())).since + STRANGER < self.roll.now:
+            self._hang_up(next(iter(self._strangers)))
+        if self._is_paused and not self._strangers:
+            self._refuse_the_rest()
         return True
-
-    def _ask(self) -> None:
-        """Ask all sentries for a sign of life, and hang up on callers that have not given the key."""
-        for connection, caller in list(self.callers.items()):
-            if caller.rank is not None:
-                with suppress(OSError):  # reading tells what became of it
-                    connection.send(b"?")
-            elif time.monotonic() > caller.since + 60:
-                self._hang_up(connection)
 
     def close(self) -> None:
         """Hang up on all: each sentry then ends its rank."""
@@ -137,13 +158,57 @@ class Switchboard:
         self.selector.close()
         self._server.close()
 
+    def _serve(self, seconds: float) -> None:
+        """Wait up to so many seconds for calls and lines, and take them in."""
+        for key, _ in self.selector.select(seconds):
+            key.data()
+
+    def _pardon_suspended(self) -> None:
+        """Ask SLURM, a few times before a silent host would be lost, whether it has suspended the job.
+
+        It does not stop `run` with the job if that is outside, as after `salloc`.
+        """
+        roll, interval = self.roll, max(1, self.roll.expected.silence // 4)
+        if roll.expected.scheduler and roll.silence and roll.now % interval == 0 and slurm.is_suspended(os.environ):
+            roll.pardon()
+
     def _accept(self) -> None:
-        with suppress(OSError):
-            connection, _ = self._server.accept()
+        for _ in range(ACCEPTED):
+            if not self._make_room():
+                return self._pause()
+            try:
+                connection, _ = self._server.accept()
+            except OSError as error:
+                return self._pause() if error.errno in NO_ROOM else None
             connection.setblocking(False)
-            self.callers[connection] = Caller(time.monotonic())
+            self.callers[connection] = self._strangers[connection] = Caller(self.roll.now)
             self.selector.register(connection, selectors.EVENT_READ, partial(self._read, connection))
-            connection.send(self._greeting.encode())
+
+    def _make_room(self) -> bool:
+        """Raise the soft limit of open files if another caller needs that. Return False at the hard limit."""
+        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if soft < hard and len(self.callers) + SPARE_FILES >= soft // 2:  # `run` may have inherited files
+            with suppress(OSError, ValueError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+                soft = hard
+        return len(self.callers) + SPARE_FILES < soft
+
+    def _pause(self) -> None:
+        """Accept no calls until a caller has hung up: those that wait would wake `run` again and again."""
+        self.selector.unregister(self._server)
+        self._is_paused = True
+        self.roll.expect_no_more()
+
+    def _refuse_the_rest(self) -> None:
+        """Stop listening, since ranks hold all files that `run` may open. The others then go on without it at once."""
+        self._server.close()
+        self._is_paused = False
+        if len(self.roll.members) < (ranks := self.roll.expected.ranks):
+            print(
+                f"mpitrain: `run` may open {resource.getrlimit(resource.RLIMIT_NOFILE)[1]} files (ulimit -Hn), so it "
+                f"watches only {len(self.roll.members)} of {ranks} ranks; the job goes on, but only the launcher can "
+                f"notice a loss of the others", file=sys.stderr, flush=True,
+            )  # fmt: skip
 
     def _read(self, connection: socket.socket) -> None:
         caller = self.callers[connection]
@@ -156,28 +221,37 @@ class Switchboard:
         *lines, caller.rest = (caller.rest + arrived).split(b"\n")
         try:
             for line in lines:
-                self._take(caller, line.decode(errors="replace"))
-        except ValueError:
+                self._take(connection, line.decode(errors="replace"))
+        except (OSError, ValueError):
             arrived = b""
         if not arrived or len(caller.rest) > LONGEST:
             if caller.rank is not None:
                 self.roll.hear(caller.rank, DROPPED)
             self._hang_up(connection)
 
-    def _take(self, caller: Caller, line: str) -> None:
-        """Hand a line to the roll. `ValueError` if it is the first one, and not the hello of a rank of this job."""
+    def _take(self, connection: socket.socket, line: str) -> None:
+        """Hand a rank's line to the roll. `ValueError` for a stranger's that is neither a challenge nor a hello."""
+        caller = self.callers[connection]
         if caller.rank is not None:
             return self.roll.hear(caller.rank, line)
+        if line.startswith("prove "):
+            return connection.sendall(proof(self._proven_key, line.split(" ")[1], connection.getsockname()[0]))
         _, key, rank, hostname, daemon = line.split(" ")
         if not secrets.compare_digest(key.encode(), self._key.encode()):
             raise ValueError("wrong key")
         self.roll.join(int(rank), Node(hostname, int(daemon)))
         caller.rank = int(rank)
+        self._of_rank[caller.rank] = connection
+        del self._strangers[connection]
 
     def _hang_up(self, connection: socket.socket) -> None:
         self.selector.unregister(connection)
         del self.callers[connection]
+        self._strangers.pop(connection, None)
         connection.close()
+        if self._is_paused:
+            self.selector.register(self._server, selectors.EVENT_READ, self._accept)
+            self._is_paused = False
 
 
 def supervise(launch: Launch, environment: Mapping[str, str], board: Switchboard, reads: bool, saves: str) -> Verdict:
@@ -198,13 +272,11 @@ def supervise(launch: Launch, environment: Mapping[str, str], board: Switchboard
     try:
         launcher = subprocess.Popen(
             launch.command, env=environment, stdin=subprocess.PIPE if typed else None if reads else subprocess.DEVNULL,
-            process_group=0, preexec_fn=partial(_prepare_launcher, prctl),
+            process_group=0, preexec_fn=partial(_prepare_launcher, prctl, board.file_limits),
         )  # fmt: skip
     except OSError as error:
         raise UsageError(f"cannot start {launch.command[0]}: {error.strerror}") from error
     roll.launcher = Node(socket.gethostname(), launcher.pid)
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # a connection for each rank
     endings = _pass_on_signals(launcher, saves if launch.family in ("openmpi", "srun") else "")
     if typed:
         threading.Thread(target=_pass_on_typed, args=(launcher.stdin,), daemon=True).start()
@@ -219,9 +291,10 @@ def supervise(launch: Launch, environment: Mapping[str, str], board: Switchboard
     return verdict
 
 
-def _prepare_launcher(prctl: Callable[[int, int], int]) -> None:
+def _prepare_launcher(prctl: Callable[[int, int], int], file_limits: tuple[int, int]) -> None:
     """Make the launcher end with `run`, and let it write to the terminal though it is in the background."""
     prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+    resource.setrlimit(resource.RLIMIT_NOFILE, file_limits)  # the ranks get the user's limits, not ours
     signal.signal(signal.SIGTTOU, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])  # a mask outlives what this process becomes
 
@@ -235,7 +308,7 @@ def _follow(launcher: subprocess.Popen[bytes], board: Switchboard) -> int | None
     signal.signal(signal.SIGCHLD, lambda number, frame: None)
     signal.set_wakeup_fd(waker.fileno(), warn_on_full_buffer=False)
     with woken, waker:
-        while launcher.poll() is None and roll.verdict is None and lingered < LINGERING:
+        while launcher.poll() is None and roll.verdict is None and lingered < LINGERING + roll.round_seconds:
             if board.listen():
                 _reap_orphans(launcher)
                 lingered = lingered + 1 if roll.is_over and not _is_output_blocked() else 0
@@ -245,7 +318,7 @@ def _follow(launcher: subprocess.Popen[bytes], board: Switchboard) -> int | None
         launcher.wait(10 * LOOK)
     # Last words may still be under way. And MPICH's launcher does not wait for a silent host: who stays silent is lost.
     roll.launcher_has_ended, ticks = True, 0
-    while board.callers and roll.verdict is None and ticks <= ENDING + 1:
+    while board.callers and roll.verdict is None and ticks <= ENDING + 1 + roll.round_seconds:
         ticks += board.listen()
     return launcher.returncode
 

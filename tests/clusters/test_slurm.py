@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -306,6 +307,53 @@ def test_a_run_under_srun_is_saved_when_timeout_ends_it(cluster, tmp_path):
     script = f"{training} & until [ -s run/metrics.jsonl ] || ! kill -0 $!; do sleep 0.1; done; kill -ALRM $!; wait $!"
     told = cluster("salloc", "-N2", "-n2", "bash", "-c", script, code=124, PWD=str(tmp_path))
     assert "mpitrain: saved at step" in told and any(tmp_path.glob("run/checkpoints/*/manifest.json")), told
+
+
+@pytest.mark.parametrize(
+    ("options", "memory"), [((), "2000M"), (("--mem", "1500M"), "1500M"), (("--partition", "capped"), "1800M")]
+)
+def test_a_whole_node_comes_with_its_memory_unless_the_site_has_a_limit(cluster, submit, options, memory):
+    job, _, log = submit("--no-preflight", *options, *SHORT)
+    cluster.wait(lambda: cluster.state(job), 60, log)
+    assert cluster.state(job) == "COMPLETED" and f",mem={memory}," in cluster("scontrol", "show", "job", job)
+
+
+WAITING = """
+import os, time
+from pathlib import Path
+
+Path(f"{os.getpid()}.rank").touch()
+while not Path("resumed").exists():
+    time.sleep(0.1)
+"""
+
+
+@pytest.mark.parametrize("start", ["salloc", "sbatch"])
+def test_a_job_that_is_suspended_has_lost_no_host(cluster, tmp_path, start):
+    """After `salloc`, `run` is outside the job, and goes on. Here a host may be silent for 11 s."""
+    cluster.wait(cluster.idle, 60)
+    (tmp_path / "waits.py").write_text(WAITING)
+    (tmp_path / "job").write_text(f"#!/bin/sh\n{shlex.join(PROGRAM)} run waits.py >log 2>&1; echo $? >code\n")
+    (tmp_path / "job").chmod(0o755)
+    environment = cluster.environment | {"MPITRAIN_STALL_ABORT": "1"}
+    with subprocess.Popen([start, "-N2", "-n2", "./job"], env=environment, cwd=tmp_path, stdin=subprocess.DEVNULL):
+        cluster.wait(lambda: len([*tmp_path.glob("*.rank")]) == 2, 60)
+        job = cluster("squeue", "-h", "-o", "%A").strip()
+        cluster("scontrol", "suspend", job)
+        time.sleep(20)
+        cluster("scontrol", "resume", job, code=None)
+        (tmp_path / "resumed").touch()
+        cluster.wait(lambda: not cluster("squeue", "-h"), 60, tmp_path / "log")
+    assert (tmp_path / "code").read_text() == "0\n", (tmp_path / "log").read_text()
+
+
+def test_a_heterogeneous_job_is_refused_with_a_command_that_uses_it_whole(cluster, tmp_path):
+    cluster.wait(cluster.idle, 60)
+    job = ("salloc", "-N1", "-n2", ":", "-N1", "-n1")
+    told = cluster(*job, *PROGRAM, "run", *SHORT, code=2, PWD=str(tmp_path))
+    remedy = re.search(r"is heterogeneous.* start all with (srun .*) python -m mpitrain\n", told)[1].split()
+    cluster(*job, *remedy, *PROGRAM, "--folder", "run", *SHORT, PWD=str(tmp_path))
+    assert summary(tmp_path / "run")["ranks"] == 3
 
 
 def test_the_default_is_a_rank_for_each_core_not_each_thread(tmp_path):

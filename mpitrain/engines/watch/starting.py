@@ -10,16 +10,20 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import NamedTuple
 
 from mpitrain.errors import UsageError
-from mpitrain.launch.environment import LaunchedRank
+from mpitrain.launch.environment import LaunchedRank, extra_start_seconds
 
-# It ends with the block, or with the whole process; if neither does, time is up.
+# It ends with the block, or with the whole process; if neither does, time is up. It counts second by second, so that
+# the time for which a job is suspended does not count.
 WATCH = """
 import os, select, signal, sys
 signal.signal(signal.SIGINT, signal.SIG_DFL)
 process, *told = sys.argv[1:]
 for seconds, text in zip(told[::2], told[1::2]):
-    if select.select([0], [], [], float(seconds))[0]:
-        sys.exit()
+    left = float(seconds)
+    while left >= 0:
+        if select.select([0], [], [], min(left, 1))[0]:
+            sys.exit()
+        left -= 1
     print(text, file=sys.stderr, flush=True)
 os.kill(int(process), signal.SIGALRM)
 """
@@ -65,15 +69,15 @@ asked: list[Limits] = []
 """Those of this process, once it has said so."""
 
 START = 10.0
-"""Seconds that the start may take beyond the limits: ranks load Python and MPI at different speeds."""
+"""Seconds that the start of a small job may take beyond the limits: ranks load Python and MPI at different speeds."""
 
 
 def starting(launched: LaunchedRank | None) -> AbstractContextManager[None]:
     """Around the start of MPI. Two ranks speak: one of them may be the one that is missing."""
-    if launched is None or launched.size in (None, 1) or launched.rank > 1:
+    if launched is None or launched.size is None or launched.size == 1 or launched.rank > 1:
         return nullcontext()
     warn, abort = asked[0] if asked else limits_of(os.environ, 30, None)
-    first = min(warn, abort) + START
+    first = min(warn, abort) + START + extra_start_seconds(launched.size)
     late = (
         f"mpitrain: rank {launched.rank} of {launched.size} has waited for more than {first:g} s for all "
         f"ranks to start: is one of them stopped, or its host stuck?"

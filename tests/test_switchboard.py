@@ -1,0 +1,160 @@
+"""The lifelines between `mpitrain run` and its ranks, on real sockets of the loopback address."""
+
+import os
+import resource
+import socket
+import subprocess
+import sys
+import threading
+from contextlib import ExitStack, closing
+
+import pytest
+
+from mpitrain.launch import slurm, supervisor
+from mpitrain.launch.hosts import Host, check_alike
+from mpitrain.launch.lifeline import find_run
+from mpitrain.launch.roll import Expected, Roll
+from mpitrain.launch.supervisor import Switchboard
+
+HERE = "127.0.0.1"
+
+
+@pytest.fixture
+def board():
+    with closing(Switchboard(Roll(Expected(1)), other_hosts=False)) as board:
+        yield board
+
+
+@pytest.mark.parametrize("sent", [b"hello wrong 0 a 1\nexit 0\n", b"exit 0\n", b"\xff\n", b"x" * 2000])
+def test_a_caller_without_the_key_is_no_rank(board, sent):
+    with socket.create_connection((HERE, board.port)) as caller:
+        caller.sendall(sent)
+        board.listen()
+        board.listen()
+        assert not board.callers and not board.roll.members
+    assert board.roll.conclude(os.EX_OK).code == 1
+
+
+def test_a_rank_accepts_only_a_listener_with_its_key(board):
+    with board.answering_probes() as (key, port, address):
+        assert key not in board.variable
+        find_run([address], int(port), key).close()
+        assert find_run([address], int(port), "another job's") is None
+
+
+def test_a_listener_that_passes_the_challenge_on_to_run_is_not_accepted(board):
+    heard = []
+
+    def relay():
+        with other.accept()[0] as rank, socket.create_connection((HERE, board.port)) as run:
+            heard.append(rank.recv(1000))
+            run.sendall(heard[0])
+            rank.sendall(run.recv(1000))
+            heard.append(rank.recv(1000))
+
+    with board.answering_probes() as (key, _, _), socket.create_server(("127.0.0.2", 0)) as other:
+        thread = threading.Thread(target=relay)
+        thread.start()
+        assert find_run(["127.0.0.2"], other.getsockname()[1], key) is None
+        thread.join()
+    assert key.encode() not in heard[0] and heard[1] == b""
+
+
+def test_all_addresses_of_an_interface_are_offered():
+    added = ("192.0.2.1/24", "198.51.100.1/24", "169.254.0.1/16")
+    private = ["unshare", "--map-root-user", "--net", "sh", "-c"]
+    setup = " && ".join(["ip link set lo up", *(f"ip address add {address} dev lo" for address in added)])
+    if subprocess.run([*private, setup], capture_output=True).returncode:
+        pytest.skip("needs namespaces and iproute2")
+    ask = f'{setup} && "$0" -c "from mpitrain.launch.hosts import own_addresses; print(*own_addresses())"'
+    offered = subprocess.check_output([*private, ask, sys.executable], text=True).split()
+    assert sorted(offered) == sorted(address.partition("/")[0] for address in added)
+
+
+SERVING = """
+import resource, sys
+from mpitrain.launch.roll import Expected, Roll
+from mpitrain.launch.supervisor import Switchboard
+
+resource.setrlimit(resource.RLIMIT_NOFILE, (40, int(sys.argv[1])))
+board = Switchboard(roll := Roll(Expected(60)), other_hosts=False)
+print(board.variable, flush=True)
+input()
+wakeups = 0
+while roll.now < 1:
+    board.listen()
+    wakeups += 1
+for rank in roll.members:
+    for line in ("exit 0", "ended"):
+        roll.hear(rank, line)
+print(len(roll.members), wakeups, roll.conclude(0).code)
+"""
+
+
+@pytest.mark.parametrize(("hard", "watched"), [(100, 60), (40, 16)])
+def test_more_ranks_than_files(hard, watched):
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen([sys.executable, "-c", SERVING, str(hard)], text=True, **pipes) as run, ExitStack() as ranks:
+        _, key, _, port, address = run.stdout.readline().strip().split(",")
+        for rank in range(60):
+            line = ranks.enter_context(socket.create_connection((address, int(port))))
+            line.sendall(f"hello {key} {rank} a 1\n".encode())
+        out, err = run.communicate("\n", timeout=60)
+    members, wakeups, code = map(int, out.split())
+    assert (members, code) == (watched, 0) and wakeups < 100
+    assert err == (watched < 60) * (
+        "mpitrain: `run` may open 40 files (ulimit -Hn), so it watches only 16 of 60 ranks; the job goes on, but only "
+        "the launcher can notice a loss of the others\n"
+    )
+
+
+LIMIT = "import resource, mpitrain\nmpitrain.init().barrier()\nprint(resource.getrlimit(resource.RLIMIT_NOFILE)[0])"
+
+
+@pytest.mark.jobs
+@pytest.mark.parametrize("spare", [0, 198, 1 << 30], ids=["soft limit", "hard limit", "no room at all"])
+def test_a_job_near_the_limit_of_files_ends_well_and_its_ranks_keep_the_limit(tmp_path, spare):
+    """`run` is made to keep most of its files for itself, since launchers need several for each rank."""
+    (tmp_path / "limit.py").write_text(LIMIT)
+    run = (
+        f"from mpitrain import cli; import mpitrain.launch.supervisor as s; s.SPARE_FILES = {spare or 150}; cli.main()"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", run, "run", "-n", "3", "limit.py"], cwd=tmp_path, capture_output=True, text=True,
+        preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (150, 200)), timeout=120, input="",
+    )  # fmt: skip
+    assert done.returncode == 0 and done.stdout.split() == ["150"] * 3, done.stderr
+    assert ("watches only" in done.stderr) == bool(spare), done.stderr
+
+
+@pytest.mark.parametrize(("state", "lost"), [("SUSPENDED", False), ("RUNNING", True)])
+def test_the_silence_of_a_suspended_job_does_not_count(monkeypatch, state, lost):
+    asked, clock = [], iter(range(0, 10000, 2))
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setattr(slurm, "answer", lambda *command: asked.append(command) or (0, f"8 SUSPENDED\n7 {state}\n"))
+    monkeypatch.setattr(supervisor, "time", type("Clock", (), {"monotonic": lambda: next(clock)}))
+    board = Switchboard(roll := Roll(Expected(1, scheduler="srun", silence=40)), other_hosts=False)
+    with closing(board), socket.create_connection((HERE, board.port)) as rank:
+        rank.sendall(f"hello {board.variable.split(',')[1]} 0 a 1\n".encode())
+        while roll.now < 100:
+            board.listen()
+    assert (roll.verdict is not None) == lost and 0 < len(asked) < 20
+
+
+SSH = """#!/bin/sh
+touch "$0.$1"
+ls "$0".* | wc -l >> "${0%/*}/running"
+sleep 0.05
+rm "$0.$1"
+echo '{"hostname": "'$1'", "reaches run": true}'
+"""
+
+
+def test_only_so_many_logins_run_at_a_time(tmp_path, monkeypatch):
+    (tmp_path / "ssh").write_text(SSH)
+    (tmp_path / "ssh").chmod(0o755)
+    monkeypatch.setattr("mpitrain.launch.hosts.PROBE", """print('{"hostname": "a", "reaches run": true}')""")
+    monkeypatch.setattr("mpitrain.launch.hosts.LOGINS", 3)
+    logins = check_alike([Host(f"n{number}", 1) for number in range(12)], str(tmp_path / "ssh"), ())
+    assert [login.hostname for login in logins.values()] == [f"n{number}" for number in range(12)]
+    assert max(map(int, (tmp_path / "running").read_text().split())) <= 3
