@@ -292,10 +292,10 @@ def test_run_inside_a_launch():
 @pytest.mark.parametrize("name", ["SLURM_HET_SIZE", "SLURM_PACK_SIZE"])
 def test_a_heterogeneous_job_is_refused(name):
     with pytest.raises(UsageError) as error:
-        plan(JOB | {name: "3"}, machine(OPENMPI, slurm_kinds=["pmix"]), None, PROGRAM)
+        plan(JOB | {name: "3"}, machine(OPENMPI, library="Open MPI v5.0.11"), None, PROGRAM)
     assert str(error.value) == (
         "SLURM job 7 is heterogeneous, and `run` would use only the first of its 3 components: expected a job of one; "
-        "or start all with srun --het-group=0-2 python -m mpitrain"
+        "or start all with srun --mpi=pmix --het-group=0-2 python -m mpitrain"
     )
 
 

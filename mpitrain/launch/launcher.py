@@ -112,7 +112,7 @@ def plan(
         ranks = sum(host.ranks for host in hosts)
         launch = _on_hosts(environment, machine, hosts, ssh, survive)
     else:
-        slurm.refuse_heterogeneous(environment)
+        slurm.refuse_heterogeneous(environment, machine.library)
         ranks, per_node = _counted(environment, machine, ranks, per_node)
         # SLURM ends a step with its first rank, so survivors need mpirun.
         by_srun = None if survive else _by_srun(environment, machine, ranks, per_node)

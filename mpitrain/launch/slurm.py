@@ -62,13 +62,14 @@ def srun(environment: Mapping[str, str], kind: str | None, ranks: int, per_node:
     return ("srun", *options, "-n", str(ranks))
 
 
-def refuse_heterogeneous(environment: Mapping[str, str]) -> None:
+def refuse_heterogeneous(environment: Mapping[str, str], library: str) -> None:
     """Raise `UsageError` in a job of several components: srun and mpirun would use only the first."""
     told = environment.get("SLURM_HET_SIZE") or environment.get("SLURM_PACK_SIZE", "")  # the name before 20.02
     if "SLURM_JOB_ID" in environment and told.isdecimal() and int(told) > 1:
+        mpi = f" --mpi={kind}" if (kind := kind_for(library, environment)) else ""
         raise UsageError(
             f"SLURM job {environment['SLURM_JOB_ID']} is heterogeneous, and `run` would use only the first of its "
-            f"{told} components: expected a job of one; or start all with srun --het-group=0-{int(told) - 1} "
+            f"{told} components: expected a job of one; or start all with srun{mpi} --het-group=0-{int(told) - 1} "
             f"python -m mpitrain"
         )
 
