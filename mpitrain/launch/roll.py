@@ -284,7 +284,7 @@ class Roll:
             return Verdict(code, f"the launcher has failed, and no rank has started on {', '.join(self._unstarted())}")
         if code or own:
             return Verdict(code or own, self._killed(code or 0))
-        if code == 0 and not (members or self.expected.hosts or self.expected.survive):
+        if code == 0 and self._callers and not (members or self.expected.hosts or self.expected.survive):
             return self._conclude_unheard()
         if self._is_finished(trusted=code is not None):
             return Verdict(os.EX_TEMPFAIL * saved)
