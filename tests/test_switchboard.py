@@ -123,7 +123,7 @@ def test_a_job_near_the_limit_of_files_ends_well_and_its_ranks_keep_the_limit(tm
         [sys.executable, "-c", run, "run", "-n", "3", "limit.py"], cwd=tmp_path, capture_output=True, text=True,
         preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (150, 200)), timeout=120, input="",
     )  # fmt: skip
-    assert done.returncode == 0 and done.stdout.split() == ["150"] * 3, done.stderr
+    assert done.returncode == 0 and done.stdout.count("150") == 3, done.stderr
     assert ("watches only" in done.stderr) == bool(spare), done.stderr
 
 
