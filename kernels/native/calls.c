@@ -107,33 +107,70 @@ static PyObject *end(PyObject *bound, PyObject *place) {
 
 static const Py_buffer NO_BUFFER;
 
-/* Return what `execute` returns, or -1 with an exception. `table`, `announcement` and `site` are bytes. */
+enum { OFFERING_RANGES, OFFERING_TABLE };
+enum { RANGE_ADDRESS, RANGE_BYTES, RANGE_POSITION };
+
+/* Return the position of an array in the arena; 0 if it is elsewhere. */
+static Word position_of(PyObject *ranges, const Py_buffer *array) {
+    if (!array->len) return NO_BYTES;
+    for (Py_ssize_t at = 0, count = PyList_Size(ranges); at < count; at++) {
+        PyObject *range = PyList_GetItem(ranges, at);
+        size_t offset = (uintptr_t)array->buf - PyLong_AsSize_t(ITEM(range, RANGE_ADDRESS));
+        if (offset < PyLong_AsSize_t(ITEM(range, RANGE_BYTES)))
+            return PyLong_AsLongLong(ITEM(range, RANGE_POSITION)) + offset;
+    }
+    return 0;
+}
+
+/* Defined by `offer_of` in mpitrain/engines/shared/channel.py. */
+static void make_offer(Channel *channel, PyObject *ranges, const Py_buffer *input, const Py_buffer *output) {
+    Word first = position_of(ranges, input), second = first ? position_of(ranges, output) : 0;
+    channel->offer[0] = second ? first : 0;
+    channel->offer[1] = second;
+}
+
+/* Return NULL if the call offers nothing, or its table in place has not been made. */
+static const Table *table_in_place(PyObject *offering) {
+    PyObject *packed = offering == Py_None ? NULL : ITEM(offering, OFFERING_TABLE);
+    return packed && PyByteArray_Size(packed) ? (const Table *)PyByteArray_AsString(packed) : NULL;
+}
+
+INLINE bool fits(const Table *table, const Py_buffer *input, const Py_buffer *output) {
+    return table->input_bytes <= input->len && table->output_bytes <= output->len;
+}
+
+/* Return what `execute` returns, or -1 with an exception. `table`, `announcement` and `site` are bytes, and `offering`
+   is an `Offering` or None. */
 static int run(Channel *channel, PyObject *table, PyObject *announcement, PyObject *site, const Py_buffer *input,
-               const Py_buffer *output, const Word *addresses, Word patience) {
+               const Py_buffer *output, const Word *addresses, PyObject *offering, Word patience) {
     Call call = {.input = input->buf, .output = output->buf, .addresses = addresses};
     call.table = (const Table *)PyBytes_AsString(table);
     call.announcement = (const Announcement *)PyBytes_AsString(announcement);
     if (!call.table || !call.announcement || PyBytes_AsStringAndSize(site, (char **)&call.site, &call.site_bytes))
         return -1;
-    if (call.table->input_bytes > input->len || call.table->output_bytes > output->len) {
+    const Table *in_place = table_in_place(offering);
+    if (!fits(call.table, input, output) || (in_place && !fits(in_place, input, output))) {
         PyErr_SetString(PyExc_ValueError, "execute: the table is for larger arrays");
         return -1;
     }
-    int status = WAITING;
-    if (call.table->in_slot) status = execute(channel, &call, -patience); /* a few bytes take less than the GIL does */
-    if (status != WAITING || (call.table->in_slot && !patience)) return status;
+    if (offering != Py_None && !channel->entered) make_offer(channel, ITEM(offering, OFFERING_RANGES), input, output);
+    bool small = call.table->in_slot && channel->offer[0] <= 0; /* a few bytes take less than the GIL does */
+    int status = small ? execute(channel, &call, NULL, -patience) : WAITING;
+    if (status != WAITING || (small && !patience)) return status;
     PyThreadState *state = PyEval_SaveThread();
-    status =
-        channel->by_messages ? execute_messages((Wire *)channel, &call, patience) : execute(channel, &call, patience);
+    status = channel->by_messages ? execute_messages((Wire *)channel, &call, patience)
+                                  : execute(channel, &call, in_place, patience);
     PyEval_RestoreThread(state);
+    /* An exception may end the call before it has entered, and the next one must not find its offer. */
+    if (offering != Py_None && !channel->entered) channel->offer[0] = channel->offer[1] = 0;
     return status;
 }
 
 static PyObject *execute_table(PyObject *bound, PyObject *arguments) {
-    PyObject *table, *announcement, *site, *arrays[2], *addresses;
+    PyObject *table, *announcement, *site, *arrays[2], *addresses, *offering = Py_None;
     long long patience;
-    if (!PyArg_ParseTuple(arguments, "LSSSOOS", &patience, &table, &announcement, &site, &arrays[0], &arrays[1],
-                          &addresses))
+    if (!PyArg_ParseTuple(arguments, "LSSSOOS|O", &patience, &table, &announcement, &site, &arrays[0], &arrays[1],
+                          &addresses, &offering))
         return NULL;
     Py_buffer buffers[2] = {NO_BUFFER, NO_BUFFER};
     int status = 0;
@@ -141,7 +178,7 @@ static PyObject *execute_table(PyObject *bound, PyObject *arguments) {
         if (arrays[i] != Py_None) status = PyObject_GetBuffer(arrays[i], &buffers[i], PyBUF_SIMPLE);
     if (!status)
         status = run(PyLong_AsVoidPtr(ITEM(bound, 0)), table, announcement, site, &buffers[0], &buffers[1],
-                     (const Word *)PyBytes_AsString(addresses), patience);
+                     (const Word *)PyBytes_AsString(addresses), offering, patience);
     for (int i = 0; i < 2; i++) PyBuffer_Release(&buffers[i]);
     return status < 0 ? NULL : PyLong_FromLong(status);
 }
@@ -276,21 +313,9 @@ static PyObject *call_python(PyObject *function, PyObject *first, const Argument
     return result;
 }
 
-/* `ranges` is None, or has the first address and the length of each segment of the arena. */
-static bool is_in_arena(PyObject *ranges, const Arguments *a) {
-    for (Py_ssize_t at = 0; ranges != Py_None && at < PyList_Size(ranges); at++) {
-        PyObject *range = PyList_GetItem(ranges, at);
-        size_t first = PyLong_AsSize_t(ITEM(range, 0)), length = PyLong_AsSize_t(ITEM(range, 1));
-        for (int i = 0; i < a->arrays; i++)
-            if ((uintptr_t)a->buffers[i].buf - first < length) return true;
-    }
-    return false;
-}
-
-static bool may_take(const Shortcut *s, PyObject *cache, const Arguments *a) {
+static bool may_take(const Shortcut *s, PyObject *cache) {
     return s && !(PyList_Size(ITEM(cache, CACHE_UNDER_WAY)) || PyList_Size(ITEM(cache, CACHE_OBSERVERS)) ||
-                  s->channel->entered || s->channel->row || PyList_Size(s->queue) || PyList_Size(s->errors) ||
-                  is_in_arena(s->arena, a));
+                  s->channel->entered || s->channel->row || PyList_Size(s->queue) || PyList_Size(s->errors));
 }
 
 INLINE const Py_buffer *buffer_at(const Arguments *a, Word at) {
@@ -329,7 +354,8 @@ static PyObject *take(const Shortcut *s, Arguments *a) {
     const Py_buffer *input = buffer_at(a, s->source), *output = buffer_at(a, s->target);
     const Word *addresses = (const Word *)PyBytes_AsString(s->addresses);
     Word at = s->note->kind < 0 ? -1 : record(s->note, site);
-    int status = run(s->channel, s->table, s->announcement, ITEM(site, 1), input, output, addresses, s->patience);
+    int status =
+        run(s->channel, s->table, s->announcement, ITEM(site, 1), input, output, addresses, s->arena, s->patience);
     if (status > DONE) {
         PyObject *none =
             PyObject_CallFunctionObjArgs(s->resume, array_of(input), array_of(output), ITEM(site, 1), NULL);
@@ -358,7 +384,7 @@ static PyObject *call(PyObject *cache, PyObject *const *values, Py_ssize_t given
     if (place >= 0 && ((found = find(&a, recent, place)) || (found = find(&a, recent, place ^ 1)))) {
         Py_INCREF(found);
         const Shortcut *shortcut = PyLong_AsVoidPtr(ITEM(found, RECENT_SHORTCUT));
-        result = may_take(shortcut, cache, &a) ? take(shortcut, &a) : call_again(ITEM(found, RECENT_AGAIN), &a);
+        result = may_take(shortcut, cache) ? take(shortcut, &a) : call_again(ITEM(found, RECENT_AGAIN), &a);
         Py_DECREF(found);
     } else {
         PyErr_Clear(); /* the call itself says what is wrong with its arguments */
@@ -376,7 +402,7 @@ static PyObject *run_plan(PyObject *plan, PyObject *nothing) {
     const Shortcut *shortcut = PyLong_AsVoidPtr(ITEM(plan, PLAN_SHORTCUT));
     Arguments a;
     a.arrays = 0;
-    if (!may_take(shortcut, plan, &a)) return PyObject_CallNoArgs(ITEM(plan, PLAN_RUN));
+    if (!may_take(shortcut, plan)) return PyObject_CallNoArgs(ITEM(plan, PLAN_RUN));
     while (a.arrays < 2 && !PyObject_GetBuffer(ITEM(plan, PLAN_INPUT + a.arrays), &a.buffers[a.arrays], PyBUF_ND))
         a.arrays++;
     PyObject *none = a.arrays == 2 ? take(shortcut, &a) : NULL;

@@ -106,6 +106,38 @@ static int meet(Channel *c, const Call *call) {
     return GO_ON;
 }
 
+static int by_key(const void *key, const void *mapping) {
+    Word wanted = *(const Word *)key, found = ((const Mapping *)mapping)->key;
+    return (wanted > found) - (wanted < found);
+}
+
+/* Return the address of a rank's position in this process; 0 if Python has not told where that segment is mapped. */
+static Word address_at(const Channel *c, Word rank, Word position) {
+    Word offset = position & ((INT64_C(1) << OFFSET_BITS) - 1), key = position - offset + rank;
+    const Mapping *found = c->mapped ? bsearch(&key, c->mappings, c->mapped, sizeof *found, by_key) : NULL;
+    return found ? found->address + offset : 0;
+}
+
+/* Meet, and withdraw the offer unless all ranks have made one. Else bind the call to their arrays, as Python's
+   `SharedCollective.bind` does; that is called if the table or a mapping is missing. */
+static int choose(Channel *c, Call *call, const Table *in_place, Word *addresses) {
+    int status = meet(c, call);
+    if (status != GO_ON) return status;
+    for (Word rank = 0; rank < c->size; rank++) {
+        if (details_of(c, rank)->offer[0] > 0) continue;
+        c->offer[0] = c->offer[1] = 0;
+        return GO_ON;
+    }
+    if (!in_place) return PAUSED;
+    for (Word at = 0; at < 2 * c->size; at++) {
+        Word position = details_of(c, at / 2)->offer[at % 2];
+        if (position != NO_BYTES && !(addresses[at] = address_at(c, at / 2, position))) return PAUSED;
+    }
+    call->table = in_place;
+    call->addresses = addresses;
+    return GO_ON;
+}
+
 static int until_posted(Channel *c, const Call *call, Word rank, Word flag) {
     int status = meet(c, call);
     if (status != GO_ON) return status;
@@ -206,10 +238,14 @@ static int do_row(Channel *c, const Call *call, const Row *row) {
     }
 }
 
-int execute(Channel *c, const Call *call, Word patience) {
+int execute(Channel *c, const Call *given, const Table *in_place, Word patience) {
+    Call call = *given;
+    Word addresses[2 * c->size];
     for (Word looks = 0, deadline = 0;;) {
         int status = until_all_retired(c, c->call - c->depth); /* the call that had this slot */
-        if (status == GO_ON) status = do_row(c, call, &call->table->rows[c->row]);
+        if (status == GO_ON && c->offer[0] > 0 && call.table != in_place)
+            status = choose(c, &call, in_place, addresses);
+        if (status == GO_ON) status = do_row(c, &call, &call.table->rows[c->row]);
         if (status == GO_ON) {
             c->row++;
             looks = deadline = 0;

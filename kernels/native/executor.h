@@ -37,6 +37,7 @@ enum { STAGING, INPUT, OUTPUT, SPACES };
 enum { OTHER_OP, SUM, PROD, MIN, MAX };
 enum { OTHER_TYPE, I8, U8, I16, U16, I32, U32, I64, U64, F16, BF16, F32, F64 };
 enum { BUFFERS = 2, SITE_BYTES = 256 };
+enum { NO_BYTES = 1, OFFSET_BITS = 40 }; /* the position of an empty array; the bits of a position that count bytes */
 
 typedef struct {
     Word memory; /* SPACES * rank + space; -1: the row has no such operand */
@@ -75,12 +76,19 @@ typedef struct {
 /* Do it; return false, with nothing done, for a type or an operation that only Python knows. Each path has one. */
 typedef bool Arithmetic(const Action *action);
 
+/* Where this process has mapped a segment of a rank. `key` is the position of its first byte, plus that rank. */
+typedef struct {
+    Word key, address;
+} Mapping;
+
 typedef struct {
     Word rank, size, depth, slots, slot_bytes, details, buffers, buffer_bytes, spins;
     Arithmetic *arithmetic;
     const Word *regions; /* the address of each rank's; then each rank's process number */
     Word by_messages;    /* it is the beginning of a Wire */
     Word call, entered, met, all_retired, row, segment, used[BUFFERS], offer[2];
+    const Mapping *mappings; /* sorted by key */
+    Word mapped;             /* how many they are */
 } Channel;
 
 typedef struct {
@@ -110,5 +118,6 @@ INLINE void spin(void) {
 bool is_settled(Channel *channel);
 
 /* Go on with the channel's call until it is done, needs Python, or has waited for `patience` ns in one place.
-   With a negative patience it only spins. */
-int execute(Channel *channel, const Call *call, Word patience);
+   With a negative patience it only spins. If all ranks offer their arrays, the table `in_place` runs instead of the
+   call's; it may be NULL. */
+int execute(Channel *channel, const Call *call, const Table *in_place, Word patience);

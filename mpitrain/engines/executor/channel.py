@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from struct import Struct
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -42,6 +42,16 @@ Offer = tuple[int, int]
 NO_OFFER: Offer = (0, 0)
 
 
+class Offering(NamedTuple):
+    """What compiled code needs to let the ranks work in each other's arrays.
+
+    `ranges` are `arena.RANGES`. `table` is the packed table in place; it is empty until a call has needed it.
+    """
+
+    ranges: list[tuple[int, int, int]]
+    table: bytearray
+
+
 def text_bytes(size: int) -> int:
     """Return the most bytes of a call in words: it may list two counts for each rank."""
     return 1024 + 44 * size
@@ -57,7 +67,8 @@ class State(ctypes.Structure):
     """A channel as one rank sees it: `Channel` in executor.h. `rank` and `size` count the ranks that share memory.
 
     It is at `row` and `segment` of `call`, and last `met` the others in that call. All ranks are known to have retired
-    `all_retired`. `used` are the calls that last took each buffer. A channel `by_messages` has more fields after these.
+    `all_retired`. `used` are the calls that last took each buffer. `mappings` tell where so many `mapped` segments of
+    the arena are. A channel `by_messages` has more fields after these.
     """
 
     _fields_ = (
@@ -66,6 +77,7 @@ class State(ctypes.Structure):
         *((name, ctypes.c_int64) for name in ("call", "entered", "met", "all_retired", "row", "segment")),
         ("used", ctypes.c_int64 * BUFFERS),
         ("offer", ctypes.c_int64 * 2),
+        *((name, ctypes.c_int64) for name in ("mappings", "mapped")),
     )
 
 
@@ -74,7 +86,8 @@ class Run:
     """One call on its way through a channel. `input` and `output` are contiguous arrays, or None.
 
     `choose` gives it its final table: on one node where the first one pauses, by messages once it has its `number`.
-    `peers` are all ranks' inputs and outputs, if it works in them. Unless it is `watched`, nobody asks for its `error`.
+    With an `offering` it offers its arrays if they are in the arena. `peers` begin at all ranks' inputs and outputs, if
+    it works in them. Unless it is `watched`, nobody asks for its `error`.
     """
 
     table: Table
@@ -87,6 +100,7 @@ class Run:
     choose: Callable[["Run"], None] | None = None
     peers: Sequence[np.ndarray] = ()
     addresses: bytes = b""
+    offering: Offering | None = None
     watched: bool = True
     number: int = 0
     done: bool = False
@@ -122,7 +136,7 @@ class Channel:
             return run.done
 
     def shortcut(
-        self, run: Run, note: Note, patience: int, resume: Callable[..., None], outcome: Outcome, arena: Any = None
+        self, run: Run, note: Note, patience: int, resume: Callable[..., None], outcome: Outcome
     ) -> Shortcut | None:
         """Return how compiled code makes calls like this run by itself; None if it cannot."""
         if self._compiled is None:
@@ -130,7 +144,7 @@ class Channel:
         return Shortcut(
             channel=ctypes.addressof(self.state), queue=self.queue, errors=self.errors, note=note.address,
             table=run.table.packed, announcement=run.announcement, addresses=run.addresses, patience=patience,
-            given_up=self._given_up, resume=resume, arena=arena, **outcome._asdict(),
+            given_up=self._given_up, resume=resume, arena=run.offering, **outcome._asdict(),
         )  # fmt: skip
 
     def give_up(self, run: Run) -> None:

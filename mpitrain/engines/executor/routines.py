@@ -122,11 +122,8 @@ class Engine:
 class Routine:
     """A kind of call of the world's channel, prepared for any arrays. Without a `table` it only compares the call.
 
-    `method` is the name that reports give it, if the program calls it by one of mpi4py's. Compiled code leaves a call
-    to Python if one of its arrays lies in the `declined_ranges` of addresses.
+    `method` is the name that reports give it, if the program calls it by one of mpi4py's.
     """
-
-    declined_ranges: list[tuple[int, int]] | None = None
 
     def __init__(
         self, engine: Engine, called: Signature, note: Note, method: str | None = None, table: Table | None = None
@@ -136,22 +133,26 @@ class Routine:
         self.announcement = announcement_of(called, engine.size)
 
     def staged_run(self, source: Array, target: Array, site: bytes) -> Run:
-        """Return a run of the table that compiled code takes, too."""
+        """Return a run of the table that suits any arrays."""
         return Run(self.table, self.announcement, site)
+
+    def new_run(self, source: Array, target: Array, site: bytes) -> Run:
+        """Return a run on these arrays, which may take another table once the ranks have met."""
+        return self.staged_run(source, target, site)
 
     def finish(self, run: Run) -> None:
         self.engine.finish(self.engine.channel, run)
 
     def resume(self, source: Array, target: Array, site: bytes) -> None:
         """Finish a call that the shortcut has begun."""
-        run = self.staged_run(source, target, site)
+        run = self.new_run(source, target, site)
         run.number = self.engine.channel.state.call
         self.finish(run)
 
     def shortcut(self, outcome: Outcome) -> Shortcut | None:
         """Return how the cache makes this call without Python."""
         run = self.staged_run(None, None, b"")
-        return self.engine.channel.shortcut(run, self.note, self.patience, self.resume, outcome, self.declined_ranges)
+        return self.engine.channel.shortcut(run, self.note, self.patience, self.resume, outcome)
 
 
 class Announcer(Routine):
@@ -176,10 +177,6 @@ class Collective(Routine):
         super().__init__(engine, called, note, table=table)
         self.shape, self.operation, self.reduction = shape, operation, (shape.dtype, shape.op)
         self._variants: dict[object, Collective] = {}
-
-    def new_run(self, source: Array, target: Array, site: bytes) -> Run:
-        """Return a run on these arrays, with the table that suits them best."""
-        return self.staged_run(source, target, site)
 
     def own_channel(self, run: Run, call: Call) -> Channel:
         """Return a channel for a plan that is kept, and give its `run` the table for it. Collective."""
@@ -269,7 +266,7 @@ class TablePlan(ReplayedPlan):
         run = self._pattern
         return Run(
             run.table, run.announcement, run.site, run.input, run.output, run.reduction, run.offer, run.choose,
-            run.peers, run.addresses,
+            run.peers, run.addresses, run.offering,
         )  # fmt: skip
 
     def run(self) -> Any:

@@ -24,14 +24,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.memory import Figures, Pool, PoolLoan, Segment
+from mpitrain.memory import Figures, Loan, Pool, PoolLoan, Segment
 
 BYTE = np.dtype(np.uint8)
 OFFSET = 40  # bits of a position that count bytes
 KNOWN = 1024  # arrays whose position is remembered
 
-RANGES: list[tuple[int, int]] = []
-"""The address and the length of every segment of this process."""
+RANGES: list[tuple[int, int, int]] = []
+"""The address, the length and the position of every segment of this process."""
 
 
 class SharedSegment(Segment):
@@ -41,7 +41,7 @@ class SharedSegment(Segment):
 
     def __init__(self, size: int):
         super().__init__(size)
-        RANGES.append((self.address, size))
+        RANGES.append((self.address, size, self.descriptor << OFFSET))
 
     def mapped(self, size: int) -> mmap.mmap:
         self.descriptor = file_in_memory()
@@ -102,13 +102,9 @@ def position_of(array: np.ndarray) -> int | None:
     known = _positions.get(id(array))
     if known is not None and known[0]() is array:
         return known[1]
-    position = None if array.size else 0
     address = array.__array_interface__["data"][0]
-    segment: SharedSegment | None = _own().segment_of(address)
-    if segment is None:
-        segment = next((each for each in _foreign if 0 <= address - each.address < each.size), None)
-    if segment is not None and array.size:
-        position = (segment.descriptor << OFFSET) + address - segment.address
+    found = (first + address - start for start, length, first in RANGES if 0 <= address - start < length)
+    position = next(found, None) if array.size else 0
     if len(_positions) >= KNOWN:
         _positions.clear()
     _positions[id(array)] = (weakref.ref(array), position)
@@ -125,13 +121,13 @@ class ForeignSegment(SharedSegment):
         self.descriptor, self.address, self.size = os.dup(file), address, size
         self.memory = (ctypes.c_byte * size).from_address(address)  # type: ignore[assignment]
         _foreign.append(self)
-        RANGES.append((address, size))
+        RANGES.append((address, size, self.descriptor << OFFSET))
         ForeignSegment.made += 1
 
     def leave(self) -> None:
         """Give its memory back: nobody uses it any more."""
         _foreign.remove(self)
-        RANGES.remove((self.address, self.size))
+        RANGES.remove((self.address, self.size, self.descriptor << OFFSET))
         os.ftruncate(self.descriptor, 0)
 
 
@@ -218,12 +214,16 @@ class Arena:
         """`count` elements of `rank`'s memory. `OSError` if the system does not let us."""
         if not count:
             return np.empty(0, dtype)
+        return self.bytes_from(rank, position)[: count * np.dtype(dtype).itemsize].view(dtype)
+
+    def bytes_from(self, rank: int, position: int) -> np.ndarray:
+        """Return `rank`'s memory from a position to the end of its segment. `OSError` if the system does not let us."""
         descriptor, offset = position >> OFFSET, position & (1 << OFFSET) - 1
         process = self.processes[rank]
         memory = _mapped.get((process.token, descriptor))
         if memory is None:
             memory = _mapped[process.token, descriptor] = _map(process, descriptor)
-        return memory[offset : offset + count * np.dtype(dtype).itemsize].view(dtype)
+        return memory[offset:]
 
 
 def _map(process: Process, descriptor: int) -> np.ndarray:
@@ -232,6 +232,17 @@ def _map(process: Process, descriptor: int) -> np.ndarray:
         return np.frombuffer(next(one.memory for one in own if one.descriptor == descriptor), np.uint8)
     file = os.open(f"/proc/{process.number}/fd/{descriptor}", os.O_RDWR)
     try:
-        return np.frombuffer(mmap.mmap(file, os.fstat(file).st_size), np.uint8)
+        return _map_for_ever(file, os.fstat(file).st_size)
     finally:
         os.close(file)
+
+
+def _map_for_ever(file: int, nbytes: int) -> np.ndarray:
+    """Map a file by the C library. Python's `mmap` would keep a descriptor open for each segment of each rank."""
+    call = ctypes.CDLL(None, use_errno=True).mmap
+    call.restype = ctypes.c_ssize_t
+    access = mmap.PROT_READ | mmap.PROT_WRITE
+    address = call(None, ctypes.c_size_t(nbytes), access, mmap.MAP_SHARED, file, ctypes.c_long(0))
+    if address == -1:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return np.asarray(Loan(address, (nbytes,), BYTE))

@@ -4,18 +4,28 @@ import ctypes
 from array import array
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from itertools import chain
 
 import numpy as np
 
 from mpitrain import native
 from mpitrain.engines.buffers import address
-from mpitrain.engines.executor.channel import BUFFERS, GAVE_UP, NO_OFFER, Channel, Run, State
+from mpitrain.engines.executor.channel import BUFFERS, GAVE_UP, NO_OFFER, Channel, Offer, Run, State
 from mpitrain.engines.executor.rows import DIFFERS, DONE, PAUSED, TRANSFER, UNKNOWN, WAITING, Memory, Row, Table
 from mpitrain.engines.shared import protocol
-from mpitrain.engines.shared.arena import transfer
+from mpitrain.engines.shared.arena import OFFSET, position_of, transfer
 from mpitrain.engines.shared.protocol import ALL_BUT_ODD, CALL, FLAG, Interpreter, Layout
 from mpitrain.engines.watch.signature import Mismatch, Signature
 from mpitrain.errors import CollectiveFailed
+
+NO_BYTES = 1
+"""The position that a rank offers for an array that is empty or missing."""
+
+
+def offer_of(source: np.ndarray | None, target: np.ndarray | None) -> Offer:
+    """Return the positions of a call's input and output; NO_OFFER unless other ranks can reach both."""
+    first, second = (0 if array is None else position_of(array) for array in (source, target))
+    return NO_OFFER if first is None or second is None else (first or NO_BYTES, second or NO_BYTES)
 
 
 class SharedChannel(Channel):
@@ -32,13 +42,24 @@ class SharedChannel(Channel):
         self.rank, self.layout, self._mismatch = rank, layout, mismatch
         self._addresses = array("q", [*map(address, regions), *processes])
         self.state.regions = self._addresses.buffer_info()[0]
+        self._mappings: dict[int, int] = {}
         self.interpreter = Interpreter(self.state, layout, regions, fence)
         self.is_settled = native.bound("is_settled", ctypes.addressof(self.state), self.queue) or self._is_settled
 
     def _break_off(self, run: Run) -> None:
         if run.number == self.state.call:
-            self._given_up += () if run.table.in_slot else (run.input, run.output)
+            self._given_up += () if run.table.in_slot and run.offering is None else (run.input, run.output)
             self.interpreter.give_up()
+
+    def note_mappings(self, offers: Sequence[Offer], peers: Sequence[np.ndarray]) -> None:
+        """Tell compiled code where the segments of these offers are mapped. `peers` begin at the offers' positions."""
+        for at, (position, peer) in enumerate(zip(chain(*offers), peers, strict=True)):
+            if position != NO_BYTES:
+                offset = position % (1 << OFFSET)
+                self._mappings[position - offset + at // 2] = address(peer) - offset
+        if len(self._mappings) > self.state.mapped:
+            words = array("q", chain(*sorted(self._mappings.items())))
+            self._words, self.state.mappings, self.state.mapped = words, words.buffer_info()[0], len(self._mappings)
 
     def has_met(self, run: Run) -> bool:
         """Return True if all ranks are known to have entered this run."""
@@ -54,12 +75,15 @@ class SharedChannel(Channel):
                 state.offer[:] = run.offer
         while state.call == run.number and run.error is None:
             if self._compiled is None:
+                if run.offering is not None and not state.entered:
+                    state.offer[:] = offer_of(run.input, run.output)
                 arrays = [0 if each is None else address(each) for each in (run.input, run.output)]
                 status = self.interpreter.execute(patience, run.table, run.announcement, run.site, arrays)
             else:
                 status = self._compiled(
-                    patience, run.table.packed, run.announcement, run.site, run.input, run.output, run.addresses
-                )
+                    patience, run.table.packed, run.announcement, run.site, run.input, run.output, run.addresses,
+                    run.offering,
+                )  # fmt: skip
             if status == DONE:
                 break
             if status == WAITING and not self._deserters():
@@ -73,7 +97,11 @@ class SharedChannel(Channel):
 
     def _handle(self, status: int, run: Run) -> None:
         state, interpreter = self.state, self.interpreter
-        if status == UNKNOWN:
+        if status in (PAUSED, UNKNOWN) and state.offer[0] > 0:  # all ranks have made an offer
+            assert run.choose is not None
+            run.choose(run)
+            state.offer[:] = NO_OFFER
+        elif status == UNKNOWN:
             row = run.table.rows[state.row]
             (self._transfer if row.does == TRANSFER else self._act)(run, row, state.segment)
             state.row += 1

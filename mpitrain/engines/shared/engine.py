@@ -1,7 +1,8 @@
 """The engine of one node: its channels, and how a collective gets its table.
 
 Data are staged, unless they are large and in the arena on all ranks (`World.empty`): then the ranks work in each
-other's arrays.
+other's arrays. The executor finds that out in each call, from the positions that the ranks announce. Python makes the
+table in place when a call first needs it, and maps each segment of another rank when an array first lies in it.
 """
 
 import os
@@ -13,18 +14,18 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.collectives.steps import INPUT, OUTPUT
 from mpitrain.engines.binding import program_of
 from mpitrain.engines.buffers import address
+from mpitrain.engines.cache import Outcome, Shortcut
 from mpitrain.engines.call import Call
-from mpitrain.engines.executor.channel import NO_OFFER, Channel, Offer, Run
+from mpitrain.engines.executor.channel import NO_OFFER, Channel, Offer, Offering, Run
 from mpitrain.engines.executor.instructions import Shape
 from mpitrain.engines.executor.routines import BRIEF, Array, Collective, Engine
 from mpitrain.engines.executor.rows import TRANSFER, Table
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.shared import arena
 from mpitrain.engines.shared.arena import Arena
-from mpitrain.engines.shared.channel import SharedChannel
+from mpitrain.engines.shared.channel import NO_BYTES, SharedChannel, offer_of
 from mpitrain.engines.shared.protocol import CALL, Layout
 from mpitrain.engines.shared.tables import ANNOUNCING, MEETING, NEGOTIATION, Limits, in_place_table, ordinary_table
 from mpitrain.engines.watch.signature import Mismatch, Signature
@@ -37,8 +38,8 @@ BUFFER_BYTES, CROWDED_BUFFER_BYTES, CELL_BYTES = 128 << 10, 512 << 10, 16 << 10
 """Bytes of a staging buffer, so that it stays in a core's cache; its bytes where ranks outnumber cores, and every wait
 costs a switch between processes; and the least that it has for each rank."""
 
-IN_PLACE_FROM, PLANS_IN_PLACE_FROM = 512 << 10, 8 << 10
-"""Bytes from which it pays to work in each other's arrays. A call without a plan must first find them."""
+IN_PLACE_FROM = 8 << 10
+"""Bytes from which it pays to work in each other's arrays."""
 
 
 LINGERING = 0.2
@@ -118,9 +119,13 @@ class SharedEngine(Engine):
         return channel.advance(run, 0) or (channel.has_met(run) and channel.advance(run, BRIEF))
 
 
-def _arrays_at(memory: Arena, offers: tuple[Offer, ...], nbytes: tuple[int, ...]) -> tuple[list[np.ndarray], bytes]:
-    """Return every rank's input and output, of so many bytes, and their addresses."""
-    arrays = [memory.view(at // 2, offers[at // 2][at % 2], count) for at, count in enumerate(nbytes)]
+def _arrays_at(memory: Arena, offers: tuple[Offer, ...]) -> tuple[list[np.ndarray], bytes]:
+    """Return the memory that begins at every rank's input and output, and its addresses."""
+    arrays = [
+        np.empty(0, np.uint8) if position == NO_BYTES else memory.bytes_from(rank, position)
+        for rank, offer in enumerate(offers)
+        for position in offer
+    ]
     return arrays, array("q", map(address, arrays)).tobytes()
 
 
@@ -136,7 +141,7 @@ class SharedCollective(Collective):
         self._large = not any(shifts) and (self._told or operation.nbytes >= IN_PLACE_FROM)
         table = NEGOTIATION if self._told else ordinary_table(shape, engine.limits, shifts)
         super().__init__(engine, table, shape, operation, called)
-        self.declined_ranges = arena.RANGES if self._large else None
+        self._offering = Offering(arena.RANGES, bytearray())
         self._tables = lru_cache(4)(partial(_table_of, shape, engine.limits, shifts))
 
     def reads_all_first(self) -> bool:
@@ -145,11 +150,11 @@ class SharedCollective(Collective):
         return len(steps) == 1 and all(row.does != TRANSFER for row in self.table.rows)
 
     def own_channel(self, run: Run, call: Call) -> Channel:
-        large = call.exchanged is not None or call.nbytes >= PLANS_IN_PLACE_FROM
-        run.offer = self.offer(call.array, call.received) if large else NO_OFFER
-        offers, texts = zip(*self.engine.allgather((run.offer, self.called.encoded())), strict=True)
+        offer = NO_OFFER if run.offering is None else offer_of(run.input, run.output)
+        text = self.called.encoded() if self._told else b""
+        offers, texts = zip(*self.engine.allgather((offer, text)), strict=True)
         self.bind(run, offers, texts)
-        run.offer = NO_OFFER
+        run.offering = None
         return self.engine.new_channel(PLAN_DEPTH, run.table.staged)
 
     def run_unless_all_decline(self, source: Array, target: Array, site: bytes, prepare: Callable[[], Any]) -> bool:
@@ -166,28 +171,32 @@ class SharedCollective(Collective):
         self.finish(run)
         return run.table is not MEETING
 
-    def offer(self, source: Array, target: Array) -> Offer:
-        """Return the positions of the arrays, if other ranks can work in them."""
-        if self.shape.algorithm.kind.in_place != (source is target):  # not as the schedule has them
-            return NO_OFFER
-        first = 1 if source is None else arena.position_of(source)
-        second = first if target is source else 1 if target is None else arena.position_of(target)
-        return NO_OFFER if first is None or second is None else (first or 1, second or 1)
+    def offering(self, one_array: bool) -> Offering | None:
+        """Return None unless a call may offer its arrays. `one_array`: its input is also its output."""
+        return self._offering if self._large and self.shape.algorithm.kind.in_place == one_array else None
+
+    def shortcut(self, outcome: Outcome) -> Shortcut | None:
+        run = self.staged_run(None, None, b"")
+        run.offering = self.offering(outcome.source == outcome.target)
+        return self.engine.channel.shortcut(run, self.note, self.patience, self.resume, outcome)
 
     def new_run(self, source: Array, target: Array, site: bytes) -> Run:
         run = self.staged_run(source, target, site)
-        if self._large and (offer := self.offer(source, target)) != NO_OFFER:
-            run.table, run.offer = NEGOTIATION, offer
+        run.offering = self.offering(source is target)
         return run
 
     def staged_run(self, source: Array, target: Array, site: bytes) -> Run:
         return Run(self.table, self.announcement, site, source, target, self.reduction, NO_OFFER, self.choose)
 
     def choose(self, run: Run) -> None:
-        """Give the run its table, now that all ranks have entered."""
+        """Give the run its table, now that all ranks have entered. Let compiled code do the same from now on."""
         interpreter, ranks = self.engine.channel.interpreter, range(self.engine.size)
         offers, _, texts, _ = zip(*(interpreter.details(rank, run.number) for rank in ranks), strict=True)
         self.bind(run, offers, texts)
+        if run.peers and not self._told:  # else the table depends on the others' counts, which may change
+            self.engine.channel.note_mappings(offers, run.peers)
+            if not self._offering.table:
+                self._offering.table.extend(run.table.packed)
 
     def bind(self, run: Run, offers: tuple[Offer, ...], texts: tuple[bytes, ...]) -> None:
         """Give the run its table and its peers' arrays, by what all ranks have announced."""
@@ -195,18 +204,14 @@ class SharedCollective(Collective):
         if not (in_place or self._told):
             run.table = self.table
             return
-        run.table, nbytes = self._tables(in_place, texts if self._told else ())
+        run.table = self._tables(in_place, texts if self._told else ())
         if in_place:
-            run.peers, run.addresses = self.engine.arrays_at(offers, nbytes)
+            run.peers, run.addresses = self.engine.arrays_at(offers)
 
 
-def _table_of(
-    shape: Shape, limits: Limits, shifts: tuple[int, int], in_place: bool, texts: tuple[bytes, ...]
-) -> tuple[Table, tuple[int, ...]]:
-    """Return a table, and the bytes of every rank's input and output. `texts` tell the counts of an alltoall."""
+def _table_of(shape: Shape, limits: Limits, shifts: tuple[int, int], in_place: bool, texts: tuple[bytes, ...]) -> Table:
+    """Return the table in place, or the ordinary one. `texts` tell the counts of an alltoall."""
     if texts:
         counts: Any = [Signature.decoded(text).exchanged for text in texts]
         shape = shape._replace(lengths=shape.lengths._replace(exchanged=counts))
-    table = in_place_table(shape, limits.buffer_bytes) if in_place else ordinary_table(shape, limits, shifts)
-    spaces, ranks = (INPUT, OUTPUT), range(shape.size)
-    return table, tuple(shape.dtype.itemsize * sum(shape.lengths.of(rank, each)) for rank in ranks for each in spaces)
+    return in_place_table(shape, limits.buffer_bytes) if in_place else ordinary_table(shape, limits, shifts)

@@ -19,6 +19,9 @@ Invariants:
 4. A rank *retires* a call once it has compared it and is done with it. A slot is used again once all ranks have retired
    its last call, and a buffer once all are done with its last segment.
 5. Within a call a flag only grows. A rank that gives up inverts its bits; whoever waits for more gives up, too.
+6. A rank that *offers* its arrays writes their positions in the arena into its details, and meets before its first row.
+   If all ranks have made an offer, all run the table in place. Else all run the ordinary one, as a rank without an
+   offer does from the start.
 
 `element` names the type of data that are moved as bytes; 0 matches any. The `balance` of all ranks must add up to 0: it
 is a hash of the counts that a rank sends, less that of the counts that it expects.
@@ -105,6 +108,8 @@ class Layout(NamedTuple):
 class Interpreter:
     """Runs the rows of a table that synchronise, and returns UNKNOWN at each that works on data.
 
+    It returns PAUSED if all ranks offer their arrays: the run's `choose` then binds it to them.
+
     `regions` are every rank's, as bytes. `fence` is a full memory barrier.
     """
 
@@ -122,6 +127,8 @@ class Interpreter:
         self._announced = announcement, site, arrays[0] + table.shifts[0], arrays[1] + table.shifts[1]
         while True:
             status = self._until_all_retired(state.call - state.depth)  # the call that had this slot
+            if status is None and state.offer[0] > 0:
+                status = self._choose()
             if status is None:
                 status = self._do(table.rows[state.row], table)
             if status is None:
@@ -222,6 +229,16 @@ class Interpreter:
             if found := self.settle(state.call - 1) or self.compare(state.call):
                 return DIFFERS if found == ALL_BUT_ODD else WAITING
             state.met = state.call
+        return None
+
+    def _choose(self) -> int | None:
+        """Meet, and withdraw the offer unless all ranks have made one."""
+        state = self.state
+        if (status := self._meet()) is not None:
+            return status
+        if all(self.details(rank, state.call).offer > NO_OFFER for rank in range(state.size)):
+            return PAUSED
+        state.offer[:] = NO_OFFER
         return None
 
     def _until_posted(self, rank: int, flag: int) -> int | None:
