@@ -83,6 +83,7 @@ def sections() -> dict[str, Section]:
     ):
         every = {(name, ranks): Command(ranks, f"{bench} {name} {FEW}") for name in names for ranks in RANKS}
         found[title] = Section(f"mpirun -n N python {bench} COLLECTIVE {FEW}", every, table)
+    found["empty"] = by_ranks("benchmarks/empty_arrays.py", tables.empty_arrays, (2,))
     types = ("float16", "bfloat16", "float32")
     found["dtypes"] = on_two(
         f"{bench} allreduce --call adhoc --memory foreign --nbytes 1M --dtype {{}}", types, tables.dtypes

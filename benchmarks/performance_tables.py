@@ -82,6 +82,19 @@ def collective(by_ranks: Mapping[int, Sequence[Result]]) -> str:
     return markdown(titles, rows)
 
 
+def empty_arrays(by_ranks: Mapping[int, Sequence[Result]]) -> str:
+    """Return a line for each size: the time of a call on `world.empty`, and the library's time over each of ours."""
+    (jobs,) = by_ranks.values()
+    rows, ratios = [], []
+    for alike in zip(*(job["records"] for job in jobs), strict=True):
+        ways = ("empty", "plan", "ordinary")
+        ratios.append([statistics.median(each["library"] / each[way] for each in alike) for way in ways])
+        rows.append([_bytes(alike[0]), f"{_median(alike, 'empty'):,.1f}", *(f"{ratio:.2f}" for ratio in ratios[-1])])
+    means = (f"{statistics.geometric_mean(column):.2f}" for column in zip(*ratios, strict=True))
+    titles = ("bytes", "us", "ratio", "ratio of a plan", "ratio of an ordinary array")
+    return markdown(titles, [*rows, ["geometric mean", "", *means]])
+
+
 def hosts(by_title: Mapping[str, Sequence[Result]]) -> str:
     """Return a line for each job: the mean ratio over all sizes, and the smallest with its size."""
     rows = []

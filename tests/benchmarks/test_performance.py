@@ -89,6 +89,17 @@ def test_a_choice_beside_the_best():
     assert tables.tuning({2: jobs}).endswith("\n| 2 | 3 | 1.129 | 1.44 | 1 |")
 
 
+def test_calls_on_shared_arrays_beside_plans_and_ordinary_arrays():
+    times = {"library": 16.0, "ordinary": 8.0, "plan": 1.0}
+    jobs = [
+        {"records": [{"nbytes": 8, "empty": us, **times}, {"nbytes": 2048, "empty": 8.0, **times}]} for us in (1, 2, 9)
+    ]
+    assert tables.empty_arrays({2: jobs}).endswith(
+        "\n| 8 | 2.0 | 8.00 | 16.00 | 2.00 |\n| 2,048 | 8.0 | 2.00 | 16.00 | 2.00 |"
+        "\n| geometric mean |  | 4.00 | 16.00 | 2.00 |"
+    )
+
+
 def test_the_other_tables():
     jobs = [{"records": [record(8, 1.0, 8.0), record(2048, 4.0, 2.0)]}]
     assert tables.hosts({"two": jobs}).endswith("\n| two | 2.00 | 0.50 | 2,048 |")

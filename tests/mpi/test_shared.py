@@ -55,7 +55,7 @@ def lonely(shared):
 @pytest.mark.parametrize(("collective", "algorithm"), CALLED)
 def test_wherever_buffers_lie(unchecked, collective, algorithm, place, monkeypatch):
     """On counts around the number of ranks and on some tiles."""
-    monkeypatch.setattr(engine, "IN_PLACE_FROM", 8)
+    monkeypatch.setattr(engine, "IN_PLACE_FROM", 0)
     in_window = place == "window" or (place == "mixed" and unchecked.rank % 2 == 0)
     for count in COUNTS:
         check_calls(unchecked, collective, algorithm, count, lent if in_window else np.copy)

@@ -42,7 +42,7 @@ class SharedChannel(Channel):
         self.rank, self.layout, self._mismatch = rank, layout, mismatch
         self._addresses = array("q", [*map(address, regions), *processes])
         self.state.regions = self._addresses.buffer_info()[0]
-        self._mappings: dict[int, int] = {}
+        self._mappings: dict[int, int] = {}  # addresses by key, as in `Mapping` of executor.h
         self.interpreter = Interpreter(self.state, layout, regions, fence)
         self.is_settled = native.bound("is_settled", ctypes.addressof(self.state), self.queue) or self._is_settled
 
@@ -58,8 +58,10 @@ class SharedChannel(Channel):
                 offset = position % (1 << OFFSET)
                 self._mappings[position - offset + at // 2] = address(peer) - offset
         if len(self._mappings) > self.state.mapped:
-            words = array("q", chain(*sorted(self._mappings.items())))
-            self._words, self.state.mappings, self.state.mapped = words, words.buffer_info()[0], len(self._mappings)
+            self.state.mapped = 0  # in case a signal's handler raises in between
+            self._packed_mappings = array("q", chain(*sorted(self._mappings.items())))
+            self.state.mappings = self._packed_mappings.buffer_info()[0]
+            self.state.mapped = len(self._mappings)
 
     def has_met(self, run: Run) -> bool:
         """Return True if all ranks are known to have entered this run."""

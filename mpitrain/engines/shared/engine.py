@@ -41,6 +41,8 @@ costs a switch between processes; and the least that it has for each rank."""
 IN_PLACE_FROM = 8 << 10
 """Bytes from which it pays to work in each other's arrays."""
 
+CROWDED_SUMS, CROWDED_MOVES = 16, 64
+"""How many times as many bytes a call without a plan needs where ranks outnumber cores: its ranks must first meet."""
 
 LINGERING = 0.2
 """Seconds that a rank that only sends waits for the others in its first call of a kind, to report a mistake at once."""
@@ -138,10 +140,11 @@ class SharedCollective(Collective):
         self, engine: SharedEngine, shape: Shape, operation: Operation, called: Signature, shifts: tuple[int, int]
     ):
         self._told = shape.lengths.exchanged is not None  # the others' counts are learned from their announcements
-        self._large = not any(shifts) and (self._told or operation.nbytes >= IN_PLACE_FROM)
+        factor = 1 if not engine.limits.crowded else CROWDED_MOVES if shape.op is None else CROWDED_SUMS
+        large = not any(shifts) and (self._told or operation.nbytes >= factor * IN_PLACE_FROM)
         table = NEGOTIATION if self._told else ordinary_table(shape, engine.limits, shifts)
         super().__init__(engine, table, shape, operation, called)
-        self._offering = Offering(arena.RANGES, bytearray())
+        self._offering = Offering(arena.RANGES, bytearray()) if large else None
         self._tables = lru_cache(4)(partial(_table_of, shape, engine.limits, shifts))
 
     def reads_all_first(self) -> bool:
@@ -150,7 +153,8 @@ class SharedCollective(Collective):
         return len(steps) == 1 and all(row.does != TRANSFER for row in self.table.rows)
 
     def own_channel(self, run: Run, call: Call) -> Channel:
-        offer = NO_OFFER if run.offering is None else offer_of(run.input, run.output)
+        large = self._told or call.nbytes >= IN_PLACE_FROM
+        offer = offer_of(run.input, run.output) if large and self._suits(run.input is run.output) else NO_OFFER
         text = self.called.encoded() if self._told else b""
         offers, texts = zip(*self.engine.allgather((offer, text)), strict=True)
         self.bind(run, offers, texts)
@@ -171,18 +175,18 @@ class SharedCollective(Collective):
         self.finish(run)
         return run.table is not MEETING
 
-    def offering(self, one_array: bool) -> Offering | None:
-        """Return None unless a call may offer its arrays. `one_array`: its input is also its output."""
-        return self._offering if self._large and self.shape.algorithm.kind.in_place == one_array else None
+    def _suits(self, one_array: bool) -> bool:
+        """Return True if the schedule has input and output as the call has them: in `one_array`, or in two."""
+        return self.shape.algorithm.kind.in_place == one_array
 
     def shortcut(self, outcome: Outcome) -> Shortcut | None:
         run = self.staged_run(None, None, b"")
-        run.offering = self.offering(outcome.source == outcome.target)
+        run.offering = self._offering if self._suits(outcome.source == outcome.target) else None
         return self.engine.channel.shortcut(run, self.note, self.patience, self.resume, outcome)
 
     def new_run(self, source: Array, target: Array, site: bytes) -> Run:
         run = self.staged_run(source, target, site)
-        run.offering = self.offering(source is target)
+        run.offering = self._offering if self._suits(source is target) else None
         return run
 
     def staged_run(self, source: Array, target: Array, site: bytes) -> Run:
@@ -193,10 +197,9 @@ class SharedCollective(Collective):
         interpreter, ranks = self.engine.channel.interpreter, range(self.engine.size)
         offers, _, texts, _ = zip(*(interpreter.details(rank, run.number) for rank in ranks), strict=True)
         self.bind(run, offers, texts)
-        if run.peers and not self._told:  # else the table depends on the others' counts, which may change
+        if run.offering is not None and not self._told:  # the others' counts may differ in the next call
             self.engine.channel.note_mappings(offers, run.peers)
-            if not self._offering.table:
-                self._offering.table.extend(run.table.packed)
+            run.offering.table[:] = run.table.packed
 
     def bind(self, run: Run, offers: tuple[Offer, ...], texts: tuple[bytes, ...]) -> None:
         """Give the run its table and its peers' arrays, by what all ranks have announced."""
