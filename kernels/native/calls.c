@@ -148,18 +148,18 @@ static int run(Channel *channel, PyObject *table, PyObject *announcement, PyObje
     call.announcement = (const Announcement *)PyBytes_AsString(announcement);
     if (!call.table || !call.announcement || PyBytes_AsStringAndSize(site, (char **)&call.site, &call.site_bytes))
         return -1;
-    const Table *in_place = table_in_place(offering);
+    const Table *in_place = channel->in_place = table_in_place(offering);
     if (!fits(call.table, input, output) || (in_place && !fits(in_place, input, output))) {
         PyErr_SetString(PyExc_ValueError, "execute: the table is for larger arrays");
         return -1;
     }
     if (offering != Py_None && !channel->entered) make_offer(channel, ITEM(offering, OFFERING_RANGES), input, output);
     bool small = call.table->in_slot && channel->offer[0] <= 0; /* a few bytes take less than the GIL does */
-    int status = small ? execute(channel, &call, NULL, -patience) : WAITING;
+    int status = small ? execute(channel, &call, -patience) : WAITING;
     if (status != WAITING || (small && !patience)) return status;
     PyThreadState *state = PyEval_SaveThread();
-    status = channel->by_messages ? execute_messages((Wire *)channel, &call, patience)
-                                  : execute(channel, &call, in_place, patience);
+    status =
+        channel->by_messages ? execute_messages((Wire *)channel, &call, patience) : execute(channel, &call, patience);
     PyEval_RestoreThread(state);
     /* An exception may end the call before it has entered, and the next one must not find its offer. */
     if (offering != Py_None && !channel->entered) channel->offer[0] = channel->offer[1] = 0;

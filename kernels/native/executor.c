@@ -118,9 +118,9 @@ static Word address_at(const Channel *c, Word rank, Word position) {
     return found ? found->address + offset : 0;
 }
 
-/* Meet, and withdraw the offer unless all ranks have made one. Else bind the call to their arrays, as Python's
-   `SharedCollective.bind` does; that is called if the table or a mapping is missing. */
-static int choose(Channel *c, Call *call, const Table *in_place, Word *addresses) {
+/* Meet, and withdraw the offer unless all ranks have made one. Else bind the call to their arrays, as
+   `SharedCollective.bind` does in Python. If the table or a mapping is missing, pause for that. */
+static int choose(Channel *c, Call *call, Word *addresses) {
     int status = meet(c, call);
     if (status != GO_ON) return status;
     for (Word rank = 0; rank < c->size; rank++) {
@@ -128,12 +128,12 @@ static int choose(Channel *c, Call *call, const Table *in_place, Word *addresses
         c->offer[0] = c->offer[1] = 0;
         return GO_ON;
     }
-    if (!in_place) return PAUSED;
+    if (!c->in_place) return PAUSED;
     for (Word at = 0; at < 2 * c->size; at++) {
         Word position = details_of(c, at / 2)->offer[at % 2];
         if (position != NO_BYTES && !(addresses[at] = address_at(c, at / 2, position))) return PAUSED;
     }
-    call->table = in_place;
+    call->table = c->in_place;
     call->addresses = addresses;
     return GO_ON;
 }
@@ -238,13 +238,12 @@ static int do_row(Channel *c, const Call *call, const Row *row) {
     }
 }
 
-int execute(Channel *c, const Call *given, const Table *in_place, Word patience) {
+int execute(Channel *c, const Call *given, Word patience) {
     Call call = *given;
     Word addresses[2 * c->size];
     for (Word looks = 0, deadline = 0;;) {
         int status = until_all_retired(c, c->call - c->depth); /* the call that had this slot */
-        if (status == GO_ON && c->offer[0] > 0 && call.table != in_place)
-            status = choose(c, &call, in_place, addresses);
+        if (status == GO_ON && c->offer[0] > 0 && call.table != c->in_place) status = choose(c, &call, addresses);
         if (status == GO_ON) status = do_row(c, &call, &call.table->rows[c->row]);
         if (status == GO_ON) {
             c->row++;

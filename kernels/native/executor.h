@@ -87,6 +87,7 @@ typedef struct {
     const Word *regions; /* the address of each rank's; then each rank's process number */
     Word by_messages;    /* it is the beginning of a Wire */
     Word call, entered, met, all_retired, row, segment, used[BUFFERS], offer[2];
+    const Table *in_place;   /* runs instead of the call's table if all ranks make an offer; may be NULL */
     const Mapping *mappings; /* sorted by key */
     Word mapped;             /* how many they are */
 } Channel;
@@ -118,6 +119,5 @@ INLINE void spin(void) {
 bool is_settled(Channel *channel);
 
 /* Go on with the channel's call until it is done, needs Python, or has waited for `patience` ns in one place.
-   With a negative patience it only spins. If all ranks offer their arrays, the table `in_place` runs instead of the
-   call's; it may be NULL. */
-int execute(Channel *channel, const Call *call, const Table *in_place, Word patience);
+   With a negative patience it only spins. */
+int execute(Channel *channel, const Call *call, Word patience);

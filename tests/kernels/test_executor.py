@@ -108,7 +108,7 @@ def run_sanitized(program, size, kinds):
     for seed, (collective, name, count, way) in enumerate(calls):
         for run, result, wanted in parts(collective, name, size, count, way, seed // 5):
             start = 0 if wanted is None or not wanted.size else address(result) - address(run.output)
-            places = struct.pack("2q", KINDS[collective].in_place, start)
+            places = struct.pack("3q", KINDS[collective].in_place, start, way == "in place" and seed % 2)
             expected = b"" if wanted is None else wanted.tobytes()
             blobs += run.table.packed, run.announcement, run.input.tobytes(), expected, places
     blobs.insert(0, struct.pack("8q", size, len(calls), *layout_of(size)))

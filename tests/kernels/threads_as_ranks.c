@@ -23,12 +23,14 @@ typedef struct {
     char *data;
 } Blob;
 
+/* places: whether input and output are one array; where the result begins; whether the ranks offer their arrays */
 typedef struct {
-    Blob table, announcement, given, wanted, places; /* places: whether it works in place; where its result begins */
+    Blob table, announcement, given, wanted, places;
 } Part;
 
 static Word size, calls, layout[6], regions[2 * MOST_RANKS], arrays[2 * MOST_RANKS];
 static Part *parts;
+static Mapping mappings[2 * MOST_RANKS]; /* every array is a segment */
 
 static Blob read_blob(void) {
     Blob blob;
@@ -43,6 +45,8 @@ static void *run_rank(void *number) {
     Word rank = (intptr_t)number;
     Channel channel = {rank,      size,      layout[0], layout[1],  layout[2], layout[3],
                        layout[4], layout[5], 0,         arithmetic, regions,   false,     1};
+    channel.mappings = mappings;
+    channel.mapped = 2 * size;
     for (Word at = 0; at < calls; at++) {
         const Part *part = &parts[at * size + rank];
         const Word *places = (const Word *)part->places.data;
@@ -50,6 +54,14 @@ static void *run_rank(void *number) {
         for (Word each = 0; each < 2 * size; each++) addresses[each] = arrays[places[0] ? each & ~1 : each];
         Call call = {(Table *)part->table.data,   (Announcement *)part->announcement.data, "here",   4,
                      (char *)addresses[2 * rank], (char *)addresses[2 * rank + 1],         addresses};
+        if (places[2]) {
+            static const Table unused;
+            channel.offer[0] = INT64_C(1) << OFFSET_BITS;
+            channel.offer[1] = (places[0] ? INT64_C(1) : INT64_C(2)) << OFFSET_BITS;
+            channel.in_place = call.table;
+            call.table = &unused;
+            call.addresses = NULL;
+        }
         memcpy(call.input, part->given.data, part->given.bytes);
         int status;
         while ((status = execute(&channel, &call, 1000)) == WAITING) continue;
@@ -71,7 +83,10 @@ int main(void) {
     for (Word rank = 0; rank < size; rank++) {
         regions[rank] = (intptr_t)calloc(1, layout[4] + BUFFERS * layout[5]);
         regions[size + rank] = getpid();
-        for (int each = 0; each < 2; each++) arrays[2 * rank + each] = (intptr_t)calloc(1, ARRAY_BYTES);
+        for (Word each = 0; each < 2; each++) {
+            arrays[2 * rank + each] = (intptr_t)calloc(1, ARRAY_BYTES);
+            mappings[each * size + rank] = (Mapping){((each + 1) << OFFSET_BITS) + rank, arrays[2 * rank + each]};
+        }
     }
     for (Word rank = 0; rank < size; rank++) pthread_create(&threads[rank], NULL, run_rank, (void *)(intptr_t)rank);
     for (Word rank = 0; rank < size; rank++) pthread_join(threads[rank], NULL);

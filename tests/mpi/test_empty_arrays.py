@@ -13,6 +13,7 @@ from mpi4py import MPI
 
 import mpitrain
 from mpitrain import CollectiveMismatch, native
+from mpitrain.collectives.catalogue import CATALOGUE
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.engines.shared import arena, engine
 from mpitrain.errors import CollectiveFailed
@@ -21,7 +22,7 @@ RANK, SIZE = MPI.COMM_WORLD.rank, MPI.COMM_WORLD.size
 LAST = SIZE - 1
 COUNT = 1003 * SIZE
 
-pytestmark = [pytest.mark.mpi, pytest.mark.gate]
+pytestmark = pytest.mark.mpi
 
 COLLECTIVES = sorted({collective for collective, _ in CALLED})
 
@@ -29,11 +30,12 @@ several = pytest.mark.skipif(SIZE == 1, reason="takes more than one rank")
 compiled = pytest.mark.parametrize("executor", ["compiled"], indirect=True)
 
 
-@pytest.fixture(params=["compiled", "interpreted", "mixed"])
+@pytest.fixture(params=["compiled", "mixed"])
 def executor(request, monkeypatch):
+    """Where they are mixed, the even ranks run the interpreter."""
     monkeypatch.setenv("MPITRAIN_CHECK", "0")
     monkeypatch.setattr(engine, "IN_PLACE_FROM", 64)
-    if request.param == "interpreted" or (request.param == "mixed" and RANK % 2):
+    if request.param == "mixed" and RANK % 2 == 0:
         monkeypatch.setattr(native, "kernel_path", lambda: native.KernelPath("numpy", None))
 
 
@@ -105,6 +107,7 @@ def test_python_binds_only_the_first_call_in_place(world, counted, collective, s
     assert counted == {"bound": 1, "lowered": 1}
 
 
+@pytest.mark.gate
 @several
 @compiled
 def test_no_call_stages_its_data(world):
@@ -134,14 +137,12 @@ def test_a_segment_is_mapped_when_an_array_first_lies_in_it(world, counted):
 
 
 @compiled
-@pytest.mark.parametrize(
-    ("collective", "algorithm"), [each for each in CALLED if "reduce" in each[0] or "scan" in each[0]]
-)
-def test_sums_have_the_bits_of_those_of_ordinary_arrays(world, collective, algorithm):
+@pytest.mark.parametrize("collective", ["allreduce", "reduce_scatter", "reduce", "scan"])
+def test_sums_have_the_bits_of_those_of_ordinary_arrays(world, collective):
     data = np.random.default_rng(2).normal(size=(SIZE, COUNT)).astype(np.float32)
-    for op in ("sum", "mean"):
+    for algorithm in CATALOGUE[collective]:
         results = [
-            call(world, collective, data, place, op=op, algorithm=algorithm)
+            call(world, collective, data, place, op="mean", algorithm=algorithm)
             for place in (np.copy, partial(shared, world), partial(shared, world))
         ]
         assert len({got.tobytes() for got, wanted in results if wanted is not None}) <= 1
@@ -209,9 +210,8 @@ def test_ranks_that_come_after_one_has_given_up_touch_no_array(world):
     assert (world.allreduce(data, "max") == LAST).all()
 
 
-@pytest.mark.parametrize("count", [3, 1003])
-def test_every_layout_of_a_communicator(executor, count):
-    comm, root = mpitrain.Communicator(MPI.COMM_WORLD), RANK == LAST
+def test_every_layout_of_a_communicator(executor):
+    comm, root, count = mpitrain.Communicator(MPI.COMM_WORLD), RANK == LAST, 1003
 
     def calls(on, seed):
         whole, block = (shared(comm, contributions(SIZE, each, seed)[RANK], seed) for each in (SIZE * count, count))

@@ -67,8 +67,8 @@ class State(ctypes.Structure):
     """A channel as one rank sees it: `Channel` in executor.h. `rank` and `size` count the ranks that share memory.
 
     It is at `row` and `segment` of `call`, and last `met` the others in that call. All ranks are known to have retired
-    `all_retired`. `used` are the calls that last took each buffer. `mappings` tell where so many `mapped` segments of
-    the arena are. A channel `by_messages` has more fields after these.
+    `all_retired`. `used` are the calls that last took each buffer. If all ranks make an `offer`, compiled code runs the
+    table `in_place`, and finds their arrays by so many `mapped` `mappings`. A channel `by_messages` has more fields.
     """
 
     _fields_ = (
@@ -77,7 +77,7 @@ class State(ctypes.Structure):
         *((name, ctypes.c_int64) for name in ("call", "entered", "met", "all_retired", "row", "segment")),
         ("used", ctypes.c_int64 * BUFFERS),
         ("offer", ctypes.c_int64 * 2),
-        *((name, ctypes.c_int64) for name in ("mappings", "mapped")),
+        *((name, ctypes.c_int64) for name in ("in_place", "mappings", "mapped")),
     )
 
 
