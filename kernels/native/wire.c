@@ -275,5 +275,6 @@ void drive(Driver *d, Word pause) {
             pthread_mutex_lock(&d->lock);
         }
     }
+    d->over = false; /* another thread may go on with the same channels */
     pthread_mutex_unlock(&d->lock);
 }

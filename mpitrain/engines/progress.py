@@ -44,6 +44,20 @@ def mode_of(environment: Mapping[str, str], several_nodes: bool, threads: bool) 
     return asked
 
 
+class RankGpu:
+    """The GPU of this process's rank. Each thread of ours calls `select` before it calls MPI.
+
+    Any call of MPI may move a message in device memory on. For that, UCX before 1.19 needs the thread's CUDA context.
+    A thread may be older than the choice of the GPU, which replaces `select`.
+    """
+
+    def __init__(self) -> None:
+        self.select: Callable[[], object] = lambda: None
+
+
+RANK_GPU = RankGpu()
+
+
 class Mover(Protocol):
     """Moves works on while the program computes, for as long as `Works.need_mover`."""
 

@@ -22,6 +22,7 @@ from mpitrain.engines.devices.nccl import NCCL, NcclWorld, bindings
 from mpitrain.engines.devices.pinned import STAGED, PinnedWorld
 from mpitrain.engines.devices.streams import DEVICE, StreamWorld
 from mpitrain.engines.devices.world import DeviceWorld, ForDevices
+from mpitrain.engines.progress import RANK_GPU
 from mpitrain.engines.scheduled_world import ScheduledWorld
 from mpitrain.errors import UsageError
 from mpitrain.world import World
@@ -68,6 +69,7 @@ def reach_devices(host: World, device: Device, transport: str = "auto", piece_by
     """
     if device.on_host:
         raise ValueError(f"device {device.name}: its arrays are in host memory and need no transport")
+    RANK_GPU.select = device.xp.cuda.Device(device.index).use
     asked = texts(host, os.environ.get("MPITRAIN_TRANSPORT") or transport)[0]  # rank 0's, if launchers lose variables
     if asked not in ("auto", *TRANSPORTS):
         raise UsageError(f"transport {asked}: expected auto, {', '.join(TRANSPORTS)}", agreed=True)

@@ -14,7 +14,7 @@ from mpitrain.array import namespace
 from mpitrain.engines.binding import Stage
 from mpitrain.engines.buffers import address
 from mpitrain.engines.execute import Messages, Requests
-from mpitrain.engines.mpi.start import HOGGING, MPI
+from mpitrain.engines.mpi.start import HOGGING, MANY_THREADS, MPI
 from mpitrain.engines.progress import Progress
 from mpitrain.engines.reductions import MPI_TYPES
 from mpitrain.errors import CollectiveFailed, CollectiveMismatch
@@ -83,7 +83,7 @@ class MPIMessenger:
             if not works.under_way:
                 for request in requests:  # a test of one moves all on, and costs less than Testall
                     while not request.Test():
-                        if HOGGING or works.stopped:
+                        if HOGGING or works.stopped or not MANY_THREADS:
                             self._idle()
                 return
             with works.lock:
@@ -105,14 +105,19 @@ class MPIMessenger:
             self._left = [requests for requests in self._left if not self.test(requests)]
 
     def _idle(self) -> None:
-        self.progress.works.raise_if_stopped()
+        self._heed_watch()
         if HOGGING:
             os.sched_yield()
 
     def pause(self) -> None:
-        self.progress.works.raise_if_stopped()
+        self._heed_watch()
         self.progress.works.move_on()
         os.sched_yield()
+
+    def _heed_watch(self) -> None:
+        self.progress.works.raise_if_stopped()
+        if not MANY_THREADS:
+            self.progress.works.polled()  # which carries the watch's messages
 
 
 def wildcards(peer: int | None, tag: int | None) -> tuple[int, int]:

@@ -8,9 +8,11 @@ that the thread gets its turn; a program that computes in Python itself hands th
 
 import threading
 import time
+from collections.abc import Callable
+from contextlib import suppress
 
 from mpitrain.engines.mpi.start import MANY_THREADS, MPI, before_finalize
-from mpitrain.engines.progress import Works
+from mpitrain.engines.progress import RANK_GPU, Works
 from mpitrain.engines.wire.driver import Driver
 
 PAUSE = 0.0002
@@ -46,6 +48,7 @@ class ThreadMover:
     def _run(self) -> None:
         while not self._over:
             time.sleep(PAUSE)
+            RANK_GPU.select()
             with self._works.lock:
                 self._works.move_on()
                 self._asleep = sleep = not self._works.need_mover() and not self._over
@@ -56,8 +59,21 @@ class ThreadMover:
 class ProcessWorks(Works):
     """What this process has under way; on virtual ranks, which share a process, each has its own."""
 
+    def __init__(self) -> None:
+        super().__init__()
+        self.in_polls: Callable[[], None] | None = None  # what another thread would do, if MPI allowed it
+        self._job = MPI.Intracomm(MPI.COMM_WORLD)
+        self._never_sent = self._job.Get_rank(), self._job.Get_attr(MPI.TAG_UB) or 32767
+
     def polled(self) -> None:
-        MPI.COMM_SELF.Iprobe()  # messages move in calls of MPI only: others may wait for one of ours
+        """Let MPI move its messages on: others may wait for one of the program's own.
+
+        A probe does so only if it finds nothing; and under MPICH 4 and later, not in a communicator of one rank.
+        """
+        with suppress(MPI.Exception):  # survivors have revoked the communicator
+            self._job.Iprobe(*self._never_sent)
+        if self.in_polls is not None:
+            self.in_polls()
 
 
 WORKS = ProcessWorks()

@@ -1,19 +1,17 @@
 """The MPI library as the engine for messages uses it: from compiled code, from Python, and for notices."""
 
 import ctypes
+import threading
 import weakref
-from collections import defaultdict, deque
-from collections.abc import Mapping
+from collections import defaultdict
 from contextlib import suppress
 from functools import cache
 from typing import Any
 
 import numpy as np
 
+from mpitrain.engines.mpi.mailbox import Mailbox
 from mpitrain.engines.mpi.start import MPI, before_finalize
-
-NOTICE = 0
-"""The tag of notices."""
 
 FUNCTIONS = ("MPI_Isend", "MPI_Irecv", "MPI_Test", "MPI_Iprobe")
 
@@ -36,26 +34,20 @@ def _as_argument(value: MPI.Comm | MPI.Datatype) -> int:
     return ctypes.c_int(value.handle).value if MPI._sizeof(type(value)) == 4 else value.handle
 
 
-class MPITransport:
-    """The `Transport` of a communicator, which it has for itself.
-
-    A message that nobody receives may upset a later communicator, or the end of MPI. So a sender learns when its notice
-    has arrived, and the ranks `fall_silent` before they free the communicator (Hoefler, Siebert and Lumsdaine, Scalable
-    communication protocols for dynamic sparse data exchange, PPoPP 2010).
-    """
+class MPITransport(Mailbox):
+    """The `Transport` of a communicator, which it has for itself."""
 
     failure: type[Exception] = MPI.Exception
 
     def __init__(self, comm: MPI.Intracomm):
         comm.Set_errhandler(MPI.ERRORS_RETURN)
-        self._comm, self.rank, self.size = comm, comm.Get_rank(), comm.Get_size()
+        super().__init__(comm)
+        self.rank, self.size = comm.Get_rank(), comm.Get_size()
         self.most_tag = MPI.COMM_WORLD.Get_attr(MPI.TAG_UB) or 32767  # other communicators may not say
         addresses = function_addresses()
         self.functions = addresses and (*addresses, _as_argument(comm), _as_argument(MPI.BYTE))
-        self._sent: list[MPI.Request] = []
-        self._arriving: deque[tuple[int, MPI.Request]] = deque()
-        self._notices: defaultdict[int, dict[int, Any]] = defaultdict(dict)
-        self._silence: MPI.Request | None = None
+        self._notices: defaultdict[int, dict[tuple[int, str], Any]] = defaultdict(dict)
+        self._sorting = threading.Lock()
         self._has_stray_messages = False
         _OPEN.add(self)
 
@@ -75,31 +67,18 @@ class MPITransport:
         self._has_stray_messages = True
         _ABANDONED.extend(memory)
 
-    def notify(self, peer: int, topic: int, notice: object) -> None:
-        self._sent.append(self._comm.issend((topic, notice), peer, NOTICE))
+    def notify(self, peer: int, topic: int, kind: str, notice: object) -> None:
+        self.post((topic, kind, notice), peer)
 
-    def notices(self, topic: int) -> Mapping[int, Any]:
-        self.take_notices()
-        return self._notices.get(topic, {})
-
-    def take_notices(self) -> None:
-        """Receive the notices that have come, in their order."""
-        while self._comm.Iprobe(MPI.ANY_SOURCE, NOTICE):
-            status = MPI.Status()
-            if (message := self._comm.improbe(MPI.ANY_SOURCE, NOTICE, status)) is not None:
-                self._arriving.append((status.Get_source(), message.irecv()))
-        while self._arriving and (found := self._arriving[0][1].test())[0]:
-            topic, notice = found[1]  # type: ignore[misc]
-            self._notices[topic][self._arriving.popleft()[0]] = notice
-        if self._sent:
-            self._sent = [request for request in self._sent if not request.Test()]
+    def notices(self, topic: int) -> dict[tuple[int, str], Any]:
+        with self._sorting:
+            for peer, (about, kind, notice) in self.collect():
+                self._notices[about][peer, kind] = notice
+            return self._notices.pop(topic, {})
 
     def fall_silent(self) -> bool:
         with suppress(MPI.Exception):  # else a rank has died, or has revoked the communicator
-            self.take_notices()
-            if self._silence is None and not self._sent:
-                self._silence = self._comm.Ibarrier()
-            if self._silence is None or not self._silence.Test() or self._arriving:
+            if not super().fall_silent():
                 return False
         _OPEN.discard(self)
         return True
@@ -120,7 +99,7 @@ _OPEN: weakref.WeakSet[MPITransport] = weakref.WeakSet()
 def _take_last_notices() -> None:
     for transport in [] if MPI.Is_finalized() else [*_OPEN]:
         with suppress(MPI.Exception):
-            transport.take_notices()
+            transport.collect()
 
 
 before_finalize(_take_last_notices)

@@ -1,54 +1,56 @@
 """Watch over waits: a thread that sleeps, and speaks once this rank has waited in one call for long.
 
 It wakes up ten times a second, and compares the counts of calls (`Tally`) with those it saw last; only where none has
-changed does it look where the main thread is. Once that has waited for `warn` seconds, the watches of all ranks ask
-each other, on a communicator of their own, what their ranks do. The lowest rank that waits speaks for all.
+changed does it look where the main thread is. The watches talk on a communicator of their own. One that has a reason
+begins a survey (`watch/survey.py`), whose root judges (`watch/verdicts.py`), and tells one rank to print the report:
 
-    rank 2's watch            rank 0's watch            rank 1's watch
-    I wait: what do you?  ->  I wait too
-                          ->                            I am at load.py:7
-    a lower one waits         what do you? ...          I am at load.py:7
-                              reports
+    this rank has waited for `warn` seconds, or for `abort`       the lowest rank that has waited so long reports
+    the rank before it notes another call than this rank's        all ranks raise `CollectiveMismatch`
+    its program has ended; or another has, and this rank waits    a rank that is awaited in vain reports, and leaves
 
 One watch serves a whole process, since its main thread waits in one call at a time, whichever world's that is.
 
 A rank whose program has ended goes on answering until all have ended; MPI_Finalize would wait for the others as well.
-If they go on, rank 0 tells them how many collectives it has called in each world. Whoever is in a later one, or in a
-message from or to it, waits in vain, and that is the end of the job:
+If it is awaited in vain, it leaves without MPI_Finalize, and the launcher ends all ranks.
 
-    rank 2's watch            rank 0's watch            rank 1's watch
-                              rank 1 has ended      <-  I have ended, after 3 collectives
-    I wait in the fourth                            ->  what do you?
-    I still do                                      ->  reports, and leaves without MPI_Finalize: the launcher ends all
+Without MPI_THREAD_MULTIPLE the thread never calls MPI. The program's thread then carries its messages while it waits
+in a call of ours. A rank that waits inside the MPI library hears nobody, and reports on itself.
 """
 
 import math
 import os
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Hashable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
 
+from mpitrain.engines.mpi.mailbox import Mailbox
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import LEAVING, LEAVING_ENDS_THE_JOB, MPI, before_finalize
+from mpitrain.engines.progress import RANK_GPU
+from mpitrain.engines.watch.autopsy import Flight
 from mpitrain.engines.watch.endings import BEFORE_ABORT, FAULTS, say, say_last
 from mpitrain.engines.watch.hang_report import (
+    SILENT,
+    SILENT_WITHOUT_THREADS,
+    Ended,
     State,
     disagreement,
-    everyone,
     report,
-    report_of_ended,
+    trails_of,
 )
 from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.engines.watch.signature import Signature, headline
 from mpitrain.engines.watch.starting import Limits
+from mpitrain.engines.watch.survey import Facts, Survey, SurveyMessage, by_rank, merged, stated_by
 from mpitrain.engines.watch.tally import CLOSED, OPEN, Name, stamp
+from mpitrain.engines.watch.verdicts import ABORT, LEAVE, SUSPICION, WARN, Judge, Speech, Verdict
 from mpitrain.engines.watch.whereabouts import Waiting, place_of, waiting_of
-from mpitrain.errors import CollectiveMismatch
+from mpitrain.errors import CollectiveMismatch, UsageError
 from mpitrain.rank_names import listed
-
-QUESTION, ANSWER, ENDED, IN_VAIN, MISMATCH = 1, 2, 3, 4, 5
-"""Tags: the number of a question, and whether calls are wanted; (that number, State); what ranks that have ended have
-called; None; the text of an error, and who is to speak."""
 
 LOOK = 0.1
 """Seconds between two looks."""
@@ -56,20 +58,20 @@ LOOK = 0.1
 AT_ONCE = 0.01
 """Seconds between two looks for messages while some are expected."""
 
+STEP = 0.5
+"""Seconds after which a survey bypasses a watch that does not answer."""
+
 PATIENCE = 3.0
 """Seconds that another watch may take to answer."""
 
 STOPPING = 1.0
 """Seconds until a wait that is in vain has been stopped, unless it is one inside the MPI library."""
 
-SUSPICION = 1.0
-"""Seconds of waiting in one call after which a rank asks whether others make another call."""
-
 ARRIVAL = 0.1
 """Seconds in which a rank goes on whose wait is over: the last message of a rank that has ended may just have come."""
 
-Ended = Mapping[Name | None, tuple[int, int]]
-"""For each world of a rank that has ended: its rank there, and how many collectives it called."""
+TOGETHER = 1.0
+"""Seconds by which a rank delays its answer if it is about to reach a limit: the report then counts it in."""
 
 
 def watch(limits: Limits) -> None:
@@ -93,8 +95,9 @@ def _say_last(text: str) -> None:
     say_last(text)
 
 
-def waits_of(states: Mapping[int, State | None]) -> dict[int, Waiting | None]:
-    return {rank: None if state is None else state.waiting for rank, state in states.items()}
+def _comparable(called: Signature) -> Signature:
+    """Return a call without what differs from rank to rank by right."""
+    return replace(called, exchanged=None, rank=0)
 
 
 _watches: list["Watch"] = []  # the one of this process, once there is one
@@ -106,17 +109,26 @@ class Watch:
     def __init__(self, limits: Limits):
         self._comm = MPI.COMM_WORLD.Dup()
         self.limits = self.agreed(limits)
-        self._talks = self._comm.allreduce(MPI.Query_thread(), MPI.MIN) == MPI.THREAD_MULTIPLE
+        self._has_threads = self._comm.allreduce(MPI.Query_thread(), MPI.MIN) == MPI.THREAD_MULTIPLE
         self._rank, self._size = self._comm.rank, self._comm.size
-        self._others = [rank for rank in range(self._size) if rank != self._rank]
         self._process, self._watched = os.getpid(), threading.get_ident()
         self._stamp, self._since = stamp(), math.inf  # from when on it has been seen in a call
-        self._reported = self._over = self._awaited = False
-        self._suspicious = math.inf  # since when it has waited, if it has asked why
-        self._ended: dict[int, Ended] = {}
-        self._questions = 0
-        self._answers: dict[int, State] = {}
-        self._sent: list[MPI.Request] = []
+        self._reported = self._over = False
+        self._mailbox, self._carrying, self._carried = Mailbox(self._comm), threading.Lock(), -math.inf
+        self._outbox: dict[tuple[int, object], object] = {}
+        self._inbox: deque[tuple[int, Any]] = deque()
+        patience, silent = (PATIENCE, SILENT) if self._has_threads else (STEP, SILENT_WITHOUT_THREADS)
+        self._survey = Survey(self._rank, self._size, lambda *message: self._send(*message), STEP, patience)
+        self._judge = Judge(self._size, silent)
+        self._noted = math.inf  # since when it has waited, if the next rank has a note of that
+        self._note: Waiting | None = None  # the latest of the rank before
+        self._stated: tuple[float, State] | None = None  # the last answer, and since when it had waited then
+        self._judged: tuple[float, State] | None = None  # the last one that a verdict has taken into account
+        self._some_ended = False
+        self._stall: Waiting | None = None  # the last one that was reported
+        self._quiet_until = 0.0
+        if not self._has_threads:
+            WORKS.in_polls = self._carry_if_due
         self._woken = threading.Event()
         self._thread = threading.Thread(target=self._run, name="mpitrain watch", daemon=True)
         self._thread.start()
@@ -133,126 +145,63 @@ class Watch:
         self._over = True
         self._woken.set()
         self._thread.join()
+        WORKS.in_polls = None
+        self._stay()
         if not LEAVING.is_set():
             self._compare_last_calls()
 
     def _compare_last_calls(self) -> None:
         """End the job if ranks differ in the last calls of an open world: senders may have heard of nobody there."""
-        own = {}
-        for name, tally in OPEN.items():
-            if (last_call := tally.last_call and tally.last_call()) and (last := last_call()):
-                own[name, last[0]] = last[1]
-        by_call: dict[object, dict[int, Signature]] = {}
-        for rank, calls in enumerate(self._comm.gather(own) or ()):
-            for key, call in calls.items():
-                by_call.setdefault(key, {})[rank] = call
-        for calls in by_call.values():
-            if len({call.earlier for call in calls.values()}) > 1:
+        own = [
+            (name, last[0], _comparable(last[1]))
+            for name, tally in OPEN.items()
+            if (last_call := tally.last_call and tally.last_call()) and (last := last_call())
+        ]
+        by_call: dict[object, dict[Signature, Any]] = {}
+        for (name, number, call), ranks in (self._comm.reduce(stated_by(self._rank, own), merged) or {}).items():
+            by_call.setdefault((name, number), {})[call] = ranks
+        for groups in by_call.values():
+            if len({call.earlier for call in groups}) > 1:
+                calls = by_rank(groups)
                 _say_last("\n".join((f"mpitrain: {headline(calls, self._size)}", *listed(calls))))
                 self._abort()
 
     def _run(self) -> None:
-        in_vain: tuple[int, ...] = ()
-        said = None
-        while not self._woken.wait(AT_ONCE if in_vain else LOOK) and not MPI.Is_finalized():
+        while not self._woken.wait(AT_ONCE if self._survey.is_busy(time.monotonic()) else LOOK):
+            if MPI.Is_finalized():
+                return
             if not QUIET.acquire(blocking=False):
                 continue
             try:
+                RANK_GPU.select()
                 for fault in filter(None, (find() for find in FAULTS)):
                     _say_last(f"mpitrain: rank {self._rank} of {self._size}: {fault}")
                     self._abort()
                 waited = self._look()
-                self._answer()
-                in_vain = self._in_vain()
-                if in_vain and said != (self._since, in_vain[0]):  # once for each wait
-                    said = self._since, in_vain[0]
-                    self._send(None, in_vain[0], IN_VAIN)
-                if waited >= SUSPICION and self._suspicious != self._since:
-                    self._suspicious = self._since  # once for each wait
-                    self._compare()
-                if waited >= self.limits.abort or (waited >= self.limits.warn and not self._reported):
-                    self._stalled(waited)
+                hears = self._has_threads or time.monotonic() < self._carried + STEP
+                if hears:
+                    self._talk(self._has_reason(waited))
+                if waited >= self.limits.abort + (2 * self._survey.lifetime if hears else 0):
+                    self._report_alone(ABORT, self.limits.abort)
+                elif waited >= self.limits.warn and not (hears or self._reported):
+                    self._report_alone(WARN, self.limits.warn)
             finally:
                 QUIET.release()
-        if self._over and self._talks:
-            self._stay()
-
-    def _compare(self) -> None:
-        """Raise an error on all ranks if those that wait in one call have called different things: it will never end.
-
-        Each rank asks the next one only, and the first pair that differs speaks for all.
-        """
-        pair = self._rank, (self._rank + 1) % self._size
-        if not self._talks or not disagreement(waits_of(self._ask(pair, PATIENCE)), self._size):
-            return
-        waits = waits_of(states := self._ask(range(self._size), PATIENCE))
-        differ = (
-            rank
-            for rank in range(self._size)
-            if disagreement({each: waits[each] for each in (rank, (rank + 1) % self._size)}, self._size)
-        )
-        if next(differ, None) == self._rank:
-            text = f"{disagreement(waits, self._size)}\n{everyone(states)}"
-            speaker = min(rank for rank, waiting in waits.items() if waiting is not None)
-            own = waits[self._rank]
-            told = text, speaker, None if own is None else own.world
-            for rank in self._others:
-                self._send(told, rank, MISMATCH)
-            self._stop(*told)
-
-    def _stop(self, text: str, speaker: int, world: Name | None) -> None:
-        """Raise a mismatch in the main thread, now or when it next waits; end the job if that is inside MPI."""
-        if (tally := OPEN.get(world)) is not None:
-            tally.uncompared = 0  # now all know
-        WORKS.stopped = error = CollectiveMismatch(text, speaker == self._rank)
-        deadline = time.monotonic() + STOPPING * (1 if error.first else 4)  # one text is enough
-        while WORKS.stopped is not None and self._waiting() is not None:
-            if time.monotonic() > deadline:
-                _say_last(f"mpitrain: {text}")
-                self._abort()
-            time.sleep(AT_ONCE)
 
     def _stay(self) -> None:
         """Answer until all ranks have ended, or until some wait for this one in vain."""
-        all_ended, patience = self._comm.Ibarrier(), time.monotonic() + 5 * AT_ONCE
+        all_ended, ended = self._comm.Ibarrier(), time.monotonic()
         while not all_ended.Test():
             WORKS.poll()  # others may still wait for what this rank has started
-            self._answer()
-            if time.monotonic() > patience:  # mostly all ranks end at once, and none need be told
-                patience = math.inf
-                called = {name: (tally.rank, tally.collectives) for name, tally in (OPEN | CLOSED).items()}
-                self._send({self._rank: called}, 0, ENDED)
-            if self._awaited and self._ends_the_job():
+            if (seconds := time.monotonic() - ended) > ARRIVAL:  # mostly all ranks end at once, and none need be told
+                self._talk(seconds > SUSPICION and not (self._judged and self._judged[1].over))
+            if LEAVING.is_set():
                 return
             time.sleep(AT_ONCE)
-        self._answer()
+        while not self._mailbox.fall_silent():
+            time.sleep(AT_ONCE / 10)
 
-    def _ends_the_job(self) -> bool:
-        """Report, and end the job, if others wait for this rank; of several that have ended the lowest does so."""
-        for pause in (ARRIVAL, 0):
-            states = self._ask(range(self._size), 5 * LOOK, calls=True)
-            awaited = [rank for state in states.values() if state is not None for rank in state.in_vain]
-            if min(awaited, default=None) != self._rank:
-                self._awaited = None in states.values()  # it may say so later
-                return False
-            time.sleep(pause)
-        _say_last(report_of_ended(self._rank, states, self._size))
-        if not LEAVING_ENDS_THE_JOB:
-            self._abort()
-        LEAVING.set()
-        return True
-
-    def _in_vain(self) -> tuple[int, ...]:
-        """The ranks that the main thread waits for although they have ended, the lowest first."""
-        waiting = self._waiting() if self._ended else None
-        if waiting is None:
-            return ()
-        found = []
-        for rank, called in sorted(self._ended.items()):
-            there, collectives = called.get(waiting.world, (None, math.inf))
-            if collectives < waiting.number if waiting.peer is None else there == waiting.peer:
-                found.append(rank)
-        return tuple(found)
+    # This rank
 
     def _look(self) -> float:
         """For how many seconds the main thread has been in one call."""
@@ -268,89 +217,158 @@ class Watch:
         return now - self._since
 
     def _waiting(self) -> Waiting | None:
-        return None if self._over else waiting_of(self._watched)
+        waiting = None if self._over else waiting_of(self._watched)
+        return waiting and waiting._replace(called=waiting.called and _comparable(waiting.called))
 
-    def _state(self, calls: bool = False) -> State:
-        waited, waiting, tallies = self._look(), self._waiting(), (OPEN | CLOSED).values()
-        collectives = sum(tally.collectives for tally in tallies) + (waiting is not None and not waiting.counted)
-        under_way = sum(tally.begun - tally.ended for tally in tallies)
+    def _state(self) -> State:
+        """Return what this rank does. Its time is rounded down to a limit, so that the states of ranks merge."""
+        seconds, waiting, tallies = self._look(), self._waiting(), (OPEN | CLOSED).values()
+        waited = max((limit for limit in (SUSPICION, *self.limits) if waiting and limit <= seconds), default=0.0)
         return State(
-            waiting, place_of(self._watched), waited, self._reported, collectives, under_way, not OPEN, self._over,
-            WORKS.looked_after or WORKS.need_mover(), self._in_vain(), RECORDER.content() if calls else b"",
-        )  # fmt: skip
+            waiting=waiting,
+            place="" if waiting or self._over else place_of(self._watched),
+            waited=waited,
+            reported=self._reported and waited > 0,
+            collectives=sum(tally.collectives for tally in tallies) + (waiting is not None and not waiting.counted),
+            under_way=sum(tally.begun - tally.ended for tally in tallies),
+            closed=not OPEN,
+            over=self._over,
+            by_thread=WORKS.looked_after or WORKS.need_mover(),
+            differs=waited >= SUSPICION and bool(disagreement({0: self._note, 1: waiting}, 2)),
+        )
 
-    def _stalled(self, waited: float) -> None:
-        """Report, unless another rank does or has done so; and end the job if it is time."""
-        states = self._ask(range(self._size), PATIENCE, calls=True) if self._talks else {self._rank: self._state()}
-        own = states[self._rank]
-        ending = waited >= self.limits.abort
-        if own is None or own.waiting is None or own.waited < waited:
-            return  # it went on meanwhile
-        waiting = {
-            rank: state
-            for rank, state in states.items()
-            if state is not None and state.waiting is not None and 2 * state.waited >= waited
-        }
-        late = waited >= self.limits.abort + 4 * PATIENCE  # the lower rank should have ended the job by now
-        if not ending and any(state.reported for state in waiting.values()):
+    def _facts(self) -> Facts | None:
+        """Return this rank's answer to a survey; None if it is about to reach a limit."""
+        waited = self._look()
+        if any(max(limit / 2, limit - TOGETHER) < waited < limit for limit in self.limits):
+            return None
+        state = self._state()
+        self._stated = self._since, state
+        facts: list[Hashable] = [state]
+        with suppress(UsageError):  # damaged records are nothing that a job should end for
+            facts += trails_of(Flight.of(RECORDER.content()))
+        if self._over:
+            facts += [Ended(name, self._rank - one.rank, one.collectives) for name, one in (OPEN | CLOSED).items()]
+        return stated_by(self._rank, facts)
+
+    def _has_reason(self, waited: float) -> bool:
+        """Return True if this rank's wait calls for a survey. Send the next rank a note, once for each long wait."""
+        if waited < min(SUSPICION, *self.limits) or (state := self._state()).waiting is None:
+            return False
+        waiting, stall = state.waiting, self._stall
+        if state.waited >= SUSPICION and self._noted != self._since:
+            self._noted = self._since
+            self._send(waiting, (self._rank + 1) % self._size)
+        if stall and waiting.world and waiting.peer is stall.peer is None:
+            self._reported |= (waiting.world, waiting.number) == (stall.world, stall.number)
+        judged = self._judged[1] if self._judged and self._judged[0] == self._since else None
+        return (
+            state.waited >= self.limits.abort
+            or (state.waited >= self.limits.warn and not self._reported and time.monotonic() >= self._quiet_until)
+            or (state.differs and not (judged and judged.differs))
+            or (self._some_ended and not (judged and judged.waited))
+        )
+
+    # The other ranks
+
+    def _talk(self, has_reason: bool) -> None:
+        """Take in what others say, and do this rank's part in a survey; begin one if there is a reason."""
+        self._carry_if_allowed()
+        now, has_news = time.monotonic(), bool(self._inbox)
+        while self._inbox:
+            peer, content = self._inbox.popleft()
+            if isinstance(content, Waiting):
+                self._note = content
+            elif isinstance(content, Speech):
+                self._speak(content)
+            elif (verdict := self._survey.receive(content, peer, now)) is not None:
+                self._judge.in_doubt = False  # another rank is the root
+                self._obey(verdict)
+        if (has_reason or self._judge.in_doubt) and not has_news:  # which may have settled the reason
+            self._survey.begin(now)
+        if (facts := self._survey.advance(now, self._facts)) is not None:
+            verdict, speech = self._judge.judge(facts, self.limits)
+            if speech is not None:
+                self._send(speech, speech.rank)
+            self._survey.announce(verdict)
+            self._obey(verdict)
+        self._carry_if_allowed()
+
+    def _obey(self, verdict: Verdict) -> None:
+        self._some_ended |= verdict.some_ended
+        if self._stated is not None and any(self._rank in part for part in verdict.heard):
+            self._judged = since, state = self._stated
+            self._reported |= verdict.stall is not None and since == self._since and state.waited >= self.limits.warn
+        if verdict.stall is not None:  # ranks that reach the limit one after the other share the next survey
+            self._stall, self._quiet_until = verdict.stall, time.monotonic() + self.limits.warn
+        if verdict.mismatch is not None:
+            self._stop(*verdict.mismatch)
+
+    def _report_alone(self, then: str, seconds: float) -> None:
+        if (state := self._state()).waited:
+            self._speak(Speech(self._rank, then, report(self._rank, {self._rank: state}, self._size, seconds)))
             self._reported = True
-            return
-        if min(waiting) < self._rank and not (ending and late):
-            return  # that one will speak
-        if ending:
-            text = report(self._rank, states, self._size, self.limits.abort)
-            _say_last(f"{text}\nmpitrain: the job ends because stall-abort is {self.limits.abort:g} s")
+
+    def _speak(self, speech: Speech) -> None:
+        """Print a report. End the job if it says so, unless this rank's wait has ended meanwhile."""
+        if speech.then == LEAVE:
+            _say_last(speech.text)
+            if not LEAVING_ENDS_THE_JOB:
+                self._abort()
+            LEAVING.set()
+        elif speech.then == ABORT and self._look() >= self.limits.abort:
+            _say_last(f"{speech.text}\nmpitrain: the job ends because stall-abort is {self.limits.abort:g} s")
             self._abort()
-        text = report(self._rank, states, self._size, self.limits.warn)
-        RECORDER.stalled(text)
-        say(text)
-        self._reported = True
+        elif speech.then == WARN:
+            RECORDER.stalled(speech.text)
+            say(speech.text)
 
-    def _ask(self, ranks: Sequence[int], patience: float, calls: bool = False) -> dict[int, State | None]:
-        """Their states, with their last calls if wanted; None for those that do not answer within so many seconds."""
-        self._questions += 1
-        self._answers = {}
-        others = [rank for rank in ranks if rank != self._rank]
-        for rank in others:
-            self._send((self._questions, calls), rank, QUESTION)
-        deadline = time.monotonic() + patience
-        while len(self._answers) < len(others) and time.monotonic() < deadline:
-            self._answer()
+    def _stop(self, text: str, speaker: int, world: Name | None) -> None:
+        """Raise a mismatch in the main thread, now or when it next waits; end the job if that is inside MPI."""
+        if (tally := OPEN.get(world)) is not None:
+            tally.uncompared = 0  # now all know
+        deadline = time.monotonic() + STEP
+        while self._outbox and time.monotonic() < deadline:  # the main thread may have to carry the verdict on
+            self._carry_if_allowed()
             time.sleep(AT_ONCE)
-        return {rank: self._state(calls) if rank == self._rank else self._answers.get(rank) for rank in ranks}
+        WORKS.stopped = error = CollectiveMismatch(text, speaker == self._rank)
+        deadline = time.monotonic() + STOPPING * (1 if error.first else 4)  # one text is enough
+        while WORKS.stopped is not None and self._waiting() is not None:
+            if time.monotonic() > deadline:
+                _say_last(f"mpitrain: {text}")
+                self._abort()
+            time.sleep(AT_ONCE)
 
-    def _answer(self) -> None:
-        """Answer all questions that have come, and take in what others say."""
-        if not self._talks:
+    def _send(self, content: object, rank: int) -> None:
+        """Queue a message. It replaces one of its kind that is still queued for that rank."""
+        if rank == self._rank:
+            self._inbox.append((rank, content))
             return
-        status, ended, mismatch = MPI.Status(), dict[int, Ended](), None
-        while (message := self._comm.improbe(status=status)) is not None:
-            content, rank, tag = message.recv(), status.Get_source(), status.Get_tag()
-            if tag == QUESTION:
-                self._send((content[0], self._state(content[1])), rank, ANSWER)
-            elif tag == ANSWER and content[0] == self._questions:
-                self._answers[rank] = content[1]
-            elif tag == ENDED:
-                ended |= content
-            elif tag == IN_VAIN:
-                self._awaited = True
-            elif tag == MISMATCH:
-                mismatch = content
-        self._ended |= ended
-        if ended and self._rank == 0:  # in a large job, not every rank should have to talk to every other
-            for rank in self._others:
-                if rank not in self._ended:
-                    self._send(ended, rank, ENDED)
-        self._sent = [request for request in self._sent if not request.Test()]
-        if mismatch is not None:
-            self._stop(*mismatch)
+        with self._carrying:
+            self._outbox[rank, content.kind if isinstance(content, SurveyMessage) else type(content)] = content
 
-    def _send(self, content: object, rank: int, tag: int) -> None:
-        self._sent.append(self._comm.isend(content, rank, tag))
+    def _carry(self) -> None:
+        """Receive messages, and send to the ranks that have read all earlier ones: none pile up at a frozen rank."""
+        with self._carrying:
+            self._carried = time.monotonic()
+            self._inbox += self._mailbox.collect()
+            for rank, kind in [route for route in self._outbox if not self._mailbox.has_unread(route[0])]:
+                self._mailbox.post(self._outbox.pop((rank, kind)), rank)
+
+    def _carry_if_due(self) -> None:
+        if time.monotonic() > self._carried + AT_ONCE:
+            self._carry()
+
+    def _carry_if_allowed(self) -> None:
+        if self._may_call_mpi():
+            self._carry()
+
+    def _may_call_mpi(self) -> bool:
+        return self._has_threads or threading.current_thread() is not self._thread
 
     def _abort(self) -> None:
         for prepare in BEFORE_ABORT:
             prepare()
-        if self._talks:
+        if self._may_call_mpi():
             MPI.COMM_WORLD.Abort(1)
         os._exit(1)  # the launcher ends the job then

@@ -13,16 +13,17 @@ import struct
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from operator import itemgetter
 from pathlib import Path
 from typing import NamedTuple
 
-from mpitrain.engines.watch.recorder import ENTRIES, RING, STARTED, WORDS
+from mpitrain.engines.watch.recorder import ENTRIES, HEAD, MAGIC, RING, STARTED, WORDS
 from mpitrain.engines.watch.signature import Signature, headline
 from mpitrain.engines.watch.tally import Name
 from mpitrain.errors import UsageError
 from mpitrain.files import parsing
-from mpitrain.rank_names import grouped, listed, numbered
+from mpitrain.rank_names import listed, numbered
 
 Told = tuple[float, str]
 """When, and what."""
@@ -80,17 +81,20 @@ class Flight(NamedTuple):
             kinds = [json.loads(text) for text in told["kind"]]
             worlds = frozenset(_name(*json.loads(text)) for text in told["world"])
             records = []
+            calls: dict[tuple[int, int], tuple[Name, Signature, bool]] = {}  # a loop makes the same ones again
             entries = struct.iter_unpack(f"<{WORDS}q", content[:RING])
             for what, counted, count, begun, ended in sorted(entries, key=itemgetter(3)):
                 if begun == 0:
                     continue
-                world, call, arguments = kinds[what & (STARTED - 1)]
-                called = Signature.of(str(call), _arguments(arguments, count))
-                site = told["line"][what >> 32]
-                records.append(
-                    Record(_name(*world), counted, Signature(called.call, called.arguments, site=site), begun / 1e9,
-                           ended / 1e9 if ended else None, len(arguments) == 1, bool(what & STARTED))
-                )  # fmt: skip
+                if (what, count) not in calls:
+                    world, call, arguments = kinds[what & (STARTED - 1)]
+                    called = replace(
+                        Signature.of(str(call), _arguments(arguments, count)), site=told["line"][what >> 32]
+                    )
+                    calls[what, count] = _name(*world), called, len(arguments) == 1
+                name, called, is_message = calls[what, count]
+                end = ended / 1e9 if ended else None
+                records.append(Record(name, counted, called, begun / 1e9, end, is_message, bool(what & STARTED)))
             ends, stalls = (
                 tuple((float(at), str(text)) for at, text in map(json.loads, told[word]))
                 for word in ("told", "stalled")
@@ -116,18 +120,50 @@ def _name(first: object, second: object) -> Name:
     return int(str(first)), int(str(second))
 
 
+def _recordings(folder: Path) -> Iterator[tuple[bytes, str]]:
+    """Yield what each rank has recorded there, as `Flight.of` takes it, and the file. One file is open at a time.
+
+    Up to format 11 a file has one rank: its ring, and its lines. Files that an earlier job may have left come last.
+    """
+    for path in sorted(folder.glob("*.calls"), key=lambda path: (path.stem.isdigit(), len(path.name), path.name)):
+        content = path.read_bytes()
+        if not content.startswith(MAGIC):
+            yield content, str(path)
+            continue
+        with parsing(f"{path}: damaged", "expected the recorded calls of a node", struct.error):
+            rings = HEAD.unpack_from(content)[1]
+            if not 0 < rings <= (len(content) - HEAD.size) // RING:
+                raise ValueError(f"{len(content):,} bytes for {rings} ranks")
+            lines: defaultdict[int, list[bytes]] = defaultdict(list)
+            for line in content[HEAD.size + rings * RING :].split(b"\n")[:-1]:  # the rest is being written
+                ring, _, text = line.partition(b" ")
+                if not 0 <= int(ring) < rings:
+                    raise ValueError(f"a line of rank {int(ring)} of {rings}")
+                lines[int(ring)].append(text)
+        for number, texts in sorted(lines.items()):
+            start = HEAD.size + number * RING
+            yield content[start : start + RING] + b"\n".join(texts), str(path)
+
+
+def stalls_in(folder: Path) -> list[Told]:
+    """Return the reports of stalls that are recorded in a folder, without decoding the calls of other ranks."""
+    reporting = (recording for recording in _recordings(folder) if b"\nstalled " in recording[0])
+    return [stall for recording in reporting for stall in Flight.of(*recording).stalls]
+
+
 def read(folder: Path) -> dict[int, Flight]:
     """By rank. `UsageError` if nothing is recorded there."""
-    flights = {}
-    for path in sorted(folder.glob("*.calls")):
-        flight = Flight.of(path.read_bytes(), str(path))
-        flights[flight.rank] = flight
+    flights: dict[int, Flight] = {}
+    for recording in _recordings(folder):
+        flight = Flight.of(*recording)
+        flights.setdefault(flight.rank, flight)
     if not flights:
         raise UsageError(
             f"{folder}: no calls are recorded there: expected the folder of a run that has not ended well, or the one "
             f"that MPITRAIN_RECORD named"
         )
-    return {rank: flight for rank, flight in flights.items() if rank < flights[min(flights)].size}
+    size = flights[min(flights)].size
+    return {rank: flights[rank] for rank in sorted(flights) if rank < size}
 
 
 def _arguments(arguments: list[object], count: int) -> dict[str, object]:
@@ -172,17 +208,6 @@ def _in_world(world: Name, flights: Mapping[int, Flight]) -> Divergence | None:
         if missing or len({record.called.text for record in calls.values()}) > 1:
             return Divergence(number, calls, missing)
     return None
-
-
-def apart(flights: Mapping[int, Flight]) -> str:
-    """What a report adds: a line if ranks that make the same calls make them from different lines; else nothing."""
-    found = lines_apart(flights, None)
-    if found is None:
-        return ""
-    lines = grouped([record.called.site for record in found.calls.values()])
-    ranks = list(found.calls)
-    told = ", ".join(f"{numbered([ranks[place] for place in places])} at {line}" for line, places in lines.items())
-    return f"  collective {found.number} was the first that ranks called from different lines: {told}"
 
 
 def lines_apart(flights: Mapping[int, Flight], before: Divergence | None) -> Divergence | None:

@@ -1,13 +1,16 @@
 """What is said of ranks that wait in vain: who has not arrived, or has ended, and where each rank is."""
 
+import json
+import zlib
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
-from mpitrain.engines.watch.autopsy import Flight, apart
+from mpitrain.engines.watch.autopsy import Flight
 from mpitrain.engines.watch.signature import Signature, headline
+from mpitrain.engines.watch.survey import Facts, by_rank, merged, of_type
+from mpitrain.engines.watch.tally import Name
 from mpitrain.engines.watch.whereabouts import Waiting
-from mpitrain.errors import UsageError
 from mpitrain.rank_names import listed, numbered
 
 
@@ -17,7 +20,7 @@ class State(NamedTuple):
     `waiting` is its call, None if it is in none; `place` where it is then. `waited`: for how many seconds it has been
     seen in this call at least; `reported`: this wait is in a report already. `collectives` were called, `under_way` of
     them have not ended, and `by_thread`: they move while it computes. `closed`: no world of it is open; `over`: its
-    program has ended. `in_vain`: the ranks that its call waits for although they have ended.
+    program has ended. `differs`: the rank before it has noted another call in the place of this one.
     """
 
     waiting: Waiting | None
@@ -29,8 +32,7 @@ class State(NamedTuple):
     closed: bool
     over: bool
     by_thread: bool = False
-    in_vain: tuple[int, ...] = ()
-    calls: bytes = b""  # those that it has recorded, if asked
+    differs: bool = False
 
     def __str__(self) -> str:
         """For one rank or several."""
@@ -45,10 +47,37 @@ class State(NamedTuple):
         return f"waiting in {self.waiting.call}, {number}, called at {self.waiting.site}"
 
 
+class Trail(NamedTuple):
+    """The lines of the program from which a rank has called its last collectives in a world, compressed."""
+
+    world: Name
+    sites: bytes
+
+
+class Ended(NamedTuple):
+    """A rank has ended after so many `collectives` in a world, where its rank was that in the job less `offset`."""
+
+    world: Name | None
+    offset: int
+    collectives: int
+
+
 SILENT = "no answer: ended, stopped, or holding Python's lock"
 
+SILENT_WITHOUT_THREADS = "no answer: without MPI_THREAD_MULTIPLE, a rank answers only while it waits in mpitrain"
 
-def report(rank: int, states: Mapping[int, State | None], size: int, seconds: float) -> str:
+
+def trails_of(flight: Flight) -> Iterator[Trail]:
+    """Yield a rank's trail in each world in which it has recorded a collective."""
+    sites: defaultdict[Name, dict[int, str | None]] = defaultdict(dict)
+    for record in flight.records:
+        if not record.is_message:
+            sites[record.world][record.number] = record.called.site
+    for world, by_number in sites.items():
+        yield Trail(world, zlib.compress(json.dumps(by_number).encode()))
+
+
+def report(rank: int, states: Mapping[int, State | None], size: int, seconds: float, silent: str = SILENT) -> str:
     """One line that says who is missing, by the rank that has waited so long, and a line for all ranks at one place.
 
     A rank's state is None if it does not answer; ranks that could not be asked have none.
@@ -57,26 +86,37 @@ def report(rank: int, states: Mapping[int, State | None], size: int, seconds: fl
     assert own is not None and own.waiting is not None
     return (
         f"mpitrain: rank {rank} of {size} has waited for more than {seconds:g} s in {own.waiting.call}"
-        f"{_verdict(own, states)}\n{everyone(states)}{_apart(states)}"
+        f"{_verdict(own, states)}\n{everyone(states, silent)}"
     )
 
 
-def report_of_ended(rank: int, states: Mapping[int, State | None], size: int) -> str:
-    """The same for a rank that has ended, and for which others wait."""
-    waiting = [other for other, state in sorted(states.items()) if state is not None and rank in state.in_vain]
+def report_of_ended(rank: int, waiting: Collection[int], states: Mapping[int, State | None], silent: str) -> str:
+    """Return the report for a rank that has ended, and for which others are `waiting`."""
     wait = "wait" if len(waiting) > 1 else "waits"
     return (
-        f"mpitrain: the job ends: rank {rank} of {size} has ended, and {numbered(waiting)} {wait} for it\n"
-        f"{everyone(states)}{_apart(states)}"
+        f"mpitrain: the job ends: rank {rank} of {len(states)} has ended, and {numbered(sorted(waiting))} {wait} for "
+        f"it\n{everyone(states, silent)}"
     )
 
 
-def _apart(states: Mapping[int, State | None]) -> str:
-    try:
-        told = apart({rank: Flight.of(state.calls) for rank, state in states.items() if state and state.calls})
-    except UsageError:  # damaged, which is nothing that a job should end for
-        return ""
-    return told and f"\n{told}"
+def lines_apart(facts: Facts) -> str:
+    """Return a further line if the ranks of a largest world have called one collective from different lines."""
+    worlds: defaultdict[Name, dict[bytes, tuple[range, ...]]] = defaultdict(dict)
+    for trail, ranks in of_type(facts, Trail).items():
+        worlds[trail.world][trail.sites] = ranks
+    sizes = {world: sum(len(part) for ranks in trails.values() for part in ranks) for world, trails in worlds.items()}
+    most = max(sizes.values(), default=0)
+    for world, trails in sorted(worlds.items()):
+        if sizes[world] < most or len(trails) == 1:
+            continue
+        groups = [(json.loads(zlib.decompress(sites)), ranks) for sites, ranks in trails.items()]
+        for number in sorted(set.intersection(*(set(sites) for sites, _ in groups)), key=int):
+            if len({sites[number] for sites, _ in groups}) > 1:
+                lines = merged(*({sites[number]: ranks} for sites, ranks in groups))
+                ordered = sorted(lines.items(), key=lambda line: line[1][0].start)
+                told = ", ".join(f"{numbered([*by_rank({site: ranks})])} at {site}" for site, ranks in ordered)
+                return f"\n  collective {number} was the first that ranks called from different lines: {told}"
+    return ""
 
 
 def disagreement(waits: Mapping[int, Waiting | None], size: int) -> str:
@@ -91,9 +131,9 @@ def disagreement(waits: Mapping[int, Waiting | None], size: int) -> str:
     return ""
 
 
-def everyone(states: Mapping[int, State | None]) -> str:
+def everyone(states: Mapping[int, State | None], silent: str) -> str:
     """A line for all ranks at one place."""
-    return "\n".join(listed({rank: state or SILENT for rank, state in sorted(states.items())}))
+    return "\n".join(listed({rank: state or silent for rank, state in sorted(states.items())}))
 
 
 def _verdict(own: State, states: Mapping[int, State | None]) -> str:

@@ -1,7 +1,8 @@
 """The flight recorder: what each rank has called last, in a file that outlives it, whatever ends it.
 
-The file begins with a ring of ENTRIES entries, which lies in this process's memory: so a call need not write anything
-to it, and what a killed process has noted stays. Behind it are lines of text that say what the numbers mean.
+The ranks of a node share one file. After its head it has a ring of ENTRIES entries for each rank, which lies in that
+process's memory: so a call need not write anything to it, and what a killed process has noted stays. Behind the rings
+the ranks append lines of text that say what the numbers mean, each after the number of its ring.
 
     an entry, in words of 8 bytes:  kind, and line << 32 | number of the call in its world | count | begun | ended
 
@@ -18,13 +19,17 @@ import struct
 import sys
 import time
 from array import array
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
 from mpitrain import native
+from mpitrain.engines.agreement import agreed
 from mpitrain.engines.watch.sites import INSIDE, LIBRARIES, PACKAGE, place
 from mpitrain.errors import UsageError
+from mpitrain.world import World
 
 ENTRIES = 1000
 WORDS = 5
@@ -34,6 +39,10 @@ LINES = 10_000
 ENTRY = WORDS * 8
 RING = ENTRIES * ENTRY
 """Bytes."""
+
+MAGIC = b"mpitrain calls 12\n"
+HEAD = struct.Struct("<56sq")
+"""How a node's file begins: MAGIC, which has the number of the format, and the number of rings."""
 
 STARTED = 1 << 31
 
@@ -49,48 +58,78 @@ ADDRESS, RING_WORDS, AT = range(3)
 """The words of a cursor: the ring's address, its length, and where its latest entry begins."""
 
 
+@contextmanager
+def _recording_in(path: Path) -> Iterator[None]:
+    """Turn an `OSError` into a `UsageError`."""
+    try:
+        yield
+    except OSError as error:
+        raise UsageError(
+            f"cannot record calls in {path}: {error.strerror}; MPITRAIN_RECORD names another folder"
+        ) from None
+
+
+def _create(path: Path, rings: int) -> None:
+    """Create a node's file. An earlier job that still runs keeps its own."""
+    with _recording_in(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.unlink(missing_ok=True)
+        with path.open("xb", buffering=0) as file:
+            file.write(HEAD.pack(MAGIC, rings))
+            os.posix_fallocate(
+                file.fileno(), HEAD.size, rings * RING
+            )  # a full disk is an error now, not a signal later
+
+
 class Recorder:
     """That of this process."""
 
     def __init__(self) -> None:
         self.cursor = array("q", [0, ENTRIES * WORDS, 0])
-        self._use(mmap.mmap(-1, RING))
+        self._use(memoryview(mmap.mmap(-1, RING)))
         self.sites: dict[int, dict[int, Site] | None] = {}  # by code and instruction; None: not the program's code
         self._texts = [SOME_LINE[1]]
         self._kinds: dict[tuple[object, ...], int] = {}
         self._lines = ["line some line"]
         self._codes: list[Any] = []  # which stay where they are
         self._file: int | None = None
+        self._ring = 0  # its number in the file
         self.who: dict[str, object] = {}
 
-    def _use(self, memory: mmap.mmap) -> None:
+    def _use(self, memory: memoryview) -> None:
         self.cursor[ADDRESS] = ctypes.addressof(ctypes.c_char.from_buffer(memory))
-        self.memory, self.words = memory, memoryview(memory).cast("q")
+        self.memory, self.words = memory, memory.cast("q")
 
     def of(self, rank: int, size: int) -> None:
         """Whose calls they are."""
         self.who = {"rank": rank, "size": size, "pid": os.getpid(), "host": socket.gethostname()}
 
-    def keep(self, folder: Path, rank: int, size: int) -> None:
-        """From now on in a file there. `UsageError` if there can be none."""
+    def keep(self, folder: Path, rank: int, size: int, world: World | None = None) -> None:
+        """Record in a file in that folder from now on. `UsageError` if there can be none.
+
+        The ranks of each node of `world` share a file; then this is collective. Without a world, a rank is a node.
+        """
         self.of(rank, size)
-        path = folder / f"{rank}.calls"
-        try:
-            folder.mkdir(parents=True, exist_ok=True)
-            path.unlink(missing_ok=True)
-            file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_APPEND, 0o644)
-            os.posix_fallocate(file, 0, RING)  # a full disk is an error now, and not a signal later
-            memory = mmap.mmap(file, RING)
-            os.write(file, self._text())
-        except OSError as error:
-            raise UsageError(
-                f"cannot record calls in {path}: {error.strerror}; MPITRAIN_RECORD names another folder"
-            ) from None
-        memory[:] = self.memory[:]
+        path = folder / f"node{rank if world is None else world.node}.calls"
+        if world is None:
+            _create(path, 1)
+            self._attach(path, 0)
+        else:
+            agreed(world, lambda: None if world.node_rank else _create(path, world.node_size))
+            agreed(world, lambda: self._attach(path, world.node_rank))
+
+    def _attach(self, path: Path, ring: int) -> None:
+        start = HEAD.size + ring * RING
+        before = start % mmap.ALLOCATIONGRANULARITY
+        with _recording_in(path):
+            file = os.open(path, os.O_RDWR | os.O_APPEND)
+            memory = memoryview(mmap.mmap(file, before + RING, offset=start - before))[before:]
+            os.write(file, self._text(f"{ring} "))
+        memory[:] = self.memory
         self._use(memory)
         if self._file is not None:
             os.close(self._file)
-        self._file = file
+        self._file, self._ring = file, ring
 
     def forget(self, world: object) -> None:
         """A world's calls until now."""
@@ -109,20 +148,20 @@ class Recorder:
 
     def _append(self, word: str, text: str) -> None:
         if self._file is not None:
-            os.write(self._file, f"{word} {json.dumps([time.time(), text])}\n".encode())
+            os.write(self._file, f"{self._ring} {word} {json.dumps([time.time(), text])}\n".encode())
 
     def content(self) -> bytes:
-        """What the file has, or would have."""
-        return self.memory[:] + self._text()
+        """Return this rank's ring and its lines."""
+        return bytes(self.memory) + self._text("")
 
-    def _text(self) -> bytes:
-        return "".join(f"{line}\n" for line in (json.dumps(self.who), *self._lines)).encode()
+    def _text(self, prefix: str) -> bytes:
+        return "".join(f"{prefix}{line}\n" for line in (json.dumps(self.who), *self._lines)).encode()
 
     def _write(self, line: str) -> None:
         self._lines.append(line)
         if self._file is not None:
             try:
-                os.write(self._file, f"{line}\n".encode())
+                os.write(self._file, f"{self._ring} {line}\n".encode())
             except OSError as error:  # nothing that a training should end for
                 print(f"mpitrain: calls are no longer recorded: {error.strerror}", file=sys.__stderr__, flush=True)
                 self._file = None

@@ -102,6 +102,9 @@ class Signature:
             return f"{self.call} raised {self.error}"
         return f"{self.call}({', '.join(f'{name}={value}' for name, value in self.arguments.items())})"
 
+    def __hash__(self) -> int:
+        return hash((self.text, self.site, self.earlier, self.rank))
+
     def __str__(self) -> str:
         return self.text if self.site is None else f"{self.text} at {self.site}"
 

@@ -242,14 +242,14 @@ class WireChannel(Channel):
             state.call += 1
 
     def _stop(self, gave_up: bool) -> None:
-        """Stop the current call in its midst, and report to all ranks."""
+        """Stop the current call in its midst, and report that."""
         state = self.state
         state.row = 1
         self._cancel()
         calls = range(max(self._first, state.call - state.depth + 1), state.call + 1)
-        history = {call: record for call in calls if (record := self._record(call)) is not None}
+        history = [record for call in calls if (record := self._record(call)) is not None]
         turn = max(strand.turn for strand in state.strands)
-        self._inquiry.stop(StopReport(state.call, turn, gave_up, history, tuple(self._first_calls)))
+        self._inquiry.stop(StopReport(state.call, turn, gave_up, tuple(self._first_calls)), history)
 
     def _cancel(self) -> None:
         """Cancel the receives under way. Messages may still use the staging memory, so later calls get another."""
@@ -290,16 +290,16 @@ class WireChannel(Channel):
         """Return True if calls can run again, because all ranks have stopped in the same one."""
         if self.broken:
             return False
-        state, reports = self.state, self._inquiry.reports().values()
+        state, reports = self.state, self._inquiry.all_reports()
         self.broken = self._inquiry.has_found_different_calls()
-        if self.broken or len(reports) < self._ends.transport.size:
+        if self.broken or not reports:
             return False
         turn = max(report.turn for report in reports) + 1
         for number, strand in enumerate(state.strands):
             strand.turn = turn
             if self.regions:
                 shown(state, self.regions[state.rank], number)[0] = turn << STEP_BITS
-        self._begin_anew(kind for report in reports for kind in report.kinds_met)
+        self._begin_anew(sorted({kind for report in reports for kind in report.kinds_met}))
         return True
 
     def _record(self, call: int) -> PastCall | None:
@@ -307,4 +307,4 @@ class WireChannel(Channel):
         slot = self._history[call % self.state.depth * self.state.slot_bytes :].data
         number, chain, text, site = RECORD.unpack_from(slot)
         words = bytes(slot[RECORD.size :][: text + site])
-        return PastCall(chain, words[:text], words[text:]) if number == call else None
+        return PastCall(call, chain, words[:text], words[text:]) if number == call else None

@@ -13,6 +13,7 @@ from typing import Any
 from mpitrain import native
 from mpitrain.engines.buffers import address
 from mpitrain.engines.executor.channel import Run
+from mpitrain.engines.progress import RANK_GPU
 from mpitrain.engines.wire.protocol import WireState
 
 PAUSE = 200_000
@@ -22,22 +23,24 @@ _NEW, _DRIVE, _HAND_OVER, _TAKE_BACK, _END = range(5)
 
 
 class Driver:
-    """The driver of one process. Its thread starts with the first channel that it gets."""
+    """The driver of one process. Its thread starts with the first channel that it gets, and anew on another GPU."""
 
     def __init__(self) -> None:
         self._state = bytearray()
         self._thread: threading.Thread | None = None
+        self._select_gpu: Callable[[], object] | None = None
         self._functions: list[Callable[[int], None] | None] = []
         self._held: dict[int, Any] = {}  # all that compiled code reads of each channel
 
     def hand_over(self, state: WireState, runs: Sequence[Run]) -> None:
         """Let the thread run these calls of a channel, the first of which is its current one."""
-        if self._thread is None:
+        if not self._functions:
             self._functions = [native.bound("driver", self._state, verb) for verb in range(_END + 1)]
             self._tell(_NEW, 0)
-            self._thread = threading.Thread(
-                target=self._tell, args=(_DRIVE, PAUSE), name="mpitrain driver", daemon=True
-            )
+        if self._select_gpu is not RANK_GPU.select:
+            self.end()
+            self._select_gpu = RANK_GPU.select
+            self._thread = threading.Thread(target=self._run, name="mpitrain driver", daemon=True)
             self._thread.start()
         calls = array("q", [word for run in runs for word in _call_of(run)])
         state.calls, state.first, state.count = calls.buffer_info()[0], state.call, len(runs)
@@ -55,6 +58,10 @@ class Driver:
         if self._thread is not None:
             self._tell(_END, 0)
             self._thread.join()
+
+    def _run(self) -> None:
+        RANK_GPU.select()
+        self._tell(_DRIVE, PAUSE)
 
     def _tell(self, verb: int, value: int) -> None:
         function = self._functions[verb]

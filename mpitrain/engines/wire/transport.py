@@ -1,6 +1,5 @@
 """What the engine needs of an MPI library, and what it knows of the links. `engines/mpi/transport.py` provides both."""
 
-from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
@@ -55,11 +54,14 @@ class Transport(Protocol):
     def abandon(self, memory: list[object]) -> None:
         """Note that a call has stopped, so that some messages are never received. Keep `memory`, which they may use."""
 
-    def notify(self, peer: int, topic: int, notice: object) -> None:
+    def notify(self, peer: int, topic: int, kind: str, notice: object) -> None:
         """Send an object to a rank, without waiting for it."""
 
-    def notices(self, topic: int) -> Mapping[int, Any]:
-        """Return the latest notice on a topic from each rank that has sent one."""
+    def has_unread(self, peer: int) -> bool:
+        """Return True if a rank has not yet received all notices from this one."""
+
+    def notices(self, topic: int) -> dict[tuple[int, str], Any]:
+        """Return the new notices on a topic: the latest of each sender and kind."""
 
     def fall_silent(self) -> bool:
         """Send no more notices. Return True once all ranks have said so, and all notices have arrived."""
