@@ -68,13 +68,22 @@ def test_what_killed_ranks_have_called_last(launch, tmp_path, capfd):
     )
 
 
+@pytest.mark.parametrize(("a_node", "files"), [(1, 5), (2, 3), (5, 1)])
+def test_a_node_has_one_file(launch, tmp_path, a_node, files):
+    (tmp_path / "program.py").write_text(f"{HEAD}for _ in range(3):\n    world.allreduce(gradient)\n")
+    launch(5, "program.py", MPITRAIN_RECORD="calls", MPITRAIN_RANKS_PER_NODE=str(a_node)).communicate(timeout=60)
+    assert len([*(tmp_path / "calls").iterdir()]) == files
+    numbers = {rank: [one.number for one in flight.records] for rank, flight in read(tmp_path / "calls").items()}
+    assert numbers == {rank: [1, 2, 3] for rank in range(5)}
+
+
 def test_a_run_that_hangs_is_looked_at_while_it_does(launch, tmp_path, capfd):
     """Its records are in its folder, and go when it ends well."""
     options = ("-m", "mpitrain", "--global-batch", "3", "--hidden", "8", "--progress", "none", "--steps", "99999")
     process = launch(3, *options)
     assert wait_until(lambda: any(path.stat().st_size > 999 for path in tmp_path.glob("runs/*/metrics.jsonl")), 30)
     (run,) = tmp_path.glob("runs/*")
-    assert len([*(run / "calls").iterdir()]) == 3
+    assert len([*(run / "calls").iterdir()]) == 1 and list(read(run / "calls")) == [0, 1, 2]
     code, told = autopsy(capfd, run)
     assert code == 0 and told.count("the process is running") >= 1 and "mpitrain/" in told
     process.send_signal(signal.SIGTERM)
@@ -126,7 +135,7 @@ work.wait()
 """
     (tmp_path / "program.py").write_text(HEAD + program)
     process = launch(3, "program.py", MPITRAIN_RECORD=str(tmp_path / "calls"), MPITRAIN_STALL_WARN="1")
-    waiting = re.compile(rb"\nstalled .*4,000 bytes")  # not in `init`, which may take long on a busy machine
+    waiting = re.compile(rb"\n\d stalled .*4,000 bytes")  # not in `init`, which may take long on a busy machine
     assert wait_until(lambda: any(waiting.search(path.read_bytes()) for path in tmp_path.glob("calls/*")), 30)
     os.kill(read(tmp_path / "calls")[1].pid, signal.SIGKILL)
     process.communicate(timeout=60)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from watching import wait_until
 
-from mpitrain.engines.watch.recorder import RING
+from mpitrain.engines.watch.autopsy import read
 from mpitrain.errors import UsageError
 from mpitrain.launch.launcher import plan, survey
 
@@ -42,13 +42,10 @@ def start(launch, tmp_path):
 
 def ranks_of(folder):
     """Its processes, by rank."""
-    found = {}
-    for flight in folder.glob("runs/*/calls/*.calls"):
-        lines = flight.read_bytes()[RING:].partition(b"\n")[0]
-        if lines:
-            who = json.loads(lines)
-            found[who["rank"]] = who["pid"]
-    return found
+    try:
+        return {rank: flight.pid for calls in folder.glob("runs/*/calls") for rank, flight in read(calls).items()}
+    except (UsageError, FileNotFoundError):  # the ranks are about to create the file
+        return {}
 
 
 def steps(folder):

@@ -157,7 +157,7 @@ class Survey:
         self._verdict = SurveyMessage(VERDICT, self._round, verdict)
         self._answers = {}
         for peer in self._called:
-            if peer > self._rank:
+            if peer > self._rank or self._is_root:
                 self._send(self._verdict, peer)
 
     def _call(self, peers: Iterable[int], now: float) -> None:
