@@ -187,13 +187,16 @@ class Divergence(NamedTuple):
 
 def divergence(flights: Mapping[int, Flight]) -> Divergence | None:
     """The first collective that differs between ranks, or that some have not made; None if there is none."""
-    found = [_in_world(world, flights) for world in {world for flight in flights.values() for world in flight.worlds}]
+    members: defaultdict[Name, dict[int, Flight]] = defaultdict(dict)
+    for rank, flight in flights.items():
+        for world in flight.worlds:
+            members[world][rank] = flight
+    found = [_in_world(world, ranks) for world, ranks in members.items()]
     partings = [parting for parting in found if parting is not None]
     return min(partings, key=lambda parting: min(record.begun for record in parting.calls.values()), default=None)
 
 
-def _in_world(world: Name, flights: Mapping[int, Flight]) -> Divergence | None:
-    ranks = {rank: flight for rank, flight in flights.items() if world in flight.worlds}
+def _in_world(world: Name, ranks: Mapping[int, Flight]) -> Divergence | None:
     here = {rank: [record for record in flight.records if record.world == world] for rank, flight in ranks.items()}
     made = {rank: {one.number: one for one in records if not one.is_message} for rank, records in here.items()}
     last = {rank: max((record.number for record in records), default=None) for rank, records in here.items()}

@@ -144,7 +144,7 @@ def _who_differs(calls: Mapping[int, Signature], size: int) -> str:
         groups.setdefault((call.text, call.earlier), []).append(rank)
     if len(groups) == 1:
         return f"a message among the {size} ranks is of another call, or has another count"
-    usual = next((ranks for ranks in groups.values() if 2 * len(ranks) > len(calls)), None)
+    usual = next((set(ranks) for ranks in groups.values() if 2 * len(ranks) > len(calls)), None)
     names = _differences([calls[ranks[0]] for ranks in groups.values()])
     if usual is None:
         who = f"the {size} ranks" if len(calls) == size else f"{numbered(list(calls))} of {size}"
