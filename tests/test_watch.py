@@ -77,11 +77,8 @@ def test_the_root_is_stopped_an_inner_rank_holds_the_lock_and_few_wait(run):
 ONE_THREAD = """
 from mpi4py import MPI
 from mpitrain.engines.mpi import mailbox
-collect = mailbox.Mailbox.collect
-def checked(self):
-    assert MPI.Is_thread_main() and MPI.Query_thread() < MPI.THREAD_MULTIPLE
-    return collect(self)
-mailbox.Mailbox.collect = checked
+assert MPI.Query_thread() < MPI.THREAD_MULTIPLE
+threading.setprofile(lambda frame, *_: frame.f_code is mailbox.Mailbox.collect.__code__ and os._exit(9))
 world = mpitrain.init(stall_warn=2)
 """
 

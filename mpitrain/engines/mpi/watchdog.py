@@ -266,7 +266,7 @@ class Watch:
             state.waited >= self.limits.abort
             or (state.waited >= self.limits.warn and not self._reported and time.monotonic() >= self._quiet_until)
             or (state.differs and not (judged and judged.differs))
-            or (self._some_ended and not (judged and judged.waited))
+            or (self._some_ended and not (judged and judged.waited and judged.waiting == waiting))
         )
 
     # The other ranks
