@@ -4,17 +4,18 @@ import os
 import signal
 import sys
 import time
-from difflib import get_close_matches
+from contextlib import ExitStack
+from functools import cache
 from importlib import import_module
-from typing import NoReturn
-
-from cyclopts import App, ArgumentCollection, CycloptsError, Group, Parameter, UnknownOptionError, UnusedCliTokensError
+from typing import TYPE_CHECKING, NoReturn
 
 from mpitrain import __version__
 from mpitrain.errors import CollectiveMismatch, Deadlock, Diverged, RankFailed, ScheduleError, UsageError
 from mpitrain.escaping import escaped_output
 from mpitrain.launch.environment import environment_rank
-from mpitrain.launch.wrong_launcher import WrongLauncher
+
+if TYPE_CHECKING:  # the parser is loaded late: under a launcher, most ranks get it from rank 0
+    from cyclopts import App, ArgumentCollection
 
 COMMANDS = {
     "Train": ("train", "data", "sweep", "compare", "run", "submit", "runs", "report", "models", "mesh"),
@@ -67,7 +68,7 @@ OTHER_COMMANDS = {"resume": "--resume RUN", "export": "checkpoint export RUN", "
 """The same for commands."""
 
 
-def options_from_files(app: App, commands: tuple[str, ...], arguments: ArgumentCollection) -> None:
+def options_from_files(app: "App", commands: tuple[str, ...], arguments: "ArgumentCollection") -> None:
     """Training takes options from a file, too."""
     if any(argument.name == "--config" for argument in arguments):
         from mpitrain.cli.options import from_toml
@@ -75,40 +76,66 @@ def options_from_files(app: App, commands: tuple[str, ...], arguments: ArgumentC
         from_toml(app, commands, arguments)
 
 
-app = App(
-    name="mpitrain",
-    help="Train neural networks on many MPI processes. Every collective algorithm is written out, rank by rank.",
-    usage="Usage: mpitrain [COMMAND] [OPTIONS]",
-    version=__version__,
-    config=options_from_files,
-    suppress_keyboard_interrupt=False,
-    default_parameter=Parameter(allow_repeating=True),  # the last one counts, as scripts with "$@" at the end expect
-)
-app["--help"].group = app["--version"].group = Group("Help", sort_key=(2,))
-for place, (title, names) in enumerate(COMMANDS.items()):
-    group = Group(title, sort_key=(0, place))
-    for name in names:
-        function = name.replace("-", "_")
-        app.command(f"mpitrain.cli.{function}:{function}", name=name, group=group)
+@cache
+def _app() -> "App":
+    """Return the parser of all commands."""
+    from cyclopts import App, Group, Parameter
+
+    app = App(
+        name="mpitrain",
+        help="Train neural networks on many MPI processes. Every collective algorithm is written out, rank by rank.",
+        usage="Usage: mpitrain [COMMAND] [OPTIONS]",
+        version=__version__,
+        config=options_from_files,
+        suppress_keyboard_interrupt=False,
+        default_parameter=Parameter(allow_repeating=True),  # the last counts, as scripts with "$@" at the end expect
+    )
+    app["--help"].group = app["--version"].group = Group("Help", sort_key=(2,))
+    for place, (title, names) in enumerate(COMMANDS.items()):
+        group = Group(title, sort_key=(0, place))
+        for name in names:
+            function = name.replace("-", "_")
+            app.command(f"mpitrain.cli.{function}:{function}", name=name, group=group)
+    return app
+
+
+def __getattr__(name: str) -> "App":
+    if name != "app":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return _app()
 
 
 def main(arguments: list[str] | None = None) -> NoReturn:
-    """Run a command and exit: 0, 1 if training failed, 2 for what the user can mend (one line, from rank 0 only)."""
-    launched = environment_rank(os.environ)
-    arguments = sys.argv[1:] if arguments is None else arguments
-    if arguments[:1] in (["exec"], ["run"], ["submit"]):
-        arguments = import_module(f"mpitrain.cli.{arguments[0]}").with_delimiter(arguments)
-    if arguments[:1] != ["exec"] and launched is not None and launched.rank != 0:
-        sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - as long as the process
-    if arguments[:1] in (["exec"], ["run"]):  # programs print and log what they like
-        _run_command(arguments)
-    from mpitrain.log import printing
+    """Run a command and exit: 0, 1 if training failed, 2 for what the user can mend (one line, from rank 0 only).
 
-    with escaped_output(), printing():
+    Without `arguments`, the command is that of this process, and of all others that its launcher has started.
+    """
+    launched = environment_rank(os.environ)
+    with ExitStack() as stack:
+        if arguments is None:
+            arguments = sys.argv[1:]
+            if launched is not None:
+                from mpitrain.cli.early_start import early_start
+
+                stack.enter_context(early_start(launched, arguments))
+        if arguments[:1] in (["exec"], ["run"], ["submit"]):
+            arguments = import_module(f"mpitrain.cli.{arguments[0]}").with_delimiter(arguments)
+        if arguments[:1] != ["exec"] and launched is not None and launched.rank != 0:
+            sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - as long as the process
+        if arguments[:1] not in (["exec"], ["run"]):  # programs print and log what they like
+            from mpitrain.log import printing
+
+            stack.enter_context(escaped_output())
+            stack.enter_context(printing())
         _run_command(arguments)
 
 
 def _run_command(arguments: list[str]) -> NoReturn:
+    from difflib import get_close_matches
+
+    from cyclopts import CycloptsError, UnknownOptionError, UnusedCliTokensError
+
+    app = _app()
     try:
         names = [name for names in COMMANDS.values() for name in names]
         if not (arguments and arguments[0] in names) and app.default_command is None:
@@ -161,10 +188,13 @@ def _run_command(arguments: list[str]) -> NoReturn:
 
 def _fail(error: BaseException, code: int = 2) -> NoReturn:
     """Say what is wrong, once, and exit; if the fault may be this rank's alone, so that no other waits for ever."""
+    from mpitrain.engines.shared_code import LOADING
+    from mpitrain.launch.wrong_launcher import WrongLauncher
+
     launched = environment_rank(os.environ)
     alone = launched is None or launched.size == 1
     if not alone and not getattr(error, "agreed", False):
-        if "mpi4py.MPI" in sys.modules:
+        if "mpi4py.MPI" in sys.modules and not (LOADING.is_set() and isinstance(error, UsageError)):
             raise error  # to the hook that ends the job
         if isinstance(error, UsageError):
             error = _agreed_fault(error)

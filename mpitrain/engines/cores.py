@@ -7,6 +7,8 @@ products of matrices in float32 and half types. The other pool sleeps.
 import json
 import platform
 from collections import Counter
+from collections.abc import Callable
+from functools import partial
 from types import ModuleType
 from typing import Any
 
@@ -19,14 +21,16 @@ from mpitrain.native import kernel_path, kernel_threads, set_kernel_threads
 from mpitrain.world import World
 
 
-def cores_of_rank(world: World) -> int:
+def cores_of_rank(world: World, gather_on_host: Callable[[str], list[str]] | None = None) -> int:
     """Return this rank's share of its cores and of its quotas, which other ranks may have too; at least 1. Collective.
 
-    The hardware threads of a core count as one: they share its arithmetic units.
+    The hardware threads of a core count as one: they share its arithmetic units. `gather_on_host` returns the texts of
+    this host's ranks; without it, all ranks of the world are asked.
     """
     threads, own = hardware_threads(), quotas()
     mask = sum(1 << thread for thread in threads)
-    told = map(json.loads, texts(world, json.dumps([world.node, hex(mask), [quota.key for quota in own]])))
+    gather = gather_on_host or partial(texts, world)
+    told = map(json.loads, gather(json.dumps([world.node, hex(mask), [quota.key for quota in own]])))
     sharing, under = 0, Counter[str]()
     for node, other, keys in told:
         sharing += node == world.node and bool(mask & int(other, 16))

@@ -75,10 +75,12 @@ def init(
     limits = starting.limits_of(os.environ, stall_warn, stall_abort)
     starting.asked[:] = [limits]  # before the next line starts MPI
     from mpitrain.engines.cores import cores_of_rank, limit_threads
+    from mpitrain.engines.mpi.nodes import gather_on_host
     from mpitrain.engines.mpi.start import before_finalize
     from mpitrain.engines.mpi.survivors import end_rank_on_failure
     from mpitrain.engines.mpi.watchdog import watch
     from mpitrain.engines.mpi.world import MPIWorld
+    from mpitrain.engines.shared_code import LOADING
     from mpitrain.engines.watch.endings import (
         end_job_on_failure,
         end_waits_on_interrupt,
@@ -87,9 +89,11 @@ def init(
     )
     from mpitrain.engines.watch.recorder import RECORDER
 
-    world = MPIWorld.of_job("mpi" if SURVIVE in os.environ else engine, tuning)
+    with starting.starting(launched if LOADING.is_set() else None):  # if MPI has started early, the ranks meet here
+        world = MPIWorld.of_job("mpi" if SURVIVE in os.environ else engine, tuning)
+    LOADING.clear()
     unlink_startup_segments(world.size)  # which the program's own start of MPI has left
-    limit_threads(cores_of_rank(world))
+    limit_threads(cores_of_rank(world, gather_on_host))
     tell("started")
     if SURVIVE in os.environ:
         end_rank_on_failure(world.rank, world.size)

@@ -1,5 +1,7 @@
 """Which rank sits on which node."""
 
+from collections import Counter
+from itertools import islice, repeat
 from typing import NamedTuple
 
 
@@ -16,16 +18,16 @@ class Placement(NamedTuple):
     node_sizes: tuple[int, ...] | None
     nodes: tuple[int, ...]
 
+    def members(self) -> list[tuple[int, ...]]:
+        """Return the ranks of each node."""
+        by_node = iter(sorted(range(len(self.nodes)), key=self.nodes.__getitem__))
+        return list(map(tuple, map(islice, repeat(by_node), Counter(self.nodes).values())))
+
 
 def placement(first: list[int], rank: int) -> Placement:
     """From what is alike on all ranks of a node, and on no others: the node's lowest rank, say."""
-    nodes = list(dict.fromkeys(first))
-    together = sorted(first, key=nodes.index) == first
-    mine = first[rank]
-    return Placement(
-        nodes.index(mine),
-        first[:rank].count(mine),
-        first.count(mine),
-        tuple(first.count(node) for node in nodes) if together else None,
-        tuple(map(nodes.index, first)),
-    )
+    sizes, mine = Counter(first), first[rank]
+    numbers = dict(zip(sizes, range(len(sizes)), strict=True))
+    nodes = list(map(numbers.__getitem__, first))
+    node_sizes = tuple(sizes.values()) if sorted(nodes) == nodes else None
+    return Placement(numbers[mine], first[:rank].count(mine), sizes[mine], node_sizes, tuple(nodes))

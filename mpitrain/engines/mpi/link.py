@@ -33,17 +33,16 @@ _known: list[Link] = []  # what an earlier world of this process has found betwe
 
 
 def link_of(comm: MPI.Intracomm, nodes: Sequence[int]) -> Link:
-    """Return how ranks on these nodes cut their messages. Collective.
+    """Return how ranks cut their messages. `nodes` has each rank's node, numbered from 0. Collective.
 
     Rank 0's MPITRAIN_SEGMENT_BYTES overrides the length: launchers may keep the environment from other ranks.
     """
-    told = comm.allgather((os.environ.get("MPITRAIN_SEGMENT_BYTES"), _known))
-    segment = _segment_of(told[0][0])
-    far = next((rank for rank, node in enumerate(nodes) if node != nodes[0]), None)
+    segment = _segment_of(comm.bcast(os.environ.get("MPITRAIN_SEGMENT_BYTES")))
     link = NEAR
-    if far is not None:
-        known = [link for _, links in told for link in links]
-        link = known[0] if known else _measure(comm, far)
+    if 1 in nodes:
+        known = np.array([FAST in _known, SLOW in _known], np.int32)
+        comm.Allreduce(MPI.IN_PLACE, known, MPI.MAX)
+        link = FAST if known[0] else SLOW if known[1] else _measure(comm, nodes.index(1))
         _known[:] = [link]
     return link if segment is None else link._replace(segment=segment, frame=min(link.frame, segment))
 

@@ -3,11 +3,14 @@
 import os
 import platform
 import threading
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from mpitrain.engines.mpi.library import library_version
 from mpitrain.engines.mpi.link import link_of
@@ -22,7 +25,6 @@ from mpitrain.engines.watch.signature import Mismatch, mismatch_of
 from mpitrain.engines.wire.engine import Neighbours, WireEngine
 from mpitrain.engines.wire.tables import Geometry
 from mpitrain.errors import UsageError
-from mpitrain.rank_names import grouped
 from mpitrain.tuning.choose import Tuning
 from mpitrain.tuning.measured import JobShape, PlaceTable, read_tables
 
@@ -31,17 +33,38 @@ from mpitrain.tuning.measured import JobShape, PlaceTable, read_tables
 
 def place(comm: MPI.Intracomm) -> Placement:
     """Collective. With MPITRAIN_RANKS_PER_NODE=k, k consecutive ranks make believe that they are a node."""
-    rank = comm.Get_rank()
+    rank, size = comm.Get_rank(), comm.Get_size()
     pretended = os.environ.get("MPITRAIN_RANKS_PER_NODE")
     if pretended is not None:
         if not pretended.isdigit() or int(pretended) < 1:
             raise UsageError(f"MPITRAIN_RANKS_PER_NODE={pretended}: expected a number of ranks, 1 or more")
-        first = rank // int(pretended)
+        count = min(int(pretended), size)
+        first = rank // count * count
     else:
         host = comm.Split_type(MPI.COMM_TYPE_SHARED)
-        first = host.bcast(rank)
+        first, count = host.bcast(rank), host.Get_size()
         host.Free()
-    return placement(comm.allgather(first), rank)
+    count = comm.bcast(count)
+    firsts = np.arange(size, dtype=np.int32) // count * count  # as launchers fill nodes, unless they are told otherwise
+    if any_of(comm, first != firsts[rank])[0]:
+        comm.Allgather(np.array([first], np.int32), firsts)
+    return placement(firsts.tolist(), rank)
+
+
+def any_of(comm: MPI.Intracomm, *flags: bool) -> list[bool]:
+    """Return for each flag whether any rank has it set. Collective."""
+    found = np.array(flags, np.int32)
+    comm.Allreduce(MPI.IN_PLACE, found, MPI.MAX)
+    return list(map(bool, found))
+
+
+def gather_on_host(text: str) -> list[str]:
+    """Return the texts of all ranks of the job that are on this host. Collective on the whole job."""
+    with WORKS.blocked():
+        host = MPI.Intracomm(MPI.COMM_WORLD).Split_type(MPI.COMM_TYPE_SHARED)
+        found = host.allgather(text)
+        host.Free()
+    return found
 
 
 def shared_engine(comm: MPI.Intracomm, progress: Progress, crowded: bool) -> SharedEngine:
@@ -63,7 +86,7 @@ def wire_engine(
             allgather = partial(_allgather, node)
             if ranks.node_size > 1:
                 neighbours = Neighbours(ranks.node_rank, Arena.of_ranks(ranks.node_rank, allgather), allgather)
-        nodes = tuple(tuple(members) for members in grouped(ranks.nodes).values() if len(members) > 1)
+        nodes = tuple(members for members in ranks.members() if len(members) > 1)
         geometry = geometry._replace(nodes=nodes, shares=neighbours is not None)
     return WireEngine(transport, geometry, neighbours, progress, crowded, _fence(), mismatch_among(comm), DRIVER)
 
@@ -75,7 +98,8 @@ def _allgather(comm: MPI.Intracomm, value: Any) -> list[Any]:
 
 def mismatch_among(comm: MPI.Intracomm) -> Mismatch:
     """Return what makes the error of these ranks' calls."""
-    return partial(mismatch_of, comm.Get_rank(), comm.Get_group().Translate_ranks(None, MPI.COMM_WORLD.Get_group()))
+    rank, group, job = comm.Get_rank(), comm.Get_group(), MPI.COMM_WORLD.Get_group()
+    return lambda calls: mismatch_of(rank, group.Translate_ranks(None, job), calls)
 
 
 @cache
@@ -115,8 +139,7 @@ def tuning_of(comm: MPI.Intracomm, ranks: Placement, crowded: bool, tables: Tabl
     """What the tables say of this place. Collective."""
     if tables is None:
         tables = agreed_tables(comm, None)
-    nodes = ranks.nodes
-    fullest = max(map(nodes.count, set(nodes)))
-    place = JobShape(library_version(), len(nodes), len(set(nodes)), fullest, crowded)
+    sizes = ranks.node_sizes or Counter(ranks.nodes).values()
+    place = JobShape(library_version(), len(ranks.nodes), len(sizes), max(sizes), crowded)
     measured = next((table.collectives for table in tables if table.place == place), {})
     return Tuning(place, measured, tables, ranks.node_sizes)

@@ -1,10 +1,13 @@
-"""Before a long job: do all ranks run the same, and do messages of every size pass between all nodes?
+"""Before a long job: do all ranks run the same, and do messages of every size pass between the nodes?
 
-Every rank tells rank 0 who it is. Then the first ranks of all nodes meet in pairs, several pairs at a time:
+Ranks report along a tree (tree.py) where they are. Rank 0 answers with tasks, and judges their results. Of the ranks
+that see the same files on a host, one reads the installation. The first ranks of the nodes meet in pairs:
 
-    round 0    n1 - n2    n3 - n4
-    round 1    n1 - n3    n2 - n4         small messages there and back, then large ones in both directions
-    round 2    n1 - n4    n2 - n3
+    round 0    n0 - n1    n2 - n3
+    round 1    n0 - n2    n1 - n3         small messages there and back, then large ones in both directions
+    round 2    n0 - n3    n1 - n2
+
+So all pairs in each group of 8 nodes meet, and then those of a hypercube: log2(nodes) + 4 rounds.
 
 Nothing here waits for ever: what has not come after DEADLINE is a fault, and the job ends with a line that names it.
 """
@@ -14,23 +17,29 @@ import os
 import platform
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from bisect import bisect_left
+from collections.abc import Hashable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, TypeVar
 from zlib import crc32
 
 import numpy as np
 
+from mpitrain.engines.mpi import tree
 from mpitrain.engines.mpi.start import CROWDED, MPI
+from mpitrain.engines.shared_code import reached
 from mpitrain.engines.watch.endings import say_last
-from mpitrain.launch.installation import installation
+from mpitrain.launch.installation import fingerprint, installation
 from mpitrain.rank_names import grouped, numbered
 
 DEADLINE = 20.0
 """Seconds for one step."""
 
+LOADING = 100.0
+"""More seconds for a rank that has got rank 0's code, and may still be importing it."""
+
 LOOKING = 600.0
-"""Seconds in which a rank must have looked at the names of the data."""
+"""Seconds in which a rank must have read its installation and the names of the data."""
 
 ROUND_TRIPS, LARGE = 20, 4 << 20
 """Small messages there and back; and bytes of a large one."""
@@ -38,8 +47,13 @@ ROUND_TRIPS, LARGE = 20, 4 << 20
 SLOW = 3
 """A link is reported that is so many times slower than the median one."""
 
-FACTS, VERDICT, LINK = 31001, 31002, 31003
-"""Tags; no world uses messages of this communicator."""
+GROUP = 8
+"""Among so many nodes, all pairs meet. A power of two."""
+
+MOST_NAMED = 10
+"""Links that one line names."""
+
+Value = TypeVar("Value", bound=Hashable)
 
 
 class Link(NamedTuple):
@@ -51,55 +65,71 @@ class Link(NamedTuple):
     rate: float | None
 
 
+class Task(NamedTuple):
+    """What a rank checks. The first rank of a node has `partners`, one or None for each round, and looks at the data."""
+
+    reads_installation: bool = False
+    partners: list[int | None] | None = None
+
+
+class Result(NamedTuple):
+    """What a rank has found; None for what was not its task."""
+
+    facts: tuple[tuple[str, str], ...] | None
+    content: str | None
+    links: tuple[Link, ...]
+
+
 def preflight(data: Path | None) -> None:
     """Collective, on all ranks of the job, before anything else. Rank 0 says what it has found."""
     comm = MPI.COMM_WORLD
-    own = facts()
-    if comm.rank != 0:
-        _send(own, 0, FACTS)
-        hosts = _received(0, VERDICT, 2 * DEADLINE)
-        if hosts is None:
-            _end(f"rank {comm.rank} on {own['host']} got no answer from rank 0 within {2 * DEADLINE:g} s{REMEDY}")
-    else:
-        every = [own, *(_received(rank, FACTS, DEADLINE) for rank in range(1, comm.size))]
-        if silent := [rank for rank, told in enumerate(every) if told is None]:
-            _end(f"rank 0 on {own['host']} hears nothing from {numbered(silent)}{REMEDY}")
-        if odd := differences(every):
-            _end(f"the ranks differ in {odd}; start all of them from one Python environment, on a disk that all see")
-        hosts = [told["host"] for told in every]
-        for rank in range(1, comm.size):
-            _send(hosts, rank, VERDICT)
+    _greet(comm)
+    places = _gather(comm, (platform.node(), _view()), 4 * (DEADLINE + LOADING))
+    task = _scatter(comm, _tasks(places), 8 * (DEADLINE + LOADING))
+    links = _meet_all(comm, task.partners or [])
+    own = tuple(facts().items()) if task.reads_installation else None
+    patience = LOOKING + 4 * DEADLINE * len(_masks(comm.size))
+    results = _gather(comm, Result(own, None if task.partners is None else content_of(data), links), patience)
+    if comm.rank == 0:
+        _conclude(places, {rank: result for result, ranks in results.items() for rank in ranks}, data)
+    _scatter(comm, {}, 2 * patience)  # nobody goes on before the verdict
+
+
+def _view() -> int:
+    """Return a number that is equal on those ranks of a host that see the same installation."""
+    mounts = "/proc/self/ns/mnt"  # in another container, the same paths may lead to other files
+    seen = fingerprint(), os.path.exists(mounts) and os.readlink(mounts), MPI.Get_library_version()
+    return crc32(ascii(seen).encode())
+
+
+def _tasks(places: Mapping[tuple[str, int], list[int]]) -> dict[int, Task]:
+    """Return the tasks of the ranks that have one. `places` has the ranks by host and view, the lowest first."""
+    tasks = {ranks[0]: Task(True) for ranks in places.values()}
+    firsts = sorted({host: ranks[0] for (host, _), ranks in reversed(list(places.items()))}.values())
+    return tasks | {rank: Task(True, partners(firsts, rank)) for rank in firsts}
+
+
+def _conclude(places: Mapping[tuple[str, int], list[int]], results: Mapping[int, Result], data: Path | None) -> None:
+    """End the job if these results of all ranks show a fault. Else print what they say."""
+    hosts, every = [""] * len(results), [dict[str, str]()] * len(results)
+    for (host, _), ranks in places.items():
+        found = dict(results[ranks[0]].facts or ())
+        for rank in ranks:
+            hosts[rank], every[rank] = host, found
+    if odd := differences(every):
+        _end(f"the ranks differ in {odd}; start all of them from one Python environment, on a disk that all see")
     firsts = [ranks[0] for ranks in grouped(hosts).values()]
-    patience = LOOKING + 4 * DEADLINE * len(firsts)
-    found: list[tuple[list[Link], str]] = []
-    if comm.rank in firsts:
-        meetings = enumerate(partners(firsts, comm.rank))
-        links = [link for number, other in meetings if other is not None and (link := _meet(number, other)) is not None]
-        found.append((links, content_of(data)))
-    if comm.rank != 0:
-        if found:
-            _send(found[0], 0, FACTS)
-        if _received(0, VERDICT, 2 * patience) is None:
-            _end(f"rank {comm.rank} on {own['host']} waits in vain for rank 0")
-        return
-    for rank in firsts[1:]:
-        told = _received(rank, FACTS, patience)
-        if told is None:
-            _end(f"rank 0 on {own['host']} hears nothing more from rank {rank} on {hosts[rank]}{REMEDY}")
-        found.append(told)
-    fault, told = judged([link for links, _ in found for link in links], hosts)
+    fault, told = judged([link for rank in firsts for link in results[rank].links], hosts)
     if fault:
         _end(f"{told}{REMEDY}")
-    contents = grouped(content for _, content in found)
+    contents = grouped(results[rank].content for rank in firsts)
     if len(contents) > 1:
-        seen = ", ".join(f"{content} on {hosts[firsts[places[0]]]}" for content, places in contents.items())
+        seen = ", ".join(f"{content} on {hosts[firsts[nodes[0]]]}" for content, nodes in contents.items())
         _end(f"--data-dir {data} is not the same everywhere: {seen}")
-    if comm.size > 1:
+    if len(hosts) > 1:
         nodes = "one node" if len(firsts) == 1 else f"{len(firsts)} nodes"
         crowded = "; a node has fewer cores than ranks, which slows training" if CROWDED else ""
-        print(f"preflight: {comm.size} ranks on {nodes} are alike{told}{crowded}", flush=True)
-    for rank in range(1, comm.size):
-        _send(True, rank, VERDICT)
+        print(f"preflight: {len(hosts)} ranks on {nodes} are alike{told}{crowded}", flush=True)
 
 
 SETTING = "OMPI_MCA_btl_tcp_if_include" if "Open MPI" in MPI.Get_library_version() else "UCX_NET_DEVICES"
@@ -110,9 +140,9 @@ REMEDY = (
 
 
 def facts() -> dict[str, Any]:
-    """What must be alike on all ranks, and the host."""
+    """Return what must be alike on all ranks."""
     library = MPI.Get_library_version().partition(",")[0].strip()
-    return installation() | {"MPI": library, "host": platform.node()}
+    return installation() | {"MPI": library}
 
 
 def content_of(data: Path | None) -> str:
@@ -136,39 +166,44 @@ def differences(every: Sequence[Mapping[str, Any]]) -> str:
 
 
 def partners(firsts: Sequence[int], rank: int) -> list[int | None]:
-    """Whom this one meets in each round, None for nobody, so that everybody meets everybody: the circle method of
-    tournaments."""
-    ring: list[int | None] = [*firsts, *([None] if len(firsts) % 2 else [])]
-    found = []
-    for _ in range(len(ring) - 1):
-        found.append(ring[len(ring) - 1 - ring.index(rank)])
-        ring = [ring[0], ring[-1], *ring[1:-1]]
-    return found
+    """Return whom `rank` meets in each round, None for nobody. `firsts` are the nodes' first ranks, in rising order."""
+    node = bisect_left(firsts, rank)
+    return [firsts[node ^ mask] if node ^ mask < len(firsts) else None for mask in _masks(len(firsts))]
 
 
-def _meet(number: int, other: int) -> Link | None:
-    """In that round, exchange messages with the first rank of another node, which may have waited for somebody in vain
-    and come late. The lower one keeps the times."""
-    comm, small, large = MPI.COMM_WORLD, np.zeros(1, np.uint8), np.zeros(LARGE, np.uint8)
+def _masks(nodes: int) -> list[int]:
+    """Return for each round the bits in which the numbers of two nodes that meet differ."""
+    bits = (nodes - 1).bit_length()
+    return [*range(1, min(GROUP, 1 << bits)), *(1 << bit for bit in range(bits) if 1 << bit >= GROUP)]
+
+
+def _meet_all(comm: MPI.Intracomm, others: Sequence[int | None]) -> tuple[Link, ...]:
+    """Meet the partner of each round, who may have waited for another in vain. Return the links to higher ranks."""
+    began, links = time.monotonic(), []
+    for number, other in enumerate(others):
+        if other is not None:
+            links.append(_meet(comm, other, max(began + 2 * number * DEADLINE, time.monotonic()) + DEADLINE))
+    return tuple(link for link in links if link.ranks[0] < link.ranks[1])
+
+
+def _meet(comm: MPI.Intracomm, other: int, deadline: float) -> Link:
+    """Time messages with the first rank of another node, which must come by the `deadline`."""
+    small, large = np.zeros(1, np.uint8), np.zeros(LARGE, np.uint8)
     latency = rate = None
-    began = 0.0
-    for trip in range(ROUND_TRIPS + 1):
-        began = time.perf_counter() if trip == 1 else began  # the first one makes the connection
-        if not _exchanged(small, other, DEADLINE * (1 if trip else 1 + 2 * number)):
-            break
-    else:
-        latency = (time.perf_counter() - began) / ROUND_TRIPS
-        began = time.perf_counter()
-        if _exchanged(large, other, DEADLINE):
-            rate = LARGE / (time.perf_counter() - began)
-    return Link((comm.rank, other), latency, rate) if comm.rank < other else None
+    if _exchanged(comm, small, other, deadline):  # which makes the connection
+        began, deadline = time.perf_counter(), time.monotonic() + DEADLINE
+        if all(_exchanged(comm, small, other, deadline) for _ in range(ROUND_TRIPS)):
+            latency = (time.perf_counter() - began) / ROUND_TRIPS
+            began = time.perf_counter()
+            if _exchanged(comm, large, other, time.monotonic() + DEADLINE):
+                rate = LARGE / (time.perf_counter() - began)
+    return Link((comm.rank, other), latency, rate)
 
 
-def _exchanged(data: np.ndarray, other: int, seconds: float) -> bool:
-    """In both directions."""
-    comm = MPI.COMM_WORLD
-    requests = [comm.Irecv(np.empty_like(data), other, LINK), comm.Isend(data, other, LINK)]
-    return _done(lambda: MPI.Request.Testall(requests), seconds)
+def _exchanged(comm: MPI.Intracomm, data: np.ndarray, other: int, deadline: float) -> bool:
+    """Send and receive so much. Return whether both have ended by the deadline."""
+    requests = [comm.Irecv(np.empty_like(data), other, tree.LINK), comm.Isend(data, other, tree.LINK)]
+    return tree.all_end_by(requests, deadline, pause=0)
 
 
 def judged(links: Sequence[Link], hosts: Sequence[str]) -> tuple[bool, str]:
@@ -184,47 +219,67 @@ def judged(links: Sequence[Link], hosts: Sequence[str]) -> tuple[bool, str]:
         (f"small messages, but none of {LARGE >> 20} MiB,", [link for link in links if link.rate is None]),
     ):
         if broken:
-            return True, f"{size} pass between {', '.join(map(named, broken))} within {DEADLINE:g} s"
+            return True, f"{size} pass between {_some([*map(named, broken)])} within {DEADLINE:g} s"
     rates = sorted(link.rate or 0 for link in links)
     usual = rates[len(rates) // 2]
     slow = [f"{named(link)} ({_rate(link.rate)})" for link in links if link.rate and link.rate * SLOW < usual]
     told = f", links carry {_rate(usual)}, {1e6 * max(link.latency or 0 for link in links):.0f} us at most"
-    return False, told + (f"; SLOW: {', '.join(slow)}" if slow else "")
+    return False, told + (f"; SLOW: {_some(slow)}" if slow else "")
 
 
 def _rate(rate: float | None) -> str:
     return f"{(rate or 0) / 1e6:,.0f} MB/s"
 
 
-_sent: list[MPI.Request] = []
-"""What is sent lies in memory that belongs to these."""
+def _some(links: Sequence[str]) -> str:
+    more = len(links) - MOST_NAMED
+    return ", ".join(links[:MOST_NAMED]) + (f", and {more:,} more pairs" if more > 0 else "")
 
 
-def _send(content: object, rank: int, tag: int) -> None:
-    _sent.append(MPI.COMM_WORLD.isend(content, rank, tag))
+def _greet(comm: MPI.Intracomm) -> None:
+    """Exchange a word with the neighbours in the tree. After that, a silent rank has a neighbour that reports it."""
+    above, below = [tree.parent(comm.rank)] if comm.rank else [], tree.children(comm.rank, comm.size)
+    sent = tree.send(comm, True, above + below, tree.GREETING)
+    for rank in below + above:
+        seconds = (DEADLINE + LOADING * (rank in reached)) * (2 if rank in above else 1)  # the upper one speaks first
+        _receive(comm, rank, tree.GREETING, seconds)
+    tree.all_end_by(sent, time.monotonic() + DEADLINE)
 
 
-def _received(rank: int, tag: int, seconds: float) -> Any:
-    """An object; None if it does not come."""
-    comm = MPI.COMM_WORLD
-    found: list[Any] = []
+def _gather(comm: MPI.Intracomm, own: Value, seconds: float) -> dict[Value, list[int]]:
+    """Return at rank 0 which ranks have which value, in rising order; elsewhere nothing."""
+    found = {own: [comm.rank]}
+    for child in reversed(tree.children(comm.rank, comm.size)):
+        levels = len(tree.subtree(child, comm.size)).bit_length()  # those who wait below it speak first
+        for value, ranks in _receive(comm, child, tree.REPORT, seconds + levels * DEADLINE).items():
+            found.setdefault(value, []).extend(ranks)
+    if comm.rank == 0:
+        return found
+    _deliver(comm, found, tree.parent(comm.rank), tree.REPORT)
+    return {}
 
-    def come() -> bool:
-        message = comm.improbe(rank, tag)
-        if message is not None:
-            found.append(message.recv())
-        return bool(found)
 
-    return found[0] if _done(come, seconds, pause=0.001) else None
+def _scatter(comm: MPI.Intracomm, tasks: Mapping[int, Task], seconds: float) -> Task:
+    """Pass rank 0's tasks down the tree, to each subtree only its own. Return this rank's."""
+    if comm.rank != 0:
+        tasks = _receive(comm, tree.parent(comm.rank), tree.ORDER, seconds)
+    for child in tree.children(comm.rank, comm.size):
+        below = tree.subtree(child, comm.size)
+        _deliver(comm, {rank: task for rank, task in tasks.items() if rank in below}, child, tree.ORDER)
+    return tasks.get(comm.rank, Task())
 
 
-def _done(holds: Callable[[], bool], seconds: float, pause: float = 0.0) -> bool:
-    deadline = time.monotonic() + seconds
-    while not holds():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(pause)
-    return True
+def _deliver(comm: MPI.Intracomm, content: object, rank: int, tag: int) -> None:
+    """Send an object, and keep it moving. If it does not arrive, the receiver reports that."""
+    tree.all_end_by(tree.send(comm, content, [rank], tag), time.monotonic() + DEADLINE)
+
+
+def _receive(comm: MPI.Intracomm, rank: int, tag: int, seconds: float) -> Any:
+    """Return an object from a neighbour in the tree, or end the job."""
+    content = tree.receive(comm, rank, tag, seconds)
+    if content is None:
+        _end(f"rank {comm.rank} on {platform.node()} hears nothing from rank {rank} within {seconds:g} s{REMEDY}")
+    return content
 
 
 def _end(text: str) -> NoReturn:

@@ -34,6 +34,9 @@ from mpi4py import MPI  # noqa: E402
 STARTING = 60
 """Seconds that MPI may take to start, where ranks survive others."""
 
+THREAD_LEVELS = {"single": MPI.THREAD_SINGLE, "funneled": MPI.THREAD_FUNNELED, "serialized": MPI.THREAD_SERIALIZED}
+"""By their names in `mpi4py.rc`. Any other name means MPI_THREAD_MULTIPLE; mpi4py warns of an unknown one."""
+
 if not MPI.Is_initialized():
     trap = wrong_launcher(os.environ, MPI.Get_library_version(), None)
     if trap:
@@ -45,7 +48,10 @@ if not MPI.Is_initialized():
         surviving = SURVIVE in os.environ
         signal.alarm(STARTING * surviving)  # the launcher would let us wait for ever for a rank that has died
         with starting(launched):
-            MPI.Init_thread(MPI.THREAD_MULTIPLE)
+            if mpi4py.rc.threads in (False, "no"):  # mpi4py has copied its variables, MPI4PY_RC_*, into `rc`
+                MPI.Init()
+            else:
+                MPI.Init_thread(THREAD_LEVELS.get(mpi4py.rc.thread_level, MPI.THREAD_MULTIPLE))
         signal.alarm(0)
     if "Open MPI" not in MPI.Get_library_version():
         MPI.COMM_WORLD.Barrier()
@@ -85,6 +91,6 @@ def run_endings() -> None:
         ending()
 
 
-MANY_THREADS = MPI.Query_thread() == MPI.THREAD_MULTIPLE  # which was asked for; a library may grant less
+MANY_THREADS = MPI.Query_thread() == MPI.THREAD_MULTIPLE  # a site may ask for less, and a library may grant less
 
 __all__ = ["CROWDED", "HOGGING", "LEAVING", "LEAVING_ENDS_THE_JOB", "MANY_THREADS", "MPI"]

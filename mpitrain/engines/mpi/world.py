@@ -29,6 +29,7 @@ from mpitrain.engines.mpi.nodes import (
     File,
     Tables,
     agreed_tables,
+    any_of,
     place,
     shared_engine,
     tuning_of,
@@ -80,25 +81,25 @@ class MPIWorld(ScheduledWorld):
             ranks = place(self._comm)
             self.node, self.node_rank, self.node_size, self.node_sizes, _ = ranks
             self.progress.mode = mode_of(os.environ, self.node_size < self.size, MANY_THREADS)
-            own = CROWDED, MANY_THREADS, wanted(os.environ), new_name(MPI.COMM_WORLD.Get_rank())
-            crowded, threads, checked, names = zip(*self._comm.allgather(own), strict=True)
-            self.crowded, self.messenger.may_block = any(crowded), all(threads)
+            self.crowded, one_thread, checked = any_of(self._comm, CROWDED, not MANY_THREADS, wanted(os.environ))
+            self.messenger.may_block = not one_thread
+            name = self._comm.bcast(new_name(MPI.COMM_WORLD.Get_rank()))
             self.tuning = tuning_of(self._talk, ranks, self.crowded, tables)
             self.shared = self._shared_engine(engine)
             self._node_comm = None
-            if engine != "mpi" and 1 < len(set(ranks.nodes)) < self.size:
+            if engine != "mpi" and 0 < max(ranks.nodes) < self.size - 1:
                 self._node_comm = MPI.Intracomm(self._talk.Split(self.node, self.rank))
             self._transport = MPITransport(self._tables)
             self.wire = wire_engine(self._comm, self._transport, self._node_comm, ranks, self.progress, self.crowded)
             self.executor: Engine = self.shared or self.wire  # in whose channel all calls are compared
             if self.size > 1:
-                self.check = TableCheck(self.executor, self.messenger, any(checked))
+                self.check = TableCheck(self.executor, self.messenger, checked)
         self.engines = ("mpi",) if self.shared is None else (SHARED,) if engine == SHARED else (SHARED, "mpi")
         self.engine = self.engines[0]
         self.cache, self._closing = CallCache(self._first_call, self.progress), False
         self.cache.serve(self, MPIWorld, CACHED)
         self.tags = Tags(self._transport.most_tag, self.progress)
-        self.progress.tally.open(names[0], self.rank)
+        self.progress.tally.open(name, self.rank)
         self.progress.tally.last_call = WeakMethod(self.wire.channel.last_call)
 
     @classmethod

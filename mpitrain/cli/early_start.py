@@ -1,0 +1,51 @@
+"""Under a launcher, the commands that train start MPI before they load anything else, so that one rank loads for all.
+
+The parser is part of that load. So the few words of the command line that matter until then are read here.
+"""
+
+import os
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from pathlib import Path
+
+from mpitrain.engines.shared_code import loaded_once
+from mpitrain.engines.watch import starting
+from mpitrain.errors import UsageError
+from mpitrain.launch.environment import LaunchedRank
+
+ON_ALL_RANKS = ("train", "sweep", "compare", "eval")
+
+IMPORTED_LATE = ("mpitrain.engines.init", "numpy.random", "threadpoolctl", "gzip")
+"""What every run needs, but its command does not import at once."""
+
+
+def early_start(launched: LaunchedRank, arguments: Sequence[str]) -> AbstractContextManager[None]:
+    """Return the block in which a rank loads and runs its command."""
+    command = arguments[0] if arguments and not arguments[0].startswith("-") else "train"
+    if launched.size == 1 or command not in ON_ALL_RANKS or {"--help", "-h", "--version"} & set(arguments):
+        return nullcontext()
+    try:
+        warn, abort = (_seconds(name, arguments) for name in ("stall-warn", "stall-abort"))
+        starting.asked[:] = [starting.limits_of(os.environ, warn or 30.0, abort)]
+    except UsageError:  # the command meets it again, and reports it
+        return nullcontext()
+    return loaded_once(launched, (f"mpitrain.cli.{command}", *IMPORTED_LATE))
+
+
+def _seconds(option: str, arguments: Sequence[str]) -> float | None:
+    """Return a limit that the command line or its files give. None if they give none, or one that the parser refuses."""
+    words = [part for word in arguments for part in word.split("=", 1)]
+    typed = {flag.replace("_", "-"): value for flag, value in zip(words, words[1:], strict=False)}
+    files = [Path(typed[flag], "config.toml") for flag in ("--resume", "--folder") if flag in typed]
+    if "--config" in typed:
+        files.insert(0, Path(os.path.expanduser(typed["--config"])))
+    found = typed.get(f"--{option}")
+    for file in filter(os.path.isfile, files):  # a pipe can be read only once
+        import tomllib
+
+        with suppress(OSError, ValueError):
+            found = found or tomllib.loads(file.read_text("utf-8-sig")).get(option)
+    with suppress(TypeError, ValueError):
+        if found is not None and float(found) > 0:
+            return float(found)
+    return None

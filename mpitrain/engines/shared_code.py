@@ -1,0 +1,142 @@
+"""One rank reads the program from the disk, and the others get its code through MPI.
+
+A rank imports 800 modules, with several operations on files for each. Thousands of ranks that do so at the same time
+bring down a shared file system. So:
+
+    rank 0     imports the command, starts MPI, and sends the compiled modules down a tree
+    others     start MPI at once, and import from memory
+
+A module keeps the path of its source, so tracebacks show their lines. Extensions, and modules that rank 0 had not
+loaded, come from the disk. So does everything on a rank with another installation, or which the code does not reach.
+"""
+
+import marshal
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from importlib import import_module
+from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoader
+from types import CodeType
+
+from mpitrain.launch.environment import LaunchedRank
+from mpitrain.launch.installation import fingerprint
+from mpitrain.launch.wrong_launcher import WrongLauncher
+
+DEADLINE = 20.0
+"""Seconds in which the code must have reached all ranks."""
+
+OF_A_WORLD = tuple(f"mpitrain.engines.mpi.{name}" for name in ("world", "watchdog", "preflight"))
+"""Modules that can only be imported once MPI runs."""
+
+LOADING = threading.Event()
+"""Set while MPI runs but the ranks have no world yet. `init` clears it."""
+
+reached: set[int] = set()
+"""This rank's neighbours in the tree with which the code was exchanged: the link works, however late they come."""
+
+Modules = dict[str, tuple[str, list[str] | None, bytes | None]]
+"""By a module's name: its file, its folders if it is a package, and its marshalled code unless it is an extension."""
+
+
+@contextmanager
+def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
+    """Start MPI. In this block, ranks import the modules `names`, and all that they need, from rank 0. Collective.
+
+    An exception in the block ends the job.
+    """
+    at_hand, failure = set(sys.modules), None
+    try:
+        for name in names if launched.rank == 0 else ():
+            import_module(name)  # before MPI starts, so that the limit for the start counts this time
+    except Exception as error:  # the others wait in MPI, and not every launcher would end them
+        failure = error
+    try:
+        from mpitrain.engines.mpi.start import MPI
+    except WrongLauncher:  # the command meets it again, and reports it
+        yield
+        return
+    from mpitrain.engines.watch.endings import say_last
+
+    finder = _Finder()
+    sys.meta_path.insert(0, finder)
+    LOADING.set()
+    try:
+        if failure is not None:
+            raise failure
+        finder.modules = _broadcast(at_hand)
+        yield
+    except (Exception, KeyboardInterrupt) as error:
+        if not LOADING.is_set():
+            raise  # to the hook of the world
+        if isinstance(error, KeyboardInterrupt):
+            MPI.COMM_WORLD.Abort(130)
+        say_last(f"mpitrain: rank {launched.rank} of {MPI.COMM_WORLD.size} failed:\n{traceback.format_exc().rstrip()}")
+        MPI.COMM_WORLD.Abort(1)
+    finally:
+        sys.meta_path.remove(finder)
+
+
+def _broadcast(at_hand: Collection[str]) -> Modules:
+    """Pass rank 0's modules, except those `at_hand`, down the tree. Return those that this rank may use."""
+    from mpitrain.engines.mpi import tree
+    from mpitrain.engines.mpi.start import MPI
+    from mpitrain.engines.watch.endings import say
+
+    comm, own = MPI.COMM_WORLD, fingerprint()
+    if comm.rank == 0:
+        for name in OF_A_WORLD:
+            import_module(name)
+        message = own, _pack(sys.modules.keys() - at_hand)
+    elif message := tree.receive(comm, tree.parent(comm.rank), tree.CODE, DEADLINE):
+        reached.add(tree.parent(comm.rank))
+    else:
+        return {}
+    below, deadline = tree.children(comm.rank, comm.size), time.monotonic() + DEADLINE
+    for child, request in zip(below, tree.send(comm, message, below, tree.CODE), strict=True):
+        if tree.all_end_by([request], deadline):
+            reached.add(child)
+        else:
+            say(f"mpitrain: rank {comm.rank} could not send its code to rank {child} within {DEADLINE:g} s")
+    return message[1] if comm.rank != 0 and message[0] == own else {}
+
+
+def _pack(names: Collection[str]) -> Modules:
+    """Return those of these loaded modules that Python's usual loaders have read from files."""
+    modules: Modules = {}
+    for name in names:
+        spec = getattr(sys.modules[name], "__spec__", None)
+        if spec is not None and spec.name == name and type(spec.loader) in (SourceFileLoader, ExtensionFileLoader):
+            code, folders = spec.loader.get_code(name), spec.submodule_search_locations
+            modules[name] = spec.origin, folders and list(folders), code and marshal.dumps(code)
+    return modules
+
+
+class _Finder:
+    """Finds rank 0's modules without a look at the disk."""
+
+    def __init__(self) -> None:
+        self.modules: Modules = {}
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        if name not in self.modules:
+            return None
+        file, folders, code = self.modules.pop(name)
+        spec = ModuleSpec(name, _Loader(name, file, code) if code else ExtensionFileLoader(name, file), origin=file)
+        spec.submodule_search_locations = folders
+        spec.has_location = True
+        return spec
+
+
+class _Loader(SourceFileLoader):
+    """Gives a module's code from memory, once. Its source and its data files come from the disk."""
+
+    def __init__(self, name: str, file: str, code: bytes):
+        super().__init__(name, file)
+        self._code = code
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        code, self._code = self._code, b""
+        return marshal.loads(code) if code else super().get_code(fullname)
