@@ -14,7 +14,7 @@ from mpitrain.cli.options import checked_options
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable
-from mpitrain.interconnect import Network, Straggler, read
+from typing import TYPE_CHECKING
 from mpitrain.launch.environment import SURVIVE, environment_rank
 from mpitrain.launch.lifeline import for_launcher
 from mpitrain.training.command.config import Config
@@ -24,6 +24,9 @@ from mpitrain.training.description.options import FROM_FILES
 from mpitrain.training.loop.signals import EndedOutsideSteps, Signals
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.world import World
+
+if TYPE_CHECKING:
+    from mpitrain.interconnect import Network
 
 DEFAULTS = Config()
 
@@ -157,8 +160,10 @@ def _on_virtual_ranks(config: Config, program: Callable[[World], bool], signals:
     return 0 if any(outcome.results) else signals.code
 
 
-def network_of(config: Config) -> Network:
+def network_of(config: Config) -> "Network":
     """That of the virtual ranks, some of which may be slow."""
+    from mpitrain.interconnect import Straggler, read
+
     assert config.virtual is not None
     launched = environment_rank(os.environ)
     if launched is not None and launched.size != 1:

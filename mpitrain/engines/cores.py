@@ -5,7 +5,9 @@ products of matrices in float32 and half types. The other pool sleeps.
 """
 
 import json
+import os
 import platform
+import re
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -53,9 +55,7 @@ def limit_threads(threads: int) -> None:
 
 def limit_blas_threads(threads: int) -> None:
     """From now on BLAS takes so many threads."""
-    from threadpoolctl import threadpool_limits
-
-    threadpool_limits(threads, user_api="blas")
+    _blas_libraries().limit(limits=threads)
 
 
 def check_same_products(world: World, option: str, xp: ModuleType = np) -> None:
@@ -98,6 +98,17 @@ def blas_threads() -> int:
 
 
 def _blas_pools() -> list[dict[str, Any]]:
-    from threadpoolctl import threadpool_info  # here, since benchmarks/gpu_check trains with NumPy alone
+    return list(_blas_libraries().info())
 
-    return [pool for pool in threadpool_info() if pool["user_api"] == "blas"]
+
+def _blas_libraries() -> Any:
+    """Return threadpoolctl's controller of the BLAS libraries that are loaded now."""
+    from threadpoolctl import ThreadpoolController  # here, since benchmarks/gpu_check trains with NumPy alone
+
+    class Controller(ThreadpoolController):
+        def _make_controller_from_path(self, filepath: str) -> None:
+            """Skip other libraries: to resolve all their paths takes 400 operations on files."""
+            if re.search("blas|blis|mkl", os.path.basename(filepath), re.IGNORECASE):
+                super()._make_controller_from_path(filepath)
+
+    return Controller().select(user_api="blas")

@@ -123,7 +123,7 @@ class _Finder:
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if name not in self.modules:
             return None
-        file, folders, code = self.modules.pop(name)
+        file, folders, code = self.modules[name]
         spec = ModuleSpec(name, _Loader(name, file, code) if code else ExtensionFileLoader(name, file), origin=file)
         spec.submodule_search_locations = folders
         spec.has_location = True
