@@ -6,6 +6,7 @@ The parser is part of that load. So the few words of the command line that matte
 import os
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
+from itertools import pairwise
 from pathlib import Path
 
 from mpitrain.engines.shared_code import loaded_once
@@ -33,9 +34,9 @@ def early_start(launched: LaunchedRank, arguments: Sequence[str]) -> AbstractCon
 
 
 def _seconds(option: str, arguments: Sequence[str]) -> float | None:
-    """Return a limit that the command line or its files give. None if they give none, or one that the parser refuses."""
+    """Return a limit that the command line or its files give. None if there is none that the parser would take."""
     words = [part for word in arguments for part in word.split("=", 1)]
-    typed = {flag.replace("_", "-"): value for flag, value in zip(words, words[1:], strict=False)}
+    typed = {flag.replace("_", "-"): value for flag, value in pairwise(words)}
     files = [Path(typed[flag], "config.toml") for flag in ("--resume", "--folder") if flag in typed]
     if "--config" in typed:
         files.insert(0, Path(os.path.expanduser(typed["--config"])))

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, NoReturn
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 from cyclopts import Parameter
 
@@ -14,7 +14,6 @@ from mpitrain.cli.options import checked_options
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable
-from typing import TYPE_CHECKING
 from mpitrain.launch.environment import SURVIVE, environment_rank
 from mpitrain.launch.lifeline import for_launcher
 from mpitrain.training.command.config import Config

@@ -66,7 +66,7 @@ class Link(NamedTuple):
 
 
 class Task(NamedTuple):
-    """What a rank checks. The first rank of a node has `partners`, one or None for each round, and looks at the data."""
+    """What a rank checks. A node's first rank has `partners`, one or None for each round, and looks at the data."""
 
     reads_installation: bool = False
     partners: list[int | None] | None = None
