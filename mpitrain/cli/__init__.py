@@ -1,5 +1,6 @@
 """The command line: one file a command. `python -m mpitrain` and `mpitrain` end here."""
 
+import gc
 import os
 import signal
 import sys
@@ -12,6 +13,7 @@ from typing import TYPE_CHECKING, NoReturn
 from mpitrain import __version__
 from mpitrain.errors import CollectiveMismatch, Deadlock, Diverged, RankFailed, ScheduleError, UsageError
 from mpitrain.escaping import escaped_output
+from mpitrain.garbage import collector_paused
 from mpitrain.launch.environment import environment_rank
 
 if TYPE_CHECKING:  # the parser is loaded late: under a launcher, most ranks get it from rank 0
@@ -114,10 +116,7 @@ def main(arguments: list[str] | None = None) -> NoReturn:
     with ExitStack() as stack:
         if arguments is None:
             arguments = sys.argv[1:]
-            if launched is not None:
-                from mpitrain.cli.early_start import early_start
-
-                stack.enter_context(early_start(launched, arguments))
+            _load(arguments, stack)
         if arguments[:1] in (["exec"], ["run"], ["submit"]):
             arguments = import_module(f"mpitrain.cli.{arguments[0]}").with_delimiter(arguments)
         if arguments[:1] != ["exec"] and launched is not None and launched.rank != 0:
@@ -128,6 +127,24 @@ def main(arguments: list[str] | None = None) -> NoReturn:
             stack.enter_context(escaped_output())
             stack.enter_context(printing())
         _run_command(arguments)
+
+
+def _load(arguments: list[str], stack: ExitStack) -> None:
+    """Load this process's command in the cheapest way. What must last as long as the command goes on the `stack`."""
+    launched = environment_rank(os.environ)
+    command = arguments[0] if arguments and not arguments[0].startswith("-") else "train"
+    with collector_paused():  # modules are no garbage: it need not look at them, now or later
+        if launched is not None:
+            from mpitrain.cli.early_start import early_start
+
+            stack.enter_context(early_start(launched, command, arguments))
+        elif arguments in (["--help"], ["-h"]) and "numpy" not in sys.modules:  # else a program may have added models
+            from mpitrain.cli.help_cache import remembered
+
+            stack.enter_context(remembered())
+        if any(command in names for names in COMMANDS.values()):
+            import_module(f"mpitrain.cli.{command.replace('-', '_')}")
+        gc.freeze()
 
 
 def _run_command(arguments: list[str]) -> NoReturn:

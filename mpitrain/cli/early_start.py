@@ -20,9 +20,8 @@ IMPORTED_LATE = ("mpitrain.engines.init", "numpy.random", "threadpoolctl", "gzip
 """What every run needs, but its command does not import at once."""
 
 
-def early_start(launched: LaunchedRank, arguments: Sequence[str]) -> AbstractContextManager[None]:
+def early_start(launched: LaunchedRank, command: str, arguments: Sequence[str]) -> AbstractContextManager[None]:
     """Return the block in which a rank loads and runs its command."""
-    command = arguments[0] if arguments and not arguments[0].startswith("-") else "train"
     if launched.size == 1 or command not in ON_ALL_RANKS or {"--help", "-h", "--version"} & set(arguments):
         return nullcontext()
     try:
