@@ -5,7 +5,7 @@ import os
 import signal
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, NoReturn
@@ -113,10 +113,11 @@ def main(arguments: list[str] | None = None) -> NoReturn:
     Without `arguments`, the command is that of this process, and of all others that its launcher has started.
     """
     launched = environment_rank(os.environ)
+    of_process = arguments is None
+    arguments = sys.argv[1:] if arguments is None else arguments
     with ExitStack() as stack:
-        if arguments is None:
-            arguments = sys.argv[1:]
-            _load(arguments, stack)
+        if of_process:
+            stack.enter_context(_shortcut(arguments))
         if arguments[:1] in (["exec"], ["run"], ["submit"]):
             arguments = import_module(f"mpitrain.cli.{arguments[0]}").with_delimiter(arguments)
         if arguments[:1] != ["exec"] and launched is not None and launched.rank != 0:
@@ -126,35 +127,39 @@ def main(arguments: list[str] | None = None) -> NoReturn:
 
             stack.enter_context(escaped_output())
             stack.enter_context(printing())
-        _run_command(arguments)
+        _run_command(arguments, of_process)
 
 
-def _load(arguments: list[str], stack: ExitStack) -> None:
-    """Load this process's command in the cheapest way. What must last as long as the command goes on the `stack`."""
-    launched = environment_rank(os.environ)
-    command = arguments[0] if arguments and not arguments[0].startswith("-") else "train"
-    with collector_paused():  # modules are no garbage: it need not look at them, now or later
-        if launched is not None:
-            from mpitrain.cli.early_start import early_start
+def _shortcut(arguments: list[str]) -> AbstractContextManager[None]:
+    """Return the block in which this process runs its command, and has less to read from the disk."""
+    if (launched := environment_rank(os.environ)) is not None:
+        from mpitrain.cli.early_start import early_start
 
-            stack.enter_context(early_start(launched, command, arguments))
-        elif arguments in (["--help"], ["-h"]) and "numpy" not in sys.modules:  # else a program may have added models
-            from mpitrain.cli.help_cache import remembered
+        return early_start(launched, _command_of(arguments), arguments)
+    if arguments in (["--help"], ["-h"]) and sys.stdout and "numpy" not in sys.modules:  # no program has added models
+        from mpitrain.cli.help_cache import remembered
 
-            stack.enter_context(remembered())
-        if any(command in names for names in COMMANDS.values()):
-            import_module(f"mpitrain.cli.{command.replace('-', '_')}")
-        gc.freeze()
+        return remembered()
+    return nullcontext()
 
 
-def _run_command(arguments: list[str]) -> NoReturn:
-    from difflib import get_close_matches
+def _command_of(arguments: list[str]) -> str:
+    return arguments[0] if arguments and not arguments[0].startswith("-") else "train"
 
-    from cyclopts import CycloptsError, UnknownOptionError, UnusedCliTokensError
+
+def _run_command(arguments: list[str], of_process: bool) -> NoReturn:
+    with collector_paused():
+        from difflib import get_close_matches
+
+        from cyclopts import CycloptsError, UnknownOptionError, UnusedCliTokensError
 
     app = _app()
     try:
         names = [name for names in COMMANDS.values() for name in names]
+        if of_process and _command_of(arguments) in names:
+            with collector_paused():  # modules are no garbage: it need not look at them, now or later
+                _ = app[_command_of(arguments)]
+                gc.freeze()
         if not (arguments and arguments[0] in names) and app.default_command is None:
             from mpitrain.cli.train import train
 

@@ -16,8 +16,11 @@ from mpitrain.launch.environment import LaunchedRank
 
 ON_ALL_RANKS = ("train", "sweep", "compare", "eval")
 
-IMPORTED_LATE = ("mpitrain.engines.init", "numpy.random", "threadpoolctl", "gzip")
-"""What every run needs, but its command does not import at once."""
+IMPORTED_LATE = (
+    "mpitrain.engines.init", "mpitrain.analysis.price.quick", "mpitrain.analysis.sum_tree", "numpy.random",
+    "safetensors.numpy", "threadpoolctl",
+)  # fmt: skip
+"""What the ranks of most runs need, but their command does not import at once."""
 
 
 def early_start(launched: LaunchedRank, command: str, arguments: Sequence[str]) -> AbstractContextManager[None]:

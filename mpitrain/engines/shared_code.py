@@ -14,13 +14,13 @@ import marshal
 import sys
 import threading
 import time
-import traceback
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from importlib import import_module
 from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoader
 from types import CodeType
 
+from mpitrain.garbage import collector_paused
 from mpitrain.launch.environment import LaunchedRank
 from mpitrain.launch.installation import fingerprint
 from mpitrain.launch.wrong_launcher import WrongLauncher
@@ -49,8 +49,9 @@ def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
     """
     at_hand, failure = set(sys.modules), None
     try:
-        for name in names if launched.rank == 0 else ():
-            import_module(name)  # before MPI starts, so that the limit for the start counts this time
+        with collector_paused():
+            for name in names if launched.rank == 0 else ():
+                import_module(name)  # before MPI starts, so that the limit for the start counts this time
     except Exception as error:  # the others wait in MPI, and not every launcher would end them
         failure = error
     try:
@@ -73,6 +74,8 @@ def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
             raise  # to the hook of the world
         if isinstance(error, KeyboardInterrupt):
             MPI.COMM_WORLD.Abort(130)
+        import traceback
+
         say_last(f"mpitrain: rank {launched.rank} of {MPI.COMM_WORLD.size} failed:\n{traceback.format_exc().rstrip()}")
         MPI.COMM_WORLD.Abort(1)
     finally:
