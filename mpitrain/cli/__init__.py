@@ -19,6 +19,8 @@ from mpitrain.launch.environment import environment_rank
 if TYPE_CHECKING:  # the parser is loaded late: under a launcher, most ranks get it from rank 0
     from cyclopts import App, ArgumentCollection
 
+    app: App
+
 COMMANDS = {
     "Train": ("train", "data", "sweep", "compare", "run", "submit", "runs", "report", "models", "mesh"),
     "Use what a run has learnt": ("eval", "predict", "generate", "checkpoint"),

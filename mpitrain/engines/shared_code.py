@@ -34,9 +34,6 @@ OF_A_WORLD = tuple(f"mpitrain.engines.mpi.{name}" for name in ("world", "watchdo
 LOADING = threading.Event()
 """Set while MPI runs but the ranks have no world yet. `init` clears it."""
 
-reached: set[int] = set()
-"""This rank's neighbours in the tree with which the code was exchanged: the link works, however late they come."""
-
 Modules = dict[str, tuple[str, list[str] | None, bytes | None]]
 """By a module's name: its file, its folders if it is a package, and its marshalled code unless it is an extension."""
 
@@ -94,13 +91,13 @@ def _broadcast(at_hand: Collection[str]) -> Modules:
             import_module(name)
         message = own, _pack(sys.modules.keys() - at_hand)
     elif message := tree.receive(comm, tree.parent(comm.rank), tree.CODE, DEADLINE):
-        reached.add(tree.parent(comm.rank))
+        tree.reached.add(tree.parent(comm.rank))
     else:
         return {}
     below, deadline = tree.children(comm.rank, comm.size), time.monotonic() + DEADLINE
     for child, request in zip(below, tree.send(comm, message, below, tree.CODE), strict=True):
         if tree.all_end_by([request], deadline):
-            reached.add(child)
+            tree.reached.add(child)
         else:
             say(f"mpitrain: rank {comm.rank} could not send its code to rank {child} within {DEADLINE:g} s")
     return message[1] if comm.rank != 0 and message[0] == own else {}

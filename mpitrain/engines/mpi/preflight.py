@@ -27,7 +27,6 @@ import numpy as np
 
 from mpitrain.engines.mpi import tree
 from mpitrain.engines.mpi.start import CROWDED, MPI
-from mpitrain.engines.shared_code import reached
 from mpitrain.engines.watch.endings import say_last
 from mpitrain.launch.installation import fingerprint, installation
 from mpitrain.rank_names import grouped, numbered
@@ -241,7 +240,7 @@ def _greet(comm: MPI.Intracomm) -> None:
     above, below = [tree.parent(comm.rank)] if comm.rank else [], tree.children(comm.rank, comm.size)
     sent = tree.send(comm, True, above + below, tree.GREETING)
     for rank in below + above:
-        seconds = (DEADLINE + LOADING * (rank in reached)) * (2 if rank in above else 1)  # the upper one speaks first
+        seconds = (DEADLINE + LOADING * (rank in tree.reached)) * (2 if rank in above else 1)  # the upper one speaks first
         _receive(comm, rank, tree.GREETING, seconds)
     tree.all_end_by(sent, time.monotonic() + DEADLINE)
 

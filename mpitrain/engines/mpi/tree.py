@@ -21,6 +21,9 @@ CODE, GREETING, REPORT, ORDER, LINK, CLOCK = range(31001, 31007)
 PAUSE = 0.0005
 """Seconds between two looks at a message, in which ranks that share a core can work."""
 
+reached: set[int] = set()
+"""The neighbours with which this rank has exchanged the code of the program: they may come late, but the link works."""
+
 
 def parent(rank: int) -> int:
     """Return the rank above this one, which must not be 0."""
