@@ -217,8 +217,10 @@ def _fail(error: BaseException, code: int = 2) -> NoReturn:
 
     launched = environment_rank(os.environ)
     alone = launched is None or launched.size == 1
-    if not alone and not getattr(error, "agreed", False):
-        if "mpi4py.MPI" in sys.modules and not (LOADING.is_set() and isinstance(error, UsageError)):
+    if not alone and LOADING.is_set() and isinstance(error, UsageError):
+        error = _agreed_fault(error)  # an exit would wait in MPI_Finalize for ranks that have found nothing wrong
+    elif not alone and not getattr(error, "agreed", False):
+        if "mpi4py.MPI" in sys.modules:
             raise error  # to the hook that ends the job
         if isinstance(error, UsageError):
             error = _agreed_fault(error)

@@ -16,6 +16,8 @@ from mpitrain.launch.environment import LaunchedRank
 
 ON_ALL_RANKS = ("train", "sweep", "compare", "eval")
 
+WITHOUT_MPI = {"--help", "-h", "--version", "--virtual"}
+
 IMPORTED_LATE = (
     "mpitrain.engines.init", "mpitrain.analysis.price.quick", "mpitrain.analysis.sum_tree", "numpy.random",
     "safetensors.numpy", "threadpoolctl",
@@ -25,7 +27,7 @@ IMPORTED_LATE = (
 
 def early_start(launched: LaunchedRank, command: str, arguments: Sequence[str]) -> AbstractContextManager[None]:
     """Return the block in which a rank loads and runs its command."""
-    if launched.size == 1 or command not in ON_ALL_RANKS or {"--help", "-h", "--version"} & set(arguments):
+    if launched.size == 1 or command not in ON_ALL_RANKS or WITHOUT_MPI & set(arguments):
         return nullcontext()
     try:
         warn, abort = (_seconds(name, arguments) for name in ("stall-warn", "stall-abort"))

@@ -124,7 +124,8 @@ class _Finder:
         if name not in self.modules:
             return None
         file, folders, code = self.modules[name]
-        spec = ModuleSpec(name, _Loader(name, file, code) if code else ExtensionFileLoader(name, file), origin=file)
+        loader = _Loader(name, file, self.modules) if code else ExtensionFileLoader(name, file)
+        spec = ModuleSpec(name, loader, origin=file)
         spec.submodule_search_locations = folders
         spec.has_location = True
         return spec
@@ -133,10 +134,10 @@ class _Finder:
 class _Loader(SourceFileLoader):
     """Gives a module's code from memory, once. Its source and its data files come from the disk."""
 
-    def __init__(self, name: str, file: str, code: bytes):
+    def __init__(self, name: str, file: str, modules: Modules):
         super().__init__(name, file)
-        self._code = code
+        self._modules = modules
 
     def get_code(self, fullname: str) -> CodeType | None:
-        code, self._code = self._code, b""
+        _, _, code = self._modules.pop(fullname, ("", None, None))  # all of it takes 12 MB a rank
         return marshal.loads(code) if code else super().get_code(fullname)

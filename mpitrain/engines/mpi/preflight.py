@@ -240,7 +240,7 @@ def _greet(comm: MPI.Intracomm) -> None:
     above, below = [tree.parent(comm.rank)] if comm.rank else [], tree.children(comm.rank, comm.size)
     sent = tree.send(comm, True, above + below, tree.GREETING)
     for rank in below + above:
-        seconds = (DEADLINE + LOADING * (rank in tree.reached)) * (2 if rank in above else 1)  # the upper one speaks first
+        seconds = (DEADLINE + LOADING * (rank in tree.reached)) * (2 if rank in above else 1)  # parents speak first
         _receive(comm, rank, tree.GREETING, seconds)
     tree.all_end_by(sent, time.monotonic() + DEADLINE)
 

@@ -1,0 +1,72 @@
+"""What ranks learn from an agreement, and what they pay for it."""
+
+import numpy as np
+import pytest
+
+from mpitrain import UsageError, virtual
+from mpitrain.engines.agreement import agreed, distinct_texts, texts
+
+SAID = {
+    "nothing": lambda rank, size: "",
+    "the same": lambda rank, size: "größe",
+    "the first": lambda rank, size: "a\udcff" * (rank == 0),
+    "the last": lambda rank, size: "end" * (rank == size - 1),
+    "all but one": lambda rank, size: "yes" * (rank != 1),
+    "each its own": lambda rank, size: "x" * rank,
+}
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 5, 8])
+@pytest.mark.parametrize("case", SAID)
+def test_every_rank_learns_every_text(size, case):
+    said = [SAID[case](rank, size) for rank in range(size)]
+    assert list(virtual.run(lambda world: texts(world, said[world.rank]), size).results) == [said] * size
+
+
+def test_distinct_texts_are_in_the_order_of_their_first_ranks():
+    assert virtual.run(lambda world: distinct_texts(world, "babbc"[world.rank]), 5).results[3] == ["b", "a", "c"]
+
+
+@pytest.mark.parametrize(
+    ("failing", "where"), [([3], " (on rank 3 of 5)"), ([1, 4], " (on ranks 1, 4 of 5)"), (range(5), "")]
+)
+def test_a_fault_is_raised_on_all_ranks(failing, where):
+    def program(world):
+        def action():
+            if world.rank in failing:
+                raise UsageError("no file")
+
+        with pytest.raises(UsageError) as raised:
+            agreed(world, action)
+        return str(raised.value)
+
+    assert set(virtual.run(program, 5).results) == {f"no file{where}"}
+
+
+class Counting:
+    """Rank 0 of a world whose other ranks say the same, or nothing. It notes the bytes of each call."""
+
+    rank = 0
+
+    def __init__(self, size, others_are_silent=False):
+        self.size, self.silent, self.calls = size, others_are_silent, []
+
+    def allreduce(self, array, op):
+        self.calls.append(array.nbytes)
+        return np.abs(array) + (np.arange(array.size) == 0) if self.silent else array
+
+    def bcast(self, array, root):
+        self.calls.append(array.nbytes)
+        return array
+
+
+@pytest.mark.parametrize("size", [8, 1024, 32768])
+def test_ranks_that_agree_send_40_bytes_and_one_speaker_its_text(size):
+    world = Counting(size)
+    assert agreed(world, lambda: 7) == 7
+    assert distinct_texts(world, "avx2") == ["avx2"]
+    assert texts(world, "same") == ["same"] * size
+    assert world.calls == [40, 40, 40]
+    world = Counting(size, others_are_silent=True)
+    assert texts(world, "runs/a")[:2] == ["runs/a", ""]
+    assert world.calls == [40, 6]

@@ -1,0 +1,123 @@
+"""Jobs whose ranks import from rank 0: what the others still read, and what goes wrong as it should."""
+
+import re
+import shutil
+
+import pytest
+
+from mpitrain.launch.installation import PACKAGE
+
+pytestmark = pytest.mark.jobs
+
+SHORT = ("--steps", "2", "--hidden", "4", "--progress", "none")
+
+COMMAND = """
+import os, runpy, sys, time
+rank = int(os.environ.get("OMPI_COMM_WORLD_RANK") or os.environ["PMI_RANK"])
+def on_import(name, action):
+    sys.addaudithook(lambda event, given: event == "import" and given[0] == name and action())
+{}
+runpy.run_module("mpitrain", run_name="__main__")
+"""
+
+NOTING = """
+notes = open(f"opened-{rank}", "w", buffering=1)
+sys.addaudithook(lambda event, given: event == "open" and print(given[0], file=notes))
+"""
+
+
+@pytest.fixture
+def job(launch, tmp_path):
+    """Runs the command on some ranks, each after some lines of Python; gives the exit code and all output."""
+
+    def run(ranks, before, *arguments, **environment):
+        (tmp_path / "command.py").write_text(COMMAND.format(before))
+        process = launch(ranks, "command.py", *arguments, **environment)
+        said = "".join(process.communicate(timeout=120))
+        return process.returncode, said
+
+    return run
+
+
+def modules_read(folder, rank):
+    return [name for name in (folder / f"opened-{rank}").read_text().splitlines() if name.endswith((".py", ".pyc"))]
+
+
+@pytest.mark.parametrize("ranks", [2, 5, pytest.param(3, marks=pytest.mark.gate)])
+def test_one_rank_reads_the_modules_and_the_installation(job, tmp_path, ranks):
+    code, said = job(ranks, NOTING, *SHORT, "--preflight", MPI4PY_RC_RECV_MPROBE="0")
+    assert code == 0 and f"preflight: {ranks} ranks on one node are alike" in said, said
+    assert len(modules_read(tmp_path, 0)) > 1000
+    for rank in range(1, ranks):
+        assert len(set(modules_read(tmp_path, rank))) < 80, modules_read(tmp_path, rank)
+
+
+def test_a_rank_with_another_installation_runs_its_own_and_the_preflight_names_it(job, tmp_path):
+    shutil.copytree(PACKAGE, tmp_path / "other/mpitrain")
+    with open(tmp_path / "other/mpitrain/training/batches.py", "a") as source:
+        source.write("open('edited', 'w').close()\n")
+    code, said = job(3, "rank == 2 and sys.path.insert(0, os.path.abspath('other'))", *SHORT, "--preflight")
+    assert code == 2 and re.search(r"the ranks differ in mpitrain: .* on ranks 0, 1, .* on rank 2;", said), said
+    assert (tmp_path / "edited").exists()
+
+
+@pytest.mark.parametrize("failing", [0, 1])
+def test_an_import_that_fails_ends_the_job_with_the_lines_of_its_traceback(job, failing):
+    code, said = job(3, f"rank == {failing} and on_import('mpitrain.nn.linear', lambda: 1 / 0)", *SHORT)
+    assert code == 1 and said.count("ZeroDivisionError") == 1, said
+    assert f"mpitrain: rank {failing} of 3 failed:\n" in said and "    from mpitrain.nn.linear import " in said
+
+
+@pytest.mark.parametrize(
+    "stuck", ["rank == 0 and time.sleep(100)", "rank == 2 and on_import('numpy', lambda: time.sleep(100))"]
+)
+def test_a_rank_that_is_stuck_while_it_loads_ends_the_job(job, stuck):
+    code, said = job(3, stuck, *SHORT, "--stall-abort", "2")
+    assert code != 0 and "mpitrain: the job ends because stall-abort is 2 s\n" in said, said
+
+
+def test_a_rank_that_the_code_does_not_reach_reads_its_own(job, tmp_path):
+    lost = "from mpitrain.engines import shared_code; shared_code.DEADLINE = 0.1 if rank else 1\n"
+    late = "rank == 0 and on_import('mpitrain.engines.mpi.library', lambda: time.sleep(2))"
+    code, said = job(2, NOTING + lost + late, *SHORT)
+    assert code == 0 and "mpitrain: rank 0 could not send its code to rank 1 within 1 s\n" in said, said
+    assert len(modules_read(tmp_path, 1)) > 500
+
+
+def test_a_wrong_option_is_one_line(job):
+    code, said = job(3, "", "--stepz", "2")
+    assert code == 2 and said.count("mpitrain: Unknown option: --stepz. Did you mean --steps?") == 1, said
+    assert "Traceback" not in said
+
+
+@pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["models"]])
+def test_other_commands_start_no_mpi(job, arguments):
+    code, said = job(2, "on_import('mpi4py', lambda: os._exit(9))", *arguments)
+    assert code == 0, said
+
+
+LIBRARY = """
+import os, sys, numpy, mpi4py, mpitrain
+exec(sys.argv[1])
+with mpitrain.init("mpi") as world:
+    from mpi4py import MPI
+    assert world.start_allreduce(numpy.ones(4)).wait()[0] == 2
+    assert not any("shared_code" in type(finder).__module__ for finder in sys.meta_path)
+    assert MPI.Query_thread() == getattr(MPI, sys.argv[2])
+"""
+
+
+@pytest.mark.parametrize(
+    ("setting", "level"),
+    [
+        ("", "THREAD_MULTIPLE"),
+        ("os.environ['MPI4PY_RC_THREAD_LEVEL'] = 'Funneled'", "THREAD_FUNNELED"),
+        ("mpi4py.rc.thread_level = 'serialized'", "THREAD_SERIALIZED"),
+        ("os.environ['MPI4PY_RC_THREADS'] = '0'", "THREAD_SINGLE"),
+    ],
+)
+def test_a_program_gets_the_thread_level_of_mpi4py_and_no_import_hook(launch, tmp_path, setting, level):
+    (tmp_path / "program.py").write_text(LIBRARY)
+    process = launch(2, "program.py", setting, level)
+    said = process.communicate(timeout=60)
+    assert process.returncode == 0, said
