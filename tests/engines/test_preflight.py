@@ -92,6 +92,7 @@ def test_the_preflight_names_what_is_wrong(job):
     assert fault_of(job(64, 4), absent=[22]) == "rank 20 on n5 hears nothing from rank 22 within 20 s"
     cut = job(64, 4, passes=lambda source, target, nbytes: {source // 4, target // 4} != {3, 5})
     assert fault_of(cut) == "no messages pass between n3 and n5 within 20 s"
+    assert cut.monotonic() < 2 * preflight.DEADLINE  # simulated seconds, though the two meet in round 5
     narrow = job(12, 4, passes=lambda source, target, nbytes: nbytes < 10_000 or 8 not in (source, target))
     assert fault_of(narrow).endswith("pass between n0 and n2, n1 and n2 within 20 s")
 

@@ -178,10 +178,14 @@ def _masks(nodes: int) -> list[int]:
 
 def _meet_all(comm: MPI.Intracomm, others: Sequence[int | None]) -> tuple[Link, ...]:
     """Meet the partner of each round, who may have waited for another in vain. Return the links to higher ranks."""
-    began, links = time.monotonic(), []
-    for number, other in enumerate(others):
-        if other is not None:
-            links.append(_meet(comm, other, max(began + 2 * number * DEADLINE, time.monotonic()) + DEADLINE))
+    rounds = {other: number for number, other in enumerate(others) if other is not None}
+    sent, links = tree.send(comm, True, [*rounds], tree.GREETING), []
+    greeted_by = time.monotonic() + DEADLINE  # by all at once, so that a dead link of a late round is found as soon
+    there = {other for other in rounds if tree.receive(comm, other, tree.GREETING, greeted_by - time.monotonic())}
+    tree.all_end_by(sent, greeted_by)
+    for other, number in rounds.items():
+        deadline = max(greeted_by + 2 * number * DEADLINE, time.monotonic()) + DEADLINE
+        links.append(_meet(comm, other, deadline) if other in there else Link((comm.rank, other), None, None))
     return tuple(link for link in links if link.ranks[0] < link.ranks[1])
 
 
@@ -189,7 +193,7 @@ def _meet(comm: MPI.Intracomm, other: int, deadline: float) -> Link:
     """Time messages with the first rank of another node, which must come by the `deadline`."""
     small, large = np.zeros(1, np.uint8), np.zeros(LARGE, np.uint8)
     latency = rate = None
-    if _exchanged(comm, small, other, deadline):  # which makes the connection
+    if _exchanged(comm, small, other, deadline):  # both are there
         began, deadline = time.perf_counter(), time.monotonic() + DEADLINE
         if all(_exchanged(comm, small, other, deadline) for _ in range(ROUND_TRIPS)):
             latency = (time.perf_counter() - began) / ROUND_TRIPS
