@@ -233,8 +233,13 @@ def in_family(name: str, collective: str) -> Algorithm | None:
 
 def written_for(collective: str) -> dict[str, Algorithm]:
     """All that this folder's files have for a collective, by name."""
-    names = [module.name for module in iter_modules(import_module("mpitrain.collectives").__path__)]
-    return {name: found for name in names if (found := in_family(name, collective)) is not None}
+    return {name: found for name in _families() if (found := in_family(name, collective)) is not None}
+
+
+@lru_cache(maxsize=1)
+def _families() -> list[str]:
+    """Return the names of this folder's modules."""
+    return [module.name for module in iter_modules(import_module("mpitrain.collectives").__path__) if not module.ispkg]
 
 
 def near(name: str, names: Iterable[str], of: str = "") -> str:

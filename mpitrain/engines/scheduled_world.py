@@ -9,12 +9,10 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mpitrain.analysis.price.quick import Links
-from mpitrain.analysis.prove import proved
 from mpitrain.collectives.algorithm import KINDS, Algorithm, Opaque, segments_of
 from mpitrain.collectives.catalogue import find
 from mpitrain.collectives.load import how
@@ -31,8 +29,10 @@ from mpitrain.engines.watch.signature import Signature
 from mpitrain.errors import ScheduleError
 from mpitrain.tuning import Choice
 from mpitrain.tuning.candidates import Allowed
-from mpitrain.tuning.choose import priced
 from mpitrain.world import AlgorithmLike, Array, Operation, Work, World
+
+if TYPE_CHECKING:
+    from mpitrain.analysis.price.quick import Links
 
 
 def fitted(
@@ -202,6 +202,8 @@ class ScheduledWorld(World):
             raise ScheduleError(
                 f"{found} does not keep rank order, which op {call.op.name!r} needs since it does not commute"
             )
+        from mpitrain.analysis.prove import proved
+
         proof = proved(found, self.size, call.root) if isinstance(found, Algorithm) else ""
         reason = f"requested{proof and f', {proof}'}"
         return found, Choice(collective, found.name, self._engine_for(found, engine), reason, "none")
@@ -275,7 +277,13 @@ class ScheduledWorld(World):
         raise NotImplementedError
 
     def _cheapest(
-        self, collective: str, nbytes: int, links: Links, commutative: bool = True, equal_blocks: bool = True, **_: bool
+        self,
+        collective: str,
+        nbytes: int,
+        links: "Links",
+        commutative: bool = True,
+        equal_blocks: bool = True,
+        **_: bool,
     ) -> Choice:
         """What `_choose` gives where nobody has measured, and no library is."""
         equal = equal_blocks and collective == "alltoall"
@@ -302,7 +310,11 @@ class ScheduledWorld(World):
         raise NotImplementedError
 
 
-_priced = lru_cache(maxsize=4096)(priced)  # calls without a plan ask each time
+@lru_cache(maxsize=4096)  # calls without a plan ask each time
+def _priced(*arguments: Any) -> Choice:
+    from mpitrain.tuning.cheapest import priced
+
+    return priced(*arguments)
 
 
 def _called(call: Call, operation: Operation, started: bool) -> Signature:

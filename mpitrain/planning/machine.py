@@ -23,7 +23,7 @@ from mpitrain.planning.job import Sides
 from mpitrain.scaling.step import Duration, Progress
 from mpitrain.tuning import JobShape
 from mpitrain.tuning.candidates import Allowed
-from mpitrain.tuning.choose import CLUSTER, priced
+from mpitrain.tuning.cheapest import CLUSTER, priced
 
 
 class Processor(NamedTuple):
