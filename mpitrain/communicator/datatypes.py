@@ -84,8 +84,8 @@ def packed(source: Any) -> np.ndarray:
     """The bytes of a message specification."""
     with _PACKING:
         status, request = MPI.Status(), _alone().Isend(source, 0)
-        found = _alone().Mprobe(0, 0, status)
+        _alone().Probe(0, 0, status)
         data = np.empty(status.Get_count(MPI.BYTE), np.uint8)
-        found.Recv([data, MPI.PACKED])
+        _alone().Recv([data, MPI.PACKED], 0, 0)
         request.Wait()
     return data

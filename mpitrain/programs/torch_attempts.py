@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import MPI, before_finalize
+from mpitrain.engines.progress import RANK_GPU
 from mpitrain.engines.watch import starting
 from mpitrain.engines.watch.sites import INSIDE
 from mpitrain.engines.watch.stacks import outwards
@@ -180,9 +181,10 @@ class Attempts:
     def _listen(self) -> None:
         status = MPI.Status()
         while not self._over:
+            RANK_GPU.select()
             with self._news:
-                while (found := self._comm.improbe(status=status)) is not None:
-                    message, self._heard = found.recv(), time.monotonic()
+                while self._comm.Iprobe(status=status):  # no other thread receives here
+                    message, self._heard = self._comm.recv(source=status.Get_source()), time.monotonic()
                     if isinstance(message, Stall):
                         self._stalls[status.Get_source()] = message.text
                     else:

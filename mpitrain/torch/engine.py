@@ -22,9 +22,10 @@ from torch.futures import Future
 
 import mpitrain
 from mpitrain.engines.mpi.progress_thread import WORKS
-from mpitrain.engines.mpi.start import before_finalize
+from mpitrain.engines.mpi.start import MPI, before_finalize
 from mpitrain.engines.mpi.world import MPIWorld
-from mpitrain.engines.progress import Progress
+from mpitrain.engines.progress import RANK_GPU, Progress
+from mpitrain.engines.watch.endings import say
 from mpitrain.engines.watch.sites import LIBRARIES
 from mpitrain.engines.watch.whereabouts import HIDDEN_WAITS, TELLERS, Told
 from mpitrain.torch.tensors import After
@@ -217,6 +218,7 @@ class Engine:
             if not self.under_way:
                 self._left.acquire()
                 continue
+            RANK_GPU.select()
             with self.lock:
                 ended = [operation for operation in self.under_way if operation.over()]
                 self.under_way = [operation for operation in self.under_way if operation not in ended]
@@ -262,5 +264,10 @@ LIBRARIES.append(str(Path(torch.__file__).parent))
 
 
 WORLD = mpitrain.init()
+if MPI.Query_thread() < MPI.THREAD_SERIALIZED and WORLD.rank == 0:
+    say(
+        "mpitrain: the backend for PyTorch calls MPI from a second thread, which this thread level does not allow: "
+        "expected MPI4PY_RC_THREAD_LEVEL=serialized or multiple"
+    )
 WORKS.looked_after = True
 ENGINE = Engine(PATIENCE if WORLD.node_size == WORLD.size else 0.0)
