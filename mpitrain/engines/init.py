@@ -105,10 +105,10 @@ def init(
     before_finalize(partial(tell, "finalized"))  # called after the watch, which waits for all ranks
     watch(limits)
     before_finalize(partial(_as_uncaught, world.progress.works.raise_unheard))
-    world.progress.tally.count_anew()
     RECORDER.of(world.rank, world.size)
     if folder := os.environ.get("MPITRAIN_RECORD"):
-        RECORDER.keep(Path(folder), world.rank, world.size)
+        RECORDER.keep(Path(folder), world.rank, world.size, world)
+    world.progress.tally.count_anew()
     return world
 
 

@@ -5,7 +5,6 @@ from collections.abc import Mapping
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.library import name_of
-from mpitrain.launch.slurm import kind_for
 
 
 class WrongLauncher(UsageError):
@@ -31,6 +30,8 @@ def wrong_launcher(environment: Mapping[str, str], library: str, size: int | Non
     else:
         return None
     if launched.launcher.startswith("srun"):
+        from mpitrain.launch.slurm import kind_for
+
         right = f"srun --mpi={kind_for(library, environment) or 'pmi2'}"
     else:
         right = f"{name}'s own {'mpirun' if name == 'Open MPI' else 'mpiexec'}"

@@ -55,6 +55,9 @@ from mpitrain.rank_names import listed
 LOOK = 0.1
 """Seconds between two looks."""
 
+SUSPENDED = 5.0
+"""Seconds without a look after which the job is taken to have been suspended: a wait then counts from zero again."""
+
 AT_ONCE = 0.01
 """Seconds between two looks for messages while some are expected."""
 
@@ -113,6 +116,7 @@ class Watch:
         self._rank, self._size = self._comm.rank, self._comm.size
         self._process, self._watched = os.getpid(), threading.get_ident()
         self._stamp, self._since = stamp(), math.inf  # from when on it has been seen in a call
+        self._looked = time.monotonic()
         self._reported = self._over = False
         self._mailbox, self._carrying, self._carried = Mailbox(self._comm), threading.Lock(), -math.inf
         self._outbox: dict[tuple[int, object], object] = {}
@@ -206,7 +210,8 @@ class Watch:
     def _look(self) -> float:
         """For how many seconds the main thread has been in one call."""
         now, latest = time.monotonic(), stamp()
-        if latest != self._stamp:
+        before, self._looked = self._looked, now
+        if latest != self._stamp or now - before > SUSPENDED:
             self._stamp, self._since = latest, math.inf
             return 0.0
         if self._waiting() is None:

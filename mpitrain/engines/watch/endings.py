@@ -12,17 +12,18 @@ import signal
 import sys
 import threading
 import time
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from types import TracebackType
+from typing import TYPE_CHECKING
 
-from mpitrain.engines.watch.stacks import stack_of
 from mpitrain.errors import CollectiveMismatch, Diverged, ScheduleError, UsageError
 from mpitrain.launch.environment import launcher_on_host
-from mpitrain.world import World
+
+if TYPE_CHECKING:
+    from mpitrain.world import World
 
 # When a rank fails, the job ends: a rank that raises prints its rank and traceback, and takes all others down.
 #
@@ -50,7 +51,7 @@ def say_last(text: str) -> None:
     time.sleep(TELLING)
 
 
-def end_job_on_failure(world: World) -> None:
+def end_job_on_failure(world: "World") -> None:
     """From now on an exception that nobody catches, in any thread, ends the job of all of `world`'s ranks."""
 
     def end(kind: type[BaseException], error: BaseException | None, trace: TracebackType | None, where: str) -> None:
@@ -66,6 +67,8 @@ def end_job_on_failure(world: World) -> None:
         elif isinstance(error, CollectiveMismatch):
             text, pause = str(error), 5.0  # all ranks raise it, with one text
         else:
+            import traceback
+
             text = f"{rank} failed:\n{''.join(traceback.format_exception(kind, error, trace)).rstrip()}"
         speaks = error.first if isinstance(error, CollectiveMismatch) else world.rank == 0
         time.sleep(0 if speaks else pause)
@@ -128,7 +131,7 @@ def listening(number: int, hear: Callable[[int], bool]) -> Iterator[None]:
         del _listeners[number]
 
 
-def end_waits_on_interrupt(world: World) -> None:
+def end_waits_on_interrupt(world: "World") -> None:
     """From now on Ctrl-C, and every signal that is given to `interrupt`, ends this process even while it waits in C.
 
     Where the program has a handler of its own for Ctrl-C, or this is not its main thread, all stays as it is.
@@ -145,7 +148,9 @@ def end_waits_on_interrupt(world: World) -> None:
     threading.Thread(target=_hear, args=(heard, world), name="mpitrain signals", daemon=True).start()
 
 
-def _hear(heard: int, world: World) -> None:
+def _hear(heard: int, world: "World") -> None:
+    from mpitrain.engines.watch.stacks import stack_of
+
     main, first = threading.main_thread().ident or 0, math.inf
     while True:
         (number,) = os.read(heard, 1)

@@ -4,7 +4,6 @@ ours can run: a process of its own looks at the time."""
 import math
 import os
 import subprocess
-import sys
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import NamedTuple
@@ -13,19 +12,23 @@ from mpitrain.errors import UsageError
 from mpitrain.launch.environment import LaunchedRank, extra_start_seconds
 
 # It ends with the block, or with the whole process; if neither does, time is up. It counts second by second, so that
-# the time for which a job is suspended does not count.
-WATCH = """
-import os, select, signal, sys
-signal.signal(signal.SIGINT, signal.SIG_DFL)
-process, *told = sys.argv[1:]
-for seconds, text in zip(told[::2], told[1::2]):
-    left = float(seconds)
-    while left >= 0:
-        if select.select([0], [], [], min(left, 1))[0]:
-            sys.exit()
-        left -= 1
-    print(text, file=sys.stderr, flush=True)
-os.kill(int(process), signal.SIGALRM)
+# the time for which a job is suspended does not count. A shell, since a Python would open 170 files of the environment.
+WATCH = r"""
+process=$1
+shift
+read -r _ _ _ parent _ </proc/self/stat
+while [ $# -gt 0 ]; do
+    left=$1
+    while [ "$left" -gt 0 ]; do
+        sleep 1 2>/dev/null
+        read -r _ _ _ now _ </proc/self/stat
+        [ "$now" = "$parent" ] && kill -0 "$process" 2>/dev/null || exit
+        left=$((left - 1))
+    done
+    printf '%s\n' "$2" >&2
+    shift 2
+done
+kill -s ALRM "$process"
 """
 
 
@@ -33,9 +36,10 @@ os.kill(int(process), signal.SIGALRM)
 def limited(*told: tuple[float, str]) -> Iterator[None]:
     """As long as the block takes, say one text after the other, each after so many seconds more; after the last one end
     this process."""
-    texts = [str(word) for seconds, text in told for word in (min(seconds, 1e8), text)]
-    command = (sys.executable, "-I", "-S", "-c", WATCH, str(os.getpid()), *texts)
-    watch = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
+    texts = [str(word) for seconds, text in told for word in (math.ceil(min(seconds, 1e8)), text)]
+    command = ("/bin/sh", "-c", WATCH, "mpitrain", str(os.getpid()), *texts)
+    path = {"PATH": f"{os.defpath}:{os.environ.get('PATH', '')}"}
+    watch = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, env=path)
     try:
         yield
     finally:
