@@ -7,12 +7,12 @@ header: {"images": {"dtype": "U8", "shape": [60, 8, 8], "data_offsets": [0, 3840
 import json
 import mmap
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
 from math import prod
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
 
@@ -105,12 +105,35 @@ def open_safetensors(path: Path) -> dict[str, np.ndarray]:
 def map_safetensors(path: Path) -> TensorFile:
     """Check the header of a file against its size, and map its tensors. Raise `OSError` or `DamagedTensors`."""
     with path.open("rb") as file:  # only once: a run may replace it meanwhile
-        nbytes = file.seek(0, 2)
-        if nbytes < LENGTH:
-            raise DamagedTensors(f"only {nbytes} bytes, expected {EXPECTED}", AGAIN)
-        content = np.memmap(file, np.uint8, "r")  # one map for all, since each keeps the file open
+        content = mapped(file)
+    places, about = tensors_in(lambda start, stop: content[start:stop], len(content))
+    tensors = {}
+    for name, (dtype, shape, start) in places.items():
+        try:
+            tensors[name] = content[start : start + prod(shape) * dtype.itemsize].view(dtype).reshape(shape)
+        except ValueError:  # too many axes, or huge ones beside one of length 0
+            raise DamagedTensors(f"{name} has shape {[*shape]}, expected one that a NumPy array can have") from None
+    return TensorFile(tensors, about)
+
+
+def mapped(file: BinaryIO) -> np.ndarray:
+    """Return the bytes of a safetensors file. The map keeps the file open until its last view is dropped."""
+    nbytes = file.seek(0, 2)
+    if nbytes < LENGTH:
+        raise DamagedTensors(f"only {nbytes} bytes, expected {EXPECTED}", AGAIN)
+    content = np.memmap(file, np.uint8, "r")
     _MAPS.add(content.base)  # type: ignore[arg-type]
-    end, entries, about = _header(content)
+    return content
+
+
+def tensors_in(
+    read: Callable[[int, int], np.ndarray], nbytes: int
+) -> tuple[dict[str, tuple[np.dtype, tuple[int, ...], int]], dict[str, Any]]:
+    """Return the type, the shape and the first byte of each tensor in a file of `nbytes`, and its metadata.
+
+    `read(start, stop)` gives bytes of the file. Raise `DamagedTensors` if its header does not fit its size.
+    """
+    end, entries, about = _header(read, nbytes)
     begin, tensors = end, {}
     for name, entry in sorted(entries.items(), key=lambda item: _offsets(*item)):
         dtype, shape = _kind(name, entry)
@@ -122,25 +145,23 @@ def map_safetensors(path: Path) -> TensorFile:
             )
         if end > nbytes:
             raise DamagedTensors(f"truncated, {nbytes} bytes, expected {end} for {name}", AGAIN)
-        try:
-            tensors[name] = content[start:end].view(dtype).reshape(shape)
-        except ValueError:  # too many axes, or huge ones beside one of length 0
-            raise DamagedTensors(f"{name} has shape {shape}, expected one that a NumPy array can have") from None
+        tensors[name] = dtype, tuple(shape), start
     if end != nbytes:
         raise DamagedTensors(f"trailing bytes, {nbytes} bytes, expected {end} for all tensors", AGAIN)
-    return TensorFile(tensors, about)
+    return tensors, about
 
 
-def _header(content: np.ndarray) -> tuple[int, dict[str, Any], dict[str, Any]]:
+def _header(read: Callable[[int, int], np.ndarray], nbytes: int) -> tuple[int, dict[str, Any], dict[str, Any]]:
     """Return where the tensors of a file begin, the header's entry for each, and the metadata."""
-    begin = LENGTH + int.from_bytes(content[:LENGTH].tobytes(), "little")
-    if begin > len(content):
+    begin = LENGTH + int.from_bytes(read(0, LENGTH).tobytes(), "little")
+    if begin > nbytes:
         raise DamagedTensors(
-            f"{len(content)} bytes, but the header alone would end at {begin}, expected {EXPECTED}", "; is it complete?"
+            f"{nbytes} bytes, but the header alone would end at {begin}, expected {EXPECTED}", "; is it complete?"
         )
+    head = read(LENGTH, begin).tobytes()
     try:
         with parsing("the header is not JSON", f"expected {EXPECTED}"):
-            entries = json.loads(content[LENGTH:begin].tobytes())
+            entries = json.loads(head)
     except UsageError as fault:
         raise DamagedTensors(str(fault)) from None
     about = (entries.pop("__metadata__", None) or {}) if isinstance(entries, dict) else None  # MLX writes null
@@ -157,9 +178,14 @@ def _kind(name: str, entry: dict[str, Any]) -> tuple[np.dtype, list[int]]:
             f"{name} has dtype {entry.get('dtype')} and shape {shape}, expected one of {', '.join(DTYPES)} and whole "
             f"numbers"
         )
-    if kind == "bfloat16":
+    return dtype_named(kind), shape
+
+
+def dtype_named(name: str) -> np.dtype:
+    """Return NumPy's type of this name, which may be bfloat16."""
+    if name == "bfloat16":
         import ml_dtypes  # noqa: F401  (NumPy knows the name from it)
-    return np.dtype(kind), shape
+    return np.dtype(name)
 
 
 def _offsets(name: str, entry: dict[str, Any]) -> tuple[int, int]:

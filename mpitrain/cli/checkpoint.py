@@ -16,6 +16,7 @@ from mpitrain.sizes import format_size
 from mpitrain.tensor_files import safetensors
 from mpitrain.training.command.trained import saved_run, trained, weights_of
 from mpitrain.training.store.checkpoint import newest_in, read_schema, verify
+from mpitrain.training.store.damage import Damaged
 from mpitrain.training.store.export_metadata import describe_metadata, metadata_of
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.trainer.initial import schema_of_run
@@ -77,7 +78,7 @@ def _verify(run: Path) -> int:
             verify(path)
             state = "readable (format 1 has no checksums)" if path == folder.format1 else "whole"
             print(f"step {step}: {state}, {_size(path)}")
-        except UsageError as error:
+        except Damaged as error:
             damaged = 1
             print(f"step {step}: {error}")
     return damaged

@@ -32,7 +32,7 @@ from mpitrain.ops.cast import cast, converted, is_half, wide_type
 from mpitrain.parallel.frozen_shards import Blocks, Division, NodeGathers, divide, frozen_blocks, gathering
 from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS, Mesh
 from mpitrain.parallel.partition import ModelPartition
-from mpitrain.parallel.pieces import Piece, unconverted
+from mpitrain.parallel.pieces import EvenShare, Piece, portion_of, unconverted
 from mpitrain.tensor_files import release_pages
 from mpitrain.world import World
 
@@ -282,9 +282,20 @@ class FrozenWeights:
                 yield name, Piece(array, shape, cut, self._starts.get(name, 0))
 
     def first_pieces(self) -> Iterator[tuple[str, Piece]]:
-        """Yield those `pieces` that no earlier replica has."""
-        is_first, is_first_on_node = self._mesh.place(REPLICAS) == 0, self._gathers and self._gathers.is_first
-        return (pair for pair in self.pieces() if (is_first_on_node if pair[0] in self._starts else is_first))
+        """Yield what this rank saves of its `pieces`: all replicas together save each number once. Collective."""
+        if self._gathers is not None:
+            node, nodes = self._gathers.node, self._gathers.division.nodes
+            for name, piece in self.pieces():
+                if name in self._starts and self._gathers.is_first:
+                    yield name, piece._replace(even=EvenShare(0, math.prod(self._slots[name].shape), node, nodes))
+                elif self._mesh.place(REPLICAS) == 0:
+                    yield name, piece
+            return
+        least = min((array.itemsize for array in self._arrays.values()), default=0)
+        number, count = portion_of(self._mesh[REPLICAS], self.layout.count * least)
+        for name, piece in self.pieces() if number is not None else ():
+            offset = self._slots[name].offset
+            yield name, piece.shared(EvenShare(-offset, self.layout.count - offset, number or 0, count))
 
     def serve(self, model: Layer) -> None:
         """Let the layers of a bound model follow `load`, and convert what is of a half type when they read it."""

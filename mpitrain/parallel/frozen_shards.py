@@ -148,7 +148,7 @@ class NodeGathers:
     def __init__(
         self, replicas: World, node: int, division: Division, shards: Mapping[str, np.ndarray], buffer: np.ndarray
     ):
-        self.division, self._replicas, self._node = division, replicas, node
+        self.division, self._replicas, self.node = division, replicas, node
         self._shards, self._buffer = shards, buffer
         together = replicas.split(node)
         assert together is not None
@@ -170,7 +170,7 @@ class NodeGathers:
         works, division = [], self.division
         for name, whole in self.arrays(block).items():
             parts = [division.part(whole.size, node) for node in range(division.nodes)]
-            whole[parts[self._node]] = self._shards[name]
+            whole[parts[self.node]] = self._shards[name]
             counts = [(part.stop - part.start) * whole.itemsize for part in parts]
             works.append(self._firsts.start_allgather(whole.view(np.uint8), counts))
         return works
@@ -178,7 +178,7 @@ class NodeGathers:
     def read(self, name: str, span: slice) -> np.ndarray:
         """Return a copy of a range of a flat matrix. Collective."""
         shard = self._shards[name]
-        own = self.division.part(self.division.divided[name] // shard.itemsize, self._node)
+        own = self.division.part(self.division.divided[name] // shard.itemsize, self.node)
         start, stop = max(own.start, span.start), min(own.stop, span.stop)
         given = shard[start - own.start : stop - own.start] if self.is_first and start < stop else shard[:0]
         counts = rows(self._replicas, np.array([given.nbytes]))[:, 0].tolist()

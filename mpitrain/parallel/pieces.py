@@ -6,13 +6,14 @@ parameter.
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from math import prod
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
+from mpitrain.data import share
 from mpitrain.engines.agreement import rows
 from mpitrain.nn.boxes import Box, box_shape, regions
 from mpitrain.nn.layer import Cut
@@ -48,17 +49,53 @@ class Shard(NamedTuple):
             vector[piece] = own[self.of(piece)]
 
 
+class EvenShare(NamedTuple):
+    """One of so many even `shares` of the range `start:stop`, such as a bucket, counted from a parameter's start."""
+
+    start: int
+    stop: int
+    number: int
+    shares: int
+
+    def within(self, size: int) -> range:
+        """Return the elements of this share that belong to the parameter, which has `size` elements."""
+        own = share(self.stop - self.start, self.number, self.shares)
+        return range(*(min(max(0, self.start + at), size) for at in (own.start, own.stop)))
+
+
 class Piece(NamedTuple):
     """Some numbers of a parameter of that `shape`, or that belong to it.
 
     A rank that has columns 10 to 19 of a weight (5, 40), and updates the second half of them, has
     `Piece(array, (5, 40), Cut(1, 10, 20), start=25)`, with an array of 25 numbers. Without `cut`: of the whole.
+    `even` is the rule by which replicas divide them, if there is one: a checkpoint then need not list each range.
     """
 
     array: Array
     shape: tuple[int, ...]
     cut: Cut | None = None
     start: int = 0
+    even: EvenShare | None = None
+
+    def shared(self, even: EvenShare) -> "Piece":
+        """Return one share of a piece that has all of its cut."""
+        own = even.within(self.array.size)
+        return self._replace(array=self.array[own.start : own.stop], start=own.start, even=even)
+
+
+LEAST_PORTION = 64 << 20
+"""The fewest bytes of a state that are worth a file, and a node to write or read it."""
+
+
+def portion_of(replicas: World, nbytes: int) -> tuple[int | None, int]:
+    """Divide the work on `nbytes` that all `replicas` have between the first ranks of their nodes. Collective.
+
+    Return the number of this rank's portion, or None if it has none, and how many portions there are.
+    """
+    count = max(1, nbytes // LEAST_PORTION)
+    if count > 1:
+        count = min(count, 1 + int(replicas.allreduce(np.array([replicas.node]), "max")[0]))
+    return replicas.node if replicas.node_rank == 0 and replicas.node < count else None, count
 
 
 def pieces(own: Array, layout: Layout, part: Shard | None) -> Iterator[tuple[str, Piece]]:
@@ -90,7 +127,7 @@ class LazyArray:
 
 
 class Joined(LazyArray):
-    """A parameter that lies in some `Piece`s on the host, such as views of a checkpoint's mapped files."""
+    """A parameter that lies in some `Piece`s on the host."""
 
     def __init__(self, found: Sequence[Piece]):
         self.shape, self.dtype = found[0].shape, found[0].array.dtype
@@ -99,26 +136,27 @@ class Joined(LazyArray):
         ]
 
     def read(self, box: Box) -> np.ndarray:
-        block = np.empty(box_shape(box), self.dtype)
         for place, view in self._regions:
-            common = tuple(slice(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(box, place, strict=True))
-            if common == box:
-                return view[(*_within(common, place), ...)]
-            if min(box_shape(common)) > 0:
+            if overlap(box, place) == box:
+                return view[(*_within(box, place), ...)]
+        return self.copy(box, np.empty(box_shape(box), self.dtype))
+
+    def copy(self, box: Box, block: np.ndarray) -> np.ndarray:
+        """Write what the pieces have of a box into `block`, which has its shape, and return that."""
+        for place, view in self._regions:
+            if min(box_shape(common := overlap(box, place))) > 0:
                 block[_within(common, box)] = view[_within(common, place)]
         return block
+
+
+def overlap(box: Box, other: Box) -> Box:
+    """Return what two boxes have in common. If that is nothing, a side has a length of 0 or less."""
+    return tuple(slice(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(box, other, strict=True))
 
 
 def _within(box: Box, outer: Box) -> Box:
     """Return the place of a box, counted from the corner of an `outer` one."""
     return tuple(slice(a.start - b.start, a.stop - b.start) for a, b in zip(box, outer, strict=True))
-
-
-def saved_parameter(key: str, states: Iterable[Mapping[str, Any]]) -> Joined | None:
-    """Return the parameter that ranks have saved under `key`, without reading it. None if a part is missing."""
-    parts = [state[key] for state in states if key in state]
-    found = [part if isinstance(part, Piece) else Piece(part.ravel(), part.shape) for part in parts]
-    return Joined(found) if found and sum(piece.array.size for piece in found) == prod(found[0].shape) else None
 
 
 class Mean(LazyArray):
@@ -184,7 +222,7 @@ class ParameterOwners:
         shape, lengths, held = self.whole.parameters[name].shape, [0] * self.world.size, {}
         for row, rank in self._holders[name].items():
             cut = None if row == UNCUT else Cut(*row)
-            start, stop = (_held_before(cut, shape, index) for index in (span.start, span.stop))
+            start, stop = (held_before(cut, shape, index) for index in (span.start, span.stop))
             held[rank], lengths[rank] = (cut, start), stop - start
         every, rank = namespace(like).empty(sum(lengths), like.dtype), self.world.rank
         starts = np.cumsum([0, *lengths]).tolist()
@@ -194,7 +232,7 @@ class ParameterOwners:
         return Joined([Piece(every[starts[one] : starts[one + 1]], shape, *held[one]) for one in held]).read(box)
 
 
-def _held_before(cut: Cut | None, shape: tuple[int, ...], index: int) -> int:
+def held_before(cut: Cut | None, shape: tuple[int, ...], index: int) -> int:
     """Return how many of the first `index` elements of a flattened parameter belong to a cut."""
     if cut is None:
         return index

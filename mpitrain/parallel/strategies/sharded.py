@@ -95,7 +95,8 @@ class ShardedOptimiser(BucketedStrategy):
 
         self.exchange_by(buckets, algorithm, dtype, room(self.keeps_gradients))
         self.values = room(self.keeps_values)
-        self.part = Shard(tuple(own_piece(bucket.span, world.rank, world.size) for bucket in buckets))
+        self._divided = [bucket.span for bucket in buckets]
+        self.part = Shard(tuple(own_piece(span, world.rank, world.size) for span in self._divided))
         empty = namespace(self.header).empty
         alone = self.keeps_values and world.size == 1  # then its part is the whole vector
         half = dtype.itemsize < 4
@@ -147,7 +148,7 @@ class ShardedOptimiser(BucketedStrategy):
         return self.own_gradients
 
     def whole(self, own: Array, span: slice) -> Array:
-        return gathered(self.world, own, self.part, [bucket.span for bucket in self.buckets], span)
+        return gathered(self.world, own, self.part, self._divided, span)
 
     @property
     def nbytes(self) -> float:

@@ -66,7 +66,8 @@ class SharedWeights(Strategy):
         self._memory = world.empty(layout.count if world.rank == 0 else 0, dtype)  # rank 0's, as long as it lives
         self.values = world.reach(self._memory)[0]
         self._everyones = world.reach(self.gradients)
-        self._own = own_piece(slice(0, layout.count), world.rank, world.size)
+        self._divided = [slice(0, layout.count)]
+        self._own = own_piece(self._divided[0], world.rank, world.size)
         self.part = Shard((self._own,))
         self.masters = own = self.values[self._own]
         if dtype.itemsize < 4:
@@ -104,7 +105,7 @@ class SharedWeights(Strategy):
         return self.gradients[self._own]
 
     def whole(self, own: Array, span: slice) -> Array:
-        return gathered(self.world, own, self.part, [slice(0, self.layout.count)], span)
+        return gathered(self.world, own, self.part, self._divided, span)
 
     def publish(self) -> None:
         super().publish()

@@ -100,6 +100,7 @@ class Strategy:
     update: Update
     copy: Array | None = None
     part: Shard | None = None
+    _divided: Sequence[slice] = ()  # the ranges of which `part` has this rank's even share, if it is made so
     every = 1
     """Steps between two exchanges."""
     feedback: ErrorFeedback | None = None

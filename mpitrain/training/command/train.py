@@ -173,7 +173,7 @@ def _built(
     if config.mesh == AUTO:
         agreed(world, lambda: check_suited(config, samples))
         config = with_choice(world, config, samples, device)
-    trainer = build(world, config, samples, device, None if saved is None else Weights(saved, latest=True).lazy())
+    trainer = build(world, config, samples, device, None if saved is None else Weights(saved, latest=True).stand_ins())
     return replace(config, global_batch=trainer.global_batch), trainer  # from now on the same on any number of ranks
 
 

@@ -18,7 +18,7 @@ import numpy as np
 from mpitrain.data import Stream
 from mpitrain.data.catalogue import as_released
 from mpitrain.data.samples.batch import packed_targets
-from mpitrain.engines.agreement import agreed, texts
+from mpitrain.engines.agreement import agreed
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.files import read_json
@@ -28,6 +28,7 @@ from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.lora import A, share_adapters
 from mpitrain.old_rules import EDITION
+from mpitrain.parallel.one_to_all import text_of
 from mpitrain.training.description.changes import Change, changes, learners_of
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, newest, read_schema
@@ -36,7 +37,7 @@ from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.initial import schema_of_run
 from mpitrain.training.trainer.matching import scaled_as
-from mpitrain.training.trainer.state import load_state
+from mpitrain.training.trainer.state import load_saved
 from mpitrain.world import World
 
 
@@ -65,7 +66,7 @@ def open_folder(world: World, lock: Callable[[], RunFolder], saved: Checkpoint |
     began = world.now()
     locked = agreed(world, lambda: lock() if world.rank == 0 else None)
     try:
-        files = RunFolder(Path(texts(world, str(locked.path) if locked else "")[0]))
+        files = RunFolder(Path(text_of(world, str(locked.path) if locked else "")))
         saved = saved or newest(world, files)
         if saved is None:
             agreed(world, lambda: locked.check_unused() if locked else None)
@@ -85,7 +86,7 @@ def keep_stored_network(trainer: Trainer, saved: Checkpoint | None) -> None:
         return
     gained = _gained_dropout(trainer.model, saved.origin)
     if gained or any(name.endswith(A) for name in trainer._shapes):
-        weights = agreed(trainer.world, lambda: Weights(saved, latest=True).lazy())
+        weights = agreed(trainer.world, lambda: Weights(saved, latest=True).stand_ins())
         for layer in gained:
             layer.dropout = 0.0
         if gained and trainer.world.rank == 0:
@@ -125,7 +126,7 @@ def resume(trainer: Trainer, folder: OpenFolder) -> list[str]:
 
     def load() -> list[str]:
         try:
-            return load_state(trainer, *saved.states)
+            return load_saved(trainer, saved.state)
         except UsageError as error:
             raise UsageError(f"{saved.path}: {error}") from None
 
@@ -163,7 +164,7 @@ def allowed_changes(found: Iterable[Change], folder: Path) -> list[str]:
 def stored_summary(world: World, files: RunFolder) -> dict[str, Any] | None:
     """Return the summary of a run that has ended and written all its files; else None. Collective."""
     whole = world.rank == 0 and files.weights.exists() and files.summary.exists()
-    text = texts(world, files.summary.read_text(errors="replace") if whole else "")[0]
+    text = text_of(world, files.summary.read_text(errors="replace") if whole else "")
     try:
         return dict(read_json(text))
     except (ValueError, TypeError, RecursionError):

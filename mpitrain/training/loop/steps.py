@@ -34,11 +34,20 @@ from mpitrain.training.loop.start import OpenFolder, fingerprint
 from mpitrain.training.loop.summary import apart, show, summarise
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.loop.timeline import Timeline
-from mpitrain.training.store.checkpoint import Checkpoint, FrozenFiles, Origin, Weights, Writer, read, write_weights
+from mpitrain.training.store.checkpoint import (
+    CALLBACKS,
+    Checkpoint,
+    FrozenFiles,
+    Origin,
+    Weights,
+    Writer,
+    read,
+    write_weights,
+)
 from mpitrain.training.store.formats import migrate_epoch
 from mpitrain.training.trainer import StepDone, Trainer
 from mpitrain.training.trainer.evaluation import Evaluation, EvaluationCutShort
-from mpitrain.training.trainer.state import constant_names, constant_state, state_of
+from mpitrain.training.trainer.state import OLDER, constant_names, constant_state, state_of
 from mpitrain.training.trainer.terms import sums_by_name
 from mpitrain.world import World
 
@@ -103,7 +112,7 @@ class EpochTotals:
         """Return the totals in a checkpoint, whose samples have so many `predictions` each."""
         state = migrate_epoch(state, predictions)
         if state.shape != (5,) or not np.isfinite(state).all():
-            raise UsageError("the saved state has no sums of the epoch; start a new run")
+            raise UsageError(f"the saved state has no sums of the epoch; {OLDER}")
         return cls(float(state[0]), float(state[1]), int(state[2]), float(state[3]), float(state[4]))
 
 
@@ -124,14 +133,16 @@ class TrainingLoop(Run):
         self._whole_fields = False  # a release to 0.3.0 began the run, and its loss stays a sum over each field
         self.evaluation_due = False  # after the last step, and it is not yet in the metrics
         if (saved := folder.saved) is not None:
-            agreed(self.world, lambda: self._load(saved))
+            keys = [key for key in saved.state.keys if key in ("epoch", "run") or key.startswith(f"{CALLBACKS}/")]
+            state = saved.state.broadcast(self.world, keys)
+            agreed(self.world, lambda: self._load(saved, state))
             self._hooks.agree()
 
-    def _load(self, saved: Checkpoint) -> None:
-        trainer, state = self.trainer, saved.states[0]
+    def _load(self, saved: Checkpoint, state: Mapping[str, np.ndarray]) -> None:
+        trainer = self.trainer
         try:
             totals = EpochTotals.of(state.get("epoch", np.empty(0)), trainer.batches.predictions or 1)
-            with parsing("the saved state of the callbacks is damaged", "start a new run", TypeError):
+            with parsing("the saved state of the callbacks is damaged", OLDER, TypeError):
                 own = dict(json.loads(state["run"].tobytes())) if "run" in state else {}
                 totals.terms = {name: float(total) for name, total in dict(own.get("terms", {})).items()}
                 totals.results = {name: (total, count) for name, (total, count) in dict(own.get("results", {})).items()}

@@ -4,7 +4,8 @@
         0-9f8a7b6c.safetensors         of rank 0; the name ends in the checksum of the content
         3-00c4d1e2.safetensors         of rank 3, the first that has these layers
         schema.json                    what the columns, classes and tokens of the data mean, if `load` has read them
-        manifest.json                  written last: its format (formats.py), which files there are, and of what run
+        manifest.json                  written last: its format (formats.py), of what run it is, which files
+                                       there are, and which has which range (saved_state.py)
 
 It holds numbers, arrays, and `Piece`s of parameters, which ranks of any mesh can take: it knows nothing of ranks. No
 pickle. A thread writes it while the run goes on. A step waits for a copy of a small state; of a large one, until the
@@ -14,9 +15,10 @@ Constant frozen weights (parallel/frozen.py) are written once, as files of the s
 list them. So do the files of weights of a run with LoRA; those of other runs have all weights.
 """
 
+import hashlib
 import json
 import math
-import re
+import os
 import shutil
 import threading
 import zlib
@@ -27,30 +29,44 @@ from functools import partial, reduce
 from itertools import chain
 from math import prod
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.schema import Schema
-from mpitrain.engines.agreement import agreed, rows, texts
+from mpitrain.engines.agreement import agreed
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing
 from mpitrain.log import logger
 from mpitrain.nn.boxes import BLOCK, boxes, copy_block
-from mpitrain.nn.layer import Cut
 from mpitrain.nn.omitted_weights import CHECKSUM, checksum_of
 from mpitrain.ops.cast import is_half
-from mpitrain.parallel.pieces import LazyArray, Mean, Piece, Widened, saved_parameter
+from mpitrain.parallel.one_to_all import first_text, text_of, vector_from
+from mpitrain.parallel.pieces import LazyArray, Mean, Piece, Widened
 from mpitrain.tensor_files import map_safetensors, open_safetensors, safetensors
 from mpitrain.training.description.changes import StoredRun
+from mpitrain.training.store.damage import MISSING, Damaged, checking, reading
 from mpitrain.training.store.formats import FORMAT, FORMAT1_FOLDER, Manifest, from_format1, migrate, refuse_newer
-from mpitrain.training.store.run_folder import BEST, MANIFEST, RANK_FILE, SCHEMA, RunFolder, cannot_write, write_whole
+from mpitrain.training.store.rank_files import EXPECTED, RankFile, RankFiles, file_name
+from mpitrain.training.store.run_folder import (
+    BEST,
+    MANIFEST,
+    RANK_FILE,
+    SCHEMA,
+    RunFolder,
+    cannot_write,
+    sealed_in,
+    write_whole,
+)
+from mpitrain.training.store.saved_state import EACH, Index, SavedState, kind_of, required
 from mpitrain.world import World
 
-FILE = re.compile(r"\d+-([0-9a-f]{8})\.safetensors")
-"""A rank, and the checksum of what is in it."""
+Result = TypeVar("Result")
+
+_WRITING = threading.Semaphore(3)
+"""Limits the files that the threads of a process have open: each virtual rank has such a thread."""
 
 AT_ONCE = 1 << 22
 """Bytes that are looked at together."""
@@ -60,6 +76,9 @@ COPIED = 128 << 20
 
 FROZEN_FILES = "mpitrain.frozen"
 """The key in the metadata of a run's file of weights that lists the files with the rest of them."""
+
+STAND_IN = 1e-3
+"""Not 0, so that a strategy's copy of such weights can be told from its other vectors."""
 
 STATISTICS, FROZEN, CALLBACKS = "statistics", "frozen", "callbacks"
 
@@ -96,42 +115,58 @@ class Checkpoint(NamedTuple):
     origin: Origin
     states: Sequence[Mapping[str, Any]]
     schema: Schema | None = None  # if the checkpoint is in memory only
+    indexed: SavedState | None = None  # if it is in files
+    schema_json: bytes = b""  # if rank 0 has read it for all
+
+    @property
+    def state(self) -> SavedState:
+        """The arrays that all ranks have together, by name."""
+        return self.indexed or SavedState(self.states)
 
 
 class FrozenFiles:
-    """The files of a run's constant weights: written unless the checkpoint `saved` has them. Collective to make.
+    """The `files` of a run's constant weights: written unless the checkpoint `saved` has them. Collective to make.
 
-    `names` are those parameters, and `state` is this rank's share of them. `sizes` has the bytes of each file.
+    `names` are those parameters, and `state` is this rank's share of them.
     """
 
     def __init__(
         self, world: World, run: RunFolder, names: Collection[str], state: Mapping[str, Any], saved: Checkpoint | None
     ):
         self.world, self.run, self.names, self.state = world, run, names, state
-        self.sizes: dict[str, int] = {}
-        if names and saved is not None and saved.path.parent == run.checkpoints:
-            self.sizes = agreed(world, lambda: _manifest(saved.path).frozen)
-        if names and not self.sizes:
+        table = np.empty((0, 4), np.int64)
+        if saved is not None and saved.path.parent == run.checkpoints and isinstance(saved.states, RankFiles):
+            table = saved.states.table[saved.states.table[:, 0] == 1] * (0, 1, 1, 1)
+        self.files = RankFiles([run.frozen], table)
+        self._kinds: list[tuple[str, int]] = []
+        if names and not self.files:
             self.write()
 
     def write(self) -> None:
         """Write the files, and remove those of earlier attempts that nothing lists. Collective."""
         world, folder = self.world, self.run.frozen
-        name = agreed(world, lambda: _write(folder, world.rank, self.state) if self.state else "")
-        names = [*filter(None, texts(world, name))]
-        sizes = agreed(world, lambda: _sizes(folder, names) if world.rank == 0 else {})
-        self.sizes = json.loads(texts(world, json.dumps(sizes))[0])
+        written = _gathered(world, agreed(world, lambda: _write(folder, world.rank, self.state)))
+        table = agreed(world, lambda: _seen(folder, written)).table
+        self.files, self._kinds = RankFiles([folder], vector_from(world, table)), []
         if world.rank == 0:
             with suppress(OSError, UsageError, *FAULTS):  # if anything cannot be read, all stay
-                listed = {
-                    name
-                    for path in self.run.checkpoints.glob(f"*/{MANIFEST}")
-                    for name in _manifest(path.parent).frozen
-                }
-                listed |= {name for path in self.run.path.glob("*.safetensors") for name in _listed_frozen(path)}
+                listed = {*self.sizes}
+                for path in sealed_in(self.run.checkpoints).values():
+                    listed.update(_manifest(path)["frozen"])
+                listed.update(name for path in _weight_files(self.run.path) for name in _listed_frozen(path))
                 for file in list(folder.iterdir()):
-                    if RANK_FILE.fullmatch(file.name) and file.name not in {*names, *listed}:
+                    if RANK_FILE.fullmatch(file.name) and file.name not in listed:
                         file.unlink()
+
+    @property
+    def sizes(self) -> dict[str, int]:
+        """The bytes of each file, by its name."""
+        return self.files.sizes
+
+    def kinds(self) -> list[tuple[str, int]]:
+        """Return the kind and the number of each file."""
+        self._kinds = self._kinds or [*map(kind_of, RankFiles(self.files.folders, self.files.table))]
+        return self._kinds
 
     def mend(self) -> None:
         """Write the files again, and let the run's files of weights list the new ones. Collective."""
@@ -141,13 +176,14 @@ class FrozenFiles:
     def omitted(self) -> "Omitted":
         """Return what a file of weights has in the place of these. Collective."""
         own = checksum_of(value.array if isinstance(value, Piece) else value for value in self.state.values())
-        return Omitted(self, rows(self.world, own).sum(axis=0))
+        return Omitted(self, self.world.allreduce(own))
 
     def fault(self) -> str:
         """Read this rank's share of the files, and return what is wrong with them; "" if nothing."""
         try:
-            for name, nbytes in list(self.sizes.items())[self.world.rank :: self.world.size]:
-                _verify_file(self.run.frozen / name, nbytes)
+            for number in self.files.share(self.world.rank, self.world.size, self.world.size):
+                with _WRITING:
+                    _verify_file(self.files[number], keep=False)
         except UsageError as error:
             return str(error)
         return ""
@@ -160,9 +196,20 @@ class Omitted(NamedTuple):
     checksum: np.ndarray
 
 
+class Written(NamedTuple):
+    """What a rank tells rank 0 of its file. `kind` is a hash; for it and the `number` see saved_state.py."""
+
+    rank: int
+    checksum: int = 0
+    nbytes: int = 0  # 0: it has written none
+    kind: int = 0
+    number: int = 0
+
+
 class Writer:
     """Writes the checkpoints of a run into `folder`, and keeps the newest `keep`. `since`: the step from which the run
-    goes on; later ones are damaged, or of a part that is done again. What is in the `frozen` files is only listed."""
+    goes on; later ones are damaged, or of a part that is done again. What is in the `frozen` files is only listed.
+    Collective to make."""
 
     def __init__(
         self,
@@ -176,11 +223,12 @@ class Writer:
         self.world, self.folder, self.keep = world, folder, keep
         self._frozen = frozen if frozen is not None and frozen.names else None
         self._schema = schema.to_json().encode() if schema is not None and world.rank == 0 else b""
-        sealed = {int(path.parent.name) for path in folder.glob(f"*/{MANIFEST}") if path.parent.name.isdigit()}
+        sealed = agreed(world, lambda: sealed_in(folder) if world.rank == 0 else {})
         self._good = [step for step in sorted(sealed) if step <= since]
         self._thread = ThreadPoolExecutor(1, "checkpoint")
         self._copies: dict[str, np.ndarray] = {}  # for the next one, too: new memory is slow
-        self._writing: tuple[Origin, Future[tuple[str, str]]] | None = None
+        self._writing: tuple[Origin, Future[tuple[Written, str]]] | None = None
+        self._kinds: dict[int, str] = {}  # of the last checkpoint's files, by their hash
         self._told = True
 
     def begin(self, origin: Origin, state: Mapping[str, Any]) -> None:
@@ -202,13 +250,12 @@ class Writer:
         self._writing, self._told = (origin, writing), False
         taken.wait()
 
-    def _write_and_check(self, path: Path, state: Mapping[str, Any], taken: Callable[[], None]) -> tuple[str, str]:
-        """Return the name of this rank's file, if it writes one, and the fault of the frozen files, if it finds one.
+    def _write_and_check(self, path: Path, state: Mapping[str, Any], taken: Callable[[], None]) -> tuple[Written, str]:
+        """Write this rank's file; return what it is, and the fault of the frozen files, if it finds one.
 
         Call `taken` once `state` is no longer needed.
         """
-        name = _write(path, self.world.rank, state, taken) if state else ""
-        return name, "" if self._frozen is None else self._frozen.fault()
+        return _write(path, self.world.rank, state, taken), "" if self._frozen is None else self._frozen.fault()
 
     def _copied(self, name: str, value: Any) -> Any:
         array = np.asarray(value.array if isinstance(value, Piece) else value)
@@ -233,13 +280,13 @@ class Writer:
         if self._writing is None:
             return
         (origin, writing), self._writing = self._writing, None
-        name, fault = agreed(self.world, writing.result)
-        names = [*filter(None, texts(self.world, name))]
-        if self._frozen is not None and (faults := [*filter(None, texts(self.world, fault))]):
+        own, fault = agreed(self.world, writing.result)
+        written = _gathered(self.world, own)
+        if self._frozen is not None and (fault := first_text(self.world, fault)):
             if self.world.rank == 0:
-                logger.warning("%s; the frozen weights are written again", faults[0])
+                logger.warning("%s; the frozen weights are written again", fault)
             self._frozen.mend()
-        agreed(self.world, lambda: self._seal(origin, names, self.keep + spare) if self.world.rank == 0 else None)
+        agreed(self.world, lambda: self._seal(origin, written, self.keep + spare) if self.world.rank == 0 else None)
 
     def discard(self, step: int) -> None:
         """Remove the checkpoint of a `step`, if there is one."""
@@ -249,18 +296,29 @@ class Writer:
                 (self.folder / str(step) / MANIFEST).unlink()  # first: without it, the rest is ignored
             shutil.rmtree(self.folder / str(step), ignore_errors=True)
 
-    def _seal(self, origin: Origin, names: list[str], keep: int) -> None:
+    def _index(self, files: RankFiles, written: Sequence[Written]) -> Index:
+        """Return the index of a checkpoint's files and of the frozen ones. It reads one header for each new kind."""
+        examples = {one.kind: number for number, one in enumerate(written)}
+        self._kinds = {kind: self._kinds.get(kind) or kind_of(files[number])[0] for kind, number in examples.items()}
+        own = [(self._kinds[one.kind], one.number) for one in written]
+        return Index.of(own + ([] if self._frozen is None else self._frozen.kinds()))
+
+    def _seal(self, origin: Origin, written: Sequence[Written], keep: int) -> None:
         path = self.folder / str(origin.step)
-        sizes = _sizes(path, names)
+        files = _seen(path, written)
+        index = self._index(files, written)
         if self._schema:
             write_whole(path / SCHEMA, [self._schema])
         origin = origin._replace(schema=f"{zlib.crc32(self._schema):08x}" if self._schema else "")
         content = {"format": FORMAT} | origin._asdict() | {"samples": origin.samples and origin.samples._asdict()}
-        content |= {"files": sizes, "frozen": {} if self._frozen is None else self._frozen.sizes}
-        write_whole(path / MANIFEST, [json.dumps(content | {"checksum": _checksum(content)}, indent=1).encode(), b"\n"])
+        content |= {"files": files.sizes, "frozen": {} if self._frozen is None else self._frozen.sizes}
+        content |= {"kinds": index.kinds, "holders": index.holders.tolist()}
+        content |= {"checksum": _checksum(content)}
+        lines = ",\n".join(f' "{name}": {json.dumps(value)}' for name, value in content.items())
+        write_whole(path / MANIFEST, [f"{{\n{lines}\n}}\n".encode()])
         if origin.step in self._good:
             self._good.remove(origin.step)
-            for replaced in {file.name for file in path.iterdir()} - {*names, SCHEMA, MANIFEST}:
+            for replaced in {file.name for file in path.iterdir()} - {*files.sizes, SCHEMA, MANIFEST}:
                 with suppress(OSError):
                     (path / replaced).unlink()
         self._good = [*self._good, origin.step][-keep:]
@@ -272,15 +330,25 @@ class Writer:
         self._thread.shutdown()
 
 
-def _sizes(folder: Path, names: Sequence[str]) -> dict[str, int]:
-    """Return the bytes of each file that the ranks have written. Raise `UsageError` if one is not seen here."""
-    for name in names:
-        if not (folder / name).exists():
-            raise UsageError(
-                f"cannot save: rank 0 does not see {folder / name}, which another rank wrote: expected a --run-dir "
-                f"on a disk that all nodes share"
-            )
-    return {name: (folder / name).stat().st_size for name in names}
+def _gathered(world: World, own: Written) -> list[Written]:
+    """Return, on rank 0, the files that the ranks have written; nothing on the others. Collective."""
+    table = world.gather(np.array(own, np.int64))
+    every = [] if table is None else map(Written._make, table.reshape(-1, len(own)).tolist())
+    return [one for one in every if one.nbytes]
+
+
+def _seen(folder: Path, written: Sequence[Written]) -> RankFiles:
+    """Return the files that the ranks have written. Raise `UsageError` if one is not seen here."""
+    files = RankFiles([folder], np.array([(0, one.rank, one.checksum, one.nbytes) for one in written], np.int64))
+    with reading(folder):
+        listed = set(os.listdir(folder)) if written and folder.exists() else ()  # one call, not one for each rank
+        for name in files.sizes:
+            if name not in listed and not (folder / name).exists():
+                raise UsageError(
+                    f"cannot save: rank 0 does not see {folder / name}, which another rank wrote: expected a --run-dir "
+                    f"on a disk that all nodes share"
+                )
+    return files
 
 
 def _checksum(content: Mapping[str, Any]) -> str:
@@ -302,7 +370,7 @@ def _nbytes(state: Mapping[str, Any]) -> int:
 
 def _content(state: Mapping[str, Any]) -> Iterator[bytes | memoryview]:
     """Yield the bytes of a rank's file."""
-    pieces = {name: (piece.shape, piece.cut, piece.start) for name, piece in state.items() if isinstance(piece, Piece)}
+    pieces = {name: piece[1:] for name, piece in state.items() if isinstance(piece, Piece)}
     arrays = {name: np.asarray(value.array if name in pieces else value) for name, value in state.items()}
     kinds = {name: (array.dtype, array.shape) for name, array in arrays.items()}
     blocks = chain.from_iterable(map(blocks_of, arrays.values()))
@@ -313,106 +381,130 @@ def _crc(parts: Iterable[bytes | memoryview]) -> int:
     return reduce(lambda checksum, part: zlib.crc32(part, checksum), parts, 0)
 
 
-def _file_crc(file: Path) -> int:
-    with file.open("rb") as opened:
-        return _crc(iter(partial(opened.read, AT_ONCE), b""))
-
-
-def _name(rank: int, checksum: int) -> str:
-    return f"{rank}-{checksum:08x}.safetensors"
-
-
-def _write(path: Path, rank: int, state: Mapping[str, Any], taken: Callable[[], None] = lambda: None) -> str:
-    """Write a file of a rank, and return its name. Call `taken` when only the disk is left to wait for."""
-    checksum, file = 0, path / f"{rank}.safetensors"
+def _write(path: Path, rank: int, state: Mapping[str, Any], taken: Callable[[], None] = lambda: None) -> Written:
+    """Write the file of a rank, if it has a `state`. Call `taken` when only the disk is left to wait for."""
+    if not state:
+        return Written(rank)
+    checksum, nbytes, file = 0, 0, path / f"{rank}.safetensors"
+    kind, number = kind_of(state)
 
     def content() -> Iterator[bytes | memoryview]:
-        nonlocal checksum
+        nonlocal checksum, nbytes
         for part in _content(state):
-            checksum = zlib.crc32(part, checksum)
+            checksum, nbytes = zlib.crc32(part, checksum), nbytes + len(part)
             yield part
         taken()
 
-    write_whole(file, content())
-    return file.rename(path / _name(rank, checksum)).name
+    with _WRITING:
+        write_whole(file, content())
+    try:
+        file.rename(path / file_name(rank, checksum))
+    except OSError as error:
+        raise cannot_write(file, error) from None
+    return Written(rank, checksum, nbytes, int.from_bytes(hashlib.sha256(kind.encode()).digest()[:7]), number)
 
 
 # The way back.
 
 
-class Stored(Mapping[str, Any]):
-    """The state in a file: numbers, arrays and `Piece`s. Those of parameters are read-only views of the mapped file."""
-
-    def __init__(self, path: Path):
-        self._tensors, about = map_safetensors(path)
-        self._pieces = json.loads(about["pieces"])
-
-    def __getitem__(self, name: str) -> Any:
-        array = np.asarray(self._tensors[name])
-        if "/" not in name or name.startswith(CALLBACKS):  # whoever gets these may change them
-            array = array.copy()
-        if name not in self._pieces:
-            return array
-        shape, cut, start = self._pieces[name]
-        return Piece(array, tuple(shape), cut and Cut(*cut), start)
-
-    def __contains__(self, name: object) -> bool:
-        return name in self._tensors
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._tensors)
-
-    def __len__(self) -> int:
-        return len(self._tensors)
-
-
 def read(path: Path) -> Checkpoint:
-    """The checkpoint in the folder `path`. `UsageError` if its manifest or the head of a file is damaged."""
+    """Return the checkpoint in the folder `path`, without verifying its files. Raise `Damaged` for its manifest."""
+    return _read_together(SoloWorld(), path, verified=False)
+
+
+def verify(path: Path) -> None:
+    """Read all files of a checkpoint. `Damaged` names the first that is not as it was written.
+
+    Format 1 has no checksums: only its sizes and shapes are checked.
+    """
+    _read_together(SoloWorld(), path)
+
+
+def _read_together(world: World, path: Path, verified: bool = True) -> Checkpoint:
+    """Return the checkpoint in the folder `path`; raise `Damaged` on all ranks if it is. Collective.
+
+    Only rank 0 reads the manifest. If the files are to be `verified`, each rank reads a share of them.
+    """
     if path.name == FORMAT1_FOLDER:
-        manifest, state = from_format1(path)
+        manifest, state = _judged(world, lambda: from_format1(path))
         return Checkpoint(path, _origin(manifest), [state])
-    listing = _manifest(path)
-    return Checkpoint(path, listing.origin, _states(listing.paths(path), path))
+    folders = path, RunFolder(path.parent.parent).frozen
+    manifest = _judged(world, lambda: _manifest(path) if world.rank == 0 else {"files": {}, "frozen": {}})
+    own = RankFiles.listed(folders, manifest.pop("files"), manifest.pop("frozen"))
+    kinds, holders = manifest.pop("kinds", None), manifest.pop("holders", None)
+    origin = _origin(json.loads(text_of(world, json.dumps(manifest))))
+    files = RankFiles(folders, vector_from(world, own.table))
+    schema = b""
+    if verified:
+        schema = _judged(world, lambda: _schema_bytes(path, origin) if origin.schema and world.rank == 0 else b"")
+        schema = vector_from(world, np.frombuffer(schema, np.uint8)).tobytes()
+        _verify_together(world, files, origin.ranks)
+    index = Index(kinds, np.array(holders or [], np.int64))
+    index = _judged(world, lambda: Index.of(map(kind_of, files)) if kinds is None and world.rank == 0 else index)
+    index = Index(json.loads(text_of(world, json.dumps(index.kinds))), vector_from(world, index.holders))
+    return Checkpoint(path, origin, files, indexed=SavedState(files, index), schema_json=schema)
 
 
-def _states(files: Iterable[Path], where: Path) -> list[Stored]:
-    """Map the files of ranks. Raise `UsageError`, naming `where`, if the head of one is damaged."""
-    damage: tuple[type[Exception], ...] = (OSError, KeyError, TypeError, *FAULTS)
-    try:
-        return [Stored(file) for file in files]
-    except damage as error:
-        raise UsageError(f"{where}: damaged ({error})") from None
+def _judged(world: World, action: Callable[[], Result]) -> Result:
+    """Do as `agreed`; but raise `Damaged` on all ranks if that is the only kind of error that any has. Collective."""
+    damage = ""
+
+    def attempt() -> Any:
+        nonlocal damage
+        try:
+            return action()
+        except Damaged as error:
+            damage = str(error)
+
+    result = agreed(world, attempt)
+    if damage := first_text(world, damage):
+        raise Damaged(damage, agreed=True)
+    return result
 
 
-class Listing(NamedTuple):
-    """What a manifest says: the origin, and the bytes of the checkpoint's `files` and of the run's `frozen` ones."""
+def _verify_together(world: World, files: RankFiles, writers: int) -> None:
+    """Let each rank read a share of the `files` of so many `writers`, and raise `Damaged` on all if one is. Collective.
 
-    origin: Origin
-    files: dict[str, int]
-    frozen: dict[str, int]
+    Rank 0 has the last word, since a node may see another disk, or an earlier state of it.
+    """
 
-    def paths(self, checkpoint: Path) -> dict[Path, int]:
-        """Return the bytes of all files by their paths, given the checkpoint's folder."""
-        frozen = RunFolder(checkpoint.parent.parent).frozen
-        own = {checkpoint / name: nbytes for name, nbytes in self.files.items()}
-        return own | {frozen / name: nbytes for name, nbytes in self.frozen.items()}
+    def suspect() -> str:
+        for number in files.share(world.rank, world.size, writers):
+            try:
+                _verify_file(files[number])
+            except Damaged:
+                return f"{world.rank} {number}"
+        return ""
+
+    if found := first_text(world, agreed(world, suspect)):
+        rank, number = map(int, found.split())
+        _judged(world, lambda: _verify_file(files[number]) if world.rank == 0 else None)
+        raise UsageError(
+            f"{files[number].path}: rank 0 finds it whole, but rank {rank} did not: expected a disk that all nodes "
+            f"share; check the file system, then try again",
+            agreed=True,
+        )
 
 
-def _manifest(path: Path) -> Listing:
-    """Read the manifest of the checkpoint in `path`."""
-    with parsing(f"{path / MANIFEST}: damaged", "expected the manifest of a checkpoint", OSError):
+def _manifest(path: Path) -> Manifest:
+    """Return the manifest of the checkpoint in `path`, in today's format."""
+    with checking(path / MANIFEST, "expected the manifest of a checkpoint"):
         content = json.loads((path / MANIFEST).read_bytes())
     refuse_newer(content, path / MANIFEST)
     checksum = content.pop("checksum", None) if isinstance(content, dict) else None
     if checksum is None or checksum != _checksum(content):
-        raise UsageError(f"{path / MANIFEST}: damaged: expected another checksum")
+        raise Damaged(f"{path / MANIFEST}: damaged: expected another checksum")
     expected = "expected that of a checkpoint of this version of mpitrain"
-    with parsing(f"{path / MANIFEST}: unknown", expected, KeyError, TypeError, AttributeError):
-        return Listing(_origin(content), content["files"], migrate(content)["frozen"])
+    with parsing(f"{path / MANIFEST}: unknown", expected, KeyError, TypeError, AttributeError, OverflowError):
+        manifest = migrate(content)
+        _origin(manifest)
+        RankFiles.listed([], manifest["files"], manifest["frozen"])
+        return manifest
 
 
 def _origin(manifest: Manifest) -> Origin:
-    fields = {name: value for name, value in migrate(manifest).items() if name not in ("format", "files", "frozen")}
+    others = "format", "files", "frozen", "kinds", "holders"
+    fields = {name: value for name, value in migrate(manifest).items() if name not in others}
     if form := fields["samples"]:
         values: dict[str, Any] = {name: tuple(v) if isinstance(v, list) else v for name, v in form.items()}
         fields["samples"] = Form(**values)
@@ -423,66 +515,59 @@ def read_schema(checkpoint: Checkpoint) -> Schema | None:
     """Return the schema of a checkpoint; None if it has none. Raise `UsageError` if its file is damaged."""
     if checkpoint.schema is not None or not checkpoint.origin.schema:
         return checkpoint.schema
-    content = _schema_bytes(checkpoint.path, checkpoint.origin)
+    content = checkpoint.schema_json or _schema_bytes(checkpoint.path, checkpoint.origin)
     with parsing(f"{checkpoint.path / SCHEMA}: unknown", "expected a schema of this version of mpitrain", TypeError):
         return Schema.from_json(content)
 
 
 def _schema_bytes(path: Path, origin: Origin) -> bytes:
     try:
-        content = (path / SCHEMA).read_bytes()
-    except OSError as error:
-        raise UsageError(f"{path / SCHEMA}: {error.strerror}, expected a part of the checkpoint") from None
+        with reading(path / SCHEMA):
+            content = (path / SCHEMA).read_bytes()
+    except MISSING as error:
+        raise Damaged(f"{path / SCHEMA}: {error.strerror}, {EXPECTED}") from None
     if f"{zlib.crc32(content):08x}" != origin.schema:
-        raise UsageError(f"{path / SCHEMA}: damaged: expected the checksum {origin.schema}")
+        raise Damaged(f"{path / SCHEMA}: damaged: expected the checksum {origin.schema}")
     return content
 
 
-def verify(path: Path, rank: int = 0, size: int = 1) -> None:
-    """Read all files, or this rank's share of them. `UsageError` names the first that is not as it was written.
-
-    Format 1 has no checksums: only its sizes and shapes are checked.
-    """
-    if path.name == FORMAT1_FOLDER:
-        read(path)
-        return
-    listing = _manifest(path)
-    if listing.origin.schema and rank == 0:
-        _schema_bytes(path, listing.origin)
-    for file, nbytes in list(listing.paths(path).items())[rank::size]:
-        _verify_file(file, nbytes)
-
-
-def _verify_file(file: Path, nbytes: int) -> None:
+def _verify_file(file: RankFile, keep: bool = True) -> None:
+    """Raise `Damaged` unless a file is as it was written. If it is to be read next, `keep` it open."""
     try:
-        found = file.stat().st_size
-        if found != nbytes:
-            raise UsageError(f"{file}: damaged: {found} bytes, expected {nbytes}")
-        checksum = _file_crc(file)
-    except OSError as error:
-        raise UsageError(f"{file}: {error.strerror}, expected a part of the checkpoint") from None
-    if (named := FILE.fullmatch(file.name)) is None or int(named[1], 16) != checksum:
-        raise UsageError(f"{file}: damaged: its checksum is {checksum:08x}, expected that in its name")
+        with reading(file.path), file.path.open("rb") as opened:
+            if (found := os.fstat(opened.fileno()).st_size) != file.nbytes:
+                raise Damaged(f"{file.path}: damaged: {found} bytes, expected {file.nbytes}")
+            if (checksum := _crc(iter(partial(opened.read, AT_ONCE), b""))) != file.checksum:
+                raise Damaged(f"{file.path}: damaged: its checksum is {checksum:08x}, expected that in its name")
+            if keep:
+                with checking(file.path, EXPECTED):
+                    file.keep(opened)
+    except MISSING as error:
+        raise Damaged(f"{file.path}: {error.strerror}, {EXPECTED}") from None
 
 
 def newest(world: World, run: RunFolder) -> Checkpoint | None:
-    """The newest whole checkpoint of a run; rank 0 says what is wrong with newer ones. None if there is none.
-    Each rank reads a share of the files. `UsageError` if all are damaged, or one has a newer format. Collective."""
-    agreed(world, run.check_format)
+    """Return the newest whole checkpoint of a run, or None; rank 0 says what is wrong with newer ones. Collective.
+
+    Raise `UsageError` if all are damaged, if one has a newer format, or if the system does not give a file.
+    """
+
+    def listed() -> dict[int, str]:
+        run.check_format()
+        return {step: str(path.relative_to(run.path)) for step, path in run.saved.items()}
+
+    def from_first(action: Callable[[], Any]) -> Any:
+        return json.loads(text_of(world, json.dumps(agreed(world, lambda: action() if world.rank == 0 else None))))
+
     faults: list[str] = []
-    listed = {step: str(path.relative_to(run.path)) for step, path in run.saved.items()} if world.rank == 0 else {}
-    for step, name in json.loads(texts(world, json.dumps(listed))[0]).items():
-        path = run.path / name
-
-        def whole(path: Path = path) -> Checkpoint:
-            verify(path, world.rank, world.size)
-            return read(path)
-
+    for step, name in from_first(listed).items():
         try:
-            found = agreed(world, whole)
+            found = _read_together(world, run.path / name)
         except UsageError as error:
-            if texts(world, "" if path in run.saved.values() else "gone")[0]:
+            if name not in from_first(listed).values():
                 return newest(world, run)  # the run is at work: it has newer ones now
+            if not isinstance(error, Damaged):
+                raise
             faults.append(str(error))
             continue
         if faults and world.rank == 0:
@@ -500,12 +585,11 @@ class Weights(Mapping[str, np.ndarray]):
     differ it is their mean; and the moving average, if the run has kept one and nobody wants the `latest`."""
 
     def __init__(self, checkpoint: Checkpoint, latest: bool = False):
-        self._states = checkpoint.states
+        self._state = checkpoint.state
         vectors = dict[str, dict[str, None]]()
-        for state in checkpoint.states:
-            for key in state:
-                vector, _, name = key.partition("/")
-                vectors.setdefault(vector, {})[name] = None
+        for key in self._state.keys:
+            vector, _, name = key.partition("/")
+            vectors.setdefault(vector, {})[name] = None
         self._averages = [] if latest else [vector for vector in vectors if vector_of(vector) == "average.average"]
         self._averaged = vectors[self._averages[0]] if self._averages else {}  # of several networks, some may keep none
         self._values = [vector for vector in vectors if vector_of(vector) == "values"]
@@ -518,14 +602,28 @@ class Weights(Mapping[str, np.ndarray]):
 
     def _lazy(self, name: str) -> LazyArray | np.ndarray:
         if name in self._buffers:
-            return next(state[key] for state in self._states if (key := f"{STATISTICS}/{name}") in state).mean(axis=0)
+            return np.array(required(self._state, f"{STATISTICS}/{name}")).mean(axis=0)
+        found = [required(self._state, *one) for one in self._copies(name)]
+        return _in_full_precision(found[0]) if len(found) == 1 else Mean(found)
+
+    def _copies(self, name: str) -> Iterator[tuple[str, int]]:
+        """Yield the key and the replica of each saved copy of a parameter."""
         if name not in self._parameters:
             raise KeyError(name)
-        vectors = [FROZEN] if name in self._frozen else self._averages if name in self._averaged else self._values
-        found = [array for v in vectors if (array := saved_parameter(f"{v}/{name}", self._states)) is not None]
-        if len(found) < len(vectors):
-            raise UsageError(f"a part of {name} is not in the checkpoint")
-        return _in_full_precision(found[0]) if len(found) == 1 else Mean(found)
+        for vector in [FROZEN] if name in self._frozen else self._averages if name in self._averaged else self._values:
+            key = f"{vector}/{name}"
+            replicas = self._state.replicas([key]) if key.startswith(EACH) and key in self._state.keys else [0]
+            yield from ((key, int(replica)) for replica in replicas)
+
+    def stand_ins(self) -> dict[str, Any]:
+        """Return weights with which to build a trainer that will load the checkpoint: only the frozen ones are real.
+
+        The others are a constant in the saved shapes, so that no rank reads them twice.
+        """
+        return {
+            name: self._lazy(name) if name in self._frozen else np.broadcast_to(np.float32(STAND_IN), shape)
+            for name, shape in self.shapes.items()
+        }
 
     def lazy(self) -> dict[str, Any]:
         """Return all as arrays that read only the slices that they are asked for; see `LazyArray`."""
@@ -534,7 +632,8 @@ class Weights(Mapping[str, np.ndarray]):
     @property
     def shapes(self) -> dict[str, tuple[int, ...]]:
         """The shape of each, by name. No parameter is read for this."""
-        return {name: array.shape for name, array in self.lazy().items()}
+        shapes = {name: required(self._state, *next(self._copies(name))).shape for name in self._parameters}
+        return shapes | {name: required(self._state, f"{STATISTICS}/{name}").shape[1:] for name in self._buffers}
 
     def __contains__(self, name: object) -> bool:
         return name in self._parameters or name in self._buffers
@@ -552,19 +651,22 @@ def _in_full_precision(array: LazyArray) -> LazyArray:
 
 def _listed_frozen(path: Path) -> dict[str, int]:
     """Return the bytes of the files that have the rest of a file's weights, by their names."""
-    with parsing(f"{path}: damaged", "expected a file of weights that a run has written", TypeError, OSError):
+    with checking(path, "expected a file of weights that a run has written", TypeError, OverflowError):
         sizes = dict(json.loads(map_safetensors(path).about.get(FROZEN_FILES, "{}")))
-        if not all(map(FILE.fullmatch, sizes)):
-            raise ValueError(f"it lists {', '.join(sizes)}")
-        return sizes
+        return RankFiles.listed([], sizes).sizes
+
+
+def _weight_files(run: Path) -> list[Path]:
+    with reading(run):
+        return [run / name for name in sorted(os.listdir(run)) if name.endswith(".safetensors")]
 
 
 def _list_frozen(run: Path, sizes: dict[str, int]) -> None:
     """Let those of a run's files of weights that list frozen files list these instead. A damaged one stays as it is."""
-    for path in sorted(run.glob("*.safetensors")):
+    for path in _weight_files(run):
         try:
             listed = _listed_frozen(path)
-        except UsageError:
+        except Damaged:
             continue
         if listed and listed != sizes:
             file = map_safetensors(path)
@@ -595,18 +697,18 @@ def open_weights(path: Path) -> dict[str, Any]:
         return weights
     weights.pop(CHECKSUM, None)
     folder = _frozen_beside(path)
-    files = {folder / name: nbytes for name, nbytes in _listed_frozen(path).items()}
-    for file, nbytes in files.items():
-        if not file.exists():
+    files = RankFiles.listed([folder], _listed_frozen(path))
+    for file in files:
+        if not file.path.exists():
             raise UsageError(
-                f"{path}: has no frozen weights, expected them in {file}; use the file in its run's folder, or get all "
-                f"weights with `mpitrain checkpoint export RUN --layout mpitrain`"
+                f"{path}: has no frozen weights, expected them in {file.path}; use the file in its run's folder, or "
+                f"get all weights with `mpitrain checkpoint export RUN --layout mpitrain`"
             )
-        _verify_file(file, nbytes)
-    states = _states(files, folder)
-    for key in dict.fromkeys(chain.from_iterable(states)):
+        _verify_file(file)
+    state = SavedState(files)
+    for key in state.keys:
         name = key.partition("/")[2]
-        if (array := saved_parameter(key, states)) is None:
+        if (array := state.find(key)) is None:
             raise UsageError(f"{folder}: damaged: a part of {name} is missing")
         weights[name] = _in_full_precision(array)
     return weights

@@ -11,6 +11,7 @@ from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import counted
 from mpitrain.files import parsing
 from mpitrain.tensor_files import map_safetensors
+from mpitrain.training.store.damage import reading
 
 FIELDS = (
     "kind", "shape", "mean", "deviation", "value_range", "columns", "classes", "targets", "target_mean",
@@ -51,7 +52,7 @@ def describe_metadata(schema: Schema, metadata: Mapping[str, str]) -> Iterator[s
 def exported_schema(path: Path) -> Schema | None:
     """Return the schema in the metadata of a file of weights; None if it has none. Raise `UsageError` if damaged."""
     expected = "expected those that `mpitrain checkpoint export` writes"
-    with parsing(f"{path}: damaged metadata", expected, OSError, TypeError, AttributeError):
+    with parsing(f"{path}: damaged metadata", expected, OSError, TypeError, AttributeError), reading(path):
         metadata = map_safetensors(path).about
         if not {"kind", "target_mean"} <= metadata.keys():
             return None

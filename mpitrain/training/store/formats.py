@@ -11,6 +11,7 @@
     9    the same, with the edition of the rules that read the data, and more of a tokenizer's settings, in the schema
     10   the same, with several learners by name, where a program has written the step
     11   the same, with constant frozen weights once, in frozen/ and in their type; and the edition of a published model
+    12   the same, with an index in the manifest; a large state in a file for each node; in calls/ a file for each node
 
 Migrations work in memory: to open a run never changes its files. Each format has stored samples in tests/released/.
 `mpitrain/old_rules.py` has the rules by which the runs of earlier formats read their data.
@@ -28,15 +29,15 @@ import numpy as np
 
 from mpitrain.data import NAMES, Form, load
 from mpitrain.errors import UsageError
-from mpitrain.files import FAULTS, parsing
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NUMBERS, Recipe
 from mpitrain.nn.layout import Layout
 from mpitrain.tensor_files import DamagedTensors, map_safetensors
 from mpitrain.training.description.options import RECIPE_OPTIONS, unused_options
+from mpitrain.training.store.damage import MISSING, Damaged, checking
 
 Manifest = dict[str, Any]
 
-FORMAT = 11
+FORMAT = 12
 """The format that this version writes, and the newest that it reads."""
 
 UNNUMBERED = 2
@@ -99,6 +100,11 @@ def _add_frozen_files(manifest: Manifest) -> Manifest:
     return manifest | {"format": 11, "frozen": {}}
 
 
+def _add_index(manifest: Manifest) -> Manifest:
+    """Say that there is none: one rank makes it from the headers of the files."""
+    return manifest | {"format": 12, "kinds": None, "holders": None}
+
+
 def migrate_epoch(sums: np.ndarray, predictions: int) -> np.ndarray:
     """Return an epoch's sums as format 5 has them. Before, the losses were weighted by samples, not by targets."""
     if sums.shape != (4,):
@@ -117,6 +123,7 @@ MIGRATIONS: Mapping[int, Callable[[Manifest], Manifest]] = {
     8: _add_edition,
     9: _add_learners,
     10: _add_frozen_files,
+    11: _add_index,
 }
 """For each older format, the function that turns its manifest into one of the next format."""
 
@@ -145,7 +152,7 @@ def migrate(manifest: Manifest) -> Manifest:
 
 FORMAT1_FOLDER, FORMAT1_FILE = "state", "checkpoint.safetensors"
 
-UNREADABLE: tuple[type[Exception], ...] = (OSError, KeyError, TypeError, OverflowError)
+UNREADABLE: tuple[type[Exception], ...] = (*MISSING, KeyError, TypeError, OverflowError)
 """What a damaged file of format 1 raises, besides `FAULTS`."""
 
 Shapes = dict[str, tuple[int, ...]]
@@ -154,8 +161,9 @@ Shapes = dict[str, tuple[int, ...]]
 def format1_step(folder: Path) -> int:
     """Return the step of the checkpoint of format 1 in `folder`; 0 if it is damaged, which its reader will report."""
     try:
-        return max(0, int(map_safetensors(folder / FORMAT1_FILE).tensors["done"].item()))
-    except (*UNREADABLE, *FAULTS):
+        with checking(folder / FORMAT1_FILE, "", *UNREADABLE):
+            return max(0, int(map_safetensors(folder / FORMAT1_FILE).tensors["done"].item()))
+    except Damaged:
         return 0
 
 
@@ -163,10 +171,10 @@ def from_format1(folder: Path) -> tuple[Manifest, dict[str, np.ndarray]]:
     """Return the manifest and the state that format 2 has for the checkpoint of format 1 in `folder`.
 
     Format 1 does not say how inputs were normalised: the manifest's "samples" is None, except for text. Raise
-    `UsageError` if the file is damaged.
+    `Damaged` if the file is damaged.
     """
     path = folder / FORMAT1_FILE
-    with parsing(f"{path}: damaged", "expected a checkpoint of mpitrain 0.1.0", *UNREADABLE):
+    with checking(path, "expected a checkpoint of mpitrain 0.1.0", *UNREADABLE):
         tensors, about = map_safetensors(path)
         arrays = {name: np.array(tensor) for name, tensor in tensors.items()}
         options, ranks = tomllib.loads(about["configuration"]), int(about["ranks"])
@@ -205,7 +213,7 @@ def _shapes(run: Path, model: str, recipe: Recipe) -> tuple[Shapes, Shapes]:
     """
     try:
         shapes = {name: tensor.shape for name, tensor in map_safetensors(run / "weights.safetensors").tensors.items()}
-    except (DamagedTensors, OSError):
+    except (DamagedTensors, *MISSING):
         path = tomllib.loads((run / "config.toml").read_text()).get("data-dir")
         form = Form.of(load(recipe.data, path, sequence=recipe.gpt_size.sequence))
         shapes = Layout.of(MODELS[model].build(form, recipe)).shapes

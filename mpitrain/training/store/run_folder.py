@@ -5,7 +5,7 @@
         metrics.jsonl         a line for each step, epoch and evaluation, each flushed; see metric_fields.py
         tensorboard/          the metrics once more, with --tensorboard
         timeline.json         what each rank did when, in some of the steps; Perfetto opens it
-        calls/                the last calls of each rank, for `mpitrain autopsy`; removed when the run has ended well
+        calls/                the last calls of each node's ranks, for `mpitrain autopsy`; removed if the run ends well
         checkpoints/          what --resume continues from; see checkpoint.py
         frozen/               frozen weights that are constant, once for the checkpoints and the next two files
         weights.safetensors   the other parameters by name, of a run that has ended
@@ -18,7 +18,9 @@
 Files appear whole or not at all: they are written under another name and then renamed.
 """
 
+import errno
 import json
+import os
 import re
 import time
 from collections.abc import Iterable
@@ -39,6 +41,7 @@ from mpitrain.models.published.files import (
 )
 from mpitrain.tensor_files import map_safetensors
 from mpitrain.training.description.options import Options
+from mpitrain.training.store.damage import MISSING, REMEDIES, Damaged, checking, reading
 from mpitrain.training.store.folder_lock import LOCK, FolderLock
 from mpitrain.training.store.formats import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step, refuse_newer
 
@@ -73,12 +76,29 @@ def about_best(path: Path) -> dict[str, Any]:
     The loss is None if nothing was held out, or if 0.3.0 has written the file.
     """
     try:
-        about = json.loads(map_safetensors(path).about[BEST])
-        kinds = {"metric": str, "value": float, "step": int, "epoch": int}
-        found = {name: kind(about[name]) for name, kind in kinds.items()}
-        return found | {"loss": None if about.get("loss") is None else float(about["loss"])}
-    except (*UNREADABLE, *FAULTS):
+        with checking(path, "", *UNREADABLE):
+            about = json.loads(map_safetensors(path).about[BEST])
+            kinds = {"metric": str, "value": float, "step": int, "epoch": int}
+            found = {name: kind(about[name]) for name, kind in kinds.items()}
+            return found | {"loss": None if about.get("loss") is None else float(about["loss"])}
+    except Damaged:
         return {}
+
+
+def sealed_in(folder: Path) -> dict[int, Path]:
+    """Return the checkpoints in a folder that have a manifest, by step. Raise `UsageError` if the system does not say.
+
+    `glob` would hide such an error, and with it a checkpoint.
+    """
+    names: list[str] = []
+    with suppress(*MISSING), reading(folder):
+        names = os.listdir(folder)
+    return {int(name): folder / name for name in names if name.isdecimal() and _is_there(folder / name / MANIFEST)}
+
+
+def _is_there(path: Path) -> bool:
+    with reading(path):
+        return path.exists()
 
 
 class RunFolder:
@@ -132,9 +152,8 @@ class RunFolder:
     @property
     def saved(self) -> dict[int, Path]:
         """The folder of each checkpoint by its step, the newest first. They may be damaged."""
-        sealed = (path.parent for path in self.checkpoints.glob(f"*/{MANIFEST}"))
-        found = {format1_step(self.format1): self.format1} if (self.format1 / FORMAT1_FILE).exists() else {}
-        found |= {int(path.name): path for path in sealed if path.name.isdecimal()}
+        found = {format1_step(self.format1): self.format1} if _is_there(self.format1 / FORMAT1_FILE) else {}
+        found |= sealed_in(self.checkpoints)
         return dict(sorted(found.items(), reverse=True))
 
     @property
@@ -181,7 +200,7 @@ class RunFolder:
         checkpoint would delete the newer ones.
         """
         for path in (folder / MANIFEST for folder in self.saved.values()):
-            with suppress(OSError, *FAULTS):  # whoever reads the checkpoint reports what is damaged
+            with suppress(*MISSING, *FAULTS), reading(path):  # whoever reads the checkpoint reports what is damaged
                 refuse_newer(json.loads(path.read_bytes()), path)
 
     def log(self, line: dict[str, Any]) -> None:
@@ -276,4 +295,5 @@ def write_whole(path: Path, content: Iterable[bytes | memoryview]) -> None:
 
 
 def cannot_write(path: Path, error: OSError) -> UsageError:
-    return UsageError(f"cannot write {path}: {error.strerror or error}; free some space, or use another --run-dir")
+    remedy = REMEDIES[errno.EMFILE] if error.errno == errno.EMFILE else "free some space, or use another --run-dir"
+    return UsageError(f"cannot write {path}: {error.strerror or error}; {remedy}")

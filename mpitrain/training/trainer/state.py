@@ -8,23 +8,27 @@ frozen/fc1.weight                  a parameter that does not learn
 optimiser.steps/of critic          another array of one learner, whose parameters are such as values/critic.fc1.weight
 statistics/norm.mean               a buffer: one row for each rank, or one if all have the same
 epoch, run, callbacks/...          what `TrainingLoop` adds
+
+What all replicas have alike is written once and read once: by the first of them, or in portions by the first rank of
+each node if it is large (`portion_of`). They broadcast what they have read.
 """
 
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
-from mpitrain.engines.agreement import agreed, rows
+from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import read_part
-from mpitrain.nn.layout import Layout
-from mpitrain.parallel.frozen import Fill, Types, frozen_types
+from mpitrain.parallel.frozen import Types, frozen_types
 from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS
-from mpitrain.parallel.pieces import Mean, Piece, Shard, pieces, saved_parameter
+from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, pieces, portion_of
+from mpitrain.parallel.strategies.sharded import own_piece
 from mpitrain.training.store.checkpoint import CALLBACKS, FROZEN, STATISTICS, vector_of
+from mpitrain.training.store.saved_state import EACH, SavedArray, SavedState
 
 if TYPE_CHECKING:
     from mpitrain.training.trainer import Trainer
@@ -40,8 +44,17 @@ OF_THE_UPDATE = ("optimiser.", "average.")
 
 State = Mapping[str, Any]
 
-Reader = Callable[[Array], Array]
-"""Fills a vector with saved values, block by block, and returns it."""
+OLDER = "remove this checkpoint to continue from the one before it"
+
+
+class Source(NamedTuple):
+    """What was saved for one array of a strategy: for a vector its parameters by name; else the array, under "".
+
+    `alike`: all replicas get the same numbers.
+    """
+
+    arrays: Mapping[str, LazyArray]
+    alike: bool
 
 
 def state_of(trainer: "Trainer", alone: bool = False) -> dict[str, Any]:
@@ -66,7 +79,7 @@ def constant_names(trainer: "Trainer") -> frozenset[str]:
 
 
 def constant_state(trainer: "Trainer") -> dict[str, Any]:
-    """Return those parameters, as this rank has them in `state_of`."""
+    """Return those parameters, as this rank has them in `state_of`. Collective."""
     state: dict[str, Any] = {}
     for one in trainer._by_network.values():
         if one.replica.frozen.is_constant:
@@ -78,16 +91,20 @@ def _state_of_network(trainer: "Trainer", alone: bool) -> dict[str, Any]:
     partition, strategy = trainer.partition, trainer.strategy
     first, replica = alone or trainer.world.rank == 0, 0 if alone else trainer.mesh.place(REPLICAS)
     buffers = to_host(partition.gathered_buffers(trainer.replica.buffers))
-    every = rows(trainer.world, buffers) if trainer.statistics_differ and not alone else buffers[np.newaxis]
+    every = trainer.world.gather(buffers) if trainer.statistics_differ and not alone else buffers
     state: dict[str, Any] = {}
-    if first:
-        for name, place in partition.whole.named_buffers(np.arange(every.shape[1])).items():
-            state[f"{STATISTICS}/{name}"] = every[:, place.ravel()].reshape(-1, *place.shape)
+    if first and every is not None:
+        for name, place in partition.whole.named_buffers(np.arange(len(buffers))).items():
+            state[f"{STATISTICS}/{name}"] = every.reshape(-1, len(buffers))[:, place.ravel()].reshape(-1, *place.shape)
     own = strategy.own_state()
     frozen = trainer.replica.frozen
     state |= _first_held(trainer, FROZEN, frozen.pieces() if alone else frozen.first_pieces())
-    if replica == 0 or strategy.part is not None:
-        state |= _named(trainer, strategy.state(), numbers=first)
+    common, number, count = strategy.state(), 0 if replica == 0 or strategy.part is not None else None, 1
+    if strategy.part is None and strategy.alike and not alone:
+        vectors = (array for array in common.values() if array.shape == strategy.masters.shape)
+        number, count = portion_of(trainer.mesh[REPLICAS], sum(array.nbytes for array in vectors))
+    if number is not None:
+        state |= _named(trainer, common, first, number, count)
     named = _named(trainer, own, partition.first)
     if not partition.first:
         others = {name: array for name, array in own.items() if array.shape != strategy.masters.shape}
@@ -103,15 +120,46 @@ def _place(trainer: "Trainer") -> str:
     )
 
 
-def _named(trainer: "Trainer", kept: Mapping[str, Array], numbers: bool) -> dict[str, Any]:
-    """Cut the vectors among `kept` into parameters. Other arrays are included as they are, if `numbers` says so."""
-    found: dict[str, Any] = {}
+def _named(
+    trainer: "Trainer", kept: Mapping[str, Array], numbers: bool, portion: int = 0, portions: int = 1
+) -> dict[str, Any]:
+    """Cut the vectors among `kept` into parameters. Other arrays are included as they are, if `numbers` says so.
+
+    Of whole vectors it takes one of so many `portions`.
+    """
+    strategy, found = trainer.strategy, dict[str, Any]()
+    whole = slice(0, trainer.partition.layout.count)
     for name, array in kept.items():
-        if array.shape == trainer.strategy.masters.shape:
-            found |= _first_held(trainer, name, pieces(to_host(array), trainer.partition.layout, trainer.strategy.part))
+        if array.shape == strategy.masters.shape and strategy.part is not None:
+            division = strategy._divided, strategy.world.rank, strategy.world.size
+            found |= _first_held(trainer, name, _shares(trainer, array, strategy.part, *division))
+        elif array.shape == strategy.masters.shape:
+            own = own_piece(whole, portion, portions)
+            found |= _first_held(trainer, name, _shares(trainer, array[own], Shard((own,)), [whole], portion, portions))
         elif numbers:
             found[name] = np.array(to_host(array))
     return found
+
+
+def _shares(
+    trainer: "Trainer", own: Array, part: Shard, spans: Sequence[slice], number: int, count: int
+) -> Iterator[tuple[str, Piece]]:
+    """Yield the pieces of a vector's `part`, on the host. That is the share `number` of `count` of each of the `spans`.
+
+    Each parameter gets a piece, if only an empty one, so that the files of all shares are of one kind.
+    """
+    layout, own = trainer.partition.layout, to_host(own)
+    held = dict(pieces(own, layout, part))
+    if count == 1 or not spans:
+        yield from held.items()
+        return
+    for slot in (slot for slot in layout.slots if math.prod(slot.shape)):
+        span = next(span for span in spans if span.stop > slot.offset)
+        piece = held.get(slot.name, Piece(own[:0], layout.parameters[slot.name].shape, slot.cut))
+        yield (
+            slot.name,
+            piece._replace(even=EvenShare(span.start - slot.offset, span.stop - slot.offset, number, count)),
+        )
 
 
 def _first_held(trainer: "Trainer", name: str, held: Iterable[tuple[str, Piece]]) -> dict[str, Any]:
@@ -119,148 +167,215 @@ def _first_held(trainer: "Trainer", name: str, held: Iterable[tuple[str, Piece]]
     owners, found = trainer.partition.owners, {}
     for parameter, piece in held:
         if owners is None or owners.first[parameter]:
-            whole = piece.array.size == math.prod(piece.shape)
+            whole = piece.array.size == math.prod(piece.shape) and (piece.even is None or piece.even.shares == 1)
             found[f"{name}/{parameter}"] = piece.array.reshape(piece.shape) if whole else piece
     return found
 
 
-def load_state(trainer: "Trainer", state: State, *others: State) -> list[str]:
-    """Let the trainer continue from the states of all ranks, rank 0's first, of any mesh and strategy. Collective.
+def load_state(trainer: "Trainer", *states: State) -> list[str]:
+    """Do as `load_saved`, given the states of all ranks, rank 0's first."""
+    return load_saved(trainer, SavedState(states))
+
+
+def load_saved(trainer: "Trainer", saved: SavedState) -> list[str]:
+    """Let the trainer continue from a state of any mesh and strategy. Collective.
 
     Return the names of what has no place here. Raise `UsageError` if something is missing. What this strategy keeps
     and none has saved stays as it is, except that a copy of the initial weights becomes one of the saved weights.
     """
-    left = set[str]()
+    numbers, left = saved.broadcast(trainer.world, OF_THE_RUN), set[str]()
+    for name in OF_THE_RUN:
+        if numbers.get(name, np.empty(0)).shape != ():
+            raise UsageError(f"the saved state has no {name}; {OLDER}", agreed=True)
     for name, one in trainer._by_network.items():
-        left.update(_load_network(one, [_of_learner(name, part) if name else part for part in (state, *others)]))
-    trainer.last_loss = state["last_loss"].item()
+        left.update(_load_network(one, _of_learner(name, saved) if name else saved, numbers))
+    trainer.last_loss = numbers["last_loss"].item()
     return sorted(left)
 
 
-def _of_learner(name: str, state: State) -> State:
+def _of_learner(name: str, saved: SavedState) -> SavedState:
     """Return the part of a state that is one learner's, as its trainer has given it."""
-    keys = {key: key for key in state if key in OF_THE_RUN or key.partition("/")[2].partition(".")[0] == name}
-    keys |= {key.partition("/")[0]: key for key in state if key.partition("/")[2] == f"of {name}"}
-    return {own: state[key] for own, key in keys.items()}
+    keys = {key: key for key in saved.keys if key.partition("/")[2].partition(".")[0] == name}
+    keys |= {key.partition("/")[0]: key for key in saved.keys if key.partition("/")[2] == f"of {name}"}
+    return saved.renamed(keys)
 
 
-def _load_network(trainer: "Trainer", saved: Sequence[State]) -> set[str]:
-    state, replica, strategy = saved[0], trainer.replica, trainer.strategy
+def _load_network(trainer: "Trainer", saved: SavedState, numbers: Mapping[str, np.ndarray]) -> set[str]:
+    replica, strategy = trainer.replica, trainer.strategy
     own = strategy.own_state()
     kept = strategy.state() | own
 
-    def look() -> tuple[np.ndarray, tuple[Types, Fill], dict[str, Array | Reader]]:
+    def look() -> tuple[list[SavedArray], tuple[Types, dict[str, SavedArray]], dict[str, Source]]:
         frozen = _saved_frozen(trainer, saved)
-        return _saved_buffers(trainer, state), frozen, _saved_vectors(trainer, kept, own, saved)
+        return _saved_buffers(trainer, saved), frozen, _sources(trainer, kept, own, saved)
 
-    buffers, frozen, found = agreed(trainer.world, look)  # nothing has changed so far
-    replica.frozen.load(*frozen)
-    trainer.done, trainer.last_loss = state["done"].item(), state["last_loss"].item()
+    buffers, frozen, sources = agreed(trainer.world, look)  # nothing has changed so far
+    _load_frozen(trainer, *frozen)
+    trainer.done, trainer.last_loss = numbers["done"].item(), numbers["last_loss"].item()
     trainer.passes.continue_at(trainer.done)
-    replica.buffers[...] = trainer.device.xp.asarray(trainer.partition.taken_buffers(buffers))
-    others_kept = {name: np.array(to_host(array)) for name, array in kept.items() if name not in found}
+    replica.buffers[...] = trainer.device.xp.asarray(trainer.partition.taken_buffers(_read_buffers(trainer, buffers)))
+    others_kept = {name: np.array(to_host(array)) for name, array in kept.items() if name not in sources}
     copies = [name for name, array in others_kept.items() if _is_copy(array, strategy.masters)]
-    for name, read in found.items():
-        if callable(read):
-            like = kept[name]
-            in_place = like is strategy.masters or name.startswith(OF_THE_UPDATE)
-            found[name] = read(like if in_place else namespace(like).zeros(like.shape, like.dtype))
+    found = _read(trainer, kept, sources)
     strategy.load_state(others_kept | dict.fromkeys(copies, found["values"]) | found)
-    return {vector_of(key) for part in saved for key in part} - {*found, *BESIDES}
+    return {vector_of(key) for key in saved.keys} - {*found, *BESIDES}
 
 
 def _is_copy(array: np.ndarray, masters: Array) -> bool:
     return array.shape == masters.shape and bool(array.any()) and np.array_equal(array, to_host(masters))
 
 
-def _saved_buffers(trainer: "Trainer", state: State) -> np.ndarray:
-    """Return the buffers of the whole network: this rank's own, or the mean of all if the ranks were not as many."""
-    for name in OF_THE_RUN:
-        if state.get(name, np.empty(0)).shape != ():
-            raise UsageError(f"the saved state has no {name}; start a new run")
-    every = [np.empty(0, np.float32)]
+def _saved_buffers(trainer: "Trainer", saved: SavedState) -> list[SavedArray]:
+    """Return the saved rows of each buffer of the whole network. Raise `UsageError` if one does not fit."""
+    every = []
     for name, shape, _ in trainer.partition.whole.buffers:
-        found = state.get(f"{STATISTICS}/{name}", np.empty(0))
-        if found.shape[1:] != shape or not len(found):
+        found = saved.find(f"{STATISTICS}/{name}")
+        if found is None or found.shape[1:] != shape or not math.prod(found.shape[:1]):
             raise UsageError(
-                f"{name} in the saved {STATISTICS} is {found.shape[1:]}, expected {shape}; resume with the model "
-                f"that was saved"
+                f"{name} in the saved {STATISTICS} is {() if found is None else found.shape[1:]}, expected {shape}; "
+                f"resume with the model that was saved"
             )
-        own = found[trainer.world.rank] if len(found) == trainer.world.size else found.mean(axis=0)
-        every.append(own.ravel())
-    return np.concatenate(every)
+        every.append(found)
+    return every
 
 
-def _saved_frozen(trainer: "Trainer", saved: Sequence[State]) -> tuple[Types, Fill]:
-    """Return the types of the saved frozen parameters, and what reads them. Raise `UsageError` if one does not fit."""
+def _read_buffers(trainer: "Trainer", buffers: Sequence[SavedArray]) -> np.ndarray:
+    """Return this rank's saved buffers, or the mean of all if the ranks were not as many. Collective."""
+    world, own = trainer.world, np.empty(trainer.partition.whole.buffer_count, np.float32)
+    if not buffers:
+        return own
+    count = world.size if all(one.shape[0] == world.size for one in buffers) else 1
+
+    def read() -> np.ndarray:
+        every = (one if len(one) == count else one.mean(axis=0) for one in map(np.array, buffers))
+        return np.concatenate([one.reshape(count, -1) for one in every], axis=1).ravel()
+
+    rows = agreed(world, lambda: read() if world.rank == 0 else None)
+    own = own.astype(buffers[0].dtype)
+    return world.scatter(rows, own) if count > 1 else world.bcast(own if rows is None else rows)
+
+
+def _saved_frozen(trainer: "Trainer", saved: SavedState) -> tuple[Types, dict[str, SavedArray]]:
+    """Return the types of the saved frozen parameters, and those. Raise `UsageError` if one does not fit."""
     frozen, sources = trainer.replica.frozen, {}
-    whole, cuts = frozen.whole.only(frozen.types), {slot.name: slot.cut for slot in frozen.layout.slots}
+    whole = frozen.whole.only(frozen.types)
     for name, _, shape, *_ in (slot for slot in whole.slots if math.prod(slot.shape)):
-        found = sources[name] = saved_parameter(f"{FROZEN}/{name}", saved)
+        found = saved.find(f"{FROZEN}/{name}")
         if found is None or found.shape != shape:
             raise UsageError(
                 f"{name} in the saved {FROZEN} is {'in parts' if found is None else found.shape}, expected {shape}; "
                 f"resume with the model that was saved"
             )
+        sources[name] = found
+    return frozen_types(whole, sources, trainer.strategy.values.dtype), sources
+
+
+def _load_frozen(trainer: "Trainer", types: Types, sources: Mapping[str, SavedArray]) -> None:
+    """Read the frozen parameters. Collective."""
+    frozen = trainer.replica.frozen
+    cuts, faults = {slot.name: slot.cut for slot in frozen.layout.slots}, []
 
     def fill(name: str, part: np.ndarray, start: int) -> None:
-        if part.size:
-            read_part(sources[name], part, cuts[name], start)
+        try:
+            if part.size and not faults:
+                read_part(sources[name], part, cuts[name], start)
+        except UsageError as error:  # the others wait for this rank at the end of `load`
+            faults.append(error)
 
-    return frozen_types(whole, sources, trainer.strategy.values.dtype), fill
+    def report() -> None:
+        if faults:
+            raise faults[0]
+
+    frozen.load(types, fill)
+    agreed(trainer.world, report)
 
 
-def _saved_vectors(
-    trainer: "Trainer", kept: Mapping[str, Array], own: Mapping[str, Array], saved: Sequence[State]
-) -> dict[str, Array | Reader]:
-    """Return what was saved of what the strategy has `kept`: a reader for each vector, and other arrays as they are.
+def _sources(
+    trainer: "Trainer", kept: Mapping[str, Array], own: Mapping[str, Array], saved: SavedState
+) -> dict[str, Source]:
+    """Return what was saved of what the strategy has `kept`; the mean, if each of other replicas had its own.
 
     `own` differs between replicas. What does not fit, since it is of another mesh, is left out.
     """
-    strategy, mesh = trainer.strategy, trainer.mesh
-    keys = {key.partition("/")[0] for part in saved for key in part}
-    found: dict[str, Array | Reader] = {}
+    strategy, mesh, found = trainer.strategy, trainer.mesh, {}
     for name, like in kept.items():
-        places = sorted(key for key in keys if vector_of(key) == name)  # those of each replica, or one for all
-        mine = f"{mesh.place(REPLICAS)}:{name}"
-        if name in own and mine in places and len(places) == mesh.size(REPLICAS):
-            places = [mine]
+        replicas = saved.replicas(key for key in saved.keys if key.partition("/")[0] == EACH + name)
+        is_own = name in own and len(replicas) == mesh.size(REPLICAS) == replicas[-1] + 1
+        places = [(name, 0)] if any(key.partition("/")[0] == name for key in saved.keys) else []
+        places += [(EACH + name, one) for one in ([mesh.place(REPLICAS)] if is_own else replicas.tolist())]
         if like.shape == strategy.masters.shape:
             if places:
-                found[name] = _reader(places, like, trainer.partition.layout, strategy.part, saved)
+                arrays = _saved_parameters(trainer, places, like, saved)
+                found[name] = Source(arrays, alike=not is_own and strategy.part is None)
             continue
-        here = [f"{place}/{_place(trainer)}" for place in places]
-        places = here if any(place in part for place in here for part in saved) else places
-        arrays = [part[place] for place in places for part in saved if place in part]
-        if arrays and all((array.shape, array.dtype) == (like.shape, like.dtype) for array in arrays):
-            found[name] = np.array(arrays[0]) if len(arrays) == 1 else np.mean(arrays, axis=0).astype(like.dtype)
+        here = [(f"{key}/{_place(trainer)}", replica) for key, replica in places]
+        places = here if any(key in saved.keys for key, _ in here) else places
+        every = [array for place in places if (array := saved.find(*place)) is not None]
+        if every and all((array.shape, array.dtype) == (like.shape, like.dtype) for array in every):
+            found[name] = Source({"": every[0] if len(every) == 1 else Mean(every)}, alike=not is_own)
     if "values" not in found:
-        raise UsageError("the saved state has no values; start a new run")
+        raise UsageError(f"the saved state has no values; {OLDER}")
     return found
 
 
-def _reader(keys: Sequence[str], like: Array, layout: Layout, part: Shard | None, saved: Sequence[State]) -> Reader:
-    """Return the reader of this rank's `part` of a vector: the mean of those that were saved under `keys`.
+def _saved_parameters(
+    trainer: "Trainer", places: Sequence[tuple[str, int]], like: Array, saved: SavedState
+) -> dict[str, LazyArray]:
+    """Return the parameters in this rank's part of a vector: the mean of those of some `places`, vectors of replicas.
 
     Raise `UsageError` if a parameter is missing or does not fit.
     """
-    sources = {}
-    for parameter, piece in pieces(like, layout, part):
+    sources: dict[str, LazyArray] = {}
+    for parameter, piece in pieces(like, trainer.partition.layout, trainer.strategy.part):
         found = []
-        for key in keys:
-            whole = saved_parameter(f"{key}/{parameter}", saved)
+        for vector, replica in places:
+            whole = saved.find(f"{vector}/{parameter}", replica)
             if whole is None or (whole.shape, whole.dtype) != (piece.shape, like.dtype):
                 what = "in parts" if whole is None else f"{whole.shape} {whole.dtype}"
                 raise UsageError(
-                    f"{parameter} in the saved {vector_of(key)} is {what}, expected {piece.shape} {like.dtype}; resume "
-                    f"with the model that was saved"
+                    f"{parameter} in the saved {vector_of(vector)} is {what}, expected {piece.shape} {like.dtype}; "
+                    f"resume with the model that was saved"
                 )
             found.append(whole)
         sources[parameter] = found[0] if len(found) == 1 else Mean(found)
+    return sources
 
-    def read(own: Array) -> Array:
-        for parameter, piece in pieces(own, layout, part):
-            read_part(sources[parameter], piece.array, piece.cut, piece.start)
-        return own
 
-    return read
+def _read(trainer: "Trainer", kept: Mapping[str, Array], sources: Mapping[str, Source]) -> dict[str, Array]:
+    """Return the arrays of the `sources`, read block by block, and where possible into those `kept`. Collective."""
+    strategy, layout, replicas = trainer.strategy, trainer.partition.layout, trainer.mesh[REPLICAS]
+    found = {name: _buffer(trainer, name, kept[name]) for name in sources}
+    vectors = [name for name, source in sources.items() if source.alike and "" not in source.arrays]
+    number, count = portion_of(replicas, sum(found[name].nbytes for name in vectors))
+    portions = [own_piece(slice(0, layout.count), one, count) for one in range(count)]
+
+    def read() -> None:
+        for name, (arrays, alike) in sources.items():
+            vector, part = found[name], strategy.part
+            if "" in arrays:
+                if replicas.rank == 0 or not alike:
+                    vector[...] = np.asarray(arrays[""])
+                continue
+            if alike:
+                portion = slice(0, 0) if number is None else portions[number]
+                vector, part = vector[portion], Shard((portion,))
+            for parameter, piece in pieces(vector, layout, part):
+                read_part(arrays[parameter], piece.array, piece.cut, piece.start)
+
+    agreed(trainer.world, read)
+    readers = replicas.allreduce(np.array([replicas.rank * (one == number) for one in range(count)])).tolist()
+    for name, source in sources.items():
+        if name in vectors:
+            for portion, reader in zip(portions, readers, strict=True):
+                replicas.bcast(found[name][portion], root=reader)
+        elif source.alike:
+            replicas.bcast(found[name].reshape(-1).view(np.uint8))
+    return found
+
+
+def _buffer(trainer: "Trainer", name: str, like: Array) -> Array:
+    """Return the array into which to read one that the strategy keeps: that itself, if it is this rank's alone."""
+    if like.shape != trainer.strategy.masters.shape:
+        return np.empty(like.shape, like.dtype)
+    in_place = like is trainer.strategy.masters or name.startswith(OF_THE_UPDATE)
+    return like if in_place else namespace(like).zeros(like.shape, like.dtype)

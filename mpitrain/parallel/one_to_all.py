@@ -1,0 +1,38 @@
+"""What one rank knows, sent to all: no rank pays for the number of ranks, as it would for a row from each."""
+
+import numpy as np
+
+from mpitrain.world import World
+
+
+def text_of(world: World, text: str, rank: int = 0) -> str:
+    """Return the `text` that one `rank` has given. Collective."""
+    own = np.frombuffer(text.encode(errors="surrogateescape"), np.uint8)
+    return vector_from(world, own, rank).tobytes().decode(errors="surrogateescape")
+
+
+def vector_from(world: World, own: np.ndarray, rank: int = 0) -> np.ndarray:
+    """Return the vector that one `rank` has given. All give one of its type, of any length. Collective."""
+    length = int(world.bcast(np.array([own.size]), root=rank)[0])
+    found = own.flatten() if world.rank == rank else np.empty(length, own.dtype)
+    return world.bcast(found, root=rank) if length else found
+
+
+def first_rank(world: World, holds: bool) -> int | None:
+    """Return the lowest rank on which something `holds`; None if there is none. Collective."""
+    rank = int(world.allreduce(np.array([world.rank if holds else world.size]), "min")[0])
+    return rank if rank < world.size else None
+
+
+def first_text(world: World, text: str) -> str:
+    """Return the `text` of the lowest rank that has one; "" if none has. Collective."""
+    rank = first_rank(world, bool(text))
+    return "" if rank is None else text_of(world, text, rank)
+
+
+def different_texts(world: World, text: str) -> list[str]:
+    """Return the texts that ranks have, but for "", each once, in the order of their first ranks. Collective."""
+    found: list[str] = []
+    while other := first_text(world, "" if text in found else text):
+        found.append(other)
+    return found
