@@ -26,6 +26,10 @@ FAULTS: tuple[type[Exception], ...] = (
 """What any parser may raise for a bad file."""
 
 
+class Unreadable(UsageError):
+    """The system does not give a file now, for lack of permission or of open files, say. The file may be whole."""
+
+
 def read_json(text: str | bytes) -> Any:
     """What JSON says, with numbers that a float can hold."""
     return json.loads(text, parse_int=lambda digits: int(digits) if len(digits) < 20 else _refuse(digits))
@@ -146,7 +150,7 @@ def unreadable(path: Path, fault: OSError, expected: str) -> UsageError:
         return UsageError(f"{path}: no such file, expected {expected}")
     if isinstance(fault, IsADirectoryError):
         return UsageError(f"{path}: a folder, expected {expected}")
-    return UsageError(f"{path}: cannot be read ({fault.strerror}), expected {expected}")
+    return Unreadable(f"{path}: cannot be read ({fault.strerror}), expected {expected}")
 
 
 def write_at_once(path: Path, content: Iterable[bytes | memoryview]) -> None:

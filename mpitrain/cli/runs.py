@@ -9,10 +9,11 @@ from typing import Any, NamedTuple
 
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
-from mpitrain.files import FAULTS, read_json
+from mpitrain.files import FAULTS, Unreadable, read_json
 from mpitrain.models import MODELS, NEXT_TOKEN, NUMBERS
 from mpitrain.training.command.config_file import read_options
 from mpitrain.training.loop.results import beside_guessing, check_details
+from mpitrain.training.store.damage import MISSING
 from mpitrain.training.store.folder_lock import LOCK, is_locked
 from mpitrain.training.store.formats import migrate_summary
 from mpitrain.training.store.run_folder import SWEEP, RunFolder
@@ -80,7 +81,16 @@ DAMAGED: tuple[type[Exception], ...] = (
 
 def look(run: RunFolder) -> Found:
     try:
+        return _look(run)
+    except Unreadable as error:
+        return Found("", None, "", None, str(error))
+
+
+def _look(run: RunFolder) -> Found:
+    try:
         run.check_format()
+    except Unreadable:
+        raise
     except UsageError:
         return Found("", None, "", None, "stored by a newer mpitrain")
     try:
@@ -97,7 +107,8 @@ def look(run: RunFolder) -> Found:
         line = last_metrics(run)
         steps, result = (int(line["step"]), f"loss {line['loss']:.4g}") if "loss" in line else (None, "")
     except DAMAGED as error:
-        return Found("", None, "", None, f"damaged: {error}")
+        refused = isinstance(error, Unreadable | OSError) and not isinstance(error, MISSING)
+        return Found("", None, "", None, f"{'cannot be read' if refused else 'damaged'}: {error}")
     return Found(model, steps, result, None, unfinished(run))
 
 

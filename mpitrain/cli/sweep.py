@@ -14,9 +14,9 @@ from mpitrain.cli import MEANT, app
 from mpitrain.cli.options import Asked
 from mpitrain.cli.runs import print_sweep
 from mpitrain.cli.train import on_ranks
-from mpitrain.engines.agreement import texts
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.launch.lifeline import for_launcher
+from mpitrain.parallel.one_to_all import text_of
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.flags import Whole
 from mpitrain.training.command.search import Axis, Range, Value
@@ -78,7 +78,7 @@ def _train(planned: Sweep, signals: TrialSignals, world: World) -> bool:
     if world.rank == 0:
         endings = [folder.ending(name) for name in planned.record.trials]
         print_sweep(folder)
-    left, finished = map(int, texts(world, f"{endings.count(None)} {endings.count('finished')}")[0].split())
+    left, finished = map(int, text_of(world, f"{endings.count(None)} {endings.count('finished')}").split())
     count = len(planned.trials)
     if left and signals.ending:
         if world.rank == 0:

@@ -9,15 +9,15 @@
     gossip            gossip with the transposed weights (transposed_gossip.py)
 
 Each is linear, so its backward is its transpose. They take plain or traced arrays, change nothing in place, and return
-a new array. A forward begins with one small allgather, which is the same call for all of them: there the ranks compare
-their arguments, and learn each other's lengths. The backward needs no such call.
+a new array. A forward begins with one small allreduce, which is the same call for all of them: there the ranks compare
+their arguments, and learn each other's lengths if these differ. The backward needs no such call.
 """
 
 import zlib
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from math import prod
-from operator import index
+from operator import index, ne
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -261,13 +261,15 @@ def _meet(name: str, world: World, x: Any, free: int | None = None, **options: A
     text = f"{name} of {x.dtype} ({', '.join(sides)}) on {place}{given}"
     has_gradient = any_traced(x)
     own = [zlib.crc32(text.encode(errors="replace")), length, len(OPEN.get()), has_gradient]
-    checksums, lengths, depths, gradients = rows(world, np.array(own, np.int64)).T.tolist()
-    if len(set(checksums)) > 1:
+    highest, lowest = (world.allreduce(np.array([own, [-one for one in own]], np.int64), "max") * [[1], [-1]]).tolist()
+    calls_differ, lengths_differ, depths_differ, _ = map(ne, highest, lowest)
+    if calls_differ:
         raise _disagreement(world, text, "the same collective, shape, type and options on all ranks")
-    if any(gradients) and len(set(depths)) > 1:
+    if highest[-1] and depths_differ:
         inside = f"{name} inside {len(OPEN.get())} calls of grad or training forwards"
         raise _disagreement(world, inside, "equally many, since all ranks take part in each backward")
-    return AgreedCall(world, x, lengths, any(gradients))
+    lengths = rows(world, np.array([length]))[:, 0].tolist() if lengths_differ else [length] * world.size
+    return AgreedCall(world, x, lengths, bool(highest[-1]))
 
 
 def _disagreement(world: World, own: str, expected: str) -> Exception:

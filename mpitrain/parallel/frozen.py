@@ -19,7 +19,7 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.device import Device
-from mpitrain.engines.agreement import rows, texts
+from mpitrain.engines.agreement import texts
 from mpitrain.engines.shared.node_memory import node_memory
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
@@ -32,7 +32,7 @@ from mpitrain.ops.cast import cast, converted, is_half, wide_type
 from mpitrain.parallel.frozen_shards import Blocks, Division, NodeGathers, divide, frozen_blocks, gathering
 from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS, Mesh
 from mpitrain.parallel.partition import ModelPartition
-from mpitrain.parallel.pieces import EvenShare, Piece, portion_of, unconverted
+from mpitrain.parallel.pieces import EvenShare, Piece, count_nodes, portion_of, unconverted
 from mpitrain.tensor_files import release_pages
 from mpitrain.world import World
 
@@ -73,13 +73,6 @@ def division_of(blocks: Blocks, frozen: Layout, types: Types, dtype: np.dtype, n
     """Return how so many `nodes` divide constant matrices, or None. Those of which ranks have copies stay whole."""
     slots = (slot for slot in frozen.slots if not needs_copy(types[slot.name], dtype, on_host=True))
     return divide(blocks, {slot.name: math.prod(slot.shape) * types[slot.name].itemsize for slot in slots}, nodes)
-
-
-def nodes_of(mesh: Mesh) -> list[int]:
-    """Return the node of each replica of this rank, numbered in the order of their first ranks. Collective."""
-    found = rows(mesh[REPLICAS], np.array([mesh.world.node]))[:, 0].tolist()
-    numbers = {node: number for number, node in enumerate(dict.fromkeys(found))}
-    return [numbers[node] for node in found]
 
 
 GATHER_THEM = (
@@ -162,12 +155,12 @@ class FrozenWeights:
         elif not self.in_use:  # only once, since CUDA graphs know the addresses
             self.in_use |= self.layout.named(self._device.xp.zeros(self.layout.count, self._dtype))
         divides, place = self._may_divide and self.is_constant, self._mesh.place(REPLICAS)
-        nodes = nodes_of(self._mesh) if divides else [0] * (place + 1)
-        division, sizes = self._sizes(nodes[place], max(nodes) + 1)
+        node, nodes = (self._mesh[REPLICAS].node, count_nodes(self._mesh[REPLICAS])) if divides else (0, 1)
+        division, sizes = self._sizes(node, nodes)
         is_shared = self._lay_out(sizes, share=self.is_constant)
         if divides and self._world.allreduce(np.array([int(not is_shared)]), "max")[0]:
-            nodes = list(range(len(nodes)))  # each rank stands for a node
-            division, sizes = self._sizes(place, len(nodes))
+            node = place  # each rank stands for a node
+            division, sizes = self._sizes(node, self._mesh.size(REPLICAS))
             self._lay_out(sizes, share=False)
         if (unfilled := self._filled_here.pop(BUFFER, None)) is not None:
             unfilled[...] = 0
@@ -179,7 +172,7 @@ class FrozenWeights:
                 used = np.empty(view.shape, self._dtype) if needs_copy(view.dtype, self._dtype, True) else view
                 self.in_use[name] = used.reshape(self._slots[name].shape)
         if division is not None and buffer is not None:
-            gathers = self._gathers = NodeGathers(self._mesh[REPLICAS], nodes[place], division, self._arrays, buffer)
+            gathers = self._gathers = NodeGathers(self._mesh[REPLICAS], node, division, self._arrays, buffer)
             for block in range(len(self._blocks)):
                 self._gathered.append({n: a.reshape(self._slots[n].shape) for n, a in gathers.arrays(block).items()})
                 for array in self._gathered[-1].values():

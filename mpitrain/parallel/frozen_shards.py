@@ -169,10 +169,8 @@ class NodeGathers:
             return []
         works, division = [], self.division
         for name, whole in self.arrays(block).items():
-            parts = [division.part(whole.size, node) for node in range(division.nodes)]
-            whole[parts[self.node]] = self._shards[name]
-            counts = [(part.stop - part.start) * whole.itemsize for part in parts]
-            works.append(self._firsts.start_allgather(whole.view(np.uint8), counts))
+            whole[division.part(whole.size, self.node)] = self._shards[name]
+            works.append(self._firsts.start_allgather(whole.view(f"u{whole.itemsize}")))
         return works
 
     def read(self, name: str, span: slice) -> np.ndarray:

@@ -1,7 +1,12 @@
-"""What one rank knows, sent to all: no rank pays for the number of ranks, as it would for a row from each."""
+"""Small values between one rank and all. Only that rank pays for their number: with a row from each, all would."""
+
+import json
+from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 
+from mpitrain.engines.agreement import agreed
 from mpitrain.world import World
 
 
@@ -16,6 +21,23 @@ def vector_from(world: World, own: np.ndarray, rank: int = 0) -> np.ndarray:
     length = int(world.bcast(np.array([own.size]), root=rank)[0])
     found = own.flatten() if world.rank == rank else np.empty(length, own.dtype)
     return world.bcast(found, root=rank) if length else found
+
+
+def from_rank_0(world: World, action: Callable[[], Any]) -> Any:
+    """Call `action` on rank 0 alone; return its result through JSON, or raise its `UsageError`, on all. Collective."""
+    return json.loads(text_of(world, agreed(world, lambda: json.dumps(action()) if world.rank == 0 else "")))
+
+
+def gathered_bytes(world: World, own: bytes) -> list[bytes]:
+    """Return what each rank has given, on rank 0; nothing on the others. It must not end in a zero byte. Collective."""
+    longest = int(world.allreduce(np.array([len(own)]), "max")[0])
+    every = world.gather(np.frombuffer(own.ljust(longest, b"\0"), np.uint8))
+    return [] if every is None else [row.tobytes().rstrip(b"\0") for row in every.reshape(world.size, longest)]
+
+
+def gathered_values(world: World, own: Any) -> list[Any]:
+    """Return what each rank has given, through JSON, on rank 0; nothing on the others. Collective."""
+    return [*map(json.loads, gathered_bytes(world, json.dumps(own).encode()))]
 
 
 def first_rank(world: World, holds: bool) -> int | None:

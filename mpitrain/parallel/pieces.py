@@ -87,6 +87,11 @@ LEAST_PORTION = 64 << 20
 """The fewest bytes of a state that are worth a file, and a node to write or read it."""
 
 
+def count_nodes(world: World) -> int:
+    """Return the number of nodes on which a world has ranks. Collective."""
+    return 1 + int(world.allreduce(np.array([world.node]), "max")[0])
+
+
 def portion_of(replicas: World, nbytes: int) -> tuple[int | None, int]:
     """Divide the work on `nbytes` that all `replicas` have between the first ranks of their nodes. Collective.
 
@@ -94,7 +99,7 @@ def portion_of(replicas: World, nbytes: int) -> tuple[int | None, int]:
     """
     count = max(1, nbytes // LEAST_PORTION)
     if count > 1:
-        count = min(count, 1 + int(replicas.allreduce(np.array([replicas.node]), "max")[0]))
+        count = min(count, count_nodes(replicas))
     return replicas.node if replicas.node_rank == 0 and replicas.node < count else None, count
 
 
@@ -209,7 +214,8 @@ class ParameterOwners:
             slot.name: [tuple(row) for row in of_ranks] for slot, of_ranks in zip(whole.slots, every, strict=True)
         }
         self._holders = {
-            name: {cut: cuts.index(cut) for cut in cuts if cut != NOT_HERE} for name, cuts in having.items()
+            name: {cut: rank for rank, cut in reversed([*enumerate(cuts)]) if cut != NOT_HERE}
+            for name, cuts in having.items()
         }
         self.shares = {name: 1 / having[name].count(tuple(cut)) for name, cut in own.items()}
         self.first = {name: self._holders[name][tuple(cut)] == world.rank for name, cut in own.items()}

@@ -226,7 +226,10 @@ class Batches:
 
     def own(self, step: int) -> int:
         """Return the samples of this replica in a step."""
-        return int(self.of_replicas(self.count(step))[self.place // self.mesh.size(OWN_SAMPLES[1:])])
+        places, count = self.mesh.size(OWN_SAMPLES[1:]), self.count(step)
+        first = self.place // places * places
+        sizes = (len(share(count, n, self.microbatches)) for n in range(self.microbatches))
+        return int(sum(borders[first + places] - borders[first] for borders in map(self.dealing.borders, sizes)))
 
     def of_replicas(self, count: int | None = None, dealing: Dealing | None = None) -> np.ndarray:
         """Return how many of `count` samples each replica gets by a `dealing`. Default: as in a whole step now."""
@@ -246,15 +249,16 @@ class Batches:
         return number * self.ranks + self.place
 
     def _deal(self, step: int, number: int) -> Dealt:
-        batch = self._global(step)
-        batch = batch[_indices(share(len(batch), number, self.microbatches))]  # alike on any number of ranks
-        own = batch[_indices(self.dealing.share(len(batch), self.place))]
-        return Dealt(own, tuple(len(self.dealing.share(len(batch), place)) for place in self.group))
+        batch = share(self.count(step), number, self.microbatches)  # alike on any number of ranks
+        own = self.dealing.share(len(batch), self.place)
+        counts = tuple(len(self.dealing.share(len(batch), place)) for place in self.group)
+        return Dealt(self._samples_at(step, batch[own.start : own.stop]), counts)
 
-    def _global(self, step: int) -> np.ndarray:
-        """Return the samples of all ranks in a step."""
+    def _samples_at(self, step: int, places: range) -> np.ndarray:
+        """Return the samples at some `places` of a step's global batch."""
         epoch, position = divmod(step, self.steps_an_epoch)
-        return self._order(epoch)[position * self.global_batch : (position + 1) * self.global_batch]
+        first = position * self.global_batch + places.start
+        return np.array(self._order(epoch)[first : first + len(places)])
 
     def take(self, step: int, number: int) -> Batch:
         """Return the arrays of that share, for a step that has begun."""
@@ -308,8 +312,8 @@ class PartBatches(Batches):
         return self.turns.parts if (part := self.turns.own[number]) is None else part
 
     def _deal(self, step: int, number: int) -> Dealt:
-        batch, part = self._global(step), self.turns.own[number]
-        own = batch[_indices(range(0) if part is None else share(len(batch), part, self.turns.parts))]
+        part = self.turns.own[number]
+        own = self._samples_at(step, range(0) if part is None else share(self.count(step), part, self.turns.parts))
         return Dealt(own, (len(own),))
 
     def totals(self, step: int, of_replica: bool) -> Totals:

@@ -209,7 +209,7 @@ class ChocoSGD(Gossip):
         with self.exchanging():
             world, own = self.world, self.weights[self.world.rank]
             packed = self.compressor.pack(self.masters - self.shown)
-            hearing = [peer for peer in range(world.size) if peer != world.rank and self.weights[peer, world.rank]]
+            hearing = [peer for peer in np.flatnonzero(self.weights[:, world.rank]).tolist() if peer != world.rank]
             coming = {peer: np.empty_like(packed) for peer in np.flatnonzero(own).tolist() if peer != world.rank}
             works = [world.start_recv(room, peer) for peer, room in coming.items()]
             works += [world.start_send(packed, peer) for peer in hearing]

@@ -178,10 +178,10 @@ def gathered(world: World, own: Array, part: Shard, spans: Sequence[slice], span
         inside = _overlap(whole, span)
         if inside.start < inside.stop:
             found = vector[inside.start - span.start : inside.stop - span.start]
-            owned = [_overlap(own_piece(whole, rank, world.size), inside) for rank in range(world.size)]
-            mine = owned[world.rank]
+            borders = whole.start + np.arange(world.size + 1) * (whole.stop - whole.start) // world.size
+            mine = _overlap(own_piece(whole, world.rank, world.size), inside)
             found[mine.start - inside.start : mine.stop - inside.start] = own[part.of(mine)]
-            world.allgather(found, [piece.stop - piece.start for piece in owned])
+            world.allgather(found, np.diff(borders.clip(inside.start, inside.stop)).tolist())
     return vector
 
 

@@ -14,7 +14,6 @@ import numpy as np
 from mpitrain.data.samples.protocols import DescribedSamples, Form
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device
-from mpitrain.engines.agreement import rows, texts
 from mpitrain.errors import UsageError
 from mpitrain.interconnect import read
 from mpitrain.log import logger
@@ -25,6 +24,7 @@ from mpitrain.ops.cast import is_half
 from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.footprint import state_numbers
+from mpitrain.parallel.one_to_all import text_of
 from mpitrain.planning.job import Arrangement, Job, Sides
 from mpitrain.planning.machine import Machine
 from mpitrain.planning.search import Forecast, Freedom, Planner
@@ -154,7 +154,7 @@ def with_choice(world: World, config: Config, samples: DescribedSamples, device:
         UsageError: On all ranks, if nothing fits.
     """
     limit, limited_by = _limit(world, config, device)
-    ranks_per_node = int(rows(world, np.array([world.node_size])).max())
+    ranks_per_node = int(world.allreduce(np.array([world.node_size]), "max")[0])
 
     def choose() -> str:
         network, inputs = config.build_network(Form.of(samples), schema_in(samples)), samples.test_batch(slice(0, 1))[0]
@@ -174,9 +174,9 @@ def with_choice(world: World, config: Config, samples: DescribedSamples, device:
         chosen = choose() if world.rank == 0 else ""
     except UsageError as error:
         fault = str(error)
-    if fault := texts(world, fault)[0]:
+    if fault := text_of(world, fault):
         raise UsageError(fault, agreed=True)
-    return replace(config, chosen=texts(world, chosen)[0])
+    return replace(config, chosen=text_of(world, chosen))
 
 
 def machine_of(config: Config, ranks: int, ranks_per_node: int, real: bool) -> Machine:
@@ -206,5 +206,5 @@ def _limit(world: World, config: Config, device: Device | None) -> tuple[float, 
         free, where = free_for_each_rank(world)
     else:
         own = device.xp.cuda.runtime.getDeviceProperties(device.index)["totalGlobalMem"]
-        free, where = float(rows(world, np.array([own])).min()), "on the GPU"
+        free, where = float(world.allreduce(np.array([own]), "min")[0]), "on the GPU"
     return USABLE * free, f"--mesh auto, with {USABLE:.0%} of the memory {where}"

@@ -20,11 +20,12 @@ from mpitrain.console import Console
 from mpitrain.data.catalogue import explained
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.protocols import DescribedSamples
-from mpitrain.engines.agreement import agreed, rows, texts
+from mpitrain.engines.agreement import agreed
 from mpitrain.engines.cores import blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.launch.environment import stdout_terminal
+from mpitrain.parallel.one_to_all import gathered_values, text_of
 from mpitrain.training.loop.display import WholeLines
 from mpitrain.training.loop.signals import END_TOGETHER, Signals
 from mpitrain.world import World
@@ -138,12 +139,11 @@ class Ranks(Team):
             bar.close()
         if share.last < len(tasks):
             owner = share.last % self.size
-            raise UsageError(texts(self.world, str(share.faults.get(share.last, "")))[owner], agreed=True)
-        results: list[Any] = [None] * len(tasks)
-        own = json.dumps([result for _, result in sorted(share.results.items())])
-        for rank, text in enumerate(texts(self.world, own) if len(tasks) > 1 else [self._from_first(own)]):
-            results[rank :: self.size] = json.loads(text)
-        return results
+            raise UsageError(text_of(self.world, str(share.faults.get(share.last, "")), owner), agreed=True)
+        own = [result for _, result in sorted(share.results.items())]
+        every = gathered_values(self.world, own) if len(tasks) > 1 else [own] * (self.world.rank == 0)
+        results = [every[place % self.size][place // self.size] for place in range(len(tasks))] if every else []
+        return list(json.loads(text_of(self.world, json.dumps(results))))
 
     def _meet(self, share: RankTasks, bar: Bar) -> bool:
         """Wait a while, and learn how far all ranks are. Return True if all have ended."""
@@ -153,17 +153,13 @@ class Ranks(Team):
                 raise fault
         agreed(self.world, lambda: None)  # a rank whose reader has failed outside of a task says so here
         stop = self.signals is not None and self.signals.is_overdue(END_TOGETHER)
-        table = rows(self.world, np.array([ended, len(share.results), min([len(share.tasks), *share.faults]), stop]))
-        if self.signals is not None and table[:, 3].any():
+        own = [not ended, -min([len(share.tasks), *share.faults]), stop]
+        busy, minus_last, stop = self.world.allreduce(np.array(own, np.int64), "max").tolist()
+        if self.signals is not None and stop:
             self.signals.end_together(f"interrupted while {self.source} was prepared")
-        share.last = min(share.last, int(table[:, 2].min()))
-        bar.show(int(table[:, 1].sum()))
-        return bool(table[:, 0].all())
-
-    def _from_first(self, text: str) -> str:
-        content = np.frombuffer(text.encode(), np.uint8).copy()
-        (length,) = self.world.bcast(np.array([len(content)]))
-        return bytes(self.world.bcast(content if self.world.rank == 0 else np.empty(length, np.uint8))).decode()
+        share.last = min(share.last, -minus_last)
+        bar.show(int(self.world.allreduce(np.array([len(share.results)]))[0]))
+        return not busy
 
 
 def read_together(

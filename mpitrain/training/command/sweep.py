@@ -12,6 +12,7 @@ import numpy as np
 from mpitrain.engines.agreement import agreed, texts
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.log import logger
+from mpitrain.parallel.one_to_all import text_of
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.search import Axis, combinations, named
@@ -85,7 +86,7 @@ class Sweep:
             groups.check(new)
             left = [*agreed(world, lambda: [_continued(trial) for trial in saved]), *new]
             tickets = agreed(world, lambda: self._begin(world, len(left), groups.count) if world.rank == 0 else "")
-            groups.train(left, Path(texts(world, tickets)[0]), partial(self._note, failed))
+            groups.train(left, Path(text_of(world, tickets)), partial(self._note, failed))
         groups.close()
         return [line for text in texts(world, "\n".join(failed)) for line in text.splitlines()]
 

@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from mpitrain.data.samples.batch import numbers_in_prediction
-from mpitrain.engines.agreement import agreed, texts
+from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS
 from mpitrain.log import logger
+from mpitrain.parallel.one_to_all import from_rank_0, text_of
 from mpitrain.training.store.checkpoint import omitted_names, write_best
 from mpitrain.training.store.run_folder import about_best, cannot_write
 from mpitrain.training.trainer import StepDone, Trainer
@@ -109,7 +110,7 @@ class Monitor(Callback):
         if saved.get("loss") is not None:
             return Standing(value, saved["loss"])
         own = _first_loss_at(run.files.metrics, self.metric, value) if run.world.rank == 0 else None
-        loss = json.loads(texts(run.world, json.dumps(own))[0])
+        loss = json.loads(text_of(run.world, json.dumps(own)))
         is_old_score = "loss" not in saved and self.metric == run.trainer.task.score.key
         return Standing(_per_number(run.trainer, value) if is_old_score else value, loss)
 
@@ -207,7 +208,7 @@ class KeepBest(Monitor):
         if sum(isinstance(callback, KeepBest) for callback in run.callbacks) > 1:
             raise UsageError("KeepBest: found several, expected one: a run has one file of best weights", agreed=True)
         continues = run.step > 0 and run.world.rank == 0
-        best = json.loads(texts(run.world, json.dumps(about_best(run.files.best) if continues else {}))[0])
+        best = from_rank_0(run.world, lambda: about_best(run.files.best) if continues else {})
         self._about = best if best.get("metric") == self.metric and not run.new_data else {}
         known = {name: one for name, one in best.items() if one is not None}
         self._best = self._restored(run, known, self._about.get("value"))

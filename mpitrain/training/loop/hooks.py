@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.engines.agreement import texts
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.nn.layer import described
+from mpitrain.parallel.one_to_all import first_rank, first_text, text_of
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.store.checkpoint import CALLBACKS
 from mpitrain.training.store.metric_fields import is_built_in
@@ -48,12 +48,12 @@ class Hooks:
                 if name not in self._having:
                     known = ", ".join(self._having)
                     logger.warning("%s.%s is never called: the hooks are %s", type(callback).__name__, name, known)
-        lists = texts(world, f"[{', '.join(type(callback).__name__ for callback in callbacks)}]")
-        if other := next((rank for rank, text in enumerate(lists) if text != lists[0]), 0):
+        own = f"[{', '.join(type(callback).__name__ for callback in callbacks)}]"
+        first = text_of(world, own)
+        if other := first_rank(world, own != first):
             raise UsageError(
-                f"callbacks: rank 0 has {lists[0]} and rank {other} has {lists[other]}, expected the same on all "
-                f"ranks; "
-                f"test run.world.rank inside the callback",
+                f"callbacks: rank 0 has {first} and rank {other} has {text_of(world, own, other)}, expected the same "
+                f"on all ranks; test run.world.rank inside the callback",
                 agreed=True,
             )
 
@@ -77,10 +77,9 @@ class Hooks:
 
     def agree(self) -> None:
         """Stop if any rank wishes to, and take rank 0's logged values. Collective."""
-        own = json.dumps([self.wish, self.latest if self.world.rank == 0 else {}])
-        said = [json.loads(text) for text in texts(self.world, own)]
-        self.stopped = self.stopped or next((tuple(wish) for wish, _ in said if wish), None)
-        self.latest = said[0][1]
+        wish = first_text(self.world, json.dumps(self.wish) if self.wish else "")
+        self.stopped = self.stopped or (tuple(json.loads(wish)) if wish else None)
+        self.latest = json.loads(text_of(self.world, json.dumps(self.latest)))
 
     def log(self, values: Mapping[str, Any]) -> None:
         """Note values for the next line of the metrics. Raise `UsageError` for a name or a value that cannot be."""

@@ -28,10 +28,11 @@ from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.lora import A, share_adapters
 from mpitrain.old_rules import EDITION
-from mpitrain.parallel.one_to_all import text_of
+from mpitrain.parallel.one_to_all import from_rank_0, text_of
 from mpitrain.training.description.changes import Change, changes, learners_of
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, newest, read_schema
+from mpitrain.training.store.damage import reading
 from mpitrain.training.store.old_texts import Built, text_changes
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.trainer import Trainer
@@ -163,8 +164,13 @@ def allowed_changes(found: Iterable[Change], folder: Path) -> list[str]:
 
 def stored_summary(world: World, files: RunFolder) -> dict[str, Any] | None:
     """Return the summary of a run that has ended and written all its files; else None. Collective."""
-    whole = world.rank == 0 and files.weights.exists() and files.summary.exists()
-    text = text_of(world, files.summary.read_text(errors="replace") if whole else "")
+
+    def read() -> str:
+        with reading(files.summary):
+            whole = files.weights.exists() and files.summary.exists()
+            return files.summary.read_text(errors="replace") if whole else ""
+
+    text = from_rank_0(world, read)
     try:
         return dict(read_json(text))
     except (ValueError, TypeError, RecursionError):

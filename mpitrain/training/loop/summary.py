@@ -17,6 +17,7 @@ from mpitrain.data.wording import counted
 from mpitrain.engines.agreement import distinct_texts, rows
 from mpitrain.models.task import Score, Task
 from mpitrain.native import LOSS, kernel_path, kernel_threads
+from mpitrain.parallel.one_to_all import first_rank, from_rank_0
 from mpitrain.training.description.rules import BALANCE, broken
 from mpitrain.training.loop.results import beside_guessing
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
@@ -41,7 +42,7 @@ def digest(trainer: Trainer) -> str:
 def replicas_alike(trainer: Trainer, known: str | None = None) -> bool:
     """Return whether all ranks hold the same bits. `known`: this rank's `digest`. Collective."""
     own = np.frombuffer(bytes.fromhex(known or digest(trainer)), np.uint8)
-    return bool((rows(trainer.world, own) == own).all())
+    return first_rank(trainer.world, bool((trainer.world.bcast(own.copy()) != own).any())) is None
 
 
 def apart(trainer: Trainer) -> float:
@@ -145,13 +146,22 @@ def summarise(
 
 
 def _slow_replica(trainer: Trainer, spent: TimeShares) -> dict[str, Any] | None:
-    """Return which replica has kept the others waiting, and what balancing promises; None if that is little."""
-    run, replicas = trainer.description, trainer.mesh.sides["data"]
+    """Return which replica has kept the others waiting, and what balancing promises; None if that is little.
+
+    Collective.
+    """
+    run = trainer.description
     balanced = replace(run, options=replace(run.options, balance=True))
     if trainer.world.crowded or any(rule.blamed is BALANCE for rule in broken(balanced)):
         return None
-    counts = trainer.batches.of_replicas()
-    seconds = spent.computing.reshape(replicas, -1).max(axis=1)  # the ranks of a replica are neighbours
+    computing = trainer.world.gather(np.array([spent.computing]))
+    return from_rank_0(trainer.world, lambda: _slowest_among(trainer, spent, np.asarray(computing)))
+
+
+def _slowest_among(trainer: Trainer, spent: TimeShares, computing: np.ndarray) -> dict[str, Any] | None:
+    """Do the work of `_slow_replica`, given the seconds that each rank has computed."""
+    run, counts = trainer.description, trainer.batches.of_replicas()
+    seconds = computing.reshape(len(counts), -1).max(axis=1)  # the ranks of a replica are neighbours
     if len(spent.step_seconds) < FEW_STEPS or counts.min() < 2 or not seconds.all():
         return None
     saved = seconds.max() - counts.sum() / (counts / seconds).sum()

@@ -2,8 +2,8 @@
 
 In an exchange nobody can be done before the last rank has arrived. So a rank waits from its own arrival until the
 last one's, and communicates from then until the exchange ends; all ranks read one clock (`World.now`). The arrivals are
-compared once an epoch, so that this costs one small message in hundreds of steps. Where ranks also wait for each other
-elsewhere, as in a pipeline, nobody can tell the two apart: they are one number.
+compared once an epoch, so that this costs a few small messages in hundreds of steps. Where ranks also wait for each
+other elsewhere, as in a pipeline, nobody can tell the two apart: they are one number.
 """
 
 from collections.abc import Sequence
@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.engines.agreement import rows
+from mpitrain.parallel.one_to_all import first_rank
 from mpitrain.training.loop.timeline import Timeline
 from mpitrain.training.trainer import StepDone
 from mpitrain.world import World
@@ -46,7 +46,7 @@ class TimeShares:
         self.step_seconds: list[float] = []
         self.samples = 0
         self._open: list[StepDone] = []
-        self._totals = np.zeros((len(parts), world.size))
+        self._totals = np.zeros(len(parts))  # of this rank
 
     def add(self, done: StepDone) -> None:
         self._open.append(done)
@@ -61,27 +61,22 @@ class TimeShares:
         arrivals = np.array([step.exchanged.arrived for step in self._open])
         last_arrivals = self.world.allreduce(arrivals, "max") if self.parts == PARTS else arrivals
         own = divide_time(self._open, last_arrivals)[: len(self.parts)]
-        a_step = 0.0 if self.timeline is None else self.timeline.a_step
-        table = rows(self.world, np.array([*own.sum(axis=1), a_step]))
-        shares = table[:, :-1].T
         if self.timeline is not None:
-            self.timeline.write(
-                self._open, dict(zip(self.parts, own, strict=True)), float(table[:, -1].max()),
-                float(shares.sum(axis=0).max()),
-            )  # fmt: skip
-        self._totals += shares
+            most = self.world.allreduce(np.array([self.timeline.a_step, own.sum()]), "max").tolist()
+            self.timeline.write(self._open, dict(zip(self.parts, own, strict=True)), *most)
+        self._totals += own.sum(axis=1)
         self._open = []
-        return _summed(shares)
+        return _summed(self.world, own.sum(axis=1))
 
     @property
-    def computing(self) -> np.ndarray:
-        """The seconds that each rank has computed in all resolved steps."""
-        return np.asarray(self._totals[0])
+    def computing(self) -> float:
+        """The seconds that this rank has computed in all resolved steps."""
+        return float(self._totals[0])
 
     @property
     def total(self) -> Shares:
-        """Shares of all resolved steps."""
-        return _summed(self._totals)
+        """Shares of all resolved steps. Collective."""
+        return _summed(self.world, self._totals)
 
 
 def divide_time(steps: Sequence[StepDone], last_arrivals: np.ndarray) -> np.ndarray:
@@ -94,6 +89,8 @@ def divide_time(steps: Sequence[StepDone], last_arrivals: np.ndarray) -> np.ndar
     return np.array([(done - begun) - waiting - communicating, communicating, waiting])
 
 
-def _summed(shares: np.ndarray) -> Shares:
-    computing, communicating, *waiting = shares.mean(axis=1).tolist()
-    return Shares(computing, communicating, waiting[0] if waiting else None, int(shares[-1].argmin()))
+def _summed(world: World, own: np.ndarray) -> Shares:
+    """Return the shares of all ranks, given this rank's seconds in each part. Collective."""
+    computing, communicating, *waiting = (world.allreduce(own.copy()) / world.size).tolist()
+    slowest = first_rank(world, own[-1] == world.allreduce(own[-1:].copy(), "min")[0])
+    return Shares(computing, communicating, waiting[0] if waiting else None, slowest or 0)

@@ -18,6 +18,7 @@ import numpy as np
 from mpitrain.engines.agreement import rows
 from mpitrain.engines.perfetto import Counter, TraceFile, as_text, event_of, events_of
 from mpitrain.log import logger
+from mpitrain.parallel.one_to_all import gathered_bytes
 from mpitrain.training.trainer import StepDone
 from mpitrain.world import Activity, Event, World
 
@@ -108,12 +109,11 @@ class Timeline:
         chosen = sorted(kept, key=lambda one: place(one[0].step))[: min(by_size, by_time)]
         activities = [a for done, events in chosen for a in self._activities(done, events)]
         own = as_text([*events_of(activities), *map(event_of, self._counters(list(parts), times, windows))])
-        counts = rows(self.world, np.array([len(own)]))[:, 0].tolist()
-        written = self.world.gather(np.frombuffer(own, np.uint8), root=0, counts=counts)
-        self._room -= max(counts) / AN_EVENT
-        if self.file is not None and written is not None:
+        written = gathered_bytes(self.world, own)
+        self._room -= int(self.world.allreduce(np.array([len(own)]), "max")[0]) / AN_EVENT
+        if self.file is not None:
             with self._giving_up():
-                self.file.add(written.tobytes())
+                self.file.add(b"".join(written))
 
     def _activities(self, done: StepDone, events: Sequence[Heard]) -> Iterator[Activity]:
         """Of one step: it computes unless it waits."""

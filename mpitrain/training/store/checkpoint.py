@@ -43,7 +43,7 @@ from mpitrain.log import logger
 from mpitrain.nn.boxes import BLOCK, boxes, copy_block
 from mpitrain.nn.omitted_weights import CHECKSUM, checksum_of
 from mpitrain.ops.cast import is_half
-from mpitrain.parallel.one_to_all import first_text, text_of, vector_from
+from mpitrain.parallel.one_to_all import first_text, from_rank_0, text_of, vector_from
 from mpitrain.parallel.pieces import LazyArray, Mean, Piece, Widened
 from mpitrain.tensor_files import map_safetensors, open_safetensors, safetensors
 from mpitrain.training.description.changes import StoredRun
@@ -556,15 +556,12 @@ def newest(world: World, run: RunFolder) -> Checkpoint | None:
         run.check_format()
         return {step: str(path.relative_to(run.path)) for step, path in run.saved.items()}
 
-    def from_first(action: Callable[[], Any]) -> Any:
-        return json.loads(text_of(world, json.dumps(agreed(world, lambda: action() if world.rank == 0 else None))))
-
     faults: list[str] = []
-    for step, name in from_first(listed).items():
+    for step, name in from_rank_0(world, listed).items():
         try:
             found = _read_together(world, run.path / name)
         except UsageError as error:
-            if name not in from_first(listed).values():
+            if name not in from_rank_0(world, listed).values():
                 return newest(world, run)  # the run is at work: it has newer ones now
             if not isinstance(error, Damaged):
                 raise

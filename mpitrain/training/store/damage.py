@@ -6,7 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from mpitrain.errors import UsageError
-from mpitrain.files import FAULTS, parsing
+from mpitrain.files import FAULTS, Unreadable, parsing
 
 MISSING = FileNotFoundError, NotADirectoryError, IsADirectoryError
 """The only errors of the system that say something about a run's files: there is no such file."""
@@ -25,7 +25,7 @@ class Damaged(UsageError):
 
 @contextmanager
 def reading(path: Path) -> Iterator[None]:
-    """Turn the errors of the system into `UsageError`s, but for those that say that a file is `MISSING`."""
+    """Turn the errors of the system into `Unreadable`, but for those that say that a file is `MISSING`."""
     try:
         yield
     except MISSING:
@@ -33,7 +33,7 @@ def reading(path: Path) -> Iterator[None]:
     except (OSError, MemoryError) as error:
         fault = error if isinstance(error, OSError) else OSError(errno.ENOMEM, "Cannot allocate memory")
         remedy = REMEDIES.get(fault.errno or 0, "check the file system")
-        raise UsageError(f"cannot read {path}: {fault.strerror or fault}; {remedy}, then try again") from None
+        raise Unreadable(f"cannot read {path}: {fault.strerror or fault}; {remedy}, then try again") from None
 
 
 @contextmanager

@@ -118,8 +118,8 @@ class RankFile(Mapping[str, Any]):
 def _as_piece(array: np.ndarray, place: list[Any] | None) -> Any:
     if place is None:
         return array
-    shape, cut, start, even = (*place, None)[:4]
-    return Piece(array, tuple(shape), cut and Cut(*cut), start, even and EvenShare(*even))
+    shape, cut, start, even = place if len(place) == 4 else [*place, ()]  # before format 12
+    return Piece(array, tuple(shape), cut and Cut(*cut), start, EvenShare(*even) if even else None)
 
 
 class RankFiles(Sequence[RankFile]):

@@ -136,11 +136,13 @@ class SavedState:
     def broadcast(self, world: World, keys: Iterable[str]) -> dict[str, np.ndarray]:
         """Return those of the arrays that are there. Only rank 0 reads them. Collective."""
         found = {key: array for key in keys if (array := self.find(key)) is not None}
-        arrays = agreed(
-            world, lambda: {k: np.empty(a.shape, a.dtype) if world.rank else np.array(a) for k, a in found.items()}
-        )
-        for array in arrays.values():
-            world.bcast(array.reshape(-1).view(np.uint8))
+
+        def read() -> dict[str, np.ndarray]:
+            return {key: np.empty(one.shape, one.dtype) if world.rank else np.array(one) for key, one in found.items()}
+
+        arrays = agreed(world, read)
+        for buffer in arrays.values():
+            world.bcast(buffer.reshape(-1).view(np.uint8))
         return arrays
 
 

@@ -1,11 +1,10 @@
 """Whether the vectors of a network fit into memory. A trainer asks before it allocates them.
 
-Each rank finds its limits. Ranks that are under the same one, such as those of a node, add up what they need.
+Each rank finds its limits. Rank 0 adds up the needs of those that are under the same one, such as those of a node.
 Activations are not counted, and neither is memory that the system can take back: so nothing is refused that would fit.
 """
 
 import gc
-import json
 import math
 import shutil
 import socket
@@ -18,16 +17,17 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.allowance import Limit, memory_limits
-from mpitrain.engines.agreement import texts
 from mpitrain.engines.shared import arena
 from mpitrain.errors import UsageError
 from mpitrain.optim import Optimiser
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.footprint import footprint, state_numbers, unwrapped
-from mpitrain.parallel.frozen import Types, are_constant, division_of, needs_copy, nodes_of
+from mpitrain.parallel.frozen import Types, are_constant, division_of, needs_copy
 from mpitrain.parallel.frozen_shards import Blocks, frozen_blocks
 from mpitrain.parallel.mesh import REPLICAS, Mesh
+from mpitrain.parallel.one_to_all import from_rank_0, gathered_values, text_of
 from mpitrain.parallel.partition import ModelPartition
+from mpitrain.parallel.pieces import count_nodes
 from mpitrain.parallel.strategies.strategy import Strategy, wide
 from mpitrain.sizes import format_size
 from mpitrain.world import World
@@ -61,10 +61,11 @@ def limits() -> list[Limit]:
 
 def free_for_each_rank(world: World) -> tuple[float, str]:
     """Return the bytes that every rank can take at the same time, and the limit that says so. Collective."""
-    every = [Limit(*one) for found in texts(world, json.dumps(limits())) for one in json.loads(found)]
+    every = [Limit(*one) for found in gathered_values(world, limits()) for one in found]
     sharing = Counter(limit.key for limit in every)
     shares = [(max(0, one.free) / sharing[one.key], f"that is free {one.what}") for one in every if one.private]
-    return min(shares, default=(math.inf, ""))
+    free, what = from_rank_0(world, lambda: min(shares, default=(math.inf, "")))
+    return free, what
 
 
 class Account(NamedTuple):
@@ -112,24 +113,29 @@ def check_memory(
         return
     state = state_numbers(optimiser) + average
 
-    def of_all_ranks() -> list[Account]:
+    def refusal() -> str:
         own = Account(limits(), _needs(mesh, partition, strategy, state, np.dtype(dtype), frozen))
-        return [
+        accounts = [
             Account([Limit(*one) for one in found], {option: Need(*need) for option, need in needs.items()})
-            for found, needs in map(json.loads, texts(mesh.world, json.dumps(own)))
+            for found, needs in gathered_values(mesh.world, own)
         ]
+        return text_of(mesh.world, _refusal(accounts, partition.whole.size))
 
-    if shortage(of_all_ranks()) is None:
-        return
-    gc.collect()  # an earlier trainer may be left in a cycle
-    if (short := shortage(accounts := of_all_ranks())) is None:
-        return
+    if refusal():
+        gc.collect()  # an earlier trainer may be left in a cycle
+        if text := refusal():
+            raise UsageError(text, agreed=True)
+
+
+def _refusal(accounts: Sequence[Account], parameters: int) -> str:
+    """Return the message for ranks that exceed a limit; "" if they exceed none."""
+    if (short := shortage(accounts)) is None:
+        return ""
     who = "a rank needs" if short.ranks == 1 else f"{short.ranks} ranks need"
-    raise UsageError(
-        f"too little memory for {partition.whole.size:,} parameters: {who} {format_size(short.needed)} for them, their "
+    return (
+        f"too little memory for {parameters:,} parameters: {who} {format_size(short.needed)} for them, their "
         f"gradients and the optimiser's state, and {format_size(max(0, short.limit.free))} are free "
-        f"{short.limit.what}; {_remedy(accounts, short.ranks)}",
-        agreed=True,
+        f"{short.limit.what}; {_remedy(accounts, short.ranks)}"
     )
 
 
@@ -138,7 +144,7 @@ def _needs(
 ) -> dict[str, Need]:
     """Return what this rank needs now (""), and after each of some remedies; those on more ranks begin with -n."""
     layout, ranks, master = partition.layout, mesh.size(REPLICAS), wide(dtype).itemsize
-    nodes = max(nodes_of(mesh)) + 1 if types else 1
+    nodes = count_nodes(mesh[REPLICAS]) if types else 1
     blocks = frozen_blocks(partition.model, partition.frozen) if types else {}
     frozen = cache(partial(_frozen_need, mesh, partition, blocks, types, dtype))
     each_frozen = master + (dtype.itemsize if dtype.itemsize < master else 0)

@@ -16,12 +16,13 @@ import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data.samples.batch import Batch
-from mpitrain.engines.agreement import rows, texts
+from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.models.function_loss import FunctionLoss, name_of_function
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import widened_copy
+from mpitrain.parallel.one_to_all import first_rank
 from mpitrain.tape.traced import flattened, is_inexact, mapped
 from mpitrain.tensor_files import pack_arrays, unpack_arrays
 from mpitrain.training.trainer.replica import Replica
@@ -198,7 +199,7 @@ class CouplingProbe(Pieces):
         Collective for `everyone`, some ranks of the `job`. `sharing` are those of them that have this rank's layers.
         """
         couples = self.like is not None and self._couples(sharing)
-        if not any(texts(everyone, "couples" * couples)):
+        if first_rank(everyone, couples) is None:
             return
         is_function = isinstance(self._loss, FunctionLoss)
         text = (

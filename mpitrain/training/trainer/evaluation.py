@@ -14,7 +14,7 @@ from mpitrain.array import Array
 from mpitrain.data import share
 from mpitrain.data.samples.batch import IGNORED, Batch, count_targets, unpacked_targets
 from mpitrain.data.samples.schema import schema_in
-from mpitrain.engines.agreement import texts
+from mpitrain.engines.agreement import rows, texts
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Metric, SequenceMetric
 from mpitrain.nn.layer import Call
@@ -24,6 +24,7 @@ from mpitrain.nn.positions import Positions, spans
 from mpitrain.nn.predict import checked_inputs, concatenated, rows_of, widened_copy
 from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.mesh import OWN_SAMPLES
+from mpitrain.parallel.one_to_all import different_texts, text_of
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.batches import Dealing, sum_of_parts
@@ -207,7 +208,7 @@ def predict(trainer: "Trainer", inputs: Any, mask: Any) -> Any:
     trainer.replica.terms.begin()
     outputs = concatenated(own) if own else None  # only last stages have any
     arrays = [array[: 0 if trainer.mesh.at["sequence"] else None] for array in flattened(outputs)[0] if own]
-    sketch = texts(world, repr(_sketch(outputs)))[-1]
+    sketch = text_of(world, repr(_sketch(outputs)), world.size - 1)
     others, nested = flattened(outputs if own else ast.literal_eval(sketch))
     whole = [_gathered(world, arrays[number] if own else None, count) for number in range(len(others))]
     return trainer.scaling.outputs(nested(whole))
@@ -225,11 +226,11 @@ def _sketch(outputs: Any) -> Any:
 def _gathered(world: World, outputs: np.ndarray | None, count: int) -> np.ndarray:
     """Return the `count` rows of all ranks, given this rank's. The last rank has an array. Collective."""
     kind = None if outputs is None else (outputs.dtype.str, outputs.shape)
-    kinds = [json.loads(text) for text in texts(world, json.dumps(kind))]
-    dtype, (_, *shape) = kinds[-1]
-    if (found := sum(kind[1][0] for kind in kinds if kind)) != count:
+    dtype, (_, *shape) = json.loads(text_of(world, json.dumps(kind), world.size - 1))
+    counts = rows(world, np.array([0 if outputs is None else len(outputs)]))[:, 0]
+    if (found := int(counts.sum())) != count:
         raise UsageError(f"predict: an output has {found} rows, expected one for each of {count} samples", agreed=True)
-    sizes = [math.prod(kind[1]) if kind else 0 for kind in kinds]
+    sizes = (counts * math.prod(shape)).tolist()
     every = np.empty(sum(sizes), dtype)
     if outputs is not None:
         every[sum(sizes[: world.rank]) :][: outputs.size] = outputs.ravel()
@@ -382,7 +383,7 @@ class MetricSums:
             return {}
         seen = {
             (name, tuple(shape))
-            for text in texts(world, json.dumps([*self.shapes]))
+            for text in different_texts(world, json.dumps(sorted(self.shapes)))
             for name, shape in json.loads(text)
         }
         found = {}

@@ -18,7 +18,7 @@ from mpitrain.analysis.price.quick import terms
 from mpitrain.analysis.sum_tree import Tree, sum_tree
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, find
-from mpitrain.engines.agreement import distinct_texts, texts
+from mpitrain.engines.agreement import distinct_texts
 from mpitrain.engines.cores import instruction_set, limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
@@ -27,6 +27,7 @@ from mpitrain.nn.loss import Scored
 from mpitrain.parallel import ShardedGradients, Strategy
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.mesh import Mesh
+from mpitrain.parallel.one_to_all import text_of
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.buckets import cut_buckets
 from mpitrain.parallel.strategies.strategy import Exchanged
@@ -70,7 +71,7 @@ def algorithm_for(strategy: Callable[..., Strategy], mesh: Mesh, layout: Layout)
         tree_of([_found(collective, asked)], world, kind, asked)
         return {"algorithm": asked}
     nbytes = 4 * layout.count // max(1, len(cut_buckets(layout.units, options.get("bucket_bytes", 1 << 20), 4)))
-    chosen = texts(mesh.world, next(_suitable(collective, world, nbytes)))[0]
+    chosen = text_of(mesh.world, next(_suitable(collective, world, nbytes)))
     return {"algorithm": chosen} | ({"gather_algorithm": "auto"} if "allgather" in kind.collectives else {})
 
 

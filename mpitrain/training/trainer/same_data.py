@@ -9,6 +9,7 @@ from mpitrain.data.samples.batch import as_batch, unpacked_targets
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
+from mpitrain.parallel.one_to_all import first_rank
 from mpitrain.rank_names import numbered
 from mpitrain.tape.traced import flattened
 from mpitrain.training.batches import name_of
@@ -35,9 +36,10 @@ def known_by(world: World, samples: Any) -> tuple[float, ...]:
     first = []
     if isinstance(samples, Labelled) and not samples.streamed:  # rows in another order have the same statistics
         first = _sums(samples.batch(np.arange(min(16, samples.count))), name_of(samples), by_place=True)
-    table = rows(world, np.array([*own, *first]))
-    others = [rank for rank in range(world.size) if not np.allclose(table[rank], table[0], rtol=1e-4, equal_nan=True)]
-    if others:
+    shown = np.array([*own, *first])
+    differs = not np.allclose(shown, world.bcast(shown.copy()), rtol=1e-4, equal_nan=True)
+    if first_rank(world, differs) is not None:
+        others = np.flatnonzero(rows(world, np.array([int(differs)]))).tolist()
         raise UsageError(
             f"{name_of(samples)}: {numbered(others)} {'has' if len(others) == 1 else 'have'} other samples than rank "
             f"0, expected the same arrays on all ranks; if they are drawn or shuffled, give the generator a seed",

@@ -273,7 +273,7 @@ def _saved_frozen(trainer: "Trainer", saved: SavedState) -> tuple[Types, dict[st
 def _load_frozen(trainer: "Trainer", types: Types, sources: Mapping[str, SavedArray]) -> None:
     """Read the frozen parameters. Collective."""
     frozen = trainer.replica.frozen
-    cuts, faults = {slot.name: slot.cut for slot in frozen.layout.slots}, []
+    cuts, faults = {slot.name: slot.cut for slot in frozen.layout.slots}, list[UsageError]()
 
     def fill(name: str, part: np.ndarray, start: int) -> None:
         try:

@@ -1,7 +1,7 @@
 """The terms that modules add to the loss: their sums by name, over microbatches, stages and ranks.
 
-No rank knows which names the others have: a term may arise in one stage, or for some samples only. So names travel with
-the sums. These are added exactly and rounded once, so that their bits do not depend on which rank has which summand.
+No rank knows which names the others have: a term may arise in one stage, or for some samples only. So names travel
+first. The sums are added exactly and rounded once, so that their bits do not depend on which rank has which summand.
 """
 
 import json
@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Task
+from mpitrain.parallel.one_to_all import different_texts
 from mpitrain.training.store.metric_fields import is_built_in
 from mpitrain.world import World
 
@@ -57,27 +57,42 @@ class Terms:
         return {name: total / (samples or 1) for name, total in sums.items()}
 
 
+UNIT, DIGITS = 1 << 1074, 67
+"""Any float times `UNIT` is a whole number, and a sum of such fits into so many digits of 32 bits."""
+
+
 def sums_by_name(world: World, summands: Iterable[tuple[str, Any]]) -> dict[str, float]:
     """Return the sum of each name over all ranks, sorted by name. Collective."""
     numbers = defaultdict[str, list[float]](list)
     for name, number in summands:
         numbers[name].append(float(number))
-    if world.size > 1:
-        own = json.dumps({name: _expansion(some) for name, some in numbers.items()}).encode() if numbers else b""
-        longest, numbers = int(world.allreduce(np.array([len(own)]), "max")[0]), defaultdict(list)
-        for row in rows(world, np.frombuffer(own.ljust(longest), np.uint8)) if longest else ():
-            for name, some in json.loads(row.tobytes().strip() or b"{}").items():
-                numbers[name] += some
-    return {name: _rounded_sum(numbers[name]) for name in sorted(numbers)}
+    if world.size == 1:
+        return {name: _rounded_sum(numbers[name]) for name in sorted(numbers)}
+    said = different_texts(world, json.dumps(sorted(numbers)) if numbers else "")
+    names = sorted({name for text in said for name in json.loads(text)})
+    sums = world.allreduce(np.array([_digits(numbers[name]) for name in names], np.int64)).tolist() if names else []
+    return dict(zip(names, map(_number, sums), strict=True))
 
 
 def _rounded_sum(numbers: list[float]) -> float:
     return math.fsum(numbers) if math.isfinite(sum(map(abs, numbers))) else sum(numbers)
 
 
-def _expansion(numbers: list[float]) -> list[float]:
-    """Return a few floats with exactly the same sum: the rounded sum, then what it lacks, and so on."""
-    found = [_rounded_sum(numbers)]
-    while math.isfinite(sum(map(abs, numbers + found))) and (rest := math.fsum(numbers + [-one for one in found])):
-        found.append(rest)
-    return found
+def _digits(numbers: list[float]) -> list[int]:
+    """Return the exact sum of the finite `numbers` in digits of 32 bits, and how many are NaN, inf and -inf."""
+    ratios = (number.as_integer_ratio() for number in numbers if math.isfinite(number))
+    total = sum(above * (UNIT // below) for above, below in ratios)
+    *lower, highest = np.frombuffer(total.to_bytes(4 * DIGITS, "little", signed=True), "<u4").tolist()
+    others = sum(map(math.isnan, numbers)), numbers.count(math.inf), numbers.count(-math.inf)
+    return [*lower, highest - (total < 0) * (1 << 32), *others]
+
+
+def _number(digits: list[int]) -> float:
+    """Return the float that is nearest to a sum of `_digits`."""
+    if any(digits[DIGITS:]):
+        return sum(one for one, count in zip((math.nan, math.inf, -math.inf), digits[DIGITS:], strict=True) if count)
+    total = sum(digit << 32 * place for place, digit in enumerate(digits[:DIGITS]))
+    try:
+        return total / UNIT
+    except OverflowError:
+        return math.inf if total > 0 else -math.inf
