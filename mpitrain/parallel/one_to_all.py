@@ -9,6 +9,9 @@ import numpy as np
 from mpitrain.engines.agreement import agreed
 from mpitrain.world import World
 
+TREE = "binomial_tree"
+"""The algorithm for small broadcasts, gathers and scatters: a rank has log P peers, and spends no time to choose."""
+
 
 def text_of(world: World, text: str, rank: int = 0) -> str:
     """Return the `text` that one `rank` has given. Collective."""
@@ -18,9 +21,9 @@ def text_of(world: World, text: str, rank: int = 0) -> str:
 
 def vector_from(world: World, own: np.ndarray, rank: int = 0) -> np.ndarray:
     """Return the vector that one `rank` has given. All give one of its type, of any length. Collective."""
-    length = int(world.bcast(np.array([own.size]), root=rank)[0])
+    length = int(world.bcast(np.array([own.size]), root=rank, algorithm=TREE)[0])
     found = own.flatten() if world.rank == rank else np.empty(length, own.dtype)
-    return world.bcast(found, root=rank) if length else found
+    return world.bcast(found, root=rank, algorithm=TREE) if length else found
 
 
 def from_rank_0(world: World, action: Callable[[], Any]) -> Any:
@@ -31,7 +34,7 @@ def from_rank_0(world: World, action: Callable[[], Any]) -> Any:
 def gathered_bytes(world: World, own: bytes) -> list[bytes]:
     """Return what each rank has given, on rank 0; nothing on the others. It must not end in a zero byte. Collective."""
     longest = int(world.allreduce(np.array([len(own)]), "max")[0])
-    every = world.gather(np.frombuffer(own.ljust(longest, b"\0"), np.uint8))
+    every = world.gather(np.frombuffer(own.ljust(longest, b"\0"), np.uint8), algorithm=TREE)
     return [] if every is None else [row.tobytes().rstrip(b"\0") for row in every.reshape(world.size, longest)]
 
 

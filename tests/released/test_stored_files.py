@@ -45,6 +45,7 @@ ONE_OF_EACH_FORMAT = [
     "format9/runs/harvest",
     "format10/runs/fit_learners",
     "931fe60/runs/table",
+    "format12/runs/mesh_sharded",
 ]
 """The runs that `make test` also resumes, which takes a job of real ranks for each."""
 

@@ -6,10 +6,11 @@ from types import NoneType, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from mpitrain.errors import UsageError
-from mpitrain.files import toml
+from mpitrain.files import Unreadable, toml
 from mpitrain.training.command.config import Config
 from mpitrain.training.description.fields import flag
 from mpitrain.training.description.options import OPTIONS
+from mpitrain.training.store.damage import MISSING
 from mpitrain.training.store.run_folder import RunFolder
 
 
@@ -18,6 +19,8 @@ def read_options(path: Path, what: str) -> dict[str, Any]:
     try:
         text = path.read_bytes()
     except OSError as error:
+        if not isinstance(error, MISSING):
+            raise Unreadable(f"{what}: cannot read {path}: {error.strerror}") from None
         if RunFolder(path.parent).saved_steps:
             raise UsageError(
                 f"{path.parent}: a run of a network of your own, which `fit` has trained: start its program again to "

@@ -14,10 +14,10 @@ from rich.table import Table
 from mpitrain.array import to_host
 from mpitrain.console import Console, styled
 from mpitrain.data.wording import counted
-from mpitrain.engines.agreement import distinct_texts, rows
+from mpitrain.engines.agreement import rows
 from mpitrain.models.task import Score, Task
 from mpitrain.native import LOSS, kernel_path, kernel_threads
-from mpitrain.parallel.one_to_all import first_rank, from_rank_0
+from mpitrain.parallel.one_to_all import TREE, different_texts, first_rank, from_rank_0
 from mpitrain.training.description.rules import BALANCE, broken
 from mpitrain.training.loop.results import beside_guessing
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
@@ -42,7 +42,7 @@ def digest(trainer: Trainer) -> str:
 def replicas_alike(trainer: Trainer, known: str | None = None) -> bool:
     """Return whether all ranks hold the same bits. `known`: this rank's `digest`. Collective."""
     own = np.frombuffer(bytes.fromhex(known or digest(trainer)), np.uint8)
-    return first_rank(trainer.world, bool((trainer.world.bcast(own.copy()) != own).any())) is None
+    return first_rank(trainer.world, bool((trainer.world.bcast(own.copy(), algorithm=TREE) != own).any())) is None
 
 
 def apart(trainer: Trainer) -> float:
@@ -101,7 +101,7 @@ def summarise(
         own |= {"learners": list(networks), "test_loss": None}
         score = score._replace(label=score.label if held_out is None else held_out.main)
     return own | {
-        "kernels": "; ".join(distinct_texts(world, describe_kernels())) if on_host else None,
+        "kernels": "; ".join(different_texts(world, describe_kernels())) if on_host else None,
         "flops_per_second": flops / shares.computing if steps and shares.computing and flops and not skipping else None,
         **results,
         "score": score.label,
@@ -154,7 +154,7 @@ def _slow_replica(trainer: Trainer, spent: TimeShares) -> dict[str, Any] | None:
     balanced = replace(run, options=replace(run.options, balance=True))
     if trainer.world.crowded or any(rule.blamed is BALANCE for rule in broken(balanced)):
         return None
-    computing = trainer.world.gather(np.array([spent.computing]))
+    computing = trainer.world.gather(np.array([spent.computing]), algorithm=TREE)
     return from_rank_0(trainer.world, lambda: _slowest_among(trainer, spent, np.asarray(computing)))
 
 

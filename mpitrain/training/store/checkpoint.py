@@ -43,7 +43,7 @@ from mpitrain.log import logger
 from mpitrain.nn.boxes import BLOCK, boxes, copy_block
 from mpitrain.nn.omitted_weights import CHECKSUM, checksum_of
 from mpitrain.ops.cast import is_half
-from mpitrain.parallel.one_to_all import first_text, from_rank_0, text_of, vector_from
+from mpitrain.parallel.one_to_all import TREE, first_text, from_rank_0, text_of, vector_from
 from mpitrain.parallel.pieces import LazyArray, Mean, Piece, Widened
 from mpitrain.tensor_files import map_safetensors, open_safetensors, safetensors
 from mpitrain.training.description.changes import StoredRun
@@ -332,7 +332,7 @@ class Writer:
 
 def _gathered(world: World, own: Written) -> list[Written]:
     """Return, on rank 0, the files that the ranks have written; nothing on the others. Collective."""
-    table = world.gather(np.array(own, np.int64))
+    table = world.gather(np.array(own, np.int64), algorithm=TREE)
     every = [] if table is None else map(Written._make, table.reshape(-1, len(own)).tolist())
     return [one for one in every if one.nbytes]
 

@@ -21,6 +21,7 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import Box, box_shape, regions
 from mpitrain.nn.layer import Cut
+from mpitrain.parallel.one_to_all import TREE
 from mpitrain.parallel.pieces import EvenShare, Joined, LazyArray, Piece, held_before, overlap
 from mpitrain.tensor_files import dtype_named
 from mpitrain.training.store.rank_files import RankFile
@@ -142,7 +143,7 @@ class SavedState:
 
         arrays = agreed(world, read)
         for buffer in arrays.values():
-            world.bcast(buffer.reshape(-1).view(np.uint8))
+            world.bcast(buffer.reshape(-1).view(np.uint8), algorithm=TREE)
         return arrays
 
 

@@ -18,7 +18,6 @@ from mpitrain.analysis.price.quick import terms
 from mpitrain.analysis.sum_tree import Tree, sum_tree
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, find
-from mpitrain.engines.agreement import distinct_texts
 from mpitrain.engines.cores import instruction_set, limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
@@ -27,7 +26,7 @@ from mpitrain.nn.loss import Scored
 from mpitrain.parallel import ShardedGradients, Strategy
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.mesh import Mesh
-from mpitrain.parallel.one_to_all import text_of
+from mpitrain.parallel.one_to_all import different_texts, text_of
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.buckets import cut_buckets
 from mpitrain.parallel.strategies.strategy import Exchanged
@@ -42,7 +41,7 @@ from mpitrain.world import World
 def prepare(world: World, run: Description) -> None:
     """Refuse ranks of different kinds, and say what is replaced. Collective."""
     options = run.options
-    found = distinct_texts(world, instruction_set(options.precision == "fp64"))
+    found = different_texts(world, instruction_set(options.precision == "fp64"))
     if len(found) > 1:
         raise UsageError(
             f"{run.given('reproducible')}: the ranks compute in different ways ({'; '.join(found)}), expected nodes "

@@ -9,7 +9,7 @@ from mpitrain.data.samples.batch import as_batch, unpacked_targets
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
-from mpitrain.parallel.one_to_all import first_rank
+from mpitrain.parallel.one_to_all import TREE, first_rank
 from mpitrain.rank_names import numbered
 from mpitrain.tape.traced import flattened
 from mpitrain.training.batches import name_of
@@ -37,7 +37,7 @@ def known_by(world: World, samples: Any) -> tuple[float, ...]:
     if isinstance(samples, Labelled) and not samples.streamed:  # rows in another order have the same statistics
         first = _sums(samples.batch(np.arange(min(16, samples.count))), name_of(samples), by_place=True)
     shown = np.array([*own, *first])
-    differs = not np.allclose(shown, world.bcast(shown.copy()), rtol=1e-4, equal_nan=True)
+    differs = not np.allclose(shown, world.bcast(shown.copy(), algorithm=TREE), rtol=1e-4, equal_nan=True)
     if first_rank(world, differs) is not None:
         others = np.flatnonzero(rows(world, np.array([int(differs)]))).tolist()
         raise UsageError(

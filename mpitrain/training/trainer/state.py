@@ -25,6 +25,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import read_part
 from mpitrain.parallel.frozen import Types, frozen_types
 from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS
+from mpitrain.parallel.one_to_all import TREE
 from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, pieces, portion_of
 from mpitrain.parallel.strategies.sharded import own_piece
 from mpitrain.training.store.checkpoint import CALLBACKS, FROZEN, STATISTICS, vector_of
@@ -91,7 +92,7 @@ def _state_of_network(trainer: "Trainer", alone: bool) -> dict[str, Any]:
     partition, strategy = trainer.partition, trainer.strategy
     first, replica = alone or trainer.world.rank == 0, 0 if alone else trainer.mesh.place(REPLICAS)
     buffers = to_host(partition.gathered_buffers(trainer.replica.buffers))
-    every = trainer.world.gather(buffers) if trainer.statistics_differ and not alone else buffers
+    every = trainer.world.gather(buffers, algorithm=TREE) if trainer.statistics_differ and not alone else buffers
     state: dict[str, Any] = {}
     if first and every is not None:
         for name, place in partition.whole.named_buffers(np.arange(len(buffers))).items():
@@ -252,7 +253,9 @@ def _read_buffers(trainer: "Trainer", buffers: Sequence[SavedArray]) -> np.ndarr
 
     rows = agreed(world, lambda: read() if world.rank == 0 else None)
     own = own.astype(buffers[0].dtype)
-    return world.scatter(rows, own) if count > 1 else world.bcast(own if rows is None else rows)
+    if count > 1:
+        return world.scatter(rows, own, algorithm=TREE)
+    return world.bcast(own if rows is None else rows, algorithm=TREE)
 
 
 def _saved_frozen(trainer: "Trainer", saved: SavedState) -> tuple[Types, dict[str, SavedArray]]:
@@ -369,7 +372,7 @@ def _read(trainer: "Trainer", kept: Mapping[str, Array], sources: Mapping[str, S
             for portion, reader in zip(portions, readers, strict=True):
                 replicas.bcast(found[name][portion], root=reader)
         elif source.alike:
-            replicas.bcast(found[name].reshape(-1).view(np.uint8))
+            replicas.bcast(found[name].reshape(-1).view(np.uint8), algorithm=TREE)
     return found
 
 
