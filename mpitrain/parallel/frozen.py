@@ -31,8 +31,9 @@ from mpitrain.nn.notes import Converting, notes_on
 from mpitrain.ops.cast import cast, converted, is_half, wide_type
 from mpitrain.parallel.frozen_shards import Blocks, Division, NodeGathers, divide, frozen_blocks, gathering
 from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS, Mesh
+from mpitrain.parallel.one_to_all import TREE
 from mpitrain.parallel.partition import ModelPartition
-from mpitrain.parallel.pieces import EvenShare, Piece, count_nodes, portion_of, unconverted
+from mpitrain.parallel.pieces import EvenShare, Piece, portion_of, unconverted
 from mpitrain.tensor_files import release_pages
 from mpitrain.world import World
 
@@ -82,6 +83,19 @@ GATHER_THEM = (
 
 BUFFER = " buffer"
 """In the place of a parameter's name: the bytes in which a node gathers divided matrices."""
+
+
+def node_among_replicas(mesh: Mesh) -> tuple[int, int]:
+    """Return the number of this rank's node among those of its replicas, and how many these are. Collective.
+
+    The nodes are those of the whole world, by which ranks share memory, in the order of their first replicas.
+    """
+    replicas, table = mesh[REPLICAS], None
+    if (found := replicas.gather(np.array([mesh.world.node]), algorithm=TREE)) is not None:
+        numbers = {node: number for number, node in enumerate(dict.fromkeys(found.tolist()))}
+        table = np.array([(numbers[node], len(numbers)) for node in found.tolist()], np.int64)
+    node, nodes = replicas.scatter(table, np.empty(2, np.int64), algorithm=TREE).tolist()
+    return node, nodes
 
 
 class FrozenWeights:
@@ -155,7 +169,7 @@ class FrozenWeights:
         elif not self.in_use:  # only once, since CUDA graphs know the addresses
             self.in_use |= self.layout.named(self._device.xp.zeros(self.layout.count, self._dtype))
         divides, place = self._may_divide and self.is_constant, self._mesh.place(REPLICAS)
-        node, nodes = (self._mesh[REPLICAS].node, count_nodes(self._mesh[REPLICAS])) if divides else (0, 1)
+        node, nodes = node_among_replicas(self._mesh) if divides else (0, 1)
         division, sizes = self._sizes(node, nodes)
         is_shared = self._lay_out(sizes, share=self.is_constant)
         if divides and self._world.allreduce(np.array([int(not is_shared)]), "max")[0]:

@@ -87,11 +87,6 @@ LEAST_PORTION = 64 << 20
 """The fewest bytes of a state that are worth a file, and a node to write or read it."""
 
 
-def count_nodes(world: World) -> int:
-    """Return the number of nodes on which a world has ranks. Collective."""
-    return 1 + int(world.allreduce(np.array([world.node]), "max")[0])
-
-
 def portion_of(replicas: World, nbytes: int) -> tuple[int | None, int]:
     """Divide the work on `nbytes` that all `replicas` have between the first ranks of their nodes. Collective.
 
@@ -99,7 +94,7 @@ def portion_of(replicas: World, nbytes: int) -> tuple[int | None, int]:
     """
     count = max(1, nbytes // LEAST_PORTION)
     if count > 1:
-        count = min(count, count_nodes(replicas))
+        count = min(count, 1 + int(replicas.allreduce(np.array([replicas.node]), "max")[0]))
     return replicas.node if replicas.node_rank == 0 and replicas.node < count else None, count
 
 

@@ -57,6 +57,7 @@ from mpitrain.training.store.run_folder import (
     SCHEMA,
     RunFolder,
     cannot_write,
+    is_there,
     sealed_in,
     write_whole,
 )
@@ -679,8 +680,8 @@ def _frozen_beside(path: Path) -> Path:
 def needs_published(path: Path) -> bool:
     """Return whether a file of weights omits the published ones, and its run is not there to give them."""
     with suppress(UsageError, OSError, *FAULTS):
-        is_there = all((_frozen_beside(path) / name).exists() for name in _listed_frozen(path))
-        return not is_there and CHECKSUM in map_safetensors(path).tensors
+        has_all = all((_frozen_beside(path) / name).exists() for name in _listed_frozen(path))
+        return not has_all and CHECKSUM in map_safetensors(path).tensors
     return False
 
 
@@ -696,7 +697,7 @@ def open_weights(path: Path) -> dict[str, Any]:
     folder = _frozen_beside(path)
     files = RankFiles.listed([folder], _listed_frozen(path))
     for file in files:
-        if not file.path.exists():
+        if not is_there(file.path):
             raise UsageError(
                 f"{path}: has no frozen weights, expected them in {file.path}; use the file in its run's folder, or "
                 f"get all weights with `mpitrain checkpoint export RUN --layout mpitrain`"

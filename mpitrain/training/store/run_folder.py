@@ -93,10 +93,11 @@ def sealed_in(folder: Path) -> dict[int, Path]:
     names: list[str] = []
     with suppress(*MISSING), reading(folder):
         names = os.listdir(folder)
-    return {int(name): folder / name for name in names if name.isdecimal() and _is_there(folder / name / MANIFEST)}
+    return {int(name): folder / name for name in names if name.isdecimal() and is_there(folder / name / MANIFEST)}
 
 
-def _is_there(path: Path) -> bool:
+def is_there(path: Path) -> bool:
+    """Return whether a file exists. Raise `UsageError` if the system does not say."""
     with reading(path):
         return path.exists()
 
@@ -152,7 +153,7 @@ class RunFolder:
     @property
     def saved(self) -> dict[int, Path]:
         """The folder of each checkpoint by its step, the newest first. They may be damaged."""
-        found = {format1_step(self.format1): self.format1} if _is_there(self.format1 / FORMAT1_FILE) else {}
+        found = {format1_step(self.format1): self.format1} if is_there(self.format1 / FORMAT1_FILE) else {}
         found |= sealed_in(self.checkpoints)
         return dict(sorted(found.items(), reverse=True))
 

@@ -22,12 +22,11 @@ from mpitrain.errors import UsageError
 from mpitrain.optim import Optimiser
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.footprint import footprint, state_numbers, unwrapped
-from mpitrain.parallel.frozen import Types, are_constant, division_of, needs_copy
+from mpitrain.parallel.frozen import Types, are_constant, division_of, needs_copy, node_among_replicas
 from mpitrain.parallel.frozen_shards import Blocks, frozen_blocks
 from mpitrain.parallel.mesh import REPLICAS, Mesh
 from mpitrain.parallel.one_to_all import from_rank_0, gathered_values, text_of
 from mpitrain.parallel.partition import ModelPartition
-from mpitrain.parallel.pieces import count_nodes
 from mpitrain.parallel.strategies.strategy import Strategy, wide
 from mpitrain.sizes import format_size
 from mpitrain.world import World
@@ -144,7 +143,7 @@ def _needs(
 ) -> dict[str, Need]:
     """Return what this rank needs now (""), and after each of some remedies; those on more ranks begin with -n."""
     layout, ranks, master = partition.layout, mesh.size(REPLICAS), wide(dtype).itemsize
-    nodes = count_nodes(mesh[REPLICAS]) if types else 1
+    nodes = node_among_replicas(mesh)[1] if types else 1
     blocks = frozen_blocks(partition.model, partition.frozen) if types else {}
     frozen = cache(partial(_frozen_need, mesh, partition, blocks, types, dtype))
     each_frozen = master + (dtype.itemsize if dtype.itemsize < master else 0)

@@ -25,7 +25,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import read_part
 from mpitrain.parallel.frozen import Types, frozen_types
 from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS
-from mpitrain.parallel.one_to_all import TREE
+from mpitrain.parallel.one_to_all import TREE, first_rank, text_of
 from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, pieces, portion_of
 from mpitrain.parallel.strategies.sharded import own_piece
 from mpitrain.training.store.checkpoint import CALLBACKS, FROZEN, STATISTICS, vector_of
@@ -348,6 +348,9 @@ def _read(trainer: "Trainer", kept: Mapping[str, Array], sources: Mapping[str, S
     """Return the arrays of the `sources`, read block by block, and where possible into those `kept`. Collective."""
     strategy, layout, replicas = trainer.strategy, trainer.partition.layout, trainer.mesh[REPLICAS]
     found = {name: _buffer(trainer, name, kept[name]) for name in sources}
+    common = repr([(name, found[name].shape, found[name].dtype) for name, one in sources.items() if one.alike])
+    if first_rank(replicas, common != text_of(replicas, common)) is not None:  # a strategy keeps other arrays on some
+        sources = {name: source._replace(alike=False) for name, source in sources.items()}
     vectors = [name for name, source in sources.items() if source.alike and "" not in source.arrays]
     number, count = portion_of(replicas, sum(found[name].nbytes for name in vectors))
     portions = [own_piece(slice(0, layout.count), one, count) for one in range(count)]
