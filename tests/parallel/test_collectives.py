@@ -153,8 +153,8 @@ def test_arrays_without_a_gradient_on_any_rank_have_no_backward():
             return x.sum() / count / float(parallel.allreduce(world, nn.stop_gradient(x).sum(), "mean"))
 
         heard = []
-        world.observe(lambda event: heard.append(event.operation.collective))
-        return mpitrain.grad(result)(np.ones(2)).tolist(), heard.count("allreduce")
+        world.observe(lambda event: heard.append(event.operation.op))
+        return mpitrain.grad(result)(np.ones(2)).tolist(), len(heard) - heard.count("max")  # by which ranks compare
 
     assert on_ranks(2, program) == [([1 / 8, 1 / 8], 2)] * 2
 
