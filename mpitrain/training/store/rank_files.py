@@ -118,8 +118,9 @@ class RankFile(Mapping[str, Any]):
 def _as_piece(array: np.ndarray, place: list[Any] | None) -> Any:
     if place is None:
         return array
-    shape, cut, start, even = place if len(place) == 4 else [*place, ()]  # before format 12
-    return Piece(array, tuple(shape), cut and Cut(*cut), start, EvenShare(*even) if even else None)
+    shape, cut, start = place[:3]
+    even = place[3] if len(place) > 3 else None  # since format 12
+    return Piece(array, tuple(shape), cut and Cut(*cut), start, even and EvenShare(*even))
 
 
 class RankFiles(Sequence[RankFile]):
