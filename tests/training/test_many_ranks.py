@@ -171,7 +171,7 @@ def test_a_rank_opens_only_its_own_file_and_continues_to_the_same_bits(tmp_path,
     assert len(json.loads((tmp_path / "b/checkpoints/2/manifest.json").read_text())["kinds"]) == 2
 
 
-@pytest.mark.thorough(except_for=["8-3"])
+@pytest.mark.thorough
 @pytest.mark.parametrize(("was", "now"), [(8, 2), (8, 3), (3, 8)])
 def test_on_other_ranks_each_opens_the_files_of_its_share(tmp_path, opened, was, now):
     begin, files = opened
