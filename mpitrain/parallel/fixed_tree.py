@@ -17,13 +17,15 @@ A subtree is the `range` of its parts.
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from itertools import count
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
 
-from mpitrain.analysis.sum_tree import Tree
 from mpitrain.collectives.folding import core_size
 from mpitrain.ops.cast import add
+
+if TYPE_CHECKING:
+    from mpitrain.analysis.sum_tree import Tree
 
 
 def halves(tree: range) -> tuple[range, range]:
@@ -42,7 +44,7 @@ def subtrees(tree: range, whole: Callable[[range], object]) -> Iterator[range]:
             yield from subtrees(half, whole)
 
 
-def homes_of(ranks: Tree, tree: range) -> dict[int, range]:
+def homes_of(ranks: "Tree", tree: range) -> dict[int, range]:
     """Return the subtree of each rank, so that the tree of the `ranks` adds them as `tree` does. Some may be empty."""
     if isinstance(ranks, int):
         return {ranks: tree}
@@ -51,11 +53,11 @@ def homes_of(ranks: Tree, tree: range) -> dict[int, range]:
     return homes_of(more, larger) | homes_of(fewer, smaller)
 
 
-def _count(ranks: Tree) -> int:
+def _count(ranks: "Tree") -> int:
     return 1 if isinstance(ranks, int) else sum(map(_count, ranks))
 
 
-def one_each(ranks: Tree, tree: range) -> bool:
+def one_each(ranks: "Tree", tree: range) -> bool:
     """Return whether the tree of the `ranks` can add a subtree with at most one of its parts on each rank."""
     return all(len(home) <= 1 for home in homes_of(ranks, tree).values())
 

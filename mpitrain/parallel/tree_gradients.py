@@ -4,11 +4,10 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Mapping
 from functools import partial
 from itertools import pairwise
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.analysis.sum_tree import Tree
 from mpitrain.array import Array
 from mpitrain.nn.container import Wrapper, leaves, mark_ties
 from mpitrain.nn.layer import Call, Layer
@@ -20,6 +19,9 @@ from mpitrain.parallel.strategies.sharded import ShardedGradients
 from mpitrain.parallel.strategies.strategy import Strategy
 from mpitrain.world import Work, World
 
+if TYPE_CHECKING:
+    from mpitrain.analysis.sum_tree import Tree
+
 NOTHING = -0.0
 """The gradient of a rank that has none: x + -0 is x, for x = -0 too."""
 
@@ -30,7 +32,7 @@ class TreeAccumulator(GradientAccumulator):
     The number of microbatches is a `multiple` of this: empty ones come first.
     """
 
-    def __init__(self, partition: ModelPartition, strategy: Strategy, ranks: Tree, parts: int, multiple: int):
+    def __init__(self, partition: ModelPartition, strategy: Strategy, ranks: "Tree", parts: int, multiple: int):
         self.world, homes = strategy.world, homes_of(ranks, range(parts))
         rank, every = self.world.rank, loans(homes, parts)
         self._sum = TreeSum(partial(np.empty_like, strategy.gradients))
@@ -91,7 +93,7 @@ class TreeAccumulator(GradientAccumulator):
 class ShardedTreeAccumulator(GradientAccumulator):
     """Deals the parts for a strategy that exchanges after each microbatch, and lets it sum the results in the tree."""
 
-    def __init__(self, partition: ModelPartition, strategy: ShardedGradients, ranks: Tree, parts: int):
+    def __init__(self, partition: ModelPartition, strategy: ShardedGradients, ranks: "Tree", parts: int):
         passes = list(subtrees(range(parts), partial(one_each, ranks)))
         own = [homes_of(ranks, tree)[strategy.world.rank] for tree in passes]
         self.turns = Turns(parts, [tree.start if tree else None for tree in own])

@@ -18,7 +18,6 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.analysis.consensus import joins_all, mixed, rounds_of, takes_means
 from mpitrain.array import Array, assign
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import catalogued, gossip_named
@@ -43,6 +42,8 @@ class Gossip(OwnModels):
 
     def graph_named(self, graph: str, average: int) -> Algorithm:
         """`UsageError` for one on which the models never come together."""
+        from mpitrain.analysis.consensus import joins_all, takes_means
+
         found, self.average, size = gossip_named(graph), average, self.world.size
         takes_means(found, size)  # by a proof, which says first if it is wrong
         if not (average or catalogued(found) or joins_all(found, size)):
@@ -55,6 +56,8 @@ class Gossip(OwnModels):
 
     def mix_by(self, buffer: Array, graph: str, average: int) -> bool:
         """Make the plans; gives whether all ranks take means."""
+        from mpitrain.analysis.consensus import rounds_of, takes_means
+
         found, size = self.graph_named(graph, average), self.world.size
         self.plans = [
             self.world.plan("gossip", buffer, algorithm=found.with_given(round=number))
@@ -194,6 +197,8 @@ class ChocoSGD(Gossip):
         **options: Any,
     ):
         """`gamma`: how much of the way to the neighbours' copies it goes in each step."""
+        from mpitrain.analysis.consensus import mixed, rounds_of, takes_means
+
         super().__init__(world, layout, updating, **options)
         found, self.gamma = self.graph_named(graph, average), gamma
         if rounds_of(found, world.size) > 1:

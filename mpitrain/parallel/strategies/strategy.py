@@ -19,7 +19,6 @@ from typing import Any, ClassVar, NamedTuple
 
 import numpy as np
 
-from mpitrain.analysis.card import bytes_sent
 from mpitrain.array import Array
 from mpitrain.collectives import ring
 from mpitrain.collectives.algorithm import Algorithm
@@ -288,6 +287,10 @@ def sent(plan: Any, size: int) -> float:
 
 @lru_cache(maxsize=256)
 def _share_sent(algorithm: Algorithm, size: int) -> float:
+    if size == 1:
+        return 0.0
+    from mpitrain.analysis.card import bytes_sent
+
     schedule = algorithm.schedule(size)
     ranks = range(size) if size <= 64 else range(1)
     return sum(float(bytes_sent(schedule, rank)) for rank in ranks) / len(ranks)

@@ -7,7 +7,7 @@ answer as long as it suits the ranks and the options. Else the planner is asked 
 import math
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -15,7 +15,6 @@ from mpitrain.data.samples.protocols import DescribedSamples, Form
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device
 from mpitrain.errors import UsageError
-from mpitrain.interconnect import read
 from mpitrain.log import logger
 from mpitrain.models import Pretrained
 from mpitrain.nn.cost import InputMismatch
@@ -26,9 +25,6 @@ from mpitrain.parallel import SHARDED
 from mpitrain.parallel.footprint import state_numbers
 from mpitrain.parallel.one_to_all import text_of
 from mpitrain.planning.job import Arrangement, Job, Sides
-from mpitrain.planning.machine import Machine
-from mpitrain.planning.search import Forecast, Freedom, Planner
-from mpitrain.planning.wording import nothing_fits, reason
 from mpitrain.sizes import parse_size
 from mpitrain.training.command.config import Config
 from mpitrain.training.description import rules
@@ -37,6 +33,10 @@ from mpitrain.training.description.run import Ranks
 from mpitrain.training.trainer.assembly import frozen_parameters
 from mpitrain.training.trainer.capacity import free_for_each_rank
 from mpitrain.world import World
+
+if TYPE_CHECKING:
+    from mpitrain.planning.machine import Machine
+    from mpitrain.planning.search import Forecast, Freedom, Planner
 
 USABLE = 0.85
 """The share of the free memory that a choice may fill: a forecast can be 15 % too low."""
@@ -58,8 +58,10 @@ def applied(config: Config, arrangement: Arrangement) -> Config:
     )
 
 
-def planner_for(config: Config, network: Layer, inputs: Any, global_batch: int, machine: Machine) -> Planner:
+def planner_for(config: Config, network: Layer, inputs: Any, global_batch: int, machine: "Machine") -> "Planner":
     """Return the planner of a training with the completed options `config`, whose mesh is auto."""
+    from mpitrain.planning.search import Planner
+
     optimiser = OPTIMISERS[config.recipe.optimiser]
     job = Job(
         network=network,
@@ -89,8 +91,10 @@ def _published_type(network: Layer) -> np.dtype | None:
     return next((one.dtype for one in PRECISIONS.values() if is_half(one.dtype) and one.dtype.name == name), None)
 
 
-def freedom_of(config: Config) -> Freedom:
+def freedom_of(config: Config) -> "Freedom":
     """Return what the options leave open."""
+    from mpitrain.planning.search import Freedom
+
     run, parts, usual = config.described(), config.parts, Freedom()
 
     def allows(sides: Sides) -> bool:
@@ -124,12 +128,16 @@ def _shards(config: Config) -> Iterator[str | None]:
         yield shard
 
 
-def choices(config: Config, planner: Planner, ranks: int, limit: float, count: int, limited_by: str) -> list[Forecast]:
+def choices(
+    config: Config, planner: "Planner", ranks: int, limit: float, count: int, limited_by: str
+) -> "list[Forecast]":
     """Return the fastest choices. If none fits, raise `UsageError`, which says what the memory is `limited_by`.
 
     Some choices change what is computed, and are taken only if no others fit: microbatches, for batch normalisation;
     and fewer replicas, for a strategy that is not the plain sum.
     """
+    from mpitrain.planning.wording import nothing_fits
+
     free = same = planner.freedom
     if planner.job.network.buffers():
         same = replace(same, microbatches=lambda sides: free.microbatches(sides) or 1)
@@ -153,6 +161,8 @@ def with_choice(world: World, config: Config, samples: DescribedSamples, device:
     Raises:
         UsageError: On all ranks, if nothing fits.
     """
+    from mpitrain.planning.wording import reason
+
     limit, limited_by = _limit(world, config, device)
     ranks_per_node = int(world.allreduce(np.array([world.node_size]), "max")[0])
 
@@ -179,8 +189,11 @@ def with_choice(world: World, config: Config, samples: DescribedSamples, device:
     return replace(config, chosen=text_of(world, chosen))
 
 
-def machine_of(config: Config, ranks: int, ranks_per_node: int, real: bool) -> Machine:
+def machine_of(config: Config, ranks: int, ranks_per_node: int, real: bool) -> "Machine":
     """Return the ranks to plan for: virtual or `real` ones, on the network of the options if they name one."""
+    from mpitrain.interconnect import read
+    from mpitrain.planning.machine import Machine
+
     network = None if real and config.network is None else read(config.network or "flat")
     if network is None:
         return Machine.real(ranks_per_node, config.device == "cpu")

@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from mpitrain.analysis.prove import proved
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, near, own_file
 from mpitrain.data.catalogue import EMBEDDED, READERS, read
@@ -61,6 +60,8 @@ def _check_algorithm(config: "Config", ranks: Ranks | None) -> None:
     with algorithm_faults(config.algorithm):
         for collective in () if config.algorithm == "auto" else config.strategy_kind.collectives:
             if isinstance(algorithm := find(collective, config.algorithm), Algorithm) and ranks is not None:
+                from mpitrain.analysis.prove import proved
+
                 proved(algorithm, ranks.size)
                 algorithm.schedule(ranks.size).program(0)
 

@@ -14,9 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from rich.progress import BarColumn, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
-from mpitrain.console import Console
 from mpitrain.data.catalogue import explained
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.protocols import DescribedSamples
@@ -26,7 +24,7 @@ from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.launch.environment import stdout_terminal
 from mpitrain.parallel.one_to_all import gathered_values, text_of
-from mpitrain.training.loop.display import WholeLines
+from mpitrain.training.loop.display import whole_lines
 from mpitrain.training.loop.signals import END_TOGETHER, Signals
 from mpitrain.world import World
 
@@ -45,7 +43,7 @@ class Bar:
         self.due = 0 if progress == "live" and total > 1 else BAR_AFTER if self.live else LINE_AFTER
         if progress == "none" or not title:
             self.due = float("inf")
-        self._bar: WholeLines | None = None
+        self._bar: Any = None
 
     def show(self, done: int) -> None:
         """Show that so many of the tasks are done."""
@@ -58,6 +56,10 @@ class Bar:
             self.due = seconds + LINE_EVERY
             return
         if self._bar is None:
+            from rich.progress import BarColumn, TaskProgressColumn, TextColumn, TimeElapsedColumn
+
+            from mpitrain.console import Console
+
             console = Console(stderr=True, force_terminal=True, width=(stdout_terminal(os.environ) or (100,))[0])
             columns = (
                 TextColumn("{task.description}", markup=False),
@@ -65,7 +67,7 @@ class Bar:
                 TaskProgressColumn(),
                 TimeElapsedColumn(),
             )
-            self._bar = WholeLines(
+            self._bar = whole_lines(
                 *columns, console=console, auto_refresh=False, redirect_stdout=False, redirect_stderr=False
             )
             self._task = self._bar.add_task(one_line(self.title), total=self.total if self.total > 1 else None)

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator
 from math import prod
 from typing import Any, NamedTuple
 
-from mpitrain.analysis.sum_tree import sum_tree
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find
 from mpitrain.errors import UsageError
@@ -146,6 +145,8 @@ def _data_ranks(run: Description) -> int:
 
 def _summing_in_tree(run: Description, names: list[str]) -> list[str]:
     """Return those of some algorithms that are proved to add the gradients in the fixed tree."""
+    from mpitrain.analysis.sum_tree import sum_tree
+
     collectives = SHARDED.get(run.options.shard, SHARDED[None]).collectives
     found = {name: find(collectives[0], name) for name in names}
     return [name for name, one in found.items() if isinstance(one, Algorithm) and sum_tree(one, _data_ranks(run))]

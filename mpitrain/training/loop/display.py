@@ -3,18 +3,20 @@
 import os
 import time
 from collections.abc import Mapping
-from typing import NamedTuple
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rich.console import Group, RenderableType
-from rich.progress import BarColumn, Progress, TextColumn
-
-from mpitrain.console import Console
 from mpitrain.launch.environment import stdout_terminal
 from mpitrain.models.task import Score
 from mpitrain.training.loop.time_shares import Shares
 from mpitrain.training.trainer import StepDone
 from mpitrain.training.trainer.evaluation import Evaluation
 from mpitrain.world import World
+
+if TYPE_CHECKING:
+    from rich.progress import Progress
+
+    from mpitrain.console import Console
 
 REFRESH_SECONDS = 0.1
 LONGEST_SILENCE = 60.0
@@ -58,13 +60,18 @@ class Plain(Silent):
     """One line an epoch, and one a minute in a long epoch."""
 
     def __init__(
-        self, console: Console, epochs: int, steps: int, score: Score, predicted: bool = False, alone: bool = False
+        self, progress: str, epochs: int, steps: int, score: Score, predicted: bool = False, alone: bool = False
     ):
         """`predicted`: time is a model's, and each line says when it is on that clock. `alone`: there is one rank, so
         no communication is shown."""
         self.alone = alone
-        self.console, self.epochs, self.steps, self.score, self.predicted = console, epochs, steps, score, predicted
+        self.progress, self.epochs, self.steps, self.score, self.predicted = progress, epochs, steps, score, predicted
         self._printed = time.monotonic()
+
+    @cached_property
+    def console(self) -> "Console":
+        """The terminal. Only a rank that prints loads rich."""
+        return terminal(self.progress)
 
     def step(self, done: StepDone) -> None:
         if time.monotonic() - self._printed >= LONGEST_SILENCE:
@@ -106,33 +113,40 @@ class Plain(Silent):
         return f"held-out loss {held_out.loss:<#6.4g}  {score}{''.join(others)}"
 
 
-class WholeLines(Progress):
-    """A bar with an empty line below: mpirun passes on whole lines only, and would keep the bar back for ever."""
+def whole_lines(*columns: Any, **options: Any) -> "Progress":
+    """Return a bar with an empty line below: mpirun passes on whole lines only, and would keep the bar back."""
+    from rich.console import Group
+    from rich.progress import Progress
 
-    def get_renderable(self) -> RenderableType:
-        return Group(*self.get_renderables(), "")
+    class WholeLines(Progress):
+        def get_renderable(self) -> Group:
+            return Group(*self.get_renderables(), "")
+
+    return WholeLines(*columns, **options)
 
 
 class Live(Plain):
     """A bar that moves with every step, and above it a line for every epoch that is done."""
 
     def __init__(
-        self, console: Console, epochs: int, steps: int, score: Score, predicted: bool = False, alone: bool = False
+        self, progress: str, epochs: int, steps: int, score: Score, predicted: bool = False, alone: bool = False
     ):
-        super().__init__(console, epochs, steps, score, predicted, alone)
-        self.bar = WholeLines(
+        from rich.progress import BarColumn, TextColumn
+
+        super().__init__(progress, epochs, steps, score, predicted, alone)
+        self.bar = whole_lines(
             TextColumn("epoch {task.fields[epoch]}/{task.fields[epochs]}"),
             BarColumn(bar_width=None),
             TextColumn("step {task.completed}/{task.total}  {task.fields[results]}", markup=False),
             TextColumn("{task.fields[rate]}{task.fields[communication]}"),
-            console=console,
+            console=self.console,
             auto_refresh=False,
             expand=True,
         )
         self.task = self.bar.add_task("", total=steps, epoch=1, epochs=epochs, results="", rate="", communication="")
         self.shown = 0.0
         self.bar.start()
-        console.show_cursor(True)  # else a job that is killed leaves the terminal without one
+        self.console.show_cursor(True)  # else a job that is killed leaves the terminal without one
 
     def step(self, done: StepDone) -> None:
         now = time.perf_counter()
@@ -155,11 +169,13 @@ def display(world: World, progress: str, epochs: int, steps: int, score: Score, 
     if world.rank != 0 or progress == "none":
         return Silent()
     live = stdout_terminal(os.environ) is not None if progress == "auto" else progress == "live"
-    return (Live if live else Plain)(terminal(progress), epochs, steps, score, predicted, world.size == 1)
+    return (Live if live else Plain)(progress, epochs, steps, score, predicted, world.size == 1)
 
 
-def terminal(progress: str) -> Console:
+def terminal(progress: str) -> "Console":
     """Where rank 0 writes: as wide as the terminal that its output ends on."""
+    from mpitrain.console import Console
+
     size = stdout_terminal(os.environ)
     live = size is not None or progress == "live"
     columns = size[0] if size else 100

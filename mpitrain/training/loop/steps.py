@@ -18,7 +18,7 @@ import numpy as np
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.cores import blas_threads
-from mpitrain.engines.watch.autopsy import read as read_flights
+from mpitrain.engines.watch.autopsy import stalls_in
 from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.files import parsing
@@ -216,7 +216,7 @@ class TrainingLoop(Run):
             shutil.rmtree(files.calls, ignore_errors=True)  # of the part before, perhaps on more ranks
         world.barrier()
         if self._opened.network is None and world.size > 1 and "MPITRAIN_RECORD" not in os.environ:
-            agreed(world, lambda: RECORDER.keep(files.calls, world.rank, world.size))
+            RECORDER.keep(files.calls, world.rank, world.size, world)
         frozen = FrozenFiles(world, files, constant_names(trainer), constant_state(trainer), self._opened.saved)
         self._writer = Writer(world, files.checkpoints, keep, trainer.done, schema_in(trainer.samples), frozen)
         if frozen.names and any(one.always_frozen or one.constant_layers for _, one in descendants(trainer.model)):
@@ -488,8 +488,7 @@ class TrainingLoop(Run):
             self._write("end", self.step, self.epoch, {})
         summary |= self.summary
         if world.rank == 0:
-            flights = read_flights(files.calls) if files.calls.exists() else {}
-            summary["stalls"] = [stall for flight in flights.values() for stall in flight.stalls]
+            summary["stalls"] = stalls_in(files.calls)
             shutil.rmtree(files.calls, ignore_errors=True)
             files.write_summary(summary)
             if progress != "none":

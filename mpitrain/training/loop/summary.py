@@ -6,13 +6,11 @@ import statistics
 from collections.abc import Mapping
 from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
-from rich.table import Table
 
 from mpitrain.array import to_host
-from mpitrain.console import Console, styled
 from mpitrain.data.wording import counted
 from mpitrain.engines.agreement import rows
 from mpitrain.models.task import Score, Task
@@ -23,6 +21,9 @@ from mpitrain.training.loop.results import beside_guessing
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.evaluation import Evaluation
+
+if TYPE_CHECKING:
+    from mpitrain.console import Console
 
 FEW_STEPS = 10
 """The times of fewer steps do not show which rank is slow."""
@@ -214,8 +215,12 @@ def _named_results(summary: Mapping[str, Any], prefix: str, label: str) -> dict[
     return {f"{label} {name}": f"{value:#.4g}" for name, value in found.items() if value is not None}
 
 
-def show(console: Console, summary: dict[str, Any], folder: str, task: Task) -> None:
+def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -> None:
     """Print the table at the end of a run: first the result, then the lines about the system."""
+    from rich.table import Table
+
+    from mpitrain.console import styled
+
     total = sum(summary[f"{part}_seconds"] or 0.0 for part in PARTS) or 1.0
 
     def spent(part: str) -> str:

@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.analysis.prove import bits_differ
 from mpitrain.array import Array
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.data import Stream
@@ -158,6 +157,10 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
 def _warn_of_different_bits(strategy: Strategy) -> None:
     """Warn of an allreduce that rounds differently on each rank, where all replicas should stay identical."""
     size = strategy.world.size
+    if size == 1:
+        return
+    from mpitrain.analysis.prove import bits_differ
+
     used = [getattr(plan, "found", None) for plan in strategy.plans if strategy.alike]
     sums = [one for one in used if isinstance(one, Algorithm) and one.collective == "allreduce"]
     if name := next((one.name for one in sums if bits_differ(one, size)), None):

@@ -10,12 +10,10 @@ bits wherever it is computed. What remains is to give every sum over the parts o
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from mpitrain.analysis.price.quick import terms
-from mpitrain.analysis.sum_tree import Tree, sum_tree
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, find
 from mpitrain.engines.cores import instruction_set, limit_blas_threads
@@ -34,8 +32,10 @@ from mpitrain.parallel.tree_gradients import ShardedTreeAccumulator, TreeAccumul
 from mpitrain.training.batches import Batches, PartBatches, Totals, sum_of_parts
 from mpitrain.training.description.run import Description
 from mpitrain.training.trainer.passes import Passes, batches_of
-from mpitrain.tuning.choose import CLUSTER
 from mpitrain.world import World
+
+if TYPE_CHECKING:
+    from mpitrain.analysis.sum_tree import Tree
 
 
 def prepare(world: World, run: Description) -> None:
@@ -80,6 +80,10 @@ def _found(collective: str, algorithm: Any) -> Any:
 
 def _suitable(collective: str, world: World, nbytes: int) -> Iterator[str]:
     """Yield the algorithms whose proof shows the tree: that of `auto` first, then by their price."""
+    from mpitrain.analysis.price.quick import terms
+    from mpitrain.analysis.sum_tree import sum_tree
+    from mpitrain.tuning.cheapest import CLUSTER
+
     priced = sorted(terms(collective, world.size, (world.size,), 1), key=lambda one: one.seconds(nbytes, CLUSTER))
     usual = [world.explain(collective, nbytes).algorithm] if world.size > 1 else []
     for name in dict.fromkeys([*usual, *(one.algorithm for one in priced), *CATALOGUE[collective]]):
@@ -89,8 +93,10 @@ def _suitable(collective: str, world: World, nbytes: int) -> Iterator[str]:
             yield name
 
 
-def tree_of(algorithms: list[Any], world: World, kind: Any, name: object) -> Tree:
+def tree_of(algorithms: list[Any], world: World, kind: Any, name: object) -> "Tree":
     """Return the tree in which all these algorithms add. Raise `UsageError` if they have none in common."""
+    from mpitrain.analysis.sum_tree import sum_tree
+
     trees = {sum_tree(one, world.size) if isinstance(one, Algorithm) else None for one in algorithms}
     if len(trees) > 1 or None in trees:
         suitable = _suitable(kind.collectives[0], world, 1 << 20)
