@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from mpitrain.analysis.replay import replay
 from mpitrain.analysis.values import PROMISES, Contribution, Memory
+from mpitrain.collectives import bine_tree
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import catalogued
 from mpitrain.collectives.folding import core_size
@@ -60,7 +61,7 @@ def sum_tree(algorithm: Algorithm, size: int) -> Tree | None:
     Return None if the trees differ, as in a ring, if the tree is deeper than log2(size) rounded up, or if the algorithm
     does not run on so many ranks.
     """
-    if size > WALKED and catalogued(algorithm) and not algorithm.parameters and str(algorithm) != "bine_tree.allreduce":
+    if size > WALKED and catalogued(algorithm) and not algorithm.parameters:
         return _known_tree(str(algorithm), size)
     try:
         schedule = algorithm.schedule(size)
@@ -82,6 +83,8 @@ def _known_tree(name: str, size: int) -> Tree | None:
         return _near_first(folded)
     if name == "binomial_tree.allreduce":
         return _near_first([*range(size)])
+    if name == "bine_tree.allreduce":
+        return _bine_sum(0, size)[1]
     if name == "recursive_halving.reduce_scatter" or (name.startswith("circulant.") and not guests):
         while len(folded) > 1:
             folded = [*zip(folded[: len(folded) // 2], folded[len(folded) // 2 :], strict=True)]
@@ -94,3 +97,12 @@ def _near_first(trees: list[Tree]) -> Tree:
     while len(trees) > 1:
         trees = [*zip(trees[::2], trees[1::2], strict=False), *trees[len(trees) // 2 * 2 :]]
     return trees[0]
+
+
+def _bine_sum(rank: int, size: int) -> tuple[int, Tree]:
+    """Return the lowest rank and the tree of the sum that a rank of a Bine tree hands to its parent."""
+    own: tuple[int, Tree] = rank, rank
+    for child, _ in reversed(bine_tree.family(rank, size, 0)[1]):
+        left, right = sorted((own, _bine_sum(child, size)))
+        own = left[0], (left[1], right[1])
+    return own

@@ -19,10 +19,9 @@ children, so that it sends one message and receives one message a step.
 
 from collections.abc import Iterator
 from functools import lru_cache
-from itertools import permutations
+from itertools import groupby, permutations
+from operator import itemgetter
 from typing import NamedTuple
-
-import numpy as np
 
 from mpitrain.collectives.algorithm import collective, per_segment
 from mpitrain.collectives.steps import LEFT, RIGHT, Chunks, Copy, Reduce, Send, Step, backwards
@@ -149,33 +148,42 @@ def starts(children: list[list[int]], colours: list[int]) -> list[int]:
 def last_step(size: int, segments: int, *ways: str) -> int:
     """When the last message arrives, if all segments go up the trees, or down, or one after the other.
 
-    Every message takes one step, and leaves once both ends have done with those before.
+    Both ways take equally long. From two segments on, every two more take two more steps.
     """
-    ended = np.zeros(size, int)
-    for way in ways:
-        for _, senders, receivers in in_turn(size, segments, way):
-            sent, free = ended[senders] + 1, ended[receivers] + 1
-            ended[senders] = sent
-            ended[receivers] = np.maximum(sent, free)
-    return int(ended.max())
+    few = min(segments, 2 + segments % 2)
+    return len(ways) * (last_step_down(size, few) + segments - few) if size > 1 else 0
+
+
+@lru_cache(maxsize=64)
+def last_step_down(size: int, segments: int) -> int:
+    """Follow a broadcast. Every message takes one step, and leaves once both ends have done with those before."""
+    ended = [0] * size
+    for messages in in_turn(size, segments, "down"):
+        before = ended.copy()
+        for _, sender, _ in messages:
+            ended[sender] += 1
+        for _, sender, receiver in messages:
+            ended[receiver] = max(before[sender], before[receiver]) + 1
+    return max(ended)
 
 
 def longest_sum(size: int, segments: int) -> int:
     """The most additions that follow each other on the way up."""
-    additions = np.zeros((segments, size), int)
-    for which, senders, receivers in in_turn(size, segments, "up"):
-        additions[which, receivers] = np.maximum(additions[which, senders], additions[which, receivers]) + 1
-    return int(additions.max())
+    additions: dict[tuple[int, int], int] = {}
+    for messages in in_turn(size, segments, "up"):
+        for segment, sender, receiver in messages:
+            both = (additions.get((segment, rank), 0) for rank in (sender, receiver))
+            additions[segment, receiver] = max(both) + 1
+    return max(additions.values(), default=0)
 
 
-def in_turn(size: int, segments: int, way: str) -> Iterator[tuple[np.ndarray, np.ndarray, np.ndarray]]:
-    """Yield the messages of all ranks that travel at one time: their segments, their senders, their receivers."""
-    trees, below = np.repeat([0, 1], size - 1), np.tile(np.arange(1, size), 2)
-    above = np.array([tree.parents[1:] for tree in two_trees(size)], int).ravel()
-    firsts = np.array([tree.starts[1:] for tree in two_trees(size)], int).ravel()
-    steps = range(firsts.max(initial=0) + segments)
-    for step in reversed(steps) if way == "up" else steps:
-        turns = step - firsts
-        [busy] = np.nonzero((turns >= 0) & (turns & 1 == 0) & (turns + trees < segments))
-        ends = (below[busy], above[busy]) if way == "up" else (above[busy], below[busy])
-        yield turns[busy] + trees[busy], *ends
+def in_turn(size: int, segments: int, way: str) -> Iterator[list[tuple[int, int, int]]]:
+    """The messages of all ranks that travel at one time: (segment, sender, receiver)."""
+    edges = [
+        (tree.starts[rank] + 2 * (segment // 2), segment, tree.parents[rank], rank)
+        for segment in range(segments)
+        for tree in two_trees(size)[segment % 2 : segment % 2 + 1]
+        for rank in range(1, size)
+    ]
+    for _, together in groupby(sorted(edges, reverse=way == "up"), itemgetter(0)):
+        yield [(segment, *((child, above) if way == "up" else (above, child))) for _, segment, above, child in together]

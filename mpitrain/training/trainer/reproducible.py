@@ -79,18 +79,25 @@ def _found(collective: str, algorithm: Any) -> Any:
 
 
 def _suitable(collective: str, world: World, nbytes: int) -> Iterator[str]:
-    """Yield the algorithms whose proof shows the tree: that of `auto` first, then by their price."""
-    from mpitrain.analysis.price.quick import terms
+    """Return the algorithms whose proof shows the tree, some twice: that of `auto` first, then by their cost."""
+    from mpitrain.analysis.price.quick import claimed
     from mpitrain.analysis.sum_tree import sum_tree
     from mpitrain.tuning.cheapest import CLUSTER
 
-    priced = sorted(terms(collective, world.size, (world.size,), 1), key=lambda one: one.seconds(nbytes, CLUSTER))
-    usual = [world.explain(collective, nbytes).algorithm] if world.size > 1 else []
-    for name in dict.fromkeys([*usual, *(one.algorithm for one in priced), *CATALOGUE[collective]]):
+    def has_tree(name: str) -> bool:
         found = find(collective, name)
         # One with parameters is left out: a world would fit them to its nodes.
-        if isinstance(found, Algorithm) and not found.parameters and sum_tree(found, world.size) is not None:
-            yield name
+        return isinstance(found, Algorithm) and not found.parameters and sum_tree(found, world.size) is not None
+
+    def candidates() -> Iterator[str]:
+        if world.size > 1:
+            yield world.explain(collective, nbytes).algorithm
+        cards = claimed(collective, world.size, (world.size,), 1, None)
+        priced = filter(None, (one.terms() for one in cards if has_tree(one.name)))
+        yield from (one.algorithm for one in sorted(priced, key=lambda one: one.seconds(nbytes, CLUSTER)))
+        yield from CATALOGUE[collective]
+
+    return filter(has_tree, candidates())
 
 
 def tree_of(algorithms: list[Any], world: World, kind: Any, name: object) -> "Tree":
@@ -100,7 +107,7 @@ def tree_of(algorithms: list[Any], world: World, kind: Any, name: object) -> "Tr
     trees = {sum_tree(one, world.size) if isinstance(one, Algorithm) else None for one in algorithms}
     if len(trees) > 1 or None in trees:
         suitable = _suitable(kind.collectives[0], world, 1 << 20)
-        names = [one for one in suitable if all(one in CATALOGUE[collective] for collective in kind.collectives)]
+        names = {one for one in suitable if all(one in CATALOGUE[collective] for collective in kind.collectives)}
         raise UsageError(
             f"--reproducible: --algorithm {name} is not proved to sum in the fixed tree on {world.size} ranks, "
             f"expected {' or '.join(['auto', *sorted(names)])}",
