@@ -17,15 +17,16 @@ from mpitrain.collectives.catalogue import find
 from mpitrain.engines.call import Call
 from mpitrain.engines.executor.instructions import shape_of
 from mpitrain.engines.scheduled_world import fitted
+from mpitrain.engines.shared.engine import IN_PLACE_FROM
 from mpitrain.engines.shared.tables import Limits, in_place_table, ordinary_table
 from mpitrain.engines.wire.tables import Geometry, table_of
 from mpitrain.engines.wire.transport import Link
 from mpitrain.sizes import KIB, MIB, format_size
-from mpitrain.tuning import Tuning, choose
+from mpitrain.tuning import Tuning, cheapest, choose  # noqa: F401 - loaded before the clock starts
 from mpitrain.tuning.choose import CHOSEN
 from mpitrain.tuning.measured import JobShape
 
-SIZES = (8, 4 * KIB, 64 * KIB, 512 * KIB, 4 * MIB)
+SIZES = (8, 2 * KIB, 8 * KIB, 64 * KIB, 512 * KIB, 4 * MIB)
 
 
 def call_of(collective: str, nbytes: int, ranks: int) -> Call:
@@ -49,7 +50,8 @@ def first_call(collective: str, nbytes: int, nodes: int, width: int) -> tuple[fl
         shape = shape_of(call, fitted(algorithm, call.nbytes, tuning.node_sizes), meets=False)
         if nodes == 1:
             ordinary_table(shape, Limits(16 * KIB * ranks, transfer=True))
-            in_place_table(shape, 16 * KIB * ranks)
+            if call.nbytes >= IN_PLACE_FROM:
+                in_place_table(shape, 16 * KIB * ranks)
         else:
             table_of(shape, Geometry(Link(MIB, 3, 63 * KIB), members, shares=True))
     return time.process_time() - began, choice.algorithm
