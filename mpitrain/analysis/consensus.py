@@ -20,8 +20,9 @@ from mpitrain.analysis.replay import replay
 from mpitrain.analysis.values import Memory, Mixture, Mixtures
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import catalogued
+from mpitrain.collectives.mixing import mean_of
 from mpitrain.collectives.schedule import Schedule
-from mpitrain.collectives.steps import OUTPUT
+from mpitrain.collectives.steps import OUTPUT, Step
 
 MOST_ROUNDS = 10_000
 NEAR = 0.01
@@ -53,6 +54,24 @@ def mixed(schedule: Schedule) -> np.ndarray:
         for own, weight in end.weights.items() if end else ():
             weights[rank, own.rank] = weight
     return weights
+
+
+def neighbours_of(algorithm: Algorithm, rank: int, size: int) -> tuple[dict[int, float], list[int]]:
+    """Return a rank's row of `mixed` without its zeros, and the other ranks that hear it, in one round of means.
+
+    The catalogue's gossips say that in the rank's own step, so that no rank need hold p x p weights.
+    """
+    schedule = algorithm.schedule(size)
+    if not catalogued(algorithm) or not all(map(_is_mean, program := schedule.program(rank))):
+        weights = mixed(schedule)
+        heard = {peer: float(weights[rank, peer]) for peer in np.flatnonzero(weights[rank]).tolist()}
+        return heard, [peer for peer in np.flatnonzero(weights[:, rank]).tolist() if peer != rank]
+    peers = sorted({rank, *(receive.peer for step in program for receive in step.recv)})
+    return dict.fromkeys(peers, 1 / len(peers)), sorted({send.peer for step in program for send in step.send})
+
+
+def _is_mean(step: Step) -> bool:
+    return step == mean_of([send.peer for send in step.send], [receive.peer for receive in step.recv])
 
 
 def rounds_of(algorithm: Algorithm, size: int) -> int:

@@ -6,7 +6,7 @@ from fractions import Fraction
 import numpy as np
 import pytest
 
-from mpitrain.analysis.consensus import consensus, mixed
+from mpitrain.analysis.consensus import consensus, mixed, neighbours_of
 from mpitrain.analysis.prove import prove
 from mpitrain.collectives import direct, exponential, one_peer_exponential, ring, torus
 from mpitrain.collectives.algorithm import collective, whole
@@ -75,3 +75,13 @@ def test_a_round_by_its_number():
         ring.gossip.schedule(8, rounds=3)
     with pytest.raises(ScheduleError, match=r"ring\.allreduce has no parameters: found round=3"):
         ring.allreduce.schedule(8, round=3)
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 5, 8, 12])
+@pytest.mark.parametrize("gossip", [ring.gossip, torus.gossip, direct.gossip, exponential.gossip], ids=str)
+def test_a_ranks_own_step_tells_its_row_and_its_column_of_the_weights(gossip, size):
+    weights = mixed(gossip.schedule(size))
+    for rank in range(size):
+        heard, hearing = neighbours_of(gossip, rank, size)
+        assert [*heard.items()] == [(peer, weight) for peer, weight in enumerate(weights[rank]) if weight]
+        assert hearing == [peer for peer in range(size) if peer != rank and weights[peer, rank]]

@@ -197,7 +197,7 @@ class ChocoSGD(Gossip):
         **options: Any,
     ):
         """`gamma`: how much of the way to the neighbours' copies it goes in each step."""
-        from mpitrain.analysis.consensus import mixed, rounds_of, takes_means
+        from mpitrain.analysis.consensus import neighbours_of, rounds_of, takes_means
 
         super().__init__(world, layout, updating, **options)
         found, self.gamma = self.graph_named(graph, average), gamma
@@ -206,20 +206,19 @@ class ChocoSGD(Gossip):
         if not takes_means(found, world.size):
             raise no_means(graph)
         self.compressor = compressor_for(compress, layout, world.rank)
-        self.weights = mixed(found.schedule(world.size))
+        self._weights, self._hearing = neighbours_of(found, world.rank, world.size)
         self.shown, self.heard = np.zeros_like(self.masters), np.zeros_like(self.masters)
 
     def learn(self, lr: float) -> bool:
         moved = super().learn(lr)
         with self.exchanging():
-            world, own = self.world, self.weights[self.world.rank]
+            world, own = self.world, self._weights
             packed = self.compressor.pack(self.masters - self.shown)
-            hearing = [peer for peer in np.flatnonzero(self.weights[:, world.rank]).tolist() if peer != world.rank]
-            coming = {peer: np.empty_like(packed) for peer in np.flatnonzero(own).tolist() if peer != world.rank}
+            coming = {peer: np.empty_like(packed) for peer in own if peer != world.rank}
             works = [world.start_recv(room, peer) for peer, room in coming.items()]
-            works += [world.start_send(packed, peer) for peer in hearing]
+            works += [world.start_send(packed, peer) for peer in self._hearing]
             self.compressor.add(packed, self.shown, 1.0)
-            self.compressor.add(packed, self.heard, own[world.rank])
+            self.compressor.add(packed, self.heard, own.get(world.rank, 0.0))
             for work in works:
                 work.wait()
             for peer, room in coming.items():
