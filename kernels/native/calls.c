@@ -218,7 +218,7 @@ typedef struct {
     Channel *channel;
     Note *note;
     Word patience, source, target, result;
-    PyObject *queue, *errors, *table, *announcement, *addresses, *given_up, *resume, *arena, *allocate, *part, *then;
+    PyObject *queue, *errors, *table, *announcement, *addresses, *given_up, *resume, *offering, *allocate, *part, *then;
 } Shortcut;
 
 /* A call's arguments: the buffers among them, and words that tell it from every other kind of call. */
@@ -355,7 +355,7 @@ static PyObject *take(const Shortcut *s, Arguments *a) {
     const Word *addresses = (const Word *)PyBytes_AsString(s->addresses);
     Word at = s->note->kind < 0 ? -1 : record(s->note, site);
     int status =
-        run(s->channel, s->table, s->announcement, ITEM(site, 1), input, output, addresses, s->arena, s->patience);
+        run(s->channel, s->table, s->announcement, ITEM(site, 1), input, output, addresses, s->offering, s->patience);
     if (status > DONE) {
         PyObject *none =
             PyObject_CallFunctionObjArgs(s->resume, array_of(input), array_of(output), ITEM(site, 1), NULL);

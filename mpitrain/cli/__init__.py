@@ -213,7 +213,7 @@ def _run_command(arguments: list[str], of_process: bool) -> NoReturn:
 
 def _fail(error: BaseException, code: int = 2) -> NoReturn:
     """Say what is wrong, once, and exit; if the fault may be this rank's alone, so that no other waits for ever."""
-    from mpitrain.engines.shared_code import LOADING
+    from mpitrain.engines.code_broadcast import LOADING
     from mpitrain.launch.wrong_launcher import WrongLauncher
 
     launched = environment_rank(os.environ)

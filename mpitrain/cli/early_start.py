@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import pairwise
 from pathlib import Path
 
-from mpitrain.engines.shared_code import loaded_once
+from mpitrain.engines.code_broadcast import loaded_once
 from mpitrain.engines.watch import starting
 from mpitrain.errors import UsageError
 from mpitrain.launch.environment import LaunchedRank

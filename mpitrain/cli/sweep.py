@@ -14,9 +14,9 @@ from mpitrain.cli import MEANT, app
 from mpitrain.cli.options import Asked
 from mpitrain.cli.runs import print_sweep
 from mpitrain.cli.train import on_ranks
+from mpitrain.engines.agreement import text_of
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.launch.lifeline import for_launcher
-from mpitrain.parallel.one_to_all import text_of
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.flags import Whole
 from mpitrain.training.command.search import Axis, Range, Value

@@ -1,11 +1,13 @@
-"""Errors that only some ranks see: all ranks learn of them, so that none goes on and waits for ever.
+"""What ranks tell each other besides their data: errors that only some see, so that none waits for ever, and texts.
 
-Ranks agree by one allreduce of 40 bytes. Texts travel only if they differ.
+Ranks agree by one allreduce of 40 bytes; texts travel only if they differ. Values between one rank and all go along a
+tree, so that only that rank pays for their number. With `rows`, every rank does.
 """
 
+import json
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -13,7 +15,8 @@ from mpitrain.errors import UsageError
 from mpitrain.rank_names import numbered
 from mpitrain.world import World
 
-# A row from every rank: the table of them on every rank.
+TREE = "binomial_tree"
+"""The algorithm for small broadcasts, gathers and scatters: a rank has log P peers, and spends no time to choose."""
 
 
 def rows(world: World, own: np.ndarray) -> np.ndarray:
@@ -21,12 +24,6 @@ def rows(world: World, own: np.ndarray) -> np.ndarray:
     table = np.zeros((world.size, own.size), own.dtype)
     table[world.rank] = own
     return world.allgather(table)
-
-
-def distinct_texts(world: World, own: str, most_bytes: int = 200) -> list[str]:
-    """Return the different short texts that the ranks have, in the order of their first ranks. Collective."""
-    short = own.encode()[:most_bytes].decode(errors="replace").rstrip()
-    return list(dict.fromkeys(_texts_or_one(world, short)))
 
 
 Result = TypeVar("Result")
@@ -68,4 +65,54 @@ def _texts_or_one(world: World, text: str) -> list[str]:
         return [row.tobytes().rstrip(b"\0").decode(errors="surrogateescape") for row in rows(world, padded)]
     found = [""] * world.size
     found[last] = world.bcast(padded, last).tobytes().decode(errors="surrogateescape")
+    return found
+
+
+def text_of(world: World, text: str, rank: int = 0) -> str:
+    """Return the `text` that one `rank` has given. Collective."""
+    own = np.frombuffer(text.encode(errors="surrogateescape"), np.uint8)
+    return vector_from(world, own, rank).tobytes().decode(errors="surrogateescape")
+
+
+def vector_from(world: World, own: np.ndarray, rank: int = 0) -> np.ndarray:
+    """Return the vector that one `rank` has given. All give one of its type, of any length. Collective."""
+    length = int(world.bcast(np.array([own.size]), root=rank, algorithm=TREE)[0])
+    found = own.flatten() if world.rank == rank else np.empty(length, own.dtype)
+    return world.bcast(found, root=rank, algorithm=TREE) if length else found
+
+
+def from_rank_0(world: World, action: Callable[[], Any]) -> Any:
+    """Call `action` on rank 0 alone; return its result through JSON, or raise its `UsageError`, on all. Collective."""
+    return json.loads(text_of(world, agreed(world, lambda: json.dumps(action()) if world.rank == 0 else "")))
+
+
+def gathered_bytes(world: World, own: bytes) -> list[bytes]:
+    """Return what each rank has given, on rank 0; nothing on the others. It must not end in a zero byte. Collective."""
+    longest = int(world.allreduce(np.array([len(own)]), "max")[0])
+    every = world.gather(np.frombuffer(own.ljust(longest, b"\0"), np.uint8), algorithm=TREE)
+    return [] if every is None else [row.tobytes().rstrip(b"\0") for row in every.reshape(world.size, longest)]
+
+
+def gathered_values(world: World, own: Any) -> list[Any]:
+    """Return what each rank has given, through JSON, on rank 0; nothing on the others. Collective."""
+    return [*map(json.loads, gathered_bytes(world, json.dumps(own).encode()))]
+
+
+def first_rank(world: World, holds: bool) -> int | None:
+    """Return the lowest rank on which something `holds`; None if there is none. Collective."""
+    rank = int(world.allreduce(np.array([world.rank if holds else world.size]), "min")[0])
+    return rank if rank < world.size else None
+
+
+def first_text(world: World, text: str) -> str:
+    """Return the `text` of the lowest rank that has one; "" if none has. Collective."""
+    rank = first_rank(world, bool(text))
+    return "" if rank is None else text_of(world, text, rank)
+
+
+def different_texts(world: World, text: str) -> list[str]:
+    """Return the texts that ranks have, but for "", each once, in the order of their first ranks. Collective."""
+    found: list[str] = []
+    while other := first_text(world, "" if text in found else text):
+        found.append(other)
     return found

@@ -59,7 +59,7 @@ class Outcome(NamedTuple):
 class Shortcut(ctypes.Structure):
     """All that compiled code needs to make a call by an executor, with the fields of an `Outcome`.
 
-    It is taken while no work is under way, nobody observes, and the `channel` has no `queue` and no `errors`. `arena`
+    It is taken while no work is under way, nobody observes, and the `channel` has no `queue` and no `errors`. `offering`
     is the call's `Offering`, or None. If the executor returns before the call is done, `resume` does the rest. If
     that raises before it can end the call, the arrays go into the list `given_up`: a message may still arrive in them.
     """
@@ -67,7 +67,7 @@ class Shortcut(ctypes.Structure):
     _fields_ = (
         *((name, ctypes.c_int64) for name in ("channel", "note", "patience", "source", "target", "result")),
         *((name, ctypes.py_object) for name in ("queue", "errors", "table", "announcement", "addresses")),
-        *((name, ctypes.py_object) for name in ("given_up", "resume", "arena", "allocate", "part", "then")),
+        *((name, ctypes.py_object) for name in ("given_up", "resume", "offering", "allocate", "part", "then")),
     )
 
 

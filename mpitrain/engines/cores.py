@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.allowance import cores, hardware_threads, physical_cores, quotas
-from mpitrain.engines.agreement import distinct_texts, texts
+from mpitrain.engines.agreement import different_texts, texts
 from mpitrain.errors import UsageError
 from mpitrain.native import kernel_path, kernel_threads, set_kernel_threads
 from mpitrain.world import World
@@ -60,7 +60,7 @@ def limit_blas_threads(threads: int) -> None:
 
 def check_same_products(world: World, option: str, xp: ModuleType = np) -> None:
     """Raise UsageError if the ranks would round reproducible products differently, which `option` needs. Collective."""
-    if len(ways := distinct_texts(world, _product_arithmetic(xp))) > 1:
+    if len(ways := different_texts(world, _product_arithmetic(xp))) > 1:
         raise UsageError(
             f"{option}: ranks multiply matrices in different ways ({'; '.join(ways)}), so their replicas would drift "
             f"apart: expected compiled kernels on all ranks (see mpitrain doctor), or nodes of one kind",

@@ -74,13 +74,13 @@ def init(
 
     limits = starting.limits_of(os.environ, stall_warn, stall_abort)
     starting.asked[:] = [limits]  # before the next line starts MPI
+    from mpitrain.engines.code_broadcast import LOADING
     from mpitrain.engines.cores import cores_of_rank, limit_threads
     from mpitrain.engines.mpi.nodes import gather_on_host
     from mpitrain.engines.mpi.start import before_finalize
     from mpitrain.engines.mpi.survivors import end_rank_on_failure
     from mpitrain.engines.mpi.watchdog import watch
     from mpitrain.engines.mpi.world import MPIWorld
-    from mpitrain.engines.shared_code import LOADING
     from mpitrain.engines.watch.endings import (
         end_job_on_failure,
         end_waits_on_interrupt,

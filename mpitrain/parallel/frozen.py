@@ -19,7 +19,7 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.device import Device
-from mpitrain.engines.agreement import texts
+from mpitrain.engines.agreement import TREE, texts
 from mpitrain.engines.shared.node_memory import node_memory
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
@@ -31,7 +31,6 @@ from mpitrain.nn.notes import Converting, notes_on
 from mpitrain.ops.cast import cast, converted, is_half, wide_type
 from mpitrain.parallel.frozen_shards import Blocks, Division, NodeGathers, divide, frozen_blocks, gathering
 from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS, Mesh
-from mpitrain.parallel.one_to_all import TREE
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import EvenShare, Piece, portion_of, unconverted
 from mpitrain.tensor_files import release_pages

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from mpitrain import UsageError, virtual
-from mpitrain.engines.agreement import agreed, distinct_texts, texts
+from mpitrain.engines.agreement import agreed, different_texts, texts
 
 SAID = {
     "nothing": lambda rank, size: "",
@@ -23,8 +23,8 @@ def test_every_rank_learns_every_text(size, case):
     assert list(virtual.run(lambda world: texts(world, said[world.rank]), size).results) == [said] * size
 
 
-def test_distinct_texts_are_in_the_order_of_their_first_ranks():
-    assert virtual.run(lambda world: distinct_texts(world, "babbc"[world.rank]), 5).results[3] == ["b", "a", "c"]
+def test_different_texts_are_in_the_order_of_their_first_ranks():
+    assert virtual.run(lambda world: different_texts(world, "babbc"[world.rank]), 5).results[3] == ["b", "a", "c"]
 
 
 @pytest.mark.parametrize(
@@ -64,9 +64,8 @@ class Counting:
 def test_ranks_that_agree_send_40_bytes_and_one_speaker_its_text(size):
     world = Counting(size)
     assert agreed(world, lambda: 7) == 7
-    assert distinct_texts(world, "avx2") == ["avx2"]
     assert texts(world, "same") == ["same"] * size
-    assert world.calls == [40, 40, 40]
+    assert world.calls == [40, 40]
     world = Counting(size, others_are_silent=True)
     assert texts(world, "runs/a")[:2] == ["runs/a", ""]
     assert world.calls == [40, 6]

@@ -144,7 +144,7 @@ class Channel:
         return Shortcut(
             channel=ctypes.addressof(self.state), queue=self.queue, errors=self.errors, note=note.address,
             table=run.table.packed, announcement=run.announcement, addresses=run.addresses, patience=patience,
-            given_up=self._given_up, resume=resume, arena=run.offering, **outcome._asdict(),
+            given_up=self._given_up, resume=resume, offering=run.offering, **outcome._asdict(),
         )  # fmt: skip
 
     def give_up(self, run: Run) -> None:

@@ -34,7 +34,7 @@ from mpitrain.rank_names import grouped, numbered
 DEADLINE = 20.0
 """Seconds for one step."""
 
-LOADING = 100.0
+IMPORTING = 100.0
 """More seconds for a rank that has got rank 0's code, and may still be importing it."""
 
 LOOKING = 600.0
@@ -83,8 +83,8 @@ def preflight(data: Path | None) -> None:
     """Collective, on all ranks of the job, before anything else. Rank 0 says what it has found."""
     comm = MPI.COMM_WORLD
     _greet(comm)
-    places = _gather(comm, (platform.node(), _view()), 4 * (DEADLINE + LOADING))
-    task = _scatter(comm, _tasks(places), 8 * (DEADLINE + LOADING))
+    places = _gather(comm, (platform.node(), _view()), 4 * (DEADLINE + IMPORTING))
+    task = _scatter(comm, _tasks(places), 8 * (DEADLINE + IMPORTING))
     links = _meet_all(comm, task.partners or [])
     own = tuple(facts().items()) if task.reads_installation else None
     patience = LOOKING + 4 * DEADLINE * len(_masks(comm.size))
@@ -244,7 +244,7 @@ def _greet(comm: MPI.Intracomm) -> None:
     above, below = [tree.parent(comm.rank)] if comm.rank else [], tree.children(comm.rank, comm.size)
     sent = tree.send(comm, True, above + below, tree.GREETING)
     for rank in below + above:
-        seconds = (DEADLINE + LOADING * (rank in tree.reached)) * (2 if rank in above else 1)  # parents speak first
+        seconds = (DEADLINE + IMPORTING * (rank in tree.reached)) * (2 if rank in above else 1)  # parents speak first
         _receive(comm, rank, tree.GREETING, seconds)
     tree.all_end_by(sent, time.monotonic() + DEADLINE)
 

@@ -14,6 +14,7 @@ import numpy as np
 from mpitrain.data.samples.protocols import DescribedSamples, Form
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device
+from mpitrain.engines.agreement import text_of
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.models import Pretrained
@@ -23,7 +24,6 @@ from mpitrain.ops.cast import is_half
 from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.footprint import state_numbers
-from mpitrain.parallel.one_to_all import text_of
 from mpitrain.planning.job import Arrangement, Job, Sides
 from mpitrain.sizes import parse_size
 from mpitrain.training.command.config import Config

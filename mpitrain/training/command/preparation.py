@@ -18,12 +18,11 @@ import numpy as np
 from mpitrain.data.catalogue import explained
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.protocols import DescribedSamples
-from mpitrain.engines.agreement import agreed
+from mpitrain.engines.agreement import agreed, gathered_values, text_of
 from mpitrain.engines.cores import blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.launch.environment import stdout_terminal
-from mpitrain.parallel.one_to_all import gathered_values, text_of
 from mpitrain.training.loop.display import whole_lines
 from mpitrain.training.loop.signals import END_TOGETHER, Signals
 from mpitrain.world import World

@@ -9,10 +9,9 @@ from pathlib import Path
 
 import numpy as np
 
-from mpitrain.engines.agreement import agreed, texts
+from mpitrain.engines.agreement import agreed, text_of, texts
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.log import logger
-from mpitrain.parallel.one_to_all import text_of
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.search import Axis, combinations, named

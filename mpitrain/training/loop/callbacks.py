@@ -8,11 +8,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from mpitrain.data.samples.batch import numbers_in_prediction
-from mpitrain.engines.agreement import agreed
+from mpitrain.engines.agreement import agreed, from_rank_0, text_of
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS
 from mpitrain.log import logger
-from mpitrain.parallel.one_to_all import from_rank_0, text_of
 from mpitrain.training.store.checkpoint import omitted_names, write_best
 from mpitrain.training.store.run_folder import about_best, cannot_write
 from mpitrain.training.trainer import StepDone, Trainer

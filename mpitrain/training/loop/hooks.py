@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.engines.agreement import first_rank, first_text, text_of
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.nn.layer import described
-from mpitrain.parallel.one_to_all import first_rank, first_text, text_of
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.store.checkpoint import CALLBACKS
 from mpitrain.training.store.metric_fields import is_built_in

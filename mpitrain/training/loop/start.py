@@ -18,7 +18,7 @@ import numpy as np
 from mpitrain.data import Stream
 from mpitrain.data.catalogue import as_released
 from mpitrain.data.samples.batch import packed_targets
-from mpitrain.engines.agreement import agreed
+from mpitrain.engines.agreement import agreed, from_rank_0, text_of
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.files import read_json
@@ -28,7 +28,6 @@ from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.lora import A, share_adapters
 from mpitrain.old_rules import EDITION
-from mpitrain.parallel.one_to_all import from_rank_0, text_of
 from mpitrain.training.description.changes import Change, changes, learners_of
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, newest, read_schema

@@ -12,10 +12,9 @@ import numpy as np
 
 from mpitrain.array import to_host
 from mpitrain.data.wording import counted
-from mpitrain.engines.agreement import rows
+from mpitrain.engines.agreement import TREE, different_texts, first_rank, from_rank_0, rows
 from mpitrain.models.task import Score, Task
 from mpitrain.native import LOSS, kernel_path, kernel_threads
-from mpitrain.parallel.one_to_all import TREE, different_texts, first_rank, from_rank_0
 from mpitrain.training.description.rules import BALANCE, broken
 from mpitrain.training.loop.results import beside_guessing
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares

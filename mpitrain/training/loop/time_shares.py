@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from mpitrain.parallel.one_to_all import first_rank
+from mpitrain.engines.agreement import first_rank
 from mpitrain.training.loop.timeline import Timeline
 from mpitrain.training.trainer import StepDone
 from mpitrain.world import World

@@ -15,10 +15,9 @@ from pathlib import Path
 
 import numpy as np
 
-from mpitrain.engines.agreement import rows
+from mpitrain.engines.agreement import gathered_bytes, rows
 from mpitrain.engines.perfetto import Counter, TraceFile, as_text, event_of, events_of
 from mpitrain.log import logger
-from mpitrain.parallel.one_to_all import gathered_bytes
 from mpitrain.training.trainer import StepDone
 from mpitrain.world import Activity, Event, World
 

@@ -35,7 +35,7 @@ import numpy as np
 
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.schema import Schema
-from mpitrain.engines.agreement import agreed
+from mpitrain.engines.agreement import TREE, agreed, first_text, from_rank_0, text_of, vector_from
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing
@@ -43,7 +43,6 @@ from mpitrain.log import logger
 from mpitrain.nn.boxes import BLOCK, boxes, copy_block
 from mpitrain.nn.omitted_weights import CHECKSUM, checksum_of
 from mpitrain.ops.cast import is_half
-from mpitrain.parallel.one_to_all import TREE, first_text, from_rank_0, text_of, vector_from
 from mpitrain.parallel.pieces import LazyArray, Mean, Piece, Widened
 from mpitrain.tensor_files import map_safetensors, open_safetensors, safetensors
 from mpitrain.training.description.changes import StoredRun

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.allowance import Limit, memory_limits
+from mpitrain.engines.agreement import from_rank_0, gathered_values, text_of
 from mpitrain.engines.shared import arena
 from mpitrain.errors import UsageError
 from mpitrain.optim import Optimiser
@@ -25,7 +26,6 @@ from mpitrain.parallel.footprint import footprint, state_numbers, unwrapped
 from mpitrain.parallel.frozen import Types, are_constant, division_of, needs_copy, node_among_replicas
 from mpitrain.parallel.frozen_shards import Blocks, frozen_blocks
 from mpitrain.parallel.mesh import REPLICAS, Mesh
-from mpitrain.parallel.one_to_all import from_rank_0, gathered_values, text_of
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.strategies.strategy import Strategy, wide
 from mpitrain.sizes import format_size

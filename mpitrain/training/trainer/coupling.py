@@ -16,13 +16,12 @@ import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data.samples.batch import Batch
-from mpitrain.engines.agreement import rows
+from mpitrain.engines.agreement import first_rank, rows
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.models.function_loss import FunctionLoss, name_of_function
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import widened_copy
-from mpitrain.parallel.one_to_all import first_rank
 from mpitrain.tape.traced import flattened, is_inexact, mapped
 from mpitrain.tensor_files import pack_arrays, unpack_arrays
 from mpitrain.training.trainer.replica import Replica

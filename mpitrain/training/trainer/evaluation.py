@@ -14,7 +14,7 @@ from mpitrain.array import Array
 from mpitrain.data import share
 from mpitrain.data.samples.batch import IGNORED, Batch, count_targets, unpacked_targets
 from mpitrain.data.samples.schema import schema_in
-from mpitrain.engines.agreement import rows, texts
+from mpitrain.engines.agreement import different_texts, rows, text_of, texts
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Metric, SequenceMetric
 from mpitrain.nn.layer import Call
@@ -24,7 +24,6 @@ from mpitrain.nn.positions import Positions, spans
 from mpitrain.nn.predict import checked_inputs, concatenated, rows_of, widened_copy
 from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.mesh import OWN_SAMPLES
-from mpitrain.parallel.one_to_all import different_texts, text_of
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.batches import Dealing, sum_of_parts

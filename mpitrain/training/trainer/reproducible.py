@@ -16,6 +16,7 @@ import numpy as np
 
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, find
+from mpitrain.engines.agreement import different_texts, text_of
 from mpitrain.engines.cores import instruction_set, limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
@@ -24,7 +25,6 @@ from mpitrain.nn.loss import Scored
 from mpitrain.parallel import ShardedGradients, Strategy
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.mesh import Mesh
-from mpitrain.parallel.one_to_all import different_texts, text_of
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.parallel.strategies.buckets import cut_buckets
 from mpitrain.parallel.strategies.strategy import Exchanged

@@ -7,9 +7,8 @@ import numpy as np
 from mpitrain.data import Stream
 from mpitrain.data.samples.batch import as_batch, unpacked_targets
 from mpitrain.data.samples.labelled import Labelled
-from mpitrain.engines.agreement import rows
+from mpitrain.engines.agreement import TREE, first_rank, rows
 from mpitrain.errors import UsageError
-from mpitrain.parallel.one_to_all import TREE, first_rank
 from mpitrain.rank_names import numbered
 from mpitrain.tape.traced import flattened
 from mpitrain.training.batches import name_of

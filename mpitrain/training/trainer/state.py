@@ -20,12 +20,11 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
-from mpitrain.engines.agreement import agreed
+from mpitrain.engines.agreement import TREE, agreed, first_rank, text_of
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import read_part
 from mpitrain.parallel.frozen import Types, frozen_types
 from mpitrain.parallel.mesh import OWN_PARAMETERS, REPLICAS
-from mpitrain.parallel.one_to_all import TREE, first_rank, text_of
 from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, pieces, portion_of
 from mpitrain.parallel.strategies.sharded import own_piece
 from mpitrain.training.store.checkpoint import CALLBACKS, FROZEN, STATISTICS, vector_of

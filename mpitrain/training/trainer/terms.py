@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.engines.agreement import different_texts
 from mpitrain.errors import UsageError
 from mpitrain.models.task import Task
-from mpitrain.parallel.one_to_all import different_texts
 from mpitrain.training.store.metric_fields import is_built_in
 from mpitrain.world import World
 

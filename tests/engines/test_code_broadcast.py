@@ -77,7 +77,7 @@ def test_a_rank_that_is_stuck_while_it_loads_ends_the_job(job, stuck):
 
 
 def test_a_rank_that_the_code_does_not_reach_reads_its_own(job, tmp_path):
-    lost = "from mpitrain.engines import shared_code; shared_code.DEADLINE = 0.1 if rank else 1\n"
+    lost = "from mpitrain.engines import code_broadcast; code_broadcast.DEADLINE = 0.1 if rank else 1\n"
     late = "rank == 0 and on_import('mpitrain.engines.mpi.library', lambda: time.sleep(2))"
     code, said = job(2, NOTING + lost + late, *SHORT)
     assert code == 0 and "mpitrain: rank 0 could not send its code to rank 1 within 1 s\n" in said, said
@@ -102,7 +102,7 @@ exec(sys.argv[1])
 with mpitrain.init("mpi") as world:
     from mpi4py import MPI
     assert world.start_allreduce(numpy.ones(4)).wait()[0] == 2
-    assert not any("shared_code" in type(finder).__module__ for finder in sys.meta_path)
+    assert not any("code_broadcast" in type(finder).__module__ for finder in sys.meta_path)
     assert MPI.Query_thread() == getattr(MPI, sys.argv[2])
 """
 
