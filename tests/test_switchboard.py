@@ -158,3 +158,23 @@ def test_only_so_many_logins_run_at_a_time(tmp_path, monkeypatch):
     logins = check_alike([Host(f"n{number}", 1) for number in range(12)], str(tmp_path / "ssh"), ())
     assert [login.hostname for login in logins.values()] == [f"n{number}" for number in range(12)]
     assert max(map(int, (tmp_path / "running").read_text().split())) <= 3
+
+
+def test_a_host_that_never_starts_is_lost_though_strangers_once_took_all_files(monkeypatch):
+    roll = Roll(Expected(4, [Host("a", 2), Host("b", 2)], {"a": "a", "b": "b"}))
+    with closing(Switchboard(roll, other_hosts=False)) as board, ExitStack() as lines:
+        monkeypatch.setattr(board, "_make_room", lambda: len(board.callers) < 3)
+        strangers = [socket.create_connection(("127.0.0.1", board.port)) for _ in range(4)]
+        while not board.was_full:
+            board._serve(0.1)
+        for stranger in strangers:
+            stranger.close()
+        for rank in (0, 1):
+            line = lines.enter_context(socket.create_connection(("127.0.0.1", board.port)))
+            line.sendall(f"hello {board._key} {rank} a 1\n".encode())
+        while len(roll.members) < 2:
+            board._serve(0.1)
+        for _ in range(600):
+            roll.tick()
+            roll.hear(0, "here")
+        assert "host b was lost" in str(roll.verdict)

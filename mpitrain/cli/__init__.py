@@ -213,12 +213,14 @@ def _run_command(arguments: list[str], of_process: bool) -> NoReturn:
 
 def _fail(error: BaseException, code: int = 2) -> NoReturn:
     """Say what is wrong, once, and exit; if the fault may be this rank's alone, so that no other waits for ever."""
+    from mpitrain.cli.early_start import join_preflight
     from mpitrain.engines.code_broadcast import LOADING
     from mpitrain.launch.wrong_launcher import WrongLauncher
 
     launched = environment_rank(os.environ)
     alone = launched is None or launched.size == 1
     if not alone and LOADING.is_set() and isinstance(error, UsageError):
+        join_preflight()
         error = _agreed_fault(error)  # an exit would wait in MPI_Finalize for ranks that have found nothing wrong
     elif not alone and not getattr(error, "agreed", False):
         if "mpi4py.MPI" in sys.modules:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import pairwise
 from pathlib import Path
+from threading import Event
 
 from mpitrain.engines.code_broadcast import loaded_once
 from mpitrain.engines.watch import starting
@@ -24,6 +25,8 @@ IMPORTED_LATE = (
 )  # fmt: skip
 """What the ranks of most runs need, but their command does not import at once."""
 
+_PREFLIGHT_DUE = Event()
+
 
 def early_start(launched: LaunchedRank, command: str, arguments: Sequence[str]) -> AbstractContextManager[None]:
     """Return the block in which a rank loads and runs its command."""
@@ -34,12 +37,30 @@ def early_start(launched: LaunchedRank, command: str, arguments: Sequence[str]) 
         starting.asked[:] = [starting.limits_of(os.environ, warn or 30.0, abort)]
     except UsageError:  # the command meets it again, and reports it
         return nullcontext()
+    if command in ("train", "sweep") and "--preflight" in arguments:
+        _PREFLIGHT_DUE.set()
     return loaded_once(launched, (f"mpitrain.cli.{command}", *IMPORTED_LATE))
+
+
+def run_preflight(data: Path | None) -> None:
+    """Run the preflight of a command that has read its options. Collective."""
+    from mpitrain.engines.mpi.preflight import preflight
+
+    _PREFLIGHT_DUE.clear()
+    preflight(data)
+
+
+def join_preflight() -> None:
+    """Take part in a preflight that is still due, though this rank's options have failed: the others wait there."""
+    if _PREFLIGHT_DUE.is_set():
+        from mpitrain.engines.mpi.preflight import preflight
+
+        preflight(None, knows_data=False)
 
 
 def _seconds(option: str, arguments: Sequence[str]) -> float | None:
     """Return a limit that the command line or its files give. None if there is none that the parser would take."""
-    words = [part for word in arguments for part in word.split("=", 1)]
+    words = [part for word in arguments for part in (word.split("=", 1) if word.startswith("--") else [word])]
     typed = {flag.replace("_", "-"): value for flag, value in pairwise(words)}
     files = [Path(typed[flag], "config.toml") for flag in ("--resume", "--folder") if flag in typed]
     if "--config" in typed:

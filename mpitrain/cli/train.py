@@ -92,9 +92,9 @@ def on_ranks(config: Config, program: Callable[[World], bool], signals: Signals,
     from mpitrain.engines.init import init
 
     if preflight and environment_rank(os.environ) is not None:
-        from mpitrain.engines.mpi import preflight as checks
+        from mpitrain.cli.early_start import run_preflight
 
-        checks.preflight(Path(str(config.data)).expanduser() if config.has_path else config.data_dir)
+        run_preflight(Path(str(config.data)).expanduser() if config.has_path else config.data_dir)
     with (
         signals.heard(),
         init(

@@ -59,9 +59,9 @@ class Outcome(NamedTuple):
 class Shortcut(ctypes.Structure):
     """All that compiled code needs to make a call by an executor, with the fields of an `Outcome`.
 
-    It is taken while no work is under way, nobody observes, and the `channel` has no `queue` and no `errors`. `offering`
-    is the call's `Offering`, or None. If the executor returns before the call is done, `resume` does the rest. If
-    that raises before it can end the call, the arrays go into the list `given_up`: a message may still arrive in them.
+    It is taken while no work is under way, nobody observes, and the `channel` has no `queue` and no `errors`. It has
+    the call's `offering`, or None. If the executor returns before the call is done, `resume` does the rest. If that
+    raises before it can end the call, the arrays go into the list `given_up`: a message may still arrive in them.
     """
 
     _fields_ = (

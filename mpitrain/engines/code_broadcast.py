@@ -21,12 +21,12 @@ from importlib.machinery import ExtensionFileLoader, ModuleSpec, SourceFileLoade
 from types import CodeType
 
 from mpitrain.garbage import collector_paused
-from mpitrain.launch.environment import LaunchedRank
+from mpitrain.launch.environment import LaunchedRank, extra_start_seconds
 from mpitrain.launch.installation import fingerprint
 from mpitrain.launch.wrong_launcher import WrongLauncher
 
 DEADLINE = 20.0
-"""Seconds in which the code must have reached all ranks."""
+"""Seconds in which the code must have reached all ranks of a small job."""
 
 OF_A_WORLD = tuple(f"mpitrain.engines.mpi.{name}" for name in ("world", "watchdog", "preflight"))
 """Modules that can only be imported once MPI runs."""
@@ -44,11 +44,12 @@ def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
 
     An exception in the block ends the job.
     """
-    at_hand, failure = set(sys.modules), None
+    at_hand, failure, modules = set(sys.modules), None, Modules()
     try:
         with collector_paused():
             for name in names if launched.rank == 0 else ():
                 import_module(name)  # before MPI starts, so that the limit for the start counts this time
+            modules = _pack(sys.modules.keys() - at_hand) if launched.rank == 0 else {}
     except Exception as error:  # the others wait in MPI, and not every launcher would end them
         failure = error
     try:
@@ -64,7 +65,7 @@ def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
     try:
         if failure is not None:
             raise failure
-        finder.modules = _broadcast(at_hand)
+        finder.modules = _broadcast(modules, at_hand)
         yield
     except (Exception, KeyboardInterrupt) as error:
         if not LOADING.is_set():
@@ -79,27 +80,28 @@ def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
         sys.meta_path.remove(finder)
 
 
-def _broadcast(at_hand: Collection[str]) -> Modules:
-    """Pass rank 0's modules, except those `at_hand`, down the tree. Return those that this rank may use."""
+def _broadcast(packed: Modules, at_hand: Collection[str]) -> Modules:
+    """Pass rank 0's modules down the tree: those `packed`, and later ones not `at_hand`. Return those it may use."""
     from mpitrain.engines.mpi import tree
     from mpitrain.engines.mpi.start import MPI
     from mpitrain.engines.watch.endings import say
 
     comm, own = MPI.COMM_WORLD, fingerprint()
+    seconds = DEADLINE + extra_start_seconds(comm.size)
     if comm.rank == 0:
         for name in OF_A_WORLD:
             import_module(name)
-        message = own, _pack(sys.modules.keys() - at_hand)
-    elif message := tree.receive(comm, tree.parent(comm.rank), tree.CODE, DEADLINE):
+        message = own, packed | _pack(sys.modules.keys() - at_hand - packed.keys())
+    elif message := tree.receive(comm, tree.parent(comm.rank), tree.CODE, seconds):
         tree.reached.add(tree.parent(comm.rank))
     else:
         return {}
-    below, deadline = tree.children(comm.rank, comm.size), time.monotonic() + DEADLINE
+    below, deadline = tree.children(comm.rank, comm.size), time.monotonic() + seconds
     for child, request in zip(below, tree.send(comm, message, below, tree.CODE), strict=True):
         if tree.all_end_by([request], deadline):
             tree.reached.add(child)
         else:
-            say(f"mpitrain: rank {comm.rank} could not send its code to rank {child} within {DEADLINE:g} s")
+            say(f"mpitrain: rank {comm.rank} could not send its code to rank {child} within {seconds:g} s")
     return message[1] if comm.rank != 0 and message[0] == own else {}
 
 

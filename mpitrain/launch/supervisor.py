@@ -101,6 +101,7 @@ class Switchboard:
         self._strangers = OrderedDict[socket.socket, Caller]()  # the callers that have not given the key, oldest first
         self._of_rank: dict[int, socket.socket] = {}
         self._is_paused = False
+        self.was_full = False  # whether calls ever had to wait for lack of files
         self._next_tick = time.monotonic() + 1
         self.selector = selectors.DefaultSelector()
         self.selector.register(self._server, selectors.EVENT_READ, self._accept)
@@ -196,13 +197,13 @@ class Switchboard:
     def _pause(self) -> None:
         """Accept no calls until a caller has hung up: those that wait would wake `run` again and again."""
         self.selector.unregister(self._server)
-        self._is_paused = True
-        self.roll.expect_no_more()
+        self._is_paused = self.was_full = True
 
     def _refuse_the_rest(self) -> None:
         """Stop listening, since ranks hold all files that `run` may open. The others then go on without it at once."""
         self._server.close()
         self._is_paused = False
+        self.roll.expect_no_more()
         if len(self.roll.members) < (ranks := self.roll.expected.ranks):
             print(
                 f"mpitrain: `run` may open {resource.getrlimit(resource.RLIMIT_NOFILE)[1]} files (ulimit -Hn), so it "
@@ -316,6 +317,8 @@ def _follow(launcher: subprocess.Popen[bytes], board: Switchboard) -> int | None
         board.selector.unregister(woken)
     with suppress(subprocess.TimeoutExpired):  # if it was killed, the sentries tell of that before its exit code does
         launcher.wait(10 * LOOK)
+    if board.was_full:  # a rank may have given up calling
+        roll.expect_no_more()
     # Last words may still be under way. And MPICH's launcher does not wait for a silent host: who stays silent is lost.
     roll.launcher_has_ended, ticks = True, 0
     while board.callers and roll.verdict is None and ticks <= ENDING + 1 + roll.round_seconds:

@@ -90,6 +90,12 @@ def test_a_wrong_option_is_one_line(job):
     assert "Traceback" not in said
 
 
+@pytest.mark.parametrize("failing", [0, 1])
+def test_an_option_that_fails_on_one_rank_is_named_after_the_preflight(job, failing):
+    code, said = job(2, f"rank == {failing} and sys.argv.extend(['--config', 'missing.toml'])", *SHORT, "--preflight")
+    assert code == 2 and "missing.toml" in said and f"(on rank {failing} of 2)" in said, said
+
+
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["models"]])
 def test_other_commands_start_no_mpi(job, arguments):
     code, said = job(2, "on_import('mpi4py', lambda: os._exit(9))", *arguments)

@@ -79,8 +79,12 @@ class Result(NamedTuple):
     links: tuple[Link, ...]
 
 
-def preflight(data: Path | None) -> None:
-    """Collective, on all ranks of the job, before anything else. Rank 0 says what it has found."""
+def preflight(data: Path | None, knows_data: bool = True) -> None:
+    """Check the job. Collective, on all its ranks, before anything else. Rank 0 says what it has found.
+
+    A rank that could not read its options takes part, too, so that it can tell the others afterwards. It does not
+    know the `data`.
+    """
     comm = MPI.COMM_WORLD
     _greet(comm)
     places = _gather(comm, (platform.node(), _view()), 4 * (DEADLINE + IMPORTING))
@@ -88,7 +92,8 @@ def preflight(data: Path | None) -> None:
     links = _meet_all(comm, task.partners or [])
     own = tuple(facts().items()) if task.reads_installation else None
     patience = LOOKING + 4 * DEADLINE * len(_masks(comm.size))
-    results = _gather(comm, Result(own, None if task.partners is None else content_of(data), links), patience)
+    content = content_of(data) if task.partners is not None and knows_data else None
+    results = _gather(comm, Result(own, content, links), patience)
     if comm.rank == 0:
         _conclude(places, {rank: result for result, ranks in results.items() for rank in ranks}, data)
     _scatter(comm, {}, 2 * patience)  # nobody goes on before the verdict
@@ -122,7 +127,7 @@ def _conclude(places: Mapping[tuple[str, int], list[int]], results: Mapping[int,
     if fault:
         _end(f"{told}{REMEDY}")
     contents = grouped(results[rank].content for rank in firsts)
-    if len(contents) > 1:
+    if len(contents) > 1 and None not in contents:
         seen = ", ".join(f"{content} on {hosts[firsts[nodes[0]]]}" for content, nodes in contents.items())
         _end(f"--data-dir {data} is not the same everywhere: {seen}")
     if len(hosts) > 1:
