@@ -69,9 +69,9 @@ def _seconds(option: str, arguments: Sequence[str]) -> float | None:
     for file in filter(os.path.isfile, files):  # a pipe can be read only once
         import tomllib
 
-        with suppress(OSError, ValueError):
+        with suppress(OSError, ValueError, RecursionError):
             found = found or tomllib.loads(file.read_text("utf-8-sig")).get(option)
-    with suppress(TypeError, ValueError):
+    with suppress(TypeError, ValueError, OverflowError):
         if found is not None and float(found) > 0:
             return float(found)
     return None

@@ -25,7 +25,7 @@ from mpitrain.parallel.partition import cut
 from mpitrain.parallel.pipeline_schedules import named
 from mpitrain.training.command.build import check_suited
 from mpitrain.training.command.config import Config, as_typed
-from mpitrain.training.command.config_file import options_of, read_options
+from mpitrain.training.command.config_file import check_format, options_of, read_options
 from mpitrain.training.command.published import PublishedConfig, fetched
 from mpitrain.training.command.resuming import without_obsolete
 from mpitrain.training.description.fields import OnResume, flag
@@ -64,7 +64,7 @@ def from_toml(app: App, commands: tuple[str, ...], arguments: ArgumentCollection
         _give(app, arguments, Path(os.path.expanduser(config)), f"--config {config}")
     begun = resume or folder
     if begun is not None:
-        RunFolder(Path(begun)).check_format()
+        check_format(Path(begun))
     if begun is not None and ((path := RunFolder(Path(begun)).config).exists() or resume is not None):
         asked = "--folder" if resume is None else "--resume"
         _give(app, arguments, path, f"{asked} {begun}: expected the folder of a run", ASKED_ANEW)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mpitrain.collectives.algorithm import KINDS, Algorithm, Opaque, segments_of
-from mpitrain.collectives.catalogue import find
+from mpitrain.collectives.catalogue import catalogued, find
 from mpitrain.collectives.load import how
 from mpitrain.collectives.steps import INPUT, OUTPUT, Step
 from mpitrain.engines.binding import Piece, Stage, bind, check_weights, program_of, schedule_of
@@ -202,9 +202,11 @@ class ScheduledWorld(World):
             raise ScheduleError(
                 f"{found} does not keep rank order, which op {call.op.name!r} needs since it does not commute"
             )
-        from mpitrain.analysis.prove import proved
+        proof = ""
+        if isinstance(found, Algorithm) and not catalogued(found):
+            from mpitrain.analysis.prove import proved
 
-        proof = proved(found, self.size, call.root) if isinstance(found, Algorithm) else ""
+            proof = proved(found, self.size, call.root)
         reason = f"requested{proof and f', {proof}'}"
         return found, Choice(collective, found.name, self._engine_for(found, engine), reason, "none")
 

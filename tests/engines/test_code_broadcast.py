@@ -96,6 +96,13 @@ def test_an_option_that_fails_on_one_rank_is_named_after_the_preflight(job, fail
     assert code == 2 and "missing.toml" in said and f"(on rank {failing} of 2)" in said, said
 
 
+def test_only_rank_0_reads_the_manifests_of_a_resumed_run(job, tmp_path):
+    assert job(2, "", *SHORT, "--shard", "optimiser", "--folder", "run")[0] == 0
+    code, said = job(2, NOTING, "--resume", "run", "--steps", "3")
+    assert code == 0, said
+    assert ["manifest.json" in (tmp_path / f"opened-{rank}").read_text() for rank in (0, 1)] == [True, False]
+
+
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["models"]])
 def test_other_commands_start_no_mpi(job, arguments):
     code, said = job(2, "on_import('mpi4py', lambda: os._exit(9))", *arguments)

@@ -8,6 +8,7 @@ pytest.importorskip("mpi4py.MPI", reason="needs an MPI library")
 
 from mpitrain.engines.mpi import link, nodes
 from mpitrain.engines.placement import placement
+from mpitrain.garbage import collector_paused
 
 
 class LastRank:
@@ -57,7 +58,8 @@ def test_full_nodes_are_found_at_one_cost_for_any_number(monkeypatch):
     monkeypatch.setenv("MPITRAIN_RANKS_PER_NODE", "8")
     monkeypatch.setattr(link, "_known", [link.FAST])
     cost_of_placing(16)  # fills Python's caches
-    assert cost_of_placing(64) == cost_of_placing(1024) == cost_of_placing(32768)
+    with collector_paused():  # finalizers of other tests' garbage would count
+        assert cost_of_placing(64) == cost_of_placing(1024) == cost_of_placing(32768)
 
 
 def test_ranks_that_are_dealt_out_to_uneven_nodes():

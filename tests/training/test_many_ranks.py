@@ -331,6 +331,25 @@ def test_what_the_system_refuses_is_no_damage(tmp_path, monkeypatch, owner, name
     assert {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()} == before
 
 
+@pytest.mark.parametrize(("owner", "name", "part"), [(Path, "read_text", "metrics.jsonl"), (os, "open", "")])
+def test_a_resume_that_cannot_lock_or_read_its_metrics_says_so(tmp_path, monkeypatch, owner, name, part):
+    fit(tmp_path, SoloWorld(), steps=1)
+    error = OSError(errno.EIO, os.strerror(errno.EIO))
+    refused = failing(monkeypatch, owner, name, lambda path: str(tmp_path / part) in path, error)
+    with refused, pytest.raises(UsageError, match="Input/output error; check the file system, then try again"):
+        fit(tmp_path, SoloWorld())
+
+
+@pytest.mark.parametrize("holders", [[[0, -1], [0, 1]], [[0, 0], [7, 1]], [[0, 0]], "none"])
+def test_an_index_that_does_not_fit_the_files_is_refused(tmp_path, holders):
+    path = saved_by(tmp_path, 2).checkpoints / "1/manifest.json"
+    manifest = json.loads(path.read_text()) | {"holders": holders}
+    del manifest["checksum"]
+    path.write_text(json.dumps(manifest | {"checksum": checkpoint._checksum(manifest)}))
+    with pytest.raises(UsageError, match="expected that of a checkpoint of this version"):
+        newest_in(tmp_path)
+
+
 def test_a_file_that_one_node_does_not_see_is_no_damage(tmp_path, monkeypatch):
     run, blind = saved_by(tmp_path, 3, (1, 2)), ContextVar("blind", default=False)
 

@@ -229,8 +229,7 @@ class ChocoSGD(Gossip):
 
     @property
     def nbytes(self) -> float:
-        neighbours = np.count_nonzero(self.weights) / self.world.size - 1
-        return neighbours * self.compressor.nbytes(2) + super().nbytes
+        return len(self._hearing) * self.compressor.nbytes(2) + super().nbytes
 
     def own_state(self) -> dict[str, Array]:
         return super().own_state() | self.compressor.state()

@@ -1,5 +1,6 @@
 """Options in a TOML file: those of `--config`, and the configuration that a run has stored."""
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from types import NoneType, UnionType
@@ -7,6 +8,7 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from mpitrain.errors import UsageError
 from mpitrain.files import Unreadable, toml
+from mpitrain.launch.environment import environment_rank
 from mpitrain.training.command.config import Config
 from mpitrain.training.description.fields import flag
 from mpitrain.training.description.options import OPTIONS
@@ -42,9 +44,15 @@ def read_options(path: Path, what: str) -> dict[str, Any]:
     return content
 
 
+def check_format(run: Path) -> None:
+    """Raise `UsageError` if a newer version has stored this run. In a job, only rank 0 reads the manifests."""
+    if (launched := environment_rank(os.environ)) is None or launched.rank == 0:
+        RunFolder(run).check_format()
+
+
 def options_of(run: Path) -> dict[str, Any]:
     """Return the options in a run's configuration. Raise `UsageError` if this version cannot read the run."""
-    RunFolder(run).check_format()
+    check_format(run)
     return read_options(RunFolder(run).config, f"{run}: expected the folder of a run")
 
 

@@ -322,9 +322,10 @@ class Writer:
                 with suppress(OSError):
                     (path / replaced).unlink()
         self._good = [*self._good, origin.step][-keep:]
-        for other in self.folder.glob("*"):
-            if other.name.isdigit() and int(other.name) not in self._good:
-                shutil.rmtree(other, ignore_errors=True)
+        with suppress(OSError):  # the next checkpoint removes what is left
+            for other in self.folder.glob("*"):
+                if other.name.isdigit() and int(other.name) not in self._good:
+                    shutil.rmtree(other, ignore_errors=True)
 
     def close(self) -> None:
         self._thread.shutdown()
@@ -498,7 +499,12 @@ def _manifest(path: Path) -> Manifest:
     with parsing(f"{path / MANIFEST}: unknown", expected, KeyError, TypeError, AttributeError, OverflowError):
         manifest = migrate(content)
         _origin(manifest)
-        RankFiles.listed([], manifest["files"], manifest["frozen"])
+        files = RankFiles.listed([], manifest["files"], manifest["frozen"])
+        if manifest.get("kinds") is not None:
+            holders = np.array(manifest["holders"], np.int64).reshape(len(files), 2)
+            if (holders < 0).any() or (holders[:, 0] >= len(manifest["kinds"])).any():
+                raise ValueError("its holders name no kind of file")
+            SavedState(files, Index(manifest["kinds"], holders))
         return manifest
 
 

@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from mpitrain.errors import UsageError
+from mpitrain.training.store.damage import MISSING, REMEDIES
 
 LOCK = ".lock"
 
@@ -21,17 +22,22 @@ class FolderLock:
 
     def __init__(self, folder: Path):
         self._path, self._file = folder / LOCK, -1
-        self._folder = _locked(folder, os.O_RDONLY | os.O_DIRECTORY, fcntl.LOCK_EX)
+        self._folder = -1
         try:
+            self._folder = _locked(folder, os.O_RDONLY | os.O_DIRECTORY, fcntl.LOCK_EX)
             while not self._holds_file():  # whoever held it may have removed it meanwhile
                 self._close_file()
                 self._file = _locked(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, fcntl.LOCK_EX)
         except OSError as error:
-            os.close(self._folder)
-            if isinstance(error, BlockingIOError):
+            if self._folder >= 0:
+                os.close(self._folder)
+            if isinstance(error, BlockingIOError) or (self._folder < 0 and isinstance(error, MISSING)):
                 raise
             reason = "it is a link" if error.errno == errno.ELOOP else error.strerror
-            raise UsageError(f"cannot write {self._path}: {reason}; expected a run's folder of your own") from None
+            remedy = f"{REMEDIES.get(error.errno or 0, 'check the file system')}, then try again"
+            if error.errno in (errno.ELOOP, errno.EACCES, errno.EPERM, errno.EROFS, errno.EISDIR):
+                remedy = "expected a run's folder of your own"
+            raise UsageError(f"cannot write {self._path}: {reason}; {remedy}") from None
 
     def release(self) -> None:
         """Remove the file, and let others in."""

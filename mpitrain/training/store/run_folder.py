@@ -227,7 +227,8 @@ class RunFolder:
 
         If the `evaluation_due` after `step` is still to be done, drop its line, too.
         """
-        lines = self.metrics.read_text(errors="replace").splitlines() if self.metrics.exists() else []
+        with reading(self.metrics):
+            lines = self.metrics.read_text(errors="replace").splitlines() if self.metrics.exists() else []
         kept = [
             line
             for number, line in enumerate(lines, 1)

@@ -57,7 +57,8 @@ def test_every_algorithm_gives_numpys_result(monkeypatch, collective, name, node
 )
 @pytest.mark.parametrize("node_sizes", [(8,) * 16, (16,) * 8 + (5,)], ids=["even", "partial"])
 def test_a_mean_has_the_bits_of_virtual_ranks(node_sizes, collective, name):
-    size, algorithm = sum(node_sizes), find(collective, name).fitted(ranks_per_node=node_sizes)
+    size, algorithm = sum(node_sizes), find(collective, name)
+    algorithm = algorithm.with_given(ranks_per_node=node_sizes) if algorithm.parameters else algorithm
     data = np.random.default_rng(0).standard_normal((size, 1009))
 
     def mean(world):
