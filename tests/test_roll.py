@@ -1,11 +1,11 @@
 """What `mpitrain run` concludes from the lines of its ranks: every case as data, no launcher needed."""
 
 import signal
-import sys
 from signal import SIGHUP, SIGINT, SIGTERM, SIGUSR1
 from types import SimpleNamespace
 
 import pytest
+from python_steps import steps_of_python
 
 from mpitrain.launch import supervisor
 from mpitrain.launch.hosts import Host, hosts_of
@@ -145,23 +145,6 @@ def large_roll(ranks, joined=None):
     for rank in range(ranks if joined is None else joined):
         roll.join(rank, Node(f"n{rank // 8}", 1))
     return roll
-
-
-def steps_of_python(work):
-    """Return how many lines a call runs."""
-    steps, before = 0, sys.gettrace()
-
-    def count(*_):
-        nonlocal steps
-        steps += 1
-        return count
-
-    sys.settrace(count)
-    try:
-        work()
-    finally:
-        sys.settrace(before)
-    return steps
 
 
 def test_a_second_and_the_loss_of_a_host_cost_the_same_in_a_larger_job():

@@ -1,6 +1,5 @@
 """How the steps of Python grow with the job, that a rank takes to choose and to lower its first call of a kind."""
 
-import gc
 import sys
 from functools import _lru_cache_wrapper
 from itertools import pairwise
@@ -8,6 +7,7 @@ from pathlib import Path
 from runpy import run_path
 
 import pytest
+from python_steps import steps_of_python
 
 from mpitrain.analysis import sum_tree as trees
 from mpitrain.collectives.catalogue import CATALOGUE
@@ -24,23 +24,9 @@ def steps_of():
     ours = [one for one in caches if one.cache_parameters()["maxsize"] and one.__name__ != "in_family"]
 
     def steps_of(function, *arguments):
-        lines = 0
-
-        def count(frame, event, argument):
-            nonlocal lines
-            lines += 1
-            return count
-
         for cache in ours:
             cache.cache_clear()
-        gc.collect()
-        before = sys.gettrace()
-        sys.settrace(count)
-        try:
-            function(*arguments)
-        finally:
-            sys.settrace(before)
-        return lines
+        return steps_of_python(lambda: function(*arguments))
 
     return steps_of
 

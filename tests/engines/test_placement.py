@@ -1,14 +1,12 @@
 """What a rank pays to learn where the ranks of a new world are."""
 
-import sys
-
 import pytest
+from python_steps import steps_of_python
 
 pytest.importorskip("mpi4py.MPI", reason="needs an MPI library")
 
 from mpitrain.engines.mpi import link, nodes
 from mpitrain.engines.placement import placement
-from mpitrain.garbage import collector_paused
 
 
 class LastRank:
@@ -34,32 +32,25 @@ class LastRank:
 
 def cost_of_placing(size):
     """Return the collective calls, and the lines of Python."""
-    comm, lines = LastRank(size), []
+    comm, found = LastRank(size), []
 
-    def trace(frame, event, argument):
-        lines.append(event)
-        return trace
-
-    before = sys.gettrace()
-    sys.settrace(trace)
-    try:
+    def place():
         ranks = nodes.place(comm)
-        shape = nodes.tuning_of(comm, ranks, False, ()).place
         link.link_of(comm, ranks.nodes)
-        members = ranks.members()
-    finally:
-        sys.settrace(before)
+        found.extend((ranks, nodes.tuning_of(comm, ranks, False, ()).place, ranks.members()))
+
+    steps = steps_of_python(place)
+    ranks, shape, members = found
     assert ranks[:4] == (size // 8 - 1, 7, 8, (8,) * (size // 8))
     assert (shape.nodes, shape.ranks_per_node, members[-1]) == (size // 8, 8, tuple(range(size - 8, size)))
-    return comm.calls, len(lines)
+    return comm.calls, steps
 
 
 def test_full_nodes_are_found_at_one_cost_for_any_number(monkeypatch):
     monkeypatch.setenv("MPITRAIN_RANKS_PER_NODE", "8")
     monkeypatch.setattr(link, "_known", [link.FAST])
     cost_of_placing(16)  # fills Python's caches
-    with collector_paused():  # finalizers of other tests' garbage would count
-        assert cost_of_placing(64) == cost_of_placing(1024) == cost_of_placing(32768)
+    assert cost_of_placing(64) == cost_of_placing(1024) == cost_of_placing(32768)
 
 
 def test_ranks_that_are_dealt_out_to_uneven_nodes():

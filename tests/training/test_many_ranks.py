@@ -17,6 +17,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from python_steps import steps_of_python
 
 import mpitrain
 from mpitrain import virtual
@@ -103,23 +104,6 @@ class Ranks:
     def __getitem__(self, rank):
         self.asked.add(rank)
         return sharded_state(rank, self.size)
-
-
-def steps_of_python(action):
-    count = 0
-
-    def trace(frame, event, argument):
-        nonlocal count
-        count += 1
-        return trace
-
-    before = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        action()
-    finally:
-        sys.settrace(before)
-    return count
 
 
 def test_a_rank_finds_its_share_in_as_many_steps_on_any_number_of_ranks():

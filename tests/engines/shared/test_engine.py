@@ -1,11 +1,11 @@
 """What the engine of a full node costs one rank: open files, mappings, shared memory and steps of Python."""
 
 import os
-import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
+from python_steps import steps_of_python
 
 from mpitrain.collectives.catalogue import find
 from mpitrain.engines.call import Call
@@ -75,23 +75,6 @@ def mappings():
     return Path("/proc/self/maps").read_text().count("mpitrain (deleted)")
 
 
-def lines_run(call):
-    count = 0
-
-    def trace(frame, event, argument):
-        nonlocal count
-        count += event == "line"
-        return trace
-
-    before = sys.gettrace()
-    sys.settrace(trace)
-    try:
-        call()
-    finally:
-        sys.settrace(before)
-    return count
-
-
 @pytest.fixture
 def lowered(monkeypatch):
     """The tables that the engine has asked for. None is really made."""
@@ -117,7 +100,7 @@ def test_a_rank_maps_each_other_rank_once_and_keeps_no_file_of_it_open(node, low
 def test_the_steps_of_python_grow_no_faster_than_the_node(node, lowered, collective):
     def steps(size):
         allgather, array = node(size), arena.empty(1 << 16, np.float32)
-        return lines_run(lambda: plan_of(engine_of(allgather), collective, array))
+        return steps_of_python(lambda: plan_of(engine_of(allgather), collective, array))
 
     steps(2)  # what a process does once
     small, middle, large = map(steps, SIZES)
