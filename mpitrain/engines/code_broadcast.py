@@ -78,6 +78,7 @@ def loaded_once(launched: LaunchedRank, names: Sequence[str]) -> Iterator[None]:
         MPI.COMM_WORLD.Abort(1)
     finally:
         sys.meta_path.remove(finder)
+        _drop_late_code()
 
 
 def _broadcast(packed: Modules, at_hand: Collection[str]) -> Modules:
@@ -103,6 +104,16 @@ def _broadcast(packed: Modules, at_hand: Collection[str]) -> Modules:
         else:
             say(f"mpitrain: rank {comm.rank} could not send its code to rank {child} within {seconds:g} s")
     return message[1] if comm.rank != 0 and message[0] == own else {}
+
+
+def _drop_late_code() -> None:
+    """Receive the code if it has come too late: MPICH aborts in MPI_Finalize over a long message that nobody took."""
+    from mpitrain.engines.mpi import tree
+    from mpitrain.engines.mpi.start import MPI
+
+    comm = MPI.COMM_WORLD
+    if not MPI.Is_finalized() and comm.rank != 0 and tree.parent(comm.rank) not in tree.reached:
+        tree.receive(comm, tree.parent(comm.rank), tree.CODE, 1.0)
 
 
 def _pack(names: Collection[str]) -> Modules:
