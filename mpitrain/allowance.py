@@ -181,7 +181,7 @@ def _slots_here(text: str, entry: str) -> int:
 
 def _count(environment: Mapping[str, str], name: str) -> int:
     """Return the number in a variable; 0 if there is none."""
-    return int(told) if (told := environment.get(name, "")).isdecimal() else 0
+    return int(text) if (text := environment.get(name, "")).isdecimal() else 0
 
 
 # What SLURM says.
@@ -192,9 +192,9 @@ def _of_slurm(environment: Mapping[str, str], name: str) -> int:
     return _count(environment, f"SLURM_{name}") if "SLURM_JOB_ID" in environment else 0
 
 
-def slurm_runs(told: str) -> list[tuple[int, int]]:
+def slurm_runs(text: str) -> list[tuple[int, int]]:
     """Read SLURM's numbers for each node, such as 4(x2),3, as pairs of a number and how many nodes in a row have it."""
-    return [(int(number), int(times or 1)) for number, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", told)]
+    return [(int(number), int(times or 1)) for number, times in re.findall(r"(\d+)(?:\(x(\d+)\))?", text)]
 
 
 def slurm_cpus_per_task(environment: Mapping[str, str]) -> int:
@@ -226,7 +226,7 @@ def _slurm_cpus_on_node(environment: Mapping[str, str]) -> int:
     """Return the CPUs that SLURM has given to the ranks of this node; 0 if it does not say."""
     on_node = _of_slurm(environment, "CPUS_ON_NODE")
     if on_node and ("OMPI_COMM_WORLD_RANK" in environment or "MPI_LOCALNRANKS" in environment):
-        # It may be that of the step of mpirun's daemon. So take the job's smallest node with room for these ranks.
+        # It may be that of the step of mpirun's daemon. So take the job's smallest node that can hold these ranks.
         ranks = _count(environment, "OMPI_COMM_WORLD_LOCAL_SIZE") or _count(environment, "MPI_LOCALNRANKS")
         sizes = {cpus for cpus, _ in slurm_runs(environment.get("SLURM_JOB_CPUS_PER_NODE", ""))} or {on_node}
         return max(on_node, min((cpus for cpus in sizes if cpus >= ranks), default=max(sizes)))

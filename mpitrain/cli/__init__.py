@@ -111,7 +111,7 @@ def __getattr__(name: str) -> "App":
 
 
 def main(arguments: list[str] | None = None) -> NoReturn:
-    """Run a command and exit: 0, 1 if training failed, 2 for what the user can mend (one line, from rank 0 only).
+    """Run a command and exit: 0, 1 if training failed, 2 for what the user can fix (one line, from rank 0 only).
 
     Without `arguments`, the command is that of this process, and of all others that its launcher has started.
     """

@@ -236,7 +236,7 @@ def _job(
     options = {"signal": f"B:USR1@{early(limit)}", "job-name": name, "nodes": "1"} | site | typed
     if not options.setdefault("exclusive", True) and ranks_per_node is not None:
         options |= {"ntasks-per-node": ranks_per_node, "ntasks-per-core": options.get("ntasks-per-core", 1)}
-    if options["exclusive"] is True and not any(name in options or told in os.environ for name, told in MEMORY.items()):
+    if options["exclusive"] is True and not any(name in options or key in os.environ for name, key in MEMORY.items()):
         partition = typed.get("partition", os.environ.get("SBATCH_PARTITION", site.get("partition", "")))
         options["mem"] = False if limits_memory(str(partition)) else ALL_MEMORY
     options |= {"requeue" if requeue and folder is not None else "no-requeue": True, "open-mode": "append"}

@@ -66,7 +66,7 @@ def sweep(
     config
         TOML file with any options of train, without the dashes. Options on the command line take precedence.
     preflight
-        First check that all ranks run the same, and that messages pass between all nodes.
+        First check that all ranks run the same, and that messages pass between the nodes.
     """
     planned, signals = _planned(vary, folder, trials, ranks_per_trial, options), TrialSignals()
     return for_launcher(on_ranks(planned.job, partial(_train, planned, signals), signals, preflight))

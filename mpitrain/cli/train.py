@@ -54,7 +54,7 @@ def train(
     folder
         Folder of this run, in the place of a new one in --run-dir: the run starts there, or continues. For batch jobs.
     preflight
-        First check that all ranks run the same, and that messages pass between all nodes.
+        First check that all ranks run the same, and that messages pass between the nodes.
     """
     try:
         checked, notes = checked_options(options, resume or folder)

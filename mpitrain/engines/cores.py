@@ -32,9 +32,9 @@ def cores_of_rank(world: World, gather_on_host: Callable[[str], list[str]] | Non
     threads, own = hardware_threads(), quotas()
     mask = sum(1 << thread for thread in threads)
     gather = gather_on_host or partial(texts, world)
-    told = map(json.loads, gather(json.dumps([world.node, hex(mask), [quota.key for quota in own]])))
+    every = map(json.loads, gather(json.dumps([world.node, hex(mask), [quota.key for quota in own]])))
     sharing, under = 0, Counter[str]()
-    for node, other, keys in told:
+    for node, other, keys in every:
         sharing += node == world.node and bool(mask & int(other, 16))
         under.update(key for key in set(keys) if key)
     shares = (quota.cpus / max(1, under[quota.key]) for quota in own)

@@ -49,7 +49,7 @@ NAMED = {
 """The collectives that MSCCL has a name for, and our names. Of two names we write the first."""
 
 CUSTOM = ("gather", "scatter", "scan", "exscan")
-"""Those that the first MSCCL calls "custom"."""
+"""The collectives that the first MSCCL has no name for, and writes as coll="custom"."""
 
 COUNTED_BY_BLOCK = ("gather", "scatter")
 """Under these names RCCL takes `nchunksperloop` for the chunks of one rank's block, not for those of all."""
