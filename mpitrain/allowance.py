@@ -48,7 +48,8 @@ class Quota(NamedTuple):
 class Limit(NamedTuple):
     """A limit of memory with so many `free` bytes. Ranks that find the same `key` share it.
 
-    `what` names it in a message. It counts a rank's `private` memory, its `shared` memory, or both.
+    `what` names it in a message. It counts a rank's `private` memory, its `shared` memory, or both; and
+    perhaps that of `others`, which are processes of the job beside the ranks.
     """
 
     key: str
@@ -56,6 +57,7 @@ class Limit(NamedTuple):
     free: int
     private: bool = True
     shared: bool = True
+    others: bool = True
 
 
 class BatchShare(NamedTuple):
@@ -255,7 +257,7 @@ def memory_limits() -> list[Limit]:
     for kind, used, flag in (resource.RLIMIT_AS, "VmSize", "-v"), (resource.RLIMIT_DATA, "VmData", "-d"):
         if (most := resource.getrlimit(kind)[0]) != resource.RLIM_INFINITY:
             key, what = f"{_PROCESS} {os.getpid()} {flag}", f"under the limit of a process (ulimit {flag})"
-            found.append(Limit(key, what, most - status.get(used, 0), shared=kind == resource.RLIMIT_AS))
+            found.append(Limit(key, what, most - status.get(used, 0), shared=kind == resource.RLIMIT_AS, others=False))
     return found
 
 

@@ -70,6 +70,10 @@ class Diverged(Exception):
         self.agreed = agreed
 
 
+class WrongBits(Exception):
+    """The error that ranks hold or compute different bits where all must have the same. All ranks of a run raise it."""
+
+
 class CollectiveMismatch(Exception):
     """An error that says that the ranks are about to make different collective calls.
 

@@ -7,7 +7,7 @@ import json
 import os
 import tomllib
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
@@ -153,7 +153,9 @@ def unreadable(path: Path, fault: OSError, expected: str) -> UsageError:
     return Unreadable(f"{path}: cannot be read ({fault.strerror}), expected {expected}")
 
 
-def write_at_once(path: Path, content: Iterable[bytes | memoryview]) -> None:
+def write_at_once(
+    path: Path, content: Iterable[bytes | memoryview], before_rename: Callable[[], None] = lambda: None
+) -> None:
     """A reader finds the old file or the new one, never a part. `OSError` if it cannot be written.
 
     It is written under another name first. What is there of that name is removed, not opened: in a folder from
@@ -166,6 +168,7 @@ def write_at_once(path: Path, content: Iterable[bytes | memoryview]) -> None:
             file.writelines(content)
             file.flush()
             os.fsync(file.fileno())
+        before_rename()
         unfinished.replace(path)
     finally:
         unfinished.unlink(missing_ok=True)  # there only if something went wrong, Ctrl-C included

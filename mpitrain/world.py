@@ -988,14 +988,7 @@ class World:
         self._has_no("close")
 
     def survivors(self, error: Exception) -> "World | None":
-        """Form a world of the ranks that are left after others have died. Collective for those left.
-
-        Args:
-            error: the exception that a call of this world has raised.
-
-        Returns:
-            The new world. None if the error has another cause, or the job does not run with `mpitrain run --survive`.
-        """
+        """Return None, whatever the `error`. No world outlives a rank: `mpitrain run --survive` starts all again."""
         return None
 
     def abort(self, code: int = 1) -> NoReturn:

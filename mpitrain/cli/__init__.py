@@ -11,7 +11,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, NoReturn
 
 from mpitrain import __version__
-from mpitrain.errors import CollectiveMismatch, Deadlock, Diverged, RankFailed, ScheduleError, UsageError
+from mpitrain.errors import CollectiveMismatch, Deadlock, Diverged, RankFailed, ScheduleError, UsageError, WrongBits
 from mpitrain.escaping import escaped_output
 from mpitrain.garbage import collector_paused
 from mpitrain.launch.environment import environment_rank
@@ -198,7 +198,7 @@ def _run_command(arguments: list[str], of_process: bool) -> NoReturn:
         _fail(UsageError(" ".join(str(error).split())))
     except (UsageError, ScheduleError) as error:
         _fail(error)
-    except (CollectiveMismatch, Diverged, Deadlock, RankFailed) as error:
+    except (CollectiveMismatch, Diverged, Deadlock, RankFailed, WrongBits) as error:
         _fail(error, 1)
     except MemoryError as error:
         why = f" ({error})" if str(error) else ""

@@ -88,6 +88,7 @@ def mesh(
     *,
     ranks: Annotated[Whole | None, Parameter(name=["-n", "--ranks"], alias="-np", group=GROUPS[FIRST])] = None,
     top: Annotated[Whole, Parameter(group=GROUPS[FIRST])] = 10,
+    survive: Annotated[bool, Parameter(negative="", group=GROUPS[FIRST])] = False,
     options: Annotated[Planned, Parameter(name="*")] = DEFAULTS,
 ) -> None:
     """List how ranks can share a training, the fastest way first: memory, time of a step, and the options for it.
@@ -100,6 +101,8 @@ def mesh(
         Number of ranks. Default: those of --mesh, or 8.
     top
         List at most this many choices.
+    survive
+        Count the memory for the snapshots of run --survive, on several hosts.
     """
     mesh, network, memory, shard = options.mesh, options.network, options.memory, options.shard
     sides = None if mesh in (None, AUTO) else Sides(**sides_of(str(mesh)))
@@ -115,7 +118,8 @@ def mesh(
     typed = replace(Config(**options.values()), mesh=AUTO)
     config, layers, sample, count = described(typed)
     batch = global_batch_of(config, ranks, count)
-    planner = planner_for(config, layers, sample, batch, machine_of(config, ranks, ranks, real=network is None))
+    machine = machine_of(config, ranks, ranks, real=network is None)
+    planner = planner_for(config, layers, sample, batch, machine, "hosts" if survive else "")
     title, console = " ".join(filter(None, (options.model, options.size))), Console(highlight=False)
     if sides is not None:
         if drawing:
@@ -131,7 +135,7 @@ def mesh(
         "",
         *table(typed, found),
         "",
-        *first_choice(typed, found[0], batch),
+        *first_choice(typed, found[0], batch, survive),
     ):
         console.print(line, soft_wrap=True)
 
@@ -208,11 +212,11 @@ def table(typed: Config, found: Sequence[Forecast]) -> list[str]:
     return ["  ".join([*map(str.rjust, row, widths), row[4]]) for row in rows]
 
 
-def first_choice(typed: Config, first: Forecast, batch: int) -> list[str]:
+def first_choice(typed: Config, first: Forecast, batch: int, survive: bool) -> list[str]:
     """Return what the memory of the first choice is made of, and the command that trains with it."""
-    names = ("parameters", "gradients", "optimiser's state", "activations")
-    parts = ", ".join(f"{name} {format_size(nbytes)}" for name, nbytes in zip(names, first.memory, strict=True))
-    typed, words = replace(typed, global_batch=batch), []
+    names = ("parameters", "gradients", "optimiser's state", "activations", *["snapshots"] * survive)
+    parts = ", ".join(f"{name} {format_size(nbytes)}" for name, nbytes in zip(names, first.memory, strict=False))
+    typed, words = replace(typed, global_batch=batch), ["--survive"] * survive
     for name, value in typed.values().items():
         if name not in ARRANGING and value != getattr(Config, name):
             words.append(f"{flag(name)} {shlex.quote(value)}" if isinstance(value, str) else as_typed(typed, name))

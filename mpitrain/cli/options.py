@@ -170,6 +170,15 @@ def check_ranks_of_job(
     raise UsageError(lines[0])
 
 
+def fits_fewer_ranks(config: Config, ranks: int) -> bool:
+    """Return whether a training can go on with so many `ranks`. Of its mesh, only the data dimension may shrink."""
+    try:
+        fitted, _ = without_obsolete(config, None, Ranks(ranks), restarts=True)
+    except UsageError:
+        return False
+    return all(fitted.sides.get(side, 1) == size for side, size in config.sides.items() if side != "data")
+
+
 def _node_counts(nodes: str) -> list[int]:
     """Return the numbers that sbatch's --nodes allows, such as 2, 2-4, 2-8:2 or 2,4,8. None of any other text."""
     if found := re.fullmatch(r"(\d{1,6})-(\d{1,6})(?::([1-9]\d{0,5}))?", nodes):

@@ -5,7 +5,8 @@ import os
 import re
 import signal
 import sys
-from functools import partial
+from collections.abc import Callable, Sequence
+from functools import cache, partial
 from itertools import chain, pairwise
 from pathlib import Path
 from typing import Annotated
@@ -13,18 +14,16 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from mpitrain.cli import COMMANDS
-from mpitrain.cli.options import check_data, train_options
+from mpitrain.cli.options import check_data, fits_fewer_ranks, train_options
 from mpitrain.engines.watch.starting import limits_of
 from mpitrain.errors import UsageError
 from mpitrain.escaping import visible
-from mpitrain.launch.hosts import check_alike, hosts_of
-from mpitrain.launch.launcher import plan, survey
-from mpitrain.launch.lifeline import LIFELINE
-from mpitrain.launch.roll import ENDING, HOST_LOST, SILENCE, SILENCE_UNDER_SRUN, Expected, Roll
-from mpitrain.launch.supervisor import Switchboard, supervise
-
-OF_BATCH_JOBS = ("SLURM_JOB_ID", "PBS_NODEFILE", "LSB_JOBID", "PE_HOSTFILE")
-"""Variables of the batch systems from which launchers learn of other hosts by themselves."""
+from mpitrain.launch import slurm
+from mpitrain.launch.hosts import Host, hosts_of
+from mpitrain.launch.job import Job
+from mpitrain.launch.launcher import survey
+from mpitrain.launch.restarts import Restarts
+from mpitrain.launch.roll import HOST_LOST, SILENCE
 
 FLAGS = ("--survive", "--dry-run", "--exclusive", "--no-exclusive", "--preflight", "--no-preflight")
 """Options without a value, of this command and of `submit`."""
@@ -59,6 +58,8 @@ def run(
     hosts: str | None = None,
     ssh: str = "ssh",
     survive: Annotated[bool, Parameter(negative="")] = False,
+    spare_hosts: str | None = None,
+    spare_nodes: int = 0,
     dry_run: Annotated[bool, Parameter(negative="")] = False,
 ) -> int:
     """Train under the MPI launcher that fits this machine: mpitrain run -n 8 [train options]
@@ -83,14 +84,18 @@ def run(
     ssh:
         What logs in there, such as "ssh -p 2222".
     survive:
-        When a rank dies, the others continue without it, from memory. With Open MPI 5.
+        If a rank or a host fails, start the ranks again, from a snapshot in the memory of the hosts.
+    spare_hosts:
+        With --survive and --hosts: machines that take the place of lost ones, such as e:8,f:8.
+    spare_nodes:
+        With --survive in a SLURM job: so many of its nodes wait to take the place of lost ones.
     dry_run:
         Only print the command, and why it was chosen.
     """
     interpreter, arguments = as_command(arguments)
     training = not arguments or arguments[0] not in chain(*COMMANDS.values())
-    if survive and not training:
-        raise UsageError("--survive: expected options of training: other programs end when a rank dies")
+    if survive and not training and arguments[0] not in ("sweep", "exec"):
+        raise UsageError(f"--survive: expected a training, a sweep or a program, found {arguments[0]}; omit --survive")
     asked, sweep = train_options(arguments) if training else None, None
     if arguments[:1] == ("sweep",) and not {"--help", "-h"} & set(arguments):
         from mpitrain.cli.sweep import sweep_options
@@ -98,30 +103,31 @@ def run(
         sweep, asked = sweep_options(arguments[1:])
     if asked is not None and not (hosts or dry_run):
         check_data(asked)
-    command = (sys.executable, *interpreter, "-m", "mpitrain", *arguments)
     others = () if hosts is None else hosts_of(hosts)
-    machine = survey(os.environ)
-    launch_in = partial(
-        plan, machine=machine, ranks=ranks, program=command, per_node=ranks_per_node, hosts=others, ssh=ssh,
-        survive=survive,
-    )  # fmt: skip
-    launch = launch_in(os.environ)
+    limit = limits_of(os.environ, SILENCE, None if asked is None else asked.config.stall_abort).abort
+    job = Job(
+        survey(os.environ),
+        (sys.executable, *interpreter, "-m", "mpitrain", *arguments),
+        reads=asked is None,
+        saves="save the run and to end" if training else SAVES.get(arguments[0], ""),
+        ranks=ranks,
+        per_node=ranks_per_node,
+        hosts=others,
+        ssh=ssh,
+        stall_abort=math.ceil(limit) if math.isfinite(limit) else None,
+        survives=survive,
+        spares=_spares(survive, others, spare_hosts, spare_nodes),
+    )
+    restarts = None
+    if survive:
+        fits: Callable[[int], bool] | None = None if asked is None else cache(partial(fits_fewer_ranks, asked.config))
+        restarts = Restarts(job, spare_nodes, fits if sweep is None else sweep.ranks_per_trial.__le__)
+        job = restarts.job_on()
     if dry_run:
+        launch = job.launch(slurm.narrowed(os.environ, job.nodes, job.ranks, job.per_node))
         print(f"# {launch.why}\n{launch}")
         return 0
-    scheduler = "srun" if launch.family == "srun" else "slurm" * ("SLURM_JOB_ID" in os.environ)
-    silence = _silence(None if asked is None else asked.config.stall_abort, scheduler)
-    outside = machine.has_host_file or (bool(scheduler) and "SLURMD_NODENAME" not in os.environ)
-    roll = Roll(Expected(launch.ranks, others, {}, launch.per_node, survive, scheduler, silence, outside=outside))
-    board = Switchboard(roll, other_hosts=bool(others) or outside or any(name in os.environ for name in OF_BATCH_JOBS))
-    if others:
-        _check_hosts(board, ssh)
-    environment = os.environ | {LIFELINE: board.variable}
-    launch = launch_in(environment)  # which hands the variable to other hosts
-    sys.stdout.flush()
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])
-    saves = "save the run and to end" if training else SAVES.get(arguments[0], "")
-    code, line = supervise(launch, environment | dict(launch.environment), board, asked is None, saves)
+    code, line = job.run({}) if restarts is None else restarts.run()
     if line:
         resumable = asked is not None and code in (HOST_LOST, 128 + signal.SIGKILL)
         again = "--resume with the run's folder" if sweep is None else "the same command"
@@ -130,26 +136,21 @@ def run(
     return code
 
 
-def _check_hosts(board: Switchboard, ssh: str) -> None:
-    """Log in to the hosts of the job, and note in its roll their hostnames, and which of them cannot reach `board`."""
-    with board.answering_probes() as way_back:
-        logins = check_alike(board.roll.expected.hosts, ssh, way_back)
-    hostnames = {name: login.hostname for name, login in logins.items()}
-    unwatched = [name for name, login in logins.items() if not login.reaches_run]
-    board.roll.expect(board.roll.expected._replace(hostnames=hostnames, unwatched=unwatched))
-    if unwatched:
-        print(
-            f"mpitrain: {', '.join(unwatched)} cannot reach this host at TCP port {board.port}, as behind a firewall; "
-            f"the job goes on, but only the launcher can notice a loss there", file=sys.stderr, flush=True,
-        )  # fmt: skip
-
-
-def _silence(stall_abort: float | None, scheduler: str) -> int:
-    """Return the seconds for which a host may be silent. With a limit for stalls, the ranks can report first."""
-    limit = limits_of(os.environ, SILENCE, stall_abort).abort
-    if math.isfinite(limit):
-        return math.ceil(limit) + 2 * ENDING
-    return SILENCE_UNDER_SRUN if scheduler == "srun" else SILENCE
+def _spares(survive: bool, hosts: Sequence[Host], spare_hosts: str | None, spare_nodes: int) -> Sequence[Host]:
+    """Return the hosts of --spare-hosts. Raise `UsageError` if that or --spare-nodes does not go with the others."""
+    if spare_nodes < 0 or (spare_nodes and not (survive and "SLURM_JOB_ID" in os.environ and not hosts)):
+        raise UsageError(
+            f"--spare-nodes {spare_nodes}: expected 0 or more, with --survive in a SLURM job; with --hosts, use "
+            f"--spare-hosts"
+        )
+    if spare_hosts is None:
+        return ()
+    if not (survive and hosts):
+        raise UsageError(f"--spare-hosts {spare_hosts}: expected --survive and --hosts with it; add them, or omit it")
+    spares = hosts_of(spare_hosts, "--spare-hosts")
+    if both := dict(spares).keys() & dict(hosts).keys():
+        raise UsageError(f"--spare-hosts {spare_hosts}: {min(both)} is among --hosts, expected other hosts; omit it")
+    return spares
 
 
 def as_command(arguments: tuple[str, ...]) -> tuple[list[str], tuple[str, ...]]:

@@ -80,6 +80,8 @@ def submit(
     exclusive: bool | None = None,
     preflight: bool = True,
     mem: str | None = None,
+    survive: Annotated[bool, Parameter(negative="")] = False,
+    spare_nodes: int = 0,
     dry_run: Annotated[bool, Parameter(negative="")] = False,
 ) -> int:
     """Train in a SLURM job: mpitrain submit --nodes 2-4 --ranks-per-node 8 --time 2:00:00 [train options]
@@ -116,6 +118,10 @@ def submit(
         Before a training, check all nodes and the links between them.
     mem
         Memory on each node, such as 64G. Default: all of a whole node, unless the site sets a limit.
+    survive
+        If a rank or a node fails, go on within the job, from a snapshot in the memory of the nodes.
+    spare_nodes
+        With --survive: take so many more nodes, which wait to take the place of lost ones.
     dry_run
         Only show the job script.
     """
@@ -130,6 +136,8 @@ def submit(
         raise UsageError(f"--ranks-per-node {ranks_per_node}: expected 1 or more")
     if mem is not None and not re.fullmatch(r"[0-9]+([KMGT]B?)?", mem, re.IGNORECASE):
         raise UsageError(f"--mem {mem}: expected a whole number with K, M, G or T, such as 64G, or 0 for all")
+    if spare_nodes < 0 or (spare_nodes and not survive):
+        raise UsageError(f"--spare-nodes {spare_nodes}: expected 0 or more, and --survive with it")
     swept = None if array is None else swept_by(array)
     if (command := as_command(arguments)[1])[:1] == ("exec",):
         training, folder, name = None, None, _name_of_program(command)
@@ -141,6 +149,7 @@ def submit(
     job = _job(name, typed, arguments, folder, ranks_per_node or gpus_per_node, swept)
     if training is not None:
         check_ranks_of_job(training.runs, str(job.options["nodes"]), job.ranks_per_node, training.ranks_per_trial)
+    job = job.surviving(spare_nodes) if survive else job
     text = job.script()
     if dry_run:
         print(text, end="")

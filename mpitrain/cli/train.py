@@ -14,7 +14,8 @@ from mpitrain.cli.options import checked_options
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable
-from mpitrain.launch.environment import SURVIVE, environment_rank
+from mpitrain.launch.attempt import current_attempt
+from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.lifeline import for_launcher
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.flags import GROUPS
@@ -64,22 +65,13 @@ def train(
         print(note, flush=True)
     if folder is not None and resume is not None:
         raise UsageError(f"--folder {folder}: expected no --resume with it: the run there continues by itself")
-    surviving = SURVIVE in os.environ and checked.virtual is None
-    whole = (checked.mesh, checked.shard, checked.compress) == (None, None, None) and checked.weights == "own"
-    if surviving and not (whole and (checked.strategy, checked.device) == ("sync", "cpu")):
-        raise UsageError(
-            "--survive: expected ranks that each have the whole network: no --mesh, --shard, --strategy, --compress, "
-            "--weights shared or --device"
-        )
-    signals = Signals()
-    code = on_ranks(
-        checked, lambda world: train_all(world, checked, resume, signals, folder) is not None, signals, preflight
-    )
-    if surviving:
-        from mpitrain.engines.mpi.survivors import leave
+    signals, attempt = Signals(), current_attempt()
+    first_ranks = attempt.first_ranks if attempt is not None and attempt.number > 1 and not checked.virtual else None
 
-        leave(code)
-    return for_launcher(code)
+    def program(world: World) -> bool:
+        return train_all(world, checked, resume, signals, folder, first_ranks=first_ranks) is not None
+
+    return for_launcher(on_ranks(checked, program, signals, preflight))
 
 
 def on_ranks(config: Config, program: Callable[[World], bool], signals: Signals, preflight: bool = False) -> int:
@@ -121,10 +113,6 @@ def _end_unprepared(world: World, signals: Signals, ending: EndedOutsideSteps) -
         signals.abort(world, f"mpitrain: {ending}")
     if world.rank == 0:
         signals.answer(f"mpitrain: {ending}")
-    if SURVIVE in os.environ:
-        from mpitrain.engines.mpi.survivors import leave
-
-        leave(signals.code)
     world.close()
     if "mpi4py.MPI" in sys.modules:
         from mpitrain.engines.mpi.start import MPI, run_endings

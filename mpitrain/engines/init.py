@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from mpitrain.errors import UsageError
-from mpitrain.launch.environment import SURVIVE, environment_rank
+from mpitrain.launch.environment import environment_rank
 from mpitrain.launch.lifeline import tell
 from mpitrain.world import World
 
@@ -78,7 +78,6 @@ def init(
     from mpitrain.engines.cores import cores_of_rank, limit_threads
     from mpitrain.engines.mpi.nodes import gather_on_host
     from mpitrain.engines.mpi.start import before_finalize
-    from mpitrain.engines.mpi.survivors import end_rank_on_failure
     from mpitrain.engines.mpi.watchdog import watch
     from mpitrain.engines.mpi.world import MPIWorld
     from mpitrain.engines.watch.endings import (
@@ -90,15 +89,11 @@ def init(
     from mpitrain.engines.watch.recorder import RECORDER
 
     with starting.starting(launched if LOADING.is_set() else None):  # if MPI has started early, the ranks meet here
-        world = MPIWorld.of_job("mpi" if SURVIVE in os.environ else engine, tuning)
+        world = MPIWorld.of_job(engine, tuning)
     LOADING.clear()
     unlink_startup_segments(world.size)  # which the program's own start of MPI has left
     limit_threads(cores_of_rank(world, gather_on_host))
     tell("started")
-    if SURVIVE in os.environ:
-        end_rank_on_failure(world.rank, world.size)
-        end_with_launcher()
-        return world
     end_job_on_failure(world)
     end_waits_on_interrupt(world)
     end_with_launcher()

@@ -15,9 +15,6 @@ from typing import NamedTuple
 
 from mpitrain.allowance import slurm_runs
 
-SURVIVE = "MPITRAIN_SURVIVE"
-"""Set if a job is to go on when a rank dies."""
-
 
 class LaunchedRank(NamedTuple):
     """A rank as its launcher describes it; `size` is None where the launcher tells the rank alone."""

@@ -13,6 +13,7 @@ import shlex
 import socket
 import subprocess
 import sys
+import time
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -27,6 +28,9 @@ PATIENCE = 30.0
 LOGINS = 64
 """How many logins run at a time. Each takes a process and two open files."""
 
+BACKLOG = 65535
+"""How many calls may wait to be accepted. The kernel lowers this to net.core.somaxconn."""
+
 
 class Host(NamedTuple):
     name: str
@@ -40,13 +44,13 @@ class Login(NamedTuple):
     reaches_run: bool
 
 
-def hosts_of(text: str) -> tuple[Host, ...]:
-    """From `a:8,b:8`; without a number a host gets one rank."""
+def hosts_of(text: str, option: str = "--hosts") -> tuple[Host, ...]:
+    """Read the value of an `option`, such as `a:8,b:8`. Without a number a host gets one rank."""
     found = []
     for part in text.split(","):
         name, colon, ranks = part.partition(":")
         if not re.fullmatch(r"[\w.@-]+", name) or (colon and not re.fullmatch(r"[1-9]\d{0,5}", ranks)):
-            raise UsageError(f"--hosts {text}: expected hosts with their numbers of ranks, such as a:8,b:8")
+            raise UsageError(f"{option} {text}: expected hosts with their numbers of ranks, such as a:8,b:8")
         found.append(Host(name, int(ranks or 1)))
     return tuple(found)
 
@@ -123,6 +127,38 @@ def check_alike(hosts: Sequence[Host], ssh: str, way_back: Sequence[str]) -> dic
         else Login(str(there["hostname"]), bool(there["reaches run"]))
         for name, there in zip(names, others, strict=True)
     }
+
+
+GREETING = "import os, socket, sys, mpitrain; os.chdir(sys.argv[1]); print('hostname', socket.gethostname())"
+
+
+def answering(names: Sequence[str], ssh: str) -> dict[str, str]:
+    """Log in to hosts that were checked before. Return the hostnames of those that have mpitrain and the directory."""
+    greeting, found = shlex.join((sys.executable, "-c", GREETING, os.getcwd())), dict[str, str]()
+    for first in range(0, len(names), LOGINS):
+        logins = {name: _start((*shlex.split(ssh), name, greeting)) for name in names[first : first + LOGINS]}
+        deadline = time.monotonic() + PATIENCE / 3
+        for name, login in logins.items():
+            with login:
+                with suppress(subprocess.TimeoutExpired):
+                    out, _ = login.communicate(timeout=max(0.1, deadline - time.monotonic()))
+                    found.update((name, said) for said in re.findall(r"^hostname (.*)$", out, re.MULTILINE))
+                login.kill()
+    return found
+
+
+def listen_for_hosts(other_hosts: bool) -> tuple[socket.socket, list[str]]:
+    """Return a socket that listens on a free TCP port, and its addresses: the loopback, and more for `other_hosts`."""
+    addresses = (own_addresses() if other_hosts else []) + ["127.0.0.1"]
+    both = any(":" in address for address in addresses) and socket.has_dualstack_ipv6()
+    try:
+        server = socket.create_server(
+            ("" if other_hosts else "127.0.0.1", 0), family=socket.AF_INET6 if both else socket.AF_INET,
+            backlog=BACKLOG, dualstack_ipv6=both,
+        )  # fmt: skip
+    except OSError as error:
+        raise UsageError(f"cannot listen for the ranks on a TCP port: {error.strerror}") from error
+    return server, addresses
 
 
 class _InterfaceAddress(ctypes.Structure):

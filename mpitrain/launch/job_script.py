@@ -4,7 +4,7 @@ import re
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from mpitrain.errors import UsageError
@@ -51,6 +51,17 @@ class Job:
     folder: Folder | None
     ranks_per_node: int | None
     swept: Swept | None
+    of_run: Sequence[str] = ()  # options of `mpitrain run` itself
+
+    def surviving(self, spare_nodes: int) -> "Job":
+        """Return this job with --survive, and with so many more nodes. SLURM would end it with a failed one."""
+        nodes = str(self.options["nodes"])
+        if spare_nodes and not re.fullmatch(r"\d+(-\d+(:\d+)?|(,\d+)*)", nodes):
+            raise UsageError(f"--nodes {nodes}: expected numbers such as 4 or 2-4, to which --spare-nodes are added")
+        nodes = re.sub(r"(?<![:\d])\d+", lambda count: str(int(count[0]) + spare_nodes), nodes)
+        options = {**self.options, "nodes": nodes, "no-kill": True}
+        of_run = ["--survive", *["--spare-nodes", str(spare_nodes)] * (spare_nodes > 0)]
+        return replace(self, options=options, binding=self.binding | {"nodes", "no-kill"}, of_run=of_run)
 
     def command_line(self) -> list[str]:
         """Return the options for sbatch itself: these beat its variables, which beat the lines of the script."""
@@ -75,8 +86,8 @@ class Job:
             options="\n".join(_directive(name, value) for name, value in self.options.items() if value is not False),
             setup=f"{self.setup}\n\n" if self.setup else "", before="".join(before),
             run=" $run" * (self.folder is not None), first=first.replace("OPTIONS", again),
-            python=shlex.quote(sys.executable), words=" ".join(words), told=OF_A_RUN if self.folder else OF_A_PROGRAM,
-            last=last.replace("OPTIONS", again),
+            python=shlex.quote(sys.executable), words=" ".join([*self.of_run, *words]),
+            told=OF_A_RUN if self.folder else OF_A_PROGRAM, last=last.replace("OPTIONS", again),
         )  # fmt: skip
 
 

@@ -10,10 +10,19 @@ with its sentry (sentry.py), a small process that answers while the rank is busy
               started                        MPI has started, so all ranks are there
               saved                          the work is saved, but not finished
               finalized                      all ranks have come to the end of MPI
+              failed                         the program has an error, and is about to end the job
               exit CODE                      the program has ended
     run       ?                              to one sentry of a host; it hangs up to end the rank
     sentry    here                           the answer
               ended, orphaned, swept         what is gone: the rank, its daemon, or both
+
+Under --survive there are more:
+
+    rank      fit RANKS                      a training begins, which can run on any multiple of so many ranks
+              progress, snapshot             it has kept a later state than it began with; one that has more to follow
+              wrong CAUSE RANKS LINE         these ranks, with commas between them, have computed wrong numbers
+    run       !                              kill the rank now
+    sentry    still, moves                   the rank has begun or ceased to get no time on any CPU
 
 Needs nothing but Python. In a process that `run` has not started, all of this does nothing.
 """
@@ -24,10 +33,13 @@ import select
 import signal
 import socket
 import sys
-from collections.abc import Iterator, Sequence
+import threading
+import time
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.environment import environment_rank, launcher_on_host
 
 LIFELINE = "MPITRAIN_LIFELINE"
@@ -75,6 +87,7 @@ def for_launcher(code: int) -> int:
 def _connect() -> None:
     """Connect to `run`, and start the sentry. A rank that cannot reach it says so, and goes on."""
     told, launched = os.environ.pop(LIFELINE, ""), environment_rank(os.environ)  # what this rank starts is no rank
+    attempt = current_attempt()
     if not told or launched is None:
         return
     way, *unwatched = told.split("/")
@@ -92,8 +105,22 @@ def _connect() -> None:
     _connections.append(connection)
     daemon_number = 0 if daemon is None else int(daemon.name)
     tell(f"hello {key} {launched.rank} {host.replace(' ', '_') or '?'} {daemon_number}")
-    _start_sentry(connection, daemon_number, silence)
+    # The sentry keeps the rank's stderr open. The daemon waits for the end of that, and so for the sentry's report.
+    script, arguments = Path(__file__).with_name("sentry.py"), (os.getpid(), daemon_number, silence, int(bool(attempt)))
+    start_detached((sys.executable, "-I", "-S", str(script), *map(str, arguments)), connection, {}, keeps_errors=True)
+    if attempt is not None and attempt.ranks_start_keepers:
+        from mpitrain.launch.keeper import start_keeper
+
+        start_keeper(attempt)
+    if attempt is not None:
+        threading.Thread(target=_beat, name="mpitrain pulse", daemon=True).start()
     os.register_at_fork(after_in_child=_forget)
+
+
+def _beat() -> None:
+    """Take a little time on a CPU again and again, by which the sentry tells a rank that waits from a frozen one."""
+    while True:
+        time.sleep(0.5)
 
 
 def _forget() -> None:
@@ -146,15 +173,14 @@ def find_run(addresses: Sequence[str], port: int, key: str, patience: int = PATI
     return None
 
 
-def _start_sentry(connection: socket.socket, daemon: int, silence: str) -> None:
-    """Start the sentry in a session of its own, out of reach of the launcher's signals, and as no child of the rank,
-    whose program may wait for all its children.
+def start_detached(
+    command: Sequence[str], given: socket.socket, variables: Mapping[str, str], keeps_errors: bool
+) -> None:
+    """Start a process in a session of its own, out of reach of the launcher's signals, with a socket as its input.
 
-    It keeps the rank's stderr open. The daemon waits for the end of that, so it cannot end before the sentry's report.
+    It is no child of the rank, whose program may wait for all its children. If it `keeps_errors`, it has our stderr.
     """
-    script = str(Path(__file__).with_name("sentry.py"))
-    command = (sys.executable, "-I", "-S", script, str(os.getpid()), str(daemon), silence)
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(OF_A_RANK)}
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(OF_A_RANK)} | {**variables}
     if child := os.fork():
         with suppress(ChildProcessError):  # where SIGCHLD is ignored
             os.waitpid(child, 0)
@@ -162,13 +188,14 @@ def _start_sentry(connection: socket.socket, daemon: int, silence: str) -> None:
     try:
         os.setsid()
         if os.fork() == 0:
-            os.dup2(connection.fileno(), 0)
-            os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+            os.dup2(given.fileno(), 0)
+            for output in (1,) if keeps_errors else (1, 2):
+                os.dup2(os.open(os.devnull, os.O_WRONLY), output)
             for descriptor in map(int, os.listdir("/proc/self/fd")):
                 if descriptor > 2:
                     with suppress(OSError):
                         os.close(descriptor)
             signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # SLURM signals all processes of a job
-            os.execve(sys.executable, command, environment)
+            os.execve(sys.executable, [*command], environment)
     finally:
         os._exit(0)

@@ -4,10 +4,13 @@ Pure bookkeeping. It gets the lines of lifeline.py, and a `tick` for each second
 the time for which a job is suspended does not count as silence. No line and no tick costs more in a larger job.
 """
 
+import math
 import os
+import signal
 from collections import Counter, OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import Enum
 from itertools import islice
 from typing import NamedTuple
 
@@ -31,6 +34,9 @@ ENDING = 5
 
 The launcher gets twice as long to end the other ranks."""
 
+FROZEN = 60
+"""Seconds without any time on a CPU after which a rank is frozen, under --survive."""
+
 LINGERING = 15
 """Seconds that the launcher may go on after its last rank."""
 
@@ -49,22 +55,22 @@ class Expected(NamedTuple):
         hosts: Those of --hosts.
         hostnames: What each of these calls itself, by its name there.
         per_node: The ranks on each node, if that was asked for.
-        survive: Whether the job goes on when a rank dies.
         scheduler: "srun" if that is the launcher, "slurm" for another one in a SLURM job, else "".
         silence: Seconds without an answer after which a host is lost.
         unwatched: The names of those `hosts` that cannot reach `run`, so that their ranks will not call.
         outside: Whether no rank may run beside `run`, as with a host file, or after `salloc` on a login node.
+        frozen: Under --survive, the seconds after which a rank is frozen; else None.
     """
 
     ranks: int
     hosts: Sequence[Host] = ()
     hostnames: Mapping[str, str] = {}
     per_node: int | None = None
-    survive: bool = False
     scheduler: str = ""
     silence: int = SILENCE
     unwatched: Sequence[str] = ()
     outside: bool = False
+    frozen: int | None = None
 
     @property
     def callers(self) -> int:
@@ -120,8 +126,35 @@ class Verdict(NamedTuple):
     line: str = ""
 
 
+class Cause(Enum):
+    """What has failed. Ranks name the last two by these values."""
+
+    LOST = "lost"  # a host
+    UNSTARTED = "unstarted"  # perhaps one of some hosts, on which no rank has started
+    DIED = "died"  # a rank, which was killed or frozen
+    WRONG_BITS = "bits"  # a replica differs from the others
+    WRONG_CORE = "core"  # a rank computes other numbers than the others
+
+
+class Failure(NamedTuple):
+    """A failure of the machine: its cause, a line that says what happened, and the `hosts`, by the user's names."""
+
+    cause: Cause
+    line: str
+    hosts: Sequence[str] = ()
+
+
 class Roll:
-    """The ranks of one job. `verdict` is set once the job has to be ended, whatever its launcher does."""
+    """The ranks of one start of a job.
+
+    Attributes:
+        verdict: Set once the ranks have to be ended, whatever their launcher does.
+        failure: The first failure of the machine, unless the program had an error of its own before.
+        restarts: Whether the ranks would be started again after that.
+        multiple: The ranks of which the trainings so far need a multiple; 0 before the first.
+        has_progressed: Whether one of them has kept a later state than it began with.
+        at_snapshot: Called after each such state that has more to follow. It may return a verdict.
+    """
 
     def __init__(self, expected: Expected):
         self.expect(expected)
@@ -129,6 +162,11 @@ class Roll:
         self.launcher_has_ended = False
         self.members: dict[int, Member] = {}
         self.verdict: Verdict | None = None
+        self.failure: Failure | None = None
+        self.restarts = self.has_progressed = self._has_error = self._was_ended = False
+        self.multiple = 0
+        self.at_snapshot: Callable[[], Verdict | None] = lambda: None
+        self._still: dict[int, int] = {}  # the tick since which a rank has had no time on a CPU; the oldest first
         self.now = 0
         self.silence = 0  # the longest that the latest tick has seen, in seconds
         self._joined = self._pardoned = 0  # the ticks of the latest hello, and of the latest `pardon`
@@ -159,6 +197,21 @@ class Roll:
         """Return the seconds after which every node has had another turn, beyond those of a small job."""
         return 2 * (len(self._crews) // ASKED)
 
+    @property
+    def hostnames(self) -> set[str]:
+        """Return the names that the hosts of the ranks give themselves."""
+        return {node.hostname for node in list(self._crews)}
+
+    @property
+    def is_doomed(self) -> bool:
+        """Return whether the ranks are to be killed at once, since others will take their place."""
+        return self.restarts and (self.failure is not None or self.verdict is not None)
+
+    @property
+    def has_living_ranks(self) -> bool:
+        """Return whether a rank may still live on a host that is not silent."""
+        return any(crew.asked is None or crew.asked >= self.now - 1 for crew in self._turns.values())
+
     def join(self, rank: int, node: Node) -> None:
         """Note a rank's hello. After the last one, check where all of them run."""
         if rank in self.members:  # processes that believe to be the same rank count as one
@@ -183,9 +236,44 @@ class Roll:
         self._started |= word == "started"
         if word == "exit":
             member.code = int(rest)
+            self._note_exit(member)
         elif word in ("ended", "orphaned", "swept", DROPPED):
             member.last_word = word
             self._note_end(member)
+        elif word == "failed":
+            self._has_error = True
+        elif self.expected.frozen is not None:
+            self._hear_under_survive(member, word, rest)
+
+    def _hear_under_survive(self, member: Member, word: str, rest: str) -> None:
+        if word == "still":
+            self._still[member.rank] = self.now
+        elif word == "moves":
+            self._still.pop(member.rank, None)
+        elif word == "fit":
+            self.restarts, self.multiple = True, math.lcm(self.multiple or 1, int(rest))
+        elif word in ("progress", "snapshot"):
+            self.has_progressed = True
+            if word == "snapshot" and not self.is_doomed:
+                self.verdict = self.at_snapshot()
+        elif word == "wrong" and not self.is_doomed:
+            cause, ranks, line = rest.split(" ", 2)
+            nodes = {self.members[rank].node for rank in map(int, ranks.split(",")) if rank in self.members}
+            self.failure = Failure(Cause(cause), line, sorted({self._names(node)[0] for node in nodes}))
+            self._decide(1, line)
+
+    def _note_exit(self, member: Member) -> None:
+        self._still.pop(member.rank, None)
+        if member.code == 128 + signal.SIGTERM:
+            self._was_ended = True
+        elif member.code or "finalized" not in member.said:
+            self._has_error = True
+
+    def _note_death(self, member: Member, what: str) -> None:
+        """Note what became of a rank as the failure, unless it follows from an earlier one, or from an error."""
+        if self.failure is None and self.verdict is None and not self._has_error:
+            named = f"rank {member.rank} on host {self._name(member.node)} {what}"
+            self.failure = Failure(Cause.DIED, named, self._names(member.node)[:1])
 
     def _note_end(self, member: Member) -> None:
         crew = self._crews[member.node]
@@ -200,8 +288,10 @@ class Roll:
             elif member.last_word == DROPPED and not swept and self._is_wiped_out(member.node):
                 self._lose(member.node, "its processes were killed")
         self._gone.append(member)
-        if not member.finished and not self.expected.survive:
+        self._still.pop(member.rank, None)
+        if not member.finished:
             self._failed.append(member)
+            self._note_death(member, "has died")
 
     def _is_wiped_out(self, node: Node) -> bool:
         """Return whether no sentry of a node is left, and one has been killed in the midst of its rank's work."""
@@ -253,6 +343,12 @@ class Roll:
             if first.last_word != "ended":
                 self._lose(first.node, "its processes were killed")
             self._decide(1, f"rank {first.rank} on host {self._name(first.node)} has died, so the job ends")
+        if self._still and self.restarts and self.expected.frozen is not None:
+            rank, since = next(iter(self._still.items()))
+            is_silent = (asked := self._crews[self.members[rank].node].asked) is not None and asked < self.now - 2
+            if self.now - max(since, self._pardoned) >= self.expected.frozen and not is_silent:
+                self._note_death(self.members[rank], f"has been frozen for {self.now - since} s")
+                self._decide(1, self.failure.line if self.failure else "")
         limit = max(SILENCE, self.expected.silence) + extra_start_seconds(self.expected.ranks)
         if self._lacks_hosts and self.now - self._joined > limit:
             self._lose_unstarted(f" within {self.now - 1} s")
@@ -275,23 +371,25 @@ class Roll:
             self._lose(victim, "its processes were killed")
         if self.verdict is not None:
             return self.verdict
+        if self._was_ended and self.failure is None and not self._has_error:
+            self.failure = Failure(Cause.DIED, "the ranks have got SIGTERM")
         members = list(self.members.values())
         own = next((one.code for one in (*self._gone, *members) if one.code), 0)
         saved = any("saved" in one.said and ("finalized" in one.said or one.finished) for one in members)
         if saved and not own and code == 1:  # so Open MPI ends a job in which others wait for a rank that has saved
             return Verdict(os.EX_TEMPFAIL)
         if code and not own and self._lacks_hosts:  # the launcher has said why, which may be any mistake
-            return Verdict(code, f"the launcher has failed, and no rank has started on {', '.join(self._unstarted())}")
+            line = f"the launcher has failed, and no rank has started on {', '.join(self._unstarted())}"
+            self.failure = self.failure or Failure(Cause.UNSTARTED, line, self._unstarted())
+            return Verdict(code, line)
         if code or own:
             return Verdict(code or own, self._killed(code or 0))
-        if code == 0 and self._callers and not (members or self.expected.hosts or self.expected.survive):
+        if code == 0 and self._callers and not (members or self.expected.hosts):
             return self._conclude_unheard()
         if self._is_finished(trusted=code is not None):
             return Verdict(os.EX_TEMPFAIL * saved)
         if suspect := next((one for one in self._gone if one.last_word != "ended" and one.node != self.launcher), None):
             self._lose(suspect.node, "its processes were killed")
-        elif self.expected.survive:
-            self._decide(1, "no rank has come to its end: all have died, or one while the job started")
         elif self._lacks_hosts:
             self._lose_unstarted("")
         unfinished = sorted(set(range(self.expected.ranks)) - {one.rank for one in members if one.code is not None})
@@ -311,8 +409,6 @@ class Roll:
         members = self.members.values()
         if not members:
             return trusted and self._callers == 0
-        if self.expected.survive:
-            return any(one.code is not None for one in members)
         if trusted and self.expected.scheduler == "srun":  # it knows, and it may kill a sentry before its last word
             return all(one.code is not None or "finalized" in one.said for one in members)
         if not all(one.finished if trusted else one.code is not None for one in members):
@@ -334,7 +430,11 @@ class Roll:
     def _lose(self, node: Node, why: str) -> None:
         if self.verdict is None:
             ranks = numbered(sorted(one.rank for one in self._at(node)))
-            self._decide(HOST_LOST, f"host {self._name(node)} was lost, with {ranks}: {why}")
+            line = f"host {self._name(node)} was lost, with {ranks}: {why}"
+            # Once a rank has died and the others are killed, launchers end their daemons in any order.
+            if not self.is_doomed or not self._failed or self._failed[0].node == node:
+                self.failure = Failure(Cause.LOST, line, self._names(node)[:1])
+                self._decide(HOST_LOST, line)
 
     def _at(self, node: Node) -> list[Member]:
         return self._crews[node].members
@@ -344,11 +444,11 @@ class Roll:
         named = self._aliases.get(node.hostname, [])
         first = min(one.rank for one in self._at(node))
         by_rank = self._host_of_rank[first : first + 1]
-        return by_rank if not named or set(by_rank) <= set(named) else named
+        return by_rank if by_rank and (not named or by_rank[0] in named) else named or [node.hostname]
 
     def _name(self, node: Node) -> str:
         """Return a node's name as the user has typed it, and its own name if that is another."""
-        typed = next(iter(self._names(node)), node.hostname)
+        typed = self._names(node)[0]
         return typed if typed.split(".")[0] == node.hostname.split(".")[0] else f"{typed} ({node.hostname})"
 
     def _unstarted(self) -> list[str]:
@@ -361,9 +461,10 @@ class Roll:
 
     def _lose_unstarted(self, when: str) -> None:
         first, *others = missing = self._unstarted()
-        if others:
-            self._decide(HOST_LOST, f"one of the hosts {', '.join(missing)} was lost: no rank has started there{when}")
-        self._decide(HOST_LOST, f"host {first} was lost: no rank has started there{when}")
+        who = f"one of the hosts {', '.join(missing)}" if others else f"host {first}"
+        line = f"{who} was lost: no rank has started there{when}"
+        self.failure = self.failure or Failure(Cause.UNSTARTED, line, missing)
+        self._decide(HOST_LOST, line)
 
     def _misplacement(self) -> str:
         """Say how the ranks are placed, if that is not as they were asked for; else return ""."""

@@ -1,4 +1,4 @@
-"""The sentry of a rank: `python sentry.py RANK DAEMON SECONDS`, with the lifeline as its input.
+"""The sentry of a rank: `python sentry.py RANK DAEMON SECONDS SURVIVE`, with the lifeline as its input.
 
 It tells `mpitrain run` that this host is alive, and what became of the rank and of the launcher's daemon (lifeline.py
 has the words). It ends the rank if `run` or the daemon is gone. A thread could do none of this: a rank may hold
@@ -16,6 +16,9 @@ import time
 
 LOOK = 0.1
 """Seconds between two looks at the processes, where the kernel cannot wake the sentry at their end."""
+
+PULSE = 1.0
+"""Seconds between two looks at the time that a rank has had on CPUs."""
 
 GRACE = 2.0
 """Seconds that a process gets to end by itself, and to remove its files."""
@@ -56,6 +59,13 @@ class Process:
     def is_stopped(self) -> bool:
         return self._fields()[:1] == [b"T"]
 
+    def cpu_time(self) -> int:
+        """Return the nanoseconds that all its threads have had on CPUs; 0 if it is gone."""
+        try:
+            return time.clock_gettime_ns(~self.number << 3 | 2)  # as clock_getcpuclockid(3) makes it
+        except OSError:
+            return 0
+
     def is_ending(self) -> bool:
         """Return whether it has been killed or has begun to exit. To free its memory may take it seconds."""
         fields = self._fields()
@@ -76,9 +86,13 @@ class Process:
                 return
 
 
-def watch(connection: socket.socket, rank: Process, daemon: Process | None) -> None:
-    """Answer until the rank or its daemon has ended, and say which. Return, or raise OSError, if `run` is gone."""
-    poll, timeout = select.poll(), None
+def watch(connection: socket.socket, rank: Process, daemon: Process | None, survive: bool) -> None:
+    """Answer until the rank or its daemon has ended, and say which. Return, or raise OSError, if `run` is gone.
+
+    In a job that is to `survive`, also say whether the rank gets any time on a CPU.
+    """
+    poll, timeout = select.poll(), 1000 * PULSE if survive else None
+    looked, used, was_still = time.monotonic(), 0, False
     poll.register(connection, select.POLLIN)
     # Open MPI's daemon is two processes. SIGTERM ends the first at once; the second outlives the ranks that it kills.
     first = daemon.forked_from() if daemon is not None and daemon.name in DAEMONS else None
@@ -99,15 +113,22 @@ def watch(connection: socket.socket, rank: Process, daemon: Process | None) -> N
             connection.sendall(b"ended\n")
             return
         if connection.fileno() in dict(poll.poll(timeout)):
-            if not connection.recv(4096):
+            if not (asked := connection.recv(4096)):
                 return
+            if b"!" in asked:
+                rank.send(signal.SIGKILL)
             if not (daemon is not None and daemon.name in DAEMONS and daemon.is_stopped()):
                 connection.sendall(b"here\n")
+        if survive and time.monotonic() >= looked + PULSE:
+            looked, before, used = time.monotonic(), used, rank.cpu_time()
+            if was_still != (is_still := 0 < used == before):
+                connection.sendall(b"still\n" if is_still else b"moves\n")
+            was_still = is_still
 
 
 def end(rank: Process, daemon: Process | None) -> None:
     """End the rank, unless it ends by itself. Its daemon gets the first try, since that also removes files."""
-    if rank.ends_within(GRACE):
+    if rank.ends_within(GRACE) and not (daemon is not None and daemon.is_stopped()):
         return
     if daemon is not None and daemon.name in DAEMONS:
         daemon.send(signal.SIGTERM)
@@ -117,20 +138,24 @@ def end(rank: Process, daemon: Process | None) -> None:
     rank.send(signal.SIGKILL)
 
 
-def main(rank_number: int, daemon_number: int, silence: int) -> None:
-    """Watch the process of a rank, and see to its end. `daemon_number` is 0 if the launcher's daemon is unknown.
+def end_if_cut_off(connection: socket.socket, silence: int) -> None:
+    """Let a connection fail after a little more than `silence` seconds without a sign of the machine of `run`.
 
-    This host is cut off after `silence` seconds without a sign of the machine of `run`. Its kernel gives that sign, so
-    `run` may be stopped for any time.
+    Its kernel gives that sign, so `run` may be stopped for any time.
     """
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 5)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * min(silence + 5, 2_000_000))
+
+
+def main(rank_number: int, daemon_number: int, silence: int, survive: int) -> None:
+    """Watch the process of a rank, and see to its end. `daemon_number` is 0 if the launcher's daemon is unknown."""
     rank, daemon = Process(rank_number), Process(daemon_number) if daemon_number else None
     connection = socket.socket(fileno=0)
     try:
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 5)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * min(silence + 5, 2_000_000))
-        watch(connection, rank, daemon)
+        end_if_cut_off(connection, silence)
+        watch(connection, rank, daemon, bool(survive))
     except OSError:  # the link is cut, or `run` has ended
         pass
     end(rank, daemon)

@@ -2,7 +2,7 @@
 
 import re
 import shutil
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 from mpitrain.allowance import (
     hardware_threads,
@@ -44,8 +44,13 @@ def cpus_per_core(environment: Mapping[str, str]) -> int:
     return max(slurm_cpus_per_core(environment, cpus, cores) for cpus, cores in nodes or [own])
 
 
-def srun(environment: Mapping[str, str], kind: str | None, ranks: int, per_node: int | None) -> tuple[str, ...]:
-    """Return the command that starts so many ranks in this job; without a `kind`, as the site has set it up."""
+def srun(
+    environment: Mapping[str, str], kind: str | None, ranks: int, per_node: int | None, nodes: Sequence[str] = ()
+) -> tuple[str, ...]:
+    """Return the command that starts so many ranks in this job, or on some of its `nodes`.
+
+    Without a `kind`, they start as the site has set it up.
+    """
     options, cpus = [f"--mpi={kind}"] * (kind is not None), slurm_cpus_of_nodes(environment)
     if each := slurm_cpus_per_task(environment):  # srun no longer takes it over from sbatch by itself
         options.append(f"--cpus-per-task={max(1, min(each, sum(cpus) // ranks)) if cpus else each}")
@@ -57,9 +62,47 @@ def srun(environment: Mapping[str, str], kind: str | None, ranks: int, per_node:
         options.append("--overcommit")
     if environment.get("SLURM_EXPORT_ENV", "ALL") != "ALL":  # srun would inherit `sbatch --export=NONE`
         options.append("--export=ALL")
-    if "SLURM_STEP_ID" in environment:  # in a shell of `srun --pty`: its step holds the cores we are about to use
+    if nodes or "SLURM_STEP_ID" in environment:  # a step that has failed, or that of `srun --pty`, holds the cores
         options.append("--overlap")
+    if nodes:
+        options += [f"--nodes={len(nodes)}", f"--nodelist={','.join(nodes)}"]
     return ("srun", *options, "-n", str(ranks))
+
+
+def beside_ranks(environment: Mapping[str, str], nodes: Sequence[str]) -> tuple[str, ...]:
+    """Return the command that starts one process on each of some `nodes`. They outlive each other, and hold nothing."""
+    count = len(nodes)
+    return (
+        *without_task(environment), "srun", "--overlap", "--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--mpi=none",
+        "--export=ALL", "--cpus-per-task=1", "--cpu-bind=none", "--mem=0", "--job-name=keeper", "--ntasks-per-node=1",
+        f"--nodes={count}", f"--ntasks={count}", f"--nodelist={','.join(nodes)}",
+    )  # fmt: skip
+
+
+def nodes_of_job(environment: Mapping[str, str]) -> list[str]:
+    """Return the names of this job's nodes. Raise `UsageError` if SLURM does not say."""
+    listed = environment.get("SLURM_JOB_NODELIST", "")
+    code, told = answer("scontrol", "show", "hostnames", listed)
+    if code or not told.split():
+        raise UsageError(f"--survive: expected the names of the nodes {listed!r} from scontrol, found {told.strip()!r}")
+    return told.split()
+
+
+def narrowed(
+    environment: Mapping[str, str], nodes: Sequence[str], ranks: int | None, per_node: int | None
+) -> dict[str, str]:
+    """Return the variables of this job as if it had only some `nodes`, for launchers that read them; without any, as
+    they are. The nodes get so many `ranks` in all, or `per_node`."""
+    if not nodes:
+        return dict(environment)
+    count, each = len(nodes), per_node or -(-(ranks or 1) // len(nodes))
+    values = {
+        "SLURM_JOB_NODELIST": ",".join(nodes), "SLURM_NODELIST": ",".join(nodes), "SLURM_JOB_NUM_NODES": count,
+        "SLURM_NNODES": count, "SLURM_NTASKS": ranks or each * count, "SLURM_NPROCS": ranks or each * count,
+        "SLURM_TASKS_PER_NODE": f"{each}(x{count})",
+        "SLURM_JOB_CPUS_PER_NODE": f"{min(slurm_cpus_of_nodes(environment), default=each)}(x{count})",
+    }  # fmt: skip
+    return {name: str(values.get(name, value)) for name, value in environment.items()}
 
 
 def refuse_heterogeneous(environment: Mapping[str, str], library: str) -> None:

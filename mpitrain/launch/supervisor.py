@@ -5,6 +5,7 @@ lifeline.py has what the ranks say, and roll.py what follows from it. Here are t
 
 import ctypes
 import errno
+import math
 import os
 import resource
 import secrets
@@ -27,7 +28,7 @@ from typing import IO
 from mpitrain.errors import UsageError
 from mpitrain.launch import slurm
 from mpitrain.launch.environment import extra_start_seconds
-from mpitrain.launch.hosts import own_addresses
+from mpitrain.launch.hosts import listen_for_hosts
 from mpitrain.launch.launcher import Launch
 from mpitrain.launch.lifeline import PATIENCE, proof
 from mpitrain.launch.roll import DROPPED, ENDING, LINGERING, Node, Roll, Verdict
@@ -44,11 +45,8 @@ GRACE = 3.0
 LONGEST = 1000
 """The most bytes of one line on a lifeline. A caller that sends more is no rank, and is disconnected."""
 
-BACKLOG = 65535
-"""How many calls may wait to be accepted. The kernel lowers this to net.core.somaxconn."""
-
 ACCEPTED = 64
-"""How many of them are accepted at one wake-up."""
+"""How many calls are accepted at one wake-up."""
 
 SPARE_FILES = 24
 """How many of the files that `run` may open are not given to callers."""
@@ -86,15 +84,7 @@ class Switchboard:
         self.roll, self._key = roll, secrets.token_hex(16)
         self._proven_key = self._key
         self.file_limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-        self._addresses = (own_addresses() if other_hosts else []) + ["127.0.0.1"]
-        both = any(":" in address for address in self._addresses) and socket.has_dualstack_ipv6()
-        try:
-            self._server = socket.create_server(
-                ("" if other_hosts else "127.0.0.1", 0), family=socket.AF_INET6 if both else socket.AF_INET,
-                backlog=BACKLOG, dualstack_ipv6=both,
-            )  # fmt: skip
-        except OSError as error:
-            raise UsageError(f"cannot listen for the ranks on a TCP port: {error.strerror}") from error
+        self._server, self._addresses = listen_for_hosts(other_hosts)
         self._server.setblocking(False)
         self.port: int = self._server.getsockname()[1]
         self.callers: dict[socket.socket, Caller] = {}
@@ -151,6 +141,15 @@ class Switchboard:
         if self._is_paused and not self._strangers:
             self._refuse_the_rest()
         return True
+
+    def kill_ranks(self) -> None:
+        """Tell all sentries to kill their ranks, and wait a moment for those on hosts that answer."""
+        for connection in self._of_rank.values():
+            with suppress(OSError):
+                connection.send(b"!")
+        deadline = time.monotonic() + GRACE
+        while self.roll.has_living_ranks and time.monotonic() < deadline:
+            self._serve(LOOK)
 
     def close(self) -> None:
         """Hang up on all: each sentry then ends its rank."""
@@ -255,13 +254,55 @@ class Switchboard:
             self._is_paused = False
 
 
-def supervise(launch: Launch, environment: Mapping[str, str], board: Switchboard, reads: bool, saves: str) -> Verdict:
+class Relay:
+    """Passes the signals of `run` on to its launcher. `heard` are those so far that ask for the end, SIGUSR1 too."""
+
+    def __init__(self) -> None:
+        self.heard: list[int] = []
+        self._first = math.inf  # when the first of the `ENDINGS` came
+
+    @property
+    def endings(self) -> list[int]:
+        """Return the signals so far that are among the `ENDINGS`."""
+        return [number for number in self.heard if number in ENDINGS]
+
+    def pass_on_to(self, launcher: subprocess.Popen[bytes], saves: str) -> None:
+        """Pass signals on to this launcher from now on. For `saves` see `supervise`."""
+        is_late = bool(self.heard)  # the signal has gone to an earlier launcher
+        for number in (*ENDINGS, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT):
+            if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:  # as `nohup` has it
+                signal.signal(number, lambda number, _: self._hear(number, launcher, saves))
+        signal.signal(signal.SIGTSTP, lambda number, _: _pause_with(launcher))
+        if is_late:
+            launcher.terminate()
+
+    def _hear(self, number: int, launcher: subprocess.Popen[bytes], saves: str) -> None:
+        is_first = not self.endings
+        self.heard += [number] if number in (*ENDINGS, signal.SIGUSR1) else []
+        if number in ENDINGS:
+            self._first = min(self._first, time.monotonic())
+            if not is_first and number != signal.SIGINT and time.monotonic() < self._first + ECHO:
+                return
+            if saves and is_first:
+                told = f"mpitrain: asked the ranks to {saves}; Ctrl-C, or a signal after {ECHO:g} s, ends them at once"
+                with suppress(OSError):  # after SIGHUP the terminal may be gone
+                    print(told, file=sys.stderr, flush=True)
+                number = signal.SIGUSR1
+            elif saves:
+                number = signal.SIGTERM  # on a single SIGINT srun only lists its tasks
+        launcher.send_signal(number)
+
+
+def supervise(
+    launch: Launch, environment: Mapping[str, str], board: Switchboard, relay: Relay, reads: bool, saves: str
+) -> Verdict:
     """Run a launcher where no signal reaches it but ours, and return the outcome of its job.
 
     Args:
         launch: its command.
         environment: all its variables; one of them is that of the `board`.
         board: where the ranks will call.
+        relay: what passes signals on.
         reads: whether the ranks' program may read what is typed.
         saves: what the ranks do on SIGUSR1, such as "save the run and to end"; "" if they do not answer it. On Ctrl-C,
             SIGTERM or SIGHUP, Open MPI's launcher and srun would end them before they could; so there the first of
@@ -278,16 +319,18 @@ def supervise(launch: Launch, environment: Mapping[str, str], board: Switchboard
     except OSError as error:
         raise UsageError(f"cannot start {launch.command[0]}: {error.strerror}") from error
     roll.launcher = Node(socket.gethostname(), launcher.pid)
-    endings = _pass_on_signals(launcher, saves if launch.family in ("openmpi", "srun") else "")
+    relay.pass_on_to(launcher, saves if launch.family in ("openmpi", "srun") else "")
     if typed:
         threading.Thread(target=_pass_on_typed, args=(launcher.stdin,), daemon=True).start()
-    code = _follow(launcher, board)
+    code = _follow(launcher, board, relay)
     verdict = roll.conclude(code)
     # If somebody has ended the launcher, no host is to blame. But it may crash over the loss of one.
     if code is not None and code < 0 and (roll.verdict is None or -code in (*ENDINGS, signal.SIGKILL)):
         verdict = Verdict(128 - code, "the launcher was killed" * (code == -signal.SIGKILL))
-    _end_job(launcher, board, by_force=code is None or roll.verdict is not None)
-    if verdict.code and endings:
+    _end_job(launcher, board)
+    if (code is None or roll.verdict is not None) and roll.expected.frozen is None:  # else keepers are among them
+        end_children()
+    if verdict.code and (endings := relay.endings):
         return Verdict(128 + endings[0], "" if code else verdict.line)
     return verdict
 
@@ -300,7 +343,7 @@ def _prepare_launcher(prctl: Callable[[int, int], int], file_limits: tuple[int, 
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGUSR1])  # a mask outlives what this process becomes
 
 
-def _follow(launcher: subprocess.Popen[bytes], board: Switchboard) -> int | None:
+def _follow(launcher: subprocess.Popen[bytes], board: Switchboard, relay: Relay) -> int | None:
     """Listen to the ranks until the launcher ends, and return its exit code; None if the job has to be ended first."""
     roll, lingered = board.roll, 0
     woken, waker = socket.socketpair()
@@ -310,11 +353,20 @@ def _follow(launcher: subprocess.Popen[bytes], board: Switchboard) -> int | None
     signal.set_wakeup_fd(waker.fileno(), warn_on_full_buffer=False)
     with woken, waker:
         while launcher.poll() is None and roll.verdict is None and lingered < LINGERING + roll.round_seconds:
+            if roll.is_doomed and not relay.heard:
+                break
             if board.listen():
-                _reap_orphans(launcher)
+                _reap_orphans(but=launcher.pid)
                 lingered = lingered + 1 if roll.is_over and not _is_output_blocked() else 0
         signal.set_wakeup_fd(-1)
         board.selector.unregister(woken)
+    if roll.is_doomed and not relay.heard:
+        if roll.verdict is not None:  # first, so that it does not report the ranks as killed
+            launcher.terminate()
+        board.kill_ranks()
+        with suppress(subprocess.TimeoutExpired):
+            launcher.wait(GRACE)
+        return launcher.returncode if roll.verdict is None else None
     with suppress(subprocess.TimeoutExpired):  # if it was killed, the sentries tell of that before its exit code does
         launcher.wait(10 * LOOK)
     if board.was_full:  # a rank may have given up calling
@@ -334,11 +386,8 @@ def _is_output_blocked() -> bool:
     return len(poll.poll(0)) < 2
 
 
-def _end_job(launcher: subprocess.Popen[bytes], board: Switchboard, by_force: bool) -> None:
-    """End the launcher, and through their sentries all ranks that are left.
-
-    `by_force`: also all else that the launcher has started on this host, such as an ssh that waits for a lost one.
-    """
+def _end_job(launcher: subprocess.Popen[bytes], board: Switchboard) -> None:
+    """End the launcher, and through their sentries all ranks that are left."""
     if launcher.poll() is None:
         launcher.terminate()  # it ends the ranks that it can reach, and removes their files
         with suppress(subprocess.TimeoutExpired):
@@ -346,8 +395,10 @@ def _end_job(launcher: subprocess.Popen[bytes], board: Switchboard, by_force: bo
         launcher.kill()
         launcher.wait()
     board.close()
-    if not by_force:
-        return
+
+
+def end_children() -> None:
+    """End all else that launchers have started on this host, such as an ssh that waits for a lost one."""
     deadline = time.monotonic() + GRACE
     while (left := _children()) and time.monotonic() < deadline + GRACE:
         if time.monotonic() > deadline:
@@ -355,7 +406,7 @@ def _end_job(launcher: subprocess.Popen[bytes], board: Switchboard, by_force: bo
                 with suppress(OSError):
                     os.kill(child, signal.SIGKILL)
         time.sleep(LOOK)
-        _reap_orphans(launcher)
+        _reap_orphans()
 
 
 def _children() -> list[int]:
@@ -368,39 +419,11 @@ def _children() -> list[int]:
     return found
 
 
-def _reap_orphans(launcher: subprocess.Popen[bytes]) -> None:
-    """Take the exit codes of adopted processes that have ended, and leave that of the launcher to its owner."""
+def _reap_orphans(but: int = 0) -> None:
+    """Take the exit codes of adopted processes that have ended, `but` leave that of the launcher to its owner."""
     with suppress(ChildProcessError):
-        while (ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) and ended.si_pid != launcher.pid:
+        while (ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)) and ended.si_pid != but:
             os.waitpid(ended.si_pid, 0)
-
-
-def _pass_on_signals(launcher: subprocess.Popen[bytes], saves: str) -> list[int]:
-    """Pass signals on to the launcher from now on. Return the list that gets those which ask for the end."""
-    endings: list[int] = []
-    times: list[float] = []
-
-    def hear(number: int, frame: object) -> None:
-        if number in ENDINGS:
-            is_first = not endings
-            times.append(time.monotonic())
-            endings.append(number)
-            if not is_first and number != signal.SIGINT and times[-1] < times[0] + ECHO:
-                return
-            if saves and is_first:
-                told = f"mpitrain: asked the ranks to {saves}; Ctrl-C, or a signal after {ECHO:g} s, ends them at once"
-                with suppress(OSError):  # after SIGHUP the terminal may be gone
-                    print(told, file=sys.stderr, flush=True)
-                number = signal.SIGUSR1
-            elif saves:
-                number = signal.SIGTERM  # on a single SIGINT srun only lists its tasks
-        launcher.send_signal(number)
-
-    for number in (*ENDINGS, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT):
-        if number == signal.SIGINT or signal.getsignal(number) != signal.SIG_IGN:  # as `nohup` has it
-            signal.signal(number, hear)
-    signal.signal(signal.SIGTSTP, lambda number, _: _pause_with(launcher))
-    return endings
 
 
 def _pass_on_typed(target: IO[bytes]) -> None:

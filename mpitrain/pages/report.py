@@ -15,9 +15,9 @@ from mpitrain.pages.page import Figure, Page, page
 from mpitrain.pages.run_data import Line, Part, RunData, slowest
 from mpitrain.rank_names import numbered
 from mpitrain.training.loop.results import Listing, beside_guessing, by_class, by_target, confusion, points_by_target
-from mpitrain.training.loop.summary import describe_loads, describe_parts
+from mpitrain.training.loop.summary import describe_failures, describe_loads, describe_parts
 from mpitrain.training.loop.time_shares import PARTS
-from mpitrain.training.store.metric_fields import is_built_in
+from mpitrain.training.store.metric_fields import EVENTS, is_built_in
 
 MOST_SLICES = 60_000
 """Of a timeline, in one page."""
@@ -84,6 +84,7 @@ def report_page(runs: Sequence[RunData], predict: Network | None = None) -> Page
         _held_out(sheet, run)
         _experts(sheet, run)
         _waits(sheet, run)
+        _failures(sheet, run)
         for part in (part for part in run.parts if part.ranks > 1 or not run.steps):  # one process waits for nobody
             if len(run.parts) > 1:
                 sheet.text("h2", numbered(range(part.ranks)).capitalize())
@@ -135,6 +136,7 @@ def _summaries(sheet: Sheet, runs: Sequence[RunData]) -> None:
         "global batch": [str(run.summary.get("global_batch") or run.options.get("global-batch", "")) for run in runs],
         "steps": [f"{run.steps[-1]['step']:,}" if run.steps else "" for run in runs],
         "state": [run.state for run in runs],
+        "failures": [describe_failures(run.summary) for run in runs],
         "stopped early": [run.summary.get("stopped") or "" for run in runs],
     }
     system = {
@@ -318,9 +320,9 @@ def _lines(run: RunData) -> Iterator[tuple[str, str, Sequence[tuple[int, float]]
     if rates := _points(run.steps, "lr"):
         yield "learning rate", "training", rates
     scores = {key.partition("_")[2] for line in run.reports for key in line if key.startswith(("train_", "test_"))}
-    for key in dict.fromkeys(key for line in run.lines for key in line):
+    for key in dict.fromkeys(key for line in run.lines if line["kind"] not in EVENTS for key in line):
         if run.reports and not is_built_in(key) and key not in scores:
-            yield key.replace("_", " "), "logged", _points(run.lines, key)
+            yield key.replace("_", " "), "logged", _points([one for one in run.lines if one["kind"] not in EVENTS], key)
 
 
 def _points(lines: Sequence[Line], key: str) -> list[tuple[int, float]]:
@@ -352,6 +354,17 @@ def _waits(sheet: Sheet, run: RunData) -> None:
         sheet.text("h2", "Ranks that waited for long")
         for _, text in run.stalls:
             sheet.text("pre", text, class_="fault")
+
+
+def _failures(sheet: Sheet, run: RunData) -> None:
+    if not run.events:
+        return
+    sheet.text("h2", "Failures")
+    rows = [
+        [f"{line['step']:,}", f"{line['lost_seconds']:.1f} s" if "lost_seconds" in line else "", str(line.get("event"))]
+        for line in run.events
+    ]
+    sheet.table(["went on from step", "time lost", "event"], rows)
 
 
 SENTENCES = 4

@@ -31,6 +31,7 @@ from mpitrain.training.loop.results import check_details
 from mpitrain.training.loop.time_shares import TOGETHER
 from mpitrain.training.loop.timeline import A_STEP, MEMORY
 from mpitrain.training.store.formats import migrate_summary
+from mpitrain.training.store.metric_fields import EVENTS, TEXTS
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.world import Activity
 
@@ -211,6 +212,11 @@ class RunData:
         return [line for line in self.lines if line["kind"] in ("epoch", "evaluation")] or list(self.epochs)
 
     @property
+    def events(self) -> list[Line]:
+        """The lines of the metrics that tell of failures and of hosts."""
+        return [line for line in self.lines if line["kind"] in EVENTS]
+
+    @property
     def ranks(self) -> int:
         """At the end."""
         return self.parts[-1].ranks if self.parts else self.summary.get("ranks", self.recorded)
@@ -225,9 +231,7 @@ def _lines(path: Path) -> list[Line]:
     with parsing(f"{path}: damaged", "expected what a run has written", KeyError, TypeError):
         found = [read_json(line) for line in path.read_text().splitlines() if line.endswith("}")]
         for line in found:
-            _ = line["step"] + sum(
-                value for key, value in line.items() if key != "kind"
-            )  # raises unless they are numbers
+            _ = line["step"] + sum(line[key] for key in line if key not in TEXTS)  # raises unless they are numbers
             if line["kind"] == "step":
                 _ = line["loss"], line["seconds"]
         return found
@@ -240,6 +244,7 @@ SUMMARY: dict[str, Any] = {
     "computing_seconds": NUMBER, "communicating_seconds": NUMBER, "waiting_seconds": NUMBER | None,
     "bytes_a_step": NUMBER, "device_bytes_taken": int | None, "stalls": list, "best": dict | None,
     "stopped": str | None, "details": dict | None, "held_out_samples": int | None, "parameters": int | None,
+    "useful_share": NUMBER | None, "failures": list,
 }  # fmt: skip
 """What a page shows of it."""
 
@@ -248,6 +253,7 @@ def _summary(path: Path) -> Line:
     with parsing(f"{path}: damaged", "expected the summary of a run", KeyError, TypeError):
         found = migrate_summary(dict(read_json(path.read_text())))
         found["stalls"] = [(float(at), str(text)) for at, text in found.get("stalls", ())]
+        found.setdefault("failures", [])
         if (best := found.get("best")) is not None:
             _ = f"{best['metric']} {best['value']:g} {best['epoch']:d} {best['step']:d}"  # it can be shown
         if (details := found.get("details")) is not None:

@@ -65,6 +65,15 @@ def footprint(
     return Footprint(values + masters, gradients + sums, state * own * master, values + gradients)
 
 
+def snapshot_bytes(layout: Layout, ranks: int, state: int, dtype: Any, several_nodes: bool) -> int:
+    """Return the memory that the snapshots of `run --survive` take on a node for each of its ranks.
+
+    A snapshot has each master weight and its `state` once for all `ranks`. A node keeps two of its own, and on
+    `several_nodes` also two of another node. The other arguments are as for `footprint`.
+    """
+    return (4 if several_nodes else 2) * (1 + state) * (layout.count // ranks) * wide(dtype).itemsize
+
+
 def state_numbers(optimiser: Callable[..., Optimiser]) -> int:
     """Return how many numbers an optimiser keeps for each parameter; 0 for a program's own, which is not tried out."""
     kind, _ = unwrapped(optimiser)

@@ -14,6 +14,7 @@ import numpy as np
 
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
+from mpitrain.launch.attempt import current_attempt
 from mpitrain.world import World
 
 SIDES = ("data", "pipeline", "expert", "sequence", "tensor")
@@ -82,8 +83,13 @@ def shown(sides: Mapping[str, int]) -> str:
 
 
 def _filled(sides: Mapping[str, int], ranks: int) -> dict[str, int]:
-    """Return the sizes of all sides. If `data` is omitted, it gets the ranks that are left."""
-    others = prod(size for side, size in sides.items() if side != "data")
+    """Return the sizes of all sides. If `data` is omitted, it gets the ranks that are left.
+
+    So it does if it is too large for a job that goes on without some of its ranks.
+    """
+    others, attempt = prod(size for side, size in sides.items() if side != "data"), current_attempt()
+    if attempt is not None and attempt.number > 1 and ranks < others * sides.get("data", 0) <= attempt.first_ranks:
+        sides = {side: size for side, size in sides.items() if side != "data"}
     return {side: sides.get(side, max(1, ranks // others) if side == "data" else 1) for side in SIDES}
 
 

@@ -30,6 +30,7 @@ class Job:
         bucket_bytes: The size of the buckets of gradients.
         algorithm: The algorithm that exchanges them.
         parts: The parts of a reproducible run's batch, which are its microbatches. None for other runs.
+        survives: Under --survive, "host" if the job has one, and "hosts" if it has several; else "".
     """
 
     network: Layer
@@ -43,6 +44,7 @@ class Job:
     bucket_bytes: int = 1 << 20
     algorithm: str = "auto"
     parts: int | None = None
+    survives: str = ""
 
     def most_samples(self, arrangement: "Arrangement") -> int:
         """Return the samples of the largest microbatch on the rank that has most."""

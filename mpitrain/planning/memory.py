@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from mpitrain.nn.logits import CHUNK_BYTES, final_layers, has_large_head
 from mpitrain.parallel import SHARDED
-from mpitrain.parallel.footprint import footprint
+from mpitrain.parallel.footprint import footprint, snapshot_bytes
 from mpitrain.parallel.frozen import needs_copy
 from mpitrain.parallel.mesh import REPLICAS
 from mpitrain.parallel.pipeline_schedules import Backward, BackwardInput, BackwardWeights, Forward, named
@@ -29,12 +29,13 @@ GAPS = 1.05
 
 
 class Memory(NamedTuple):
-    """The bytes that a rank holds at its peak. `activations` include the scratch."""
+    """The bytes that a rank holds at its peak. `activations` include the scratch; `snapshots` are its share."""
 
     parameters: int
     gradients: int
     state: int
     activations: int
+    snapshots: int = 0
 
     @property
     def total(self) -> int:
@@ -78,7 +79,7 @@ class Gauge:
         )
         frozen = self._all_frozen(sides, named(pipeline).parts, keeping.gathers)
         stages = zip(vectors, frozen, activations, strict=True)
-        return max((Memory(own[0] + more, *own[1:], peak) for own, more, peak in stages), key=sum)
+        return max((Memory(own[0] + more, own[1], own[2], peak, own[3]) for own, more, peak in stages), key=sum)
 
     def _frozen(self, sides: Sides, parts: int, gathers: bool) -> list[int]:
         """Return the bytes of each stage's frozen weights. What ranks of a node share counts for each by its share."""
@@ -103,20 +104,22 @@ class Gauge:
             found.append(round(nbytes))
         return found
 
-    def _vectors(self, sides: Sides, parts: int, shard: str | None, microbatches: int) -> list[tuple[int, int, int]]:
-        """Return the bytes of each stage's parameters, gradients and optimiser's state."""
+    def _vectors(self, sides: Sides, parts: int, shard: str | None, microbatches: int) -> list[tuple[int, ...]]:
+        """Return the bytes of each stage's parameters, gradients, optimiser's state and snapshots."""
         job, keeps_gradients = self.cuts.job, SHARDED[shard].keeps_gradients
         size, master = job.dtype.itemsize, wide(job.dtype).itemsize
         strategy: Callable[..., Strategy] = SHARDED[shard]
         # Vectors of sums: one on each level of a reproducible run's tree, or one in float32 beside a half type.
         sums: float = (microbatches - 1).bit_length() if job.parts or (size < master and keeps_gradients) else 0
         sums /= 1 if keeps_gradients else sides.data
-        found = []
+        found: list[tuple[int, ...]] = []
         for stage in self.cuts.stages(sides, parts):
             own = footprint(
                 stage.layout, sides.data, partial(strategy, bucket_bytes=job.bucket_bytes), job.state, job.dtype
             )
-            found.append((own.parameters, own.gradients + round(sums * stage.layout.count) * master, own.state))
+            kept = snapshot_bytes(stage.layout, sides.data, job.state, job.dtype, job.survives == "hosts")
+            gradients = own.gradients + round(sums * stage.layout.count) * master
+            found.append((own.parameters, gradients, own.state, kept if job.survives and job.on_host else 0))
         return found
 
     def _activations(self, sides: Sides, schedule: str, microbatches: int, keeping: Keeping) -> list[int]:

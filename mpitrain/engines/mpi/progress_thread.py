@@ -70,7 +70,7 @@ class ProcessWorks(Works):
 
         A probe does so only if it finds nothing; and under MPICH 4 and later, not in a communicator of one rank.
         """
-        with suppress(MPI.Exception):  # survivors have revoked the communicator
+        with suppress(MPI.Exception):  # a program that uses ULFM has revoked the communicator
             self._job.Iprobe(*self._never_sent)
         if self.in_polls is not None:
             self.in_polls()

@@ -7,7 +7,6 @@ the question is asked before.
 import atexit
 import ctypes
 import os
-import signal
 import sys
 import threading
 import warnings
@@ -18,7 +17,7 @@ import mpi4py
 from mpitrain.allowance import is_crowded
 from mpitrain.engines.watch.endings import unlink_startup_segments
 from mpitrain.engines.watch.starting import starting
-from mpitrain.launch.environment import SURVIVE, environment_rank, extra_start_seconds, ranks_on_host
+from mpitrain.launch.environment import environment_rank, ranks_on_host
 from mpitrain.launch.library import loaded_file, settings_of_wheel
 from mpitrain.launch.wrong_launcher import WrongLauncher, wrong_launcher
 
@@ -31,9 +30,6 @@ FINALIZED_HERE = "mpi4py.MPI" not in sys.modules  # else mpi4py does so by itsel
 mpi4py.rc.initialize = mpi4py.rc.finalize = False
 from mpi4py import MPI  # noqa: E402
 
-STARTING = 60
-"""Seconds that MPI may take to start in a small job, where ranks survive others."""
-
 THREAD_LEVELS = {"single": MPI.THREAD_SINGLE, "funneled": MPI.THREAD_FUNNELED, "serialized": MPI.THREAD_SERIALIZED}
 """By their names in `mpi4py.rc`. Any other name means MPI_THREAD_MULTIPLE; mpi4py warns of an unknown one."""
 
@@ -45,15 +41,11 @@ if not MPI.Is_initialized():
     os.environ.update(settings_of_wheel(loaded_file(), os.environ, one_host))
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # mpi4py suspects the trap too; of_job() names it and the way out, once
-        surviving = SURVIVE in os.environ
-        seconds = STARTING + extra_start_seconds(launched.size or 1 if launched else 1)
-        signal.alarm(seconds * surviving)  # the launcher would let us wait for ever for a rank that has died
         with starting(launched):
             if mpi4py.rc.threads in (False, "no"):  # mpi4py has copied its variables, MPI4PY_RC_*, into `rc`
                 MPI.Init()
             else:
                 MPI.Init_thread(THREAD_LEVELS.get(mpi4py.rc.thread_level, MPI.THREAD_MULTIPLE))
-        signal.alarm(0)
     if "Open MPI" not in MPI.Get_library_version():
         MPI.COMM_WORLD.Barrier()
     unlink_startup_segments(MPI.COMM_WORLD.Get_size())

@@ -50,6 +50,8 @@ from mpitrain.engines.watch.tally import CLOSED, OPEN, Name, stamp
 from mpitrain.engines.watch.verdicts import ABORT, LEAVE, SUSPICION, WARN, Judge, Speech, Verdict
 from mpitrain.engines.watch.whereabouts import Waiting, place_of, waiting_of
 from mpitrain.errors import CollectiveMismatch, UsageError
+from mpitrain.launch.attempt import current_attempt
+from mpitrain.launch.lifeline import tell
 from mpitrain.rank_names import listed
 
 LOOK = 0.1
@@ -123,14 +125,14 @@ class Watch:
         self._inbox: deque[tuple[int, Any]] = deque()
         patience, silent = (PATIENCE, SILENT) if self._has_threads else (STEP, SILENT_WITHOUT_THREADS)
         self._survey = Survey(self._rank, self._size, lambda *message: self._send(*message), STEP, patience)
-        self._judge = Judge(self._size, silent)
+        self._judge = Judge(self._size, silent, only_deadlocks=current_attempt() is not None)
         self._noted = math.inf  # since when it has waited, if the next rank has a note of that
         self._note: Waiting | None = None  # the latest of the rank before
         self._stated: tuple[float, State] | None = None  # the last answer, and since when it had waited then
         self._judged: tuple[float, State] | None = None  # the last one that a verdict has taken into account
         self._some_ended = False
         self._stall: Waiting | None = None  # the last one that was reported
-        self._quiet_until = 0.0
+        self._quiet_until = self._patient_until = 0.0
         if not self._has_threads:
             WORKS.in_polls = self._carry_if_due
         self._woken = threading.Event()
@@ -168,6 +170,7 @@ class Watch:
             if len({call.earlier for call in groups}) > 1:
                 calls = by_rank(groups)
                 _say_last("\n".join((f"mpitrain: {headline(calls, self._size)}", *listed(calls))))
+                tell("failed")
                 self._abort()
 
     def _run(self) -> None:
@@ -185,7 +188,8 @@ class Watch:
                 hears = self._has_threads or time.monotonic() < self._carried + STEP
                 if hears:
                     self._talk(self._has_reason(waited))
-                if waited >= self.limits.abort + (2 * self._survey.lifetime if hears else 0):
+                overdue = waited >= self.limits.abort + (2 * self._survey.lifetime if hears else 0)
+                if overdue and not self._judge.only_deadlocks:
                     self._report_alone(ABORT, self.limits.abort)
                 elif waited >= self.limits.warn and not (hears or self._reported):
                     self._report_alone(WARN, self.limits.warn)
@@ -268,7 +272,7 @@ class Watch:
             self._reported |= (waiting.world, waiting.number) == (stall.world, stall.number)
         judged = self._judged[1] if self._judged and self._judged[0] == self._since else None
         return (
-            state.waited >= self.limits.abort
+            (state.waited >= self.limits.abort and time.monotonic() >= self._patient_until)
             or (state.waited >= self.limits.warn and not self._reported and time.monotonic() >= self._quiet_until)
             or (state.differs and not (judged and judged.differs))
             or (self._some_ended and not (judged and judged.waited and judged.waiting == waiting))
@@ -306,6 +310,7 @@ class Watch:
             self._reported |= verdict.stall is not None and since == self._since and state.waited >= self.limits.warn
         if verdict.stall is not None:  # ranks that reach the limit one after the other share the next survey
             self._stall, self._quiet_until = verdict.stall, time.monotonic() + self.limits.warn
+            self._patient_until = time.monotonic() + self.limits.abort if self._judge.only_deadlocks else 0.0
         if verdict.mismatch is not None:
             self._stop(*verdict.mismatch)
 
@@ -317,6 +322,7 @@ class Watch:
     def _speak(self, speech: Speech) -> None:
         """Print a report. End the job if it says so, unless this rank's wait has ended meanwhile."""
         if speech.then == LEAVE:
+            tell("failed")
             _say_last(speech.text)
             if not LEAVING_ENDS_THE_JOB:
                 self._abort()
@@ -330,6 +336,7 @@ class Watch:
 
     def _stop(self, text: str, speaker: int, world: Name | None) -> None:
         """Raise a mismatch in the main thread, now or when it next waits; end the job if that is inside MPI."""
+        tell("failed")
         if (tally := OPEN.get(world)) is not None:
             tally.uncompared = 0  # now all know
         deadline = time.monotonic() + STEP

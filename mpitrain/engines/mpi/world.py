@@ -1,6 +1,7 @@
 """The world that mpirun or srun makes: real ranks that exchange messages over mpi4py."""
 
 import os
+import sys
 import time
 from collections.abc import Hashable
 from contextlib import nullcontext
@@ -37,7 +38,6 @@ from mpitrain.engines.mpi.nodes import (
 )
 from mpitrain.engines.mpi.progress_thread import WORKS
 from mpitrain.engines.mpi.start import CROWDED, MANY_THREADS, MPI
-from mpitrain.engines.mpi.survivors import survivors_of
 from mpitrain.engines.mpi.tags import Tags
 from mpitrain.engines.mpi.transport import MPITransport
 from mpitrain.engines.mpi.window import MPIWindow
@@ -50,7 +50,7 @@ from mpitrain.engines.watch.endings import BEFORE_ABORT, say
 from mpitrain.engines.watch.signature import Signature
 from mpitrain.engines.watch.tally import new_name
 from mpitrain.errors import UsageError
-from mpitrain.launch.environment import SURVIVE
+from mpitrain.launch.lifeline import tell
 from mpitrain.launch.wrong_launcher import WrongLauncher, wrong_launcher
 from mpitrain.tuning import Choice, choose
 from mpitrain.world import Array, Envelope, Operation, Plan, Window, Work, World
@@ -244,18 +244,9 @@ class MPIWorld(ScheduledWorld):
         del self.executor, self.wire  # with their memory
         self.progress.tally.close()
 
-    def survivors(self, error: Exception) -> World | None:
-        comms = (self._comm, self._talk, self._tables)  # all that others may wait in
-        left = survivors_of(error, comms) if SURVIVE in os.environ else None
-        if left is None:
-            return None
-        self.closed = True
-        self.cache.clear()
-        if self.check is not None:
-            self.check.every = False
-        return MPIWorld(left, self._clock_offset, self._engine_asked, self.tuning.tables)
-
     def abort(self, code: int = 1) -> NoReturn:
+        if not isinstance(sys.exc_info()[1] or getattr(sys, "last_value", None), MPI.Exception):
+            tell("failed")
         for prepare in BEFORE_ABORT:
             prepare()
         MPI.COMM_WORLD.Abort(code)

@@ -19,8 +19,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from mpitrain.errors import CollectiveMismatch, Diverged, ScheduleError, UsageError
+from mpitrain.errors import CollectiveMismatch, Diverged, ScheduleError, UsageError, WrongBits
 from mpitrain.launch.environment import launcher_on_host
+from mpitrain.launch.lifeline import tell
 
 if TYPE_CHECKING:
     from mpitrain.world import World
@@ -57,12 +58,14 @@ def end_job_on_failure(world: "World") -> None:
     def end(kind: type[BaseException], error: BaseException | None, trace: TracebackType | None, where: str) -> None:
         if issubclass(kind, KeyboardInterrupt):
             world.abort(130)
+        if not kind.__module__.startswith("mpi4py"):  # the library's errors may come from a peer that has died
+            tell("failed")
         if threading.current_thread() is threading.main_thread():
             signal.signal(signal.SIGTERM, signal.SIG_DFL)  # from the launcher while this rank gives way: end in silence
         rank, code, pause = f"rank {world.rank} of {world.size}{where}", 1, 0.0
         if issubclass(kind, UsageError | ScheduleError):
             text, code, pause = f"{rank}: {error}", 2, 5.0  # most likely all ranks raise it, and one line is enough
-        elif issubclass(kind, Diverged):
+        elif issubclass(kind, Diverged | WrongBits):
             text, pause = str(error), 1.0  # others may, too, in the same step
         elif isinstance(error, CollectiveMismatch):
             text, pause = str(error), 5.0  # all ranks raise it, with one text

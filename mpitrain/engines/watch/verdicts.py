@@ -1,5 +1,6 @@
 """What follows from a survey of the watches: a mismatch, a rank that has ended too early, a stall, or nothing."""
 
+import math
 from typing import NamedTuple
 
 from mpitrain.engines.watch.hang_report import (
@@ -48,10 +49,13 @@ class Judge:
 
     `in_doubt`: another round is needed. A rank may have been seen waiting just before the last message of one that has
     ended. So only a rank that had ended in an earlier round is awaited in vain.
+
+    With `only_deadlocks`, a stall ends the job only if all ranks wait. `run --survive` replaces a frozen rank by
+    itself, and a slow one is no failure.
     """
 
-    def __init__(self, size: int, silent: str):
-        self._size, self._silent = size, silent
+    def __init__(self, size: int, silent: str, only_deadlocks: bool = False):
+        self._size, self._silent, self.only_deadlocks = size, silent, only_deadlocks
         self._ended: Ranks = ()
         self.in_doubt = False
 
@@ -78,7 +82,10 @@ class Judge:
         overdue = {state: ranks for state, ranks in groups.items() if state.waited >= min(limits)}
         if not overdue:
             return verdict, None
-        if limits.warn < limits.abort and not any(state.reported for state in overdue):
+        is_new = not any(state.reported for state in overdue)
+        if self.only_deadlocks and not all(state and (state.waited or state.over) for state in states.values()):
+            then, seconds = WARN, limits.warn if is_new else math.inf
+        elif limits.warn < limits.abort and is_new:
             then, seconds = WARN, limits.warn
         else:
             then, seconds = ABORT, limits.abort

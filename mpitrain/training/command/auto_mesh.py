@@ -16,6 +16,7 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device
 from mpitrain.engines.agreement import text_of
 from mpitrain.errors import UsageError
+from mpitrain.launch.attempt import current_attempt
 from mpitrain.log import logger
 from mpitrain.models import Pretrained
 from mpitrain.nn.cost import InputMismatch
@@ -58,8 +59,10 @@ def applied(config: Config, arrangement: Arrangement) -> Config:
     )
 
 
-def planner_for(config: Config, network: Layer, inputs: Any, global_batch: int, machine: "Machine") -> "Planner":
-    """Return the planner of a training with the completed options `config`, whose mesh is auto."""
+def planner_for(
+    config: Config, network: Layer, inputs: Any, global_batch: int, machine: "Machine", survives: str = ""
+) -> "Planner":
+    """Return the planner of a training with the completed options `config`, whose mesh is auto; see also `Job`."""
     from mpitrain.planning.search import Planner
 
     optimiser = OPTIMISERS[config.recipe.optimiser]
@@ -75,6 +78,7 @@ def planner_for(config: Config, network: Layer, inputs: Any, global_batch: int, 
         bucket_bytes=config.bucket_bytes,
         algorithm=config.algorithm,
         parts=config.parts,
+        survives=survives,
     )
     if (config.microbatches or 1) > global_batch:
         raise UsageError(f"--microbatches {config.microbatches}: expected at most the {global_batch} samples of a step")
@@ -169,7 +173,11 @@ def with_choice(world: World, config: Config, samples: DescribedSamples, device:
     def choose() -> str:
         network, inputs = config.build_network(Form.of(samples), schema_in(samples)), samples.test_batch(slice(0, 1))[0]
         machine = machine_of(config, world.size, ranks_per_node, real=config.virtual is None)
-        planner = planner_for(config, network, inputs, global_batch_of(config, world.size, samples.count), machine)
+        # After a failure the snapshots are there already, and the limit is what they leave free.
+        is_first = (attempt := current_attempt()) is not None and attempt.number == 1 and config.virtual is None
+        survives = ("host" if ranks_per_node == world.size else "hosts") if is_first else ""
+        batch = global_batch_of(config, world.size, samples.count)
+        planner = planner_for(config, network, inputs, batch, machine, survives)
         earlier = None if config.chosen is None else Arrangement.of(config.chosen)
         suits = earlier is not None and earlier.sides.size() == world.size and planner.permits(earlier)
         if earlier is not None and suits and planner.forecast(earlier).memory.total <= limit:

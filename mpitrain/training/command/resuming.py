@@ -3,6 +3,7 @@
 from dataclasses import replace
 from pathlib import Path
 
+from mpitrain.launch.attempt import current_attempt
 from mpitrain.training.command.config import Config, as_typed
 from mpitrain.training.command.config_file import options_of
 from mpitrain.training.description.fields import OnResume, flag
@@ -12,13 +13,17 @@ from mpitrain.training.description.run import Ranks
 from mpitrain.training.store.run_folder import RunFolder
 
 
-def without_obsolete(given: Config, run: Path | None, ranks: Ranks | None = None) -> tuple[Config, list[str]]:
+def without_obsolete(
+    given: Config, run: Path | None, ranks: Ranks | None = None, restarts: bool = False
+) -> tuple[Config, list[str]]:
     """Return the completed options without those of the `run` that break a rule now, and a line for each of these.
 
     Only options that say how a run computes, not what, give way. For any other that is wrong, raise `UsageError`.
+    If the job `restarts` after a failure, all options count as the run's, also those that were typed.
     """
     stored = options_of(run) if run is not None and RunFolder(run).config.exists() else {}
     notes: list[str] = []
+    restarts = restarts or ((attempt := current_attempt()) is not None and attempt.number > 1)
     while True:
         try:
             config = given.completed()
@@ -31,7 +36,7 @@ def without_obsolete(given: Config, run: Path | None, ranks: Ranks | None = None
             if (
                 name not in OPTIONS
                 or OPTIONS[name].resume is not OnResume.DROPPED
-                or stored.get(flag(name)[2:]) != value
+                or (stored.get(flag(name)[2:]) != value and not restarts)
             ):
                 raise
             other = getattr(Config, name) if instead is None else instead(replace(given.described(), ranks=ranks))

@@ -16,6 +16,7 @@ from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.search import Axis, combinations, named
 from mpitrain.training.command.trials import Groups, Result, Trial, TrialSignals
+from mpitrain.training.store.folder_lock import unwatch_lock, watch_lock
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.store.sweep_folder import SweepFolder, SweepRecord
 from mpitrain.world import World
@@ -80,6 +81,8 @@ class Sweep:
         groups, failed = Groups(world, self.ranks_per_trial, signals), list[str]()
         with ExitStack() as at_the_end:
             states = agreed(world, lambda: self._open(at_the_end) if world.rank == 0 else [NEW] * len(self.trials))
+            watch_lock(self.folder.path)
+            at_the_end.callback(unwatch_lock, self.folder.path)
             states = world.bcast(np.array(states)).tolist()
             new, saved = ([t for t, s in zip(self.trials, states, strict=True) if s == one] for one in (NEW, SAVED))
             groups.check(new)

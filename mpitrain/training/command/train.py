@@ -1,8 +1,7 @@
 """A run of the command line: from its options to a trainer and callbacks, which it gives to `fit`."""
 
-import os
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -11,16 +10,16 @@ from typing import Any
 import numpy as np
 
 from mpitrain.data.catalogue import notes_of
-from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device, find
-from mpitrain.engines.agreement import agreed, rows
+from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.launch.environment import SURVIVE
+from mpitrain.launch.attempt import current_attempt
+from mpitrain.launch.hub import FOLDER, write_note
 from mpitrain.log import logger
 from mpitrain.models import Pretrained
 from mpitrain.old_rules import EDITION
 from mpitrain.optim import SCALINGS
-from mpitrain.training.command.auto_mesh import with_choice
+from mpitrain.training.command.auto_mesh import global_batch_of, with_choice
 from mpitrain.training.command.build import build, check_suited
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.published import PublishedConfig, with_model
@@ -33,9 +32,8 @@ from mpitrain.training.loop.callbacks import Callback, EarlyStopping, KeepBest
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.loop.start import allowed_changes, open_folder
-from mpitrain.training.loop.steps import TrainingLoop
 from mpitrain.training.loop.summary import ranks_as
-from mpitrain.training.store.checkpoint import FROZEN, Checkpoint, Weights, read_schema
+from mpitrain.training.store.checkpoint import Checkpoint, Weights, read_schema
 from mpitrain.training.store.run_folder import RunFolder, cannot_write, tensorboard_writer
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.assembly import ranks_of
@@ -49,16 +47,18 @@ def train(
     signals: Signals | None = None,
     into: Path | None = None,
     node_rank: int | None = None,
+    first_ranks: int | None = None,
 ) -> dict[str, Any] | None:
     """Train as configured, or continue the run in the folder `resumed`; return the summary. Collective.
 
     `signals` may ask the run to save itself and end before its last step: then there is no summary, None. `into`: the
     folder of the run, which starts there, or continues. `node_rank` chooses the GPU, if `world` is a part of the job.
+    `first_ranks`: those that set the global batch, if the job had more before a failure.
 
     `UsageError` on every rank for what the user can mend, `Diverged` on every rank for a loss that is NaN.
     """
     with _on_device(world, config, node_rank) as (reaching, device):
-        return _train_on(reaching, device, config, resumed, signals or Signals(), into)
+        return _train_on(reaching, device, config, resumed, signals or Signals(), into, first_ranks)
 
 
 def check_start(world: World, config: Config, signals: Signals, into: Path | None, node_rank: int | None) -> None:
@@ -90,22 +90,23 @@ def _train_on(
     resumed: Path | None,
     signals: Signals,
     into: Path | None,
-    remembered: Checkpoint | None = None,
+    first_ranks: int | None,
 ) -> dict[str, Any] | None:
-    """Build the trainer for the run's folder, and `fit` it. `remembered`: what surviving ranks go on from."""
+    """Build the trainer for the run's folder, and `fit` it."""
     began, folder = world.now(), None
     with ExitStack() as at_the_end:
         if into is not None or resumed is not None:
-            folder = open_folder(world, partial(_locked, resumed, into), remembered)
+            folder = open_folder(world, partial(_locked, resumed, into))
             at_the_end.callback(folder.files.close)
             if folder.saved is None and into is None:
                 raise UsageError(f"--resume {resumed}: the run has not saved itself yet: start it again", agreed=True)
             signals.stuck = folder.saved is None
-        config, trainer = _built(world, device, config, resumed or into, folder.saved if folder else None, signals)
+        saved = folder.saved if folder else None
+        config, trainer = _built(world, device, config, resumed or into, saved, signals, first_ranks)
         if folder is None:
             if config.tensorboard:
                 agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)  # before there is a folder
-            folder = open_folder(world, partial(RunFolder.create, config))
+            folder = open_folder(world, partial(_new_folder, config))
         folder.signals, folder.began, folder.again = signals, began, f"continue with --resume {folder.files.path}"
         folder.network = None if config.virtual is None else config.network or "flat"
         announcer, score = Announcer(config, new=folder.saved is None), trainer.task.score.key
@@ -122,22 +123,20 @@ def _train_on(
                 progress=config.progress,
                 tensorboard=config.tensorboard,
             )
-            trainer.close()
-            trainer.mesh.close()
-            if SURVIVE in os.environ:
-                world.barrier()  # else those that leave first would seem to have died
-            return summary
         except Interrupted:
-            if SURVIVE in os.environ:
-                world.barrier()
             return None
-        except Exception as error:
-            left = None if announcer.run is None else world.survivors(error)
-            if left is None:
-                raise
-        assert announcer.run is not None
-        remembered = _remembered(left, announcer.run)
-    return _train_on(left, device, config, folder.files.path, signals, None, remembered)
+        trainer.close()
+        trainer.mesh.close()
+        return summary
+
+
+def _new_folder(config: Config) -> RunFolder:
+    """Make the folder of a new run. Under --survive, tell `run`, which gives it to later attempts."""
+    folder = RunFolder.create(config)
+    if (attempt := current_attempt()) is not None:
+        with suppress(OSError):  # behind a firewall, of which `run` has warned
+            write_note(attempt, FOLDER, str(folder.path))
+    return folder
 
 
 def _locked(resumed: Path | None, into: Path | None) -> RunFolder:
@@ -151,14 +150,22 @@ def _locked(resumed: Path | None, into: Path | None) -> RunFolder:
 
 
 def _built(
-    world: World, device: Device, config: Config, run: Path | None, saved: Checkpoint | None, signals: Signals
+    world: World,
+    device: Device,
+    config: Config,
+    run: Path | None,
+    saved: Checkpoint | None,
+    signals: Signals,
+    first_ranks: int | None = None,
 ) -> tuple[Config, Trainer]:
     """Read the data and make the trainer, as the checkpoint `saved` needs them. Return the completed options, too."""
     if saved is not None:
         config = replace(config, global_batch=config.global_batch or saved.origin.global_batch)
+    if saved is not None or first_ranks is not None:
         config, notes = agreed(world, lambda: without_obsolete(config, run, ranks_of(world)))
         for note in notes if world.rank == 0 else ():
             logger.info("%s", note)
+    if saved is not None:
         # Before a changed option could ask for anything. A larger batch may yet be cut to the number of samples.
         least = min(config.global_batch or 0, saved.origin.global_batch or 0) or config.global_batch
         found = changes(saved.origin.description, replace(config, global_batch=least).described())
@@ -170,6 +177,8 @@ def _built(
     for note in notes_of(samples) if world.rank == 0 else ():
         logger.info("%s", note)
     config = agreed(world, lambda: config.suited(samples))
+    if first_ranks is not None:
+        config = replace(config, global_batch=global_batch_of(config, first_ranks, samples.count))
     if config.mesh == AUTO:
         agreed(world, lambda: check_suited(config, samples))
         config = with_choice(world, config, samples, device)
@@ -180,16 +189,12 @@ def _built(
 class Announcer(Callback):
     """Writes the options of a run from the command line into its folder, and says what starts."""
 
-    run: TrainingLoop | None = None
-
     def __init__(self, config: Config, new: bool):
         self._config, self._new = config, new
 
     def on_start(self, run: Run) -> None:
         config, trainer = self._config, run.trainer
         agreed(run.world, lambda: self._write(run.files) if run.world.rank == 0 else None)
-        assert isinstance(run, TrainingLoop)
-        self.run = run
         if run.world.rank != 0:
             return
         if config.progress != "none":
@@ -232,20 +237,3 @@ def _say_rate(config: Config, batch: int) -> None:
         logger.info(
             "--lr %g is the recipe's for %s: %s may need another one", recipe.lr, usual.optimiser, recipe.optimiser
         )
-
-
-def _remembered(left: World, run: TrainingLoop) -> Checkpoint:
-    """Return the state of the rank that has come furthest, among those that are `left`. Collective."""
-    lost, steps = run.world.size - left.size, rows(left, np.array([run.step]))[:, 0]
-    leader, state = int(steps.argmax()), run.checkpoint_state(alone=True)
-    state["run"] = np.resize(state["run"], left.bcast(np.array([len(state["run"])]), root=leader))
-    for name, value in sorted(state.items()):
-        if name.startswith(f"{FROZEN}/"):  # all ranks have these, and a copy would be large
-            continue
-        array = np.array(value, ndmin=1)
-        left.bcast(array, root=leader)
-        state[name] = array.reshape(np.shape(value))
-    if left.rank == 0:
-        who = "a rank has" if lost == 1 else f"{lost} ranks have"
-        logger.info("%s died: the other %d continue from step %d", who, left.size, steps.max())
-    return Checkpoint(run.folder, run.origin(int(steps.max()), left.size), [state], schema_in(run.trainer.samples))

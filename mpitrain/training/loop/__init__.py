@@ -12,6 +12,8 @@ import numpy as np
 
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
+from mpitrain.launch.attempt import current_attempt
+from mpitrain.launch.lifeline import tell
 from mpitrain.log import logger
 from mpitrain.training.description.options import Options, every
 from mpitrain.training.description.rules import check_ranges
@@ -21,6 +23,7 @@ from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import EndedOutsideSteps, Signals
 from mpitrain.training.loop.start import OpenFolder, keep_stored_network, open_folder, resume, stored_summary
 from mpitrain.training.loop.steps import Periods, TrainingLoop
+from mpitrain.training.store.folder_lock import check_attempt
 from mpitrain.training.store.run_folder import RunFolder, tensorboard_writer
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.cleanup import close_when_unused
@@ -53,7 +56,7 @@ def fit(
         callbacks: Code to run after steps and evaluations: see `mpitrain.callbacks`.
         eval_every: Evaluate every so many steps, and at the end. Default: after each epoch.
         save_every: Steps such as 500, or a time such as "30s", "10m" or "2h". The run is also saved after each epoch
-            and each evaluation.
+            and each evaluation; but at most every 10 s if an epoch has one step and `keep` is 2.
         keep: How many checkpoints stay, the newest.
         progress: "live" for a bar, "plain" for a line after each epoch, "auto" for a bar on a terminal, or "none".
         tensorboard: Write the metrics for TensorBoard, too.
@@ -67,6 +70,8 @@ def fit(
     world, callbacks = trainer.world, list(callbacks)
     options = Options(eval_every=eval_every, save_every=str(save_every), keep=keep, progress=progress)
     agreed(world, lambda: check_ranges(Description(caller="program", options=options)))
+    if current_attempt() is not None and world.rank == 0:
+        tell(f"fit {world.size // trainer.mesh.sides['data']}")
     periods = Periods(eval_every, every(options.save_every))
     if tensorboard:
         agreed(world, lambda: tensorboard_writer() if world.rank == 0 else None)
@@ -140,6 +145,7 @@ def _prepare(run: TrainingLoop, folder: OpenFolder, changes: Sequence[str], tens
             logger.warning("%s: %s; the run continues with that", folder.saved.path, change)
         logger.info("%s continues at step %d of %d", files.path, trainer.done, trainer.batches.last)
         files.keep_format1()
+        check_attempt()
         files.summary.unlink(missing_ok=True)  # by which an ended run is known
     files.forget_after(trainer.done, run.evaluation_due)  # also of a run that died before it had saved itself
     if tensorboard:

@@ -22,6 +22,7 @@ from mpitrain.engines.agreement import agreed, from_rank_0, text_of
 from mpitrain.engines.cores import limit_blas_threads
 from mpitrain.errors import UsageError
 from mpitrain.files import read_json
+from mpitrain.launch.attempt import current_attempt
 from mpitrain.log import logger
 from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import descendants, joined
@@ -30,10 +31,12 @@ from mpitrain.nn.lora import A, share_adapters
 from mpitrain.old_rules import EDITION
 from mpitrain.training.description.changes import Change, changes, learners_of
 from mpitrain.training.loop.signals import Signals
-from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, newest, read_schema
+from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, read_schema
 from mpitrain.training.store.damage import reading
+from mpitrain.training.store.folder_lock import watch_lock
 from mpitrain.training.store.old_texts import Built, text_changes
 from mpitrain.training.store.run_folder import RunFolder
+from mpitrain.training.store.snapshots import newest_state
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.initial import schema_of_run
 from mpitrain.training.trainer.matching import scaled_as
@@ -58,23 +61,25 @@ class OpenFolder:
     new_data: bool = False  # they have changed since the checkpoint
 
 
-def open_folder(world: World, lock: Callable[[], RunFolder], saved: Checkpoint | None = None) -> OpenFolder:
-    """Open the folder that `lock` gives at rank 0, with its newest checkpoint unless one is given. Collective.
+def open_folder(world: World, lock: Callable[[], RunFolder]) -> OpenFolder:
+    """Open the folder that `lock` gives at rank 0, with its newest checkpoint or snapshot. Collective.
 
     The caller closes its `files`. Raise `UsageError` if the folder is in use, or holds what a new run would overwrite.
     """
     began = world.now()
     locked = agreed(world, lambda: lock() if world.rank == 0 else None)
+    files = locked or RunFolder(Path())
     try:
-        files = RunFolder(Path(text_of(world, str(locked.path) if locked else "")))
-        saved = saved or newest(world, files)
+        path = Path(text_of(world, str(files.path)))
+        files = locked or RunFolder(path)
+        watch_lock(files.path)
+        saved = newest_state(world, files, current_attempt())
         if saved is None:
             agreed(world, lambda: locked.check_unused() if locked else None)
     except BaseException:
-        if locked is not None:
-            locked.close()
+        files.close()
         raise
-    return OpenFolder(locked or files, saved, began)
+    return OpenFolder(files, saved, began)
 
 
 def keep_stored_network(trainer: Trainer, saved: Checkpoint | None) -> None:

@@ -8,6 +8,7 @@ import json
 import math
 import os
 import shutil
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -22,12 +23,15 @@ from mpitrain.engines.watch.autopsy import stalls_in
 from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.files import parsing
+from mpitrain.launch.attempt import current_attempt
 from mpitrain.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.training.description.changes import stored
-from mpitrain.training.description.options import Every
+from mpitrain.training.description.options import Every, Options
 from mpitrain.training.loop.callbacks import Callback
+from mpitrain.training.loop.checks import HardwareChecks
 from mpitrain.training.loop.display import EpochEnd, display, terminal
+from mpitrain.training.loop.recovery import Recovery
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import Asked, EndedOutsideSteps, Questions, Signals
 from mpitrain.training.loop.start import OpenFolder, fingerprint
@@ -44,6 +48,7 @@ from mpitrain.training.store.checkpoint import (
     read,
     write_weights,
 )
+from mpitrain.training.store.folder_lock import check_attempt
 from mpitrain.training.store.formats import migrate_epoch
 from mpitrain.training.trainer import StepDone, Trainer
 from mpitrain.training.trainer.evaluation import Evaluation, EvaluationCutShort
@@ -59,6 +64,9 @@ LONG_EVALUATION = 1.0
 
 SAVING_FIRST = 0.1
 """The largest share of an evaluation's time that the checkpoint before it may take."""
+
+FULL_BATCH = 10.0
+"""Seconds between two checkpoints where each step ends an epoch, unless the run is to keep another number of them."""
 
 
 @dataclass
@@ -161,9 +169,9 @@ class TrainingLoop(Run):
                 saved.path,
             )
 
-    def checkpoint_state(self, alone: bool = False) -> dict[str, Any]:
-        """Return this rank's share of a checkpoint; all of it if the rank is `alone`. Else it is collective."""
-        state, totals = state_of(self.trainer, alone), self._totals if alone else self._all_totals()
+    def checkpoint_state(self) -> dict[str, Any]:
+        """Return this rank's share of a checkpoint. Collective."""
+        state, totals = state_of(self.trainer), self._all_totals()
 
         def own() -> dict[str, Any]:
             plain, arrays = self._hooks.state()
@@ -173,7 +181,7 @@ class TrainingLoop(Run):
             text = json.dumps(plain | {"evaluated": self._evaluated, "whole_fields": self._whole_fields} | due).encode()
             return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}
 
-        return state | (own() if alone else agreed(self.world, lambda: own() if self.world.rank == 0 else {}))
+        return state | agreed(self.world, lambda: own() if self.world.rank == 0 else {})
 
     def origin(self, step: int, ranks: int) -> Origin:
         """Return the description of a checkpoint of this run after `step` on so many `ranks`."""
@@ -207,12 +215,15 @@ class TrainingLoop(Run):
             self._screen.close()
             self._writer.close()
             self._timeline.close()
+            if self._recovery is not None:
+                self._recovery.close(is_saved=self._saved == self.step and sys.exc_info()[0] is None)
         return self._finish(progress)
 
     def _begin(self, signals: Signals, every: Periods, keep: int) -> None:
         trainer, world, files = self.trainer, self.world, self.files
         self._signals, self._every = signals, every
         if world.rank == 0:
+            check_attempt()
             shutil.rmtree(files.calls, ignore_errors=True)  # of the part before, perhaps on more ranks
         world.barrier()
         if self._opened.network is None and world.size > 1 and "MPITRAIN_RECORD" not in os.environ:
@@ -230,7 +241,7 @@ class TrainingLoop(Run):
         by_data = by_data and not trainer.description.own_step  # which waits at each update
         self._shares = TimeShares(world, PARTS if by_data else TOGETHER, self._timeline)
         self._first = trainer.done
-        on_disk = self._opened.saved is not None and self._opened.saved.path != files.path  # else survivors remember it
+        on_disk = self._opened.saved is not None and not self._opened.saved.is_snapshot
         self._saved = trainer.done if on_disk else -1
         self._saved_at = self._stepped_at = world.now()
         self._saves_first = self._opened.network is None  # before the next evaluation
@@ -239,9 +250,21 @@ class TrainingLoop(Run):
         self._waiting = False  # for the save that this rank has asked for
         self._questions = Questions(world)
         self._held_out: tuple[int, Evaluation | None] = -1, None  # the last evaluation, and its step
+        self._saves_by_time = trainer.steps_an_epoch == 1 and keep == Options.keep  # and not after each epoch
+        self._save_seconds = min(every.save.seconds, FULL_BATCH if self._saves_by_time else math.inf)
+        attempt = current_attempt() if self._opened.network is None else None
+        self._checks = HardwareChecks(trainer, attempt is not None, before_end=self._writer.finish)
+        self._recovery = attempt and Recovery(self, attempt, self._writer.manifests, self._confirmed_state)
+        if self._recovery is not None:
+            self._writer.sealed = self._recovery.note_kept
+            self._saved_at -= self._recovery.seconds_unsaved
 
     def _steps(self) -> bool:
         """Train to the last step or until a callback stops it, and evaluate. False if a signal ends it: it is saved."""
+        if self._recovery is not None:
+            began = self.world.now()
+            self._checks.check_at_start(self._recovery.is_first)
+            self._recovery.start(self.world.now() - began)
         try:
             if not self._steps_until_asked():
                 self._leave()
@@ -257,7 +280,7 @@ class TrainingLoop(Run):
     def _steps_until_asked(self) -> bool:
         """Take steps, with the evaluations and checkpoints that are due. Return False if a signal asks to end."""
         trainer, last, every = self.trainer, self.trainer.batches.last, self._every
-        to_end = self.evaluation_due and self._evaluate_and_save()
+        to_end = self.evaluation_due and self._evaluate_and_save(saves=True)
         while trainer.done < last and self.stopped is None:
             if to_end:
                 return False
@@ -280,24 +303,36 @@ class TrainingLoop(Run):
                 )
             to_end = bool(asked.to_end) and self.stopped is None
             self.evaluation_due = due
+            saves = self._is_asked_to_save(asked) or trainer.done % every.save.steps == 0
             if due:
                 if to_end:
                     return False
-                to_end = self._evaluate_and_save()
+                to_end = self._evaluate_and_save(saves or not self._saves_by_time)
             elif ended:
                 self._report(epoch_ended=True, evaluate=False)
+                if saves or not self._saves_by_time:
+                    self._save()
+            elif trainer.done < last and not asked.to_end and saves:
                 self._save()
-            elif trainer.done < last and not asked.to_end and (asked.to_save or trainer.done % every.save.steps == 0):
-                self._save()
+            if asked.to_save and self._recovery is not None:
+                goes_on = trainer.done < last and not to_end and self.stopped is None
+                self._recovery.meet(may_begin=goes_on, at_once=trainer.pace is not None)
         return not to_end or self._held_out[0] == self.step
 
-    def _evaluate_and_save(self) -> bool:
-        """Do the evaluation that is due, report it, and save. Return True if a signal has come meanwhile. Collective.
+    def _is_asked_to_save(self, asked: Asked) -> bool:
+        """Return whether a rank has asked for a checkpoint, and not only to meet for a snapshot. Collective."""
+        if self._recovery is None or not asked.to_save:
+            return bool(asked.to_save)
+        return bool(self.world.allreduce(np.array([int(self._waiting)]), "max")[0])
+
+    def _evaluate_and_save(self, saves: bool) -> bool:
+        """Do the evaluation that is due, report it, and save if it `saves`. Return True if a signal has come meanwhile.
 
         Nothing can cut a microbatch or a callback short. So the run is saved before, too, if these may take long.
+        Collective.
         """
         world = self.world
-        if self._saves_first and self._saved < self.step:
+        if saves and self._saves_first and self._saved < self.step:
             began = world.now()
             self._save()
             self._writer.finish(spare=1)
@@ -311,7 +346,8 @@ class TrainingLoop(Run):
             raise self._with_last_checkpoint(error) from None
         was_long = world.now() - began > max(LONG_EVALUATION, self._saving_seconds / SAVING_FIRST)
         self.evaluation_due = False
-        self._save()
+        if saves:
+            self._save()
         if self._opened.network is not None:
             return False
         answers = world.allreduce(np.array([int(was_long), self._signals.ending]), "max")
@@ -321,10 +357,10 @@ class TrainingLoop(Run):
     def _evaluate_at_the_end(self) -> None:
         """Evaluate the last weights, if no evaluation was due. The callbacks' state after it is in no checkpoint, so a
         run that continues from here takes the steps of one that never stopped. `KeepBest` may keep these weights."""
-        if self._held_out[0] == self.step:
-            return
         if self._saved < self.step:
             self._save()  # first: to evaluate may average what ranks keep apart
+        if self._held_out[0] == self.step:
+            return
         self._writer.finish()
         self._shares.resolve()
         stopped = self._hooks.stopped
@@ -356,9 +392,11 @@ class TrainingLoop(Run):
         """Take a step, and return what the ranks have asked for meanwhile."""
         trainer, hooks = self.trainer, self._hooks
         asked = self._signals.take()._replace(done=float(self._writer.just_written()))
-        late = self.world.now() - self._saved_at > self._every.save.seconds
-        if self.world.rank == 0 and late and not self._waiting:
+        late = self.world.now() - self._saved_at > self._save_seconds
+        if asked.to_save or (self.world.rank == 0 and late and not self._waiting):
             asked, self._waiting = asked._replace(to_save=1), True
+        if self._recovery is not None and self._recovery.asks_to_meet():
+            asked = asked._replace(to_save=1)
         if hooks.wish is not None:
             asked = asked._replace(to_end=1)
         try:
@@ -424,6 +462,7 @@ class TrainingLoop(Run):
 
     def _evaluate(self, totals: EpochTotals) -> Evaluation | None:
         """Evaluate, if anything is held out, and give the results to the callbacks, once for a step. Collective."""
+        self._checks.check()
         with self._cut_short_by_signals(True):
             held_out = self.trainer.evaluate() if self.trainer.held_out_count else None
         if held_out is not None and not math.isfinite(held_out.loss):
@@ -454,9 +493,16 @@ class TrainingLoop(Run):
         kept = self.world.rank == 0 and self.files.saved_steps
         return Diverged(f"{error}; the last checkpoint is in {self.folder}" if kept else str(error), error.agreed)
 
-    def _save(self) -> None:
+    def _confirmed_state(self, compares_cores: bool = True) -> tuple[Origin, dict[str, Any]]:
+        """Check the hardware; return the origin of the run's state, and this rank's share of it. Collective."""
+        self._checks.check(compares_cores)
+        return self.origin(self.step, self.world.size), self.checkpoint_state()
+
+    def _save(self, compares_cores: bool = True) -> None:
         """Copy the state; it is written while the run goes on, unless ranks have met for this. Collective."""
-        self._writer.begin(self.origin(self.step, self.world.size), self.checkpoint_state())
+        if self._recovery is not None:
+            self._recovery.mark(self.step)
+        self._writer.begin(*self._confirmed_state(compares_cores))
         if self._opened.network is not None or self.trainer.pace is not None:
             self._writer.finish()
         self._written = 0.0
@@ -467,7 +513,7 @@ class TrainingLoop(Run):
         world = self.world
         will_do = self._signals.in_a_hurry and self._saved > self._first and world.now() - self._saved_at < JUST_NOW
         if self._saved < self.step and world.allreduce(np.array([int(not will_do)]), "min")[0]:
-            self._save()
+            self._save(compares_cores=False)  # there may be no time for it
         self._writer.finish()
         if world.rank == 0:
             self._screen.close()
@@ -489,6 +535,8 @@ class TrainingLoop(Run):
         summary |= self.summary
         if world.rank == 0:
             summary["stalls"] = stalls_in(files.calls)
+            summary |= {} if self._recovery is None else self._recovery.summary()
+            check_attempt()
             shutil.rmtree(files.calls, ignore_errors=True)
             files.write_summary(summary)
             if progress != "none":

@@ -265,6 +265,7 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
         ("parameter SHA-256", summary["parameters_sha256"][:16] + "..."),
         ("reproducible", describe_parts(summary)),
         ("load of experts", describe_loads(summary.get("expert_loads", {}))),
+        ("failures", describe_failures(summary)),
         ("run folder", folder),
     ):
         if value:
@@ -277,6 +278,13 @@ def describe_best(best: Mapping[str, Any], score: Score) -> str:
     own = best["metric"] == score.key
     value = f"{score.label} {score.shown(best['value'])}" if own else f"{best['metric']} {best['value']:.4g}"
     return f"{value} in epoch {best['epoch']}, step {best['step']}"
+
+
+def describe_failures(summary: Mapping[str, Any]) -> str:
+    """Return how many failures a run has had under --survive, and the share of its time that was useful; else ""."""
+    if (share := summary.get("useful_share")) is None:
+        return ""
+    return f"{len(summary['failures']) or 'none'}; {100 * share:.1f} % of the time was useful"
 
 
 def describe_parts(summary: Mapping[str, Any]) -> str:

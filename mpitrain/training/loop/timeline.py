@@ -18,6 +18,7 @@ import numpy as np
 from mpitrain.engines.agreement import gathered_bytes, rows
 from mpitrain.engines.perfetto import Counter, TraceFile, as_text, event_of, events_of
 from mpitrain.log import logger
+from mpitrain.training.store.folder_lock import check_attempt
 from mpitrain.training.trainer import StepDone
 from mpitrain.world import Activity, Event, World
 
@@ -109,6 +110,8 @@ class Timeline:
         activities = [a for done, events in chosen for a in self._activities(done, events)]
         own = as_text([*events_of(activities), *map(event_of, self._counters(list(parts), times, windows))])
         written = gathered_bytes(self.world, own)
+        if self.file is not None:
+            check_attempt()
         self._room -= int(self.world.allreduce(np.array([len(own)]), "max")[0]) / AN_EVENT
         if self.file is not None:
             with self._giving_up():

@@ -25,7 +25,6 @@ import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from functools import partial, reduce
 from itertools import chain
 from math import prod
 from pathlib import Path
@@ -47,8 +46,9 @@ from mpitrain.parallel.pieces import LazyArray, Mean, Piece, Widened
 from mpitrain.tensor_files import map_safetensors, open_safetensors, safetensors
 from mpitrain.training.description.changes import StoredRun
 from mpitrain.training.store.damage import MISSING, Damaged, checking, reading
+from mpitrain.training.store.folder_lock import check_attempt
 from mpitrain.training.store.formats import FORMAT, FORMAT1_FOLDER, Manifest, from_format1, migrate, refuse_newer
-from mpitrain.training.store.rank_files import EXPECTED, RankFile, RankFiles, file_name
+from mpitrain.training.store.rank_files import EXPECTED, RankFiles, file_name
 from mpitrain.training.store.run_folder import (
     BEST,
     MANIFEST,
@@ -67,9 +67,6 @@ Result = TypeVar("Result")
 
 _WRITING = threading.Semaphore(3)
 """Limits the files that the threads of a process have open: each virtual rank has such a thread."""
-
-AT_ONCE = 1 << 22
-"""Bytes that are looked at together."""
 
 COPIED = 128 << 20
 """The most bytes of a rank's state that are copied, so that the run can go on at once."""
@@ -114,9 +111,9 @@ class Checkpoint(NamedTuple):
     path: Path
     origin: Origin
     states: Sequence[Mapping[str, Any]]
-    schema: Schema | None = None  # if the checkpoint is in memory only
     indexed: SavedState | None = None  # if it is in files
     schema_json: bytes = b""  # if rank 0 has read it for all
+    is_snapshot: bool = False  # then there is nothing at its `path`
 
     @property
     def state(self) -> SavedState:
@@ -145,7 +142,7 @@ class FrozenFiles:
     def write(self) -> None:
         """Write the files, and remove those of earlier attempts that nothing lists. Collective."""
         world, folder = self.world, self.run.frozen
-        written = _gathered(world, agreed(world, lambda: _write(folder, world.rank, self.state)))
+        written = gather_written(world, agreed(world, lambda: _write(folder, world.rank, self.state)))
         table = agreed(world, lambda: _seen(folder, written)).table
         self.files, self._kinds = RankFiles([folder], vector_from(world, table)), []
         if world.rank == 0:
@@ -156,6 +153,7 @@ class FrozenFiles:
                 listed.update(name for path in _weight_files(self.run.path) for name in _listed_frozen(path))
                 for file in list(folder.iterdir()):
                     if RANK_FILE.fullmatch(file.name) and file.name not in listed:
+                        check_attempt()
                         file.unlink()
 
     @property
@@ -183,7 +181,7 @@ class FrozenFiles:
         try:
             for number in self.files.share(self.world.rank, self.world.size, self.world.size):
                 with _WRITING:
-                    _verify_file(self.files[number], keep=False)
+                    self.files[number].verify(keep=False)
         except UsageError as error:
             return str(error)
         return ""
@@ -205,11 +203,42 @@ class Written(NamedTuple):
     kind: int = 0
     number: int = 0
 
+    @classmethod
+    def of(cls, rank: int, state: Mapping[str, Any], checksum: int, nbytes: int) -> "Written":
+        """Describe the file of a rank's `state`."""
+        kind, number = kind_of(state)
+        return cls(rank, checksum, nbytes, int.from_bytes(hashlib.sha256(kind.encode()).digest()[:7]), number)
+
+
+class Manifests:
+    """Makes the manifests of a run. `schema` is the content of its schema.json, and `frozen` are its frozen files."""
+
+    def __init__(self, schema: bytes, frozen: FrozenFiles | None):
+        self.schema, self.frozen = schema, frozen
+        self._kinds: dict[int, str] = {}  # of the last manifest's files, by their hash
+
+    def without_frozen(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return what the frozen files do not have of a rank's `state`."""
+        return (
+            state if self.frozen is None else {key: one for key, one in state.items() if key not in self.frozen.state}
+        )
+
+    def of(self, origin: Origin, files: RankFiles, written: Sequence[Written]) -> Manifest:
+        """Return the manifest of some `files`, without its checksum. It reads one header for each new kind of file."""
+        examples = {one.kind: number for number, one in enumerate(written)}
+        self._kinds = {kind: self._kinds.get(kind) or kind_of(files[number])[0] for kind, number in examples.items()}
+        own = [(self._kinds[one.kind], one.number) for one in written]
+        index = Index.of(own + ([] if self.frozen is None else self.frozen.kinds()))
+        origin = origin._replace(schema=f"{zlib.crc32(self.schema):08x}" if self.schema else "")
+        content = {"format": FORMAT} | origin._asdict() | {"samples": origin.samples and origin.samples._asdict()}
+        content |= {"files": files.sizes, "frozen": {} if self.frozen is None else self.frozen.sizes}
+        return content | {"kinds": index.kinds, "holders": index.holders.tolist()}
+
 
 class Writer:
     """Writes the checkpoints of a run into `folder`, and keeps the newest `keep`. `since`: the step from which the run
     goes on; later ones are damaged, or of a part that is done again. What is in the `frozen` files is only listed.
-    Collective to make."""
+    Collective to make. On rank 0, `sealed` is called with the step of each checkpoint that is complete."""
 
     def __init__(
         self,
@@ -222,13 +251,14 @@ class Writer:
     ):
         self.world, self.folder, self.keep = world, folder, keep
         self._frozen = frozen if frozen is not None and frozen.names else None
-        self._schema = schema.to_json().encode() if schema is not None and world.rank == 0 else b""
+        text = schema.to_json() if schema is not None and world.rank == 0 else ""
+        self.manifests = Manifests(text.encode(), self._frozen)
+        self.sealed: Callable[[int], None] = lambda step: None
         sealed = agreed(world, lambda: sealed_in(folder) if world.rank == 0 else {})
         self._good = [step for step in sorted(sealed) if step <= since]
         self._thread = ThreadPoolExecutor(1, "checkpoint")
         self._copies: dict[str, np.ndarray] = {}  # for the next one, too: new memory is slow
         self._writing: tuple[Origin, Future[tuple[Written, str]]] | None = None
-        self._kinds: dict[int, str] = {}  # of the last checkpoint's files, by their hash
         self._told = True
 
     def begin(self, origin: Origin, state: Mapping[str, Any]) -> None:
@@ -239,8 +269,7 @@ class Writer:
         self.finish()
         path = self.folder / str(origin.step)
         agreed(self.world, lambda: _make(path) if self.world.rank == 0 and origin.step not in self._good else None)
-        if self._frozen is not None:
-            state = {name: value for name, value in state.items() if name not in self._frozen.state}
+        state = self.manifests.without_frozen(state)
         taken = threading.Event()
         if _nbytes(state) <= COPIED:
             state = {name: self._copied(name, value) for name, value in state.items()}
@@ -281,7 +310,7 @@ class Writer:
             return
         (origin, writing), self._writing = self._writing, None
         own, fault = agreed(self.world, writing.result)
-        written = _gathered(self.world, own)
+        written = gather_written(self.world, own)
         if self._frozen is not None and (fault := first_text(self.world, fault)):
             if self.world.rank == 0:
                 logger.warning("%s; the frozen weights are written again", fault)
@@ -291,32 +320,23 @@ class Writer:
     def discard(self, step: int) -> None:
         """Remove the checkpoint of a `step`, if there is one."""
         if self.world.rank == 0 and step in self._good:
+            check_attempt()
             self._good.remove(step)
             with suppress(OSError):
                 (self.folder / str(step) / MANIFEST).unlink()  # first: without it, the rest is ignored
             shutil.rmtree(self.folder / str(step), ignore_errors=True)
 
-    def _index(self, files: RankFiles, written: Sequence[Written]) -> Index:
-        """Return the index of a checkpoint's files and of the frozen ones. It reads one header for each new kind."""
-        examples = {one.kind: number for number, one in enumerate(written)}
-        self._kinds = {kind: self._kinds.get(kind) or kind_of(files[number])[0] for kind, number in examples.items()}
-        own = [(self._kinds[one.kind], one.number) for one in written]
-        return Index.of(own + ([] if self._frozen is None else self._frozen.kinds()))
-
     def _seal(self, origin: Origin, written: Sequence[Written], keep: int) -> None:
         path = self.folder / str(origin.step)
         files = _seen(path, written)
-        index = self._index(files, written)
-        if self._schema:
-            write_whole(path / SCHEMA, [self._schema])
-        origin = origin._replace(schema=f"{zlib.crc32(self._schema):08x}" if self._schema else "")
-        content = {"format": FORMAT} | origin._asdict() | {"samples": origin.samples and origin.samples._asdict()}
-        content |= {"files": files.sizes, "frozen": {} if self._frozen is None else self._frozen.sizes}
-        content |= {"kinds": index.kinds, "holders": index.holders.tolist()}
+        content = self.manifests.of(origin, files, written)
+        if self.manifests.schema:
+            write_whole(path / SCHEMA, [self.manifests.schema])
         content |= {"checksum": _checksum(content)}
         lines = ",\n".join(f' "{name}": {json.dumps(value)}' for name, value in content.items())
         write_whole(path / MANIFEST, [f"{{\n{lines}\n}}\n".encode()])
         if origin.step in self._good:
+            check_attempt()
             self._good.remove(origin.step)
             for replaced in {file.name for file in path.iterdir()} - {*files.sizes, SCHEMA, MANIFEST}:
                 with suppress(OSError):
@@ -325,13 +345,15 @@ class Writer:
         with suppress(OSError):  # the next checkpoint removes what is left
             for other in self.folder.glob("*"):
                 if other.name.isdigit() and int(other.name) not in self._good:
+                    check_attempt()
                     shutil.rmtree(other, ignore_errors=True)
+        self.sealed(origin.step)
 
     def close(self) -> None:
         self._thread.shutdown()
 
 
-def _gathered(world: World, own: Written) -> list[Written]:
+def gather_written(world: World, own: Written) -> list[Written]:
     """Return, on rank 0, the files that the ranks have written; nothing on the others. Collective."""
     table = world.gather(np.array(own, np.int64), algorithm=TREE)
     every = [] if table is None else map(Written._make, table.reshape(-1, len(own)).tolist())
@@ -358,6 +380,7 @@ def _checksum(content: Mapping[str, Any]) -> str:
 
 def _make(path: Path) -> None:
     """An empty folder in the place of one that was not finished, or is damaged."""
+    check_attempt()
     try:
         shutil.rmtree(path, ignore_errors=True)
         path.mkdir(parents=True)
@@ -369,7 +392,7 @@ def _nbytes(state: Mapping[str, Any]) -> int:
     return sum(np.asarray(value.array if isinstance(value, Piece) else value).nbytes for value in state.values())
 
 
-def _content(state: Mapping[str, Any]) -> Iterator[bytes | memoryview]:
+def file_content(state: Mapping[str, Any]) -> Iterator[bytes | memoryview]:
     """Yield the bytes of a rank's file."""
     pieces = {name: piece[1:] for name, piece in state.items() if isinstance(piece, Piece)}
     arrays = {name: np.asarray(value.array if name in pieces else value) for name, value in state.items()}
@@ -378,20 +401,15 @@ def _content(state: Mapping[str, Any]) -> Iterator[bytes | memoryview]:
     return safetensors(kinds, blocks, {"pieces": json.dumps(pieces)})
 
 
-def _crc(parts: Iterable[bytes | memoryview]) -> int:
-    return reduce(lambda checksum, part: zlib.crc32(part, checksum), parts, 0)
-
-
 def _write(path: Path, rank: int, state: Mapping[str, Any], taken: Callable[[], None] = lambda: None) -> Written:
     """Write the file of a rank, if it has a `state`. Call `taken` when only the disk is left to wait for."""
     if not state:
         return Written(rank)
     checksum, nbytes, file = 0, 0, path / f"{rank}.safetensors"
-    kind, number = kind_of(state)
 
     def content() -> Iterator[bytes | memoryview]:
         nonlocal checksum, nbytes
-        for part in _content(state):
+        for part in file_content(state):
             checksum, nbytes = zlib.crc32(part, checksum), nbytes + len(part)
             yield part
         taken()
@@ -402,7 +420,7 @@ def _write(path: Path, rank: int, state: Mapping[str, Any], taken: Callable[[], 
         file.rename(path / file_name(rank, checksum))
     except OSError as error:
         raise cannot_write(file, error) from None
-    return Written(rank, checksum, nbytes, int.from_bytes(hashlib.sha256(kind.encode()).digest()[:7]), number)
+    return Written.of(rank, state, checksum, nbytes)
 
 
 # The way back.
@@ -429,21 +447,35 @@ def _read_together(world: World, path: Path, verified: bool = True) -> Checkpoin
     if path.name == FORMAT1_FOLDER:
         manifest, state = _judged(world, lambda: from_format1(path))
         return Checkpoint(path, _origin(manifest), [state])
+    manifest = _judged(world, lambda: _manifest(path) if world.rank == 0 else {})
+    found = checkpoint_of(world, path, manifest, RankFiles, verified)
+    if not verified:
+        return found
+    schema = _judged(
+        world, lambda: _schema_bytes(path, found.origin) if found.origin.schema and world.rank == 0 else b""
+    )
+    return found._replace(schema_json=vector_from(world, np.frombuffer(schema, np.uint8)).tobytes())
+
+
+def checkpoint_of(
+    world: World,
+    path: Path,
+    manifest: Manifest,
+    make_files: Callable[[Sequence[Path], np.ndarray], RankFiles],
+    verified: bool,
+) -> Checkpoint:
+    """Return the checkpoint whose `manifest` rank 0 has, without its schema. The rest is as for `_read_together`."""
     folders = path, RunFolder(path.parent.parent).frozen
-    manifest = _judged(world, lambda: _manifest(path) if world.rank == 0 else {"files": {}, "frozen": {}})
-    own = RankFiles.listed(folders, manifest.pop("files"), manifest.pop("frozen"))
+    own = RankFiles.listed(folders, manifest.pop("files", {}), manifest.pop("frozen", {}))
     kinds, holders = manifest.pop("kinds", None), manifest.pop("holders", None)
     origin = _origin(json.loads(text_of(world, json.dumps(manifest))))
-    files = RankFiles(folders, vector_from(world, own.table))
-    schema = b""
+    files = make_files(folders, vector_from(world, own.table))
     if verified:
-        schema = _judged(world, lambda: _schema_bytes(path, origin) if origin.schema and world.rank == 0 else b"")
-        schema = vector_from(world, np.frombuffer(schema, np.uint8)).tobytes()
         _verify_together(world, files, origin.ranks)
     index = Index(kinds, np.array(holders or [], np.int64))
     index = _judged(world, lambda: Index.of(map(kind_of, files)) if kinds is None and world.rank == 0 else index)
     index = Index(json.loads(text_of(world, json.dumps(index.kinds))), vector_from(world, index.holders))
-    return Checkpoint(path, origin, files, indexed=SavedState(files, index), schema_json=schema)
+    return Checkpoint(path, origin, files, indexed=SavedState(files, index))
 
 
 def _judged(world: World, action: Callable[[], Result]) -> Result:
@@ -472,14 +504,14 @@ def _verify_together(world: World, files: RankFiles, writers: int) -> None:
     def suspect() -> str:
         for number in files.share(world.rank, world.size, writers):
             try:
-                _verify_file(files[number])
+                files[number].verify()
             except Damaged:
                 return f"{world.rank} {number}"
         return ""
 
     if found := first_text(world, agreed(world, suspect)):
         rank, number = map(int, found.split())
-        _judged(world, lambda: _verify_file(files[number]) if world.rank == 0 else None)
+        _judged(world, lambda: files[number].verify() if world.rank == 0 else None)
         raise UsageError(
             f"{files[number].path}: rank 0 finds it whole, but rank {rank} did not: expected a disk that all nodes "
             f"share; check the file system, then try again",
@@ -519,8 +551,8 @@ def _origin(manifest: Manifest) -> Origin:
 
 def read_schema(checkpoint: Checkpoint) -> Schema | None:
     """Return the schema of a checkpoint; None if it has none. Raise `UsageError` if its file is damaged."""
-    if checkpoint.schema is not None or not checkpoint.origin.schema:
-        return checkpoint.schema
+    if not checkpoint.origin.schema:
+        return None
     content = checkpoint.schema_json or _schema_bytes(checkpoint.path, checkpoint.origin)
     with parsing(f"{checkpoint.path / SCHEMA}: unknown", "expected a schema of this version of mpitrain", TypeError):
         return Schema.from_json(content)
@@ -535,21 +567,6 @@ def _schema_bytes(path: Path, origin: Origin) -> bytes:
     if f"{zlib.crc32(content):08x}" != origin.schema:
         raise Damaged(f"{path / SCHEMA}: damaged: expected the checksum {origin.schema}")
     return content
-
-
-def _verify_file(file: RankFile, keep: bool = True) -> None:
-    """Raise `Damaged` unless a file is as it was written. If it is to be read next, `keep` it open."""
-    try:
-        with reading(file.path), file.path.open("rb") as opened:
-            if (found := os.fstat(opened.fileno()).st_size) != file.nbytes:
-                raise Damaged(f"{file.path}: damaged: {found} bytes, expected {file.nbytes}")
-            if (checksum := _crc(iter(partial(opened.read, AT_ONCE), b""))) != file.checksum:
-                raise Damaged(f"{file.path}: damaged: its checksum is {checksum:08x}, expected that in its name")
-            if keep:
-                with checking(file.path, EXPECTED):
-                    file.keep(opened)
-    except MISSING as error:
-        raise Damaged(f"{file.path}: {error.strerror}, {EXPECTED}") from None
 
 
 def newest(world: World, run: RunFolder) -> Checkpoint | None:
@@ -707,7 +724,7 @@ def open_weights(path: Path) -> dict[str, Any]:
                 f"{path}: has no frozen weights, expected them in {file.path}; use the file in its run's folder, or "
                 f"get all weights with `mpitrain checkpoint export RUN --layout mpitrain`"
             )
-        _verify_file(file)
+        file.verify()
     state = SavedState(files)
     for key in state.keys:
         name = key.partition("/")[2]

@@ -7,8 +7,16 @@ KINDS = {
     "epoch": "at the end of each epoch, with the results of the evaluation if one is due then",
     "evaluation": "after an evaluation within an epoch, as with `--eval-every`",
     "end": "at the end of a run, if callbacks have logged values since the last line",
+    "failure": "under `run --survive`, for each failure of a rank or a host, at the step from which the run goes on",
+    "host": "under `run --survive`, if a host answers again or is taken back, or a spare does not answer",
 }
 """When a line of each kind is written."""
+
+EVENTS = ("failure", "host")
+"""The kinds of lines that stay when a run goes back to an earlier step."""
+
+TEXTS = ("kind", "event")
+"""The fields that are not numbers."""
 
 SCORE, METRIC, TERM = "SCORE", "METRIC", "TERM"
 """At the end of a field's name: the key of the task's score, the name of each of its metrics, and that of each term."""
@@ -25,7 +33,7 @@ class Field(NamedTuple):
 ALL, STEP, EPOCH, EVALUATED = tuple(KINDS), ("step",), ("epoch",), ("epoch", "evaluation")
 
 FIELDS = (
-    Field("kind", ALL, "The kind of the line. It comes first, and is the only field that is text."),
+    Field("kind", ALL, "The kind of the line. It comes first. Only this field and `event` are text."),
     Field("step", ALL, "The number of steps that are done."),
     Field("epoch", ALL, "The epoch of that step, from 1."),
     Field("loss", STEP, "The mean loss over the targets of the global batch."),
@@ -60,9 +68,12 @@ FIELDS = (
         "Where replicas have models of their own: the largest distance of one from their mean, relative to the "
         "mean's length.",
     ),
+    Field("event", EVENTS, "What has happened, as on the screen."),
+    Field("time", EVENTS, "When, in seconds since 1970."),
+    Field("lost_seconds", EVENTS, "The time of the steps that are taken again, and of the restart."),
 )
 
-_NAMES = {field.name for field in FIELDS} - {SCORE, TERM}
+_NAMES = {field.name for field in FIELDS if field.kinds != EVENTS} - {SCORE, TERM}
 _PREFIXES = tuple(name.removesuffix(SCORE) for name in _NAMES if name.endswith(SCORE))
 
 

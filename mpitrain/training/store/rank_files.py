@@ -2,10 +2,12 @@
 open. A run may have many more of them than a process may open."""
 
 import json
+import os
 import re
 import sys
 import threading
 import weakref
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
@@ -17,10 +19,13 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Cut
 from mpitrain.parallel.pieces import EvenShare, Piece
 from mpitrain.tensor_files import mapped, tensors_in
-from mpitrain.training.store.damage import MISSING, checking, reading
+from mpitrain.training.store.damage import MISSING, Damaged, checking, reading
 
 FILE = re.compile(r"(\d+)-([0-9a-f]{8})\.safetensors")
 """A rank, and the checksum of what is in it."""
+
+AT_ONCE = 1 << 22
+"""Bytes that are looked at together."""
 
 MAPPED = 6
 """The most files that stay mapped in a process, for all its checkpoints and virtual ranks."""
@@ -60,6 +65,23 @@ class RankFile(Mapping[str, Any]):
             _recent.append(weakref.ref(self))
         self._ahead = 0, content[: self._most_ahead].copy()
         return content
+
+    def verify(self, keep: bool = True) -> None:
+        """Raise `Damaged` unless the file is as it was written. If it is to be read next, `keep` it open."""
+        try:
+            with reading(self.path), self.path.open("rb") as opened:
+                if (found := os.fstat(opened.fileno()).st_size) != self.nbytes:
+                    raise Damaged(f"{self.path}: damaged: {found} bytes, expected {self.nbytes}")
+                checksum = 0
+                while block := opened.read(AT_ONCE):
+                    checksum = zlib.crc32(block, checksum)
+                if checksum != self.checksum:
+                    raise Damaged(f"{self.path}: damaged: its checksum is {checksum:08x}, expected that in its name")
+                if keep:
+                    with checking(self.path, EXPECTED):
+                        self.keep(opened)
+        except MISSING as error:
+            raise Damaged(f"{self.path}: {error.strerror}, {EXPECTED}") from None
 
     def _bytes(self, start: int, stop: int) -> np.ndarray:
         at, ahead = self._ahead
@@ -153,10 +175,13 @@ class RankFiles(Sequence[RankFile]):
 
     def __getitem__(self, number: Any) -> Any:
         if number not in self._made:
-            folder, rank, checksum, nbytes = self.table[number].tolist()
-            ahead = min(AHEAD, AHEAD_IN_ALL // len(self)) if len(self) > MAPPED else 0
-            self._made[number] = RankFile(self.folders[folder] / file_name(rank, checksum), nbytes, checksum, ahead)
+            self._made[number] = self._file(number)
         return self._made[number]
+
+    def _file(self, number: int) -> RankFile:
+        folder, rank, checksum, nbytes = self.table[number].tolist()
+        ahead = min(AHEAD, AHEAD_IN_ALL // len(self)) if len(self) > MAPPED else 0
+        return RankFile(self.folders[folder] / file_name(rank, checksum), nbytes, checksum, ahead)
 
     def __len__(self) -> int:
         return len(self.table)

@@ -2,7 +2,7 @@
 
     runs/20261123-152117-mlp/
         config.toml           complete: `--config` of it runs the same again
-        metrics.jsonl         a line for each step, epoch and evaluation, each flushed; see metric_fields.py
+        metrics.jsonl         a line for each step, epoch, evaluation and failure, each flushed; see metric_fields.py
         tensorboard/          the metrics once more, with --tensorboard
         timeline.json         what each rank did when, in some of the steps; Perfetto opens it
         calls/                the last calls of each node's ranks, for `mpitrain autopsy`; removed if the run ends well
@@ -42,8 +42,9 @@ from mpitrain.models.published.files import (
 from mpitrain.tensor_files import map_safetensors
 from mpitrain.training.description.options import Options
 from mpitrain.training.store.damage import MISSING, REMEDIES, Damaged, checking, reading
-from mpitrain.training.store.folder_lock import LOCK, FolderLock
+from mpitrain.training.store.folder_lock import LOCK, FolderLock, check_attempt, unwatch_lock
 from mpitrain.training.store.formats import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step, refuse_newer
+from mpitrain.training.store.metric_fields import EVENTS, TEXTS
 
 MANIFEST = "manifest.json"
 """In the folder of a checkpoint once all else is there."""
@@ -64,6 +65,8 @@ SWEEP = "sweep.json"
 """The file by which the folder of a sweep is known."""
 
 METRICS_BEGIN = b'{"kind": "'
+
+EVENTS_BEGIN = tuple(f'{{"kind": "{kind}"' for kind in EVENTS)
 
 
 BEST = "mpitrain.best"
@@ -208,15 +211,27 @@ class RunFolder:
         """Append to metrics.jsonl, and flush; without what is None."""
         line = {name: value for name, value in line.items() if value is not None}
         try:
+            if self._metrics is None or self._scalars is not None:  # a later attempt replaces the file of metrics
+                check_attempt()
             if self._metrics is None:
                 self._metrics = self.metrics.open("a")
             self._metrics.write(json.dumps(line, allow_nan=False) + "\n")
             self._metrics.flush()
             if self._scalars is not None:
-                for name in line.keys() - {"kind", "step", "epoch"}:
+                for name in line.keys() - {*TEXTS, "step", "epoch"}:
                     self._scalars.add_scalar(f"{line['kind']}/{name}", float(line[name]), line["step"])
         except OSError as error:
             raise UsageError(f"cannot write {self.metrics}: {error.strerror}; free some space, then --resume") from None
+
+    def sync_metrics(self) -> None:
+        """Wait until the disk has the metrics so far. Raise `OSError` if it cannot take them."""
+        if self._metrics is not None:
+            os.fdatasync(self._metrics.fileno())
+
+    def events(self) -> list[dict[str, Any]]:
+        """Return the lines of the metrics that tell of failures and of hosts."""
+        with reading(self.metrics), self.metrics.open(errors="replace") as lines:
+            return [json.loads(line) for line in lines if line.startswith(EVENTS_BEGIN)]
 
     def show_in_tensorboard(self) -> None:
         """Write the metrics from now on for TensorBoard, too."""
@@ -225,17 +240,21 @@ class RunFolder:
     def forget_after(self, step: int, evaluation_due: bool = False) -> None:
         """Drop the metrics of later steps, which a resumed run will write again, and a line that was cut short.
 
-        If the `evaluation_due` after `step` is still to be done, drop its line, too.
+        If the `evaluation_due` after `step` is still to be done, drop its line, too. Events stay.
         """
         with reading(self.metrics):
             lines = self.metrics.read_text(errors="replace").splitlines() if self.metrics.exists() else []
         kept = [
             line
             for number, line in enumerate(lines, 1)
-            if line.endswith("}") and _step(line, f"{self.metrics}: line {number}") <= step
+            if line.endswith("}")
+            and (_step(line, f"{self.metrics}: line {number}") <= step or line.startswith(EVENTS_BEGIN))
         ]
-        while evaluation_due and kept and (last := json.loads(kept[-1]))["step"] == step and last.get("kind") != "step":
-            kept.pop()
+        for place in reversed(range(len(kept) if evaluation_due else 0)):
+            if not kept[place].startswith(EVENTS_BEGIN):
+                if (last := json.loads(kept[place]))["step"] != step or last.get("kind") == "step":
+                    break
+                del kept[place]
         write_whole(self.metrics, [(line + "\n").encode() for line in kept])
 
     def lock(self) -> None:
@@ -259,6 +278,7 @@ class RunFolder:
             if file is not None:
                 with suppress(OSError):  # `log` has flushed each line, or said why it could not
                     file.close()
+        unwatch_lock(self.path)
         if self._lock is not None:
             self._lock.release()
         self._metrics = self._scalars = self._lock = None
@@ -281,7 +301,7 @@ def _step(line: str, where: str) -> int:
     expected = "expected the metrics of a step or an epoch; remove the line, then --resume"
     with parsing(f"{where}: not JSON", expected):
         record = json.loads(line)
-    numbers = isinstance(record, dict) and [value for key, value in record.items() if key != "kind"]
+    numbers = isinstance(record, dict) and [value for key, value in record.items() if key not in TEXTS]
     if not numbers or "step" not in record or not all(type(n) in (int, float) and abs(n) < 1e300 for n in numbers):
         raise UsageError(f"{where}: not metrics, {expected}")
     return record["step"]
@@ -289,9 +309,10 @@ def _step(line: str, where: str) -> int:
 
 def write_whole(path: Path, content: Iterable[bytes | memoryview]) -> None:
     """Put a file there at once: a reader finds the old one or the new one, never a part. `UsageError` if it cannot."""
+    check_attempt()
     try:
         path.parent.mkdir(exist_ok=True)
-        write_at_once(path, content)
+        write_at_once(path, content, check_attempt)
     except OSError as error:
         raise cannot_write(path, error) from None
 

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from mpitrain.errors import UsageError
 from mpitrain.files import parsing, read, read_json
+from mpitrain.training.store.folder_lock import check_attempt
 from mpitrain.training.store.run_folder import SWEEP, RunFolder, cannot_write, write_whole
 
 FORMAT = 1
@@ -114,6 +115,7 @@ class SweepFolder:
 
     def remove_tickets(self) -> None:
         """Remove all tickets, also those of jobs that were killed."""
+        check_attempt()
         for tickets in self.path.glob(f"{TICKETS}*"):
             shutil.rmtree(tickets, ignore_errors=True)
 

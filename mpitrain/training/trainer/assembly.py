@@ -144,8 +144,11 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         _bind(replica, strategy, mesh, model, own_part(first.inputs, mesh), options.recompute)
     except InputMismatch as error:
         raise UsageError(f"the network does not take {name_of(samples)}: {error}", agreed=True) from error
-    if world.rank == 0:
-        _warn_of_different_bits(strategy)
+    if world.rank == 0 and (name := drifting_algorithm(strategy)):
+        logger.warning(
+            "%s adds in different orders on its %d ranks, so their parameters will drift apart: expected an allreduce "
+            "for which `mpitrain prove` says `alike yes`; the training goes on", name, strategy.world.size,
+        )  # fmt: skip
     if not run.own_step:
         replica.skip_unused(model, is_padded=first.padded_length > 0)
     passes = _kind_of_passes(run, making)(options, mesh, replica, strategy, first.padded_length)
@@ -154,20 +157,14 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
     return Assembly(run, passes, samples, shown, first.positions)
 
 
-def _warn_of_different_bits(strategy: Strategy) -> None:
-    """Warn of an allreduce that rounds differently on each rank, where all replicas should stay identical."""
-    size = strategy.world.size
-    if size == 1:
-        return
+def drifting_algorithm(strategy: Strategy) -> str:
+    """Return the name of an allreduce that rounds differently on each rank, where replicas should stay identical."""
+    used = [getattr(plan, "found", None) for plan in strategy.plans if strategy.alike and strategy.world.size > 1]
+    if not (sums := [one for one in used if isinstance(one, Algorithm) and one.collective == "allreduce"]):
+        return ""
     from mpitrain.analysis.prove import bits_differ
 
-    used = [getattr(plan, "found", None) for plan in strategy.plans if strategy.alike]
-    sums = [one for one in used if isinstance(one, Algorithm) and one.collective == "allreduce"]
-    if name := next((one.name for one in sums if bits_differ(one, size)), None):
-        logger.warning(
-            "%s adds in different orders on its %d ranks, so their parameters will drift apart: expected an allreduce "
-            "for which `mpitrain prove` says `alike yes`; the training goes on", name, size,
-        )  # fmt: skip
+    return next((one.name for one in sums if bits_differ(one, strategy.world.size)), "")
 
 
 def _needs_probe(task: Task, options: Options, mesh: Mesh) -> bool:
@@ -182,7 +179,7 @@ def _needs_probe(task: Task, options: Options, mesh: Mesh) -> bool:
 
 
 def _has_own_loss(task: Task) -> bool:
-    return task.is_from_function or not _is_built_in(task.loss)
+    return task.is_from_function or not is_built_in(task.loss)
 
 
 def _kind_of_passes(run: Description, making: Callable[..., Strategy]) -> Callable[..., Passes]:
@@ -270,7 +267,7 @@ def _partition(
         )
     if not device.on_host:
         partition.frozen = partition.frozen.aligned(ON_DEVICES)
-        if _is_built_in(given.strategy):  # a program's own expects vectors without padding
+        if is_built_in(given.strategy):  # a program's own expects vectors without padding
             partition.layout = partition.layout.aligned(ON_DEVICES)
     return partition
 
@@ -365,6 +362,6 @@ def group_settings(model: Layer, groups: Sequence[ParameterGroup]) -> dict[str, 
     return settings
 
 
-def _is_built_in(function: Callable[..., Any]) -> bool:
-    """Return whether a strategy or a loss is one of mpitrain's."""
+def is_built_in(function: Callable[..., Any]) -> bool:
+    """Return whether a function or a class is one of mpitrain's."""
     return str(getattr(unwrapped(function)[0], "__module__", "")).startswith("mpitrain.")

@@ -20,9 +20,10 @@ from mpitrain.allowance import Limit, memory_limits
 from mpitrain.engines.agreement import from_rank_0, gathered_values, text_of
 from mpitrain.engines.shared import arena
 from mpitrain.errors import UsageError
+from mpitrain.launch.attempt import current_attempt
 from mpitrain.optim import Optimiser
 from mpitrain.parallel import SHARDED
-from mpitrain.parallel.footprint import footprint, state_numbers, unwrapped
+from mpitrain.parallel.footprint import footprint, snapshot_bytes, state_numbers, unwrapped
 from mpitrain.parallel.frozen import Types, are_constant, division_of, needs_copy, node_among_replicas
 from mpitrain.parallel.frozen_shards import Blocks, frozen_blocks
 from mpitrain.parallel.mesh import REPLICAS, Mesh
@@ -39,14 +40,15 @@ HEADROOM = 1.25
 
 
 class Need(NamedTuple):
-    """The bytes that a rank is about to allocate."""
+    """The bytes that a rank is about to allocate, and that the keeper of its host will hold for its `snapshots`."""
 
     private: int
     shared: int
+    snapshots: int = 0
 
     def under(self, limit: Limit) -> int:
         """Return the bytes that count for a limit."""
-        return self.private * limit.private + self.shared * limit.shared
+        return self.private * limit.private + self.shared * limit.shared + self.snapshots * limit.others
 
 
 def limits() -> list[Limit]:
@@ -54,7 +56,9 @@ def limits() -> list[Limit]:
     host, found = socket.gethostname(), memory_limits()
     if (folder := arena.backing_folder()) is not None:
         with suppress(OSError):
-            found.append(Limit(f"{host} {folder}", f"in {folder} on {host}", shutil.disk_usage(folder).free, False))
+            found.append(
+                Limit(f"{host} {folder}", f"in {folder} on {host}", shutil.disk_usage(folder).free, False, others=False)
+            )
     return found
 
 
@@ -131,9 +135,15 @@ def _refusal(accounts: Sequence[Account], parameters: int) -> str:
     if (short := shortage(accounts)) is None:
         return ""
     who = "a rank needs" if short.ranks == 1 else f"{short.ranks} ranks need"
+    has_snapshots = accounts[0].needs[""].snapshots and short.limit.others
+    held = (
+        "gradients, the optimiser's state and the snapshots of --survive"
+        if has_snapshots
+        else "gradients and the optimiser's state"
+    )
     return (
         f"too little memory for {parameters:,} parameters: {who} {format_size(short.needed)} for them, their "
-        f"gradients and the optimiser's state, and {format_size(max(0, short.limit.free))} are free "
+        f"{held}, and {format_size(max(0, short.limit.free))} are free "
         f"{short.limit.what}; {_remedy(accounts, short.ranks)}"
     )
 
@@ -149,12 +159,15 @@ def _needs(
     each_frozen = master + (dtype.itemsize if dtype.itemsize < master else 0)
     in_arena = arena.position_of(mesh[REPLICAS].empty(1)) is not None
     used, taken = arena.figures()
+    attempt = current_attempt()
 
     def need(strategy: Callable[..., Strategy], times: int = 1) -> Need:
         found = footprint(layout, ranks * times, strategy, state, dtype)
         shared = found.exchanged if in_arena else 0
         own = frozen(1 if getattr(unwrapped(strategy)[0], "keeps_values", True) else nodes * times)
-        return Need(found.total - shared + own.private, max(0, shared - (taken - used)) + own.shared)
+        kept = snapshot_bytes(layout, ranks * times, state, dtype, mesh.world.node_size < mesh.world.size)
+        kept = 0 if attempt is None else kept // min(2, attempt.number)  # after a failure, one is there already
+        return Need(found.total - shared + own.private, max(0, shared - (taken - used)) + own.shared, kept)
 
     stages = ["optimiser"] if mesh.sides["pipeline"] > 1 else ["optimiser", "gradients", "parameters"]
     needs = {"": need(strategy)} | {f"--shard {stage}": need(SHARDED[stage]) for stage in stages if ranks > 1}

@@ -57,17 +57,16 @@ class Source(NamedTuple):
     alike: bool
 
 
-def state_of(trainer: "Trainer", alone: bool = False) -> dict[str, Any]:
+def state_of(trainer: "Trainer") -> dict[str, Any]:
     """Return this rank's share of all that the next step depends on: arrays, and `Piece`s of arrays. Collective.
 
-    What several ranks have, the first of them returns. `alone`: this rank has the whole network and returns all of it,
-    without a word to the others, which may be gone.
+    What several ranks have, the first of them returns.
     """
     state: dict[str, Any] = {}
-    if alone or trainer.world.rank == 0:
+    if trainer.world.rank == 0:
         state = {"done": np.array(trainer.done), "last_loss": np.array(trainer.last_loss)}
     for name, one in trainer._by_network.items():
-        own = _state_of_network(one, alone)
+        own = _state_of_network(one)
         state |= {f"{key}/of {name}" if name and "/" not in key else key: array for key, array in own.items()}
     return state
 
@@ -87,20 +86,20 @@ def constant_state(trainer: "Trainer") -> dict[str, Any]:
     return state
 
 
-def _state_of_network(trainer: "Trainer", alone: bool) -> dict[str, Any]:
+def _state_of_network(trainer: "Trainer") -> dict[str, Any]:
     partition, strategy = trainer.partition, trainer.strategy
-    first, replica = alone or trainer.world.rank == 0, 0 if alone else trainer.mesh.place(REPLICAS)
+    first, replica = trainer.world.rank == 0, trainer.mesh.place(REPLICAS)
     buffers = to_host(partition.gathered_buffers(trainer.replica.buffers))
-    every = trainer.world.gather(buffers, algorithm=TREE) if trainer.statistics_differ and not alone else buffers
+    every = trainer.world.gather(buffers, algorithm=TREE) if trainer.statistics_differ else buffers
     state: dict[str, Any] = {}
     if first and every is not None:
         for name, place in partition.whole.named_buffers(np.arange(len(buffers))).items():
             state[f"{STATISTICS}/{name}"] = every.reshape(-1, len(buffers))[:, place.ravel()].reshape(-1, *place.shape)
     own = strategy.own_state()
     frozen = trainer.replica.frozen
-    state |= _first_held(trainer, FROZEN, frozen.pieces() if alone else frozen.first_pieces())
+    state |= _first_held(trainer, FROZEN, frozen.first_pieces())
     common, number, count = strategy.state(), 0 if replica == 0 or strategy.part is not None else None, 1
-    if strategy.part is None and strategy.alike and not alone:
+    if strategy.part is None and strategy.alike:
         vectors = (array for array in common.values() if array.shape == strategy.masters.shape)
         number, count = portion_of(trainer.mesh[REPLICAS], sum(array.nbytes for array in vectors))
     if number is not None:

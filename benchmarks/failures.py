@@ -1,0 +1,102 @@
+"""What `run --survive` costs, on four hosts of this machine with one rank each: the table of docs/failures.md.
+
+    python benchmarks/failures.py cost --model cnn      with and without --survive, in turns
+    python benchmarks/failures.py kills --minutes 15    a host is killed each minute, and a spare replaces it
+"""
+
+import argparse
+import json
+import statistics
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
+from failing_hosts import SurvivingJob
+
+HOSTS = (1, 1, 1, 1)
+
+MODELS = {
+    "cnn": ("--model", "cnn", "--epochs", "20"),
+    "gpt": ("--model", "gpt", "--size", "SIZE", "--shard", "parameters", "--global-batch", "8", "--steps", "60"),
+}
+
+
+def seconds_of(words: tuple[str, ...], survive: bool) -> tuple[float, dict]:
+    """Return the seconds of a whole job, and its summary."""
+    with tempfile.TemporaryDirectory() as folder:
+        began = time.monotonic()
+        with SurvivingJob(folder, *words, "--folder", "run", hosts=HOSTS, faults=False, survive=survive) as job:
+            assert job.process.wait() == 0, job.output
+            return time.monotonic() - began, job.summary
+
+
+def cost(model: str, rounds: int) -> None:
+    """Print the ratio of the times of whole jobs, and what the run itself has counted."""
+    ratios = []
+    for number in range(rounds):
+        found = {survive: seconds_of(MODELS[model], survive) for survive in (True, False)[:: 1 if number % 2 else -1]}
+        (plain, _), (seconds, summary) = found[False], found[True]
+        ratios.append(seconds / plain)
+        print(
+            f"{plain:.1f} s, with --survive {seconds:.1f} s; useful {summary['useful_share']:.3f}, a snapshot "
+            f"{summary['snapshot_seconds'] or 0:.3f} s; {summary['parameters']:,} parameters", flush=True,
+        )  # fmt: skip
+    print(f"{model}: the median ratio is {statistics.median(ratios):.3f}")
+
+
+class Tail:
+    """Follows the metrics of a run, which a restart replaces, without reading all of them again and again."""
+
+    def __init__(self, job: SurvivingJob):
+        self.path = job.run / "metrics.jsonl"
+
+    def last_step(self) -> tuple[int, int]:
+        """Return the number of the file, and the step of its last line if that is of a step; else 0."""
+        if not self.path.exists():
+            return 0, 0
+        with self.path.open("rb") as file:
+            file.seek(max(0, file.seek(0, 2) - 2000))
+            lines = [json.loads(line) for line in file.read().split(b"\n")[1:-1]]
+        return self.path.stat().st_ino, lines[-1]["step"] if lines and lines[-1]["kind"] == "step" else 0
+
+
+def kills(minutes: int) -> None:
+    """Print the time from each kill to the next step, the work that it has lost, and the share of useful time."""
+    words = ("--model", "cnn", "--epochs", "9999", "--folder", "run")
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        SurvivingJob(folder, *words, hosts=HOSTS, spares=(1,), faults=False) as job,
+    ):
+        tail, pauses, losses = Tail(job), [], []
+        job.wait(lambda: tail.last_step()[1])
+        began = time.monotonic()
+        for minute in range(minutes):
+            time.sleep(began + 60 * minute + 30 - time.monotonic())
+            victim = job.ranks()[1 + minute % 3][1]
+            before, killed = job.metrics(), time.monotonic()
+            job.kill(victim)
+            killed, file = time.monotonic(), tail.last_step()[0]
+            job.wait(lambda file=file: (found := tail.last_step())[0] != file and found[1])
+            pauses.append(time.monotonic() - killed)
+            resumed = [line for line in job.metrics() if line["kind"] == "failure"][-1]["step"]
+            losses.append(sum(line["seconds"] for line in before if line["kind"] == "step" and line["step"] > resumed))
+            print(f"{victim}: the next step after {pauses[-1]:.1f} s; {losses[-1]:.1f} s of steps lost", flush=True)
+            job.bring_back(victim)
+        time.sleep(began + 60 * minutes - time.monotonic())
+        lost = sum(line.get("lost_seconds", 0) for line in job.metrics())
+        steps = sum(line["seconds"] for line in job.metrics() if line["kind"] == "step")
+    print(f"to the next step: median {statistics.median(pauses):.1f} s, at most {max(pauses):.1f} s")
+    print(f"steps lost: median {statistics.median(losses):.1f} s, at most {max(losses):.1f} s")
+    print(f"of {minutes} minutes, failures took {lost / minutes / 60:.1%}; steps that count {steps / minutes / 60:.1%}")
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("what", choices=("cost", "kills"))
+    parser.add_argument("--model", choices=MODELS, default="cnn")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--minutes", type=int, default=15)
+    given = parser.parse_args()
+    cost(given.model, given.rounds) if given.what == "cost" else kills(given.minutes)

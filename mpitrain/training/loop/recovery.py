@@ -1,0 +1,194 @@
+"""A run's part in `mpitrain run --survive`: when it takes snapshots, and its account of failures and of lost time.
+
+Rank 0 watches the clock, and asks the others to meet, as it does for a checkpoint. They meet once to begin a snapshot,
+and again when its copies have arrived. Meanwhile they take steps.
+"""
+
+import time
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from statistics import median
+from typing import Any
+
+import numpy as np
+
+from mpitrain.launch.attempt import Attempt
+from mpitrain.launch.hub import EVENTS, read_note, write_note
+from mpitrain.launch.lifeline import tell
+from mpitrain.log import logger
+from mpitrain.training.loop.run import Run
+from mpitrain.training.store.checkpoint import Manifests, Origin
+from mpitrain.training.store.snapshots import SnapshotWriter, name_of
+
+SHARE = 0.015
+"""The share of the time that snapshots may take, with the comparisons of the hardware before them."""
+
+SHORTEST = 2.0
+"""Seconds between two snapshots, however little they cost."""
+
+BYTES_A_SECOND = 2e8
+"""The speed of a snapshot that is assumed until one has been measured."""
+
+ACCOUNT = "account"
+"""The hub's note on a run that has its `Account`."""
+
+
+@dataclass
+class Account:
+    """The time of a run in one job, in seconds. It is *useful* unless it went into snapshots, or was lost.
+
+    Attributes:
+        began: When the first step began, as `time.time` has it.
+        events: The number of the job's events that were before that, or that the metrics have.
+        useful: The useful time up to each of the latest states that were kept, by step.
+        saved: The same for the last checkpoint.
+        spent: The time that was not useful, up to the newest of these states.
+    """
+
+    began: float
+    events: int
+    useful: dict[str, float] = field(default_factory=dict)
+    saved: float = 0.0
+    spent: float = 0.0
+
+
+class Recovery:
+    """The snapshots of a `run` in one `attempt`. Collective to make; only rank 0 keeps the account.
+
+    Args:
+        run: The run, which has loaded its state.
+        attempt: The start of the ranks that this is.
+        manifests: They describe its states.
+        confirmed_state: Compares the hardware, and returns the origin and this rank's share of the state. Collective.
+    """
+
+    def __init__(
+        self,
+        run: Run,
+        attempt: Attempt,
+        manifests: Manifests,
+        confirmed_state: Callable[[], tuple[Origin, Mapping[str, Any]]],
+    ):
+        self._run, self._attempt, self._confirmed_state = run, attempt, confirmed_state
+        self.world, self._first, self._name = run.world, run.step, name_of(run.files)
+        self._writer = SnapshotWriter(run.world, attempt, run.files, manifests)
+        self._costs, self._cost, self._has_warned = deque[float](maxlen=3), 0.0, False
+        self._step, self._has_asked = -1, False  # the step of the latest snapshot
+        stored = self._note(ACCOUNT, self._name)
+        self.is_first = not self.world.bcast(np.array([int(stored is not None)]))[0]
+        self._account = Account(**stored) if stored else Account(time.time(), len(self._note(EVENTS) or ()))
+        self._useful = self._account.useful.get(str(run.step), 0.0)  # up to `_since`
+        self._since, self._due = self.world.now(), 0.0
+        self._marks: dict[int, tuple[float, float]] = {}  # useful and spent time, of states that are being written
+
+    def start(self, comparing_seconds: float) -> None:
+        """Begin the account of this attempt's steps. The comparison of the hardware has taken so many seconds."""
+        account = self._account
+        self._since = self.world.now()
+        nbytes = sum(
+            array.nbytes for one in self._run.trainer._by_network.values() for array in one.strategy.state().values()
+        )
+        expected = comparing_seconds + nbytes / BYTES_A_SECOND
+        self._due = self._since + max(SHORTEST, expected / SHARE * self.is_first)  # else some copies may be gone
+        account.began = time.time() if self.is_first else account.began
+        lost = max(0.0, time.time() - account.began - self._useful - account.spent)
+        account.spent += lost
+        account.useful[str(self._first)] = self._useful
+        self._log_events(lost)
+
+    @property
+    def seconds_unsaved(self) -> float:
+        """The useful time of earlier attempts since the last checkpoint."""
+        return max(0.0, self._useful - self._account.saved)
+
+    def asks_to_meet(self) -> bool:
+        """Return True, once until the ranks have met, if a snapshot is to begin or may be complete."""
+        if self.world.rank != 0 or self._has_asked:
+            return False
+        self._has_asked = not self._writer.is_waiting if self._writer.is_taking else self.world.now() >= self._due
+        return self._has_asked
+
+    def meet(self, may_begin: bool, at_once: bool) -> None:
+        """Finish the snapshot if its copies are there; or begin one if that is due and it `may_begin`. Collective.
+
+        `at_once`: wait for the copies, since it costs the ranks more to meet again.
+        """
+        began, self._has_asked = self.world.now(), False
+        own = [self.world.rank == 0 and began >= self._due, self._writer.is_waiting]
+        is_due, is_waiting = self.world.allreduce(np.array(own, int), "max").tolist()
+        finishes = self._writer.is_taking and not is_waiting
+        if not self._writer.is_taking and is_due and may_begin:
+            self._step, self._cost, finishes = self._run.step, 0.0, at_once
+            self.mark(self._step)
+            self._writer.begin(*self._confirmed_state())
+            self._due = began
+        beside, fault = self._writer.finish() if finishes else (0.0, "")
+        self._cost += (blocked := self.world.now() - began)
+        self._since += blocked
+        if finishes:
+            self._costs.append(self._cost + beside)
+            self._due += max(SHORTEST, median(self._costs) / SHARE)
+            self._note_snapshot(fault)
+
+    def mark(self, step: int) -> None:
+        """Take note of the time at which a snapshot or a checkpoint of a `step` begins."""
+        useful = self._useful + self.world.now() - self._since
+        self._marks = dict([*self._marks.items()][-3:]) | {step: (useful, time.time() - self._account.began - useful)}
+
+    def note_kept(self, step: int, is_checkpoint: bool = True) -> None:
+        """Take note, on rank 0, that the state after a `step` is complete. Tell `run`, which may end the attempt."""
+        account = self._account
+        useful, account.spent = self._marks[step]
+        account.useful = dict([*account.useful.items()][-7:]) | {str(step): useful}
+        account.saved = useful if is_checkpoint else account.saved
+        self._log_events()
+        if step > self._first:
+            tell("snapshot" if step < self._run.trainer.batches.last and not self._run.stopped else "progress")
+
+    def _note_snapshot(self, fault: str) -> None:
+        if self.world.rank == 0 and not fault:
+            self.note_kept(self._step, is_checkpoint=False)
+        elif self.world.rank == 0 and not self._has_warned:
+            self._has_warned = True
+            logger.warning("a snapshot has failed, so a failure may cost more steps: %s", fault)
+
+    def summary(self) -> dict[str, Any]:
+        """Return the failures that the run has had, and the share of this job's time that was useful; on rank 0."""
+        self._log_events()
+        useful = self._useful + self.world.now() - self._since
+        failures = [line["event"] for line in self._run.files.events() if line["kind"] == "failure"]
+        with suppress(OSError):  # a program may train in this folder again
+            write_note(self._attempt, ACCOUNT, None, self._name)
+        share = min(1.0, useful / max(time.time() - self._account.began, 1e-9))
+        return {"failures": failures, "useful_share": share, "snapshot_seconds": median(self._costs or [0.0]) or None}
+
+    def close(self, is_saved: bool) -> None:
+        """Hang up on the keepers. If the run's last step `is_saved`, they drop its snapshots."""
+        self._writer.close(is_needed=not is_saved)
+
+    def _note(self, name: str, run: str = "") -> Any:
+        """Return a note of the hub on rank 0; None on the others, or if the hub cannot be reached."""
+        with suppress(OSError):
+            return read_note(self._attempt, name, run) if self.world.rank == 0 else None
+        return None
+
+    def _log_events(self, lost_seconds: float | None = None) -> None:
+        """Write the job's new events into the metrics, and leave the account at the hub; on rank 0.
+
+        The last of them gets the `lost_seconds`, which may be those of several.
+        """
+        if self.world.rank != 0:
+            return
+        run, account = self._run, self._account
+        if new := (self._note(EVENTS) or [])[account.events :]:
+            written = {line["time"] for line in run.files.events()}  # by an attempt that then failed
+            last = max((place for place, event in enumerate(new) if event[0] == "failure"), default=len(new) - 1)
+            for place, (kind, at, text) in enumerate(new):
+                line = {"kind": kind, "step": run.step, "epoch": max(1, run.epoch), "time": at, "event": text}
+                if at not in written:
+                    run.files.log(line | {"lost_seconds": lost_seconds if place == last else None})
+            account.events += len(new)
+        with suppress(OSError):
+            write_note(self._attempt, ACCOUNT, asdict(account), self._name)

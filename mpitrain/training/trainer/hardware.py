@@ -1,0 +1,258 @@
+"""Find hardware that computes wrong numbers, by comparing hashes between ranks that must have the same bits.
+
+    replicas      what they hold: parameters, and the optimiser's state. Finds a bit that has flipped in memory.
+    cores         what they compute of one microbatch, forward and backward. Finds a core that is wrong again and again,
+                  whose errors the sum of the gradients would spread evenly to all replicas.
+
+Only ranks with the same kernels and the same type of processor are compared. If all agree, that takes two small
+allreduces. Else rank 0 gathers the hashes, and the majority is right.
+
+    Dixit and others, Silent data corruptions at scale, 2021; Hochschild and others, Cores that don't count, HotOS 2021
+"""
+
+import os
+import re
+import socket
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import nullcontext, suppress
+from functools import cache, cached_property, partial
+from hashlib import blake2b
+from itertools import takewhile
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import numpy as np
+
+from mpitrain.array import Array, to_host
+from mpitrain.data.samples.batch import Batch
+from mpitrain.engines.agreement import from_rank_0, gathered_values
+from mpitrain.engines.cores import blas_threads, instruction_set
+from mpitrain.launch.environment import environment_rank
+from mpitrain.nn.boxes import BLOCK
+from mpitrain.nn.container import Wrapper
+from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.loss import Scored
+from mpitrain.parallel.mesh import OWN_SAMPLES, REPLICAS, SIDES
+from mpitrain.parallel.pipeline import Microbatch
+from mpitrain.rank_names import numbered
+from mpitrain.tape.traced import flattened, is_array, mapped
+
+if TYPE_CHECKING:
+    from mpitrain.training.trainer import Trainer
+
+ROW = 1023
+"""Words of 8 bytes that are summed into one before they are hashed, which is ten times as fast."""
+
+PREDICTIONS, MOST_SAMPLES = 256, 16
+"""The size of the microbatch that cores are compared on: about so many predictions, of at most so many samples."""
+
+NAMED = 8
+"""The most hosts that a line names."""
+
+
+class Vote(NamedTuple):
+    """What a rank says: the `group` of those that must agree with it, where it runs, and its `hashes`.
+
+    Each hash comes with its place in the order of the computation. An error spoils all later ones, on other ranks, too.
+    """
+
+    group: str
+    rank: int
+    hostname: str
+    hashes: Sequence[tuple[int, int]]
+
+
+class Dissent(NamedTuple):
+    """The `ranks` of the job that differ first, and their `hostnames`. Unless they are `outvoted`, none is known to be
+    right; `voters` are the most ranks that were compared with each other there."""
+
+    ranks: list[int]
+    hostnames: list[str]
+    outvoted: bool
+    voters: int
+
+    def __str__(self) -> str:
+        hosts = list(dict.fromkeys(self.hostnames))
+        more = f" and {len(hosts) - NAMED} more" * (len(hosts) > NAMED)
+        return f"{numbered(self.ranks)} on host{'s' * (len(hosts) > 1)} {', '.join(hosts[:NAMED])}{more}"
+
+
+def dissent_among(votes: Iterable[Vote]) -> Dissent | None:
+    """Return the ranks that differ from the majority of their group at the earliest place; None if all agree."""
+    said = defaultdict[tuple[int, str], list[tuple[int, Vote]]](list)
+    for vote in votes:
+        for place, value in vote.hashes:
+            said[place, vote.group].append((value, vote))
+    split = {key: counts for key, own in said.items() if len(counts := Counter(value for value, _ in own)) > 1}
+    if not split:
+        return None
+    first, odd, outvoted, voters = min(split)[0], list[Vote](), True, 0
+    for key in (key for key in split if key[0] == first):
+        (usual, count), (_, second) = split[key].most_common(2)
+        odd += [vote for value, vote in said[key] if value != usual or count == second]
+        outvoted, voters = outvoted and count > second, max(voters, len(said[key]))
+    odd.sort(key=lambda vote: vote.rank)
+    return Dissent([vote.rank for vote in odd], [vote.hostname for vote in odd], outvoted, voters)
+
+
+def hash_of(arrays: Iterable[Array], start: int = 0) -> int:
+    """Return a hash of 56 bits of some arrays and an earlier hash. Any change within one word of 8 bytes changes it."""
+    found = blake2b(start.to_bytes(7), digest_size=7)
+    for flat in (array.reshape(-1) for array in arrays):
+        for first in range(0, flat.size, BLOCK):
+            content = np.ascontiguousarray(to_host(flat[first : first + BLOCK])).view(np.uint8)
+            whole = len(content) // (8 * ROW) * (8 * ROW)
+            found.update(content[:whole].view(np.uint64).reshape(-1, ROW).sum(axis=1).data)
+            found.update(content[whole:].data)
+    return int.from_bytes(found.digest())
+
+
+@cache
+def _processor() -> str:
+    """Return a hash of the model and the features of this host's processor."""
+    found: list[str] = []
+    with suppress(OSError), Path("/proc/cpuinfo").open(errors="replace") as lines:
+        found = [
+            line for line in takewhile(str.strip, lines) if re.match(r"(model name|flags|Features|CPU part)\t", line)
+        ]
+    return blake2b("".join(found).encode(), digest_size=8).hexdigest()
+
+
+class Hashing(Wrapper):
+    """A part of a pipeline, whose results go to `note`: with True if they are gradients."""
+
+    def __init__(self, layer: Layer, note: Callable[[bool, Any], None]):
+        super().__init__(layer)
+        self._note = note
+
+    def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
+        y, context = self.layer.forward(x, call)
+        self._note(False, y)
+        return y, context
+
+    def backward(self, context: Any, dy: Array, *how: Any, **options: Any) -> Array | None:
+        dx = self.layer.backward(context, dy, *how, **options)
+        self._note(True, dx)
+        return dx
+
+
+class Comparisons:
+    """The two comparisons for the ranks of a trainer. Each is collective, and changes nothing for the next step."""
+
+    def __init__(self, trainer: "Trainer"):
+        self.trainer = trainer
+
+    def of_replicas(self) -> Dissent | None:
+        """Compare what all replicas hold alike. Sharded vectors, and models of their own, cannot be compared."""
+        if self.trainer.mesh.size(REPLICAS) == 1 or not self.trainer.strategy.alike:
+            return None
+        return self._vote(REPLICAS, {0: hash_of(self._replicated())})
+
+    def _replicated(self) -> Iterator[Array]:
+        for one in self.trainer._by_network.values():
+            strategy, frozen = one.strategy, one.replica.frozen
+            if strategy.part is None:
+                yield from map(one.device.xp.asarray, strategy.state().values())
+            if is_array(strategy.values) and strategy.values is not strategy.masters:
+                yield strategy.values
+            if not frozen.is_divided:
+                yield from (piece.array for _, piece in frozen.pieces())
+
+    @property
+    def can_compare_cores(self) -> bool:
+        """Whether several replicas can compute one microbatch. A step of the program's own cannot be repeated."""
+        trainer = self.trainer
+        return trainer.mesh.sides["data"] > 1 and not trainer.description.own_step and trainer.held_out_count > 0
+
+    def of_cores(self) -> tuple[Dissent | None, bool]:
+        """Compare what all replicas compute of one microbatch.
+
+        Also return False if that shows nothing, since no two ranks agree, and none with itself when it is repeated.
+        """
+        hashes = self._compute()
+        if (found := self._vote(("data",), hashes)) is None or found.outvoted:
+            return found, True
+        is_steady = self._compute() == hashes and _rank_in_job(self.trainer) in found.ranks
+        return found, found.voters == 2 and bool(self.trainer.world.allreduce(np.array([int(is_steady)]), "max")[0])
+
+    @cached_property
+    def _batch(self) -> Batch:
+        trainer, batches = self.trainer, self.trainer.batches
+        usual = batches.global_batch // (trainer.options.parts or batches.ranks * batches.microbatches)
+        count = min(max(2, min(PREDICTIONS // trainer.positions, MOST_SAMPLES, usual)), trainer.held_out_count)
+        return batches.checked(trainer.samples.test_batch(slice(0, count)))
+
+    def _compute(self) -> dict[int, int]:
+        """Pass the microbatch forward and backward, and return the hashes of the results by their places."""
+        trainer, hashes = self.trainer, defaultdict[int, int](int)
+        replica, stage, strategy = trainer.replica, trainer.partition.stage, trainer.strategy
+        end = 2 * stage.last + 3  # forward through all parts, the loss, back again, and the gradients of the weights
+
+        def note(place: int, back: bool, result: Any) -> None:
+            place = end - 1 - place if back else place
+            hashes[place] = hash_of(filter(is_array, flattened(result)[0]), hashes[place])
+
+        parts, buffers = stage.parts, replica.buffers.copy()
+        gradients = strategy.summed().copy() if trainer.description.caller == "program" else None  # for callbacks
+        replica.resume()
+        with nullcontext() if strategy.alike else strategy.consensus():
+            trainer.mesh["data"].bcast(replica.buffers)
+            stage.parts = [Hashing(part, partial(note, stage.place(number))) for number, part in enumerate(parts)]
+            microbatch = self._microbatch(partial(note, stage.last + 1, False), partial(note, end, False))
+            try:  # an interleaved pipeline takes a microbatch for each stage
+                stage.run([microbatch] * (stage.world.size if len(parts) > 1 else 1), lambda loss, score: None)
+            finally:
+                stage.parts = parts
+        stage.raise_fault(trainer.world)
+        replica.buffers[...] = buffers
+        replica.terms.begin()
+        if gradients is not None:
+            strategy.summed()[...] = gradients
+        return hashes
+
+    def _microbatch(self, note_loss: Callable[[Any], None], note_gradients: Callable[[Any], None]) -> Microbatch:
+        trainer, replica, layout = self.trainer, self.trainer.replica, self.trainer.partition.layout
+        count, others = len(self._batch.targets), trainer.mesh[OWN_SAMPLES[1:]]
+        mask = None if trainer.batches.fixed else replica.place_mask(self._batch.mask, count)
+        positions, taken = replica.own_positions(lambda: self._batch, lambda flops: None)
+        call = Call(True, trainer.seed, trainer.done, np.arange(count), others.allreduce if others.size > 1 else None)
+        call = call._replace(mask=mask, counts=(count,) * trainer.partition.group.size, positions=positions)
+        predictions = trainer.batches.predictions if trainer.partition.ring is None else None
+        slots = defaultdict(list)
+        for slot in layout.slots:
+            slots[slot.unit].append(slot.span)
+
+        def loss(output: Any) -> Scored:
+            scored = replica.loss(output, taken(), 1 / (count * trainer.positions), predictions=predictions)
+            note_loss((np.array(float(scored.loss_sum)), scored.gradient))
+            return scored
+
+        def finished(unit: str) -> None:  # now, since sharded gradients have memory for only a few layers
+            note_gradients([trainer.strategy.gradients[span] for span in slots.get(unit, ())])
+
+        def inputs() -> Any:
+            return replica.place(mapped(np.copy, taken().inputs))
+
+        return Microbatch(count, inputs, call, loss, lambda part, back: None, finished)
+
+    def _vote(self, sides: tuple[str, ...], hashes: dict[int, int]) -> Dissent | None:
+        """Compare the `hashes` of the ranks that differ only along these `sides`."""
+        trainer, world = self.trainer, self.trainer.world
+        own = hash_of([np.array(sorted(hashes.items()), np.int64)])
+        highest, minus_lowest = trainer.mesh[sides].allreduce(np.array([own, -own]), "max").tolist()
+        differ = highest != -minus_lowest
+        if not (differ if trainer.mesh[sides] is world else world.allreduce(np.array([int(differ)]), "max")[0]):
+            return None
+        place = trainer.mesh.place(tuple(side for side in SIDES if side not in sides))
+        device = re.sub(r"GPU \d+", "", str(trainer.device))
+        group = f"{place} {instruction_set(float64=True)} {blas_threads()} {_processor()} {device}"
+        votes = gathered_values(world, Vote(group, _rank_in_job(trainer), socket.gethostname(), [*hashes.items()]))
+        found = from_rank_0(world, lambda: dissent_among(map(Vote._make, votes)))
+        return found and Dissent(*found)
+
+
+def _rank_in_job(trainer: "Trainer") -> int:
+    """Return the number that this rank has for its launcher; of a virtual rank, that in its world."""
+    launched = environment_rank(os.environ)
+    return trainer.world.rank if launched is None or trainer.world.engine == "virtual" else launched.rank

@@ -1,0 +1,258 @@
+"""A job of `mpitrain run --survive` on hosts that this machine makes up, and the faults that can befall them.
+
+A host is a loopback address with a hostname of its own; or, for root, a network namespace, whose link can be cut. What
+stands for ssh marks all processes of a host by a variable, and refuses a host that is down. Files in the job's folder
+switch faults inside the ranks on and off: see `INSIDE`.
+"""
+
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+
+from watching import alive, wait_until
+
+SSH = """#!/bin/sh
+while [ "${1#-}" != "$1" ]; do case $1 in -o) shift;; esac; shift; done
+host=h${1##*[.h]}
+shift
+[ ! -e "$OF_JOB/down-$host" ] || { echo "ssh: connect to host $host: No route to host" >&2; exit 255; }
+mkdir -p "$TEMPORARY/$host"
+export ON_HOST=$host TMPDIR=$TEMPORARY/$host
+[ -z "$AGENT" ] || exec "$AGENT" "$host" "$*"
+exec unshare --map-root-user --uts sh -c "hostname $host; $*"
+"""
+
+INSIDE = '''
+"""Faults inside the ranks. Each is on while the job's folder has a file of its name."""
+import os
+
+if {"OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"} & os.environ.keys() and "PLANTS_FAULTS" in os.environ:
+    import sys, time
+    from pathlib import Path
+
+    if sys.orig_argv[1:3] == ["-m", "mpitrain"]:
+        import numpy as np
+        from mpitrain.nn import Linear
+        from mpitrain.training.store.snapshots import SnapshotWriter
+        from mpitrain.training.trainer import Trainer
+
+        job, host = Path(os.environ["OF_JOB"]), os.environ.get("ON_HOST", "h1")
+        forward, step, finish = Linear.forward, Trainer.step, SnapshotWriter.finish
+
+        def wrong_forward(self, x, call):
+            y, context = forward(self, x, call)
+            if call.training and getattr(y, "size", 0) and (job / f"wrong-{host}").exists():
+                y[(0,) * y.ndim] += np.float32(1e-3)
+            return y, context
+
+        def slow_step(self, *asked):
+            if (job / "slow").exists():
+                time.sleep(0.04)
+            if (job / f"flip-{host}").exists():
+                (job / f"flip-{host}").unlink()
+                self.strategy.masters.view(np.uint32)[5] ^= 1 << 20
+            return step(self, *asked)
+
+        def held_finish(self):
+            if (job / f"hold-{host}").exists():
+                (job / f"hold-{host}").rename(job / f"held-{host}")
+                time.sleep(600)
+            found = finish(self)
+            if self.world.rank == 0 and not found[1]:
+                with (job / "snapshots").open("a") as noted:
+                    noted.write(".")
+            return found
+
+        Linear.forward, Trainer.step, SnapshotWriter.finish = wrong_forward, slow_step, held_finish
+'''
+
+SETTINGS = {
+    "OMPI_MCA_pml": "ob1", "OMPI_MCA_btl": "tcp,self", "UCX_TLS": "tcp", "OMPI_MCA_mpi_yield_when_idle": "1",
+}  # fmt: skip
+
+RANK = re.compile(rb"\0(?:OMPI_COMM_WORLD|PMI)_RANK=(\d+)\0")
+
+
+def has_namespaces():
+    return subprocess.run("unshare --map-root-user --uts true", shell=True, capture_output=True).returncode == 0
+
+
+def send(processes, number):
+    """Signal some processes. If it kills, they die together, as on a host that fails: none sees the end of another."""
+    if number == signal.SIGKILL:
+        send(processes, signal.SIGSTOP)
+    for pid in processes:
+        with suppress(ProcessLookupError):
+            os.kill(pid, number)
+
+
+class SurvivingJob:
+    """`mpitrain run --survive` with some `words`, in a `folder`. It runs on h1, and its run is folder/run.
+
+    `hosts` and `spares` give the ranks of h1, h2 and so on; without any, all is on this host. `network`: what
+    benchmarks/hosts has made. With `faults`, the ranks obey the files of `INSIDE`, and begin with slow steps.
+    """
+
+    def __init__(self, folder, *words, hosts=(), spares=(), network=None, faults=True, survive=True, **variables):
+        self.folder, self._network = Path(folder), network
+        self.run = self.folder / "run"
+        self._temporary = tempfile.TemporaryDirectory(prefix="t-")  # Open MPI's sockets want a short path
+        (self.folder / "ssh").write_text(SSH)
+        (self.folder / "ssh").chmod(0o755)
+        variables |= SETTINGS | {"OF_JOB": str(folder), "AGENT": str(network.agent) if network else ""}
+        variables |= dict.fromkeys(("TEMPORARY", "TMPDIR"), self._temporary.name)
+        variables["OMPI_MCA_btl_tcp_if_include"] = "eth0" if network else "lo"
+        if faults:
+            (self.folder / "sitecustomize.py").write_text(INSIDE)
+            (self.folder / "slow").touch()
+            paths = filter(None, (str(folder), os.environ.get("PYTHONPATH")))
+            variables |= {"PLANTS_FAULTS": "1", "PYTHONPATH": os.pathsep.join(paths)}
+        named = [f"{self.name(f'h{number}')}:{ranks}" for number, ranks in enumerate((*hosts, *spares), 1)]
+        where = ["--hosts", ",".join(named[: len(hosts)]), "--ssh", str(self.folder / "ssh")] * bool(hosts)
+        where += ["--spare-hosts", ",".join(named[len(hosts) :])] * bool(spares)
+        command = [sys.executable, "-m", "mpitrain", "run", *["--survive"] * survive, *where, *map(str, words)]
+        with (self.folder / "output").open("w") as output:
+            self.process = subprocess.Popen(
+                [network.agent, "h1", f"exec {shlex.join(command)}"] if network else command, cwd=folder,
+                env=os.environ | variables, stdin=subprocess.DEVNULL, stdout=output, stderr=output,
+            )  # fmt: skip
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        send(self.processes(), signal.SIGKILL)
+        self.process.wait()
+        self._temporary.cleanup()
+
+    def name(self, host):
+        """Return the name of a host, such as h2, on the command line."""
+        return host if self._network else f"127.0.0.{host[1:]}"
+
+    # What can be seen
+
+    @property
+    def output(self):
+        return (self.folder / "output").read_text(errors="replace")
+
+    @property
+    def lines(self):
+        """Ours on the screen."""
+        return re.findall(r"mpitrain: (.*)", self.output)
+
+    def _environments(self):
+        for entry in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                variables = b"\0" + (entry / "environ").read_bytes()
+                if f"\0OF_JOB={self.folder}\0".encode() in variables and alive(entry.name):
+                    host = re.search(rb"\0ON_HOST=(\w+)", variables)
+                    yield int(entry.name), host[1].decode() if host else "h1", variables
+
+    def processes(self, host=None):
+        """Return the numbers of those that live, on one host or on all."""
+        return [pid for pid, there, _ in self._environments() if host in (None, there)]
+
+    def ranks(self):
+        """Return the process and the host of each rank, by its number. Hosts that are down do not count."""
+        found = ((RANK.search(variables), pid, host) for pid, host, variables in sorted(self._environments())[::-1])
+        return {int(rank[1]): (pid, host) for rank, pid, host in found if rank and not self._has(f"down-{host}")}
+
+    def metrics(self, run=None):
+        with suppress(FileNotFoundError):
+            lines = ((run or self.run) / "metrics.jsonl").read_text().splitlines()
+            return [json.loads(line) for line in lines if line.endswith("}")]
+        return []
+
+    @property
+    def summary(self):
+        return json.loads((self.run / "summary.json").read_text())
+
+    @property
+    def snapshots(self):
+        """How many are complete so far."""
+        return (self.folder / "snapshots").stat().st_size if self._has("snapshots") else 0
+
+    def _has(self, name):
+        return (self.folder / name).exists()
+
+    def wait(self, holds, seconds=120):
+        assert wait_until(lambda: holds() or self.process.poll() is not None, seconds) and holds(), self.output
+
+    def await_snapshot(self):
+        """Wait for one that begins from now on."""
+        later = self.snapshots + 1
+        self.wait(lambda: self.snapshots >= later)
+
+    def await_restart(self, failures):
+        """Wait until the run has taken a step after so many failures in all."""
+
+        def has_stepped():
+            kinds = [line["kind"] for line in self.metrics()]
+            return kinds.count("failure") >= failures and "step" in kinds[len(kinds) - kinds[::-1].index("failure") :]
+
+        self.wait(has_stepped)
+
+    def outcome(self, seconds=240):
+        """Let the job take its steps at full speed, and return its exit code once it has left nothing behind."""
+        (self.folder / "slow").unlink(missing_ok=True)
+        assert wait_until(lambda: self.process.poll() is not None, seconds), self.output
+        for down in self.folder.glob("down-*"):
+            self.bring_back(down.name.removeprefix("down-"))
+        assert wait_until(lambda: not self.processes(), 60), f"processes are left: {self.processes()}"
+        assert not [*self.folder.rglob(".lock")] or self.process.returncode, self.output
+        return self.process.returncode
+
+    def has_each_step_once(self, run=None):
+        steps = [line["step"] for line in self.metrics(run) if line["kind"] == "step"]
+        return steps == list(range(1, json.loads(((run or self.run) / "summary.json").read_text())["steps"] + 1))
+
+    # Faults
+
+    def kill(self, *hosts):
+        self._take_down(hosts, signal.SIGKILL)
+
+    def freeze(self, *hosts):
+        self._take_down(hosts, signal.SIGSTOP)
+
+    def cut(self, host):
+        (self.folder / f"down-{host}").touch()
+        self._set_link(host, "down")
+
+    def bring_back(self, host):
+        """Let a host answer again; what was frozen there goes on."""
+        if self._network:
+            self._set_link(host, "up")
+        send(self.processes(host), signal.SIGCONT)
+        (self.folder / f"down-{host}").unlink()
+
+    def plant(self, fault, host):
+        """Switch one of `INSIDE` on: wrong, flip or hold."""
+        (self.folder / f"{fault}-{host}").touch()
+
+    def kill_in_snapshot(self, host):
+        self.plant("hold", host)
+        self.wait(lambda: self._has(f"held-{host}"))
+        (self.folder / f"held-{host}").unlink()
+        self.kill(host)
+
+    def _take_down(self, hosts, number):
+        for host in hosts:
+            (self.folder / f"down-{host}").touch()
+        send([pid for host in hosts for pid in self.processes(host)], number)
+
+    def _set_link(self, host, state):
+        subprocess.run(["ip", "-n", f"mpitrain{os.getpid()}-{host}", "link", "set", "eth0", state], check=True)
+
+
+def undisturbed(folder, *words):
+    """Return the summary of a training with these words on one rank."""
+    command = [sys.executable, "-m", "mpitrain", *map(str, words), "--folder", str(Path(folder, "undisturbed"))]
+    subprocess.run(command, check=True, capture_output=True)
+    return json.loads(Path(folder, "undisturbed", "summary.json").read_text())
