@@ -1,7 +1,7 @@
 """What `run --survive` costs, on four hosts of this machine with one rank each: the table of docs/failures.md.
 
-    python benchmarks/failures.py cost --model cnn      with and without --survive, in turns
-    python benchmarks/failures.py kills --minutes 15    a host is killed each minute, and a spare replaces it
+python benchmarks/failures.py cost --model cnn      with and without --survive, in turns
+python benchmarks/failures.py kills --minutes 15    a host is killed each minute, and a spare replaces it
 """
 
 import argparse

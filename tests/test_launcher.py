@@ -4,6 +4,7 @@ import pytest
 from refusals import refused
 
 from mpitrain.errors import UsageError
+from mpitrain.launch import slurm
 from mpitrain.launch.hosts import has_host_file, hosts_of
 from mpitrain.launch.launcher import Launcher, Machine, plan, survey
 from mpitrain.launch.library import description, settings_of_wheel
@@ -109,17 +110,20 @@ def test_so_many_ranks_on_each_node_that_the_job_got(where, command):
         plan(NODES, where, 12, PROGRAM, per_node=4)
 
 
-def test_ranks_that_survive_need_mpirun():
-    """Also in a SLURM job."""
-    launch = plan(NODES, machine(OPENMPI, slurm_kinds=["pmix"]), None, PROGRAM, per_node=4, survive=True)
-    options = ("--with-ft", "ulfm", "-n", "12", "--map-by", "ppr:4:node", "--bind-to", "none")
-    assert launch.command == ("/venv/bin/mpirun", *options, *PROGRAM)
-    assert launch.environment["MPITRAIN_SURVIVE"] == "1"
-    for launcher, found in ((MPICH, ".* of another library"), (OPENMPI_4, "/usr/bin/mpirun 4.1.4"), (None, "none")):
-        with pytest.raises(
-            UsageError, match=f"--survive: expected the mpirun of Open MPI 5.0 or later, found {found};"
-        ):
-            plan({}, machine(launcher), 2, PROGRAM, survive=True)
+@pytest.mark.parametrize(
+    ("where", "command"),
+    [
+        (
+            machine(OPENMPI, slurm_kinds=["pmix"]),
+            "srun --mpi=pmix --cpus-per-task=4 --ntasks-per-node=4 --overlap --nodes=2 --nodelist=n1,n3 -n 8",
+        ),
+        (machine(MPICH), "/venv/bin/mpirun -n 8 -ppn 4"),
+    ],
+)
+def test_ranks_on_some_nodes_of_a_job(where, command):
+    environment = slurm.narrowed(NODES | {"SLURM_JOB_NODELIST": "n[1-3]"}, ["n1", "n3"], None, 4)
+    assert environment["SLURM_JOB_NODELIST"] == "n1,n3"
+    assert plan(environment, where, None, PROGRAM, 4, nodes=["n1", "n3"]).command == (*command.split(), *PROGRAM)
 
 
 CRAY = "MPI VERSION    : CRAY MPICH version 8.1.25.17 (ANL base 3.4a2)"

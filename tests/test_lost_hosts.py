@@ -7,21 +7,18 @@ its processes by a variable.
 import os
 import re
 import signal
-import subprocess
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from failing_hosts import has_namespaces, send
 from watching import alive, wait_until
 
 from mpitrain.launch.launcher import survey
 
 pytestmark = [
     pytest.mark.jobs,
-    pytest.mark.skipif(
-        subprocess.run("unshare --map-root-user --uts true", shell=True, capture_output=True).returncode != 0,
-        reason="needs namespaces",
-    ),
+    pytest.mark.skipif(not has_namespaces(), reason="needs namespaces"),
 ]
 
 SSH = """#!/bin/sh
@@ -109,15 +106,6 @@ class Job:
         return self.process.returncode, lines
 
 
-def send(processes, number):
-    assert processes
-    if number == signal.SIGKILL:  # they die together, as on a host that fails: none sees the end of another
-        send(processes, signal.SIGSTOP)
-    for pid in processes:
-        with suppress(ProcessLookupError):
-            os.kill(pid, number)
-
-
 @pytest.fixture
 def start(launch, tmp_path, tmp_path_factory):
     """Start `mpitrain run` on these hosts, if any, with these words, and return its `Job`."""
@@ -150,17 +138,6 @@ def test_a_training_that_loses_a_host_has_failed(start):
     code, lines = job.outcome()
     (line,) = losses(lines)
     assert code == 69 and line.startswith("host 127.0.0.2 (host2) was lost, with rank 1: ") and line.endswith(RESUME)
-
-
-def test_ranks_that_survive_each_other_do_not_survive_a_host(start):
-    launcher = survey(os.environ).launcher
-    if launcher.family != "openmpi" or launcher.is_before_openmpi_5:
-        pytest.skip("needs Open MPI 5")
-    job = start(TWO, "--survive", *TRAINING)
-    job.await_steps()
-    send(job.processes("host2"), signal.SIGKILL)
-    code, lines = job.outcome()
-    assert code == 69 and len(losses(lines)) == 1
 
 
 def test_stall_abort_ends_a_job_with_a_silent_host(start):

@@ -9,7 +9,7 @@ from python_steps import steps_of_python
 
 from mpitrain.launch import supervisor
 from mpitrain.launch.hosts import Host, hosts_of
-from mpitrain.launch.roll import Expected, Node, Roll
+from mpitrain.launch.roll import Cause, Expected, Node, Roll
 
 THREE = Expected(3, hosts_of("a,b,c"), {"a": "a", "b": "b.site", "c": "c"})
 KILLED = "host b was lost, with rank 1: its processes were killed"
@@ -56,7 +56,6 @@ def play(roll, script):
         ({}, "02 answer 31", None, 69, "host b was lost, with rank 1: it has not answered for 30 s"),
         ({}, "0 ended, 2 answer 6", None, 69, "host b was lost, with rank 1: it has not answered for 5 s"),
         ({}, "0 ended, 12 answer 11", None, 1, "rank 0 on host a has died, so the job ends"),
-        ({"survive": True}, "1 ended, 02 answer 99, 02 exit 0", 0, 0, ""),
         ({"scheduler": "srun"}, "120 dropped", 1, 1, ""),
         ({"scheduler": "srun"}, "1 dropped, 02 answer 11", None, 69, KILLED),
         ({"scheduler": "srun"}, "1 dropped, 02 ended", 14, 69, KILLED),
@@ -73,6 +72,29 @@ def test_outcome(options, script, launcher, code, line):
 
 
 @pytest.mark.parametrize(
+    ("script", "launcher", "failure"),
+    [
+        ("1 ended, 02 ended", 137, (Cause.DIED, "rank 1 on host b has died", ["b"])),
+        ("1 ended, 2 orphaned, 0 ended", 137, (Cause.DIED, "rank 1 on host b has died", ["b"])),
+        ("1 dropped, 02 ended", 0, (Cause.LOST, KILLED, ["b"])),
+        ("0 failed, 1 dropped", 1, (Cause.LOST, KILLED, ["b"])),
+        ("1 failed, 102 ended", 1, None),
+        ("1 exit 2, 102 ended", 2, None),
+        ("1 exit 0, 102 ended", 1, None),
+        ("012 finalized, 012 exit 143, 012 ended", 143, (Cause.DIED, "the ranks have got SIGTERM", ())),
+        ("2 still, 012 answer 60", None, (Cause.DIED, "rank 2 on host c has been frozen for 60 s", ["c"])),
+        ("2 still, 012 answer 59, 2 moves, 2 still, 012 answer 59", None, None),
+        ("2 wrong core 0,2 they differ", None, (Cause.WRONG_CORE, "they differ", ["a", "c"])),
+    ],
+)
+def test_a_failure_of_the_machine_is_told_from_an_error_of_the_program(script, launcher, failure):
+    roll = roll_of(THREE._replace(frozen=60))
+    play(roll, f"0 started, 0 fit 1, {script}")
+    roll.conclude(launcher)
+    assert roll.failure == failure
+
+
+@pytest.mark.parametrize(
     ("script", "verdict"),
     [
         ("0 started, 0 answer 99, 0 finalized, 0 exit 0", (0, "")),
@@ -85,10 +107,9 @@ def test_ranks_that_never_call_count_only_if_another_has_met_them(script, verdic
     assert roll.conclude(0) == verdict
 
 
-@pytest.mark.parametrize("survive", [False, True])
 @pytest.mark.parametrize("launcher", [0, 3, 75])
-def test_hosts_that_cannot_call_are_left_to_the_launcher(launcher, survive):
-    roll = roll_of(THREE._replace(unwatched=["a", "b", "c"], survive=survive), [])
+def test_hosts_that_cannot_call_are_left_to_the_launcher(launcher):
+    roll = roll_of(THREE._replace(unwatched=["a", "b", "c"]), [])
     play(roll, " answer 99")
     assert roll.conclude(launcher) == (launcher, "")
 
@@ -218,7 +239,7 @@ def test_a_signal_that_is_repeated_soon_lets_the_ranks_save(monkeypatch, capsys,
     handlers, sent = {}, []
     monkeypatch.setattr(signal, "signal", handlers.__setitem__)
     monkeypatch.setattr(signal, "getsignal", lambda _: signal.SIG_DFL)
-    supervisor._pass_on_signals(SimpleNamespace(send_signal=sent.append), "save")
+    supervisor.Relay().pass_on_to(SimpleNamespace(send_signal=sent.append), "save")
     for second, number in arrivals.items():
         monkeypatch.setattr(supervisor, "time", SimpleNamespace(monotonic=lambda now=second: now))
         handlers[number](number, None)

@@ -1,4 +1,4 @@
-"""Ranks that die: the others go on without them, from memory."""
+"""`mpitrain run --survive`: whatever befalls a rank or a host, the run ends with the bits of an undisturbed one."""
 
 import json
 import os
@@ -6,144 +6,277 @@ import re
 import signal
 import subprocess
 import sys
-from functools import partial
 from pathlib import Path
 
 import pytest
-from watching import wait_until
+from failing_hosts import SurvivingJob, has_namespaces, send, undisturbed
+from watching import alive, wait_until
 
-from mpitrain.engines.watch.autopsy import read
-from mpitrain.errors import UsageError
-from mpitrain.launch.launcher import plan, survey
+pytestmark = [pytest.mark.jobs, pytest.mark.skipif(not has_namespaces(), reason="needs namespaces")]
 
-pytestmark = pytest.mark.jobs
-
-OPTIONS = ("--hidden", "32", "--global-batch", "50", "--epochs", "4", "--progress", "plain", "--save-every", "1h")
-
-
-def surviving(ranks, *program):
-    """How to start it; skips the test where that cannot be."""
-    try:
-        return plan(os.environ, survey(os.environ), ranks, program, survive=True)
-    except UsageError as error:
-        pytest.skip(str(error))
+TRAINING = ("--hidden", "16", "16", "--global-batch", "8", "--epochs", "1", "--progress", "plain")
+EXACT = (*TRAINING, "--reproducible", "--reproducible-parts", "4")
+RUN = (*EXACT, "--folder", "run")
+"""625 steps without a checkpoint before the end: only snapshots can save them."""
 
 
-@pytest.fixture
-def start(launch, tmp_path):
-    """`mpitrain run --survive` with this program; gives its process."""
-
-    def start(ranks, *program):
-        surviving(ranks, *program)
-        return launch(0, "-m", "mpitrain", "run", "--survive", "-n", str(ranks), *program)
-
-    return start
+@pytest.fixture(scope="module")
+def digest(tmp_path_factory):
+    return undisturbed(tmp_path_factory.mktemp("undisturbed"), *EXACT)["parameters_sha256"]
 
 
-def ranks_of(folder):
-    """Its processes, by rank."""
-    try:
-        return {rank: flight.pid for calls in folder.glob("runs/*/calls") for rank, flight in read(calls).items()}
-    except (UsageError, FileNotFoundError):  # the ranks are about to create the file
-        return {}
+def ends_undisturbed(job, digest, failures):
+    """Return the lines of the metrics that tell of these failures."""
+    assert job.outcome() == 0, job.output
+    told = [line for line in job.metrics() if line["kind"] == "failure"]
+    assert job.summary["parameters_sha256"] == digest and job.has_each_step_once()
+    assert [line["event"] for line in told] == job.summary["failures"] and len(told) == failures, job.output
+    assert all(job.lines.count(line["event"]) for line in told) and 0 < job.summary["useful_share"] <= 1
+    return told
 
 
-def steps(folder):
-    return sum(path.read_text().count('"kind": "step"') for path in folder.glob("runs/*/metrics.jsonl"))
+@pytest.mark.gate
+def test_a_spare_takes_the_place_of_a_killed_host(tmp_path, digest):
+    with SurvivingJob(tmp_path, *RUN, "--shard", "parameters", hosts=(1, 1), spares=(1,)) as job:
+        job.await_snapshot()
+        job.kill("h2")
+        (told,) = ends_undisturbed(job, digest, 1)
+        assert re.fullmatch(
+            r"host 127.0.0.2 .*was lost.*; it goes on with 2 ranks, also on host 127.0.0.3", told["event"]
+        )
+        assert told["step"] > 0 and told["lost_seconds"] > 0 and job.summary["ranks"] == 2
+        assert [path.name for path in job.run.glob("checkpoints/*")] == ["625"]
+    subprocess.run([sys.executable, "-m", "mpitrain", "report", "run", "-o", "page.html"], cwd=tmp_path, check=True)
+    assert "also on host 127.0.0.3" in (tmp_path / "page.html").read_text()
 
 
-@pytest.mark.parametrize("victims", [[2], [1, 0]], ids=str)
-def test_the_others_go_on_within_seconds(start, tmp_path, victims):
-    """Also without rank 0, which speaks and writes."""
-    size = 3 + len(victims)
-    process = start(size, *OPTIONS)
-    for number, victim in enumerate(victims):
-        left = size - number
-        assert wait_until(lambda left=left: len(ranks_of(tmp_path)) == left and steps(tmp_path) > 10, 60)
-        before = steps(tmp_path)
-        os.kill(ranks_of(tmp_path)[min(victim, left - 1)], signal.SIGKILL)
-        assert wait_until(lambda before=before: steps(tmp_path) > before + 1, 20)
-    out, err = process.communicate(timeout=120)
-    assert process.returncode == 0, out + err
-    assert out.count("a rank has died: the other ") == len(victims)
-    (run,) = tmp_path.glob("runs/*")
-    summary = json.loads((run / "summary.json").read_text())
-    records = [json.loads(line) for line in (run / "metrics.jsonl").read_text().splitlines()]
-    recorded = [record["step"] for record in records if record["kind"] == "step"]
-    missing = {*range(1, 401)} - {*recorded}  # who went on may have been a step ahead of rank 0
-    assert len(recorded) + len(missing) == 400 and len(missing) <= len(victims)
-    assert (summary["steps"], summary["ranks"], summary["replicas_alike"]) == (400, 3, True)
-    assert summary["test_accuracy"] > 0.75
+def test_the_data_dimension_shrinks_and_grows_again(tmp_path, digest):
+    """The snapshot's parts are on h3 and h4, which then have no ranks."""
+    with SurvivingJob(tmp_path, *EXACT, "--mesh", "data=2,pipeline=2", "--run-dir", "runs", hosts=(1, 1, 1, 1)) as job:
+        job.await_snapshot()
+        (job.run,) = tmp_path.glob("runs/*")
+        job.kill("h2")
+        job.await_restart(1)
+        assert len(job.ranks()) == 2 and job.lines[-1].endswith("; it goes on with 2 of 4 ranks")
+        job.bring_back("h2")
+        job.wait(lambda: len(job.ranks()) == 4)
+        (told,) = ends_undisturbed(job, digest, 1)
+        assert told["step"] > 0 and job.summary["mesh"] == "data=2,pipeline=2" and len([*tmp_path.glob("runs/*")]) == 1
+        assert [line["event"].partition(";")[0] for line in job.metrics() if line["kind"] == "host"] == [
+            "host 127.0.0.2 answers again, and is a spare",
+            "the job takes hosts back after a snapshot",
+        ]
 
 
-FAILS = """
-import os
-from mpitrain.cli import main
-from mpitrain.training.trainer import Trainer
+def test_a_host_that_fails_again_before_a_snapshot_is_left_out(tmp_path, digest):
+    with SurvivingJob(tmp_path, *RUN, hosts=(1, 1)) as job:
+        job.await_snapshot()
+        job.kill("h2")
+        job.await_restart(1)
+        job.bring_back("h2")
+        job.kill_in_snapshot("h2")
+        job.await_restart(2)
+        job.bring_back("h2")
+        job.await_snapshot()
+        job.await_snapshot()
+        _, told = ends_undisturbed(job, digest, 2)
+        assert "127.0.0.2 has failed again before a snapshot, and is left out for good" in told["event"]
+        assert job.output.count("answers again") == job.summary["ranks"] == 1
 
-step = Trainer.step
-def failing(self, *asked):
-    if self.done == 20 and os.environ["OMPI_COMM_WORLD_RANK"] == "1":
-        raise ValueError("no such batch")
-    return step(self, *asked)
-Trainer.step = failing
-main([*{options}])
+
+def test_if_both_copies_are_lost_the_checkpoint_serves(tmp_path, digest):
+    with SurvivingJob(tmp_path, *RUN, "--shard", "optimiser", "--save-every", "20", hosts=(1, 1, 1, 1)) as job:
+        job.wait(lambda: [*job.run.glob("checkpoints/*/manifest.json")])
+        job.kill("h2", "h4")
+        (told,) = ends_undisturbed(job, digest, 1)
+        assert told["step"] in range(20, 625, 20) and "127.0.0.2" in told["event"] and "127.0.0.4" in told["event"]
+
+
+def test_the_global_batch_stays_without_any_saved_state(tmp_path):
+    with SurvivingJob(
+        tmp_path, "--hidden", "8", "--batch", "50", "--epochs", "1", "--folder", "run", hosts=(1, 2)
+    ) as job:
+        job.kill_in_snapshot("h2")
+        assert job.outcome() == 0 and (job.summary["ranks"], job.summary["global_batch"]) == (1, 150), job.output
+
+
+def test_a_job_that_no_longer_fits_says_what_it_needs(tmp_path):
+    with SurvivingJob(tmp_path, *RUN, "--mesh", "pipeline=2", hosts=(1, 1)) as job:
+        job.await_snapshot()
+        job.kill("h2")
+        assert job.outcome() == 69
+        assert "; the job needs 2 ranks, and the hosts that are left have 1: give it more, or --spare-" in job.lines[-1]
+
+
+def test_a_frozen_host_with_rank_0_never_writes_again(tmp_path, digest):
+    """It holds the lock of the folder, and goes on when the run has ended."""
+    with SurvivingJob(tmp_path, *RUN, "--save-every", "10", "--stall-abort", "3", hosts=(0, 1, 1)) as job:
+        job.wait(lambda: len(job.metrics()) > 25)
+        job.freeze(job.ranks()[0][1])
+        (tmp_path / "slow").unlink()
+        assert job.process.wait(120) == 0, job.output
+        files = {path: path.stat().st_mtime_ns for path in job.run.rglob("*")}
+        (told,) = ends_undisturbed(job, digest, 1)
+        assert "it has not answered for " in told["event"]
+        assert files == {path: path.stat().st_mtime_ns for path in job.run.rglob("*")}
+
+
+@pytest.mark.parametrize(("number", "what"), [(signal.SIGKILL, "died"), (signal.SIGSTOP, r"been frozen for \d+ s")])
+def test_a_rank_is_replaced_while_its_host_lives(tmp_path, digest, number, what):
+    with SurvivingJob(tmp_path, "-n", "3", *RUN, "--stall-warn", "1", "--stall-abort", "6") as job:
+        job.await_snapshot()
+        os.kill(victim := job.ranks()[1][0], number)
+        (told,) = ends_undisturbed(job, digest, 1)
+        assert re.fullmatch(rf"rank 1 on host \S+ has {what}; it goes on with 3 ranks", told["event"]) and told["step"]
+        assert not alive(victim) and (number == signal.SIGKILL or "has waited" in job.output)
+
+
+@pytest.mark.parametrize(("fault", "options"), [("wrong", ("--shard", "parameters")), ("flip", ())])
+def test_wrong_numbers_are_found_and_undone(tmp_path, digest, fault, options):
+    with SurvivingJob(tmp_path, *RUN, *options, hosts=(1, 1, 1), spares=(1,)) as job:
+        job.await_snapshot()
+        job.plant(fault, "h2")
+        job.await_restart(1)
+        assert sorted(host for _, host in job.ranks().values()) == ["h1", "h3", "h4"]
+        (told,) = ends_undisturbed(job, digest, 1)
+        assert " of rank 1 on host h2 " in told["event"] and ("for good" in told["event"]) == (fault == "wrong")
+
+
+@pytest.mark.parametrize("strategy", ["local", "sgp", "adpsgd", "server"])
+def test_replicas_with_models_of_their_own_go_on(tmp_path, strategy):
+    with SurvivingJob(tmp_path, "-n", "3", *TRAINING, "--strategy", strategy, "--folder", "run") as job:
+        job.await_snapshot()
+        os.kill(job.ranks()[2][0], signal.SIGKILL)
+        assert job.outcome() == 0 and len(job.summary["failures"]) == 1, job.output
+        assert job.summary["resumed_at"] > 0 and job.summary["test_accuracy"] > 0.4
+
+
+def test_frozen_weights_stay_in_the_folder(tmp_path):
+    inputs = Path(__file__).parent / "released/inputs"
+    options = ("--model", inputs / "tiny-llama", "--data", inputs / "chats.jsonl", "--lora", "2", "--global-batch", "2")
+    options += ("--reproducible", "--reproducible-parts", "2", "--epochs", "20", "--eval-every", "999", "--keep", "1")
+    with SurvivingJob(tmp_path, *options, "--folder", "run", hosts=(1, 1)) as job:
+        job.await_snapshot()
+        job.kill("h2")
+        ends_undisturbed(job, undisturbed(tmp_path, *options)["parameters_sha256"], 1)
+        assert len([*job.run.glob("frozen/*")]) == 1
+
+
+def test_a_sweep_goes_on(tmp_path, digest):
+    words = ("sweep", "--vary", "seed=0,1,2", *EXACT, "--folder", "sweep")
+    with SurvivingJob(tmp_path, *words, hosts=(1, 1, 1)) as job:
+        job.wait(lambda: job.snapshots >= 6)
+        job.kill("h2")
+        assert job.outcome() == 0, job.output
+        trials = sorted(tmp_path.glob("sweep/seed=*"))
+        summaries = [json.loads((trial / "summary.json").read_text()) for trial in trials]
+        assert summaries[0]["parameters_sha256"] == digest and all(map(job.has_each_step_once, trials))
+        assert [(one["resumed_at"] > 0, len(one["failures"])) for one in summaries] == [(True, 1)] * 3
+
+
+PROGRAM = """
+import os, signal, sys, time
+import numpy as np
+import mpitrain
+from mpitrain import nn
+from mpitrain.callbacks import Callback
+from mpitrain.data import Features
+from mpitrain.models import CLASSES
+
+how = sys.argv[1]
+points = np.random.default_rng(0).uniform(-1, 1, (2000, 2)).astype(np.float32)
+inside = (np.hypot(*points.T) < 0.8).astype(np.int64)
+samples = Features("disc", 2, points[80:], inside[80:], points[:80], inside[:80])
+
+
+class Fault(Callback):
+    def after_step(self, run, done):
+        if done.step == 5 and run.world.rank == 1:
+            if how == "raises":
+                raise ValueError("no such batch")
+            if how == "is killed":
+                os.kill(os.getpid(), signal.SIGKILL)
+            if how == "is slow":
+                time.sleep(9)
+        if done.step == 5 and how == "deadlocks":
+            run.world.recv(np.zeros(1), 1 - run.world.rank)
+
+
+with mpitrain.init() as world:
+    if world.rank == 0:
+        print("the top", flush=True)
+    if how == "has no fit" and world.rank == 1:
+        os.kill(os.getpid(), signal.SIGKILL)
+    if how == "has no fit":
+        world.barrier()
+    model = nn.Sequential(nn.Linear(2, 8), nn.Tanh(), nn.Linear(8, 2))
+    mesh = "data=2,pipeline=2" if how == "shrinks" else None
+    lr = 1e38 if how == "diverges" else 0.1
+    trainer = mpitrain.Trainer(world, model, CLASSES, samples, lr=lr, global_batch=8, reproducible=True, mesh=mesh)
+    mpitrain.fit(trainer, "run", callbacks=[Fault()], keep=-1 if how == "is refused" else 2, progress="none")
 """
 
 
-def test_a_rank_that_raises_dies_and_says_why(tmp_path):
-    (tmp_path / "fails.py").write_text(FAILS.format(options=OPTIONS))
-    found = surviving(3, sys.executable, "fails.py")
-    process = subprocess.run(
-        found.command, env=os.environ | dict(found.environment), cwd=tmp_path, capture_output=True, text=True,
-        timeout=120,
-    )  # fmt: skip
-    assert process.returncode == 0, process.stderr
-    assert "mpitrain: rank 1 of 3 failed:\n" in process.stderr and "ValueError: no such batch" in process.stderr
-    assert "a rank has died: the other 2 continue from step 20\n" in process.stdout
+@pytest.mark.parametrize(
+    ("how", "codes", "starts", "text"),
+    [
+        ("raises", [1], 1, "ValueError: no such batch"),
+        ("diverges", [1], 1, "try a smaller learning rate"),
+        ("is refused", [2], 1, "keep"),
+        ("has no fit", [137, 9, 255], 1, ""),
+        ("is killed", [137, 9, 255], 3, "has died; the job ends, since 2 restarts made no progress"),
+        ("is slow", [0], 1, "has waited"),
+        ("deadlocks", [1], 3, "the job ends because stall-abort is 4 s"),
+    ],
+)
+def test_what_is_no_failure_of_the_machine(tmp_path, how, codes, starts, text):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    limits = {"MPITRAIN_STALL_WARN": "2", "MPITRAIN_STALL_ABORT": "4"} if how in ("is slow", "deadlocks") else {}
+    with SurvivingJob(tmp_path, "-n", "2", "program.py", how, faults=False, **limits) as job:
+        assert job.outcome() in codes and job.output.count("the top") == starts and text in job.output, job.output
 
 
-def test_a_signal_saves_the_run_all_the_same(start, tmp_path):
-    process = start(3, *OPTIONS)
-    assert wait_until(lambda: steps(tmp_path) > 10, 60)
-    process.send_signal(signal.SIGUSR1)
-    out, err = process.communicate(timeout=60)
-    assert re.search(r"mpitrain: saved at step \d+; continue with --resume", out + err), out + err
-    assert process.returncode == 75
+def test_a_program_goes_on_from_its_top(tmp_path):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    (tmp_path / "alone").mkdir()
+    subprocess.run([sys.executable, "../program.py", "ends"], cwd=tmp_path / "alone", check=True)
+    with SurvivingJob(tmp_path, "program.py", "shrinks", hosts=(2, 1, 1)) as job:
+        job.await_snapshot()
+        job.kill("h3")
+        ends_undisturbed(job, json.loads((tmp_path / "alone/run/summary.json").read_text())["parameters_sha256"], 1)
+        assert job.output.count("the top") == 2 and job.summary["mesh"] == "data=1,pipeline=2"
 
 
-def test_what_cannot_survive_is_said(start):
-    process = start(2, *OPTIONS, "--shard", "optimiser")
-    out, err = process.communicate(timeout=60)
-    assert "mpitrain: --survive: expected ranks that each have the whole network: no --mesh, --shard," in out + err
-    assert process.returncode == 2
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGUSR1, 75), (signal.SIGTERM, 143), (signal.SIGKILL, -9)])
+def test_a_signal_to_run_ends_the_job(tmp_path, number, code):
+    with SurvivingJob(tmp_path, *RUN, hosts=(1, 1)) as job:
+        job.await_snapshot()
+        job.process.send_signal(number)
+        assert wait_until(lambda: not job.processes(), 30) and job.process.wait() == code, job.output
+        assert "goes on" not in job.output and (number == signal.SIGKILL or "saved at step" in job.output)
 
 
-def test_a_job_of_which_no_rank_is_left_has_failed(launch, tmp_path):
-    surviving(2)
-    (tmp_path / "sitecustomize.py").write_text(
-        "import os, signal, sys\n"
-        "if 'OMPI_COMM_WORLD_RANK' in os.environ and '--steps' in sys.orig_argv:\n"
-        "    os.kill(os.getpid(), signal.SIGKILL)\n"
-    )
-    path = f"{tmp_path}:{os.environ.get('PYTHONPATH', '')}"
-    process = launch(0, "-m", "mpitrain", "run", "--survive", "-n", "2", "--steps", "9", PYTHONPATH=path)
-    out, err = process.communicate(timeout=60)
-    assert process.returncode == 1 and "mpitrain: no rank has come to its end" in err, out + err
+@pytest.mark.parametrize("hosts", [(), (1, 1)], ids=["one host", "two hosts"])
+def test_sigterm_to_all_processes_saves_a_run_without_survive(tmp_path, hosts):
+    with SurvivingJob(tmp_path, *["-n", "2"] * (not hosts), *RUN, hosts=hosts, survive=False) as job:
+        job.wait(lambda: len(job.metrics()) > 10)
+        taken = len(job.metrics())
+        send(job.processes(), signal.SIGTERM)
+        assert wait_until(lambda: not job.processes(), 30) and job.process.wait() == 143, job.output
+        saved = [int(path.parent.name) for path in job.run.glob("checkpoints/*/manifest.json")]
+        assert max(saved, default=0) >= taken, job.output
 
 
-def test_frozen_weights_outlive_the_rank_that_made_their_memory(tmp_path):
-    """The result is that of a run in which nobody dies."""
-    inputs = Path(__file__).parent / "released/inputs"
-    options = ("--model", str(inputs / "tiny-llama"), "--data", str(inputs / "chats.jsonl"), "--lora", "2")
-    options += ("--global-batch", "6", "--steps", "6", "--progress", "plain")
-    fails = FAILS.replace("done == 20", "done == 3").replace('== "1"', '== "0"')
-    (tmp_path / "fails.py").write_text(fails.format(options=(*options, "--folder", "died")))
-    found = surviving(3, sys.executable, "fails.py")
-    run = partial(subprocess.run, cwd=tmp_path, capture_output=True, text=True, timeout=200)
-    process = run(found.command, env=os.environ | dict(found.environment))
-    assert "the other 2 continue from step 3\n" in process.stdout, process.stdout + process.stderr
-    run([sys.executable, "-m", "mpitrain", *options, "--folder", "whole"], check=True)
-    died, whole = (json.loads((tmp_path / name / "summary.json").read_text()) for name in ("died", "whole"))
-    assert died["test_loss"] == pytest.approx(whole["test_loss"], rel=1e-5)
-    assert len(list((tmp_path / "died/frozen").iterdir())) == 1
+@pytest.mark.parametrize(
+    ("words", "line"),
+    [
+        ("--spare-hosts e", "--spare-hosts e: expected --survive and --hosts with it; add them, or omit it"),
+        ("--survive --hosts a,b --spare-hosts b:2", "--spare-hosts b:2: b is among --hosts, expected other hosts"),
+        ("--survive --hosts a --spare-hosts e;f", "--spare-hosts e;f: expected hosts with their numbers of ranks"),
+        ("--survive --spare-nodes 1", "--spare-nodes 1: expected 0 or more, with --survive in a SLURM job"),
+        ("--survive doctor", "--survive: expected a training, a sweep or a program, found doctor"),
+    ],
+)
+def test_options_that_cannot_be(mpitrain, words, line):
+    code, _, err = mpitrain("run", *words.split())
+    assert code == 2 and err.startswith(f"mpitrain: {line}") and err.count("\n") == 1

@@ -10,8 +10,8 @@ requests of keeper.py the hub answers two more:
 import json
 import select
 import time
-from collections.abc import Callable, Collection, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from mpitrain.launch.attempt import Address, Attempt
@@ -97,9 +97,24 @@ class Hub(Keeper):
         return super()._answer(caller, request)
 
 
+_connections: list[Connection] = []  # a rank's to the hub, once it has one
+
+
+@contextmanager
+def _hub_of(attempt: Attempt) -> Iterator[Connection]:
+    """Yield this process's connection to the hub. After an error, the next request gets a new one."""
+    hub = _connections.pop() if _connections else Connection.to(attempt.hub, attempt.key)
+    try:
+        yield hub
+    except BaseException:
+        hub.close()
+        raise
+    _connections.append(hub)
+
+
 def read_note(attempt: Attempt, name: str, run: str = "") -> Any:
     """Return a note of the hub on a `run`, or on the whole job; None if there is none. May raise `OSError`."""
-    with closing(Connection.to(attempt.hub, attempt.key)) as hub:
+    with _hub_of(attempt) as hub:
         content = hub.get(Name(run, "", name))
     return content and json.loads(content)
 
@@ -107,13 +122,13 @@ def read_note(attempt: Attempt, name: str, run: str = "") -> Any:
 def write_note(attempt: Attempt, name: str, value: Any, run: str = "") -> None:
     """Leave a note at the hub. Raise `OSError` if the hub is gone, or the attempt is over."""
     text = json.dumps(value).encode()
-    with closing(Connection.to(attempt.hub, attempt.key)) as hub:
+    with _hub_of(attempt) as hub:
         hub.start_put(Name(run, "", name), len(text), [text], attempt.number)
         hub.finish_put()
 
 
 def keepers_of(attempt: Attempt) -> list[tuple[Address, bool]]:
-    """Return all keepers of the job that live, each with whether its host has ranks. Raise `OSError` as above."""
-    with closing(Connection.to(attempt.hub, attempt.key)) as hub:
+    """Return all keepers of the job that live, each with whether its host has ranks. May raise `OSError`."""
+    with _hub_of(attempt) as hub:
         hub.send(["keepers"])
         return [(Address(*address), has_ranks) for address, has_ranks in hub.receive()]

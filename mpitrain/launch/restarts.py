@@ -149,8 +149,7 @@ class Restarts:
         with self._lock:
             if not (hosts := self._choose()):
                 return Verdict(HOST_LOST, self._need())
-            new = [host.name for host in hosts if host.name not in dict(self._working)]
-            self._announce("host", f"the job takes {_named(new) if new else 'its hosts'} back; {self._going_on(hosts)}")
+            self._announce("host", f"the job takes hosts back after a snapshot; {self._going_on(hosts)}")
             self._working = hosts
         return None
 

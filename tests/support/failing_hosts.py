@@ -115,7 +115,12 @@ class SurvivingJob:
             paths = filter(None, (str(folder), os.environ.get("PYTHONPATH")))
             variables |= {"PLANTS_FAULTS": "1", "PYTHONPATH": os.pathsep.join(paths)}
         named = [f"{self.name(f'h{number}')}:{ranks}" for number, ranks in enumerate((*hosts, *spares), 1)]
-        where = ["--hosts", ",".join(named[: len(hosts)]), "--ssh", str(self.folder / "ssh")] * bool(hosts)
+        where = [
+            "--hosts",
+            ",".join(one for one in named[: len(hosts)] if not one.endswith(":0")),
+            "--ssh",
+            str(self.folder / "ssh"),
+        ] * bool(hosts)
         where += ["--spare-hosts", ",".join(named[len(hosts) :])] * bool(spares)
         command = [sys.executable, "-m", "mpitrain", "run", *["--survive"] * survive, *where, *map(str, words)]
         with (self.folder / "output").open("w") as output:

@@ -35,11 +35,12 @@ class HardwareChecks:
         self._comparisons = Comparisons(trainer)
         networks = trainer._by_network.values()
         self._compares_replicas = True
-        self._compares_cores = survives and self._comparisons.can_compare_cores
         parts = [
             (one.strategy, one.update.plain, getattr(one.strategy.feedback, "compressor", one)) for one in networks
         ]
         self._has_own_update = not all(is_built_in(type(part)) for some in parts for part in some)
+        has_one_model = trainer.strategy.alike or not self._has_own_update  # or our strategies make one of several
+        self._compares_cores = survives and has_one_model and self._comparisons.can_compare_cores
         self._passed = -1  # the step
 
     def check(self, cores: bool = True) -> None:

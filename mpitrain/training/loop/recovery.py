@@ -22,7 +22,7 @@ from mpitrain.training.loop.run import Run
 from mpitrain.training.store.checkpoint import Manifests, Origin
 from mpitrain.training.store.snapshots import SnapshotWriter, name_of
 
-SHARE = 0.015
+SHARE = 0.02
 """The share of the time that snapshots may take, with the comparisons of the hardware before them."""
 
 SHORTEST = 2.0
@@ -80,7 +80,8 @@ class Recovery:
         self.is_first = not self.world.bcast(np.array([int(stored is not None)]))[0]
         self._account = Account(**stored) if stored else Account(time.time(), len(self._note(EVENTS) or ()))
         self._useful = self._account.useful.get(str(run.step), 0.0)  # up to `_since`
-        self._since, self._due = self.world.now(), 0.0
+        self._since = self._began = self._due = self.world.now()
+        self._interval = SHORTEST
         self._marks: dict[int, tuple[float, float]] = {}  # useful and spent time, of states that are being written
 
     def start(self, comparing_seconds: float) -> None:
@@ -90,8 +91,8 @@ class Recovery:
         nbytes = sum(
             array.nbytes for one in self._run.trainer._by_network.values() for array in one.strategy.state().values()
         )
-        expected = comparing_seconds + nbytes / BYTES_A_SECOND
-        self._due = self._since + max(SHORTEST, expected / SHARE * self.is_first)  # else some copies may be gone
+        self._interval = max(SHORTEST, (comparing_seconds + nbytes / BYTES_A_SECOND) / SHARE)
+        self._due = self._since + (self._interval if self.is_first else SHORTEST)  # after a failure, copies are missing
         account.began = time.time() if self.is_first else account.began
         lost = max(0.0, time.time() - account.began - self._useful - account.spent)
         account.spent += lost
@@ -120,16 +121,18 @@ class Recovery:
         is_due, is_waiting = self.world.allreduce(np.array(own, int), "max").tolist()
         finishes = self._writer.is_taking and not is_waiting
         if not self._writer.is_taking and is_due and may_begin:
-            self._step, self._cost, finishes = self._run.step, 0.0, at_once
+            self._writer.connect()
+            began = self.world.now()
+            self._step, self._began, self._cost, finishes = self._run.step, began, 0.0, at_once
             self.mark(self._step)
             self._writer.begin(*self._confirmed_state())
-            self._due = began
         beside, fault = self._writer.finish() if finishes else (0.0, "")
         self._cost += (blocked := self.world.now() - began)
         self._since += blocked
         if finishes:
             self._costs.append(self._cost + beside)
-            self._due += max(SHORTEST, median(self._costs) / SHARE)
+            self._interval = max(SHORTEST, median(self._costs) / SHARE)
+            self._due = self._began + self._interval
             self._note_snapshot(fault)
 
     def mark(self, step: int) -> None:
@@ -142,7 +145,9 @@ class Recovery:
         account = self._account
         useful, account.spent = self._marks[step]
         account.useful = dict([*account.useful.items()][-7:]) | {str(step): useful}
-        account.saved = useful if is_checkpoint else account.saved
+        if is_checkpoint:  # which serves as well as a snapshot
+            account.saved = useful
+            self._due = max(self._due, self._since + useful - self._useful + self._interval)
         self._log_events()
         if step > self._first:
             tell("snapshot" if step < self._run.trainer.batches.last and not self._run.stopped else "progress")

@@ -41,7 +41,7 @@ from mpitrain.training.store.checkpoint import (
 from mpitrain.training.store.damage import Damaged
 from mpitrain.training.store.rank_files import AHEAD, RankFile, RankFiles
 from mpitrain.training.store.run_folder import RunFolder
-from mpitrain.world import World
+from mpitrain.world import Work, World
 
 NEWEST = "snapshot"
 """The hub's note on a run that has the manifest of its newest snapshot."""
@@ -154,6 +154,7 @@ class SnapshotWriter:
         self._homes: list[tuple[int, int]] = []
         self._own: list[Address] = []  # the keepers of this rank
         self._connection: Connection | None = None
+        self._syncing: Work
         self._taking: tuple[Origin, Name, Written, str] | None = None  # the last is its fault
 
     @property
@@ -170,10 +171,18 @@ class SnapshotWriter:
         poll.register(self._connection.socket, select.POLLIN)
         return not poll.poll(0)
 
+    def connect(self) -> None:
+        """Find this rank's keepers, unless they are known. Call it before each `begin`. Collective."""
+        self._own = self._own or self._find_keepers()
+        with suppress(OSError):  # `begin` tries again, and reports it
+            if self._own and self._connection is None:
+                self._connection = Connection.to(self._own[0], self._attempt.key)
+
     def begin(self, origin: Origin, state: Mapping[str, Any]) -> None:
         """Give this rank's `state` to its keeper, which then sends the copy. Afterwards it may change. Collective."""
-        self._own = self._own or self._find_keepers()
         self._count += 1
+        if self.world.rank == 0:  # else the loss of this host could take lines that no step will write again
+            self._syncing = self.world.background(self._run.sync_metrics)
         name = Name(name_of(self._run), f"{self._attempt.number}.{self._count}", str(self.world.rank))
         state, written, fault = self._manifests.without_frozen(state), Written(self.world.rank), ""
         try:
@@ -249,7 +258,7 @@ class SnapshotWriter:
             "manifest": self._manifests.of(origin, files, written),
         }
         try:
-            self._run.sync_metrics()  # else the loss of this host could take lines that no step will write again
+            self._syncing.wait()
             write_note(self._attempt, NEWEST, note, name.run)
         except OSError as error:
             return str(error)

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 ROW = 1023
 """Words of 8 bytes that are summed into one before they are hashed, which is ten times as fast."""
 
-PREDICTIONS, MOST_SAMPLES = 256, 16
+PREDICTIONS, MOST_SAMPLES = 256, 4
 """The size of the microbatch that cores are compared on: about so many predictions, of at most so many samples."""
 
 NAMED = 8
@@ -236,6 +236,11 @@ class Comparisons:
 
         return Microbatch(count, inputs, call, loss, lambda part, back: None, finished)
 
+    def _kind(self) -> str:
+        """Return all that the bits of this rank's arithmetic may depend on."""
+        device = re.sub(r"GPU \d+", "", str(self.trainer.device))
+        return f"{instruction_set(float64=True)} {blas_threads()} {_processor()} {device}"
+
     def _vote(self, sides: tuple[str, ...], hashes: dict[int, int]) -> Dissent | None:
         """Compare the `hashes` of the ranks that differ only along these `sides`."""
         trainer, world = self.trainer, self.trainer.world
@@ -245,8 +250,7 @@ class Comparisons:
         if not (differ if trainer.mesh[sides] is world else world.allreduce(np.array([int(differ)]), "max")[0]):
             return None
         place = trainer.mesh.place(tuple(side for side in SIDES if side not in sides))
-        device = re.sub(r"GPU \d+", "", str(trainer.device))
-        group = f"{place} {instruction_set(float64=True)} {blas_threads()} {_processor()} {device}"
+        group = f"{place} {self._kind()}"
         votes = gathered_values(world, Vote(group, _rank_in_job(trainer), socket.gethostname(), [*hashes.items()]))
         found = from_rank_0(world, lambda: dissent_among(map(Vote._make, votes)))
         return found and Dissent(*found)
