@@ -52,7 +52,7 @@ durations:  ## measure anew the table by which `make quick` knows slow tests; on
 test: test-plain test-mpi-3  ## the main tests, in some minutes: plain ones, and 3 real ranks
 
 test-all:  ## every suite, number of ranks and MPI library, the lowest versions, the sanitizer and a short soak
-	$(MAKE) --keep-going $(SUITES) $(LAUNCHES) $(ELSEWHERE) test-asan soak MINUTES=1
+	$(MAKE) --keep-going $(SUITES) $(LAUNCHES) $(ELSEWHERE) test-asan soak MINUTES=1 FAULTS=10
 
 # test-SUITE: ## the tests with one marker, such as test-jobs or test-torch; setup.cfg lists them
 $(SUITES): test-%:
@@ -124,9 +124,11 @@ test-asan: $(VENV)/installed-test  ## all kernels, on the CPU, under AddressSani
 	    MPITRAIN_KERNEL_FLAGS='-fsanitize=address -g1' $(PYTEST) --suite=kernels --numprocesses auto --dist worksteal
 
 MINUTES ?= 10
-soak: $(VENV)/installed-test  ## random programs, and ranks that are killed and frozen, for MINUTES=10; SEED=1000 goes on elsewhere
+FAULTS  ?= 100
+soak: $(VENV)/installed-test  ## random programs, and ranks that are killed and frozen, for MINUTES=10; then FAULTS=100 under --survive; SEED=1000 goes on elsewhere
 	KILLS=200 $(BIN)/python -m pytest tests/training/test_checkpoint.py -k killed
 	$(BIN)/python tests/soak/soak.py --minutes $(MINUTES) $(addprefix --seed=,$(SEED))
+	$(BIN)/python tests/soak/soak_failures.py --faults $(FAULTS) $(addprefix --seed=,$(SEED))
 
 MUTATIONS ?= 10000
 fuzz: $(VENV)/installed-test  ## MUTATIONS=10000 damaged files for every reader; SEED=10000 goes on elsewhere

@@ -241,7 +241,7 @@ def test_a_signal_that_is_repeated_soon_lets_the_ranks_save(monkeypatch, capsys,
     monkeypatch.setattr(signal, "getsignal", lambda _: signal.SIG_DFL)
     supervisor.Relay().pass_on_to(SimpleNamespace(send_signal=sent.append), "save")
     for second, number in arrivals.items():
-        monkeypatch.setattr(supervisor, "time", SimpleNamespace(monotonic=lambda now=second: now))
+        monkeypatch.setattr(supervisor, "time", SimpleNamespace(monotonic=lambda now=second: now, sleep=float))
         handlers[number](number, None)
     monkeypatch.undo()
     told = "mpitrain: asked the ranks to save; Ctrl-C, or a signal after 5 s, ends them at once\n"

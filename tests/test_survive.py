@@ -94,10 +94,10 @@ def test_if_both_copies_are_lost_the_checkpoint_serves(tmp_path, digest):
 
 def test_the_global_batch_stays_without_any_saved_state(tmp_path):
     with SurvivingJob(
-        tmp_path, "--hidden", "8", "--batch", "50", "--epochs", "1", "--folder", "run", hosts=(1, 2)
+        tmp_path, "--hidden", "8", "--batch", "5", "--epochs", "1", "--folder", "run", hosts=(1, 2)
     ) as job:
         job.kill_in_snapshot("h2")
-        assert job.outcome() == 0 and (job.summary["ranks"], job.summary["global_batch"]) == (1, 150), job.output
+        assert job.outcome() == 0 and (job.summary["ranks"], job.summary["global_batch"]) == (1, 15), job.output
 
 
 def test_a_job_that_no_longer_fits_says_what_it_needs(tmp_path):
@@ -154,8 +154,9 @@ def test_replicas_with_models_of_their_own_go_on(tmp_path, strategy):
 def test_frozen_weights_stay_in_the_folder(tmp_path):
     inputs = Path(__file__).parent / "released/inputs"
     options = ("--model", inputs / "tiny-llama", "--data", inputs / "chats.jsonl", "--lora", "2", "--global-batch", "2")
-    options += ("--reproducible", "--reproducible-parts", "2", "--epochs", "20", "--eval-every", "999", "--keep", "1")
+    options += ("--reproducible", "--reproducible-parts", "2", "--epochs", "1")
     with SurvivingJob(tmp_path, *options, "--folder", "run", hosts=(1, 1)) as job:
+        (tmp_path / "slow").write_text("0.5")
         job.await_snapshot()
         job.kill("h2")
         ends_undisturbed(job, undisturbed(tmp_path, *options)["parameters_sha256"], 1)
@@ -173,6 +174,9 @@ def test_a_sweep_goes_on(tmp_path, digest):
         assert summaries[0]["parameters_sha256"] == digest and all(map(job.has_each_step_once, trials))
         assert [(one["resumed_at"] > 0, len(one["failures"])) for one in summaries] == [(True, 1)] * 3
 
+
+KILLED = [137, 9, 14, 255]
+"""The exit codes of launchers for a rank that was killed. 14: another one has aborted over its closed socket."""
 
 PROGRAM = """
 import os, signal, sys, time
@@ -223,8 +227,8 @@ with mpitrain.init() as world:
         ("raises", [1], 1, "ValueError: no such batch"),
         ("diverges", [1], 1, "try a smaller learning rate"),
         ("is refused", [2], 1, "keep"),
-        ("has no fit", [137, 9, 255], 1, ""),
-        ("is killed", [137, 9, 255], 3, "has died; the job ends, since 2 restarts made no progress"),
+        ("has no fit", KILLED, 1, ""),
+        ("is killed", KILLED, 3, "has died; the job ends, since 2 restarts made no progress"),
         ("is slow", [0], 1, "has waited"),
         ("deadlocks", [1], 3, "the job ends because stall-abort is 4 s"),
     ],

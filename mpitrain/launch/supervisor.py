@@ -63,6 +63,10 @@ ECHO = 5.0
 
 `timeout` signals its child and then the whole process group; batch systems and shells repeat signals, too."""
 
+SPARED = 0.6
+"""Seconds before SIGTERM is passed on as SIGUSR1. Open MPI's launcher may have got it, too, as at a shutdown. It then
+sleeps for half a second before it kills the ranks, which save meanwhile; and any signal would cut that short."""
+
 
 @dataclass
 class Caller:
@@ -287,6 +291,8 @@ class Relay:
                 told = f"mpitrain: asked the ranks to {saves}; Ctrl-C, or a signal after {ECHO:g} s, ends them at once"
                 with suppress(OSError):  # after SIGHUP the terminal may be gone
                     print(told, file=sys.stderr, flush=True)
+                if number == signal.SIGTERM:
+                    time.sleep(SPARED)
                 number = signal.SIGUSR1
             elif saves:
                 number = signal.SIGTERM  # on a single SIGINT srun only lists its tasks

@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from failing_hosts import send, undisturbed
 from slurm_cluster import Cluster
 
 from mpitrain.launch.library import description
@@ -80,6 +81,21 @@ def steps(run):
     """So far."""
     metrics = run / "metrics.jsonl"
     return metrics.read_text().count('"kind": "step"') if metrics.exists() else 0
+
+
+def lines_of(run):
+    metrics = run / "metrics.jsonl"
+    return [json.loads(line) for line in metrics.read_text().split("\n")[:-1]] if metrics.exists() else []
+
+
+def processes_with(marks):
+    """Return the numbers of the processes that have all these variables."""
+    found = []
+    for entry in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if marks <= set((entry / "environ").read_text(errors="replace").split("\0")):
+                found.append(int(entry.name))
+    return found
 
 
 def test_a_job_from_the_login_node_to_a_trained_model_with_any_library(cluster, submit):
@@ -151,14 +167,34 @@ def test_a_job_that_loses_the_processes_of_a_node_goes_on_though_slurm_sees_no_f
     job, run, log = submit("--nodes", "2", "--time", "9", "--no-preflight", *LONG)
     cluster.wait(lambda: steps(run) > 100, 90, log)
     marks = {f"SLURM_CONF={cluster.environment['SLURM_CONF']}", f"SLURM_JOB_ID={job}", "SLURM_NODEID=1"}
-    for number in (signal.SIGSTOP, signal.SIGKILL):  # all at once: a sentry that outlives its rank shows a living host
-        for entry in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError):
-                if marks <= set((entry / "environ").read_text(errors="replace").split("\0")):
-                    os.kill(int(entry.name), number)
+    send(processes_with(marks), signal.SIGKILL)
     cluster.wait(lambda: "continues at step" in log.read_text(), 120, log)
     assert re.search(r"mpitrain: host n\d was lost, with ranks? ", log.read_text())
     cluster("scancel", job)
+
+
+@pytest.mark.parametrize("failure", ["down", "processes", "rank"])
+def test_a_job_that_survives_goes_on_within_its_nodes_with_any_library(cluster, submit, tmp_path, failure):
+    """A spare node takes the place of one that SLURM marks as down, or whose processes are killed."""
+    training = ("--hidden", "8", "--global-batch", "4", "--epochs", "1", "--reproducible", "--reproducible-parts", "4")
+    options = ("--nodes", "2", "--survive", "--spare-nodes", "1", "--no-preflight", "--shard", "optimiser")
+    job, run, log = submit(*options, *training, "--progress", "plain")
+    cluster.wait(lambda: sum(line["seconds"] for line in lines_of(run)) > 6 or steps(run) > 900, 90, log)
+    marks = {f"SLURM_CONF={cluster.environment['SLURM_CONF']}", f"SLURM_JOB_ID={job}"}
+    marks |= {"SLURMD_NODENAME=n2", "SLURM_PROCID=3"} if failure == "rank" else {"SLURMD_NODENAME=n2"}
+    if failure == "down":
+        cluster("scontrol", "update", "nodename=n2", "state=down", "reason=test")
+    send(processes_with(marks), signal.SIGKILL)
+    try:
+        cluster.wait(lambda: cluster.state(job) not in ("", "RESIZING"), 180, log)
+    finally:
+        cluster("scontrol", "update", "nodename=n2", "state=resume", code=None)
+    text, found = log.read_text(), summary(run)
+    assert cluster.state(job) == "COMPLETED" and "start 1:" not in text, text
+    assert (found["ranks"], steps(run), len(found["failures"])) == (4, 1250, 1) and found["resumed_at"] > 0, text
+    assert failure != "down" or found["failures"][0].endswith(", also on host n3"), text
+    assert found["parameters_sha256"] == undisturbed(tmp_path, *training)["parameters_sha256"]
+    cluster.wait(lambda: not processes_with(marks - {"SLURMD_NODENAME=n2"}), 20, log)
 
 
 def test_a_job_that_makes_room_for_an_urgent_one_continues_later(cluster, submit):

@@ -35,6 +35,7 @@ import os
 
 if {"OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"} & os.environ.keys() and "PLANTS_FAULTS" in os.environ:
     import sys, time
+    from contextlib import suppress
     from pathlib import Path
 
     if sys.orig_argv[1:3] == ["-m", "mpitrain"]:
@@ -53,8 +54,8 @@ if {"OMPI_COMM_WORLD_RANK", "PMI_RANK", "SLURM_PROCID"} & os.environ.keys() and 
             return y, context
 
         def slow_step(self, *asked):
-            if (job / "slow").exists():
-                time.sleep(0.04)
+            with suppress(FileNotFoundError):
+                time.sleep(float((job / "slow").read_text() or 0.04))
             if (job / f"flip-{host}").exists():
                 (job / f"flip-{host}").unlink()
                 self.strategy.masters.view(np.uint32)[5] ^= 1 << 20
@@ -102,7 +103,7 @@ class SurvivingJob:
 
     def __init__(self, folder, *words, hosts=(), spares=(), network=None, faults=True, survive=True, **variables):
         self.folder, self._network = Path(folder), network
-        self.run = self.folder / "run"
+        self.run, self._were_down = self.folder / "run", set()
         self._temporary = tempfile.TemporaryDirectory(prefix="t-")  # Open MPI's sockets want a short path
         (self.folder / "ssh").write_text(SSH)
         (self.folder / "ssh").chmod(0o755)
@@ -191,9 +192,14 @@ class SurvivingJob:
         assert wait_until(lambda: holds() or self.process.poll() is not None, seconds) and holds(), self.output
 
     def await_snapshot(self):
-        """Wait for one that begins from now on."""
+        """Wait until one more is complete."""
         later = self.snapshots + 1
         self.wait(lambda: self.snapshots >= later)
+
+    def await_steps(self):
+        """Wait for two more steps. The ranks may be about to start again, to take a host back."""
+        first = self.metrics()[-1:]
+        self.wait(lambda: (last := self.metrics()[-2:]) and first[0] not in last and last[0]["kind"] == "step")
 
     def await_restart(self, failures):
         """Wait until the run has taken a step after so many failures in all."""
@@ -213,6 +219,12 @@ class SurvivingJob:
         assert wait_until(lambda: not self.processes(), 60), f"processes are left: {self.processes()}"
         assert not [*self.folder.rglob(".lock")] or self.process.returncode, self.output
         return self.process.returncode
+
+    def files_left(self):
+        """Return the files in the temporary folders of the hosts that have never been down; a reboot clears others."""
+        folder = Path(self._temporary.name)
+        files = (path for path in folder.rglob("*") if not path.is_dir())
+        return [path for path in files if path.relative_to(folder).parts[0] not in self._were_down]
 
     def has_each_step_once(self, run=None):
         steps = [line["step"] for line in self.metrics(run) if line["kind"] == "step"]
@@ -236,6 +248,7 @@ class SurvivingJob:
             self._set_link(host, "up")
         send(self.processes(host), signal.SIGCONT)
         (self.folder / f"down-{host}").unlink()
+        self._were_down.add(host)
 
     def plant(self, fault, host):
         """Switch one of `INSIDE` on: wrong, flip or hold."""

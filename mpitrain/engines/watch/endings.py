@@ -199,6 +199,9 @@ def unlink_startup_segments(size: int) -> None:
 LOOK = 0.2
 """Seconds between two looks."""
 
+SAVING = 1.0
+"""Seconds for which a training outlives its launcher."""
+
 
 @cache
 def end_with_launcher() -> None:
@@ -216,4 +219,6 @@ def _follow(stat: int) -> None:
     except ProcessLookupError:
         pass
     unlink_startup_segments(size=1)  # no other process will look for them any more
+    if signal.SIGTERM in _listeners:  # a training, which may be saving itself for a host that shuts down
+        time.sleep(SAVING)
     os._exit(1)
