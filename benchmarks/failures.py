@@ -17,17 +17,31 @@ from failing_hosts import SurvivingJob
 
 HOSTS = (1, 1, 1, 1)
 
-MODELS = {
-    "cnn": ("--model", "cnn", "--epochs", "20"),
-    "gpt": ("--model", "gpt", "--size", "SIZE", "--shard", "parameters", "--global-batch", "8", "--steps", "60"),
-}
+GPT = """
+import mpitrain
+from mpitrain.data import load
+from mpitrain.models import NEXT_BYTE, gpt
+from mpitrain.models.recipe import Size
+from mpitrain.optim import AdamW
+from mpitrain.parallel import ShardedParameters
+
+with mpitrain.init() as world:
+    model, samples = gpt(Size(layers=8, width=512, heads=8, sequence=128)), load("shakespeare", sequence=128)
+    trainer = mpitrain.Trainer(
+        world, model, NEXT_BYTE, samples, AdamW, ShardedParameters, lr=1e-4, global_batch=8, steps=70
+    )
+    mpitrain.fit(trainer, "run")
+"""
+
+MODELS = {"cnn": ("--model", "cnn", "--epochs", "20", "--folder", "run"), "gpt": ("gpt.py",)}
 
 
 def seconds_of(words: tuple[str, ...], survive: bool) -> tuple[float, dict]:
     """Return the seconds of a whole job, and its summary."""
     with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "gpt.py").write_text(GPT)
         began = time.monotonic()
-        with SurvivingJob(folder, *words, "--folder", "run", hosts=HOSTS, faults=False, survive=survive) as job:
+        with SurvivingJob(folder, *words, hosts=HOSTS, faults=False, survive=survive) as job:
             assert job.process.wait() == 0, job.output
             return time.monotonic() - began, job.summary
 

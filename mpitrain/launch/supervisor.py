@@ -11,6 +11,7 @@ import resource
 import secrets
 import select
 import selectors
+import shutil
 import signal
 import socket
 import subprocess
@@ -55,6 +56,9 @@ NO_ROOM = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 STRANGER = 60
 """Seconds that a caller has to give the key."""
+
+SESSIONS = ("ompi.{}", "ompi.*/pid.{}")
+"""The temporary folders of the launchers of Open MPI 5 and 4, by their process. One that is killed leaves them."""
 
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
@@ -367,12 +371,7 @@ def _follow(launcher: subprocess.Popen[bytes], board: Switchboard, relay: Relay)
         signal.set_wakeup_fd(-1)
         board.selector.unregister(woken)
     if roll.is_doomed and not relay.heard:
-        if roll.verdict is not None:  # first, so that it does not report the ranks as killed
-            launcher.terminate()
-        board.kill_ranks()
-        with suppress(subprocess.TimeoutExpired):
-            launcher.wait(GRACE)
-        return launcher.returncode if roll.verdict is None else None
+        return _end_for_restart(launcher, board)
     with suppress(subprocess.TimeoutExpired):  # if it was killed, the sentries tell of that before its exit code does
         launcher.wait(10 * LOOK)
     if board.was_full:  # a rank may have given up calling
@@ -382,6 +381,20 @@ def _follow(launcher: subprocess.Popen[bytes], board: Switchboard, relay: Relay)
     while board.callers and roll.verdict is None and ticks <= ENDING + 1 + roll.round_seconds:
         ticks += board.listen()
     return launcher.returncode
+
+
+def _end_for_restart(launcher: subprocess.Popen[bytes], board: Switchboard) -> int | None:
+    """Kill the ranks at once, and end their launcher. Return its exit code, if it has found the failure by itself."""
+    is_ordered = board.roll.verdict is not None
+    if is_ordered:
+        launcher.terminate()
+    board.kill_ranks()
+    with suppress(subprocess.TimeoutExpired):  # it may wait for a silent host
+        launcher.wait(GRACE / 3 if is_ordered else GRACE)
+    code = launcher.poll()
+    launcher.kill()
+    launcher.wait()
+    return None if is_ordered else code
 
 
 def _is_output_blocked() -> bool:
@@ -400,6 +413,9 @@ def _end_job(launcher: subprocess.Popen[bytes], board: Switchboard) -> None:
             launcher.wait(GRACE)
         launcher.kill()
         launcher.wait()
+    for pattern in SESSIONS if launcher.returncode < 0 else ():
+        for folder in Path(os.environ.get("TMPDIR") or "/tmp").glob(pattern.format(launcher.pid)):
+            shutil.rmtree(folder, ignore_errors=True)
     board.close()
 
 

@@ -124,6 +124,14 @@ def test_options_narrow_the_list(here, fixed, holds):
     assert all(holds(options) for *_, options in found)
 
 
+def test_snapshots_are_four_times_a_ranks_share_of_the_state(here):
+    asked = ("mesh", "--model", "gpt", "--size", "small", "-n", 8, "--mesh", "data=8", "--shard", "parameters")
+    asked += ("--global-batch", 8, "--recompute")
+    out = here(*asked, "--survive")[1]
+    more = listed(out)[0][0] - listed(here(*asked)[1])[0][0]
+    assert more == pytest.approx(4 * 12 * 86e6 / 8, rel=0.03) and "mpitrain run -n 8 --survive " in out
+
+
 @pytest.mark.parametrize("less", ["--precision bf16", "--optimiser sgd", "--lora 4", "--sequence 16"])
 def test_options_that_save_memory(here, tmp_path, less):
     model = folder_with(tmp_path, {"model_type": "gpt2", "n_layer": 2, "vocab_size": 1000})

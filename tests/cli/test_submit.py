@@ -98,6 +98,10 @@ def test_the_whole_script(told):
             ("--run-dir", "my runs", "--no-preflight"),
             ["run=${1:-'my runs/mlp-'$SLURM_JOB_ID}\n", "--run-dir 'my runs' &"],
         ),
+        (
+            ("-N", "2-8:2", "--survive", "--spare-nodes", "2"),
+            ["--nodes=4-10:2\n", "#SBATCH --no-kill\n", " run --survive --spare-nodes 2 --folder "],
+        ),
         (("--time", "UNLIMITED"), ["#SBATCH --time=UNLIMITED\n", "USR1@120\n"]),
         (("-t", "4", "-N", "2"), ["#SBATCH --time=4\n", "#SBATCH --nodes=2\n", "USR1@60\n"]),
         (("--name", "wide"), ["#SBATCH --job-name=wide\n", "run=${1:-runs/wide-$SLURM_JOB_ID}\n"]),
@@ -212,6 +216,7 @@ def test_data_that_are_missing_are_reported_before_anything_starts(command, tmp_
         (("--time", "1h"), "", "--time 1h: expected minutes, or hours as in 2:00:00"),
         (("--mem", "1.5G"), "", "--mem 1.5G: expected a whole number with K, M, G or T, such as 64G, or 0 for all"),
         (("--gpus", "1"), "", "; in a SLURM job, mpitrain submit --gpus-per-node N"),
+        (("--spare-nodes", "1"), "", "--spare-nodes 1: expected 0 or more, and --survive with it"),
         (("--batch", "0"), "", "--batch 0: expected 1 or more"),
         (("--array", "sead=0-9"), "", "Unknown option: --sead. Did you mean --seed?"),
         ((), "submit = 3", "expected a table [submit] with options of sbatch, `setup` and `requeue`"),

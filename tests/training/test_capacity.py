@@ -3,6 +3,7 @@
 import resource
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -54,6 +55,15 @@ def test_the_line_has_both_numbers_and_a_remedy(monkeypatch):
         "--freeze)"
     )
     assert fault(monkeypatch, 5, 39, "optimiser") is None
+
+
+def test_snapshots_count(monkeypatch):
+    """With Adam, parameters and gradients take 16 bytes, and four snapshots 48, shared by the nodes."""
+    monkeypatch.setattr(capacity, "current_attempt", lambda: SimpleNamespace(number=1))
+    assert "5 ranks need 64.2 MiB for them, their gradients, the optimiser's state and the snapshots of --survive" in (
+        fault(monkeypatch, 5, 60)
+    )
+    assert fault(monkeypatch, 5, 65) is None
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 3, 5])
