@@ -1,6 +1,7 @@
 """What `run --survive` costs, on four hosts of this machine with one rank each: the table of docs/failures.md.
 
 python benchmarks/failures.py cost --model cnn      with and without --survive, in turns
+python benchmarks/failures.py replicas --model cnn  the comparison of replicas, without --survive
 python benchmarks/failures.py kills --minutes 15    a host is killed each minute, and a spare replaces it
 """
 
@@ -26,7 +27,7 @@ from mpitrain.optim import AdamW
 from mpitrain.parallel import ShardedParameters
 
 with mpitrain.init() as world:
-    model, samples = gpt(Size(layers=8, width=512, heads=8, sequence=128)), load("shakespeare", sequence=128)
+    model, samples = gpt(Size(layers=8, width=512, heads=8, sequence=128)), load("topics", sequence=128)
     trainer = mpitrain.Trainer(
         world, model, NEXT_BYTE, samples, AdamW, ShardedParameters, lr=1e-4, global_batch=8, steps=70
     )
@@ -58,6 +59,42 @@ def cost(model: str, rounds: int) -> None:
             f"{summary['snapshot_seconds'] or 0:.3f} s; {summary['parameters']:,} parameters", flush=True,
         )  # fmt: skip
     print(f"{model}: the median ratio is {statistics.median(ratios):.3f}")
+
+
+TIMED = """
+import sys, time
+import numpy as np
+from mpitrain.cli import main
+from mpitrain.training.loop.checks import HardwareChecks
+from mpitrain.training.loop.steps import TrainingLoop
+
+check, steps, spent = HardwareChecks.check, TrainingLoop._steps, []
+
+def timed_check(self, *cores):
+    self._trainer.world.barrier()  # to wait for the slowest rank is no cost of the comparison
+    began = time.perf_counter()
+    check(self, *cores)
+    spent.append(time.perf_counter() - began)
+
+def timed_steps(self):
+    began, ended = time.perf_counter(), steps(self)
+    share = self.world.allreduce(np.array([sum(spent) / (time.perf_counter() - began)]), "mean")[0]
+    if self.world.rank == 0:
+        print(f"comparing replicas takes {share:.2%} of a rank's time")
+    return ended
+
+HardwareChecks.check, TrainingLoop._steps = timed_check, timed_steps
+main(["--model", sys.argv[1], "--epochs", "5", "--progress", "none"])
+"""
+
+
+def replicas(model: str) -> None:
+    """Print the share of a run's time that the comparison of its replicas takes."""
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "timed.py").write_text(TIMED)
+        with SurvivingJob(folder, "timed.py", model, hosts=HOSTS, faults=False, survive=False) as job:
+            assert job.process.wait() == 0, job.output
+            print(f"{model}: {job.output.splitlines()[-1]}")
 
 
 class Tail:
@@ -108,9 +145,14 @@ def kills(minutes: int) -> None:
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=("cost", "kills"))
-    parser.add_argument("--model", choices=MODELS, default="cnn")
+    parser.add_argument("what", choices=("cost", "replicas", "kills"))
+    parser.add_argument("--model", default="cnn")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--minutes", type=int, default=15)
     given = parser.parse_args()
-    cost(given.model, given.rounds) if given.what == "cost" else kills(given.minutes)
+    if given.what == "cost":
+        cost(given.model, given.rounds)
+    elif given.what == "replicas":
+        replicas(given.model)
+    else:
+        kills(given.minutes)

@@ -57,20 +57,21 @@ class HardwareChecks:
                     self._end("bits", found, line, "check the memory there, and code that changes them on some ranks")
                 self._warn(f"{line}; the training goes on, since a custom strategy or optimiser may be the cause")
         if cores and self._compares_cores:
-            self._check_cores(is_first=False)
+            self._check_cores(may_blame=True)
         self._passed = step
 
-    def check_at_start(self, is_first: bool) -> None:
-        """Compare the cores before the first step of an attempt, or of the run if this `is_first`. Collective."""
-        if self._compares_cores:
-            self._check_cores(is_first)
+    def check_at_start(self) -> None:
+        """Find out whether two replicas of a program's model can be compared, which no majority could tell later."""
+        trainer = self._trainer
+        if self._compares_cores and trainer.mesh.sides["data"] == 2 and trainer.description.caller == "program":
+            self._check_cores(may_blame=False)
 
-    def _check_cores(self, is_first: bool) -> None:
+    def _check_cores(self, may_blame: bool) -> None:
         found, is_telling = self._comparisons.of_cores()
         if found is None:
             return
         line = f"step {self._trainer.done}: the results of {found} for one microbatch differ from {_others(found)}"
-        if is_telling and (found.outvoted or not (is_first and self._trainer.description.caller == "program")):
+        if is_telling and may_blame:
             self._end("core", found, line, "check the processors there")
         self._compares_cores = False
         self._warn(f"{line}; the model may depend on the rank or on random numbers, so cores are no longer compared")

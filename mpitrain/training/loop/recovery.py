@@ -6,8 +6,8 @@ and again when its copies have arrived. Meanwhile they take steps.
 
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from statistics import median
 from typing import Any
@@ -28,8 +28,8 @@ SHARE = 0.02
 SHORTEST = 2.0
 """Seconds between two snapshots, however little they cost."""
 
-BYTES_A_SECOND = 2e8
-"""The speed of a snapshot that is assumed until one has been measured."""
+BYTES_A_SECOND, LONGEST_GUESS = 1e8, 120.0
+"""Until a snapshot has been measured: the speed that is assumed for it, and the most seconds before it."""
 
 ACCOUNT = "account"
 """The hub's note on a run that has its `Account`."""
@@ -37,7 +37,7 @@ ACCOUNT = "account"
 
 @dataclass
 class Account:
-    """The time of a run in one job, in seconds. It is *useful* unless it went into snapshots, or was lost.
+    """The time of a run in one job, in seconds. It is *useful* unless it was lost, or a cost of --survive.
 
     Attributes:
         began: When the first step began, as `time.time` has it.
@@ -77,23 +77,22 @@ class Recovery:
         self._costs, self._cost, self._has_warned = deque[float](maxlen=3), 0.0, False
         self._step, self._has_asked = -1, False  # the step of the latest snapshot
         stored = self._note(ACCOUNT, self._name)
-        self.is_first = not self.world.bcast(np.array([int(stored is not None)]))[0]
+        self._is_first = stored is None
         self._account = Account(**stored) if stored else Account(time.time(), len(self._note(EVENTS) or ()))
         self._useful = self._account.useful.get(str(run.step), 0.0)  # up to `_since`
         self._since = self._began = self._due = self.world.now()
         self._interval = SHORTEST
         self._marks: dict[int, tuple[float, float]] = {}  # useful and spent time, of states that are being written
 
-    def start(self, comparing_seconds: float) -> None:
-        """Begin the account of this attempt's steps. The comparison of the hardware has taken so many seconds."""
-        account = self._account
+    def start(self) -> None:
+        """Begin the account of this attempt's steps, and plan its first snapshot."""
+        account, strategies = self._account, [one.strategy for one in self._run.trainer._by_network.values()]
+        nbytes = sum(array.nbytes for one in strategies for array in one.state().values())
+        nbytes += sum(2 * 4 * one.layout.count for one in strategies)  # the comparison's forward and backward
+        self._interval = min(max(SHORTEST, nbytes / BYTES_A_SECOND / SHARE), LONGEST_GUESS)
         self._since = self.world.now()
-        nbytes = sum(
-            array.nbytes for one in self._run.trainer._by_network.values() for array in one.strategy.state().values()
-        )
-        self._interval = max(SHORTEST, (comparing_seconds + nbytes / BYTES_A_SECOND) / SHARE)
-        self._due = self._since + (self._interval if self.is_first else SHORTEST)  # after a failure, copies are missing
-        account.began = time.time() if self.is_first else account.began
+        self._due = self._since + (self._interval if self._is_first else SHORTEST)  # after a failure, copies are gone
+        account.began = time.time() if self._is_first else account.began
         lost = max(0.0, time.time() - account.began - self._useful - account.spent)
         account.spent += lost
         account.useful[str(self._first)] = self._useful
@@ -116,24 +115,42 @@ class Recovery:
 
         `at_once`: wait for the copies, since it costs the ranks more to meet again.
         """
-        began, self._has_asked = self.world.now(), False
-        own = [self.world.rank == 0 and began >= self._due, self._writer.is_waiting]
-        is_due, is_waiting = self.world.allreduce(np.array(own, int), "max").tolist()
-        finishes = self._writer.is_taking and not is_waiting
-        if not self._writer.is_taking and is_due and may_begin:
-            self._writer.connect()
-            began = self.world.now()
-            self._step, self._began, self._cost, finishes = self._run.step, began, 0.0, at_once
-            self.mark(self._step)
-            self._writer.begin(*self._confirmed_state())
-        beside, fault = self._writer.finish() if finishes else (0.0, "")
-        self._cost += (blocked := self.world.now() - began)
-        self._since += blocked
-        if finishes:
-            self._costs.append(self._cost + beside)
-            self._interval = max(SHORTEST, median(self._costs) / SHARE)
-            self._due = self._began + self._interval
-            self._note_snapshot(fault)
+        self._has_asked, writer = False, self._writer
+        with self.not_useful():
+            own = [self.world.rank == 0 and self.world.now() >= self._due, writer.is_waiting]
+            is_due, is_waiting = self.world.allreduce(np.array(own, int), "max").tolist()
+            finishes = writer.is_taking and not is_waiting
+            if not writer.is_taking and is_due and may_begin:
+                self._begin()
+                finishes = at_once
+            if finishes:
+                self._finish()
+
+    def _begin(self) -> None:
+        self._writer.connect()
+        self._step, self._began = self._run.step, self.world.now()
+        self.mark(self._step)
+        self._writer.begin(*self._confirmed_state())
+        self._cost = self.world.now() - self._began
+
+    def _finish(self) -> None:
+        began = self.world.now()
+        beside, fault = self._writer.finish()
+        self._costs.append(self._cost + self.world.now() - began + beside)
+        self._interval = max(SHORTEST, median(self._costs) / SHARE)
+        self._due = self._began + self._interval
+        if self.world.rank == 0 and not fault:
+            self.note_kept(self._step, is_checkpoint=False)
+        elif self.world.rank == 0 and not self._has_warned:
+            self._has_warned = True
+            logger.warning("a snapshot has failed, so a failure may cost more steps: %s", fault)
+
+    @contextmanager
+    def not_useful(self) -> Iterator[None]:
+        """Count the time of a block as a cost of --survive. Such blocks may be nested."""
+        since, began = self._since, self.world.now()
+        yield
+        self._since = since + self.world.now() - began
 
     def mark(self, step: int) -> None:
         """Take note of the time at which a snapshot or a checkpoint of a `step` begins."""
@@ -148,16 +165,10 @@ class Recovery:
         if is_checkpoint:  # which serves as well as a snapshot
             account.saved = useful
             self._due = max(self._due, self._since + useful - self._useful + self._interval)
-        self._log_events()
+        with self.not_useful():
+            self._log_events()
         if step > self._first:
             tell("snapshot" if step < self._run.trainer.batches.last and not self._run.stopped else "progress")
-
-    def _note_snapshot(self, fault: str) -> None:
-        if self.world.rank == 0 and not fault:
-            self.note_kept(self._step, is_checkpoint=False)
-        elif self.world.rank == 0 and not self._has_warned:
-            self._has_warned = True
-            logger.warning("a snapshot has failed, so a failure may cost more steps: %s", fault)
 
     def summary(self) -> dict[str, Any]:
         """Return the failures that the run has had, and the share of this job's time that was useful; on rank 0."""

@@ -10,7 +10,7 @@ import os
 import shutil
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -262,9 +262,8 @@ class TrainingLoop(Run):
     def _steps(self) -> bool:
         """Train to the last step or until a callback stops it, and evaluate. False if a signal ends it: it is saved."""
         if self._recovery is not None:
-            began = self.world.now()
-            self._checks.check_at_start(self._recovery.is_first)
-            self._recovery.start(self.world.now() - began)
+            self._checks.check_at_start()
+            self._recovery.start()
         try:
             if not self._steps_until_asked():
                 self._leave()
@@ -462,7 +461,7 @@ class TrainingLoop(Run):
 
     def _evaluate(self, totals: EpochTotals) -> Evaluation | None:
         """Evaluate, if anything is held out, and give the results to the callbacks, once for a step. Collective."""
-        self._checks.check()
+        self._check_hardware()
         with self._cut_short_by_signals(True):
             held_out = self.trainer.evaluate() if self.trainer.held_out_count else None
         if held_out is not None and not math.isfinite(held_out.loss):
@@ -493,9 +492,13 @@ class TrainingLoop(Run):
         kept = self.world.rank == 0 and self.files.saved_steps
         return Diverged(f"{error}; the last checkpoint is in {self.folder}" if kept else str(error), error.agreed)
 
+    def _check_hardware(self, compares_cores: bool = True) -> None:
+        with nullcontext() if self._recovery is None else self._recovery.not_useful():
+            self._checks.check(compares_cores)
+
     def _confirmed_state(self, compares_cores: bool = True) -> tuple[Origin, dict[str, Any]]:
         """Check the hardware; return the origin of the run's state, and this rank's share of it. Collective."""
-        self._checks.check(compares_cores)
+        self._check_hardware(compares_cores)
         return self.origin(self.step, self.world.size), self.checkpoint_state()
 
     def _save(self, compares_cores: bool = True) -> None:
