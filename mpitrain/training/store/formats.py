@@ -11,7 +11,8 @@
     9    the same, with the edition of the rules that read the data, and more of a tokenizer's settings, in the schema
     10   the same, with several learners by name, where a program has written the step
     11   the same, with constant frozen weights once, in frozen/ and in their type; and the edition of a published model
-    12   the same, with an index in the manifest; a large state in a file for each node; in calls/ a file for each node
+    12   the same, with an index in the manifest; a large state in a file for each node; in calls/ a file for each node;
+         in the metrics a line for each failure
 
 Migrations work in memory: to open a run never changes its files. Each format has stored samples in tests/released/.
 `mpitrain/old_rules.py` has the rules by which the runs of earlier formats read their data.
