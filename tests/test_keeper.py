@@ -16,8 +16,8 @@ from watching import wait_until
 from mpitrain.launch.attempt import Address, Attempt
 from mpitrain.launch.hosts import hosts_of
 from mpitrain.launch.hub import Hub
-from mpitrain.launch.keeper import Connection, Keeper, Name
-from mpitrain.launch.pool import Pool
+from mpitrain.launch.keeper import Keeper, KeeperConnection, Name
+from mpitrain.launch.pool import HostPool
 from mpitrain.training.store.snapshots import homes_of
 
 
@@ -26,7 +26,7 @@ def keepers():
     """Two keepers, and a connection to each."""
     with ExitStack() as stack:
         both = [stack.enter_context(closing(Keeper("key", other_hosts=False))) for _ in range(2)]
-        yield both, [stack.enter_context(closing(Connection.to(one.address, "key"))) for one in both]
+        yield both, [stack.enter_context(closing(KeeperConnection.to(one.address, "key"))) for one in both]
 
 
 def put(connection, snapshot, content, attempt=1, kept="", copy_to=None, run="run"):
@@ -57,7 +57,7 @@ def test_a_keeper_holds_two_snapshots_of_each_run(keepers):
 def test_ranks_of_an_earlier_attempt_change_nothing(keepers):
     (keeper, _), (connection, _) = keepers
     put(connection, "new", b"bytes", attempt=2)
-    with closing(Connection.to(keeper.address, "key")) as late, pytest.raises(OSError):
+    with closing(KeeperConnection.to(keeper.address, "key")) as late, pytest.raises(OSError):
         put(late, "old", b"bytes", attempt=1)
     assert connection.get(Name("run", "new", "0")) == b"bytes" and connection.get(Name("run", "old", "0")) is None
 
@@ -76,7 +76,7 @@ def test_a_keeper_serves_nobody_without_the_key(keepers):
         stranger.sendall(b"prove x\nother\n")
         assert len(stranger.makefile("rb").read()) == 32  # the proof, and the end
     with pytest.raises(ConnectionError):
-        Connection.to(keeper.address, "other")
+        KeeperConnection.to(keeper.address, "other")
 
 
 @pytest.mark.parametrize("fault", [None, signal.SIGKILL, signal.SIGSTOP])
@@ -107,7 +107,9 @@ def test_each_host_keeps_its_own_files_and_those_of_one_other(hosts):
 
 def test_the_work_for_a_restart_grows_with_the_hosts_and_no_faster():
     def steps(count):
-        pool = Pool(hosts_of(",".join(f"h{number}:8" for number in range(count))), (), lambda ranks: ranks % 16 == 0)
+        pool = HostPool(
+            hosts_of(",".join(f"h{number}:8" for number in range(count))), (), lambda ranks: ranks % 16 == 0
+        )
         known = [(Address(host.name, 0, []), True) for host in pool.ready]
         names = [host.name for host in pool.ready for _ in range(8)]
         return steps_of_python(lambda: (pool.lose("h1"), pool.chosen(), homes_of(names, known)))
@@ -132,7 +134,7 @@ def test_the_work_for_a_restart_grows_with_the_hosts_and_no_faster():
     ],
 )
 def test_which_hosts_get_ranks(multiple, script, chosen):
-    pool = Pool(hosts_of("a:2,b:2,c:2"), hosts_of("e,f:4"), lambda ranks: ranks % multiple == 0)
+    pool = HostPool(hosts_of("a:2,b:2,c:2"), hosts_of("e,f:4"), lambda ranks: ranks % multiple == 0)
     for verb, name in map(str.split, filter(None, script.split(", "))):
         getattr(pool, verb)(hosts_of(name) if verb == "confirm" else name)
     assert pool.chosen() == (hosts_of(chosen) if chosen else ()) and pool.least == multiple

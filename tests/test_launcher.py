@@ -121,7 +121,8 @@ def test_so_many_ranks_on_each_node_that_the_job_got(where, command):
     ],
 )
 def test_ranks_on_some_nodes_of_a_job(where, command):
-    environment = slurm.narrowed(NODES | {"SLURM_JOB_NODELIST": "n[1-3]"}, ["n1", "n3"], None, 4)
+    environment = NODES | {"SLURM_JOB_NODELIST": "n[1-3]"}
+    environment |= slurm.narrowed(environment, hosts_of("n1:4,n3:4"), {"n1": 16, "n2": 16, "n3": 16})
     assert environment["SLURM_JOB_NODELIST"] == "n1,n3"
     assert plan(environment, where, None, PROGRAM, 4, nodes=["n1", "n3"]).command == (*command.split(), *PROGRAM)
 

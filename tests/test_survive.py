@@ -100,6 +100,21 @@ def test_the_global_batch_stays_without_any_saved_state(tmp_path):
         assert job.outcome() == 0 and (job.summary["ranks"], job.summary["global_batch"]) == (1, 15), job.output
 
 
+def test_a_failure_before_the_first_step_is_recorded(tmp_path, digest):
+    with SurvivingJob(tmp_path, *RUN, hosts=(1, 1), spares=(1,)) as job:
+        job.wait(lambda: len(job.ranks()) == 2)
+        job.kill("h2")
+        (told,) = ends_undisturbed(job, digest, 1)
+        assert told["step"] == 0 and told["event"].count("127.0.0.2") == 1
+
+
+def test_a_run_ends_with_a_snapshot_under_way(tmp_path):
+    """It begins before the last step. Rank 1 has nothing to save, so no keeper will answer it."""
+    with SurvivingJob(tmp_path, "-n", "2", *RUN, "--steps", "3", "--stall-warn", "20") as job:
+        (tmp_path / "slow").write_text("3")
+        assert job.process.wait(90) == 0 and "has waited" not in job.output, job.output
+
+
 def test_a_job_that_no_longer_fits_says_what_it_needs(tmp_path):
     with SurvivingJob(tmp_path, *RUN, "--mesh", "pipeline=2", hosts=(1, 1)) as job:
         job.await_snapshot()
@@ -202,8 +217,17 @@ class Fault(Callback):
                 os.kill(os.getpid(), signal.SIGKILL)
             if how == "is slow":
                 time.sleep(9)
+            if how == "hangs" and not os.path.exists("hung"):
+                os.mkdir("hung")
+                time.sleep(600)
         if done.step == 5 and how == "deadlocks":
             run.world.recv(np.zeros(1), 1 - run.world.rank)
+
+
+class Odd(nn.Tanh):
+    def forward(self, x, call):
+        is_odd = world.rank == 0 if how == "uses the rank" else os.environ.get("ON_HOST") == "h2"
+        return super().forward(x + np.float32(is_odd), call)
 
 
 with mpitrain.init() as world:
@@ -213,7 +237,8 @@ with mpitrain.init() as world:
         os.kill(os.getpid(), signal.SIGKILL)
     if how == "has no fit":
         world.barrier()
-    model = nn.Sequential(nn.Linear(2, 8), nn.Tanh(), nn.Linear(8, 2))
+    activation = Odd if how in ("uses the rank", "has a wrong core") else nn.Tanh
+    model = nn.Sequential(nn.Linear(2, 8), activation(), nn.Linear(8, 2))
     mesh = "data=2,pipeline=2" if how == "shrinks" else None
     lr = 1e38 if how == "diverges" else 0.1
     trainer = mpitrain.Trainer(world, model, CLASSES, samples, lr=lr, global_batch=8, reproducible=True, mesh=mesh)
@@ -230,14 +255,39 @@ with mpitrain.init() as world:
         ("has no fit", KILLED, 1, ""),
         ("is killed", KILLED, 3, "has died; the job ends, since 2 restarts made no progress"),
         ("is slow", [0], 1, "has waited"),
+        ("hangs", [0], 2, "the job ends because stall-abort is 4 s"),
         ("deadlocks", [1], 3, "the job ends because stall-abort is 4 s"),
     ],
 )
 def test_what_is_no_failure_of_the_machine(tmp_path, how, codes, starts, text):
     (tmp_path / "program.py").write_text(PROGRAM)
-    limits = {"MPITRAIN_STALL_WARN": "2", "MPITRAIN_STALL_ABORT": "4"} if how in ("is slow", "deadlocks") else {}
+    limits = (
+        {"MPITRAIN_STALL_WARN": "2", "MPITRAIN_STALL_ABORT": "4"} if how in ("is slow", "hangs", "deadlocks") else {}
+    )
     with SurvivingJob(tmp_path, "-n", "2", "program.py", how, faults=False, **limits) as job:
         assert job.outcome() in codes and job.output.count("the top") == starts and text in job.output, job.output
+
+
+@pytest.mark.parametrize(("how", "ranks"), [("uses the rank", 3), ("has a wrong core", 2)])
+def test_a_model_that_uses_the_rank_is_told_from_a_core_that_is_wrong_from_the_start(tmp_path, how, ranks):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    with SurvivingJob(tmp_path, "program.py", how, hosts=(0, 1, 1, 1), faults=False) as job:
+        assert job.outcome() == 0 and job.summary["ranks"] == ranks, job.output
+        assert ("127.0.0.2 is left out" if ranks == 2 else "cores are no longer compared") in job.output
+
+
+def test_snapshots_go_on_without_a_keeper_that_was_killed(tmp_path, digest):
+    with SurvivingJob(tmp_path, *RUN, "--shard", "optimiser", hosts=(1, 1, 1)) as job:
+        job.await_snapshot()
+        send(
+            [pid for pid in job.processes("h2") if b"keeper" in Path(f"/proc/{pid}/cmdline").read_bytes()],
+            signal.SIGKILL,
+        )
+        job.wait(lambda: "a snapshot has failed" in job.output)
+        step = job.metrics()[-1]["step"]
+        job.await_snapshot()
+        job.kill("h3")
+        assert ends_undisturbed(job, digest, 1)[0]["step"] >= step
 
 
 def test_a_program_goes_on_from_its_top(tmp_path):

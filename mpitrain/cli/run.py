@@ -18,12 +18,12 @@ from mpitrain.cli.options import check_data, fits_fewer_ranks, train_options
 from mpitrain.engines.watch.starting import limits_of
 from mpitrain.errors import UsageError
 from mpitrain.escaping import visible
-from mpitrain.launch import slurm
 from mpitrain.launch.hosts import Host, hosts_of
-from mpitrain.launch.job import Job
+from mpitrain.launch.job import AskedJob
 from mpitrain.launch.launcher import survey
 from mpitrain.launch.restarts import Restarts
 from mpitrain.launch.roll import HOST_LOST, SILENCE
+from mpitrain.launch.sites import site_of
 
 FLAGS = ("--survive", "--dry-run", "--exclusive", "--no-exclusive", "--preflight", "--no-preflight")
 """Options without a value, of this command and of `submit`."""
@@ -105,7 +105,7 @@ def run(
         check_data(asked)
     others = () if hosts is None else hosts_of(hosts)
     limit = limits_of(os.environ, SILENCE, None if asked is None else asked.config.stall_abort).abort
-    job = Job(
+    job = AskedJob(
         survey(os.environ),
         (sys.executable, *interpreter, "-m", "mpitrain", *arguments),
         reads=asked is None,
@@ -121,10 +121,11 @@ def run(
     restarts = None
     if survive:
         fits: Callable[[int], bool] | None = None if asked is None else cache(partial(fits_fewer_ranks, asked.config))
-        restarts = Restarts(job, spare_nodes, fits if sweep is None else sweep.ranks_per_trial.__le__)
-        job = restarts.job_on()
+        site = site_of(job, spare_nodes)
+        restarts = Restarts(site, fits if sweep is None else sweep.ranks_per_trial.__le__)
+        job = site.job_on(site.hosts)
     if dry_run:
-        launch = job.launch(slurm.narrowed(os.environ, job.nodes, job.ranks, job.per_node))
+        launch = job.launch({**os.environ, **job.allocation})
         print(f"# {launch.why}\n{launch}")
         return 0
     code, line = job.run({}) if restarts is None else restarts.run()

@@ -9,16 +9,20 @@ requests of keeper.py the hub answers two more:
 
 import json
 import select
+import socket
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
 
 from mpitrain.launch.attempt import Address, Attempt
-from mpitrain.launch.keeper import Connection, Keeper, KeptFile, Name
+from mpitrain.launch.keeper import Keeper, KeeperConnection, KeptFile, Name
 
 EVENTS, FOLDER = "events", "folder"
 """The notes on the whole job: its `Event`s, and the folder that a new run of the command line has got."""
+
+NEXT_TRY = 600.0
+"""Seconds until a rank tries again to reach a hub that does not answer. Behind a firewall, each try takes long."""
 
 
 class Hub(Keeper):
@@ -27,7 +31,7 @@ class Hub(Keeper):
     def __init__(self, key: str, other_hosts: bool):
         self.hostnames: dict[str, str] = {}
         self.has_ranks: Callable[[], Collection[str]] = set  # returns hostnames
-        self._keepers: dict[str, tuple[Address, Connection]] = {}
+        self._keepers: dict[str, tuple[Address, KeeperConnection]] = {}
         super().__init__(key, other_hosts)
 
     def __contains__(self, hostname: object) -> bool:
@@ -81,7 +85,7 @@ class Hub(Keeper):
         while self._keepers:
             self._keepers.popitem()[1][1].close()
 
-    def _answer(self, caller: Connection, request: Sequence[Any]) -> bool:
+    def _answer(self, caller: KeeperConnection, request: Sequence[Any]) -> bool:
         if request[0] == "join":
             address, node = Address(*request[1]), request[2]
             _, earlier = self._keepers.get(address.hostname, (None, None))
@@ -92,18 +96,35 @@ class Hub(Keeper):
             return True
         if request[0] == "keepers":
             working = self.has_ranks()
-            caller.send([(address, name in working) for name, (address, _) in sorted(self._keepers.copy().items())])
+            living = [
+                address for _, (address, keeper) in sorted(self._keepers.copy().items()) if not _has_hung_up(keeper)
+            ]
+            caller.send([(address, address.hostname in working) for address in living])
             return False
         return super()._answer(caller, request)
 
 
-_connections: list[Connection] = []  # a rank's to the hub, once it has one
+def _has_hung_up(keeper: KeeperConnection) -> bool:
+    try:
+        return not keeper.socket.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)
+
+
+_connections: list[KeeperConnection] = []  # a rank's to the hub, once it has one
+_unreachable_until = [0.0]
 
 
 @contextmanager
-def _hub_of(attempt: Attempt) -> Iterator[Connection]:
+def _hub_of(attempt: Attempt) -> Iterator[KeeperConnection]:
     """Yield this process's connection to the hub. After an error, the next request gets a new one."""
-    hub = _connections.pop() if _connections else Connection.to(attempt.hub, attempt.key)
+    if not _connections:
+        if time.monotonic() < _unreachable_until[0]:
+            raise ConnectionError(f"host {attempt.hub.hostname} does not answer at TCP port {attempt.hub.port}")
+        _unreachable_until[0] = time.monotonic() + NEXT_TRY
+        _connections.append(KeeperConnection.to(attempt.hub, attempt.key))
+        _unreachable_until[0] = 0.0
+    hub = _connections.pop()
     try:
         yield hub
     except BaseException:

@@ -6,7 +6,6 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from mpitrain.launch import slurm
 from mpitrain.launch.hosts import Host, Login, check_alike
 from mpitrain.launch.launcher import Launch, Machine, plan
 from mpitrain.launch.lifeline import LIFELINE
@@ -18,12 +17,13 @@ OF_BATCH_JOBS = ("SLURM_JOB_ID", "PBS_NODEFILE", "LSB_JOBID", "PE_HOSTFILE")
 
 
 @dataclass(frozen=True)
-class Job:
+class AskedJob:
     """The ranks that `run` is to start. `ranks`, `per_node`, `hosts`, `ssh` and `nodes` are as for `plan`.
 
     Attributes:
         machine: This machine.
         command: What each rank runs.
+        allocation: The variables of SLURM that differ if the job has only those `nodes`.
         reads: Whether that may read what is typed.
         saves: What it does on SIGUSR1; see `supervise`.
         stall_abort: The seconds of --stall-abort, if there is such a limit.
@@ -42,6 +42,7 @@ class Job:
     hosts: Sequence[Host] = ()
     ssh: str = "ssh"
     nodes: Sequence[str] = ()
+    allocation: Mapping[str, str] = field(default_factory=dict)
     stall_abort: int | None = None
     survives: bool = False
     spares: Sequence[Host] = ()
@@ -72,7 +73,7 @@ class Job:
 
     def run(self, variables: Mapping[str, str], prepare: Callable[[Roll], None] = lambda roll: None) -> Verdict:
         """Start the ranks with these further `variables`, and return their outcome. `prepare` gets their roll first."""
-        environment = slurm.narrowed(os.environ, self.nodes, self.ranks, self.per_node) | dict(variables)
+        environment = {**os.environ, **self.allocation, **variables}
         launch = self.launch(environment)
         scheduler = "srun" if launch.family == "srun" else "slurm" * ("SLURM_JOB_ID" in os.environ)
         silence = self.silence(by_srun=scheduler == "srun")

@@ -50,7 +50,7 @@ class Name(NamedTuple):
     part: str
 
 
-class Connection:
+class KeeperConnection:
     """Lines of JSON and bytes, over a socket. All methods raise `OSError` if the other end is gone or silent."""
 
     def __init__(self, connected: socket.socket):
@@ -151,11 +151,13 @@ class Keeper:
 
     def _accept(self) -> None:
         while self._server.fileno() >= 0:
-            with suppress(OSError):
+            try:
                 threading.Thread(target=self._serve, args=(self._server.accept()[0],), daemon=True).start()
+            except (OSError, RuntimeError):  # no file or no thread is left for now
+                time.sleep(0.1)
 
     def _serve(self, connected: socket.socket) -> None:
-        caller, is_kept = Connection(connected), False
+        caller, is_kept = KeeperConnection(connected), False
         with suppress(OSError, ValueError, TypeError):
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             _, challenge = caller.incoming.readline(LONGEST).decode().split()
@@ -167,19 +169,19 @@ class Keeper:
         if not is_kept:
             caller.close()
 
-    def _answer(self, caller: Connection, request: Sequence[Any]) -> bool:
+    def _answer(self, caller: KeeperConnection, request: Sequence[Any]) -> bool:
         """Answer one request. Return True if the connection has another use from now on."""
         verb, name, *arguments = request
         (self._put if verb == "put" else self._get)(caller, Name(*name), *arguments)
         return False
 
-    def _get(self, caller: Connection, name: Name, start: int, stop: int | None, checksum: int | None) -> None:
+    def _get(self, caller: KeeperConnection, name: Name, start: int, stop: int | None, checksum: int | None) -> None:
         file = self._files.get(name)
         if file is None or (checksum is not None and checksum != file.checksum):
             return caller.send(None)
         caller.send(len(content := file.content[start:stop]), [content])
 
-    def _put(self, caller: Connection, name: Name, nbytes: int, attempt: int, kept: str, copy_to: Any) -> None:
+    def _put(self, caller: KeeperConnection, name: Name, nbytes: int, attempt: int, kept: str, copy_to: Any) -> None:
         began = time.thread_time()
         with self._lock:
             self._refuse_earlier(attempt)
@@ -193,7 +195,7 @@ class Keeper:
         if copy_to is None:
             return caller.send([zlib.crc32(file.content), time.thread_time() - began])
         try:
-            with closing(Connection.to(Address(*copy_to), self.key)) as other_host:
+            with closing(KeeperConnection.to(Address(*copy_to), self.key)) as other_host:
                 other_host.start_put(name, nbytes, [file.content], attempt, kept)
                 checksum, seconds = other_host.finish_put()
         except OSError as error:
@@ -226,7 +228,7 @@ def main(attempt: Attempt) -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     keeper = Keeper(attempt.key, other_hosts=len(attempt.hub.addresses) > 1)
     with suppress(OSError):
-        hub = Connection.to(attempt.hub, attempt.key)
+        hub = KeeperConnection.to(attempt.hub, attempt.key)
         hub.socket.settimeout(None)
         end_if_cut_off(hub.socket, attempt.silence)
         hub.send(["join", keeper.address, os.environ.get("SLURMD_NODENAME", "")])

@@ -99,7 +99,7 @@ def plan(
     UsageError where that is impossible.
 
     Without any of them: as many as the SLURM allocation has tasks, else one for each core of its nodes, or for each
-    that this job may use. `nodes` are some of the allocation, to which the `environment` is `narrowed`.
+    that this job may use. `nodes` are some of the allocation, which the `environment` then describes.
     """
     launched = environment_rank(environment)
     if launched is not None and launched.size != 1:

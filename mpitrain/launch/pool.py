@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Sequence
 from mpitrain.launch.hosts import Host
 
 
-class Pool:
+class HostPool:
     """The `hosts` that a job has asked for, and its `spares`. `fits` says whether it can run on so many ranks.
 
     Attributes:

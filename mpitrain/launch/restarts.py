@@ -12,7 +12,6 @@ import os
 import secrets
 import signal
 import socket
-import subprocess
 import sys
 import threading
 import time
@@ -20,87 +19,53 @@ from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from itertools import count
 
-from mpitrain.errors import UsageError
 from mpitrain.escaping import visible
-from mpitrain.launch import keeper, slurm
 from mpitrain.launch.attempt import Attempt
-from mpitrain.launch.environment import extra_start_seconds
-from mpitrain.launch.hosts import PATIENCE, Host, answering
+from mpitrain.launch.hosts import Host
 from mpitrain.launch.hub import EVENTS, FOLDER, Hub
-from mpitrain.launch.job import Job
-from mpitrain.launch.pool import Pool, ranks_of
+from mpitrain.launch.pool import HostPool, ranks_of
 from mpitrain.launch.roll import ENDING, FROZEN, HOST_LOST, Cause, Failure, Roll, Verdict
-from mpitrain.launch.supervisor import LOOK, end_children
+from mpitrain.launch.sites import Site
+from mpitrain.launch.supervisor import allow_all_files, end_children
 
 FRUITLESS, FRUITLESS_WITH_LOSSES = 2, 8
 """How many restarts in a row may bring no progress: if no host was to blame, and in all."""
-
-LOOK_FOR_HOSTS, LOOK_FOR_NODES = 3.0, 60.0
-"""Seconds between two logins to the hosts that are away; and between two requests to SLURM for such nodes."""
 
 REGROUP = Verdict(os.EX_TEMPFAIL, "more hosts are ready")
 """Ends an attempt at a snapshot, so that the next one can have more ranks."""
 
 
 class Restarts:
-    """The attempts of a `job`.
+    """The attempts of a job on the hosts of a `site`.
 
-    Args:
-        job: Its first attempt. Under SLURM, that is without the last `spare_nodes` of the allocation.
-        spare_nodes: Their number.
-        fits: Says whether the training can run on so many ranks. None for a program, whose `fit` tells.
+    `fits` says whether its training can run on so many ranks. It is None for a program, whose `fit` tells.
     """
 
-    def __init__(self, job: Job, spare_nodes: int, fits: Callable[[int], bool] | None):
-        self._job, self._fits, self._multiple = job, fits, 0
-        self._is_slurm = "SLURM_JOB_ID" in os.environ and not job.hosts
-        hosts, spares = self._hosts_of(job, spare_nodes)
-        self._has_names, self._pool = bool(hosts[0].name), Pool(hosts, spares, self._can_run_on)
-        self._working: Sequence[Host] = hosts
+    def __init__(self, site: Site, fits: Callable[[int], bool] | None):
+        self._site, self._fits, self._multiple = site, fits, 0
+        self._pool, self._working = HostPool(site.hosts, site.spares, self._can_run_on), site.hosts
+        self._job = site.job_on(site.hosts)
         self._roll: Roll | None = None
         self._events: list[tuple[str, float, str]] = []
         self._fruitless = Counter[bool]()  # restarts since the last progress, by whether a host was left out
         self._suspects = Counter[tuple[str, Cause]]()
-        self._steps: list[subprocess.Popen[str]] = []  # of SLURM, with keepers
         self._lock, self._is_over = threading.RLock(), threading.Event()
-
-    def _hosts_of(self, job: Job, spare_nodes: int) -> tuple[Sequence[Host], Sequence[Host]]:
-        """Return the working hosts and the spares. If the launcher alone knows the hosts, one has all, and no name."""
-        launch = job.launch(os.environ)
-        if not self._is_slurm:
-            return job.hosts or [Host("", launch.ranks)], job.spares
-        nodes = slurm.nodes_of_job(os.environ)
-        if not (working := len(nodes) - spare_nodes) > 0:
-            raise UsageError(f"--spare-nodes {spare_nodes}: expected fewer than the {len(nodes)} nodes of this job")
-        each = launch.per_node or -(-launch.ranks // (len(nodes) if job.ranks is None else working))
-        ranks = job.ranks or min(launch.ranks, each * working)
-        hosts = [Host(name, min(each, ranks - each * place)) for place, name in enumerate(nodes[: -(-ranks // each)])]
-        return hosts, [Host(name, each) for name in nodes[len(hosts) :]]
-
-    def job_on(self, hosts: Sequence[Host] = ()) -> Job:
-        """Return the job on some `hosts` of the pool; by default on those that it begins with."""
-        hosts = hosts or self._working
-        if not self._is_slurm:
-            return replace(self._job, hosts=hosts) if self._has_names else self._job
-        is_even = len({host.ranks for host in hosts}) == 1
-        ranks, per_node = (None, hosts[0].ranks) if is_even else (ranks_of(hosts), None)
-        return replace(self._job, nodes=[host.name for host in hosts], ranks=ranks, per_node=per_node)
 
     def run(self) -> Verdict:
         """Make attempts until one finishes the work, or none can. Return the outcome of the job."""
+        allow_all_files()  # each keeper takes some
         self._hub = hub = Hub(secrets.token_hex(16), self._job.has_other_hosts)
         hub.has_ranks = lambda: set() if self._roll is None else self._roll.hostnames
+        name, silence = secrets.token_hex(8), self._job.silence()
         self._attempt = Attempt(
-            secrets.token_hex(8), 0, self._pool.wanted, hub.key, hub.address, self._job.silence(), not self._is_slurm
+            name, 0, self._pool.wanted, hub.key, hub.address, silence, self._site.ranks_start_keepers
         )
-        looking = threading.Thread(target=self._look_for_hosts, name="mpitrain hosts", daemon=True)
         try:
-            if self._is_slurm and not self._start_keepers([[host.name for host in self._pool.ready]]):
-                _say("srun has started no keepers for snapshots; after a failure, the last checkpoint will serve")
-            looking.start()
+            if warning := self._site.open(hub, self._attempt):
+                _say(warning)
+            threading.Thread(target=self._look_for_hosts, name="mpitrain hosts", daemon=True).start()
             return next(filter(None, map(self._try, count(1))))
         finally:
             self._is_over.set()
@@ -109,9 +74,11 @@ class Restarts:
 
     def _try(self, number: int) -> Verdict | None:
         """Make one attempt. Return the outcome of the job, or None if another attempt is to follow."""
-        job, self._hub.attempt = self.job_on(), number
-        if folder := self._hub.note(FOLDER):
-            job = replace(job, command=(*job.command, "--folder", folder))
+        job, self._hub.attempt = self._site.job_on(self._working), number
+        if number > 1 and self._fits:
+            folder = self._hub.note(FOLDER)
+            words = [word for word in job.command if word != "--preflight"]
+            job = replace(job, command=(*words, *["--folder", folder] * bool(folder)))
         verdict = job.run(self._attempt._replace(number=number).variables, self._prepare)
         roll = self._roll
         assert roll is not None
@@ -132,7 +99,7 @@ class Restarts:
         self._roll = roll
         roll.restarts, roll.at_snapshot = bool(self._fits or self._multiple), self._at_snapshot
         frozen = self._job.stall_abort or FROZEN
-        hostnames = roll.expected.hostnames or (self._hub.hostnames.copy() if self._is_slurm else {})
+        hostnames = roll.expected.hostnames or self._site.hostnames
         roll.expect(roll.expected._replace(frozen=frozen, hostnames=hostnames))
 
     def _can_run_on(self, ranks: int) -> bool:
@@ -157,11 +124,14 @@ class Restarts:
         """Find the hosts for the next attempt after one that has failed. Return the job's outcome if there is none."""
         before = ranks_of(self._pool.ready)
         failure = roll.failure
-        lines = self._drop_lost_hosts(failure)
-        if failure is not None and not (lines and failure.cause is Cause.DIED):  # else ranks have died with the host
-            lines.insert(0, failure.line + self._blame(failure))
-        if not lines:
+        gone = self._lost_hosts(failure)
+        if failure is None and dict(self._working).keys().isdisjoint(gone):
             return verdict
+        lines = [f"host {name} was lost: it does not answer{self._lose(name)}" for name in gone]
+        if failure is not None and (
+            failure.cause not in (Cause.DIED, Cause.UNSTARTED) or dict(self._working).keys().isdisjoint(gone)
+        ):  # else ranks have died with the host
+            lines.insert(0, failure.line + self._blame(failure))
         what, has_left_out = "; ".join(lines), ranks_of(self._pool.ready) < before
         code = HOST_LOST if has_left_out else verdict.code
         if failure is not None and failure.cause is Cause.WRONG_CORE and not has_left_out:
@@ -175,23 +145,24 @@ class Restarts:
         self._working = hosts
         return None
 
-    def _drop_lost_hosts(self, failure: Failure | None) -> list[str]:
-        """Take the hosts out of the pool that have failed unnoticed, or with the `failure`. Return a line for each."""
-        names = {host.name: self._hostname(host.name) for host in self._pool.ready if self._has_names}
+    def _lost_hosts(self, failure: Failure | None) -> list[str]:
+        """Return the names of the hosts that are gone, beside one that the `failure` is the loss of."""
+        hostnames = self._site.hostnames
+        names = {host.name: hostnames.get(host.name, host.name) for host in self._pool.ready if self._site.has_names}
         named = failure.hosts if failure is not None and failure.cause in (Cause.LOST, Cause.UNSTARTED) else ()
         ended, silent = map(set, self._hub.roll_call(ENDING, but={names.get(name, name) for name in named}))
         certain = set(named) if failure is not None and failure.cause is Cause.LOST else set()
         others = {name: hostname for name, hostname in names.items() if name not in certain}
         # A keeper may also have been ended with its login, and a launcher may fail to start for any reason.
         doubtful = [name for name, hostname in others.items() if hostname in ended or name in named]
-        gone = {*doubtful} - {*self._answering(doubtful)} | {name for name in others if names[name] in silent}
+        gone = {*doubtful} - {*self._site.answering(doubtful)} | {name for name in others if names[name] in silent}
         gone -= {name for name in gone if names[name] == socket.gethostname()}
-        return [f"host {name} was lost: it does not answer{self._lose(name)}" for name in names if name in gone]
+        return [name for name in names if name in gone]
 
     def _blame(self, failure: Failure) -> str:
         """Deal with the hosts of a failure. Return what its line is to say about that."""
         said = ""
-        for name in failure.hosts if self._has_names else ():
+        for name in failure.hosts if self._site.has_names else ():
             self._suspects[name, failure.cause] += 1
             is_repeated = self._suspects[name, failure.cause] > 1
             if failure.cause is Cause.LOST or (failure.cause is Cause.UNSTARTED and len(failure.hosts) == 1):
@@ -212,14 +183,14 @@ class Restarts:
         known = {host.name for host in self._working}
         while new := [host.name for host in self._pool.chosen() if host.name not in known]:
             known.update(new)
-            for name in sorted({*new} - {*self._answering(new)}):
+            for name in sorted({*new} - {*self._site.answering(new)}):
                 self._announce("host", f"the spare {name} does not answer{self._lose(name)}")
         if not self._pool.chosen():
-            self._take_back(self._answering([host.name for host in self._pool.away]))
+            self._take_back(self._site.answering([host.name for host in self._pool.away]))
         return self._pool.chosen()
 
     def _need(self) -> str:
-        left, option = ranks_of(self._pool.ready), "--spare-nodes" if self._is_slurm else "--spare-hosts"
+        left, option = ranks_of(self._pool.ready), self._site.spares_option
         needed = f"{self._pool.least} rank{'s' * (self._pool.least > 1)}"
         return f"the job needs {needed}, and the hosts that are left have {left}: give it more, or {option}"
 
@@ -237,55 +208,15 @@ class Restarts:
         self._events.append((kind, time.time(), visible(line)))
         self._hub.write_note(EVENTS, self._events)
 
-    # Hosts that are away
-
     def _look_for_hosts(self) -> None:
-        while not self._is_over.wait(LOOK_FOR_NODES if self._is_slurm else LOOK_FOR_HOSTS):
-            back = self._answering([host.name for host in self._pool.away])
+        while not self._is_over.wait(self._site.seconds_between_looks):
+            back = self._site.answering([host.name for host in self._pool.away])
             with self._lock:
                 self._take_back(() if self._is_over.is_set() else back)
 
     def _take_back(self, names: Collection[str]) -> None:
         for name in filter(self._pool.take_back, names):
             self._announce("host", f"host {name} answers again, and is a spare")
-
-    def _hostname(self, name: str) -> str:
-        return self._hub.hostnames.get(name, name) if self._is_slurm else self._job.logins[name].hostname
-
-    def _answering(self, names: Sequence[str]) -> Collection[str]:
-        """Return those of some hosts that could run ranks now."""
-        if self._is_slurm:
-            self._start_keepers([[name] for name in names if self._hostname(name) not in self._hub])
-            return [name for name in names if self._hostname(name) in self._hub]
-        own = [name for name in names if self._hostname(name) == socket.gethostname()]
-        found = answering([name for name in names if name not in own], self._job.ssh)
-        for name, hostname in found.items():
-            self._job.logins[name] = self._job.logins[name]._replace(hostname=hostname)
-        return [*own, *found]
-
-    def _start_keepers(self, groups: Sequence[Sequence[str]]) -> bool:
-        """Start a step of SLURM with keepers for each group of nodes. Return True if all nodes then have one."""
-        start = partial(
-            subprocess.Popen, env=os.environ | self._attempt.variables, process_group=0, stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-        )  # fmt: skip
-        steps = [
-            start((*slurm.beside_ranks(os.environ, nodes), sys.executable, "-m", keeper.__name__)) for nodes in groups
-        ]
-        deadline, has_all = time.monotonic() + PATIENCE / 3 + extra_start_seconds(sum(map(len, groups))), True
-        for step, nodes in zip(steps, groups, strict=True):
-            while (missing := sum(self._hostname(name) not in self._hub for name in nodes)) and step.poll() is None:
-                if time.monotonic() > deadline:
-                    break
-                time.sleep(LOOK)
-            has_all &= not missing
-            if missing == len(nodes):
-                with suppress(OSError):
-                    step.kill()
-                step.wait()
-            else:
-                self._steps.append(step)
-        return has_all
 
 
 def _named(hosts: Sequence[str]) -> str:

@@ -73,6 +73,11 @@ class Expected(NamedTuple):
     frozen: int | None = None
 
     @property
+    def survives(self) -> bool:
+        """Return whether the job has --survive."""
+        return self.frozen is not None
+
+    @property
     def callers(self) -> int:
         """Return the number of ranks that are expected to call."""
         unwatched = set(self.unwatched)
@@ -242,7 +247,7 @@ class Roll:
             self._note_end(member)
         elif word == "failed":
             self._has_error = True
-        elif self.expected.frozen is not None:
+        elif self.expected.survives:
             self._hear_under_survive(member, word, rest)
 
     def _hear_under_survive(self, member: Member, word: str, rest: str) -> None:

@@ -12,6 +12,7 @@ from mpitrain.allowance import (
     slurm_cpus_per_task,
 )
 from mpitrain.errors import UsageError
+from mpitrain.launch.hosts import Host
 from mpitrain.launch.library import answer, name_of
 
 OF_A_TASK = ("PMI_RANK", "PMI_SIZE", "PMI_FD", "PMI_JOBID", "PMIX_RANK", "PALS_RANKID", "SLURM_CPU_BIND")
@@ -74,7 +75,7 @@ def beside_ranks(environment: Mapping[str, str], nodes: Sequence[str]) -> tuple[
     count = len(nodes)
     return (
         *without_task(environment), "srun", "--overlap", "--no-kill", "--kill-on-bad-exit=0", "--wait=0", "--mpi=none",
-        "--export=ALL", "--cpus-per-task=1", "--cpu-bind=none", "--mem=0", "--job-name=keeper", "--ntasks-per-node=1",
+        "--export=ALL", "--cpu-bind=none", "--mem=0", "--job-name=keeper", "--ntasks-per-node=1",
         f"--nodes={count}", f"--ntasks={count}", f"--nodelist={','.join(nodes)}",
     )  # fmt: skip
 
@@ -88,21 +89,19 @@ def nodes_of_job(environment: Mapping[str, str]) -> list[str]:
     return told.split()
 
 
-def narrowed(
-    environment: Mapping[str, str], nodes: Sequence[str], ranks: int | None, per_node: int | None
-) -> dict[str, str]:
-    """Return the variables of this job as if it had only some `nodes`, for launchers that read them; without any, as
-    they are. The nodes get so many `ranks` in all, or `per_node`."""
-    if not nodes:
-        return dict(environment)
-    count, each = len(nodes), per_node or -(-(ranks or 1) // len(nodes))
+def narrowed(environment: Mapping[str, str], nodes: Sequence[Host], cpus: Mapping[str, int]) -> dict[str, str]:
+    """Return those of this job's variables that would differ if it had only some `nodes`, for launchers that read them.
+
+    `cpus` are those of the job on each node, by name.
+    """
+    names, ranks = ",".join(node.name for node in nodes), sum(node.ranks for node in nodes)
     values = {
-        "SLURM_JOB_NODELIST": ",".join(nodes), "SLURM_NODELIST": ",".join(nodes), "SLURM_JOB_NUM_NODES": count,
-        "SLURM_NNODES": count, "SLURM_NTASKS": ranks or each * count, "SLURM_NPROCS": ranks or each * count,
-        "SLURM_TASKS_PER_NODE": f"{each}(x{count})",
-        "SLURM_JOB_CPUS_PER_NODE": f"{min(slurm_cpus_of_nodes(environment), default=each)}(x{count})",
+        "SLURM_JOB_NODELIST": names, "SLURM_NODELIST": names, "SLURM_JOB_NUM_NODES": len(nodes),
+        "SLURM_NNODES": len(nodes), "SLURM_NTASKS": ranks, "SLURM_NPROCS": ranks,
+        "SLURM_TASKS_PER_NODE": ",".join(str(node.ranks) for node in nodes),
+        "SLURM_JOB_CPUS_PER_NODE": ",".join(str(cpus.get(node.name, node.ranks)) for node in nodes),
     }  # fmt: skip
-    return {name: str(values.get(name, value)) for name, value in environment.items()}
+    return {name: str(value) for name, value in values.items() if name in environment}
 
 
 def refuse_heterogeneous(environment: Mapping[str, str], library: str) -> None:

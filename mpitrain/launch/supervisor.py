@@ -22,7 +22,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import IO
 
@@ -81,6 +81,18 @@ class Caller:
     rest: bytes = b""
 
 
+@cache
+def _users_file_limits() -> tuple[int, int]:
+    """Return the limits of open files as they were before `run` has raised its own."""
+    return resource.getrlimit(resource.RLIMIT_NOFILE)
+
+
+def allow_all_files() -> None:
+    """Raise this process's soft limit of open files to the hard one. The ranks keep the user's."""
+    with suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (_users_file_limits()[1],) * 2)
+
+
 class Switchboard:
     """The end of all lifelines in `run`. It hands their lines to a `roll`; `variable` tells ranks how to connect.
 
@@ -91,7 +103,7 @@ class Switchboard:
     def __init__(self, roll: Roll, other_hosts: bool):
         self.roll, self._key = roll, secrets.token_hex(16)
         self._proven_key = self._key
-        self.file_limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self.file_limits = _users_file_limits()
         self._server, self._addresses = listen_for_hosts(other_hosts)
         self._server.setblocking(False)
         self.port: int = self._server.getsockname()[1]
@@ -338,7 +350,7 @@ def supervise(
     if code is not None and code < 0 and (roll.verdict is None or -code in (*ENDINGS, signal.SIGKILL)):
         verdict = Verdict(128 - code, "the launcher was killed" * (code == -signal.SIGKILL))
     _end_job(launcher, board)
-    if (code is None or roll.verdict is not None) and roll.expected.frozen is None:  # else keepers are among them
+    if (code is None or roll.verdict is not None) and not roll.expected.survives:  # else keepers are among them
         end_children()
     if verdict.code and (endings := relay.endings):
         return Verdict(128 + endings[0], "" if code else verdict.line)

@@ -76,7 +76,7 @@ class Wrong(nn.Linear):
 
 def trainer_of(world, optimiser=AdamW, **options):
     model = nn.Sequential(a=Wrong(2, 8), b=nn.Tanh(), c=Wrong(8, 8), head=Wrong(8, 2))
-    return mpitrain.Trainer(world, model, CLASSES, DISC, optimiser, lr=0.01, global_batch=24, epochs=3, **options)
+    return mpitrain.Trainer(world, model, CLASSES, DISC, optimiser, global_batch=24, epochs=3, **{"lr": 0.01} | options)
 
 
 @pytest.mark.parametrize("errs", ["forward", "backward"])
@@ -102,6 +102,19 @@ def test_a_wrong_core_is_named_and_not_the_stages_that_get_its_numbers(ranks, op
             return before, found.ranks, is_telling
 
     assert list(virtual.run(program, ranks).results) == [((None, True), named, True)] * ranks
+
+
+def test_a_stage_is_not_blamed_for_what_another_processor_has_sent_it(monkeypatch):
+    """The error stands for other rounding."""
+    monkeypatch.setattr(Comparisons, "_kind", lambda self: "other" if self.trainer.world.rank == 0 else "usual")
+
+    def program(world):
+        with trainer_of(world, mesh="pipeline=2") as trainer:
+            for layer in trainer.partition.model.layers.values() if world.rank == 0 else ():
+                layer.errs = "forward"
+            return Comparisons(trainer).of_cores()
+
+    assert set(virtual.run(program, 6).results) == {(None, True)}
 
 
 @pytest.mark.parametrize("ranks", [2, 3])
@@ -210,6 +223,19 @@ def test_replicas_with_a_custom_optimiser_get_a_warning(tmp_path, caplog):
     with caplog.at_level(logging.WARNING):
         summary = fit(3, tmp_path, Flip(2, "values"), optimiser=Custom)[0]
     assert summary["replicas_alike"] is False and caplog.text.count("rank 2 on host") == 1
+
+
+@pytest.mark.parametrize("option", ["lr", "seed", "initial"])
+def test_replicas_that_a_program_sets_apart_get_a_warning(tmp_path, caplog, option):
+    def program(world):
+        with trainer_of(world) as usual:
+            weights = {name: array + world.rank for name, array in usual.weights()}
+        value = {"lr": 0.01 * (1 + world.rank), "seed": world.rank, "initial": weights}[option]
+        return mpitrain.fit(trainer_of(world, **{option: value}), tmp_path, progress="none")["replicas_alike"]
+
+    with caplog.at_level(logging.WARNING):
+        assert set(virtual.run(program, 2).results) == {False}
+    assert caplog.text.count("since they began with different weights or settings") == 1
 
 
 def test_other_processors_raise_no_alarm(tmp_path, monkeypatch):

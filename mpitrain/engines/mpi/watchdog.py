@@ -78,6 +78,9 @@ ARRIVAL = 0.1
 TOGETHER = 1.0
 """Seconds by which a rank delays its answer if it is about to reach a limit: the report then counts it in."""
 
+HOPELESS = 10
+"""Under --survive, so many times the limit for stalls end a wait for a rank that lives, and may be merely slow."""
+
 
 def watch(limits: Limits) -> None:
     """From now on this process is watched. Collective for all ranks of the job."""
@@ -188,8 +191,8 @@ class Watch:
                 hears = self._has_threads or time.monotonic() < self._carried + STEP
                 if hears:
                     self._talk(self._has_reason(waited))
-                overdue = waited >= self.limits.abort + (2 * self._survey.lifetime if hears else 0)
-                if overdue and not self._judge.only_deadlocks:
+                limit = self.limits.abort * (HOPELESS if self._judge.only_deadlocks else 1)
+                if waited >= limit + (2 * self._survey.lifetime if hears else 0):
                     self._report_alone(ABORT, self.limits.abort)
                 elif waited >= self.limits.warn and not (hears or self._reported):
                     self._report_alone(WARN, self.limits.warn)

@@ -4,21 +4,29 @@ They are compared before each evaluation, checkpoint and snapshot. So no state i
 newest one is always one to go back to.
 """
 
+import json
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NoReturn
 
-import numpy as np
-
+from mpitrain.engines.agreement import first_rank, from_rank_0, text_of
 from mpitrain.errors import WrongBits
+from mpitrain.launch.attempt import current_attempt
+from mpitrain.launch.hub import read_note, write_note
 from mpitrain.launch.lifeline import tell
 from mpitrain.log import logger
+from mpitrain.nn.container import descendants
+from mpitrain.training.description.changes import stored
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.assembly import drifting_algorithm, is_built_in
 from mpitrain.training.trainer.hardware import Comparisons, Dissent
 
 MOST_BLAMED = 64
 """Ranks. If more differ at one time, the hardware is not the cause."""
+
+SUSPECTS = "suspects"
+"""The hub's note that has the hostnames of the ranks that have first differed at a start."""
 
 KILLED_WITHIN = 30.0
 """Seconds in which `run --survive` ends the ranks, once it has heard of wrong hardware."""
@@ -41,6 +49,7 @@ class HardwareChecks:
         self._has_own_update = not all(is_built_in(type(part)) for some in parts for part in some)
         has_one_model = trainer.strategy.alike or not self._has_own_update  # or our strategies make one of several
         self._compares_cores = survives and has_one_model and self._comparisons.can_compare_cores
+        self._began_apart = False
         self._passed = -1  # the step
 
     def check(self, cores: bool = True) -> None:
@@ -51,30 +60,80 @@ class HardwareChecks:
         if self._compares_replicas and (found := self._comparisons.of_replicas()) is not None:
             line = f"step {step}: the parameters or the optimiser's state of {found} differ from {_others(found)}"
             self._compares_replicas = self._compares_cores = False
-            drifts = any(drifting_algorithm(one.strategy) for one in self._trainer._by_network.values())
-            if not self._trainer.world.allreduce(np.array([int(drifts)]), "max")[0]:  # else the trainer has warned
-                if not self._has_own_update:
-                    self._end("bits", found, line, "check the memory there, and code that changes them on some ranks")
-                self._warn(f"{line}; the training goes on, since a custom strategy or optimiser may be the cause")
+            self._judge_replicas(found, line)
         if cores and self._compares_cores:
-            self._check_cores(may_blame=True)
+            self._check_cores()
         self._passed = step
 
-    def check_at_start(self) -> None:
-        """Find out whether two replicas of a program's model can be compared, which no majority could tell later."""
-        trainer = self._trainer
-        if self._compares_cores and trainer.mesh.sides["data"] == 2 and trainer.description.caller == "program":
-            self._check_cores(may_blame=False)
-
-    def _check_cores(self, may_blame: bool) -> None:
-        found, is_telling = self._comparisons.of_cores()
-        if found is None:
+    def _judge_replicas(self, found: Dissent, line: str) -> None:
+        """End the run over replicas that differ, unless they may do so by design."""
+        trainer, world = self._trainer, self._trainer.world
+        drifts = any(drifting_algorithm(one.strategy) for one in trainer._by_network.values())
+        if first_rank(world, drifts) is not None:  # the trainer has warned of that
             return
-        line = f"step {self._trainer.done}: the results of {found} for one microbatch differ from {_others(found)}"
-        if is_telling and may_blame:
-            self._end("core", found, line, "check the processors there")
+        settings = json.dumps(stored(trainer.description))
+        if first_rank(world, settings != text_of(world, settings)) is not None or self._began_apart:
+            self._warn(f"{line}; the training goes on, since they began with different weights or settings")
+        elif self._has_own_update:
+            self._warn(f"{line}; the training goes on, since a custom strategy or optimiser may be the cause")
+        else:
+            self._end("bits", found, line, "check the memory there, and code that changes them on some ranks")
+
+    def check_at_start(self) -> None:
+        """Find out before the first step what a program lets differ between its ranks by design. Collective."""
+        if self._trainer.description.caller == "program":
+            self._began_apart = self._comparisons.of_replicas() is not None
+            self._check_cores_at_start()
+
+    def _check_cores_at_start(self) -> None:
+        """Compare the cores before the first step if the model has a program's code, which may depend on the rank.
+
+        A minority may be a wrong core or such code. So its hosts first get other ranks, and are blamed if they differ
+        again.
+        """
+        trainer, attempt = self._trainer, current_attempt()
+        if attempt is None or not self._compares_cores or self._began_apart or not self._has_own_model:
+            return
+        if (found := self._comparisons.of_cores()[0]) is None:
+            return
+
+        def earlier_suspects() -> list[str] | None:
+            with suppress(OSError):
+                before = read_note(attempt, SUSPECTS)
+                write_note(attempt, SUSPECTS, before or found.hostnames)
+                return before
+            return []
+
+        before = from_rank_0(trainer.world, earlier_suspects)
+        if found.outvoted and trainer.world.node_size < trainer.world.size and before in (None, found.hostnames):
+            self._end("bits" if before is None else "core", found, self._of_cores(found), "check the processors there")
+        self._stop_comparing_cores(found)
+
+    @property
+    def _has_own_model(self) -> bool:
+        """Whether a pass runs code of the program."""
+        task, layers = self._trainer.task, descendants(self._trainer.model)
+        return task.is_from_function or not (
+            is_built_in(task.loss) and all(is_built_in(type(one)) for _, one in layers)
+        )
+
+    def _check_cores(self) -> None:
+        found, is_telling = self._comparisons.of_cores()
+        if found is not None and is_telling:
+            doubt = " (unless the model's own code depends on the rank)" * self._has_own_model
+            self._end("core", found, self._of_cores(found) + doubt, "check the processors there")
+        if found is not None:
+            self._stop_comparing_cores(found)
+
+    def _of_cores(self, found: Dissent) -> str:
+        return f"step {self._trainer.done}: the results of {found} for one microbatch differ from {_others(found)}"
+
+    def _stop_comparing_cores(self, found: Dissent) -> None:
         self._compares_cores = False
-        self._warn(f"{line}; the model may depend on the rank or on random numbers, so cores are no longer compared")
+        self._warn(
+            f"{self._of_cores(found)}; the model may depend on the rank or on random numbers, so cores are no longer "
+            f"compared"
+        )
 
     def _warn(self, line: str) -> None:
         if self._trainer.world.rank == 0:

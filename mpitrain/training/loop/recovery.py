@@ -4,6 +4,7 @@ Rank 0 watches the clock, and asks the others to meet, as it does for a checkpoi
 and again when its copies have arrived. Meanwhile they take steps.
 """
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
@@ -31,17 +32,17 @@ SHORTEST = 2.0
 BYTES_A_SECOND, LONGEST_GUESS = 1e8, 120.0
 """Until a snapshot has been measured: the speed that is assumed for it, and the most seconds before it."""
 
-ACCOUNT = "account"
-"""The hub's note on a run that has its `Account`."""
+ACCOUNT, LOGGED = "account", "logged"
+"""The hub's notes: a run's `TimeAccount`; and the number of the job's events that the metrics of any run have."""
 
 
 @dataclass
-class Account:
+class TimeAccount:
     """The time of a run in one job, in seconds. It is *useful* unless it was lost, or a cost of --survive.
 
     Attributes:
-        began: When the first step began, as `time.time` has it.
-        events: The number of the job's events that were before that, or that the metrics have.
+        began: When the first step began, or a failure before it, as `time.time` has it.
+        events: The number of the job's events that the metrics have, or those of an earlier run.
         useful: The useful time up to each of the latest states that were kept, by step.
         saved: The same for the last checkpoint.
         spent: The time that was not useful, up to the newest of these states.
@@ -78,11 +79,11 @@ class Recovery:
         self._step, self._has_asked = -1, False  # the step of the latest snapshot
         stored = self._note(ACCOUNT, self._name)
         self._is_first = stored is None
-        self._account = Account(**stored) if stored else Account(time.time(), len(self._note(EVENTS) or ()))
+        self._account = TimeAccount(**stored) if stored else TimeAccount(math.inf, self._note(LOGGED) or 0)
         self._useful = self._account.useful.get(str(run.step), 0.0)  # up to `_since`
         self._since = self._began = self._due = self.world.now()
-        self._interval = SHORTEST
-        self._marks: dict[int, tuple[float, float]] = {}  # useful and spent time, of states that are being written
+        self._interval, self._connecting = SHORTEST, 0.0  # to connect is a cost only if it has to be done again
+        self._marks: dict[tuple[bool, int], tuple[float, float]] = {}  # useful and spent time, of unfinished states
 
     def start(self) -> None:
         """Begin the account of this attempt's steps, and plan its first snapshot."""
@@ -92,7 +93,8 @@ class Recovery:
         self._interval = min(max(SHORTEST, nbytes / BYTES_A_SECOND / SHARE), LONGEST_GUESS)
         self._since = self.world.now()
         self._due = self._since + (self._interval if self._is_first else SHORTEST)  # after a failure, copies are gone
-        account.began = time.time() if self._is_first else account.began
+        failed = [at for _, at, _ in (self._note(EVENTS) or [])[account.events :]]  # before the first step
+        account.began = min([account.began, time.time(), *failed])
         lost = max(0.0, time.time() - account.began - self._useful - account.spent)
         account.spent += lost
         account.useful[str(self._first)] = self._useful
@@ -127,16 +129,17 @@ class Recovery:
                 self._finish()
 
     def _begin(self) -> None:
-        self._writer.connect()
         self._step, self._began = self._run.step, self.world.now()
-        self.mark(self._step)
+        self.mark(self._step, is_checkpoint=False)
+        self._writer.connect()
+        connected = self.world.now()
         self._writer.begin(*self._confirmed_state())
-        self._cost = self.world.now() - self._began
+        self._cost, self._connecting = self.world.now() - connected, connected - self._began
 
     def _finish(self) -> None:
         began = self.world.now()
         beside, fault = self._writer.finish()
-        self._costs.append(self._cost + self.world.now() - began + beside)
+        self._costs.append(self._cost + self.world.now() - began + beside + self._connecting * bool(fault))
         self._interval = max(SHORTEST, median(self._costs) / SHARE)
         self._due = self._began + self._interval
         if self.world.rank == 0 and not fault:
@@ -152,15 +155,17 @@ class Recovery:
         yield
         self._since = since + self.world.now() - began
 
-    def mark(self, step: int) -> None:
+    def mark(self, step: int, is_checkpoint: bool = True) -> None:
         """Take note of the time at which a snapshot or a checkpoint of a `step` begins."""
         useful = self._useful + self.world.now() - self._since
-        self._marks = dict([*self._marks.items()][-3:]) | {step: (useful, time.time() - self._account.began - useful)}
+        if self.world.rank == 0:
+            self._marks[is_checkpoint, step] = useful, time.time() - self._account.began - useful
 
     def note_kept(self, step: int, is_checkpoint: bool = True) -> None:
         """Take note, on rank 0, that the state after a `step` is complete. Tell `run`, which may end the attempt."""
         account = self._account
-        useful, account.spent = self._marks[step]
+        useful, account.spent = self._marks[is_checkpoint, step]
+        self._marks = {key: one for key, one in self._marks.items() if key[0] != is_checkpoint or key[1] >= step}
         account.useful = dict([*account.useful.items()][-7:]) | {str(step): useful}
         if is_checkpoint:  # which serves as well as a snapshot
             account.saved = useful
@@ -175,10 +180,13 @@ class Recovery:
         self._log_events()
         useful = self._useful + self.world.now() - self._since
         failures = [line["event"] for line in self._run.files.events() if line["kind"] == "failure"]
-        with suppress(OSError):  # a program may train in this folder again
-            write_note(self._attempt, ACCOUNT, None, self._name)
         share = min(1.0, useful / max(time.time() - self._account.began, 1e-9))
         return {"failures": failures, "useful_share": share, "snapshot_seconds": median(self._costs or [0.0]) or None}
+
+    def forget(self) -> None:
+        """Close the account of a run that has ended, on rank 0. A program may train in its folder again."""
+        with suppress(OSError):
+            write_note(self._attempt, ACCOUNT, None, self._name)
 
     def close(self, is_saved: bool) -> None:
         """Hang up on the keepers. If the run's last step `is_saved`, they drop its snapshots."""
@@ -207,4 +215,6 @@ class Recovery:
                     run.files.log(line | {"lost_seconds": lost_seconds if place == last else None})
             account.events += len(new)
         with suppress(OSError):
+            if new:
+                write_note(self._attempt, LOGGED, account.events)
             write_note(self._attempt, ACCOUNT, asdict(account), self._name)

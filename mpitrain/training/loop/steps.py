@@ -261,8 +261,8 @@ class TrainingLoop(Run):
 
     def _steps(self) -> bool:
         """Train to the last step or until a callback stops it, and evaluate. False if a signal ends it: it is saved."""
+        self._checks.check_at_start()
         if self._recovery is not None:
-            self._checks.check_at_start()
             self._recovery.start()
         try:
             if not self._steps_until_asked():
@@ -542,6 +542,8 @@ class TrainingLoop(Run):
             check_attempt()
             shutil.rmtree(files.calls, ignore_errors=True)
             files.write_summary(summary)
+            if self._recovery is not None:
+                self._recovery.forget()
             if progress != "none":
                 show(terminal(progress), summary, str(files.path), trainer.task)
         return summary | {"folder": str(files.path)}

@@ -26,7 +26,7 @@ from mpitrain.engines.watch.endings import say_last
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import Address, Attempt
 from mpitrain.launch.hub import keepers_of, read_note, write_note
-from mpitrain.launch.keeper import Connection, Name
+from mpitrain.launch.keeper import KeeperConnection, Name
 from mpitrain.log import logger
 from mpitrain.training.store.checkpoint import (
     Checkpoint,
@@ -55,7 +55,7 @@ class Keepers:
 
     def __init__(self, attempt: Attempt, addresses: Sequence[Address | None]):
         self._key, self._addresses = attempt.key, list(addresses)
-        self._connections: dict[int, Connection] = {}
+        self._connections: dict[int, KeeperConnection] = {}
         self._lock = threading.Lock()
 
     def get(self, keeper: int, name: Name, span: range, checksum: int) -> bytearray | None:
@@ -67,7 +67,7 @@ class Keepers:
                 if keeper not in self._connections:
                     if len(self._connections) == CONNECTED:
                         self._connections.pop(next(iter(self._connections))).close()
-                    self._connections[keeper] = Connection.to(address, self._key)
+                    self._connections[keeper] = KeeperConnection.to(address, self._key)
                 return self._connections[keeper].get(name, span.start, span.stop, checksum)
             except OSError:
                 self._addresses[keeper] = None
@@ -153,7 +153,7 @@ class SnapshotWriter:
         self._keepers: list[Address] = []  # this and the next on rank 0
         self._homes: list[tuple[int, int]] = []
         self._own: list[Address] = []  # the keepers of this rank
-        self._connection: Connection | None = None
+        self._connection: KeeperConnection | None = None
         self._syncing: Work
         self._taking: tuple[Origin, Name, Written, str] | None = None  # the last is its fault
 
@@ -176,7 +176,7 @@ class SnapshotWriter:
         self._own = self._own or self._find_keepers()
         with suppress(OSError):  # `begin` tries again, and reports it
             if self._own and self._connection is None:
-                self._connection = Connection.to(self._own[0], self._attempt.key)
+                self._connection = KeeperConnection.to(self._own[0], self._attempt.key)
 
     def begin(self, origin: Origin, state: Mapping[str, Any]) -> None:
         """Give this rank's `state` to its keeper, which then sends the copy. Afterwards it may change. Collective."""
@@ -198,7 +198,7 @@ class SnapshotWriter:
     def finish(self) -> tuple[float, str]:
         """Wait for all copies, and give the manifest to the hub. Collective.
 
-        Return the most seconds of CPU time that keepers have spent for one rank, and what has gone wrong, if anything.
+        Return the seconds of CPU time that keepers have spent for one host, and what has gone wrong, if anything.
         """
         assert self._taking is not None
         (origin, name, own, fault), self._taking, seconds = self._taking, None, 0.0
@@ -214,7 +214,8 @@ class SnapshotWriter:
         if fault:
             self._disconnect()
         self._kept = self._kept if fault else name.snapshot
-        return float(self.world.allreduce(np.array([seconds]), "max")[0]), fault
+        total, hosts = self.world.allreduce(np.array([seconds, self.world.node_rank == 0])).tolist()
+        return max(total / hosts, float(self.world.allreduce(np.array([seconds]), "max")[0])), fault
 
     def close(self, is_needed: bool) -> None:
         """Hang up. Unless the newest snapshot `is_needed` for another attempt, free the keepers' memory."""
@@ -222,7 +223,7 @@ class SnapshotWriter:
             if not is_needed and self.world.rank == 0:
                 write_note(self._attempt, NEWEST, None, name_of(self._run))
             if not is_needed and self._connection is not None:
-                if self._taking is not None:
+                if self._taking is not None and self._taking[2].nbytes:
                     self._connection.finish_put()
                 self._put(Name(name_of(self._run), "end", ""), 0, (), kept="")
                 self._connection.finish_put()
@@ -242,7 +243,7 @@ class SnapshotWriter:
         return [self._keepers[number] for number in dict.fromkeys(own.tolist())]
 
     def _put(self, name: Name, nbytes: int, content: Any, kept: str) -> None:
-        self._connection = self._connection or Connection.to(self._own[0], self._attempt.key)
+        self._connection = self._connection or KeeperConnection.to(self._own[0], self._attempt.key)
         self._connection.start_put(name, nbytes, content, self._attempt.number, kept, *self._own[1:])
 
     def _seal(self, origin: Origin, name: Name, written: Sequence[Written]) -> str:

@@ -4,7 +4,7 @@
     cores         what they compute of one microbatch, forward and backward. Finds a core that is wrong again and again,
                   whose errors the sum of the gradients would spread evenly to all replicas.
 
-Only ranks with the same kernels and the same type of processor are compared. If all agree, that takes two small
+Only replicas with the same kernels and the same types of processors are compared. If all agree, that takes two small
 allreduces. Else rank 0 gathers the hashes, and the majority is right.
 
     Dixit and others, Silent data corruptions at scale, 2021; Hochschild and others, Cores that don't count, HotOS 2021
@@ -250,9 +250,14 @@ class Comparisons:
         if not (differ if trainer.mesh[sides] is world else world.allreduce(np.array([int(differ)]), "max")[0]):
             return None
         place = trainer.mesh.place(tuple(side for side in SIDES if side not in sides))
-        group = f"{place} {self._kind()}"
-        votes = gathered_values(world, Vote(group, _rank_in_job(trainer), socket.gethostname(), [*hashes.items()]))
-        found = from_rank_0(world, lambda: dissent_among(map(Vote._make, votes)))
+        own_vote = Vote(str(place), _rank_in_job(trainer), socket.gethostname(), [*hashes.items()])
+        every = gathered_values(world, (trainer.mesh.place(sides), self._kind(), own_vote))
+        kinds = defaultdict[int, list[str]](list)  # of all ranks of a replica, since they give each other their numbers
+        for replica, kind, _ in every:
+            kinds[replica].append(kind)
+        groups = {replica: hash(tuple(some)) for replica, some in kinds.items()}
+        votes = (Vote(f"{groups[replica]} {vote[0]}", *vote[1:]) for replica, _, vote in every)
+        found = from_rank_0(world, lambda: dissent_among(votes))
         return found and Dissent(*found)
 
 
