@@ -12,6 +12,8 @@ import pytest
 from failing_hosts import SurvivingJob, has_namespaces, send, undisturbed
 from watching import alive, wait_until
 
+from mpitrain.training.store.metric_fields import FIELDS
+
 pytestmark = [pytest.mark.jobs, pytest.mark.skipif(not has_namespaces(), reason="needs namespaces")]
 
 TRAINING = ("--hidden", "16", "16", "--global-batch", "8", "--epochs", "1", "--progress", "plain")
@@ -31,6 +33,7 @@ def ends_undisturbed(job, digest, failures):
     told = [line for line in job.metrics() if line["kind"] == "failure"]
     assert job.summary["parameters_sha256"] == digest and job.has_each_step_once()
     assert [line["event"] for line in told] == job.summary["failures"] and len(told) == failures, job.output
+    assert {*told[0]} == {field.name for field in FIELDS if "failure" in field.kinds} >= {*told[-1]}
     assert all(job.lines.count(line["event"]) for line in told) and 0 < job.summary["useful_share"] <= 1
     return told
 

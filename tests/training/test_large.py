@@ -20,7 +20,7 @@ from mpitrain.parallel.strategies import strategy
 from mpitrain.parallel.strategies.sharded import BucketBuffers
 from mpitrain.testing import assert_equals_serial
 from mpitrain.training.loop.summary import digest
-from mpitrain.training.store import checkpoint
+from mpitrain.training.store import checkpoint, rank_files
 from mpitrain.training.store.checkpoint import Origin, Weights, Writer, newest_in
 from mpitrain.training.trainer import evaluation
 from mpitrain.training.trainer.state import load_state, state_of
@@ -35,7 +35,7 @@ def small_is_large(monkeypatch):
     for module in boxes, layout, partition, strategy, checkpoint:
         monkeypatch.setattr(module, "BLOCK", 20_000)
     monkeypatch.setattr(checkpoint, "COPIED", 1000)
-    monkeypatch.setattr(checkpoint, "AT_ONCE", 1 << 16)
+    monkeypatch.setattr(rank_files, "AT_ONCE", 1 << 16)
     monkeypatch.setattr(evaluation, "LARGE", 1000)
 
 

@@ -10,7 +10,7 @@ from mpitrain.callbacks import Callback
 from mpitrain.data import Features
 from mpitrain.models import CLASSES, Metric
 from mpitrain.optim import SGD
-from mpitrain.training.store.metric_fields import FIELDS, METRIC, SCORE, TERM, is_built_in
+from mpitrain.training.store.metric_fields import EVENTS, FIELDS, METRIC, SCORE, TERM, is_built_in
 
 
 class LogsAtTheEnd(Callback):
@@ -46,6 +46,7 @@ def test_runs_write_the_documented_fields_and_no_others(tmp_path):
         (kind, field.name.replace(SCORE, "accuracy").replace(METRIC, "count").replace(TERM, "size"))
         for field in FIELDS
         for kind in field.kinds
+        if kind not in EVENTS  # tests/test_survive.py has these
     } | {("end", "mine")}
     assert written(tmp_path / "sync", "sync") == documented - {("epoch", "apart")}
     assert written(tmp_path / "local", "local") == documented - {("epoch", "waiting_seconds")}
