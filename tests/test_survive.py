@@ -313,6 +313,7 @@ def test_a_signal_to_run_ends_the_job(tmp_path, number, code):
         assert "goes on" not in job.output and (number == signal.SIGKILL or "saved at step" in job.output)
 
 
+@pytest.mark.busy  # Open MPI leaves the ranks half a second, so they need the cores
 @pytest.mark.parametrize("hosts", [(), (1, 1)], ids=["one host", "two hosts"])
 def test_sigterm_to_all_processes_saves_a_run_without_survive(tmp_path, hosts):
     with SurvivingJob(tmp_path, *["-n", "2"] * (not hosts), *RUN, hosts=hosts, survive=False) as job:
