@@ -83,10 +83,10 @@ def beside_ranks(environment: Mapping[str, str], nodes: Sequence[str]) -> tuple[
 def nodes_of_job(environment: Mapping[str, str]) -> list[str]:
     """Return the names of this job's nodes. Raise `UsageError` if SLURM does not say."""
     listed = environment.get("SLURM_JOB_NODELIST", "")
-    code, told = answer("scontrol", "show", "hostnames", listed)
-    if code or not told.split():
-        raise UsageError(f"--survive: expected the names of the nodes {listed!r} from scontrol, found {told.strip()!r}")
-    return told.split()
+    code, names = answer("scontrol", "show", "hostnames", listed)
+    if code or not names.split():
+        raise UsageError(f"--survive: expected the names of the nodes {listed!r} from scontrol, got {names.strip()!r}")
+    return names.split()
 
 
 def narrowed(environment: Mapping[str, str], nodes: Sequence[Host], cpus: Mapping[str, int]) -> dict[str, str]:

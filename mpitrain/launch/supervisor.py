@@ -304,9 +304,9 @@ class Relay:
             if not is_first and number != signal.SIGINT and time.monotonic() < self._first + ECHO:
                 return
             if saves and is_first:
-                told = f"mpitrain: asked the ranks to {saves}; Ctrl-C, or a signal after {ECHO:g} s, ends them at once"
+                line = f"mpitrain: asked the ranks to {saves}; Ctrl-C, or a signal after {ECHO:g} s, ends them at once"
                 with suppress(OSError):  # after SIGHUP the terminal may be gone
-                    print(told, file=sys.stderr, flush=True)
+                    print(line, file=sys.stderr, flush=True)
                 if number == signal.SIGTERM:
                     time.sleep(SPARED)
                 number = signal.SIGUSR1
