@@ -6,7 +6,7 @@ Importing this starts no MPI and loads nothing but Python: names are fetched whe
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from mpitrain import old_names
+from mpitrain.compat import names as old_names
 
 if TYPE_CHECKING:
     from mpitrain import callbacks as callbacks

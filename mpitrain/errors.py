@@ -2,8 +2,8 @@
 
 from typing import TYPE_CHECKING
 
+from mpitrain.compat.names import add_old_names
 from mpitrain.escaping import visible
-from mpitrain.old_names import add_old_names
 
 if TYPE_CHECKING:
     from mpitrain.collectives.steps import Chunks

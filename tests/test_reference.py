@@ -48,7 +48,8 @@ def test_public_names_have_docstrings_that_name_their_parameters(module):
 
 
 def test_the_reference_has_no_deprecated_names():
-    from mpitrain import old_names, tuning
+    from mpitrain import tuning
+    from mpitrain.compat import names as old_names
 
     assert set(names.exported("mpitrain.tuning")) == set(tuning.__all__) - set(old_names.NAMES["tuning"])
 

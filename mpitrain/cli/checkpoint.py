@@ -11,7 +11,7 @@ from mpitrain.errors import UsageError
 from mpitrain.files import check_writable, write_asked
 from mpitrain.log import logger
 from mpitrain.models import Pretrained, save_pretrained
-from mpitrain.nn.lora import share_adapters
+from mpitrain.nn.layers.lora import share_adapters
 from mpitrain.sizes import format_size
 from mpitrain.tensor_files import safetensors
 from mpitrain.training.command.trained import saved_run, trained, weights_of

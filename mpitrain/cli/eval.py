@@ -8,9 +8,9 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 
 from mpitrain.cli.options import with_other_data
+from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import NAMES, notes_of
 from mpitrain.errors import UsageError
-from mpitrain.old_rules import EDITION
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.flags import FileFlags
 from mpitrain.training.description.options import DataOptions

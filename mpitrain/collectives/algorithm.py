@@ -13,8 +13,8 @@ from typing import NamedTuple
 from mpitrain.collectives.schedule import PARTS_OF_A_STEP, ROUND, Schedule, Value, named, spell
 from mpitrain.collectives.source_lines import last_use, told
 from mpitrain.collectives.steps import Step
+from mpitrain.compat.names import add_old_names
 from mpitrain.errors import ScheduleError
-from mpitrain.old_names import add_old_names
 
 __all__ = ["Algorithm", "collective", "per_rank", "per_segment", "whole"]
 

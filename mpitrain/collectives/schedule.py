@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from mpitrain.collectives.source_lines import WATCHED, all_steps, told
 from mpitrain.collectives.steps import Combine, Copy, Move, Program, Reduce, Send, Step
-from mpitrain.old_names import add_old_names
+from mpitrain.compat.names import add_old_names
 
 if TYPE_CHECKING:
     from mpitrain.collectives.algorithm import Algorithm

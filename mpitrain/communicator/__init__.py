@@ -19,11 +19,11 @@ from mpitrain.communicator.choice import Algorithms, algorithms_of
 from mpitrain.communicator.describe import COLLECTIVES, begun
 from mpitrain.communicator.dispatch import Dispatch
 from mpitrain.communicator.methods import announced, cached, persistent
+from mpitrain.compat.names import add_old_names
 from mpitrain.engines.mpi.start import MPI
 from mpitrain.engines.mpi.world import MPIWorld, check_launcher
 from mpitrain.engines.watch.endings import end_job_on_failure
 from mpitrain.engines.watch.recorder import Notes
-from mpitrain.old_names import add_old_names
 from mpitrain.world import AlgorithmLike
 
 ULFM = "OMPI_MCA_mpi_ft_enable"

@@ -1,5 +1,6 @@
 """Readers of data sets, and how their samples are dealt to ranks."""
 
+from mpitrain.compat.names import add_old_names
 from mpitrain.data.catalogue import NAMES, load
 from mpitrain.data.readers.mnist_cifar import read_idx
 from mpitrain.data.samples.adapters import Stream, from_dataset
@@ -9,7 +10,6 @@ from mpitrain.data.samples.preprocessing import Preprocessing, preprocessing_of
 from mpitrain.data.samples.protocols import DescribedSamples, Form, Indices, Inputs, SampleKind, Samples
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import epoch_order, share
-from mpitrain.old_names import add_old_names
 
 __all__ = [
     "IGNORED",

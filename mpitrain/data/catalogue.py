@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple, overload
 from weakref import WeakKeyDictionary
 
+from mpitrain.compat.editions import EDITION, Rules, rules_of
 from mpitrain.data.loading.cache import SMALL, VARIABLE, Cache, Stamp, cache_folder, stamp_of
 from mpitrain.data.loading.fitting import check_kind, check_task
 from mpitrain.data.loading.request import Options, Purpose, Request
@@ -23,7 +24,6 @@ from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.files import unreadable
-from mpitrain.old_rules import EDITION, Rules, rules_of
 
 EMBEDDED_FOLDER = Path(__file__).parent
 FASHION_FOLDER = EMBEDDED_FOLDER / "fashion6k"

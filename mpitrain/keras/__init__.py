@@ -12,6 +12,7 @@ TensorFlow's compiler XLA cannot call other code: the callbacks switch it off. W
 `jit_compile=False`.
 """
 
+from mpitrain.compat.names import add_old_names
 from mpitrain.keras import callbacks
 from mpitrain.keras.callbacks import (
     BroadcastGlobalVariablesCallback,
@@ -56,7 +57,6 @@ from mpitrain.keras.tensors import (
     broadcast_variables,
     reducescatter,
 )
-from mpitrain.old_names import add_old_names
 
 __all__ = [
     "Average", "BroadcastGlobalVariablesCallback", "Compression", "DistributedGradientTape", "DistributedOptimizer",

@@ -1,5 +1,6 @@
 """Networks, each with the recipe that trains it well. A new one is a file here and an entry in catalogue.py."""
 
+from mpitrain.compat.names import add_old_names
 from mpitrain.models.catalogue import MODELS, Model
 from mpitrain.models.cnn import cnn
 from mpitrain.models.dlrm import DLRM
@@ -16,7 +17,6 @@ from mpitrain.models.task import CLASSES, LIKED, NEXT_BYTE, NEXT_TOKEN, NUMBERS,
 from mpitrain.models.textcnn import textcnn
 from mpitrain.models.unet import unet
 from mpitrain.models.wav import wav
-from mpitrain.old_names import add_old_names
 
 __all__ = [
     "CLASSES", "DLRM", "LIKED", "MODELS", "NEXT_BYTE", "NEXT_TOKEN", "NUMBERS", "Metric", "Model", "Pretrained",

@@ -2,12 +2,12 @@
 
 from mpitrain.errors import UsageError
 from mpitrain.models.mlp import fully_connected
-from mpitrain.nn.activation import ReLU
 from mpitrain.nn.container import Sequential
-from mpitrain.nn.convolution import Conv2d
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.pooling import MaxPool2d
-from mpitrain.nn.shape import Flatten
+from mpitrain.nn.layers.activation import ReLU
+from mpitrain.nn.layers.convolution import Conv2d
+from mpitrain.nn.layers.pooling import MaxPool2d
+from mpitrain.nn.layers.shape import Flatten
 
 
 def cnn(

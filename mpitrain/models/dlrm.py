@@ -17,9 +17,9 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.models.mlp import fully_connected
 from mpitrain.nn.container import Container, Sequential
-from mpitrain.nn.embedding import Embedding
 from mpitrain.nn.initialise import normal
 from mpitrain.nn.layer import Call, Finished, Later
+from mpitrain.nn.layers.embedding import Embedding
 from mpitrain.ops.matmul import matmul
 
 

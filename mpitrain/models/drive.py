@@ -5,13 +5,13 @@ numbers. The paper's images are 66 x 200 pixels, through five convolutions; here
 """
 
 from mpitrain.errors import UsageError
-from mpitrain.nn.activation import ReLU
 from mpitrain.nn.container import Sequential
-from mpitrain.nn.convolution import Conv2d
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.linear import Linear
-from mpitrain.nn.shape import Flatten
+from mpitrain.nn.layers.activation import ReLU
+from mpitrain.nn.layers.convolution import Conv2d
+from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.layers.shape import Flatten
 
 
 def drive(

@@ -7,12 +7,12 @@ import numpy as np
 from mpitrain.errors import UsageError
 from mpitrain.models.published.model import Pretrained
 from mpitrain.models.published.reference import is_reference
-from mpitrain.nn.activation import SoftCap
-from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import Sequential, leaves
-from mpitrain.nn.embedding import LearnedPositions
 from mpitrain.nn.key_value_cache import KeyValueCache
 from mpitrain.nn.layer import Call
+from mpitrain.nn.layers.activation import SoftCap
+from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layers.embedding import LearnedPositions
 
 
 def generate(

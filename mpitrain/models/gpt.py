@@ -10,15 +10,15 @@ grow with depth (section 2.3).
 import math
 
 from mpitrain.models.recipe import Size
-from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import Residual, Sequential
-from mpitrain.nn.dropout import Dropout
-from mpitrain.nn.embedding import Embedding, LearnedPositions
-from mpitrain.nn.experts import MixtureOfExperts
 from mpitrain.nn.initialise import normal
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layer_norm import LayerNorm
-from mpitrain.nn.linear import Linear
+from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layers.dropout import Dropout
+from mpitrain.nn.layers.embedding import Embedding, LearnedPositions
+from mpitrain.nn.layers.experts import MixtureOfExperts
+from mpitrain.nn.layers.layer_norm import LayerNorm
+from mpitrain.nn.layers.linear import Linear
 
 DEVIATION = 0.02  # of starting weights, as in GPT-2's code
 

@@ -2,12 +2,12 @@
 
 import math
 
-from mpitrain.nn.activation import ReLU
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.linear import Linear
-from mpitrain.nn.shape import Flatten
+from mpitrain.nn.layers.activation import ReLU
+from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.layers.shape import Flatten
 
 
 def mlp(inputs: int | tuple[int, ...], classes: int, hidden: tuple[int, ...] = (128,)) -> Sequential:

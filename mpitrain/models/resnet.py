@@ -11,14 +11,14 @@ from typing import Any
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.nn.activation import ReLU
-from mpitrain.nn.batch_norm import NORMALISATIONS
 from mpitrain.nn.container import Residual, Sequential
-from mpitrain.nn.convolution import Conv2d
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.linear import Linear
-from mpitrain.nn.pooling import GlobalAveragePool
+from mpitrain.nn.layers.activation import ReLU
+from mpitrain.nn.layers.batch_norm import NORMALISATIONS
+from mpitrain.nn.layers.convolution import Conv2d
+from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.layers.pooling import GlobalAveragePool
 
 STAGES = (16, 32, 64)
 

@@ -6,8 +6,8 @@ about two words of bytes.
 
 from mpitrain.models.wav import wav
 from mpitrain.nn.container import Sequential
-from mpitrain.nn.embedding import Embedding
 from mpitrain.nn.initialise import normal
+from mpitrain.nn.layers.embedding import Embedding
 
 
 def textcnn(

@@ -13,14 +13,14 @@ of any size give outputs of that size.
 from collections.abc import Callable
 
 from mpitrain.errors import UsageError
-from mpitrain.nn.activation import ReLU
-from mpitrain.nn.batch_norm import NORMALISATIONS
 from mpitrain.nn.container import Sequential
-from mpitrain.nn.convolution import Conv1d, Conv2d
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.skip import Skip
-from mpitrain.nn.upsample import Upsample
+from mpitrain.nn.layers.activation import ReLU
+from mpitrain.nn.layers.batch_norm import NORMALISATIONS
+from mpitrain.nn.layers.convolution import Conv1d, Conv2d
+from mpitrain.nn.layers.skip import Skip
+from mpitrain.nn.layers.upsample import Upsample
 
 CONVOLUTIONS: dict[int, Callable[..., Layer]] = {2: Conv1d, 3: Conv2d}
 """By the number of axes of one input."""

@@ -4,14 +4,14 @@ Three 1-D convolutions, each normalised and with a ReLU, then the mean over time
 is nothing to choose but the widths. The paper's are 128, 256, 128 with kernels of 8, 5 and 3.
 """
 
-from mpitrain.nn.activation import ReLU
-from mpitrain.nn.batch_norm import NORMALISATIONS
 from mpitrain.nn.container import Sequential
-from mpitrain.nn.convolution import Conv1d
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.linear import Linear
-from mpitrain.nn.pooling import GlobalAveragePool
+from mpitrain.nn.layers.activation import ReLU
+from mpitrain.nn.layers.batch_norm import NORMALISATIONS
+from mpitrain.nn.layers.convolution import Conv1d
+from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.layers.pooling import GlobalAveragePool
 
 KERNELS = (7, 5, 3)  # odd ones, so that the length stays
 

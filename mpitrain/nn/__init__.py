@@ -1,29 +1,31 @@
 """Neural networks: modules, of which you write the forward, and layers with an explicit backward, which they call."""
 
+from mpitrain.compat.names import add_old_names
 from mpitrain.nn import initialise
-from mpitrain.nn.activation import GELU, ExactGELU, LeakyReLU, ReLU, Sigmoid, SiLU, SwiGLU, Tanh
-from mpitrain.nn.attention import Attention
-from mpitrain.nn.batch_norm import BatchNorm, SyncBatchNorm
 from mpitrain.nn.container import Branches, Container, Identity, Residual, Sequential
-from mpitrain.nn.convolution import Conv1d, Conv2d, Conv3d, ConvTranspose2d, WeightNormConv1d
-from mpitrain.nn.cross_attention import CrossAttention
-from mpitrain.nn.dropout import Dropout
-from mpitrain.nn.embedding import Embedding, LearnedPositions
-from mpitrain.nn.experts import MixtureOfExperts
-from mpitrain.nn.group_norm import GroupNorm
-from mpitrain.nn.layer import Buffer, Call, Layer, Parameter
-from mpitrain.nn.layer_norm import LayerNorm, RMSNorm
+from mpitrain.nn.layer import Buffer, Call, Layer, Parameter, Runners
+from mpitrain.nn.layers.activation import GELU, ExactGELU, LeakyReLU, ReLU, Sigmoid, SiLU, SwiGLU, Tanh
+from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layers.batch_norm import BatchNorm, SyncBatchNorm
+from mpitrain.nn.layers.convolution import Conv1d, Conv2d, Conv3d, ConvTranspose2d, WeightNormConv1d
+from mpitrain.nn.layers.dropout import Dropout
+from mpitrain.nn.layers.embedding import Embedding, LearnedPositions
+from mpitrain.nn.layers.experts import MixtureOfExperts
+from mpitrain.nn.layers.group_norm import GroupNorm
+from mpitrain.nn.layers.layer_norm import LayerNorm, RMSNorm
+from mpitrain.nn.layers.linear import Linear, VocabularyHead
+from mpitrain.nn.layers.pooling import AveragePool1d, AveragePool2d, GlobalAveragePool, MaxPool1d, MaxPool2d
+from mpitrain.nn.layers.recurrent import GRU, LSTM
+from mpitrain.nn.layers.shape import Flatten
+from mpitrain.nn.layers.skip import Skip
+from mpitrain.nn.layers.upsample import Upsample
 from mpitrain.nn.layout import Layout, Slot, init_weights, load_weights
-from mpitrain.nn.linear import Linear, VocabularyHead
 from mpitrain.nn.loss import Scored, binary_cross_entropy, huber, mean_squared_error, softmax_cross_entropy
-from mpitrain.nn.module import Module, Weight
-from mpitrain.nn.pooling import AveragePool1d, AveragePool2d, GlobalAveragePool, MaxPool1d, MaxPool2d
-from mpitrain.nn.recurrent import GRU, LSTM
-from mpitrain.nn.shape import Flatten
-from mpitrain.nn.skip import Skip
+from mpitrain.nn.modules.calls import call_layer
+from mpitrain.nn.modules.cross_attention import CrossAttention
+from mpitrain.nn.modules.module import Module, Weight
+from mpitrain.nn.predict import predict as _predict
 from mpitrain.nn.torch_export import in_torch
-from mpitrain.nn.upsample import Upsample
-from mpitrain.old_names import add_old_names
 from mpitrain.ops.rotary import Rotary
 from mpitrain.tape.functions import (
     custom_gradient,
@@ -104,5 +106,7 @@ __all__ = [
     "stop_gradient",
 ]
 
+Runners.call = call_layer
+Runners.predict = _predict
 
 add_old_names(__name__)

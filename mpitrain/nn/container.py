@@ -22,7 +22,6 @@ from typing import Any, Literal
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.nn.dropout import Dropout
 from mpitrain.nn.layer import Buffer, Call, Finished, Later, Layer, Parameter, described
 from mpitrain.nn.notes import annotate, notes_on, rebind
 from mpitrain.ops.cast import add
@@ -247,7 +246,7 @@ def check_repeats(model: Layer) -> None:
             times.subtract(2 * [*map(id, layer.layers.values())])  # in `layers`, and under one more name
             repeats += [one for one in layer._repeated if times[id(one)] > 0]
         for _, one in (pair for repeat in repeats for pair in leaves(repeat)):
-            if one.parameters() or one.buffers() or isinstance(one, Dropout):
+            if one.parameters() or one.buffers() or one._draws_by_path:
                 raise ValueError(
                     f"{path or type(layer).__name__}: one {type(one).__name__} is used at two places: expected a layer "
                     f'of its own at each; to share its weights, give the container ties={{"b.weight": "a.weight"}}'

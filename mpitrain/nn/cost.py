@@ -15,11 +15,11 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import Loan
 from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layer_step import LayerStep, shapes_for_flops
 from mpitrain.nn.logits import sketched
+from mpitrain.nn.modules.layer_step import LayerStep, shapes_for_flops
+from mpitrain.nn.modules.outline import Inlined, all_with_conditions
+from mpitrain.nn.modules.recording import Recording
 from mpitrain.nn.notes import notes_on
-from mpitrain.nn.outline import Inlined, all_with_conditions
-from mpitrain.nn.recording import Recording
 from mpitrain.tape.counting import LISTENER
 from mpitrain.tape.traced import Traced, flattened
 

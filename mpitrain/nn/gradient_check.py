@@ -24,8 +24,8 @@ from mpitrain.array import Array, to_host
 from mpitrain.nn.container import descendants, joined, put_off
 from mpitrain.nn.layer import Call, Later, Layer
 from mpitrain.nn.layout import Layout
+from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.notes import annotate
-from mpitrain.nn.outline import Inlined
 from mpitrain.ops.cast import is_half
 from mpitrain.tape.traced import flattened, mapped
 

@@ -19,7 +19,7 @@ import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
@@ -183,6 +183,13 @@ RECORDING: ContextVar[Any] = ContextVar("recording", default=None)
 """The `Recording` of the module whose own code runs now; see recording.py. Each virtual rank has its own."""
 
 
+class Runners:
+    """The functions behind `Layer.__call__` and `Layer.predict`. They need all other layers, so `nn` sets them."""
+
+    call: ClassVar[Callable[["Layer", Any, Any], Any]]
+    predict: ClassVar[Callable[["Layer", Any, Array | None, int], Any]]
+
+
 class _Values:
     """The attribute `values` of a layer. A module's code gets them traced, so that it cannot lose their gradient."""
 
@@ -259,6 +266,7 @@ class Layer:
     constant_layers: tuple[str, ...] = ()  # of a whole network: the layers that no pattern of `freeze` lets learn
     positionwise = False  # it computes each position of a sequence alone, wherever that is: see `Call.positions`
     ignores_padding = False  # its result does not depend on the padding behind each sequence: see packing.py
+    _draws_by_path = False  # its random numbers derive from its path, so one object cannot work at two places
 
     def __repr__(self) -> str:
         return described(self)
@@ -270,9 +278,7 @@ class Layer:
             *inputs: A batch. A layer that takes a tuple also takes its parts one by one.
             mask: Its padding mask, or None. Default: that of the module's batch.
         """
-        from mpitrain.nn.calls import call_layer  # which needs containers
-
-        return call_layer(self, inputs[0] if len(inputs) == 1 else inputs, mask)
+        return Runners.call(self, inputs[0] if len(inputs) == 1 else inputs, mask)
 
     def parameters(self) -> tuple[Parameter, ...]:
         """Return a `Parameter` for each array that the layer learns, such as `weight`. By default none."""
@@ -494,6 +500,4 @@ class Layer:
         Returns:
             One row for each sample: for classes their logits, for numbers the predictions in their own unit.
         """
-        from mpitrain.nn.predict import predict  # which needs containers
-
-        return predict(self, inputs, mask, batch)
+        return Runners.predict(self, inputs, mask, batch)

@@ -26,9 +26,9 @@ from mpitrain.nn.boxes import BLOCK, Box, read_part
 from mpitrain.nn.container import Sequential, check_repeats, descendants, owners_of
 from mpitrain.nn.initialise import normal, ones, uniform, zeros
 from mpitrain.nn.layer import Buffer, Cut, Layer, Parameter
+from mpitrain.nn.modules.outline import blocks_of, check_in_place, divided_modules
 from mpitrain.nn.notes import annotate, rebind
 from mpitrain.nn.omitted_weights import completed
-from mpitrain.nn.outline import blocks_of, check_in_place, divided_modules
 
 ON_DEVICES = 8
 """The alignment there: kernels read 16 bytes at a time, which are 8 numbers of a half type."""

@@ -17,10 +17,10 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.memory import empty
-from mpitrain.nn.activation import SoftCap
 from mpitrain.nn.container import Sequential, Wrapper, with_layers
 from mpitrain.nn.layer import Call, Finished, Later, Layer
-from mpitrain.nn.linear import Linear, VocabularyHead
+from mpitrain.nn.layers.activation import SoftCap
+from mpitrain.nn.layers.linear import Linear, VocabularyHead
 from mpitrain.nn.loss import Scored, check_label_shape, softmax_cross_entropy
 from mpitrain.nn.notes import is_built_in
 from mpitrain.ops.cast import is_half, wide_type, widened

@@ -7,13 +7,16 @@ mapping. The notes about a network as a whole are with the values of its outermo
 
 from collections.abc import Iterator, Mapping
 from copy import copy
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from mpitrain.array import Array
 from mpitrain.ops.cast import converted
 
-if TYPE_CHECKING:
-    from mpitrain.nn.layer import Layer
+
+class HasValues(Protocol):
+    """A layer, as far as its notes go."""
+
+    values: Any
 
 
 class WeightNotes(NamedTuple):
@@ -73,7 +76,7 @@ class Converting(Mapping[str, Array]):
         return len(self._stored)
 
 
-def as_stored(layer: "Layer", name: str) -> Array:
+def as_stored(layer: HasValues, name: str) -> Array:
     """Return a parameter without converting it: a frozen matrix may be of a half type, which `matmul` takes as b."""
     notes = notes_on(layer)
     stored = notes.as_stored
@@ -86,23 +89,23 @@ class ShapeOnly(NamedTuple):
     shape: tuple[int, ...]
 
 
-def is_built_in(layer: "Layer") -> bool:
+def is_built_in(layer: HasValues) -> bool:
     """Return whether the layer's own class is one of mpitrain's. What holds for that need not hold for a subclass."""
     return type(layer).__module__.startswith("mpitrain.")
 
 
-def kept_for_weight(layer: "Layer", x: Array) -> Any:
+def kept_for_weight(layer: HasValues, x: Array) -> Any:
     """Return the input `x`, or only its shape if the layer's `weight` is frozen. A user's subclass may need more."""
     is_needless = "weight" in notes_on(layer).frozen and is_built_in(layer)
     return ShapeOnly(x.shape) if is_needless else x
 
 
-def notes_on(layer: "Layer") -> WeightNotes:
+def notes_on(layer: HasValues) -> WeightNotes:
     """Return what is known of the weights that the layer has now."""
     return getattr(layer.values, "notes", NO_NOTES)
 
 
-def annotate(layer: "Layer", **notes: Any) -> None:
+def annotate(layer: HasValues, **notes: Any) -> None:
     """Give the layer the same values, with these fields of their `WeightNotes` replaced."""
     old, values = notes_on(layer), layer.values
     # Nothing is stored for a container of a user that has something else by the name `values`, such as a layer.
@@ -112,7 +115,7 @@ def annotate(layer: "Layer", **notes: Any) -> None:
         layer.values = noted
 
 
-def rebind(layer: "Layer", *arrays: Mapping[str, Array]) -> None:
+def rebind(layer: Any, *arrays: Mapping[str, Array]) -> None:
     """Bind the layer to values, gradients and buffers. Keep only the notes that are not about the earlier arrays."""
     old = notes_on(layer)
     if old is NO_NOTES:

@@ -22,17 +22,17 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.memory import empty
-from mpitrain.nn.activation import Activation, SwiGLU
-from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import Branches, Identity, Sequential, Wrapper, descendants, joined, with_layers
-from mpitrain.nn.dropout import Dropout
-from mpitrain.nn.embedding import Embedding, LearnedPositions
-from mpitrain.nn.experts import MixtureOfExperts
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layer_norm import LayerNorm, RMSNorm
-from mpitrain.nn.linear import Linear
+from mpitrain.nn.layers.activation import Activation, SwiGLU
+from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layers.dropout import Dropout
+from mpitrain.nn.layers.embedding import Embedding, LearnedPositions
+from mpitrain.nn.layers.experts import MixtureOfExperts
+from mpitrain.nn.layers.layer_norm import LayerNorm, RMSNorm
+from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.notes import is_built_in
-from mpitrain.nn.outline import Inlined
 from mpitrain.nn.positions import Heads, Positions, spans
 from mpitrain.ops.attention import Variant
 

@@ -2,13 +2,10 @@
 rest is padding (packing.py)."""
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from mpitrain.array import Array, namespace
 from mpitrain.ops.attention import Variant
-
-if TYPE_CHECKING:
-    from mpitrain.nn.attention import Attention
 
 Heads = tuple[Array, Array, Array]
 """Queries, keys and values, or their gradients: each (batch, positions, heads, width of a head)."""
@@ -45,12 +42,12 @@ class Positions:
         """Sum a small array over all parts of the sequences, in place."""
         raise NotImplementedError
 
-    def attend(self, layer: "Attention", heads: Heads, mask: Array | None, variant: Variant) -> tuple[Array, Array]:
+    def attend(self, layer: Any, heads: Heads, mask: Array | None, variant: Variant) -> tuple[Array, Array]:
         """Do what `layer.attend` does, for these queries and the keys of all parts. `mask` has the whole length."""
         raise NotImplementedError
 
     def attend_backward(
-        self, layer: "Attention", heads: Heads, mask: Array | None, variant: Variant, result: Heads, gradients: Heads
+        self, layer: Any, heads: Heads, mask: Array | None, variant: Variant, result: Heads, gradients: Heads
     ) -> None:
         """Do what `layer.attend_backward` does. The gradients of keys and values come from the queries of all parts."""
         raise NotImplementedError

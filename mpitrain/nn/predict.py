@@ -8,10 +8,10 @@ from mpitrain.array import Array, namespace, to_host
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Identity, Sequential, descendants
 from mpitrain.nn.cost import InputMismatch, try_forward
-from mpitrain.nn.embedding import Embedding
 from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layers.embedding import Embedding
+from mpitrain.nn.layers.shape import Flatten
 from mpitrain.nn.notes import as_stored, notes_on
-from mpitrain.nn.shape import Flatten
 from mpitrain.tape.traced import flattened, mapped
 
 

@@ -9,18 +9,18 @@ from collections.abc import Callable, Iterator, Mapping
 import numpy as np
 
 from mpitrain.errors import UsageError
-from mpitrain.nn.attention import Attention
-from mpitrain.nn.batch_norm import BatchNorm
 from mpitrain.nn.container import descendants, joined, leaves, owners_of
-from mpitrain.nn.convolution import Conv1d, Conv2d, Conv3d
-from mpitrain.nn.cross_attention import CrossAttention
-from mpitrain.nn.embedding import Embedding, LearnedPositions
-from mpitrain.nn.group_norm import GroupNorm
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layer_norm import LayerNorm
-from mpitrain.nn.linear import Linear
-from mpitrain.nn.module import Weight
-from mpitrain.nn.shape import Flatten
+from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layers.batch_norm import BatchNorm
+from mpitrain.nn.layers.convolution import Conv1d, Conv2d, Conv3d
+from mpitrain.nn.layers.embedding import Embedding, LearnedPositions
+from mpitrain.nn.layers.group_norm import GroupNorm
+from mpitrain.nn.layers.layer_norm import LayerNorm
+from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.layers.shape import Flatten
+from mpitrain.nn.modules.cross_attention import CrossAttention
+from mpitrain.nn.modules.module import Weight
 
 Laid = Callable[[np.ndarray], np.ndarray]
 

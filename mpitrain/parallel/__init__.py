@@ -1,6 +1,6 @@
 """Where networks meet ranks: who has which parameters, and who exchanges what, when."""
 
-from mpitrain.old_names import add_old_names
+from mpitrain.compat.names import add_old_names
 from mpitrain.parallel.collectives import allgather, allreduce, alltoall, bcast, gossip, reduce, reduce_scatter, shift
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.strategies.catalogue import strategy_named

@@ -25,8 +25,8 @@ from mpitrain.data import share
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
 from mpitrain.nn.container import Container, joined, leaves, with_layers
-from mpitrain.nn.experts import Dispatch, MixtureOfExperts
 from mpitrain.nn.layer import Call, Layer, Transfer
+from mpitrain.nn.layers.experts import Dispatch, MixtureOfExperts
 from mpitrain.ops.embedding import gather
 from mpitrain.world import World
 

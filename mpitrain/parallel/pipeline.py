@@ -18,10 +18,10 @@ import numpy as np
 from mpitrain.array import Array
 from mpitrain.engines.agreement import texts
 from mpitrain.errors import UsageError
-from mpitrain.nn.activation import SoftCap
 from mpitrain.nn.container import Identity, Sequential, joined
 from mpitrain.nn.cost import try_forward
 from mpitrain.nn.layer import Call, Finished, Later, Layer, Parameter
+from mpitrain.nn.layers.activation import SoftCap
 from mpitrain.nn.logits import DeferredLogits, sketched
 from mpitrain.nn.loss import Scored
 from mpitrain.parallel.pipeline_check import (

@@ -32,10 +32,10 @@ from mpitrain.collectives.steps import Step
 from mpitrain.data import share
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
-from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import descendants
 from mpitrain.nn.cost import pass_flops
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.packing import is_divisible
 from mpitrain.nn.positions import Heads, Positions, spans
 from mpitrain.ops.attention import Variant, band_of, pairs_seen

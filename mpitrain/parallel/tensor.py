@@ -26,16 +26,16 @@ from mpitrain.array import Array, namespace
 from mpitrain.data import share
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
-from mpitrain.nn.activation import Activation, SwiGLU, activated
-from mpitrain.nn.attention import NORMS, Attention
 from mpitrain.nn.container import Container, Identity, Sequential, descendants, with_layers
-from mpitrain.nn.embedding import Embedding
 from mpitrain.nn.layer import Call, Cut, Layer, Parameter, Transfer
-from mpitrain.nn.layer_norm import RMSNorm
-from mpitrain.nn.linear import Linear, VocabularyHead
-from mpitrain.nn.lora import A, B
-from mpitrain.nn.outline import Inlined
-from mpitrain.nn.recording import named
+from mpitrain.nn.layers.activation import Activation, SwiGLU, activated
+from mpitrain.nn.layers.attention import NORMS, Attention
+from mpitrain.nn.layers.embedding import Embedding
+from mpitrain.nn.layers.layer_norm import RMSNorm
+from mpitrain.nn.layers.linear import Linear, VocabularyHead
+from mpitrain.nn.layers.lora import A, B
+from mpitrain.nn.modules.outline import Inlined
+from mpitrain.nn.modules.recording import named
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.embedding import check_ids
 from mpitrain.ops.matmul import as_rows

@@ -7,14 +7,14 @@ from types import SimpleNamespace
 from typing import NamedTuple
 
 from mpitrain.errors import UsageError
-from mpitrain.nn.batch_norm import SyncBatchNorm
 from mpitrain.nn.container import descendants, joined, leaves, owners_of
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.layers.batch_norm import SyncBatchNorm
 from mpitrain.nn.layout import Layout, Slot
-from mpitrain.nn.module import Weight
+from mpitrain.nn.modules.module import Weight
+from mpitrain.nn.modules.outline import Inlined
+from mpitrain.nn.modules.recompute import recomputed_blocks
 from mpitrain.nn.notes import notes_on
-from mpitrain.nn.outline import Inlined
-from mpitrain.nn.recompute import recomputed_blocks
 from mpitrain.parallel.expert import check_frozen_alike, experts_in
 from mpitrain.parallel.frozen import Types, are_constant, division_of, frozen_types
 from mpitrain.parallel.frozen_shards import Division, frozen_blocks

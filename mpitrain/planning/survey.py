@@ -22,11 +22,11 @@ from mpitrain.nn.cost import (
     with_watched_code,
     workers,
 )
-from mpitrain.nn.embedding import Embedding
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layer_step import shapes_for_flops
+from mpitrain.nn.layers.embedding import Embedding
 from mpitrain.nn.layout import Layout
-from mpitrain.nn.outline import Inlined
+from mpitrain.nn.modules.layer_step import shapes_for_flops
+from mpitrain.nn.modules.outline import Inlined
 from mpitrain.tape.tape import Step
 from mpitrain.tape.traced import flattened, is_array, mapped, plain
 

@@ -8,13 +8,13 @@ import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-from mpitrain.nn.attention import NORMS, Attention
-from mpitrain.nn.convolution import Conv2d
 from mpitrain.nn.cost import pass_flops
-from mpitrain.nn.experts import MixtureOfExperts
 from mpitrain.nn.layer import Layer, Transfer
-from mpitrain.nn.linear import Linear
-from mpitrain.nn.module import Weight
+from mpitrain.nn.layers.attention import NORMS, Attention
+from mpitrain.nn.layers.convolution import Conv2d
+from mpitrain.nn.layers.experts import MixtureOfExperts
+from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.modules.module import Weight
 from mpitrain.parallel.pipeline_timeline import Costs
 from mpitrain.parallel.sequence import flops_beside_ring, flops_in_ring
 from mpitrain.parallel.tensor import (

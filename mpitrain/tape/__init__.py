@@ -1,4 +1,4 @@
-"""Automatic differentiation of NumPy code, in reverse mode. It knows arrays only; nn/module.py joins it to layers.
+"""Automatic differentiation of NumPy code, in reverse mode. It knows arrays only; nn/modules/ joins it to layers.
 
     traced.py      an array that knows its place on a tape, and takes over NumPy's functions
     primitive.py   an operation with a rule for each operand: compute it, and record it

@@ -5,7 +5,7 @@ defaults   else, on one node, the tables that stand in `defaults.py`
 prices     else, on several nodes, the lowest price on a network (`analysis/price/quick.py`)
 """
 
-from mpitrain.old_names import add_old_names
+from mpitrain.compat.names import add_old_names
 from mpitrain.tuning.candidates import THE_LIBRARY, Candidate, Choice
 from mpitrain.tuning.choose import Tuning, choose
 from mpitrain.tuning.measured import JobShape, Measured

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from random_weights import bound
 
 from mpitrain.nn import GELU, Call, Linear, ReLU, Sigmoid, SiLU, Tanh
-from mpitrain.nn.activation import ExactGELU, SwiGLU
+from mpitrain.nn.layers.activation import ExactGELU, SwiGLU
 
 pytestmark = [pytest.mark.torch, pytest.mark.gate]
 

@@ -5,8 +5,8 @@ import pytest
 from random_weights import bound
 
 from mpitrain.nn import Call
-from mpitrain.nn.convolution import WeightNormConv1d
-from mpitrain.nn.group_norm import GroupNorm
+from mpitrain.nn.layers.convolution import WeightNormConv1d
+from mpitrain.nn.layers.group_norm import GroupNorm
 
 pytestmark = [pytest.mark.torch, pytest.mark.gate]
 

@@ -6,10 +6,10 @@ import pytest
 from PIL import Image
 from refusals import refused
 
+from mpitrain.compat.editions import rules_of
 from mpitrain.data import load
 from mpitrain.data.catalogue import as_released
 from mpitrain.data.loading.folders import in_parts
-from mpitrain.old_rules import rules_of
 
 
 def image(path, number):

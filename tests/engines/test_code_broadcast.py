@@ -63,9 +63,9 @@ def test_a_rank_with_another_installation_runs_its_own_and_the_preflight_names_i
 
 @pytest.mark.parametrize("failing", [0, 1])
 def test_an_import_that_fails_ends_the_job_with_the_lines_of_its_traceback(job, failing):
-    code, said = job(3, f"rank == {failing} and on_import('mpitrain.nn.linear', lambda: 1 / 0)", *SHORT)
+    code, said = job(3, f"rank == {failing} and on_import('mpitrain.nn.layers.linear', lambda: 1 / 0)", *SHORT)
     assert code == 1 and said.count("ZeroDivisionError") == 1, said
-    assert f"mpitrain: rank {failing} of 3 failed:\n" in said and "    from mpitrain.nn.linear import " in said
+    assert f"mpitrain: rank {failing} of 3 failed:\n" in said and "    from mpitrain.nn.layers.linear import " in said
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import CLASSES, generate, pretrained, save_pretrained
 from mpitrain.models.published.hub import is_folder
 from mpitrain.nn.container import leaves
-from mpitrain.nn.lora import Adapter
+from mpitrain.nn.layers.lora import Adapter
 from mpitrain.nn.notes import notes_on
 from mpitrain.parallel import ShardedParameters
 from mpitrain.tensor_files import open_safetensors

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 import mpitrain.emulated as xp
 from mpitrain.array import to_host
 from mpitrain.nn import GELU, Call, Flatten, ReLU, Sigmoid, SiLU, Tanh
-from mpitrain.nn.activation import ExactGELU, SwiGLU
+from mpitrain.nn.layers.activation import ExactGELU, SwiGLU
 from mpitrain.ops import bias_activation
 from mpitrain.testing import check_gradients
 

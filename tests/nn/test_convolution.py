@@ -6,7 +6,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from mpitrain.nn import Conv1d, Conv2d
-from mpitrain.nn.convolution import WeightNormConv1d
+from mpitrain.nn.layers.convolution import WeightNormConv1d
 from mpitrain.ops import convolution as columns
 from mpitrain.ops import convolution as direct
 from mpitrain.testing import check_gradients

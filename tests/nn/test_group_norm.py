@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from mpitrain.nn import Call
-from mpitrain.nn.group_norm import GroupNorm
+from mpitrain.nn.layers.group_norm import GroupNorm
 from mpitrain.testing import check_gradients
 
 

@@ -8,8 +8,9 @@ import numpy as np
 import pytest
 
 import mpitrain
-from mpitrain import nn, old_names, virtual
+from mpitrain import nn, virtual
 from mpitrain.collectives import ring
+from mpitrain.compat import names as old_names
 from mpitrain.data import load
 from mpitrain.models import CLASSES, MODELS, Model
 from mpitrain.optim import Average
@@ -23,7 +24,43 @@ def python(*arguments):
     return subprocess.run([sys.executable, *arguments], text=True, capture_output=True, timeout=60, check=True)
 
 
-@pytest.mark.parametrize(("old", "new"), [item for item in old_names.MODULES.items() if "mpi." not in item[1]])
+MOVED = [(old, new) for old, new in old_names.MODULES.items() if "mpi." not in new and old not in old_names.SHORT_PATHS]
+
+
+def test_the_files_of_nn_keep_their_released_paths_without_a_warning():
+    program = """
+import pickle, mpitrain.nn.dropout
+from mpitrain import nn
+from mpitrain.nn.recording import Recording
+assert pickle.loads(b"cmpitrain.nn.linear\\nLinear\\n.") is nn.Linear and nn.attention.Attention is nn.Attention
+"""
+    assert not python("-W", "error", "-c", program).stderr
+
+
+@pytest.mark.parametrize("options", [{}, {"window": 2, "dropout": 0.5}])
+def test_attend_may_be_overridden_and_called_as_in_0_3_0(options):
+    class Watched(nn.Attention):
+        calls = 0
+
+        def attend(self, heads, mask, causal):
+            Watched.calls += 1
+            return super().attend(heads, mask, causal)
+
+        def attend_backward(self, heads, mask, causal, result, gradients):
+            Watched.calls += 1
+            super().attend_backward(heads, mask, causal, result=result, gradients=gradients)
+
+    x, found = np.random.default_rng(0).normal(size=(2, 5, 4)).astype(np.float32), []
+    for kind in (nn.Attention, Watched):
+        layer = kind(4, 2, causal=True, **options)
+        nn.init_weights(layer)
+        y, context = layer.forward(x, nn.Call(True))
+        found.append((y, layer.backward_input(context, x)))
+    assert Watched.calls == 2
+    np.testing.assert_array_equal(*found)
+
+
+@pytest.mark.parametrize(("old", "new"), MOVED)
 def test_an_old_module_has_the_names_of_todays(old, new):
     sys.modules.pop(f"mpitrain.{old}", None)
     with pytest.warns(DeprecationWarning) as heard:

@@ -2,7 +2,7 @@
 
 from mpitrain import nn
 from mpitrain.models.resnet import Subsample
-from mpitrain.nn.activation import Scale, SoftCap
+from mpitrain.nn.layers.activation import Scale, SoftCap
 
 
 class Crossed(nn.Module):

@@ -12,8 +12,8 @@ from mpitrain.models.gpt import gpt
 from mpitrain.models.recipe import Size
 from mpitrain.nn.container import Sequential
 from mpitrain.nn.layer import Call
+from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.layout import Layout
-from mpitrain.nn.linear import Linear
 from mpitrain.optim import LAMB, LARS, SGD, Adagrad, Adam, AdamW, Lion, Muon
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.mesh import Mesh, meshes

@@ -15,9 +15,9 @@ from mpitrain import Trainer, memory, nn, virtual
 from mpitrain.data import IGNORED, Batch
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import CLASSES, NEXT_TOKEN, Task, pretrained
-from mpitrain.nn import linear
-from mpitrain.nn.activation import SoftCap
 from mpitrain.nn.layer import Call
+from mpitrain.nn.layers import linear
+from mpitrain.nn.layers.activation import SoftCap
 from mpitrain.nn.logits import DeferredHead
 from mpitrain.optim import SGD
 from mpitrain.parallel import ShardedGradients, ShardedParameters

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.compat.editions import Rules
 from mpitrain.data.loading.assemble import Part
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.folders import (
@@ -31,7 +32,6 @@ from mpitrain.data.samples.protocols import Converted, Rows
 from mpitrain.data.samples.report import Keys
 from mpitrain.data.wording import counted, folded, listed
 from mpitrain.errors import UsageError
-from mpitrain.old_rules import Rules
 
 MOST_PARTS = 4  # more folders than these are classes, whatever is inside them
 

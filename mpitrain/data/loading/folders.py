@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from pathlib import Path, PurePosixPath
 
+from mpitrain.compat.editions import Rules
 from mpitrain.data.wording import counted, listed
 from mpitrain.errors import UsageError
-from mpitrain.old_rules import Rules
 
 PARTS = {
     **dict.fromkeys(("train", "training"), "train"),

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
+from mpitrain.compat.editions import Rules
 from mpitrain.data.loading.cache import Cache, Draft, Entry
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.preprocessing import KINDS_TAKEN, Preprocessing, Takes
@@ -12,7 +13,6 @@ from mpitrain.data.samples.protocols import SampleKind
 from mpitrain.data.samples.report import Keys, Report
 from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
-from mpitrain.old_rules import Rules
 
 Purpose = Literal["train", "score", "predict"]
 """train: hold a part out. score: all samples count as held out. predict: the same, and they need no targets."""

@@ -8,9 +8,9 @@ import json
 from dataclasses import dataclass, field, fields
 from typing import Any, Literal, NamedTuple
 
+from mpitrain.compat.editions import EDITION
 from mpitrain.data.samples.preprocessing import Preprocessing
 from mpitrain.data.samples.protocols import Form, SampleKind
-from mpitrain.old_rules import EDITION
 
 ColumnKind = Literal["number", "category", "date", "text"]
 

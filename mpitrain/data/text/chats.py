@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mpitrain.budget import check_room
+from mpitrain.compat.editions import rules_of
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.batch import IGNORED, Batch
@@ -35,7 +36,6 @@ from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_for, tokenize
 from mpitrain.data.text.whole_text import longest_text
 from mpitrain.data.wording import counted, find_name, folded, listed
 from mpitrain.errors import UsageError
-from mpitrain.old_rules import rules_of
 
 if TYPE_CHECKING:
     from mpitrain.data.readers.tables.source import TableFile

@@ -16,8 +16,8 @@ from mpitrain.models.published.names import Names, linear, same
 from mpitrain.models.published.settings import MOST_LAYERS, Settings
 from mpitrain.models.published.stems import CountedWords, Words, WordsAndTypes, table_of_words
 from mpitrain.nn.container import Sequential
-from mpitrain.nn.embedding import Embedding, LearnedPositions
 from mpitrain.nn.initialise import normal
+from mpitrain.nn.layers.embedding import Embedding, LearnedPositions
 
 # BERT.
 

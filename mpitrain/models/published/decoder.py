@@ -15,15 +15,15 @@ import numpy as np
 
 from mpitrain.models.published.family import dropout
 from mpitrain.models.published.names import Names, Stored, linear, same
-from mpitrain.nn.activation import Scale, SoftCap, SwiGLU
-from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import Residual, Sequential
-from mpitrain.nn.embedding import Embedding
-from mpitrain.nn.experts import MixtureOfExperts
 from mpitrain.nn.initialise import normal
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layer_norm import RMSNorm
-from mpitrain.nn.linear import Linear, VocabularyHead
+from mpitrain.nn.layers.activation import Scale, SoftCap, SwiGLU
+from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layers.embedding import Embedding
+from mpitrain.nn.layers.experts import MixtureOfExperts
+from mpitrain.nn.layers.layer_norm import RMSNorm
+from mpitrain.nn.layers.linear import Linear, VocabularyHead
 from mpitrain.ops.rotary import Rotary
 
 LAYER = "model.layers.{}"

@@ -17,14 +17,14 @@ from mpitrain.array import Array, namespace
 from mpitrain.models.published.family import dropout
 from mpitrain.models.published.names import Names, Stored, linear, same
 from mpitrain.models.published.settings import MOST_LAYERS, Settings
-from mpitrain.nn.activation import SwiGLU
-from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import Residual, Sequential
 from mpitrain.nn.initialise import normal
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layer_norm import LayerNorm
-from mpitrain.nn.linear import Linear, VocabularyHead
-from mpitrain.nn.module import Module, Weight
+from mpitrain.nn.layers.activation import SwiGLU
+from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layers.layer_norm import LayerNorm
+from mpitrain.nn.layers.linear import Linear, VocabularyHead
+from mpitrain.nn.modules.module import Module, Weight
 
 Layers = dict[str, Layer]
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.compat.editions import rules_of
 from mpitrain.data.samples.preprocessing import (
     BLANK,
     PROCESSOR,
@@ -56,11 +57,10 @@ from mpitrain.models.published.stems import resized_positions
 from mpitrain.models.published.tasks import TASKS
 from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.container import joined, leaves
-from mpitrain.nn.experts import MixtureOfExperts
-from mpitrain.nn.lora import A, B
+from mpitrain.nn.layers.experts import MixtureOfExperts
+from mpitrain.nn.layers.lora import A, B
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.selection import select
-from mpitrain.old_rules import rules_of
 from mpitrain.tensor_files import DamagedTensors, map_safetensors, safetensors
 
 ABOUT = {"format": "pt", "written_by": "mpitrain"}

@@ -9,8 +9,8 @@ from mpitrain.models.published.names import Names
 from mpitrain.models.published.settings import Settings
 from mpitrain.models.recipe import Recipe
 from mpitrain.nn.container import Sequential
-from mpitrain.nn.dropout import Dropout
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.layers.dropout import Dropout
 
 FINE_TUNING = partial(
     Recipe, data="", optimiser="adamw", scaling="none", weight_decay=0.01, decays="weights", warmup_steps=10, clip=1.0,

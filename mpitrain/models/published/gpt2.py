@@ -8,12 +8,12 @@ import math
 from mpitrain.models.published.family import FINE_TUNING, Family, dropout
 from mpitrain.models.published.names import same
 from mpitrain.models.published.settings import MOST_LAYERS, Settings
-from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import Residual, Sequential
-from mpitrain.nn.embedding import Embedding, LearnedPositions
 from mpitrain.nn.initialise import normal
-from mpitrain.nn.layer_norm import LayerNorm
-from mpitrain.nn.linear import Linear, VocabularyHead
+from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layers.embedding import Embedding, LearnedPositions
+from mpitrain.nn.layers.layer_norm import LayerNorm
+from mpitrain.nn.layers.linear import Linear, VocabularyHead
 
 
 def network(config: Settings, head: str, classes: int) -> Sequential:

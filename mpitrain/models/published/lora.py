@@ -19,9 +19,9 @@ from mpitrain.escaping import one_line
 from mpitrain.models.published.adapter import Factors, Training
 from mpitrain.models.published.names import look_up
 from mpitrain.models.published.reference import is_reference
-from mpitrain.nn.experts import MixtureOfExperts
-from mpitrain.nn.linear import Linear, VocabularyHead
-from mpitrain.nn.lora import USUAL_SCALE, A, Adapter, B, layers_and_parts
+from mpitrain.nn.layers.experts import MixtureOfExperts
+from mpitrain.nn.layers.linear import Linear, VocabularyHead
+from mpitrain.nn.layers.lora import USUAL_SCALE, A, Adapter, B, layers_and_parts
 
 if TYPE_CHECKING:
     from mpitrain.models.published.model import Pretrained

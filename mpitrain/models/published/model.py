@@ -33,9 +33,9 @@ from mpitrain.models.published.source import TIED, Published
 from mpitrain.models.published.tasks import TASKS
 from mpitrain.models.published.vocabulary import GrownTable
 from mpitrain.models.task import Task
-from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import Sequential, leaves
-from mpitrain.nn.dropout import Dropout
+from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layers.dropout import Dropout
 from mpitrain.nn.stored_weights import start_from
 
 Classes = int | Sequence[str] | None

@@ -13,8 +13,8 @@ from mpitrain.models.published.rotary import FULL, SLIDING, rotary_of
 from mpitrain.models.published.settings import Settings
 from mpitrain.models.published.stems import Words, table_of_words
 from mpitrain.nn.container import Sequential
-from mpitrain.nn.linear import Linear
-from mpitrain.nn.pooling import GlobalAveragePool
+from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.layers.pooling import GlobalAveragePool
 
 
 def modernbert_encoder(config: Settings) -> Encoder:

@@ -11,14 +11,14 @@ from collections.abc import Sequence
 from mpitrain.models.published.family import FINE_TUNING, Family
 from mpitrain.models.published.names import conv2d, linear, same
 from mpitrain.models.published.settings import MOST_LAYERS, Settings
-from mpitrain.nn.activation import ReLU
-from mpitrain.nn.batch_norm import NORMALISATIONS
 from mpitrain.nn.container import Residual, Sequential
-from mpitrain.nn.convolution import Conv2d
 from mpitrain.nn.initialise import normal
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.linear import Linear
-from mpitrain.nn.pooling import GlobalAveragePool, MaxPool2d
+from mpitrain.nn.layers.activation import ReLU
+from mpitrain.nn.layers.batch_norm import NORMALISATIONS
+from mpitrain.nn.layers.convolution import Conv2d
+from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.layers.pooling import GlobalAveragePool, MaxPool2d
 
 WIDTHS = {"basic": [64, 128, 256, 512], "bottleneck": [256, 512, 1024, 2048]}
 

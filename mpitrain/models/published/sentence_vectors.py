@@ -15,8 +15,8 @@ from mpitrain.errors import UsageError
 from mpitrain.files import parsing
 from mpitrain.models.published.encoder import FirstPosition, Layers
 from mpitrain.models.published.files import MODULES, POOLING, SENTENCE_CONFIG, SENTENCE_MODEL
-from mpitrain.nn.module import Module
-from mpitrain.nn.pooling import GlobalAveragePool
+from mpitrain.nn.layers.pooling import GlobalAveragePool
+from mpitrain.nn.modules.module import Module
 
 MODES = {"pooling_mode_mean_tokens": "mean", "pooling_mode_cls_token": "cls"}
 STEPS = {"Transformer": "", "Pooling": "1_Pooling", "Normalize": "2_Normalize"}

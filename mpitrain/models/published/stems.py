@@ -8,9 +8,9 @@ import numpy as np
 from mpitrain.array import Array
 from mpitrain.models.published.settings import Settings
 from mpitrain.nn.container import Sequential
-from mpitrain.nn.convolution import Conv2d
-from mpitrain.nn.embedding import Embedding
-from mpitrain.nn.module import Module, Weight
+from mpitrain.nn.layers.convolution import Conv2d
+from mpitrain.nn.layers.embedding import Embedding
+from mpitrain.nn.modules.module import Module, Weight
 
 CUBIC = -0.75
 """The slope of the bicubic kernel at a distance of 1, as in PyTorch (Keys 1981 has -0.5)."""

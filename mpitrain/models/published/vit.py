@@ -17,8 +17,8 @@ from mpitrain.models.published.names import Names, conv2d, linear, same
 from mpitrain.models.published.settings import Settings
 from mpitrain.models.published.stems import Patches
 from mpitrain.nn.container import Sequential
-from mpitrain.nn.linear import Linear
-from mpitrain.nn.module import Module
+from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.modules.module import Module
 
 
 def _shared(config: Settings, patch: int, eps: float) -> dict[str, Any]:

@@ -15,14 +15,14 @@ from mpitrain.models.published.encoder import Encoder, Layers, block_names, usua
 from mpitrain.models.published.family import FINE_TUNING, Family, dropout
 from mpitrain.models.published.names import Names, conv1d, linear, same
 from mpitrain.models.published.settings import Settings
-from mpitrain.nn.activation import ExactGELU
 from mpitrain.nn.container import Residual, Sequential
-from mpitrain.nn.convolution import Conv1d, WeightNormConv1d
-from mpitrain.nn.group_norm import GroupNorm
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layer_norm import LayerNorm
-from mpitrain.nn.linear import Linear
-from mpitrain.nn.pooling import GlobalAveragePool
+from mpitrain.nn.layers.activation import ExactGELU
+from mpitrain.nn.layers.convolution import Conv1d, WeightNormConv1d
+from mpitrain.nn.layers.group_norm import GroupNorm
+from mpitrain.nn.layers.layer_norm import LayerNorm
+from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.layers.pooling import GlobalAveragePool
 
 
 def wav2vec2_encoder(config: Settings) -> Encoder:

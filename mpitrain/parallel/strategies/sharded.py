@@ -32,7 +32,7 @@ from mpitrain.memory import give_back
 from mpitrain.nn.container import Sequential, Wrapper, leaves, with_layers
 from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.layout import Layout
-from mpitrain.nn.outline import Inlined, divided_modules, with_conditions
+from mpitrain.nn.modules.outline import Inlined, divided_modules, with_conditions
 from mpitrain.ops.cast import add_up
 from mpitrain.parallel.fixed_tree import TreeSum
 from mpitrain.parallel.pieces import Shard, pieces

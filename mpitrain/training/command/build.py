@@ -14,7 +14,7 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Pretrained, Task, balanced_weights
 from mpitrain.models.catalogue import check_positions
-from mpitrain.nn.lora import share_adapters
+from mpitrain.nn.layers.lora import share_adapters
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
 from mpitrain.planning.job import Arrangement
 from mpitrain.training.command.auto_mesh import applied, global_batch_of, with_choice

@@ -13,6 +13,7 @@ from typing import Any
 
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find, near, own_file
+from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import EMBEDDED, READERS, read
 from mpitrain.data.loading.request import Purpose
 from mpitrain.data.loading.team import Team
@@ -24,7 +25,6 @@ from mpitrain.models.catalogue import PER_POSITION, SUITED, suited_model
 from mpitrain.models.published.family import FINE_TUNING
 from mpitrain.models.published.hub import meant
 from mpitrain.nn.layer import Layer
-from mpitrain.old_rules import EDITION
 from mpitrain.parallel import SHARDED, SharedWeights, Strategy
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.training.command.flags import with_flags

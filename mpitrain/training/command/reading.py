@@ -3,13 +3,13 @@
 from dataclasses import replace
 from pathlib import Path
 
+from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import locate
 from mpitrain.data.loading.request import Purpose
 from mpitrain.data.samples.protocols import DescribedSamples
 from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.old_rules import EDITION
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.preparation import read_together
 from mpitrain.training.loop.signals import Signals

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import notes_of
 from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed
@@ -17,7 +18,6 @@ from mpitrain.launch.attempt import current_attempt
 from mpitrain.launch.hub import FOLDER, write_note
 from mpitrain.log import logger
 from mpitrain.models import Pretrained
-from mpitrain.old_rules import EDITION
 from mpitrain.optim import SCALINGS
 from mpitrain.training.command.auto_mesh import global_batch_of, with_choice
 from mpitrain.training.command.build import build, check_suited

@@ -17,8 +17,8 @@ from mpitrain.log import logger
 from mpitrain.models import Pretrained
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, Layer
+from mpitrain.nn.layers.lora import share_adapters
 from mpitrain.nn.layout import Layout, load_weights
-from mpitrain.nn.lora import share_adapters
 from mpitrain.nn.notes import annotate
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of

@@ -9,12 +9,12 @@ from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any, NamedTuple
 
-from mpitrain.nn.attention import NORMS, Attention
-from mpitrain.nn.batch_norm import SyncBatchNorm
 from mpitrain.nn.container import descendants, joined
-from mpitrain.nn.dropout import Dropout
 from mpitrain.nn.layer import Layer, is_plain
-from mpitrain.nn.module import Module
+from mpitrain.nn.layers.attention import NORMS, Attention
+from mpitrain.nn.layers.batch_norm import SyncBatchNorm
+from mpitrain.nn.layers.dropout import Dropout
+from mpitrain.nn.modules.module import Module
 from mpitrain.parallel.expert import mixtures
 from mpitrain.world import World
 

@@ -16,7 +16,7 @@ from mpitrain.data.loading import request
 from mpitrain.errors import UsageError
 from mpitrain.models import MODELS, Recipe
 from mpitrain.models.recipe import SIZES
-from mpitrain.nn.batch_norm import NORMALISATIONS
+from mpitrain.nn.layers.batch_norm import NORMALISATIONS
 from mpitrain.optim import OPTIMISERS
 from mpitrain.optim import SCHEDULES as RATES
 from mpitrain.parallel import SHARDED

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.compat.editions import EDITION
 from mpitrain.data import Stream
 from mpitrain.data.catalogue import as_released
 from mpitrain.data.samples.batch import packed_targets
@@ -24,11 +25,10 @@ from mpitrain.errors import UsageError
 from mpitrain.files import read_json
 from mpitrain.launch.attempt import current_attempt
 from mpitrain.log import logger
-from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.lora import A, share_adapters
-from mpitrain.old_rules import EDITION
+from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layers.lora import A, share_adapters
 from mpitrain.training.description.changes import Change, changes, learners_of
 from mpitrain.training.loop.signals import Signals
 from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, read_schema

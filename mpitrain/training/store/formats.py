@@ -15,7 +15,7 @@
          in the metrics a line for each failure
 
 Migrations work in memory: to open a run never changes its files. Each format has stored samples in tests/released/.
-`mpitrain/old_rules.py` has the rules by which the runs of earlier formats read their data.
+`mpitrain/compat/editions.py` has the rules by which the runs of earlier formats read their data.
 """
 
 import math

@@ -17,9 +17,9 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import combinations, islice
 from typing import Any, NamedTuple
 
-from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import Container, descendants
 from mpitrain.nn.layer import Layer, described, is_plain
+from mpitrain.nn.layers.attention import Attention
 from mpitrain.training.description.changes import Change
 from mpitrain.training.description.run import FOLLOWING_THE_MESH, Description
 

@@ -10,16 +10,16 @@ from typing import Any, NamedTuple, NoReturn, Self
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
+from mpitrain.compat.names import add_old_names
 from mpitrain.data import Form, Samples, Stream
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import agreed, rows
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.models.task import Task
-from mpitrain.nn.batch_norm import BatchNorm
 from mpitrain.nn.container import leaves
 from mpitrain.nn.layer import Layer
-from mpitrain.old_names import add_old_names
+from mpitrain.nn.layers.batch_norm import BatchNorm
 from mpitrain.optim import SGD, Optimiser
 from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.strategies.catalogue import strategy_named

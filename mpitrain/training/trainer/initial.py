@@ -13,8 +13,8 @@ from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.nn.container import joined, leaves
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.layers.lora import with_own_adapters
 from mpitrain.nn.layout import Layout
-from mpitrain.nn.lora import with_own_adapters
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.omitted_weights import completed
 from mpitrain.nn.selection import select

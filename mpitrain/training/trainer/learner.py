@@ -9,8 +9,8 @@ from typing import Any, Protocol
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.random_numbers import RandomNumbers
-from mpitrain.nn.recording import present_recording
+from mpitrain.nn.modules.random_numbers import RandomNumbers
+from mpitrain.nn.modules.recording import present_recording
 from mpitrain.optim import Optimiser
 from mpitrain.tape.refusals import refusal
 from mpitrain.training.trainer.initial import Initial

@@ -20,7 +20,7 @@ from mpitrain.models.task import Task
 from mpitrain.nn.container import joined
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import Layout
-from mpitrain.nn.module import Module
+from mpitrain.nn.modules.module import Module
 from mpitrain.nn.selection import select
 from mpitrain.optim import Optimiser
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy

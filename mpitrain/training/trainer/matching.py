@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.array import Array
+from mpitrain.compat.editions import EDITION
 from mpitrain.data.loading.fitting import FAR, NARROW, numbers_of
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.normalise import Statistics
@@ -21,13 +22,12 @@ from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.data.wording import folded, listed
 from mpitrain.models.dlrm import DLRM
 from mpitrain.nn.container import Sequential, joined, leaves, owners_of
-from mpitrain.nn.convolution import Conv2d
-from mpitrain.nn.dropout import Dropout
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.linear import Linear
-from mpitrain.nn.lora import A, B
-from mpitrain.nn.shape import Flatten
-from mpitrain.old_rules import EDITION
+from mpitrain.nn.layers.convolution import Conv2d
+from mpitrain.nn.layers.dropout import Dropout
+from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.layers.lora import A, B
+from mpitrain.nn.layers.shape import Flatten
 
 NEW = -1
 """The place in the run of a name that it did not have."""

@@ -27,8 +27,8 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Container, descendants
 from mpitrain.nn.layer import RECORDING, Call
-from mpitrain.nn.outline import with_conditions
-from mpitrain.nn.recording import ForeignLayer
+from mpitrain.nn.modules.outline import with_conditions
+from mpitrain.nn.modules.recording import ForeignLayer
 from mpitrain.ops.dropout import philox_key
 from mpitrain.parallel.lockstep import RanksDiffer
 from mpitrain.parallel.strategies.catalogue import strategy_named

@@ -19,16 +19,16 @@ from mpitrain.models.task import Task
 from mpitrain.nn.container import Identity, Sequential, Wrapper, descendants, mark_frozen, with_layers
 from mpitrain.nn.cost import cost
 from mpitrain.nn.layer import Call, Guarded, Layer
-from mpitrain.nn.linear import Linear
+from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.logits import DeferredHead, DeferredLogits, final_layers, has_large_head
 from mpitrain.nn.loss import Scored, softmax_cross_entropy
-from mpitrain.nn.module import Module
+from mpitrain.nn.modules.module import Module
+from mpitrain.nn.modules.outline import all_with_conditions, with_conditions
+from mpitrain.nn.modules.recompute import recomputed, recomputed_blocks
+from mpitrain.nn.modules.recording import in_a_loss
 from mpitrain.nn.notes import annotate, is_built_in, notes_on, rebind
-from mpitrain.nn.outline import all_with_conditions, with_conditions
 from mpitrain.nn.packing import packed, skippable
 from mpitrain.nn.positions import Positions
-from mpitrain.nn.recompute import recomputed, recomputed_blocks
-from mpitrain.nn.recording import in_a_loss
 from mpitrain.parallel.frozen import FrozenWeights
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.partition import ModelPartition

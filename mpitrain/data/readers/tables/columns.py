@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from mpitrain.compat.editions import Rules
 from mpitrain.data.readers.tables import cells, dates
 from mpitrain.data.samples.schema import ColumnKind
-from mpitrain.old_rules import Rules
 
 MOSTLY = 0.8
 """A column holds numbers or dates if this share of its cells does, or if all others are a few words."""

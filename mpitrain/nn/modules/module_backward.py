@@ -22,9 +22,9 @@ from typing import Any
 from mpitrain.array import Array, namespace
 from mpitrain.nn.container import SPENT, joined, own_lists
 from mpitrain.nn.layer import Finished, Later, Layer
+from mpitrain.nn.modules.outline import Holder, Member, Outline
+from mpitrain.nn.modules.recording import Recording
 from mpitrain.nn.notes import notes_on
-from mpitrain.nn.outline import Holder, Member, Outline
-from mpitrain.nn.recording import Recording
 from mpitrain.ops.cast import add
 from mpitrain.tape.primitive import copied, zeros
 from mpitrain.tape.traced import flattened

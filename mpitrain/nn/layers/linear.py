@@ -8,7 +8,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import he_normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
-from mpitrain.nn.lora import Adapter
+from mpitrain.nn.layers.lora import Adapter
 from mpitrain.nn.notes import as_stored, kept_for_weight, notes_on
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, check_activation, keeps_slope
 from mpitrain.ops.matmul import as_rows, linear, matmul

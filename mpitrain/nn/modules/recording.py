@@ -14,11 +14,11 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.errors import UsageError
-from mpitrain.nn.exchanges import Exchanges
 from mpitrain.nn.layer import RECORDING, UNBOUND, Call, Layer
+from mpitrain.nn.modules.exchanges import Exchanges
+from mpitrain.nn.modules.outline import Conditions, Holder, Member, Outline
+from mpitrain.nn.modules.random_numbers import RandomNumbers
 from mpitrain.nn.notes import NO_NOTES, notes_on
-from mpitrain.nn.outline import Conditions, Holder, Member, Outline
-from mpitrain.nn.random_numbers import RandomNumbers
 from mpitrain.ops.cast import is_half, wide_type
 from mpitrain.tape.backward import Backward
 from mpitrain.tape.primitive import copied, record_step, tapes_in

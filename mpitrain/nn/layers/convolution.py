@@ -13,8 +13,8 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import he_normal, normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
+from mpitrain.nn.layers.shape import AsImage
 from mpitrain.nn.notes import kept_for_weight, notes_on
-from mpitrain.nn.shape import AsImage
 from mpitrain.ops.cast import wide_type, widened
 from mpitrain.ops.convolution import Pair, Window, pair
 from mpitrain.ops.correlation import add_weight_gradient, correlate, input_gradient, swapped

@@ -8,6 +8,7 @@ import sys
 import warnings
 from collections import defaultdict
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from copy import copy
 from functools import partial, wraps
 from importlib import import_module
@@ -16,7 +17,17 @@ from opcode import opname
 from types import CodeType, ModuleType
 from typing import Any
 
+_IN_NN = {
+    "layers": "activation attention batch_norm convolution dropout embedding experts group_norm layer_norm linear lora "
+    "pooling recurrent shape skip upsample",
+    "modules": "calls cross_attention definitions exchanges layer_step module module_backward outline random_numbers "
+    "recompute recording",
+}
+SHORT_PATHS = {f"nn.{name}": f"nn.{folder}.{name}" for folder, names in _IN_NN.items() for name in names.split()}
+"""Paths that stay without a warning: every pickle of a network has them."""
+
 MODULES = {
+    **SHORT_PATHS,
     "analysis.estimate": "analysis.price",
     **{f"analysis.estimate.{name}": f"analysis.price.{name}" for name in ("bound", "curve", "estimate")},
     "analysis.lowering": "engines.shared.lowering",
@@ -307,6 +318,56 @@ def _values_of_nn(nn: Any) -> None:
     nn.Slot.__new__, nn.Layout.__init__ = make_slot, make_layout
     for kind in (nn.Attention, nn.BatchNorm, nn.GRU, nn.LayerNorm, nn.LSTM):
         kind.backward = _without_own_halves(nn.Layer.backward)
+    _allow_attend_without_variant(nn.Attention)
+
+
+_VARIANT: ContextVar[Any] = ContextVar("variant", default=None)
+"""What an `attend` without that parameter was not given, while it runs."""
+
+
+def _allow_attend_without_variant(attention: Any) -> None:
+    """Let programs call and override `attend` and `attend_backward` without the parameter `variant`."""
+    methods = {name: getattr(attention, name) for name in ("attend", "attend_backward")}
+    for name, method in methods.items():
+        setattr(attention, name, _with_default_variant(method))
+
+    def adapt(subclass: type, **keywords: Any) -> None:
+        super(attention, subclass).__init_subclass__(**keywords)
+        for name, method in methods.items():
+            own = getattr(getattr(subclass, name), "__code__", None)  # it may come from a mixin
+            if own and own.co_argcount == method.__code__.co_argcount - 1:
+                setattr(subclass, name, _without_variant(getattr(subclass, name), method.__code__.co_argcount))
+
+    attention.__init_subclass__ = classmethod(adapt)
+
+
+def _with_default_variant(method: Callable[..., Any]) -> Callable[..., Any]:
+    names = method.__code__.co_varnames[1 : method.__code__.co_argcount]
+    old_order = [name for name in names if name != "variant"]
+
+    @wraps(method)
+    def call(layer: Any, *arguments: Any, **keywords: Any) -> Any:
+        if "variant" in keywords or len(arguments) + len(keywords) != len(old_order):
+            return method(layer, *arguments, **keywords)
+        variant = _VARIANT.get() or import_module("mpitrain.ops.attention").Variant(layer.window, layer.cap)
+        return method(layer, **dict(zip(old_order, arguments, strict=False)), **keywords, variant=variant)
+
+    vars(call)["old_order"] = ["self", *old_order]
+    return call
+
+
+def _without_variant(override: Callable[..., Any], count: int) -> Callable[..., Any]:
+    @wraps(override)
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        if len(arguments) < count:  # from the program itself
+            return override(*arguments, **keywords)
+        token = _VARIANT.set(arguments[4])
+        try:
+            return override(*arguments[:4], *arguments[5:])
+        finally:
+            _VARIANT.reset(token)
+
+    return call
 
 
 def _without_own_halves(backward: Callable[..., Any]) -> Callable[..., Any]:
@@ -356,7 +417,8 @@ def _moved_to(old: str) -> ModuleType:
 
 def warn_of_module(old: str) -> None:
     """Warn that the module `old` has moved, in the name of the code that imports it."""
-    _warn(old, _moved_to(old).__name__, stacklevel=4)
+    if old.removeprefix("mpitrain.") not in SHORT_PATHS:
+        _warn(old, _moved_to(old).__name__, stacklevel=4)
 
 
 class _Finder:

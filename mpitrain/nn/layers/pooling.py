@@ -6,7 +6,7 @@ from typing import Any
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.shape import AsImage
+from mpitrain.nn.layers.shape import AsImage
 from mpitrain.ops.average_pool import average_pool, average_pool_gradient
 from mpitrain.ops.convolution import Pair, Window, pair
 from mpitrain.ops.matmul import matmul

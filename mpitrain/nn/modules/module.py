@@ -20,13 +20,13 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
-from mpitrain.nn.calls import call_module
 from mpitrain.nn.container import Container, own_lists
 from mpitrain.nn.layer import RECORDING, UNBOUND, Call, Finished, Later, Layer, Parameter
-from mpitrain.nn.module_backward import run_backward
-from mpitrain.nn.outline import Conditions, Group, Inlined, Outline
-from mpitrain.nn.random_numbers import RandomNumbers
-from mpitrain.nn.recording import Recording, check_thread, present_recording
+from mpitrain.nn.modules.calls import call_module
+from mpitrain.nn.modules.module_backward import run_backward
+from mpitrain.nn.modules.outline import Conditions, Group, Inlined, Outline
+from mpitrain.nn.modules.random_numbers import RandomNumbers
+from mpitrain.nn.modules.recording import Recording, check_thread, present_recording
 from mpitrain.tape.refusals import refusal
 from mpitrain.tape.traced import Operand, plain
 

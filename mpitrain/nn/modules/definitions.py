@@ -12,10 +12,10 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
-from mpitrain.nn.activation import Activation, LeakyReLU
 from mpitrain.nn.container import Branches, Identity
-from mpitrain.nn.linear import Linear
-from mpitrain.nn.shape import Flatten
+from mpitrain.nn.layers.activation import Activation, LeakyReLU
+from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.layers.shape import Flatten
 from mpitrain.ops.bias_activation import CUBIC, STEEPNESS, bias_activation
 from mpitrain.tape.functions import sigmoid
 from mpitrain.tape.primitive import copied, primitive

@@ -27,6 +27,8 @@ class Dropout(Layer):
         ValueError: Unless `p` is at least 0 and below 1.
     """
 
+    _draws_by_path = True
+
     def __init__(self, p: float = 0.1):
         if not 0 <= p < 1 or drop_level(p) == LEVELS:
             raise ValueError(f"p = {p}: expected a probability of at least 0 and below 1")

@@ -12,12 +12,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from mpitrain.nn.definitions import DEFINITIONS
 from mpitrain.nn.layer import RECORDING, Layer
-from mpitrain.nn.layer_step import call_explicit
-from mpitrain.nn.outline import Inlined, Member
-from mpitrain.nn.recompute import call_recomputed
-from mpitrain.nn.recording import Recording, check_thread, fitted, like_parameter, named, present_recording
+from mpitrain.nn.modules.definitions import DEFINITIONS
+from mpitrain.nn.modules.layer_step import call_explicit
+from mpitrain.nn.modules.outline import Inlined, Member
+from mpitrain.nn.modules.recompute import call_recomputed
+from mpitrain.nn.modules.recording import Recording, check_thread, fitted, like_parameter, named, present_recording
 from mpitrain.tape.primitive import tapes_in
 from mpitrain.tape.tape import OPEN
 from mpitrain.tape.traced import Operand, constant, flattened, is_array, mapped, plain, resolved

@@ -8,8 +8,8 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.linear import Linear
-from mpitrain.nn.module import Module
+from mpitrain.nn.layers.linear import Linear
+from mpitrain.nn.modules.module import Module
 from mpitrain.ops.attention import attention, attention_backward
 from mpitrain.tape.refusals import refusal
 

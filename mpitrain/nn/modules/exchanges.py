@@ -4,7 +4,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from mpitrain.nn.layer import Call
-from mpitrain.nn.outline import Conditions, Member, Outline
+from mpitrain.nn.modules.outline import Conditions, Member, Outline
 
 ALONE = nullcontext()
 """What is entered for a layer that waits for nobody."""

@@ -11,7 +11,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Call, Layer, Parameter
-from mpitrain.nn.linear import Linear
+from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.parts import bound_part, names_within, parameters_of_parts
 from mpitrain.nn.positions import Heads, Positions, spans

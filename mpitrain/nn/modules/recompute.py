@@ -12,8 +12,8 @@ from mpitrain.array import Array
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import Sequential, Wrapper, with_layers
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.outline import Inlined, blocks_of, divided_modules, with_conditions
-from mpitrain.nn.recording import Recording
+from mpitrain.nn.modules.outline import Inlined, blocks_of, divided_modules, with_conditions
+from mpitrain.nn.modules.recording import Recording
 from mpitrain.tape.primitive import record_step, snapshot
 from mpitrain.tape.refusals import refusal
 from mpitrain.tape.tape import Tape

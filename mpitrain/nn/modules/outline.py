@@ -13,12 +13,12 @@ from typing import Any, NamedTuple, Protocol
 
 from mpitrain.array import Array
 from mpitrain.errors import UsageError
-from mpitrain.nn.attention import Attention
 from mpitrain.nn.container import Branches, Container, Sequential, descendants, joined, leaves, put_off, with_layers
-from mpitrain.nn.experts import MixtureOfExperts
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.pooling import GlobalAveragePool
-from mpitrain.nn.recurrent import Recurrent
+from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layers.experts import MixtureOfExperts
+from mpitrain.nn.layers.pooling import GlobalAveragePool
+from mpitrain.nn.layers.recurrent import Recurrent
 
 
 class Lockstep(Protocol):

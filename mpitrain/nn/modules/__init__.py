@@ -1,0 +1,1 @@
+"""Modules: the user writes the forward, which calls layers, and a tape finds the backward."""
