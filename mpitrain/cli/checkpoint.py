@@ -7,11 +7,11 @@ from typing import Annotated, Literal
 import numpy as np
 from cyclopts import Parameter
 
+from mpitrain.compat.adapters import share_adapters
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable, write_asked
 from mpitrain.log import logger
 from mpitrain.models import Pretrained, save_pretrained
-from mpitrain.nn.layers.lora import share_adapters
 from mpitrain.sizes import format_size
 from mpitrain.tensor_files import safetensors
 from mpitrain.training.command.trained import saved_run, trained, weights_of
@@ -111,8 +111,7 @@ def _export_folder(run: Path, output: Path | None, layout: str, dtype: str | Non
     written = save_pretrained(model, output, weights, dtype=dtype, schema=schema, layout=layout)
     print(f"{output}: {written.tensors} tensors, {written.dtype}, {format_size(written.nbytes)}")
     if layout == "peft":
-        setting = "vocab_size" if model.task_name == "transcription" else "num_labels"
-        labels = f"; load it with {setting}={len(model.classes)}" if model.classes else ""
+        labels = f"; load it with {model._task.outputs_setting}={len(model.classes)}" if model.classes else ""
         print(f"an adapter for {model.published.base}{labels}")
         if config.init_weights is not None:
             logger.warning("the adapter fits that model only if %s had its frozen weights", config.init_weights)

@@ -7,6 +7,7 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 
 from mpitrain.data import DescribedSamples
+from mpitrain.data.account import account_of
 from mpitrain.data.catalogue import notes_of
 from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.data.wording import counted, listed
@@ -16,11 +17,6 @@ from mpitrain.training.command.flags import DataFlags
 
 DEFAULTS = DataFlags()
 MOST_COLUMNS = 40
-TARGETS = {
-    "embeddings": "similar vectors for the first two texts of a row",
-    "preferences": "which of the two answers is better",
-    "transcription": "what is said",
-}
 
 
 def data(
@@ -58,6 +54,7 @@ def data(
         if world.rank == 0:
             lines = [
                 *describe(samples),
+                *(line for line in account_of(samples) if line[0] not in ("input", "target")),
                 ("model", config.suited(samples).model),
                 *(("note", note) for note in notes_of(samples)),
             ]
@@ -80,10 +77,10 @@ def describe(samples: DescribedSamples) -> list[tuple[str, str]]:
         lines += [("", f"  {column.name:<{width}}  {_column(column, schema)}") for column in shown]
         lines += [("", f"  and {len(schema.columns) - len(shown):,} more")] * (len(schema.columns) > len(shown))
     name = f"{', '.join(schema.targets)}: " * bool(schema.targets)
-    name += f"for each {schema.labelled}, " * (schema.per_position or schema.task == "tags")
-    if schema.task in TARGETS:
+    name += f"for each {schema.labelled}, " * (schema.labelled != "sample")
+    if schema._task and schema._task.learnt:
         letters = f"; letters: {' '.join(schema.classes)}" * bool(schema.classes)
-        lines.append(("target", f"{name}{TARGETS[schema.task]}{letters}"))
+        lines.append(("target", f"{name}{schema._task.learnt}{letters}"))
     elif schema.classes:
         counts = listed(
             (f"{one} ({count:,})" for one, count in zip(schema.classes, report.class_counts, strict=True)), 20

@@ -76,7 +76,7 @@ def eval(
         for note in notes_of(samples) if other_data and world.rank == 0 else ():
             print(note, file=sys.stderr)
         weights, step = agreed(world, lambda: weights_of(run, found, best))
-        couples = schema is not None and schema.task == "embeddings"  # then the score depends on the batch
+        couples = schema is not None and schema.samples_in_row > 0  # then the score depends on the batch
         batch = found.origin.global_batch if couples else world.size
         trainer = build(
             world, replace(config, global_batch=batch, optimiser="sgd", momentum=0.0), samples, initial=weights

@@ -22,6 +22,7 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.data.text.corpus import MODEL_SEQUENCE
 from mpitrain.errors import UsageError
 from mpitrain.models import Pretrained
+from mpitrain.models.published.family import Head
 from mpitrain.models.published.hub import config_folder
 from mpitrain.models.published.source import Published
 from mpitrain.nn.layer import Layer
@@ -171,8 +172,8 @@ def _of_config_file(config: PublishedConfig) -> tuple[Config, Layer, Any, float]
     else:
         usual = min(MODEL_SEQUENCE, longest) if takes == "next token" else longest
         inputs = np.empty((0, config.sequence or usual), np.int64)
-    labels = published.labels if published.task == "classes" else ()
-    classes = (labels or 2) if "classes" in published.family.architectures else None
+    labels = published.labels if published.head is Head.CLASSES else ()
+    classes = (labels or 2) if Head.CLASSES in published.family.architectures else None
     network = Pretrained(published, classes, lora=config.lora, lora_modules=config.lora_modules)
     return replace(config, freeze=None if config.lora else published.family.freeze), network, inputs, math.inf
 

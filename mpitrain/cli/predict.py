@@ -14,19 +14,17 @@ from cyclopts import Parameter
 from mpitrain.cli.options import with_other_data
 from mpitrain.cli.table_output import WRITERS, OutputTable, write_table
 from mpitrain.data.catalogue import NAMES, notes_of
-from mpitrain.data.samples.report import Keys
+from mpitrain.data.samples.report import Keys, Predictions, likeliest
 from mpitrain.data.samples.schema import Schema
+from mpitrain.data.tasks import function_named
 from mpitrain.data.wording import counted
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.files import check_writable, write_asked
-from mpitrain.models.objectives import transcribed
 from mpitrain.training.command.flags import FileFlags
 
 DEFAULTS = FileFlags()
-OF_ANY_LENGTH = ("tags", "transcription")
-"""The tasks whose outputs have no one shape."""
 
 
 def predict(
@@ -79,8 +77,9 @@ def predict(
         print(note, file=sys.stderr)
     blocks = (_in_own_unit(schema, outputs) for outputs in _outputs(network, samples, inputs))
     keys = samples.report.keys
-    if schema.task in OF_ANY_LENGTH:
-        _show_sequences(schema, samples, blocks, output)
+    if schema._task and schema._task.predictions:
+        found = function_named(schema._task.predictions)(schema, samples, chain.from_iterable(blocks))
+        _show_sequences(schema, keys, found, output)
         return 0
     positions = samples.shape[:-1] if schema.per_position else ()
     if output is None and positions:
@@ -101,27 +100,20 @@ def predict(
     return 0
 
 
-def _show_sequences(schema: Schema, samples: Any, blocks: Iterable[np.ndarray], output: Path | None) -> None:
-    """Print the tag of each word, or the text of each sound; or write them as a table."""
+def _show_sequences(schema: Schema, keys: Keys, found: Predictions, output: Path | None) -> None:
+    """Print predictions that have no one shape, such as the tag of each word; or write them as a table."""
     if output is not None and output.suffix.lower() not in WRITERS:
         raise UsageError(f"--output {output}: expected a table for {schema.task}: {', '.join(WRITERS)}")
-    keys, each = samples.report.keys, chain.from_iterable(blocks)
-    if schema.task == "tags":
-        firsts = (np.flatnonzero(samples.test_batch(slice(at, at + 1)).target_mask) for at in count())
-        rows = _rows(schema, keys, (logits[places] for logits, places in zip(each, firsts, strict=False)))
-        names, types = ["tag", "probability"], [int, str, str, float]
-    else:
-        rows = zip(keys.rows(), ([transcribed(schema.classes, logits)] for logits in each), strict=True)
-        names, types = ["text"], [str, str]
+    rows, types = zip(keys.rows(), found.answers, strict=True), found.types
     if output is not None:
         total = sum(1 for _ in keys.rows())
-        write_table(output, OutputTable([*keys.names, *names], types, ([*key, *one] for key, one in rows), total))
+        write_table(output, OutputTable([*types], [*types.values()], ([*key, *one] for key, one in rows), total))
         print(f"{output}: {counted(total, 'row')}")
         return
     for _, some in groupby(rows, lambda row: row[0][:-1]):  # an empty line ends a sentence, as in CoNLL
         for key, answer in some:
             print(f"{one_line(key[-1])}\t{one_line(answer[0])}")
-        print(end="\n" * (schema.task == "tags"))
+        print(end="\n" * (len(keys.names) > 1))
 
 
 def _outputs(network: Any, samples: Any, path: Path) -> Iterator[np.ndarray]:
@@ -150,10 +142,7 @@ def _answers(schema: Schema, outputs: np.ndarray) -> list[list[str]]:
     if not schema.classes:
         digits = 6 if outputs.dtype == np.float32 else 9
         return [[f"{number:.{digits}g}" for number in row] for row in outputs.tolist()]
-    chances = 1 / np.exp(outputs - outputs.max(axis=1, keepdims=True)).sum(axis=1)
-    return [
-        [schema.classes[best], f"{chance:.4f}"] for best, chance in zip(outputs.argmax(axis=1), chances, strict=True)
-    ]
+    return likeliest(schema.classes, outputs)
 
 
 def _rows(schema: Schema, keys: Keys | None, blocks: Iterable[np.ndarray]) -> Iterator[tuple[Sequence[Any], list[str]]]:
@@ -174,7 +163,7 @@ def _table(
         names = ["probability_liked"]
     elif schema.classes:
         names = [names[0] if schema.columns else "class", "probability"]
-    elif schema.task == "embeddings":
+    elif schema.task and not names:
         first = next(rest := iter(blocks))
         names, blocks = [f"value_{number}" for number in range(1, first.shape[1] + 1)], chain([first], rest)
     elif len(names) != len(schema.target_mean) and not schema.task:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 
 from mpitrain.cli.draw import write_page
-from mpitrain.cli.runs import by_age, look, look_at_sweep, standings, sweep_table
+from mpitrain.cli.runs import by_age, incomparable, look, look_at_sweep, standings, sweep_table
 from mpitrain.errors import UsageError
 from mpitrain.files import check_writable
 from mpitrain.training.command.config_file import read_options
@@ -74,4 +74,5 @@ def _page_of_sweep(sweep: SweepFolder) -> "Page":
     ended = [path for path, trial in list(trials.items())[:MOST_CURVES] if trial.summary]
     best = [RunData.of_run(path, _options(path), "") for path in ended]
     title = sweep.path.absolute().name
-    return sweep_page(title, look_at_sweep(sweep).state, sweep.read().options, sweep_table(sweep, trials), best)
+    state = "; ".join(filter(None, (look_at_sweep(sweep).state, incomparable(trials.values()))))
+    return sweep_page(title, state, sweep.read().options, sweep_table(sweep, trials), best)

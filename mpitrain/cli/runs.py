@@ -7,23 +7,19 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from mpitrain.compat.migrations import migrate_summary
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.files import FAULTS, Unreadable, read_json
-from mpitrain.models import MODELS, NEXT_TOKEN, NUMBERS
 from mpitrain.training.command.config_file import read_options
 from mpitrain.training.loop.results import beside_guessing, check_details
 from mpitrain.training.store.damage import MISSING
 from mpitrain.training.store.folder_lock import LOCK, is_locked
-from mpitrain.training.store.formats import migrate_summary
 from mpitrain.training.store.run_folder import SWEEP, RunFolder
 from mpitrain.training.store.sweep_folder import SweepFolder
 
 LAST_LINE = 1 << 12
 """Bytes; no line of the metrics is longer."""
-
-SCORES = {task.score.label: task.score for task in (NEXT_TOKEN, NUMBERS, *(model.task for model in MODELS.values()))}
-"""Those of the command line's runs, by their names in a summary."""
 
 
 class Found(NamedTuple):
@@ -35,6 +31,15 @@ class Found(NamedTuple):
     seconds: float | None
     state: str
     summary: dict[str, Any] | None = None
+
+
+class Judgement(NamedTuple):
+    """The result by which runs are compared: the lowest `worse` is the best. It may depend on a global `batch`."""
+
+    label: str = ""
+    shown: str = ""
+    worse: float = math.inf
+    batch: int = 0
 
 
 def runs(folder: Path = Path("runs")) -> None:
@@ -54,7 +59,7 @@ def runs(folder: Path = Path("runs")) -> None:
     for path in by_age(folder):
         found = look_at_sweep(SweepFolder(path)) if (path / SWEEP).exists() else look(RunFolder(path))
         steps, seconds = ("" if number is None else f"{number:,.0f}" for number in (found.steps, found.seconds))
-        rows.append((str(path), found.model, steps, found.result, seconds, found.state))
+        rows.append((str(path), found.model, steps, _main_result(found), seconds, found.state))
     _print_table(rows)
 
 
@@ -155,18 +160,41 @@ def _weigh_classes(trials: Iterable[Found]) -> bool:
     return any(_details(trial).get("class_weights") for trial in trials)
 
 
-def _place(trial: Found, balanced: bool) -> tuple[bool, str, float, float]:
-    """Return what orders the trials: the kind of their score, which may differ; the score; then the loss."""
+def _judgement(trial: Found, balanced: bool = False) -> Judgement:
+    """Return what the task of a run is judged by; or, to compare it with class weights, the `balanced` accuracy."""
+    summary = trial.summary or {}
+    if balanced and (recall := _number(_details(trial), "balanced_accuracy")) is not None:
+        return Judgement("balanced accuracy", f"{recall:.2%}", -recall)
+    if not isinstance(judge := summary.get("judged_by"), dict):
+        return Judgement(str(summary.get("score", "")), trial.result)
+    value, sign = _number(summary, f"test_{judge.get('key')}"), -1 if judge.get("higher_is_better") else 1
+    worse, batch = math.inf if value is None else sign * value, int(_number(judge, "batch") or 0)
+    return Judgement(str(judge.get("label")), str(judge.get("shown")), worse, batch)
+
+
+def _main_result(run: Found) -> str:
+    """Return the result by which a run is judged, with its name unless that is the run's score."""
+    label, shown, *_ = _judgement(run)
+    return shown if run.summary is None or label == run.summary.get("score") else f"{label} {shown}"
+
+
+def _place(trial: Found, balanced: bool) -> tuple[bool, str, int, float, float]:
+    """Return what orders the trials: first what makes results incomparable; then the result, and the loss."""
     if trial.summary is None:
-        return True, "", trial.state == "diverged", 0.0
-    label = str(trial.summary.get("score"))
-    value, sign = None, 1
-    if balanced:
-        value, sign = _number(_details(trial), "balanced_accuracy"), -1
-    elif label in SCORES:
-        value, sign = _number(trial.summary, f"test_{SCORES[label].key}"), -1 if SCORES[label].higher_is_better else 1
-    loss = _loss(trial)
-    return False, label, math.inf if value is None else sign * value, math.inf if loss is None else loss
+        return True, "", 0, trial.state == "diverged", 0.0
+    (label, _, worse, batch), loss = _judgement(trial, balanced), _loss(trial)
+    return False, label, -batch, worse, math.inf if loss is None else loss
+
+
+def incomparable(trials: Iterable[Found]) -> str:
+    """Return a warning if the results of some trials depend on batches of different sizes; else ""."""
+    judged = [one for one in map(_judgement, trials) if one.batch]
+    if len({one.batch for one in judged}) < 2:
+        return ""
+    return (
+        f"the {judged[0].label} depends on the global batch, so only trials with the same one are compared, the "
+        f"largest first: a smaller one has fewer candidates, and scores higher"
+    )
 
 
 def _number(summary: dict[str, Any], key: str) -> float | None:
@@ -183,7 +211,8 @@ def sweep_table(sweep: SweepFolder, trials: dict[Path, Found]) -> list[Sequence[
     record = sweep.read()
     labels = {str(trial.summary.get("score")) for trial in trials.values() if trial.summary}
     score = min(labels) if len(labels) == 1 else "score"
-    decisive = ["balanced accuracy"] * _weigh_classes(trials.values())
+    balanced = _weigh_classes(trials.values())
+    decisive = sorted({_judgement(trial, balanced).label for trial in trials.values() if trial.summary} - labels)
     rows: list[Sequence[str]] = [(*record.vary, *decisive, score, "loss", "steps", "seconds", "state", "run")]
     for path, trial in trials.items():
         result = (
@@ -192,8 +221,8 @@ def sweep_table(sweep: SweepFolder, trials: dict[Path, Found]) -> list[Sequence[
         seconds = ".3g" if (trial.seconds or 0) < 100 else ",.0f"
         numbers = (_loss(trial), "#.4g"), (trial.steps, ","), (trial.seconds, seconds)
         cells = ("" if number is None else format(number, form) for number, form in numbers)
-        recall = _number(_details(trial), "balanced_accuracy")
-        first = ["" if recall is None else f"{recall:.2%}"] * len(decisive)
+        judged = _judgement(trial, balanced)
+        first = [judged.shown if judged.label == label else "" for label in decisive]
         rows.append((*record.trials[path.name].values(), *first, result.strip(), *cells, trial.state, str(path)))
     return rows
 
@@ -202,6 +231,8 @@ def print_sweep(sweep: SweepFolder) -> None:
     """Print the table of a sweep, the best trial first, and what that trial's score is worth."""
     trials = standings(sweep)
     _print_table(sweep_table(sweep, trials))
+    if warning := incomparable(trials.values()):
+        print(one_line(f"warning: {warning}"))
     details = _details(next(iter(trials.values())))
     with suppress(ValueError, TypeError, KeyError):  # damaged details spoil no table; `report` names them
         check_details(details)
@@ -219,7 +250,7 @@ def look_at_sweep(sweep: SweepFolder) -> Found:
     ended = sum(trial.summary is not None or trial.state == "diverged" for trial in trials)
     state = f"{'running ' * is_locked(sweep.path)}sweep, {ended} of {len(trials)} trials ended"
     best = trials[0]
-    return Found(best.model, None, best.result if best.summary else "", None, state)
+    return Found(best.model, None, _main_result(best) if best.summary and not incomparable(trials) else "", None, state)
 
 
 def _changed(run: Path) -> float:

@@ -7,7 +7,9 @@
 A run's schema holds its edition. The readers that are chosen by name, as in `--data text`, keep the rules of the
 releases in every edition. A reader asks `request.rules` for the one rule that it needs, and knows no release.
 
-What was refused and is now read needs no rule, and neither does a note: no stored run depends on them.
+There will be no further edition. A reader now stores what it has decided in the schema, and later reads follow that;
+where a schema is silent, they do what 0.4.0 did. What was refused and is now read needs no rule, and neither does a
+note: no stored run depends on them.
 """
 
 from typing import Any, Literal, NamedTuple

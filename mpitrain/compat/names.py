@@ -14,7 +14,7 @@ from functools import partial, wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from opcode import opname
-from types import CodeType, ModuleType
+from types import CodeType, ModuleType, SimpleNamespace
 from typing import Any
 
 _IN_NN = {
@@ -67,6 +67,8 @@ NAMES = {
 NOTES = "mpitrain.nn.notes"
 STATE = "mpitrain.training.trainer.state"
 
+NO_STEP = SimpleNamespace(results={}, terms={})
+
 REPLICATED = "replicated"
 """The only `Slot.group` that there was."""
 
@@ -87,7 +89,7 @@ def _located(error: Any, chunk: object, expected: object, found: object) -> Any:
     return error
 
 
-MEMBERS: Mapping[str, Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
+MEMBERS: dict[str, Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
     "collectives.algorithm": {"Algorithm.description": ("Algorithm.steps.__doc__", lambda a: a.steps.__doc__ or "")},
     "communicator": {
         "Communicator.by_library": ("Communicator.explain()", lambda comm: defaultdict(set)),
@@ -101,7 +103,12 @@ MEMBERS: Mapping[str, Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
         "ScheduleError.fault": ("str(error)", str),
         "ScheduleError.found": ("str(error)", lambda error: None),
     },
-    "models": {"Model.kind": ("Model.kinds", lambda model: model.kinds[0])},
+    "models": {
+        "Model.kind": ("Model.kinds", lambda model: model.kinds[0]),
+        "Task.class_weights": ("the weights that you have given it", lambda task: task._loss.class_weights),
+        "Task.is_from_function": ("the task as it is", lambda task: task._loss.is_taped),
+        "Task.sees_whole_batch": ("the task as it is", lambda task: task._loss.sees_whole_batch),
+    },
     "nn": {
         "Layer.begun_elsewhere": ("Layer.adds", lambda layer: import_module(NOTES).notes_on(layer).shared),
         "Layer.frozen_parameters": (
@@ -116,6 +123,9 @@ MEMBERS: Mapping[str, Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
         "Slot.group": ("Slot.cut", lambda slot: REPLICATED),
     },
     "training.trainer": {
+        "Trainer.asked": ("Trainer.strategy.asked", lambda trainer: trainer.strategy.asked),
+        "Trainer.results": ("the results of step()", lambda trainer: (trainer._last_step or NO_STEP).results),
+        "Trainer.terms": ("the terms of step()", lambda trainer: (trainer._last_step or NO_STEP).terms),
         "Trainer.collected": ("Trainer.passes.gradients", lambda trainer: trainer.passes.gradients),
         "Trainer.graphed": ("Trainer.computation.graphs", lambda trainer: getattr(trainer.passes, "graphs", None)),
         "Trainer.portion": ("Trainer.partition", lambda trainer: trainer.partition),
@@ -125,6 +135,8 @@ MEMBERS: Mapping[str, Mapping[str, tuple[str, Callable[[Any], Any]]]] = {
     },
 }
 """By module: attributes that its classes had, what to use instead, and how to get their value."""
+
+MEMBERS["training.trainer.own_step"] = {f"Step{path}": old for path, old in MEMBERS["training.trainer"].items()}
 
 KEYWORDS: Mapping[str, Mapping[str, Mapping[str, str]]] = {
     "keras": {name: {"tensor": "value"} for name in ("allgather", "allreduce", "broadcast")},
@@ -388,7 +400,17 @@ def _without_own_halves(backward: Callable[..., Any]) -> Callable[..., Any]:
     return whole
 
 
-VALUES = {"data": _values_of_data, "errors": _values_of_errors, "models": _values_of_models, "nn": _values_of_nn}
+def _values_of_own_step(own_step: Any) -> None:
+    import_module("mpitrain.training.trainer").Trainer.register(own_step.StepTrainer)  # of which it was a subclass
+
+
+VALUES = {
+    "data": _values_of_data,
+    "errors": _values_of_errors,
+    "models": _values_of_models,
+    "nn": _values_of_nn,
+    "training.trainer.own_step": _values_of_own_step,
+}
 
 
 # Modules that have moved.

@@ -19,8 +19,10 @@ from mpitrain.data.loading.fitting import check_kind, check_task
 from mpitrain.data.loading.request import Options, Purpose, Request
 from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.labelled import Images
+from mpitrain.data.samples.preprocessing import BEYOND_THE_TABLE
 from mpitrain.data.samples.protocols import DescribedSamples, SampleKind
 from mpitrain.data.samples.schema import Schema
+from mpitrain.data.tasks import function_named
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.files import unreadable
@@ -39,7 +41,7 @@ FORMATS = {
     "zarr": ("readers.arrays:read_zarr", "Zarr"),
     "text": ("text.corpus:read_text", "plain text"),
     "text classes": ("text.corpus:read_text_classes", "text files"),
-    "conll": ("text.tags:read_conll", "CoNLL"),
+    "conll": ("text.conll:read_conll", "CoNLL"),
     "lines": ("text.matching_texts:read_lines", "lines of text"),
     "speech": ("readers.transcripts:read_speech", "sound files"),
     "tokens": ("text.corpus:read_tokens", "token files"),
@@ -97,9 +99,10 @@ NAMES = (*EMBEDDED, *READERS)
 """The names that `load` takes in place of a path: of included data, and of readers."""
 
 TAKEN_BY = {
-    "target": ("table", "npy", "npz", "safetensors", "hdf5", "zarr", "text classes"),
+    "target": ("table", "npy", "npz", "safetensors", "hdf5", "zarr", "text classes", "conll"),
     **dict.fromkeys(("inputs", "categories", "numbers"), ("table", "npy", "npz", "safetensors", "hdf5", "zarr")),
-    **dict.fromkeys(("ignore", "separator", "decimal", "header", "dates", "sheet", "keep_rows"), ("table",)),
+    "ignore": ("table", "conll"),
+    **dict.fromkeys(("separator", "decimal", "header", "dates", "sheet", "keep_rows"), ("table",)),
     "encoding": ("table", "text", "text classes", "conll", "lines"),
     "image_size": ("pictures",),
     "tokenizer": ("table", "text", "text classes", "tokens", "topics", "conll"),
@@ -162,14 +165,14 @@ def load(
 _AS_RELEASED = WeakKeyDictionary[object, Callable[..., DescribedSamples]]()
 
 
-def as_released(samples: object, edition: int) -> DescribedSamples | None:
-    """Return samples that `load` has read, read again by the rules of an earlier `edition`.
+def as_released(samples: object, edition: int, schema: Schema | None = None) -> DescribedSamples | None:
+    """Return samples that `load` has read, read again by the rules of an `edition`, or through a run's `schema`.
 
     Return None for other samples, and if those rules refuse the data.
     """
     again = next((again for loaded, again in list(_AS_RELEASED.items()) if loaded is samples), None)
     try:
-        return None if again is None else again(edition=edition)
+        return None if again is None else again(edition=edition, schema=schema)
     except UsageError:
         return None
 
@@ -272,10 +275,7 @@ def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> Desc
                     f"--{option.replace('_', '-')}: expected none for {wanted.name}, whose format "
                     f"({FORMATS[format][1] or format}) has no use for it"
                 )
-        module, _, function = FORMATS[format][0].partition(":")
-        request.format = FORMATS[format][1]
-        reader: Callable[[Request], DescribedSamples] = getattr(import_module(f"mpitrain.data.{module}"), function)
-        samples = reader(request)
+        samples = _read_as(format, request)
         if request.takes is not None:
             check_kind(request, samples.kind)
             check_task(request, samples.schema)  # type: ignore[attr-defined]
@@ -293,6 +293,27 @@ def _read(wanted: Wanted, stamp: Stamp, folder: Path | None, team: Team) -> Desc
             raise UsageError(f"--augment: expected images, found {samples.kind} in {wanted.name}")
         return replace(samples, augment=True)
     return samples
+
+
+def _read_as(format: str, request: Request) -> DescribedSamples:
+    """Return the samples that the reader of a format makes, with the roles of their columns in a new schema.
+
+    If a text has a token that only the model's tokenizer knows, it is read again, for a table of tokens that grows.
+    """
+    reader, notes = function_named(FORMATS[format][0]), list(request.notes)
+    request.format = FORMATS[format][1]
+    try:
+        samples = reader(request)
+    except UsageError as error:  # which may have come from another rank, as text
+        own = request.options.preprocessing
+        may_grow = request.schema is None and request.rules.tokenizes_as_transformers
+        if not (may_grow and own is not None and own.vocabulary and BEYOND_THE_TABLE in str(error)):
+            raise
+        options = replace(request.options, preprocessing=replace(own, vocabulary=0))
+        request.options, request.notes = options, notes
+        return _read_as(format, request)
+    roles = request.roles.checked()
+    return replace(samples, schema=replace(samples.schema, roles=roles)) if roles and not request.schema else samples
 
 
 def explained(path: Path, fault: OSError | MemoryError) -> UsageError:

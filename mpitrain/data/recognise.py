@@ -5,7 +5,6 @@ from collections import Counter
 from itertools import islice
 from pathlib import Path
 
-from mpitrain.data.loading.fitting import TASK_DATA
 from mpitrain.data.loading.folders import ending, part_named, walk
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.text_files import head_of, is_text, wide_encoding
@@ -13,10 +12,9 @@ from mpitrain.data.readers import image_files, sounds
 from mpitrain.data.readers.tables import opening
 from mpitrain.data.readers.tables.cells import number
 from mpitrain.data.readers.tables.layout import SEPARATORS, SPACES
-from mpitrain.data.readers.transcripts import has_transcripts
+from mpitrain.data.tasks import function_named
 from mpitrain.data.text.corpus import is_llm_c, not_prose, syntax_in
 from mpitrain.data.text.syntax import ARFF, JSON, LIBSVM, TABLE
-from mpitrain.data.text.tags import is_conll
 from mpitrain.errors import UsageError
 
 MAGIC = {
@@ -58,48 +56,14 @@ LOOKED_AT = 3000  # files of a folder
 
 def recognise(request: Request) -> str:
     """Return the name of the reader for the request's path. Raise `UsageError` if there is none."""
-    path, task = request.path, request.schema.task if request.schema else None
-    is_open = task is None and request.takes is not None and request.rules.checks_task  # the data are to tell the task
-    if request.takes == "whole text" and (is_open or task == "tags") and _has_conll(request):
-        return "conll"
-    needs_texts = request.takes == "sound" and (is_open or task == "transcription") and request.purpose != "predict"
-    if needs_texts and has_transcripts(path):
-        is_wanted = task or request.options.target or getattr(request.preprocessing, "task", "") == "transcription"
-        if is_wanted or not _has_sounds_in_classes(request):
-            return "table"
-        request.note(
-            "each folder of sounds is a class; to train transcription, give the table of their texts as --data"
-        )
+    for task, is_wanted in request.possible_tasks():
+        if task.recognise and (found := function_named(task.recognise)(request, is_wanted)):
+            return str(found)
+    path, run = request.path, request.schema and request.schema._task
     found = _of_folder(request) if path.is_dir() else _of_file(request, path)
-    if task and found != "table" and (found := OTHER_READERS.get((task, found), "")) == "":
-        raise UsageError(f"{path}: expected {TASK_DATA[task]}, as in the run")
-    return found
-
-
-OTHER_READERS = {
-    ("tags", "text classes"): "conll",
-    ("embeddings", "text classes"): "lines",
-    ("transcription", "sounds"): "speech",
-}
-"""The reader for the run of a task, by that task and by the usual reader of a path that is no table."""
-
-
-def _has_conll(request: Request) -> bool:
-    """Return whether the path is a CoNLL file, or a folder whose first files include one."""
-    path, options = request.path, request.options
-    files = [path / name for name in islice(walk(path), 8)] if path.is_dir() else [path]
-    return not (options.target or options.inputs) and any(file.is_file() and is_conll(file) for file in files)
-
-
-def _has_sounds_in_classes(request: Request) -> bool:
-    """Return whether the sounds below the path are in two or more folders, besides those of parts such as train."""
-    classes = set()
-    for name in walk(request.path):
-        if BY_ENDING.get(ending(name)) == "sounds":
-            classes.add(tuple(folder for folder in name.split("/")[:-1] if not part_named(folder, request.rules)))
-        if len(classes) > 1:
-            return True
-    return False
+    if run and found != "table" and not (found := run.other_formats.get(found, "")):
+        raise UsageError(f"{path}: expected {run.needs}, as in the run")
+    return str(found)
 
 
 def _of_file(request: Request, path: Path) -> str:

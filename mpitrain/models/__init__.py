@@ -1,6 +1,7 @@
 """Networks, each with the recipe that trains it well. A new one is a file here and an entry in catalogue.py."""
 
 from mpitrain.compat.names import add_old_names
+from mpitrain.data.samples.letters import transcribed
 from mpitrain.models.catalogue import MODELS, Model
 from mpitrain.models.cnn import cnn
 from mpitrain.models.dlrm import DLRM
@@ -8,7 +9,7 @@ from mpitrain.models.drive import drive
 from mpitrain.models.generation import generate
 from mpitrain.models.gpt import gpt
 from mpitrain.models.mlp import mlp
-from mpitrain.models.objectives import embedding, preference, transcribed
+from mpitrain.models.objectives import embedding, preference
 from mpitrain.models.published.export import save_pretrained
 from mpitrain.models.published.model import Pretrained, pretrained
 from mpitrain.models.recipe import Recipe

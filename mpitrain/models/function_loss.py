@@ -8,16 +8,11 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.errors import UsageError
+from mpitrain.models.loss import name_of_function
 from mpitrain.nn.loss import Scored
 from mpitrain.ops.cast import widened
 from mpitrain.tape.grad import value_and_grad
 from mpitrain.tape.traced import constant, flattened, is_array, is_inexact, mapped, plain
-
-
-def name_of_function(function: Callable[..., Any]) -> str:
-    """Return the name of a function, of the one in a `partial`, or of the class of a callable object."""
-    function = getattr(function, "func", function)
-    return str(getattr(function, "__name__", type(function).__name__))
 
 
 @dataclass(frozen=True)

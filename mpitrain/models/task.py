@@ -4,7 +4,7 @@ import inspect
 import math
 import reprlib
 from collections.abc import Callable, Sequence
-from functools import partial
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -14,7 +14,8 @@ from mpitrain.data.samples.batch import IGNORED, as_batch, with_target_mask
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.data.samples.protocols import Samples
 from mpitrain.errors import UsageError
-from mpitrain.models.function_loss import FunctionLoss, name_of_function
+from mpitrain.models.function_loss import FunctionLoss
+from mpitrain.models.loss import Loss, name_of_function
 from mpitrain.nn.loss import binary_cross_entropy, huber, softmax_cross_entropy
 
 
@@ -70,7 +71,11 @@ class Metric(NamedTuple):
     higher_is_better: bool = True
 
 
-class SequenceMetric(Metric):
+class JudgingMetric(Metric):
+    """A share, such as an F1, by which runs are compared in the place of their task's score."""
+
+
+class SequenceMetric(JudgingMetric):
     """A metric whose `sums` get whole sequences, with the targets that do not count: outputs are not cut into rows."""
 
 
@@ -80,7 +85,9 @@ def _right_of_each_class(logits: np.ndarray, labels: np.ndarray) -> list[np.ndar
     return [np.bincount(known, right, classes), np.bincount(known, minlength=classes)]
 
 
-BALANCED_ACCURACY = Metric("balanced_accuracy", _right_of_each_class, lambda total: np.nanmean(total[0] / total[1]))
+BALANCED_ACCURACY = JudgingMetric(
+    "balanced_accuracy", _right_of_each_class, lambda total: np.nanmean(total[0] / total[1])
+)
 """The mean recall of the classes that are held out."""
 
 LABELS_AT_ONCE = 256
@@ -127,10 +134,6 @@ def _takes(function: Callable[..., Any], count: int) -> bool:
     except ValueError:
         return True
     return True
-
-
-class OfWholeBatch(partial[Any]):
-    """A loss that couples samples, marked by `Task.with_whole_batch`."""
 
 
 class Task(NamedTuple):
@@ -194,7 +197,8 @@ class Task(NamedTuple):
             key = key if key.isidentifier() and key != LOSS.key else "score"
             main = Score(key, key.replace("_", " "), lambda loss, mean: mean, ".4g", higher_is_better=higher_is_better)
         main = ACCURACY if main.key == ACCURACY.key else main
-        return cls(FunctionLoss(loss, score), main, ignored=ignored, positionwise=positionwise)
+        taped = Loss(FunctionLoss(loss, score), name_of_function(loss), is_taped=True)
+        return cls(taped, main, ignored=ignored, positionwise=positionwise)
 
     def check_loss(self) -> None:
         """Raise `UsageError` if the loss has the form that `from_function` takes, but was given to `Task` itself."""
@@ -211,17 +215,21 @@ class Task(NamedTuple):
         Its results are then the same on any number of ranks. An evaluation takes the held-out samples in their order,
         in batches as large as the global batch; those of a `Stream` all at once. Metrics see the same batches.
         """
-        return self._replace(loss=OfWholeBatch(self.loss))
+        return self._replace(loss=replace(self._loss, sees_whole_batch=True))
 
     @property
-    def sees_whole_batch(self) -> bool:
-        """Whether it comes from `with_whole_batch`."""
-        return isinstance(self.loss, OfWholeBatch)
+    def _loss(self) -> Loss:
+        """The loss with its traits."""
+        return Loss.of(self.loss)
 
     @property
-    def is_from_function(self) -> bool:
-        """Whether it comes from `from_function`."""
-        return isinstance(getattr(self.loss, "func", self.loss), FunctionLoss)
+    def _judged_by(self) -> Score:
+        """The result that decides which evaluation or which run is the best. Its `of` is that of the `score`."""
+        for metric in reversed(self.metrics):
+            if isinstance(metric, JudgingMetric):
+                label = metric.name.replace("_", " ")
+                return Score(metric.name, label, self.score.of, ".2%", higher_is_better=metric.higher_is_better)
+        return self.score
 
     def with_metrics(self, *metrics: Metric) -> "Task":
         """Return the same task with these `metrics`, too."""
@@ -238,7 +246,7 @@ class Task(NamedTuple):
         Raises:
             UsageError: The loss is not `softmax_cross_entropy`, or the weights are not numbers of 0 or more.
         """
-        if getattr(self.loss, "func", self.loss) is not softmax_cross_entropy:
+        if not self._loss.takes_labels:
             raise UsageError("class weights: expected a task with the loss softmax_cross_entropy, such as CLASSES")
         try:
             array = np.array(weights, np.float64)
@@ -250,14 +258,8 @@ class Task(NamedTuple):
                 f"balanced_weights(samples) computes them"
             )
         known = any(metric.name == BALANCED_ACCURACY.name for metric in self.metrics)
-        task = self._replace(loss=partial(self.loss, weights=array))
+        task = self._replace(loss=replace(self._loss, class_weights=array))
         return task if known else task.with_metrics(BALANCED_ACCURACY)
-
-    @property
-    def class_weights(self) -> np.ndarray | None:
-        """The weight of each class in training; None if there are none."""
-        ours = isinstance(self.loss, partial) and self.loss.func is softmax_cross_entropy
-        return getattr(self.loss, "keywords", {}).get("weights") if ours else None
 
     def higher_is_better(self, name: str) -> bool | None:
         """Return whether a higher value of the result `name` is better; None if the task does not know."""
@@ -269,18 +271,17 @@ class Task(NamedTuple):
         """The label that does not count: `ignored`, or the one that a `partial` of the loss is told to ignore."""
         if self.targets != "classes":
             return None
-        own = self.loss.keywords.get("ignore") if isinstance(self.loss, partial) else None
-        return own if isinstance(own, int) else self.ignored
+        return self.ignored if self._loss.ignored is None else self._loss.ignored
 
     def per_number(self, numbers: Callable[[], float]) -> "Task":
         """Return the task whose score is a mean over single numbers, where a prediction has `numbers()` of them."""
-        if not (self.score is RMSE or (self.score is ACCURACY and self.loss is binary_cross_entropy)):
+        if not (self.score is RMSE or (self.score is ACCURACY and self._loss.scores_each_number)):
             return self
         return self._replace(score=self.score._replace(of=lambda loss, total: self.score.of(loss, total / numbers())))
 
     def in_unit(self, deviation: Sequence[float]) -> "Task":
         """Return the task for targets that were divided by `deviation`: its RMSE is in their own unit."""
-        if self.score.key != "rmse" or self.is_from_function or all(one == 1 for one in deviation):
+        if self.score.key != "rmse" or self._loss.is_taped or all(one == 1 for one in deviation):
             return self
         unit = math.hypot(*deviation) / math.sqrt(len(deviation))  # so that the sums stay small enough for any type
         score = self.score._replace(of=lambda loss, squares: unit * self.score.of(loss, squares / len(deviation)))
@@ -295,8 +296,7 @@ class Task(NamedTuple):
                 score_sum=float(squares) if xp.__name__ == "numpy" else squares
             )
 
-        task = self._replace(score=score, loss=self.loss if len(deviation) == 1 else loss)
-        return task.with_whole_batch() if self.sees_whole_batch else task
+        return self._replace(score=score, loss=self.loss if len(deviation) == 1 else replace(self._loss, function=loss))
 
 
 ACCURACY = Score("accuracy", "accuracy", lambda loss, right: right, ".2%", higher_is_better=True)

@@ -262,8 +262,8 @@ class Layer:
     gradients: Mapping[str, Array] = UNBOUND
     running: Mapping[str, Array] = UNBOUND
     path = ""  # of names, from the model down to this layer; see `place`
-    always_frozen: tuple[str, ...] = ()  # of a whole network: patterns that stand before those of a trainer's `freeze`
-    constant_layers: tuple[str, ...] = ()  # of a whole network: the layers that no pattern of `freeze` lets learn
+    always_frozen: tuple[str, ...] = ()  # patterns of its parameters, which stand before those of a trainer's `freeze`
+    constant_layers: tuple[str, ...] = ()  # the layers in it that no pattern of `freeze` lets learn
     positionwise = False  # it computes each position of a sequence alone, wherever that is: see `Call.positions`
     ignores_padding = False  # its result does not depend on the padding behind each sequence: see packing.py
     _draws_by_path = False  # its random numbers derive from its path, so one object cannot work at two places
@@ -367,6 +367,13 @@ class Layer:
                 if arrays[name].shape != shape:
                     raise ValueError(f"the {role} of {name} must have shape {shape}, found {arrays[name].shape}")
         self.values, self.gradients, self.running = values, gradients, running
+
+    def _take_shapes(self, shapes: Mapping[str, tuple[int, ...]], complete: bool) -> bool:
+        """Change what the layer leaves open, such as the size of a table, to suit stored weights of these `shapes`.
+
+        They are `complete` unless frozen ones are omitted. Return True if the layer has changed. By default it cannot.
+        """
+        return False
 
     def is_trainable(self) -> bool:
         """Return whether the layer has a parameter that is not frozen."""

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array, assign, namespace
+from mpitrain.compat import adapters
 from mpitrain.errors import UsageError
 from mpitrain.nn.boxes import BLOCK, Box, read_part
 from mpitrain.nn.container import Sequential, check_repeats, descendants, owners_of
@@ -28,7 +29,7 @@ from mpitrain.nn.initialise import normal, ones, uniform, zeros
 from mpitrain.nn.layer import Buffer, Cut, Layer, Parameter
 from mpitrain.nn.modules.outline import blocks_of, check_in_place, divided_modules
 from mpitrain.nn.notes import annotate, rebind
-from mpitrain.nn.omitted_weights import completed
+from mpitrain.nn.omitted_weights import CHECKSUM, completed
 
 ON_DEVICES = 8
 """The alignment there: kernels read 16 bytes at a time, which are 8 numbers of a half type."""
@@ -350,6 +351,22 @@ class _DrawnRows:
         return self._rows[(slice(None), *box[1:])]
 
 
+def take_shapes(model: Layer, weights: Mapping[str, Any]) -> bool:
+    """Let each part of the network suit stored `weights`; see `Layer._take_shapes`. Return True if any has changed."""
+    changed = False
+    for path, part in list(descendants(model)):
+        if type(part)._take_shapes is not Layer._take_shapes:
+            prefix = f"{path}." if path else ""
+            shapes = {name.removeprefix(prefix): np.shape(weights[name]) for name in weights if name.startswith(prefix)}
+            changed |= part._take_shapes(shapes, complete=CHECKSUM not in weights)
+    return changed
+
+
+def adapt_network(model: Layer, weights: Mapping[str, Any]) -> bool:
+    """Give the network the tables, ties and adapters of the run that has stored these `weights`. True if it changes."""
+    return take_shapes(model, weights) | adapters.share_adapters(model, weights)
+
+
 def load_weights(model: Layer, weights: Mapping[str, Array]) -> None:
     """Bind a model to a float32 copy of these weights, on the host.
 
@@ -360,6 +377,7 @@ def load_weights(model: Layer, weights: Mapping[str, Array]) -> None:
     Raises:
         UsageError: For the first weight that is missing, unknown or of another shape.
     """
+    adapt_network(model, weights)
     layout, weights = Layout.of(model), completed(model, weights, "weights")
     layout.check(weights, "weights")
     layout, values = layout.starting(weights), np.empty(layout.count, np.float32)

@@ -7,22 +7,22 @@
 A tied parameter is chosen by any of its names.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from difflib import get_close_matches
 from fnmatch import fnmatchcase
 
 from mpitrain.errors import UsageError
-from mpitrain.nn.container import owners_of
+from mpitrain.nn.container import descendants, joined, owners_of
 from mpitrain.nn.layer import Layer
 
 
-def select(model: Layer, patterns: str | Sequence[str], option: str) -> frozenset[str]:
-    """Return the names of the parameters that the patterns choose.
+def select(model: Layer, patterns: str | Sequence[str], option: str, start: Collection[str] = ()) -> frozenset[str]:
+    """Return the names of the parameters that the patterns choose, after those of the `start`.
 
     Raise `UsageError`, which names the `option`, for a pattern that matches nothing.
     """
     names = {parameter.name: parameter.name for parameter in model.parameters()} | owners_of(model)
-    chosen: set[str] = set()
+    chosen = set(start)
     for number, given in enumerate([patterns] if isinstance(patterns, str) else patterns):
         pattern = given.removeprefix("!")
         found = {
@@ -39,3 +39,34 @@ def select(model: Layer, patterns: str | Sequence[str], option: str) -> frozense
             chosen = set(names.values())  # "!head" alone means all but the head
         chosen = chosen | found if pattern == given else chosen - found
     return frozenset(chosen)
+
+
+def frozen_parameters(model: Layer, freeze: Sequence[str]) -> frozenset[str]:
+    """Return the names of the parameters that the network or its parts declare as frozen, after a trainer's `freeze`.
+
+    Raise `UsageError` if nothing is left to learn.
+    """
+    parts = [(path, part) for path, part in descendants(model) if part.always_frozen or part.constant_layers]
+    if not (parts or freeze):
+        return frozenset()
+    owners = owners_of(model)
+    declared = [
+        joined(path, name) for path, part in parts if path for name in select(part, part.always_frozen, "freeze")
+    ]
+    frozen = select(model, [*model.always_frozen, *freeze], "freeze", {owners.get(name, name) for name in declared})
+    for layer in (joined(path, name) for path, part in parts for name in part.constant_layers):
+        constant = select(model, layer, "freeze")
+        if shared := sorted(name for name in constant - frozen if not name.startswith(f"{layer}.")):
+            raise UsageError(
+                f"freeze: {shared[0]} would learn, expected it frozen, since the {layer} shares it; train it without "
+                f"LoRA, or omit that exception",
+                agreed=True,
+            )
+        frozen |= constant
+    if len(frozen) == len(model.parameters()):
+        last = model.parameters()[-1].name.partition(".")[0]
+        raise UsageError(
+            f"freeze: all parameters are frozen, expected some that learn; add an exception, such as '!{last}'",
+            agreed=True,
+        )
+    return frozen

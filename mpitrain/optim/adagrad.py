@@ -18,7 +18,7 @@ from mpitrain.errors import UsageError
 from mpitrain.ops import flat
 from mpitrain.ops.flat import Spans
 from mpitrain.ops.launch import NULL, launch
-from mpitrain.optim.optimiser import Optimiser, check_not_negative
+from mpitrain.optim.optimiser import Needs, Optimiser, check_not_negative
 
 
 class Table(NamedTuple):
@@ -51,6 +51,8 @@ class Adagrad(Optimiser):
         weights: the slices of `values` that decay, one for each parameter, ascending and disjoint. None: all of it.
         tables: the embedding tables, in which a step may be limited to some rows. They must not decay.
     """
+
+    _needs = Needs(weights=True)
 
     def __init__(
         self,

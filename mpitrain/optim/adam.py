@@ -23,7 +23,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.ops import flat
 from mpitrain.ops.flat import Spans
-from mpitrain.optim.optimiser import Optimiser, check_betas, check_not_negative
+from mpitrain.optim.optimiser import Needs, Optimiser, check_betas, check_not_negative
 
 
 def corrections(step: int, lr: float, betas: tuple[float, float], eps: float) -> tuple[float, float]:
@@ -67,6 +67,8 @@ class Adam(Optimiser):
     """
 
     decoupled = False
+
+    _needs = Needs(weights=True)
 
     def __init__(
         self,
@@ -143,6 +145,8 @@ class AdamW(Adam):
     """
 
     decoupled = True
+
+    _needs = Needs(weights=True)
 
     def __init__(
         self,

@@ -27,6 +27,7 @@ from mpitrain.ops.flat import OUTSIDE, Layers, Reduce, ratios, summed, summed_wh
 from mpitrain.ops.launch import NULL, THREADS, launch
 from mpitrain.ops.norm import TILE, add_partial, add_tiles, sum_of_squares
 from mpitrain.optim.adam import Adam, corrections, direction, shares, take
+from mpitrain.optim.optimiser import Needs
 
 
 class LAMB(Adam):
@@ -44,6 +45,8 @@ class LAMB(Adam):
 
     whole: Callable[[Array, int], Array] | None = None
     """If set, it gathers a layer from its shards before its norm is taken, whose bits then do not depend on them."""
+
+    _needs = Needs(weights=True, norms=True, exact_norms=True)
 
     def __init__(
         self,

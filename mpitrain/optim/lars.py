@@ -22,7 +22,7 @@ from mpitrain.ops import flat
 from mpitrain.ops.flat import OUTSIDE, Layers, Reduce, ratios, summed, summed_whole
 from mpitrain.ops.launch import NULL, THREADS, launch
 from mpitrain.ops.norm import add_partial, sums_of_squares
-from mpitrain.optim.optimiser import Optimiser, check_below_one, check_not_negative
+from mpitrain.optim.optimiser import Needs, Optimiser, check_below_one, check_not_negative
 
 
 class LARS(Optimiser):
@@ -42,6 +42,8 @@ class LARS(Optimiser):
 
     whole: Callable[[Array, int], Array] | None = None
     """If set, it gathers a layer from its shards before its norm is taken, whose bits then do not depend on them."""
+
+    _needs = Needs(weights=True, norms=True, exact_norms=True)
 
     def __init__(
         self,

@@ -15,7 +15,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.ops import flat
 from mpitrain.ops.flat import Spans
-from mpitrain.optim.optimiser import Optimiser, check_betas, check_not_negative
+from mpitrain.optim.optimiser import Needs, Optimiser, check_betas, check_not_negative
 
 
 class Lion(Optimiser):
@@ -27,6 +27,8 @@ class Lion(Optimiser):
         weight_decay: each step shrinks a weight by lr * weight_decay of itself.
         weights: the slices of `values` that decay, one for each parameter, ascending and disjoint. None: all of it.
     """
+
+    _needs = Needs(weights=True)
 
     def __init__(
         self,

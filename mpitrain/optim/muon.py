@@ -20,7 +20,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.ops.flat import Spans
 from mpitrain.ops.matmul import reproducible_product
 from mpitrain.optim.adam import AdamW
-from mpitrain.optim.optimiser import check_below_one
+from mpitrain.optim.optimiser import Needs, check_below_one
 
 ROOT = (3.4445, -4.7750, 2.0315)
 """a, b and c: they bring singular values near 1 in few steps, not exactly to it."""
@@ -59,6 +59,8 @@ class Muon(AdamW):
         gathered: needed if ranks have parts of matrices. `gathered(vector, number)` returns the whole matrix of that
             number from each rank's own part of a vector.
     """
+
+    _needs = Needs(weights=True, whole_matrices=True)
 
     def __init__(
         self,

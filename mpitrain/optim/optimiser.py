@@ -1,6 +1,9 @@
 """What all optimisers are: values that are stepped in place, and arrays of their own that a checkpoint keeps."""
 
-from collections.abc import Mapping
+import inspect
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import NamedTuple
 
 from mpitrain.array import Array, namespace
 from mpitrain.errors import UsageError
@@ -23,6 +26,31 @@ def check_betas(betas: tuple[float, float]) -> None:
     check_below_one(beta1=betas[0], beta2=betas[1])
 
 
+class Needs(NamedTuple):
+    """What an optimiser needs of a trainer besides its flat vector. Each trait stands for arguments of its constructor.
+
+    Attributes:
+        weights: The slices of the parameters that have two dimensions or more, as `weights`.
+        norms: The norm of each of those. If ranks share them, it gets `reduce`, which sums over these ranks.
+        whole_matrices: The hidden matrices, as `matrices`; if they are sharded, also `gathered`.
+        exact_norms: In a reproducible run, its attribute `whole` is set to a function that gathers a parameter.
+    """
+
+    weights: bool = False
+    norms: bool = False
+    whole_matrices: bool = False
+    exact_norms: bool = False
+
+
+def needs_of(making: Callable[..., "Optimiser"]) -> Needs:
+    """Return the needs that an optimiser's class declares. A program's own has those for which it takes arguments."""
+    kind = making.func if isinstance(making, partial) else making
+    if declared := getattr(kind, "__dict__", {}).get("_needs"):
+        return declared
+    takes = inspect.signature(making).parameters
+    return Needs("weights" in takes, "reduce" in takes, "matrices" in takes)
+
+
 class Optimiser:
     """The base class of optimisers, which update a flat vector of parameters in place.
 
@@ -33,6 +61,8 @@ class Optimiser:
         values: the parameters, a flat vector of float32 or float64. Steps change it in place.
         **own: the optimiser's state, as arrays by name. Checkpoints keep them.
     """
+
+    _needs = Needs()
 
     def __init__(self, values: Array, **own: Array):
         self.values, self.own = values, own

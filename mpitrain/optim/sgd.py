@@ -20,7 +20,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.errors import UsageError
 from mpitrain.ops import flat
 from mpitrain.ops.flat import Spans
-from mpitrain.optim.optimiser import Optimiser, check_below_one, check_not_negative
+from mpitrain.optim.optimiser import Needs, Optimiser, check_below_one, check_not_negative
 
 
 class SGD(Optimiser):
@@ -33,6 +33,8 @@ class SGD(Optimiser):
         weight_decay: the factor of the L2 penalty, which is added to the gradient.
         weights: the slices of `values` that decay, one for each parameter, ascending and disjoint. None: all of it.
     """
+
+    _needs = Needs(weights=True)
 
     def __init__(
         self,

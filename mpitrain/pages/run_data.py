@@ -21,6 +21,7 @@ from mpitrain.analysis.price import price
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.collectives.catalogue import find
 from mpitrain.collectives.schedule import Schedule
+from mpitrain.compat.migrations import migrate_summary
 from mpitrain.engines.perfetto import Counter, read_trace
 from mpitrain.engines.watch.autopsy import Flight, report
 from mpitrain.engines.watch.autopsy import read as read_flights
@@ -30,7 +31,6 @@ from mpitrain.interconnect import Network
 from mpitrain.training.loop.results import check_details
 from mpitrain.training.loop.time_shares import TOGETHER
 from mpitrain.training.loop.timeline import A_STEP, MEMORY
-from mpitrain.training.store.formats import migrate_summary
 from mpitrain.training.store.metric_fields import EVENTS, TEXTS
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.world import Activity

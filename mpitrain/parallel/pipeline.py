@@ -82,8 +82,6 @@ class PipelineSplit:
     it is no row of enough layers."""
 
     def __init__(self, model: Layer, costs: Mapping[str, float], stages: int, parts: int = 1):
-        if reason := getattr(model, "refuses_pipeline", ""):
-            raise UsageError(reason, agreed=True)
         rows, inside = list[list[str]](), False
         for name, layer in model.children().items():  # what tensor ranks have between two layers does not travel
             if not (inside or (rows and isinstance(layer, SoftCap))):  # nor do the logits before their cap

@@ -3,7 +3,6 @@
 A rank updates all parameters, or only its own part; then norms are summed over the ranks.
 """
 
-import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -19,9 +18,10 @@ from mpitrain.errors import UsageError
 from mpitrain.memory import empty
 from mpitrain.nn.layout import Slot
 from mpitrain.ops.norm import clip_factor, square_bins, sum_of_bins, sum_of_squares
-from mpitrain.optim import LAMB, LARS, Average, Clipped, LossScale, Optimiser, clip_norm
+from mpitrain.optim import Average, Clipped, LossScale, Optimiser, clip_norm
 from mpitrain.optim.groups import GroupedOptimiser, Segment
 from mpitrain.optim.muon import Matrix
+from mpitrain.optim.optimiser import needs_of
 from mpitrain.parallel.partition import ModelPartition
 from mpitrain.parallel.pieces import Shard
 from mpitrain.world import World
@@ -39,8 +39,8 @@ class Update:
     own, of a half type (None: it works on the values).
 
     `world` are the ranks that have the same `partition` of the network.
-    `optimiser` is called with the values and, if it takes them, with `weights`: the parameters of two dimensions or
-    more, which alone decay if `decays` says so, and have a rate of their own where an optimiser has one for each layer.
+    `optimiser` is called with the values and with what its `Needs` say. `weights` are the parameters of two dimensions
+    or more, which alone decay if `decays` says so, and have their own rate where an optimiser has one for each layer.
     Gradients whose norm is longer than `clip` are shortened to it. `average` is the decay of a moving average of the
     values, 0 for none. `scaled`: losses are, since the network's type would lose small gradients.
     `reproducible`: norms do not depend on how the ranks share the parameters.
@@ -71,8 +71,7 @@ class Update:
         self.group, self.within = group if group.size > 1 else None, None if owners is None else owners.world
         shares = [] if owners is None else [(owners.shares[slot.name], slot) for slot in slots]
         self._repeated = [(1 - share, self._own(slot.span)) for share, slot in shares if share < 1]  # others have them
-        if "matrices" in inspect.signature(optimiser).parameters:
-            check_same_products(world, "--optimiser muon", namespace(values))
+        self._needs = needs_of(optimiser)
         make = partial(self._optimiser_for, optimiser, decays)
         if not settings:
             self.optimiser = self.plain = make(slots, slice(0, len(values)))
@@ -83,6 +82,8 @@ class Update:
                 for own, some, span in self._segments(settings)
             ]
             self.optimiser = GroupedOptimiser(values, segments) if segments else self.plain
+        if self._needs.whole_matrices:
+            check_same_products(world, f"the optimiser {type(self.plain).__name__}", namespace(values))
         self.average = Average(values, average) if average else None
         self.loss_scale = LossScale() if scaled else None
         self.skipped = 0
@@ -110,26 +111,26 @@ class Update:
         weight_decay: float | None = None,
     ) -> Optimiser:
         """Make the optimiser of the range `span` of the values, in which the parameters of these `slots` lie."""
-        takes, options = inspect.signature(optimiser).parameters, dict[str, Any]()
+        needs, options = self._needs, dict[str, Any]()
         weights = [slot for slot in slots if len(slot.shape) > 1]
         if weight_decay is not None:
             options["weight_decay"], decays = weight_decay, "all"
-        if "reduce" in takes and (self.part is not None or self.group is not None):
+        if needs.norms and (self.part is not None or self.group is not None):
             held = np.array([1.0 if slot.cut else 1 / self._partition.group.size for slot in weights])
             options["reduce"] = partial(self._summed, held)
-        if "weights" in takes and (decays == "weights" or "reduce" in takes):
+        if needs.weights and (decays == "weights" or needs.norms):
             options["weights"] = [self._own(slot.span, span.start) for slot in weights]
-        if "matrices" in takes:
+        if needs.whole_matrices:
             options |= self._matrices(weights, span.start)
         whole = span == slice(0, len(self._values))
         made = optimiser(self._values if whole else self._values[span], **options)
         if self._reproducible and "reduce" in options:
-            if not isinstance(made, LAMB | LARS):
+            if not getattr(made, "_needs", needs).exact_norms:
                 raise UsageError(
                     f"--reproducible: the norms of {type(made).__name__} depend on the shards, expected no --shard",
                     agreed=True,
                 )
-            made.whole = partial(self._whole, weights)
+            vars(made)["whole"] = partial(self._whole, weights)
         return made
 
     def _whole(self, slots: Sequence[Slot], own: Array, number: int) -> Array:
@@ -140,12 +141,8 @@ class Update:
         return self._gathered(vector, slots[number].span)
 
     def _matrices(self, weights: Sequence[Slot], start: int) -> dict[str, Any]:
-        """Return Muon's arguments for the hidden ones among `weights`: not embeddings, nor the last layer."""
+        """Return the arguments for the hidden matrices among `weights`: not embeddings, nor the last layer."""
         partition, part = self._partition, self.part
-        if self.group is not None:
-            raise UsageError(
-                "--optimiser muon: expected a mesh without tensor, since it needs whole matrices", agreed=True
-            )
         last = partition.whole.slots[0].unit if partition.whole.slots else ""
         slots = [s for s in weights if s.unit != last and s.name.rpartition(".")[0] not in partition.embeddings]
         matrices = []

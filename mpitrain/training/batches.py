@@ -114,6 +114,8 @@ class Batches:
     number of targets of one sample, if that is known. Unless it is `fixed`, the targets of each batch are counted.
     """
 
+    counts_whole_fields = False
+
     def __init__(
         self,
         world: World,
@@ -171,7 +173,7 @@ class Batches:
         """
         if not has_targets_per_position(self.samples) or self.samples.classes is not None or schema_in(self.samples):
             return False
-        self.predictions = 1
+        self.predictions, self.counts_whole_fields = 1, True
         return True
 
     def keep_padding(self) -> None:

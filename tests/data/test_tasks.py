@@ -9,8 +9,9 @@ from refusals import refused
 from task_data import LETTERS, write_jsonl, write_task_data, write_task_model
 
 from mpitrain.data import IGNORED, load
+from mpitrain.data.samples.entities import entities
 from mpitrain.models import embedding, pretrained
-from mpitrain.models.objectives import edit_distance, entities, tagging, transcription
+from mpitrain.models.objectives import edit_distance, tagging, transcription
 
 WORDS, TAGS = ["tea", "good.", "#"], ["B-DISH", "O", "O"]
 

@@ -21,6 +21,7 @@ from mpitrain.models.recipe import Size
 from mpitrain.nn.cost import counting
 from mpitrain.nn.layer import Call
 from mpitrain.nn.layout import Layout
+from mpitrain.nn.selection import frozen_parameters
 from mpitrain.nn.stored_weights import start_from
 from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel import SHARDED
@@ -32,7 +33,6 @@ from mpitrain.training.command.auto_mesh import applied, planner_for
 from mpitrain.training.command.config import Config
 from mpitrain.training.description.precision import PRECISIONS
 from mpitrain.training.trainer import Trainer
-from mpitrain.training.trainer.assembly import frozen_parameters
 
 LLAMA = {
     "model_type": "llama", "hidden_size": 64, "intermediate_size": 160, "num_hidden_layers": 4, "vocab_size": 256,

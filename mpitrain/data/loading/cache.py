@@ -35,7 +35,7 @@ from mpitrain.sizes import format_size
 VARIABLE = "MPITRAIN_CACHE"
 CACHE_NAME = ".mpitrain-cache"
 
-VERSION = 4
+VERSION = 5
 """Raise this number when a reader makes something else of the same file: older entries are then not found."""
 
 SMALL = 1 << 22

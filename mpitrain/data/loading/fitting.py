@@ -12,6 +12,7 @@ from mpitrain.data.samples.normalise import Statistics, spread
 from mpitrain.data.samples.preprocessing import KINDS_TAKEN
 from mpitrain.data.samples.protocols import Converted, Rows
 from mpitrain.data.samples.schema import Schema
+from mpitrain.data.tasks import DATA_TASKS
 from mpitrain.data.wording import counted, folded, listed
 from mpitrain.errors import UsageError
 
@@ -39,18 +40,10 @@ def check_kind(request: Request, kind: str) -> None:
 
 def check_task(request: Request, found: Schema) -> None:
     """Raise `UsageError` if the network is built for a task that needs other data than those that were `found`."""
-    wanted = request.options.preprocessing.task if request.options.preprocessing else ""
-    if wanted in TASK_DATA and found.task != wanted:
-        raise UsageError(f"{request.path}: expected {TASK_DATA[wanted]}, since the network has the task {wanted}")
+    wanted = DATA_TASKS.get(request.options.preprocessing.task if request.options.preprocessing else "")
+    if wanted is not None and found._task is not wanted:
+        raise UsageError(f"{request.path}: expected {wanted.needs}, since the network has the task {wanted.name}")
 
-
-TASK_DATA = {
-    "tags": "CoNLL, or a table with lists of words and of tags",
-    "embeddings": "a table with pairs of texts",
-    "preferences": "a table with the columns prompt, chosen and rejected",
-    "transcription": "a table with the paths of sounds and their texts",
-}
-"""What each `Schema.task` learns from."""
 
 IN_WORDS = {"table": "ratings", "texts": "texts with labels", "features": "rows of features"}
 

@@ -11,7 +11,9 @@ from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.preprocessing import KINDS_TAKEN, Preprocessing, Takes
 from mpitrain.data.samples.protocols import SampleKind
 from mpitrain.data.samples.report import Keys, Report
+from mpitrain.data.samples.roles import Roles
 from mpitrain.data.samples.schema import Schema
+from mpitrain.data.tasks import DATA_TASKS, DataTask
 from mpitrain.errors import UsageError
 
 Purpose = Literal["train", "score", "predict"]
@@ -57,6 +59,7 @@ class Request:
     rules: Rules = field(default_factory=Rules)
     format: str = ""
     notes: list[str] = field(default_factory=list)
+    roles: Roles = field(default_factory=Roles)
 
     @property
     def team(self) -> Team:
@@ -84,6 +87,17 @@ class Request:
     def takes(self) -> Takes | None:
         """What the published model reads; None for other networks."""
         return None if self.preprocessing is None else self.preprocessing.takes
+
+    @property
+    def task(self) -> str:
+        """The task that the run or the network asks for; "" if the data are to tell."""
+        asking = self.schema or self.options.preprocessing
+        return "" if asking is None else asking.task
+
+    def possible_tasks(self) -> list[tuple[DataTask, bool]]:
+        """Return the tasks that the data may be for, each with whether it is asked for. A run allows only its own."""
+        tasks = [task for task in DATA_TASKS.values() if task.takes == self.takes and self.rules.checks_task]
+        return [(task, task.name == self.task) for task in tasks if self.schema is None or task is self.schema._task]
 
     def sequence(self, default: int) -> int:
         """Return --sequence, or else `default` tokens. Raise `UsageError` for more than the model has positions for."""

@@ -10,23 +10,26 @@ all, so that a model which hears padding gives the same on any number of ranks.
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import cache
+from itertools import chain, groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
 import numpy as np
 
 from mpitrain.budget import check_room
-from mpitrain.data.loading.folders import ending, note_others, walk
+from mpitrain.data.loading.folders import ending, note_others, part_named, walk
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.text_files import head_of
 from mpitrain.data.readers.sounds import ENDINGS, FILES_A_TASK, Sound, converted, header_of
 from mpitrain.data.samples.batch import IGNORED, Batch, packed_targets
 from mpitrain.data.samples.labelled import padded_sounds
+from mpitrain.data.samples.letters import Speller, is_sign, transcribed
 from mpitrain.data.samples.preprocessing import BLANK, SPACE, UNKNOWN, for_schema
 from mpitrain.data.samples.protocols import Indices, Rows, SampleKind
-from mpitrain.data.samples.report import Keys, Report
+from mpitrain.data.samples.report import Keys, Predictions, Report
 from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.data.text.sequences import split
 from mpitrain.data.wording import counted, find_name, listed, shortened
@@ -49,6 +52,7 @@ FILE_NAMES = (
 )
 TEXT_NAMES = ("text", "transcription", "transcript", "sentence", "normalized_text")
 BELOW = ("", "clips", "wavs")  # where the sounds are, beside the table
+BY_TOKENS = "tokens"  # the spelling of texts in a schema; without it, each code point is a letter
 LONGEST = 30  # seconds, unless --sequence asks for another length
 
 
@@ -57,7 +61,7 @@ class Clip(NamedTuple):
 
     name: str
     path: str
-    text: str = ""
+    text: Sequence[str] = ""  # as it is written; later its letters
     held: bool = False
 
 
@@ -131,18 +135,36 @@ def _length(header: Sound, rate: int) -> int:
     return -(-header.length * rate // header.rate)
 
 
-def has_transcripts(folder: Path) -> bool:
+def recognise_transcripts(request: Request, is_wanted: bool) -> str:
+    """Return "table" if the path is a folder of sounds with their texts, unless its folders are classes."""
+    if request.purpose == "predict" or not _has_transcripts(request.path):
+        return ""
+    if is_wanted or request.options.target or not _has_sounds_in_classes(request):
+        return "table"
+    request.note("each folder of sounds is a class; to train transcription, give the table of their texts as --data")
+    return ""
+
+
+def _has_sounds_in_classes(request: Request) -> bool:
+    """Return whether the sounds below the path are in two or more folders, besides those of parts such as train."""
+    classes = set()
+    for name in (name for name in walk(request.path) if ending(name) in ENDINGS):
+        classes.add(tuple(folder for folder in name.split("/")[:-1] if not part_named(folder, request.rules)))
+        if len(classes) > 1:
+            return True
+    return False
+
+
+def _has_transcripts(folder: Path) -> bool:
     """Return whether a folder of sounds has their texts in a table named metadata, perhaps one for each part."""
     tables = (path for pattern in ("metadata.*", "*/metadata.*") for path in folder.glob(pattern) if path.is_file())
     words = rf"(?i)\b({'|'.join(TEXT_NAMES)})\b"
     return any(re.search(words, head_of(path).partition(b"\n")[0].decode("ascii", "ignore")) for path in tables)
 
 
-def transcript_columns(table: "Table") -> list[str]:
-    """Return the columns of a table that have the paths of sounds and their texts; none if it has no such."""
+def _transcript_columns(table: "Table") -> list[str]:
+    """Return the columns of a table that have the paths of sounds and their texts. To predict, it is one column."""
     request, schema = table.request, table.request.schema
-    if (schema is not None and schema.task != "transcription") or not table.source.has_header:
-        return []
     given = table.resolved("--inputs", request.options.inputs), table.resolved("--target", request.options.target)
     known = [[column.name for column in schema.columns], schema.targets] if schema else [(), ()]
     files, texts = (
@@ -157,9 +179,12 @@ def transcript_columns(table: "Table") -> list[str]:
     )
 
 
-def read_transcripts(table: "Table", columns: list[str]) -> Transcripts:
-    """Read the sounds and the texts that these two columns of a table name. To predict, it is one column."""
-    request = table.request
+def read_transcripts(table: "Table", is_wanted: bool) -> Transcripts | None:
+    """Read the sounds and the texts that a table names; None if it has no header."""
+    if not table.source.has_header:
+        return None
+    request, columns = table.request, _transcript_columns(table)
+    table.account(columns[:1], columns[1:], "transcription learns one text for each sound")
     request.format = f"sounds with their texts in {request.format}"
     request.notes[:] = [note for note in request.notes if "passed over" not in note]  # these are the sounds
 
@@ -203,23 +228,27 @@ def read_speech(request: Request) -> Transcripts:
     return _read(request, [Clip(name or request.path.name, str(request.path / name)) for name in found], [])
 
 
-def _spelt(request: Request, texts: Sequence[str], known: Sequence[str]) -> tuple[list[str], tuple[str, ...]]:
+def _spelt(request: Request, texts: Sequence[str], known: Sequence[str]) -> tuple[list[list[str]], tuple[str, ...]]:
     """Return the texts as the network spells them, and its letters: the `known` ones, and in a new run any others."""
-    cased = "".join(letter for letter in known if len(letter) == 1)
-    in_case = str.upper if cased.isupper() else str.lower if cased.islower() or not known else str
-    texts = [in_case(unicodedata.normalize("NFC", text)).replace("\u2019", "'") for text in texts]
-    others = sorted({letter for text in texts for letter in text if not letter.isspace()} - set(known) | {SPACE})
-    marks = [one for one in others if unicodedata.category(one)[0] in "PSC" and (known or one != "'")]
-    gaps = {ord(mark): " " if unicodedata.category(mark) == "Pd" or mark in f"/{SPACE}" else None for mark in marks}
-    if seen := [mark for mark in marks if any(mark in text for text in texts)]:
+    speller = Speller(known, request.schema is None or request.schema.target_spelling == BY_TOKENS)
+    spell = cache(speller.letters)
+    spelt = [[letter for word in text.split() for letter in (*spell(word), " ")] for text in texts]
+    counts = Counter(chain.from_iterable(spelt))
+    others = sorted(counts.keys() - {" ", *known} | {SPACE})
+    marks = [one for one in others if is_sign(one) and (known or one != "'")]
+    gaps = {" ", *(mark for mark in marks if unicodedata.category(mark) == "Pd" or mark in f"/{SPACE}")}
+    if seen := [mark for mark in marks if mark in counts]:
         request.note(f"signs that are not spoken are left out of the texts: {shortened(' '.join(seen))}")
-    texts = [SPACE.join(text.translate(gaps).split()) for text in texts]
+    for letters in spelt:
+        spoken = (letter for letter in letters if letter in gaps or letter not in marks)
+        words = [[SPACE, *word] for is_gap, word in groupby(spoken, gaps.__contains__) if not is_gap]
+        letters[:] = list(chain.from_iterable(words))[1:]
     new = [letter for letter in others if letter not in marks]
     if new and known:
-        count = sum(count for letter, count in Counter("".join(texts)).items() if letter in new)
+        count = sum(counts[letter] for letter in new)
         what = "count as errors" if request.schema else "are added to its head"
         request.note(f"letters that the model lacks {what} ({counted(count, 'time')}): {shortened(' '.join(new))}")
-    return texts, tuple(known) if request.schema else (*(known or (BLANK, UNKNOWN, SPACE)), *new)
+    return spelt, tuple(known) if request.schema else (*(known or (BLANK, UNKNOWN, SPACE)), *new)
 
 
 def _read(request: Request, clips: list[Clip], columns: Sequence[str]) -> Transcripts:
@@ -232,7 +261,7 @@ def _read(request: Request, clips: list[Clip], columns: Sequence[str]) -> Transc
 
     found = request.team.map("looking at the sounds", survey, range(0, len(clips), FILES_A_TASK))
     headers = [Sound(*header) for some in found for header in some]
-    texts, letters = _spelt(request, [clip.text for clip in clips], run.classes if run else preprocessing.labels)
+    texts, letters = _spelt(request, [str(clip.text) for clip in clips], run.classes if run else preprocessing.labels)
     clips = [clip._replace(text=text) for clip, text in zip(clips, texts, strict=True)]
     lengths, kept = np.array([_length(header, rate) for header in headers], np.int64), np.ones(len(clips), bool)
 
@@ -262,6 +291,7 @@ def _read(request: Request, clips: list[Clip], columns: Sequence[str]) -> Transc
         shape=(length, 1),
         columns=(Column(columns[0], "text"),),
         targets=(columns[1],),
+        target_spelling=BY_TOKENS,
         classes=letters,
         rate=rate,
         preprocessing=for_schema(preprocessing),
@@ -270,3 +300,8 @@ def _read(request: Request, clips: list[Clip], columns: Sequence[str]) -> Transc
     report = request.report(how, keys=Keys(("file",), lambda: ([clip.name] for clip in clips)))
     longest = max(1, *(len(texts[at]) for at in places))
     return Transcripts(request.name, clips, headers, train, test, length, longest, schema, report)
+
+
+def predicted_texts(schema: Schema, samples: Transcripts, outputs: Iterable[np.ndarray]) -> Predictions:
+    """Return the text of each sound."""
+    return Predictions({"file": str, "text": str}, ([transcribed(schema.classes, logits)] for logits in outputs))

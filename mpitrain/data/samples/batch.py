@@ -10,6 +10,9 @@ from mpitrain.errors import UsageError
 IGNORED = -100
 """The label of a target that does not count, as in PyTorch."""
 
+SAME_TEXT = "text"
+"""The name of the targets of texts that belong together: a number that equal texts have in common."""
+
 
 class Batch(NamedTuple):
     """Some samples as arrays on the host, one row for each. A plain tuple of the first two or three fields works, too.

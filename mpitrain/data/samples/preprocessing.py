@@ -34,6 +34,9 @@ IMAGENET_DEVIATION = (0.229, 0.224, 0.225)
 LARGEST_SIDE = 1 << 13  # pixels
 LONGEST_TEXT = 512  # tokens of a whole text, if the model does not say
 PROCESSOR, WHOLE_PROCESSOR = "preprocessor_config.json", "processor_config.json"
+BEYOND_THE_TABLE = "the rows of the model's table"
+"""How an error says that a token has no row."""
+
 BLANK, UNKNOWN, SPACE = "<pad>", "<unk>", "|"
 """Our names of three letters of a model that transcribes, whatever its own files call them."""
 
@@ -51,7 +54,8 @@ class Preprocessing:
         template: its chat template, in Jinja.
         tool_template: the template for chats with tools, if that is another.
         longest: the number of positions that it has; 0 if there is no limit.
-        cut: in a schema, the number of tokens after which new texts are cut; 0 for the schema's shape.
+        cut: the number of tokens after which texts for embeddings are cut by default. In a schema, that after which
+            new texts are cut; 0 for the schema's shape.
         vocabulary: the number of rows in its table of tokens; 0 for as many as the tokenizer has.
         size: the height and width of its images.
         crop: the share of a scaled image's shorter side that is kept.

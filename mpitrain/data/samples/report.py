@@ -1,7 +1,9 @@
-"""How data were read, for people; and what tells their samples apart."""
+"""How data were read, and what is predicted for them, for people."""
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
+
+import numpy as np
 
 
 class Keys(NamedTuple):
@@ -19,3 +21,16 @@ class Report(NamedTuple):
     notes: tuple[str, ...] = ()  # all that was left out, converted or decided
     class_counts: tuple[int, ...] = ()
     keys: Keys | None = None
+
+
+class Predictions(NamedTuple):
+    """The `answers` for the rows of some `Keys`, as text. `types` has the columns of both."""
+
+    types: Mapping[str, type]
+    answers: Iterable[list[str]]
+
+
+def likeliest(classes: Sequence[str], logits: np.ndarray) -> list[list[str]]:
+    """Return for each row of `logits` its class and the probability of that, as text."""
+    chances = 1 / np.exp(logits - logits.max(axis=1, keepdims=True)).sum(axis=1)
+    return [[classes[best], f"{chance:.4f}"] for best, chance in zip(logits.argmax(axis=1), chances, strict=True)]

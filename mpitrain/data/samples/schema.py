@@ -11,6 +11,8 @@ from typing import Any, Literal, NamedTuple
 from mpitrain.compat.editions import EDITION
 from mpitrain.data.samples.preprocessing import Preprocessing
 from mpitrain.data.samples.protocols import Form, SampleKind
+from mpitrain.data.samples.roles import Role
+from mpitrain.data.tasks import DATA_TASKS, DataTask
 
 ColumnKind = Literal["number", "category", "date", "text"]
 
@@ -20,7 +22,7 @@ class Column(NamedTuple):
 
     name: str
     kind: ColumnKind
-    spelling: str = ""  # of numbers: the decimal mark; of dates: dmy, mdy or ymd
+    spelling: str = ""  # of numbers: the decimal mark; of dates: dmy, mdy or ymd; of texts: how lists are read
     unit: str = ""  # stands beside each number, such as "%"
     values: tuple[Any, ...] = ()  # the categories or ids that the network knows, in its order
     counts: tuple[int, ...] = ()  # of ratings: how often each id was trained on
@@ -57,6 +59,7 @@ class Schema:
         edition: of the rules by which the data were read. A run keeps them when later releases read otherwise.
         per_position: there is a target for each pixel or step. The inputs may then have any size.
         task: "tags", "embeddings", "preferences" or "transcription"; empty if the `kind` says what is learnt.
+        roles: for each column or key of the data, whether it is an input, a target or unused, and why.
     """
 
     kind: SampleKind
@@ -82,13 +85,24 @@ class Schema:
     edition: int = EDITION
     per_position: bool = False
     task: str = ""
+    roles: tuple[Role, ...] = ()
+
+    @property
+    def _task(self) -> DataTask | None:
+        """The record of the `task`, if there is one."""
+        return DATA_TASKS.get(self.task)
 
     @property
     def labelled(self) -> str:
         """What has one target: a "sample", a "pixel" or a "step"; for tags a "word"."""
-        if self.task == "tags":
-            return "word"
+        if self._task and self._task.labelled:
+            return self._task.labelled
         return "sample" if not self.per_position else "pixel" if self.kind == "images" else "step"
+
+    @property
+    def samples_in_row(self) -> int:
+        """The number of samples that each row of the data gives; 0 unless these belong together."""
+        return len(self.columns) if self._task and self._task.in_rows else 0
 
     @classmethod
     def of_form(cls, form: Form) -> "Schema":
@@ -120,6 +134,7 @@ class Schema:
         """Return the schema in `text`, which `to_json` has written."""
         content = _with_tuples(json.loads(text))
         content["columns"] = tuple(Column(**_with_tuples(column)) for column in content.get("columns", ()))
+        content["roles"] = tuple(Role(*role) for role in content.get("roles", ()))
         if "preprocessing" in content:
             content["preprocessing"] = Preprocessing.from_dict(dict(content["preprocessing"]))
         content.setdefault("edition", 1 if content.pop("old_rules", False) else 2)  # before format 9

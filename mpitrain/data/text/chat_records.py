@@ -71,12 +71,18 @@ class ChatColumns(NamedTuple):
 
 
 def chat_of(
-    record: Mapping[str, Any], columns: ChatColumns, remark: Remark, has_lists: bool, as_released: bool = False
+    record: Mapping[str, Any],
+    columns: ChatColumns,
+    remark: Remark,
+    has_lists: bool,
+    as_released: bool = False,
+    whole_chats: bool = True,
 ) -> Chat:
     """Return the chat in a row, with all answers that it might teach. Raise `BadChat` if it is none.
 
     `has_lists`: the file's format can store a list, so it need not spell one in a text.
     `as_released`: as in release 0.3.0, a chat never gets the column of answers, and a part is only its text.
+    `whole_chats`: an answer that is a chat with the prompt in it stands alone, whatever comes before that prompt.
     """
     cells = {field: record.get(name) if name else None for field, name in columns._asdict().items()}
     unspelt = partial(_unspelt, has_lists=has_lists, remark=remark)
@@ -99,12 +105,25 @@ def chat_of(
             message.pop(PARTS, None)
     if learnt[: len(before)] == before:  # the answer repeats the prompt, as in some sets of preferences
         learnt = learnt[len(before) :]
+    elif whole_chats and before and any(message["role"] == "user" for message in learnt[:-1]):
+        if (end := _end_of_prompt(before[-1], learnt)) is not None:
+            first = [one for one in before[:1] if one["role"] == "system" != learnt[0]["role"]]
+            before, learnt = first + learnt[:end], learnt[end:]
+        elif learnt[0]["role"] != "assistant":
+            other = columns.prompt or columns.chat
+            remark(f"whose {columns.answer} asks a second question after {other}; --ignore {other} omits the first")
     system = _text(cells["system"], columns.system)
     if system.strip() and not any(message["role"] == "system" for message in before + learnt):
         before.insert(0, {"role": "system", "content": system})
     messages = before + learnt
     answers = [place for place in range(max(1, len(before)), len(messages)) if messages[place]["role"] == "assistant"]
     return Chat(messages, answers, parsed(cells["tools"]) or None)
+
+
+def _end_of_prompt(prompt: Message, chat: Sequence[Message]) -> int | None:
+    """Return the place after the first message of a chat that repeats the last one of a `prompt`; None if none does."""
+    same = (one["role"] == prompt["role"] and one["content"].strip() == prompt["content"].strip() for one in chat)
+    return next((place for place, is_same in enumerate(same, 1) if is_same), None)
 
 
 def with_plain_line_ends(chat: Chat) -> Chat:

@@ -19,22 +19,22 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from mpitrain.budget import check_room
+from mpitrain.compat.chats import OldChats
 from mpitrain.compat.editions import rules_of
 from mpitrain.data.loading.cache import Draft
 from mpitrain.data.loading.request import Request
 from mpitrain.data.samples.batch import IGNORED, Batch
 from mpitrain.data.samples.preprocessing import Preprocessing, for_schema
 from mpitrain.data.samples.schema import Column, Schema
-from mpitrain.data.text.chat_checks import SWITCHES, as_number, checked
+from mpitrain.data.text.chat_checks import checked
 from mpitrain.data.text.chat_records import ChatColumns, as_in_json, chat_of, with_plain_line_ends
 from mpitrain.data.text.chat_template import Chat, ChatTemplate, Remark, Sample, plain_sample, turn
 from mpitrain.data.text.corpus import identity_of, join_scratch
-from mpitrain.data.text.old_chats import OldChats
 from mpitrain.data.text.sandbox import BadChat
 from mpitrain.data.text.sequences import MOST_REMARKS, Sequences, split
 from mpitrain.data.text.tokenizer import ModelTokenizer, tokenizer_for, tokenizer_of
 from mpitrain.data.text.whole_text import longest_text
-from mpitrain.data.wording import counted, find_name, folded, listed
+from mpitrain.data.wording import counted, find_name, listed
 from mpitrain.errors import UsageError
 
 if TYPE_CHECKING:
@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 LONGEST = 1024  # tokens of a sample, unless --sequence asks for another length
 ANSWER = 1 << 31
 LOOKED_AT = 20  # rows, to see whether a column holds messages
+WHOLE_CHATS = "whole chats"  # the spelling of answers in a schema: one that is a chat may repeat the prompt
 FORESEEN_BY = 32  # samples, which show whether a template adds more text to all chats than the cache may take
 TOKENIZING = 100  # bytes of memory that a tokenizer needs for a character
 
@@ -128,16 +129,20 @@ def read_chats(table: "Table", columns: ChatColumns) -> Chats:
     ]
     options = request.options.encoding, request.options.header
     templates = preprocessing.template, preprocessing.tool_template, tokenizer.named
-    identity = ["chats", files, columns, identity_of(tokenizer), templates, options]
+    identity = ["chats", files, columns, identity_of(tokenizer), templates, options, _spelling(request)]
     entry = request.prepared(identity, lambda draft: _tokenize(table, columns, preprocessing, tokenizer, draft))
+    to_train, is_answered = entry.about
+    inputs = [name for name in columns if name != columns.answer]
+    table.account(inputs, [columns.answer] * is_answered, f"the {what} are in other columns")
     spans, kept = _fitting(request, entry.arrays["lengths"].reshape(-1, 2), most, tokenizer.longest)
-    train, test, how = split(request, [identity, most], spans[kept], int(kept[: entry.about].sum()))
+    train, test, how = split(request, [identity, most], spans[kept], int(kept[:to_train].sum()))
     length = int((spans[kept, 1] - spans[kept, 0]).max()) - 1
     schema = request.schema or Schema(
         kind="text",
         shape=(length,),
         columns=tuple(Column(name, "text") for name in ([columns.chat] if columns.chat else columns[1:3]) if name),
         targets=() if columns.chat else (columns.answer,),
+        target_spelling=_spelling(request),
         vocabulary=tokenizer.vocabulary,
         tokenizer=tokenizer.definition,
         preprocessing=for_schema(preprocessing),
@@ -162,12 +167,19 @@ def for_chats(request: Request, tokenizer: ModelTokenizer, most: int) -> Preproc
     return preprocessing
 
 
+def _spelling(request: Request) -> str:
+    """Return how answers are read: as the run has stored it, if there is one."""
+    new = WHOLE_CHATS if request.rules.tokenizes_as_transformers else ""
+    return new if request.schema is None else request.schema.target_spelling
+
+
 class ChatEncoder:
     """Turns the rows of a table into samples, by the rules of a request."""
 
     def __init__(self, request: Request, preprocessing: Preprocessing, tokenizer: ModelTokenizer):
         self._request, self._tokenizer, self._has_template = request, tokenizer, bool(preprocessing.template)
         self._old = None if request.rules.tokenizes_as_transformers else OldChats(preprocessing.template, tokenizer)
+        self.spelling = _spelling(request)
         sources = ("", "") if self._old else (preprocessing.template, preprocessing.tool_template)
         self._template, self._for_tools = (ChatTemplate(text, tokenizer) if text else None for text in sources)
 
@@ -176,7 +188,7 @@ class ChatEncoder:
         if format == "Parquet" and not self._old:
             record = {name: as_in_json(cell) for name, cell in record.items()}
         has_lists = not self._old and format.startswith(("JSON", "Parquet"))
-        chat = chat_of(record, columns, remark, has_lists, as_released=bool(self._old))
+        chat = chat_of(record, columns, remark, has_lists, bool(self._old), self.spelling == WHOLE_CHATS)
         if not self._has_template and (
             record.get(columns.chat) or sum(one["role"] != "system" for one in chat.messages) > 2
         ):
@@ -206,15 +218,14 @@ class ChatEncoder:
 
 def _tokenize(
     table: "Table", columns: ChatColumns, preprocessing: Preprocessing, tokenizer: ModelTokenizer, draft: Draft
-) -> int:
+) -> tuple[int, bool]:
     """Write the tokens of all samples, and for each its length and that of its first prompt.
 
-    Return how many samples are from files to train on.
+    Return how many samples are from files to train on, and whether the column of answers has been used.
     """
     request, encoder = table.request, ChatEncoder(table.request, preprocessing, tokenizer)
     tasks = [(source, task, held) for source, held in table.files for task in range(source.tasks)]
     unanswered = "without a prompt and its answer left out"
-    possible_flags = {source.path: _possible_flags(table, source, columns) for source, _ in table.files}
 
     def encode(number: int) -> dict[str, Any]:
         source, task, _ = tasks[number]
@@ -223,10 +234,8 @@ def _tokenize(
         with draft.writing():
             tokens, lengths = ((draft.scratch / f"{number}{ending}").open("wb") for ending in ("", ".lengths"))
         added = math.inf  # the fewest tokens that the template has added to a chat
-        flags = [name for name in possible_flags[source.path] if name not in own]
-        found["off"] = dict.fromkeys(flags, 0)  # rows that are learnt though the column is false; -1 if it is no flag
         with tokens, lengths:
-            for record, place in source.records(task, [name for name in (*own, *flags) if name]):
+            for record, place in source.records(task, [name for name in own if name]):
                 remarks, before = dict[str, None](), found["samples"]
                 try:
                     chat = encoder.chat(record, own, source.format, remarks.setdefault)
@@ -247,11 +256,6 @@ def _tokenize(
                 if own.chat and own.answer and not (own.prompt or found["answered"]):
                     without = own._replace(answer="")
                     found["answered"] = chat != encoder.chat(record, without, source.format, remarks.setdefault)
-                for name in flags:
-                    if (is_off := _is_off(name, record[name])) is None:
-                        found["off"][name] = -1
-                    elif is_off and found["samples"] > before and found["off"][name] >= 0:
-                        found["off"][name] += 1
                 for remark in [*remarks, *([unanswered] if found["samples"] == before else [])]:
                     if remark in found["remarks"]:
                         found["remarks"][remark][0] += 1
@@ -264,46 +268,13 @@ def _tokenize(
         expected = 'a message of the role "assistant" after a prompt' if columns.chat else f"text in {columns.answer}"
         why = "".join(f"; there are rows {remark}" for remark in found[0]["remarks"] if remark != unanswered)
         raise UsageError(f"{request.path}: no prompt has an answer, expected {expected}{why}")
-    used = columns if columns.prompt or any(one["answered"] for one in found) else columns._replace(answer="")
-    if unused := [name for name in table.names if name not in used and not table.is_index(name)]:
-        request.note(
-            f"the {'chats' if columns.chat else 'pairs'} are in {listed(filter(None, used))}; not used: "
-            f"{listed(unused)}; --inputs and --target choose other columns"
-        )
-    for name in islice({name: None for one in found for name, count in one["off"].items() if count > 0}, MOST_REMARKS):
-        if min(counts := [one["off"].get(name, 0) for one in found]) >= 0:
-            value = "false or 0" if SWITCHES.get(folded(name), True) else "true or 1"
-            request.note(
-                f"{counted(sum(counts), 'row')} with {name} {value}: the column has no effect, and their answers are "
-                f"learnt like all others; remove the rows whose answers are not to be learnt"
-            )
     for remark in islice({remark: None for one in found for remark in one["remarks"]}, 2 * MOST_REMARKS):
         some = [one["remarks"][remark] for one in found if remark in one["remarks"]]
         request.note(f"{counted(sum(count for count, _ in some), 'row')} {remark}; the first is {some[0][1]}")
     join_scratch(draft, "tokens", np.uint32, [one["tokens"] for one in found])
     join_scratch(draft, "lengths", np.int64, [2 * one["samples"] for one in found], ".lengths")
-    return sum(one["samples"] for one, (_, _, held) in zip(found, tasks, strict=True) if not held)
-
-
-def _possible_flags(table: "Table", source: "TableFile", columns: ChatColumns) -> list[str]:
-    """Return the unused columns whose first rows are true or false, such as the `label` that marks bad answers."""
-    if not table.request.rules.tokenizes_as_transformers:
-        return []
-    names = [name for at, name in enumerate(source.names) if name and name not in columns and at not in source.nested]
-    if not names or not source.tasks:
-        return []
-    rows = [row for row, _ in islice(source.records(0, names), LOOKED_AT)]
-    return [name for name in names if all(_is_off(name, row[name]) is not None for row in rows)]
-
-
-def _is_off(name: str, cell: Any) -> bool | None:
-    """Return whether the cell of a column may say that its row is not to be learnt; None if it is no flag."""
-    if cell in (None, "") or cell != cell:
-        return False
-    number, wanted = as_number(cell), SWITCHES.get(folded(name))
-    if number is None or (wanted is None and number not in (0, 1)):
-        return None
-    return bool(number) == (wanted is False)
+    to_train = sum(one["samples"] for one, (_, _, held) in zip(found, tasks, strict=True) if not held)
+    return to_train, bool(columns.prompt) or any(one["answered"] for one in found)
 
 
 def _columns_in(table: "Table", source: "TableFile", columns: ChatColumns) -> ChatColumns:

@@ -347,6 +347,7 @@ def read_tokens(request: Request) -> Text:
     whose = "the run's" if request.schema else "the tokenizer's" if known else "a tokenizer's"
     if request.schema is None and request.preprocessing is not None and request.preprocessing.vocabulary:
         known, whose = request.preprocessing.vocabulary, "the model's"
+        known = known if most < known else max(known, tokenizer.vocabulary)  # then its table grows
     if most >= (known or MOST_TOKENS):
         raise UsageError(f"{path / name}: token {most:,}, expected ids below {known or MOST_TOKENS:,}, like {whose}")
     if not known:

@@ -7,6 +7,7 @@ Each text is a sample, so the network sees plain texts, on any mesh. The texts o
 and the loss, which sees the whole batch, finds them by their places.
 """
 
+import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -16,10 +17,11 @@ import numpy as np
 
 from mpitrain.data.loading.request import Request
 from mpitrain.data.loading.text_files import lines_of
-from mpitrain.data.samples.batch import Batch, packed_targets
+from mpitrain.data.samples.batch import SAME_TEXT, Batch, packed_targets
 from mpitrain.data.samples.preprocessing import LONGEST_TEXT, for_schema
 from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.data.samples.shuffle import epoch_order
+from mpitrain.data.text.chat_records import parsed
 from mpitrain.data.text.corpus import identity_of
 from mpitrain.data.text.sequences import (
     BadRow,
@@ -41,11 +43,14 @@ from mpitrain.errors import UsageError
 if TYPE_CHECKING:
     from mpitrain.data.readers.tables.table import Table
 
+FIRST_OF_LIST = "first of a list"
+"""The spelling of a column in which a cell may hold or spell a list of texts."""
+
 
 @dataclass(frozen=True, eq=False)
 class MatchingTexts(Sequences):
-    """Samples of the kind texts, without targets. The texts of a row, one for each of the schema's columns, follow
-    each other."""
+    """Samples of the kind texts, whose targets only tell which are equal. The texts of a row, one for each of the
+    schema's columns, follow each other."""
 
     @property
     def predictions(self) -> int:
@@ -55,22 +60,14 @@ class MatchingTexts(Sequences):
     def order_of_epoch(self, global_batch: int, seed: int, epoch: int) -> np.ndarray:
         """Return the samples of an epoch: the rows are shuffled. Raise `UsageError` if a batch would cut one."""
         width = len(self.schema.columns)
-        check_global_batch(self.schema, global_batch)
+        if global_batch % width:  # the table of rules says so earlier, unless the loss is a program's own
+            raise UsageError(f"a global batch of {global_batch} texts: expected a multiple of {width}", agreed=True)
         return (epoch_order(self.count // width, seed, epoch)[:, np.newaxis] * width + np.arange(width)).ravel()
 
     def _batch(self, spans: np.ndarray) -> Batch:
         ids = self._padded(spans, self.padding, self.length)
-        return Batch(ids, packed_targets(None, ids, self.name), self._mask(spans))
-
-
-def check_global_batch(schema: Schema, global_batch: int) -> None:
-    """Raise `UsageError` unless a batch of so many texts has whole rows."""
-    if global_batch % (width := len(schema.columns)):
-        raise UsageError(
-            f"--global-batch {global_batch}: expected a multiple of {width}, since it counts texts, and each row has "
-            f"{width}",
-            agreed=True,
-        )
+        texts = np.array([zlib.crc32(row.data) for row in ids], np.uint32)
+        return Batch(ids, packed_targets({SAME_TEXT: texts}, ids, self.name), self._mask(spans))
 
 
 def read_matching_texts(table: "Table", names: list[str]) -> MatchingTexts:
@@ -80,6 +77,7 @@ def read_matching_texts(table: "Table", names: list[str]) -> MatchingTexts:
     if request.schema is None:
         negatives = f", and not to {listed(names[2:])}" * bool(names[2:])
         request.note(f"embeddings: {names[0]} is to be close to {names[1]}{negatives}; --inputs chooses other columns")
+    table.account(names, [], "embeddings learn from texts that belong together")
     return _read(request, pieces_of(table, names), [identity_of_table(table), names], names)
 
 
@@ -99,23 +97,28 @@ def read_lines(request: Request) -> MatchingTexts:
 def _read(request: Request, pieces: list[Piece], source: Any, names: Sequence[str]) -> MatchingTexts:
     preprocessing, tokenizer, keeps_all = request.preprocessing, tokenizer_for(request), request.purpose == "predict"
     assert preprocessing is not None and isinstance(tokenizer, ModelTokenizer)
-    frame, most = tokenizer.frame(1), longest_text(request, tokenizer.longest or LONGEST_TEXT)
+    frame, most = tokenizer.frame(1), longest_text(request, preprocessing.cut or tokenizer.longest or LONGEST_TEXT)
     check_room_for_text(most, frame)
+    spelling = request.schema.columns[0].spelling if request.schema else FIRST_OF_LIST
 
     def samples_of(cells: list[Any], remark: Remark) -> Iterable[Sequence[np.ndarray]]:
-        for name, cell in zip(names, cells, strict=True):
-            if isinstance(cell, list | dict):
+        for at, name in enumerate(names):
+            if spelling == FIRST_OF_LIST and isinstance(found := parsed(cells[at]), list) and _are_texts(found):
+                cells[at] = found[0] if found else ""
+                if found[1:]:
+                    remark(f"with a list in {name}, of which only the first text is used; give each its own row")
+            if isinstance(cells[at], list | dict):
                 raise BadRow(f"a list or an object in {name}, expected one text; give each its own column or row")
         texts = ["" if cell is None or cell != cell else str(cell).replace("\r\n", "\n").strip() for cell in cells]
         if not all(texts):
             remark("with an empty text" + " left out" * (not keeps_all))
         if all(texts) or keeps_all:
-            found = tokenizer.encode(texts)
-            if max(map(len, found)) + frame.added > most:
+            encoded = tokenizer.encode(texts)
+            if max(map(len, encoded)) + frame.added > most:
                 remark(f"with a text that is cut to {most:,} tokens")
-            yield [frame.around([ids[: most - frame.added]])[0] for ids in found]
+            yield [frame.around([ids[: most - frame.added]])[0] for ids in encoded]
 
-    identity = ["matching texts", source, identity_of(tokenizer), most, keeps_all]
+    identity = ["matching texts", source, identity_of(tokenizer), most, keeps_all, spelling]
     entry = request.prepared(identity, lambda draft: write_sequences(request, draft, pieces, samples_of))
     *parts, how = split(request, identity, spans_of(entry.arrays["lengths"], len(names)), entry.about)
     train, test = (np.asarray(part[:]).reshape(-1, 2) for part in parts)
@@ -124,10 +127,14 @@ def _read(request: Request, pieces: list[Piece], source: Any, names: Sequence[st
         kind="texts",
         task="embeddings",
         shape=(length,),
-        columns=tuple(Column(name, "text") for name in names),
+        columns=tuple(Column(name, "text", spelling) for name in names),
         vocabulary=tokenizer.vocabulary,
         tokenizer=tokenizer.definition,
         preprocessing=for_schema(replace(preprocessing, cut=most)),
     )
     tokens, report = entry.arrays["tokens"], request.report(how)
     return MatchingTexts(request.name, tokens, train, test, length, tokenizer.padding, schema, report)
+
+
+def _are_texts(items: list[Any]) -> bool:
+    return all(isinstance(item, str) for item in items)

@@ -58,14 +58,13 @@ class Preferences(Sequences):
         return Batch((ids, labels), packed_targets(None, ids, self.name))
 
 
-def preference_columns(table: "Table") -> list[ChatColumns]:
+def _preference_columns(table: "Table", wanted: bool) -> list[ChatColumns]:
     """Return the columns that make the chosen chats, and the rejected ones; none unless preferences are asked for.
 
     Two targets ask for them, or a run or a network for that task. Without those, the chosen answers alone are learnt.
     """
     request, schema = table.request, table.request.schema
-    wanted = schema.task or "chats" if schema else request.preprocessing and request.preprocessing.task
-    if wanted not in ("", "preferences"):
+    if request.task and not wanted:
         return []
     inputs = table.resolved("--inputs", request.options.inputs)
     answers = table.resolved("--target", request.options.target)
@@ -93,8 +92,10 @@ def preference_columns(table: "Table") -> list[ChatColumns]:
     return [columns._replace(chat=answer, answer="") for answer in answers]
 
 
-def read_preferences(table: "Table", sides: list[ChatColumns]) -> Preferences:
-    """Read the preferences in these columns of a table."""
+def read_preferences(table: "Table", is_wanted: bool) -> Preferences | None:
+    """Read the preferences of a table; None if it has none, or none are asked for."""
+    if not (sides := _preference_columns(table, is_wanted)):
+        return None
     request, tokenizer = table.request, tokenizer_for(table.request)
     assert isinstance(tokenizer, ModelTokenizer)
     request.format, most = f"preferences in {request.format}", longest_text(request, LONGEST)
@@ -124,14 +125,19 @@ def read_preferences(table: "Table", sides: list[ChatColumns]) -> Preferences:
             return
         yield [one for ids, learnt in found for one in (ids[:-1], np.where(learnt, ids, IGNORED)[1:])]
 
+    table.account([name for name in names if name not in answers], answers, "preferences are a prompt and two answers")
     if request.schema is None:
-        unused = [name for name in table.names if name not in names and not table.is_index(name)]
-        request.note(
-            f"preferences: {answers[0]} is to be more likely than {answers[1]}"
-            + f"; not used: {listed(unused)}" * bool(unused)
-        )
+        request.note(f"preferences: {answers[0]} is to be more likely than {answers[1]}")
     templates = preprocessing.template, preprocessing.tool_template, tokenizer.named
-    identity = ["preferences", identity_of_table(table), sides, identity_of(tokenizer), templates, most]
+    identity = [
+        "preferences",
+        identity_of_table(table),
+        sides,
+        identity_of(tokenizer),
+        templates,
+        most,
+        encoder.spelling,
+    ]
     pieces = pieces_of(table, names)
     entry = request.prepared(identity, lambda draft: write_sequences(request, draft, pieces, samples_of))
     train, test, how = split(request, identity, spans_of(entry.arrays["lengths"], 4), entry.about)
@@ -142,6 +148,7 @@ def read_preferences(table: "Table", sides: list[ChatColumns]) -> Preferences:
         shape=(length,),
         columns=tuple(Column(name, "text") for name in sides[0][1:3] if name),
         targets=tuple(answers),
+        target_spelling=encoder.spelling,
         vocabulary=tokenizer.vocabulary,
         tokenizer=tokenizer.definition,
         preprocessing=for_schema(preprocessing),

@@ -12,7 +12,7 @@ import numpy as np
 
 from mpitrain.data.loading.extras import library
 from mpitrain.data.loading.request import Request
-from mpitrain.data.samples.preprocessing import Preprocessing
+from mpitrain.data.samples.preprocessing import BEYOND_THE_TABLE, Preprocessing
 from mpitrain.data.samples.schema import Schema
 from mpitrain.errors import UsageError
 from mpitrain.files import decoded, parsing, read
@@ -71,6 +71,11 @@ class Tokenizer(Bytes):
         with parsing(f"{self.where}: cannot encode the text", "expected a tokenizer that can", Exception):
             found = [self._tokenizer.encode(text, add_special_tokens=False).ids for text in valid]
         return [np.array(ids, self.dtype) for ids in found]
+
+    def parts_ideographs(self) -> bool:
+        """Return whether each Chinese character is a word of its own, as for BERT."""
+        normaliser = json.loads(self.definition).get("normalizer")
+        return '"handle_chinese_chars": true' in json.dumps(normaliser)
 
     def decode(self, ids: Sequence[int]) -> str:
         """Return the text of these ids."""
@@ -200,8 +205,8 @@ class ModelTokenizer(Tokenizer):
     def _check(self, ids: np.ndarray) -> None:
         if (most := int(ids.max(initial=0))) >= self.vocabulary:
             raise UsageError(
-                f"{self.where}: token {most:,} ({self.decode([most])!r}), expected ids below {self.vocabulary:,}, the "
-                f"rows of the model's table; use the tokenizer that the model was trained with"
+                f"{self.where}: token {most:,} ({self.decode([most])!r}), expected ids below {self.vocabulary:,}, "
+                f"{BEYOND_THE_TABLE}; use the tokenizer that the model was trained with"
             )
 
 
@@ -245,6 +250,7 @@ def tokenizer_for(request: Request, for_text: bool = True) -> Bytes:
     if preprocessing is not None and preprocessing.tokenizer:
         for doubt in preprocessing.doubts if for_text else ():
             request.note(doubt)
+        rows = preprocessing.vocabulary if for_text else rows  # it grows only if a text needs that: see catalogue.py
         return ModelTokenizer(preprocessing.tokenizer, "the model's tokenizer", preprocessing, rows)
     if preprocessing is not None and for_text:
         remedy = "give token files, as in the run" if schema else "name one with --tokenizer, or give token files"

@@ -11,7 +11,7 @@ DistilBERT (Sanh et al. 2019) has no token types. RoBERTa (Liu et al. 2019) coun
 from dataclasses import replace
 
 from mpitrain.models.published.encoder import Encoder, Layers, block_names, text_architectures, usual_sizes
-from mpitrain.models.published.family import FINE_TUNING, Family, dropout
+from mpitrain.models.published.family import FINE_TUNING, Family, Head, dropout
 from mpitrain.models.published.names import Names, linear, same
 from mpitrain.models.published.settings import MOST_LAYERS, Settings
 from mpitrain.models.published.stems import CountedWords, Words, WordsAndTypes, table_of_words
@@ -52,12 +52,12 @@ def bert_encoder(config: Settings) -> Encoder:
     return _with_stem(encoder, {"embed": embed, "positions": positions})
 
 
-def _bert(config: Settings, head: str, classes: int) -> Sequential:
+def _bert(config: Settings, head: Head, classes: int) -> Sequential:
     encoder = bert_encoder(config)
     dropped = config.dropout("classifier_dropout", encoder.after_mlp)
-    if head == "masked words":
+    if head is Head.MASKED_WORDS:
         return encoder.for_words(config, encoder.transform(encoder.activation))
-    if head != "classes":
+    if head is not Head.CLASSES:
         return encoder.for_positions(head, classes, dropout(dropped, "thin"))
     return encoder.for_classes(classes, {"dense": encoder.dense("tanh"), **dropout(dropped)})
 
@@ -124,12 +124,12 @@ def roberta_encoder(config: Settings) -> Encoder:
     return _with_stem(encoder, {"embed": embed})
 
 
-def _roberta(config: Settings, head: str, classes: int) -> Sequential:
+def _roberta(config: Settings, head: Head, classes: int) -> Sequential:
     encoder = roberta_encoder(config)
     dropped = config.dropout("classifier_dropout", encoder.after_mlp)
-    if head == "masked words":
+    if head is Head.MASKED_WORDS:
         return encoder.for_words(config, encoder.transform("gelu_exact"))
-    if head != "classes":
+    if head is not Head.CLASSES:
         return encoder.for_positions(head, classes, dropout(dropped, "thin"))
     return encoder.for_classes(
         classes, {**dropout(dropped, "thin"), "dense": encoder.dense("tanh"), **dropout(dropped)}
@@ -183,11 +183,11 @@ def distilbert_encoder(config: Settings) -> Encoder:
     return _with_stem(encoder, {"embed": embed, "positions": positions})
 
 
-def _distilbert(config: Settings, head: str, classes: int) -> Sequential:
+def _distilbert(config: Settings, head: Head, classes: int) -> Sequential:
     encoder, dropped = distilbert_encoder(config), config.dropout("seq_classif_dropout", 0.2)
-    if head == "masked words":
+    if head is Head.MASKED_WORDS:
         return encoder.for_words(config, encoder.transform(encoder.activation))
-    if head != "classes":
+    if head is not Head.CLASSES:
         return encoder.for_positions(head, classes, dropout(encoder.after_mlp, "thin"))
     return encoder.for_classes(classes, {"dense": encoder.dense("relu"), **dropout(dropped)})
 

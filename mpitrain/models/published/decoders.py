@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from mpitrain.models.published.decoder import Decoder, ExpertNames, Experts
-from mpitrain.models.published.family import FINE_TUNING, Family
+from mpitrain.models.published.family import FINE_TUNING, Family, Head
 from mpitrain.models.published.rotary import FULL, ORIGINAL, POSITIONS, SLIDING, rotary_of
 from mpitrain.models.published.settings import MOST_LAYERS, Settings
 
@@ -246,7 +246,7 @@ def _family(
         prefix="model.",
         takes="next token",
         recipe=FINE_TUNING(lr=5e-5, global_batch=8),
-        architectures={"next token": f"{kind}ForCausalLM"},
+        architectures={Head.NEXT_TOKEN: f"{kind}ForCausalLM"},
         by_token=("embed.weight", "head.weight"),
         positions=POSITIONS,
         spare=r".*\.rotary_emb\.inv_freq",

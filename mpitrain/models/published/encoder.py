@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 
 from mpitrain.array import Array, namespace
-from mpitrain.models.published.family import dropout
+from mpitrain.models.published.family import Head, dropout
 from mpitrain.models.published.names import Names, Stored, linear, same
 from mpitrain.models.published.settings import MOST_LAYERS, Settings
 from mpitrain.nn.container import Residual, Sequential
@@ -136,9 +136,9 @@ class Encoder:
         between: Layers = {"pool": Sequential(**pool)} if pool else {}
         return Sequential(**self.body(first_only=True), **between, head=Linear(self.width, classes, self.start))
 
-    def for_positions(self, head: str, classes: int, before: Layers) -> Sequential:
+    def for_positions(self, head: Head, classes: int, before: Layers) -> Sequential:
         """Build a network with a result for each position: "tags", after the layers `before`; else the body's own."""
-        tags: Layers = {**before, "tags": Linear(self.width, classes, self.start)} if head == "tags" else {}
+        tags: Layers = {**before, "tags": Linear(self.width, classes, self.start)} if head is Head.TAGS else {}
         return Sequential(**self.body(), **tags)
 
     def for_words(self, config: Settings, transform: Layer, bias: bool = True) -> Sequential:
@@ -148,13 +148,13 @@ class Encoder:
         return Sequential(ties, **self.body(), transform=transform, words=head)
 
 
-def text_architectures(kind: str) -> dict[str, str]:
+def text_architectures(kind: str) -> dict[Head, str]:
     """Return the classes of transformers for the heads of an encoder of text, whose names begin with `kind`."""
     return {
-        "masked words": f"{kind}ForMaskedLM",
-        "classes": f"{kind}ForSequenceClassification",
-        "tags": f"{kind}ForTokenClassification",
-        "embeddings": f"{kind}Model",
+        Head.MASKED_WORDS: f"{kind}ForMaskedLM",
+        Head.CLASSES: f"{kind}ForSequenceClassification",
+        Head.TAGS: f"{kind}ForTokenClassification",
+        Head.VECTORS: f"{kind}Model",
     }
 
 

@@ -13,10 +13,7 @@ import numpy as np
 
 from mpitrain.compat.editions import rules_of
 from mpitrain.data.samples.preprocessing import (
-    BLANK,
     PROCESSOR,
-    SPACE,
-    UNKNOWN,
     WHOLE_PROCESSOR,
     image_processor_for,
     processor_settings,
@@ -29,6 +26,7 @@ from mpitrain.errors import UsageError
 from mpitrain.files import decoded, write_at_once
 from mpitrain.log import logger
 from mpitrain.models.published.adapter import OWN_CONFIG, PREFIX, unmerged
+from mpitrain.models.published.family import Head
 from mpitrain.models.published.files import (
     ADAPTER,
     ADAPTER_WEIGHTS,
@@ -37,13 +35,13 @@ from mpitrain.models.published.files import (
     GENERATION,
     INDEX,
     MORE_TEMPLATES,
-    SENTENCE_FILES,
     TEMPLATE,
     TOKENIZER,
     TOKENIZER_CONFIG,
     TYPES,
     VOCABULARIES,
     WEIGHTS,
+    as_json,
     files_in,
     matches,
     write_files,
@@ -52,9 +50,7 @@ from mpitrain.models.published.lora import modules_to_save, projections_of, targ
 from mpitrain.models.published.model import Pretrained
 from mpitrain.models.published.names import Stored, look_up, same
 from mpitrain.models.published.resnet import TIMM_RESNET
-from mpitrain.models.published.sentence_vectors import pooling_of, sentence_files
 from mpitrain.models.published.stems import resized_positions
-from mpitrain.models.published.tasks import TASKS
 from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.container import joined, leaves
 from mpitrain.nn.layers.experts import MixtureOfExperts
@@ -130,12 +126,12 @@ def save_pretrained(
     tensors = kind(model, _present(model) if weights is None else weights, schema)
     _check_free(folder, Path(model.published.name), layout)
     kinds, ending = tensors.kinds(dtype), _ending(model, schema)
-    companions = _for_task(_companions(model, schema), model, schema)
+    companions = model._task.export_files(_companions(model, schema), model, schema)
     types = {kind.name for kind, _ in kinds.values() if "float" in kind.name}
     dtype = types.pop() if len(types) == 1 else "float32"
     config = _config(model, dtype, schema) | ending
     if ending and GENERATION in companions:
-        companions[GENERATION] = _json(json.loads(decoded(companions[GENERATION])) | ending)
+        companions[GENERATION] = as_json(json.loads(decoded(companions[GENERATION])) | ending)
     (weights_file, config_file), about = LAYOUTS[layout], ABOUT
     if isinstance(tensors, _AdapterTensors):
         about = ABOUT | {"config": json.dumps({name: config[name] for name in OWN_CONFIG if name in config})}
@@ -147,7 +143,7 @@ def save_pretrained(
         write_at_once(folder / weights_file, safetensors(named, blocks, about))
         for name in files_in(folder, COMPANIONS):  # of an earlier export
             (folder / name).unlink()
-        write_files(folder, companions | {config_file: _json(config)})
+        write_files(folder, companions | {config_file: as_json(config)})
     except OSError as error:
         raise UsageError(f"{folder}: cannot be written: {error.strerror}; choose another folder") from None
     if schema is not None:
@@ -178,7 +174,7 @@ def _companions(model: Pretrained, schema: Schema | None) -> dict[str, bytes]:
         else:
             settings = processor_settings(model.published.inputs, own.takes).content or USUAL_EXTRACTOR
         files.pop(WHOLE_PROCESSOR, None)
-        return files | {PROCESSOR: _json(settings)}
+        return files | {PROCESSOR: as_json(settings)}
     if schema is None:
         return files
     if schema.tokenizer and schema.preprocessing is not None and not _describe_trained_tokenizer(files, model, schema):
@@ -186,27 +182,7 @@ def _companions(model: Pretrained, schema: Schema | None) -> dict[str, bytes]:
         files = {name: content for name, content in files.items() if matches(name, kept)} | _plain_tokenizer(schema)
     if schema.kind == "texts" and (TOKENIZER in files or own.tokenizer):  # `predict` cuts texts to this length
         settings = json.loads(decoded(files.get(TOKENIZER_CONFIG, b"{}")))
-        files[TOKENIZER_CONFIG] = _json(settings | {"model_max_length": trained.cut or schema.shape[0]})
-    return files
-
-
-def _for_task(files: dict[str, bytes], model: Pretrained, schema: Schema | None) -> dict[str, bytes]:
-    """Return the `files` that describe the inputs, as the model's task needs them."""
-    own, task = model.preprocessing, model.task_name
-    if task == "embeddings":
-        trained = schema.preprocessing.cut if schema and schema.preprocessing else 0
-        width = model.shapes()["embed.words.weight"][1]
-        more = sentence_files(pooling_of(model.published.sentence_folder), width, trained or own.longest)
-        return files | {name: _json(content) for name, content in more.items()}
-    files = {name: content for name, content in files.items() if name not in SENTENCE_FILES}
-    if task == "transcription":
-        settings = {"tokenizer_class": "Wav2Vec2CTCTokenizer", "processor_class": "Wav2Vec2Processor"}
-        settings |= {"pad_token": BLANK, "unk_token": UNKNOWN, "word_delimiter_token": SPACE}
-        letters = {letter: number for number, letter in enumerate(model.classes)}
-        return {PROCESSOR: files[PROCESSOR], TOKENIZER_CONFIG: _json(settings), "vocab.json": _json(letters)}
-    if task == "tags" and '"ByteLevel"' in json.dumps(json.loads(own.tokenizer or "{}").get("pre_tokenizer")):
-        settings = json.loads(decoded(files.get(TOKENIZER_CONFIG, b"{}")))  # the first word had a space before it, too
-        files[TOKENIZER_CONFIG] = _json(settings | {"add_prefix_space": True})
+        files[TOKENIZER_CONFIG] = as_json(settings | {"model_max_length": trained.cut or schema.shape[0]})
     return files
 
 
@@ -217,7 +193,7 @@ def _with_tokenizer_class(files: dict[str, bytes], config: Mapping[str, Any]) ->
     implied = FIXED_CLASSES.get(kind) or named or USUAL_CLASSES.get(kind)
     if not implied or named == PLAIN_TOKENIZER or not any(matches(one, (TOKENIZER, *VOCABULARIES)) for one in files):
         return files
-    return files | {TOKENIZER_CONFIG: _json(settings | {"tokenizer_class": implied})}
+    return files | {TOKENIZER_CONFIG: as_json(settings | {"tokenizer_class": implied})}
 
 
 def _describe_trained_tokenizer(files: Mapping[str, bytes], model: Pretrained, schema: Schema) -> bool:
@@ -252,7 +228,7 @@ def _plain_tokenizer(schema: Schema) -> dict[str, bytes]:
         if not definition.get("post_processor") and tokenizer.frame(1).added:
             ends = {one: [tokenizer.special[f"{one}_token"], tokenizer.id_of(f"{one}_token")] for one in ("sep", "cls")}
             definition["post_processor"] = {"type": "BertProcessing", **ends}
-    return {TOKENIZER: json.dumps(definition).encode(), TOKENIZER_CONFIG: _json(settings)}
+    return {TOKENIZER: json.dumps(definition).encode(), TOKENIZER_CONFIG: as_json(settings)}
 
 
 def _ending(model: Pretrained, schema: Schema | None) -> dict[str, Any]:
@@ -265,10 +241,6 @@ def _ending(model: Pretrained, schema: Schema | None) -> dict[str, Any]:
     except UsageError:
         logger.warning("the chat template does not show how an answer ends: check eos_token_id in the export")
     return {"eos_token_id": ends[0] if len(ends) == 1 else ends or None}
-
-
-def _json(content: Any) -> bytes:
-    return json.dumps(content, indent=2).encode() + b"\n"
 
 
 def _warn_of_differences(folder: Path, model: Pretrained, schema: Schema) -> None:
@@ -332,7 +304,7 @@ class _Tensors:
 
     def in_file(self, name: str) -> str:
         """Return the name under which a tensor is written. A model without a head has no prefix."""
-        return name.removeprefix(self._model.published.family.prefix * (self._model.task_name == "embeddings"))
+        return name.removeprefix(self._model.published.family.prefix * (self._model._task.head is Head.VECTORS))
 
     def kinds(self, dtype: str | None) -> dict[str, tuple[np.dtype, tuple[int, ...]]]:
         """Return the type and the shape of each tensor, in the order of `blocks`."""
@@ -449,7 +421,7 @@ class _AdapterTensors(_Tensors):
         """Return the content of adapter_config.json."""
         model, family, base = self._model, self._model.published.family, self._model.published.base
         name, _, revision = (base, "", "") if os.path.isabs(base) else base.partition("@")
-        entry, in_file = TASKS[model.task_name], super().in_file
+        entry, in_file = model._task, super().in_file
         architecture = family.architectures[entry.head]
         modules = {name.partition(".")[0] for _, _, stored in model.in_files() for name in stored.names}
         has_head = all(name in self._saved for name in modules if name.endswith("classifier"))  # as SEQ_CLS needs it
@@ -484,7 +456,6 @@ def _config(model: Pretrained, dtype: str, schema: Schema | None) -> dict[str, A
     family, classes = model.published.family, model.classes
     stale = ("_name_or_path", "num_labels", "_num_labels", "id2label", "label2id", "problem_type", "label_descriptions")
     config = {name: value for name, value in model.published.settings.items() if name not in stale}
-    config |= _problem_type(model, schema)
     if size := _new_image_size(model, schema):
         config[family.image_size] = size[0] if size[0] == size[1] else list(size)
     config |= dict(family.exported) | {name: dtype for name in ("dtype", "torch_dtype") if name in config}
@@ -494,26 +465,11 @@ def _config(model: Pretrained, dtype: str, schema: Schema | None) -> dict[str, A
             about = {name: value for name, value in about.items() if name not in ("test_input_size", "test_crop_pct")}
             about["input_size"] = [3, *schema.shape[:2]]
         return config | {"num_classes": len(classes), "label_names": list(classes), "pretrained_cfg": about}
-    config |= {"architectures": [family.architectures[TASKS[model.task_name].head]], "dtype": dtype}
-    if model.task_name == "transcription":
-        return config | {"vocab_size": len(classes), "pad_token_id": classes.index(BLANK), "ctc_loss_reduction": "mean"}
-    if classes:
-        config["id2label"] = dict(enumerate(classes))
-        config["label2id"] = {name: number for number, name in enumerate(classes)}
-    return config
+    config |= {"architectures": [family.architectures[model._task.head]], "dtype": dtype}
+    return config | model._task.export_settings(model, schema)
 
 
 def _new_image_size(model: Pretrained, schema: Schema | None) -> tuple[int, ...]:
     """Return the size of the training's images, if transformers would refuse it with the published settings."""
     fixed = model.published.image_size
     return schema.shape[:2] if fixed and schema is not None and schema.shape[:2] != fixed else ()
-
-
-def _problem_type(model: Pretrained, schema: Schema | None) -> dict[str, str]:
-    """Return the setting by which a pipeline turns outputs into scores: by softmax, by sigmoid, or not at all."""
-    if model.task_name != "classes":
-        return {}
-    if schema is not None:  # for several classes, softmax is the default
-        return {} if schema.classes else {"problem_type": "regression"}
-    published = model.published.config.get("problem_type")
-    return {"problem_type": published} if published and model.has_published_classes else {}

@@ -1,6 +1,7 @@
 """What a family of published models is. Each has an entry in `families.FAMILIES`."""
 
 from collections.abc import Callable, Mapping
+from enum import Enum, auto
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -17,6 +18,17 @@ FINE_TUNING = partial(
     epochs=3, dropout=None,
 )  # fmt: skip
 """What the recipes of all families have in common."""
+
+
+class Head(Enum):
+    """What follows the body of a network. Several tasks may have the same."""
+
+    CLASSES = auto()
+    NEXT_TOKEN = auto()
+    MASKED_WORDS = auto()
+    TAGS = auto()
+    VECTORS = auto()  # the body's results are pooled; its files have no head, and so no prefix
+    LETTERS = auto()
 
 
 class Family(NamedTuple):
@@ -47,12 +59,12 @@ class Family(NamedTuple):
     """
 
     title: str
-    network: Callable[[Settings, str, int], Sequential]
+    network: Callable[[Settings, Head, int], Sequential]
     names: Callable[[Settings], Names]
     prefix: str
     takes: Takes
     recipe: Recipe
-    architectures: Mapping[str, str]
+    architectures: Mapping[Head, str]
     head: tuple[str, ...] = ("head",)
     by_token: tuple[str, ...] = ()
     twins: tuple[tuple[str, str], ...] = ()

@@ -1,5 +1,6 @@
 """The folder of a published model: its settings, and its weights in one or several mapped safetensors files."""
 
+import json
 import re
 from collections.abc import Collection
 from pathlib import Path
@@ -157,3 +158,8 @@ def todays_name(name: str) -> str:
     """Return the name of a tensor without the wrappers of torch.compile and of timm, and with today's ending."""
     name = name.removeprefix("_orig_mod.").removeprefix("timm_model.")
     return next((name.removesuffix(old) + new for old, new in OLD_ENDINGS.items() if name.endswith(old)), name)
+
+
+def as_json(content: Any) -> bytes:
+    """Return the content of a file of settings."""
+    return json.dumps(content, indent=2).encode() + b"\n"

@@ -5,7 +5,7 @@ tokens -> embed + positions -> [ x + attention(norm(x)) -> x + mlp(norm(x)) ] * 
 
 import math
 
-from mpitrain.models.published.family import FINE_TUNING, Family, dropout
+from mpitrain.models.published.family import FINE_TUNING, Family, Head, dropout
 from mpitrain.models.published.names import same
 from mpitrain.models.published.settings import MOST_LAYERS, Settings
 from mpitrain.nn.container import Residual, Sequential
@@ -16,7 +16,7 @@ from mpitrain.nn.layers.layer_norm import LayerNorm
 from mpitrain.nn.layers.linear import Linear, VocabularyHead
 
 
-def network(config: Settings, head: str, classes: int) -> Sequential:
+def network(config: Settings, head: Head, classes: int) -> Sequential:
     """Build the network, from (batch, length) ids to (batch, length, vocabulary) logits of the next token."""
     config.one_of("scale_attn_weights", True)
     config.one_of("scale_attn_by_inverse_layer_idx", False)
@@ -68,7 +68,7 @@ GPT2 = Family(
     prefix="transformer.",
     takes="next token",
     recipe=FINE_TUNING(lr=1e-4, global_batch=8),
-    architectures={"next token": "GPT2LMHeadModel"},
+    architectures={Head.NEXT_TOKEN: "GPT2LMHeadModel"},
     by_token=("embed.weight", "head.weight"),
     inputs_first=r".*\.c_(attn|proj|fc)",
     positions="n_positions",

@@ -17,6 +17,7 @@ from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.log import logger
 from mpitrain.models.published.adapter import unmerged
+from mpitrain.models.published.family import Head
 from mpitrain.models.published.files import (
     ADAPTER_WEIGHTS,
     CONFIG,
@@ -27,10 +28,9 @@ from mpitrain.models.published.files import (
 from mpitrain.models.published.lora import add_adapters, from_peft, is_adapter
 from mpitrain.models.published.names import ImportedArray, Stored, look_up
 from mpitrain.models.published.reference import REFERENCE, AgainstReference, Likelihood, is_reference
-from mpitrain.models.published.sentence_vectors import pooling_layers, pooling_of
 from mpitrain.models.published.settings import Settings
 from mpitrain.models.published.source import TIED, Published
-from mpitrain.models.published.tasks import TASKS
+from mpitrain.models.published.tasks import TASKS, ModelTask, task_with
 from mpitrain.models.published.vocabulary import GrownTable
 from mpitrain.models.task import Task
 from mpitrain.nn.container import Sequential, leaves
@@ -71,19 +71,22 @@ class Pretrained(Sequential):
         task: str | None = None,
     ):
         family, count = published.family, classes if isinstance(classes, int | None) else len(classes)
-        self.task_name = task or ("classes" if count is not None else next(iter(family.architectures)))
+        usual = task_with(Head.CLASSES if count is not None else next(iter(family.architectures)))
+        self.task_name = task or usual.name
         _check_task(published, self.task_name, task is not None, count is not None)
+        self._first = published
+        self._arguments = classes, dropout, lora, batch_norm, lora_alpha, lora_modules, task
         if count is not None and count < 1:
             raise UsageError(f"{published.name}: {count} classes, expected 1 or more")
         settings = Settings(published.settings, published.where, dropout, batch_norm, published.edition)
-        network = family.network(settings, TASKS[self.task_name].head, count or 0)
-        pooling = pooling_layers(pooling_of(published.sentence_folder)) if task == "embeddings" else {}
-        super().__init__(network.ties, **network.layers, **pooling)
+        network = family.network(settings, self._task.head, count or 0)
+        vectors = published.sentence_settings if self._task.head is Head.VECTORS else None
+        super().__init__(network.ties, **network.layers, **(vectors.layers() if vectors else {}))
         self._has_adapters, self._data_task = lora is not None, self.task_name
-        self.published, self.notes, self._from_scratch = published, settings.notes, True
-        self._classes, self._head_order = _named(
-            classes, published.labels if published.task == self.task_name else (), may_grow=self.task_name != "classes"
-        )
+        self.published, self._from_scratch = published, True
+        self.notes = settings.notes + (vectors.notes() if vectors else [])
+        labels = published.labels if published.head is self._task.head else ()
+        self._classes, self._head_order = _named(classes, labels, may_grow=self._task.extends_labels)
         if dropout and not any(isinstance(layer, Dropout | Attention) for _, layer in leaves(self)):
             raise UsageError(f"--dropout {dropout}: expected none or 0, since a {family.title} has no dropout here")
         if settings.left_out:
@@ -93,11 +96,45 @@ class Pretrained(Sequential):
         if lora is not None:
             head = [name for name in family.head if name in self.layers and self._classes]
             self._lora_alpha = add_adapters(self, lora, lora_alpha, lora_modules, (*head, *self._grown))
-        if self._grown:
-            self.notes.append(
-                f"the table of tokens grows from {published.rows:,} to {published.vocabulary:,} rows, for the "
-                f"tokenizer" + f"; with LoRA, {' and '.join(self._grown)} will learn, too" * (lora is not None)
-            )
+        self.notes += self._growth()
+
+    @property
+    def _task(self) -> ModelTask:
+        return TASKS[self.task_name]
+
+    def _growth(self) -> list[str]:
+        """Return a note on the table of tokens if it has grown."""
+        note = f"the table of tokens grows from {self.published.rows:,} to {self.published.vocabulary:,} rows, for the "
+        note += "tokenizer" + f"; with LoRA, {' and '.join(self._grown)} will learn, too" * self._has_adapters
+        return [note] if self._grown else []
+
+    def _take_shapes(self, shapes: Mapping[str, tuple[int, ...]], complete: bool) -> bool:
+        """Take the size of a stored table of tokens, if it is that of the model or of its tokenizer, and its tie."""
+        first, (table, head, *_) = self._first, (*self._first.family.by_token, "", "")
+        if table not in shapes or (rows := shapes[table][:1]) == ():
+            return False
+        is_tied = head in self.ties
+        if complete and first.has_own_head and head in self.shapes() | self.ties:
+            is_tied = head not in shapes
+        is_known = rows[0] in (first.rows, first.vocabulary) or first.rows < rows[0] == first.tokens
+        if not is_known or (rows[0], is_tied) == (self.published.vocabulary, head in self.ties):
+            return False
+        self._replace_tables((first.changed({TIED: True}) if is_tied else first).grown(rows[0]))
+        return True
+
+    def _replace_tables(self, published: Published) -> None:
+        """Take the layers with a row for each token from the same network for another `published`, as it starts."""
+        twin = type(self)(published, *self._arguments)
+        if self._from_scratch:
+            start_from(twin, {})
+        else:
+            twin.take_weights()
+        names = {name.partition(".")[0] for name in published.family.by_token} | set(self.constant_layers)
+        self.layers |= {name: layer for name, layer in twin.layers.items() if name in names}
+        self.published, self.ties, self.notes = published, twin.ties, twin.notes
+        if self._has_adapters:
+            self.always_frozen = twin.always_frozen
+        vars(self).pop("_own_units", None)
 
     @property
     def _grown(self) -> list[str]:
@@ -109,14 +146,14 @@ class Pretrained(Sequential):
     @property
     def preprocessing(self) -> Preprocessing:
         """What the model expects of its inputs: give it to `mpitrain.data.load`."""
-        labels = self._classes if self.task_name != "classes" else ()
+        labels = self._classes if self._task.extends_labels else ()
         own = replace(self.published.preprocessing, task=self._data_task)
         return replace(own, labels=labels) if labels else own
 
     @property
     def task(self) -> Task:
         """The loss and the metrics of what it learns: give it to a `Trainer`. For embeddings, that of pairs."""
-        return TASKS[self.task_name].objective(self._classes, 2)
+        return self._task.objective(self._classes, 2)
 
     @property
     def classes(self) -> tuple[str, ...]:
@@ -147,7 +184,7 @@ class Pretrained(Sequential):
 
     def _published_arrays(self, schema: Schema | None) -> dict[str, Any]:
         """Return the parameters and buffers that start from the published weights, and note what differs."""
-        published, family, last = self.published, self.published.family, TASKS[self.task_name].named_layer
+        published, family, last = self.published, self.published.family, self._task.named_layer
         tensors, arrays, drawn, used = published.tensors, dict[str, Any](), dict[str, None](), set[str]()
         grown, continued = self._grown, published.adapter if self._has_adapters else None
         if continued:
@@ -255,6 +292,10 @@ class Preferring(AgainstReference, Pretrained):
         if self._has_adapters and published.training is None:
             self.ties |= {f"{REFERENCE}.{name}": name for name in plain.shapes() if name not in self._grown}
 
+    def _replace_tables(self, published: Published) -> None:
+        super()._replace_tables(published)
+        self.look_at_layers()
+
     def _published_arrays(self, schema: Schema | None) -> dict[str, Any]:
         plain = Pretrained(self.published, dropout=0.0)._published_arrays(schema)
         copies = {f"{REFERENCE}.{name}": array for name, array in plain.items()}
@@ -263,7 +304,7 @@ class Preferring(AgainstReference, Pretrained):
 
 def network_for(task: str | None) -> Callable[..., Pretrained]:
     """Return what builds the network of a task, from the other arguments of `Pretrained`."""
-    return partial(Preferring if task == "preferences" else Pretrained, task=task)
+    return partial(Preferring if task in TASKS and TASKS[task].has_reference else Pretrained, task=task)
 
 
 def _check_task(published: Published, task: str, is_chosen: bool, has_classes: bool) -> None:
@@ -353,8 +394,9 @@ def pretrained(
             "all-linear". Default: the linear ones of the blocks.
         from_scratch: Take the architecture alone, and start from random weights.
         batch_norm: For a ResNet: "sync" takes the statistics of the global batch, "local" those of each rank.
-        tokenizer: The folder or the name of another tokenizer, which brings its chat template. If a tokenizer has more
-            tokens than the model, the table of tokens grows.
+        tokenizer: The folder or the name of another tokenizer, which brings its chat template. If it has more tokens
+            than the model, the table of tokens grows. For the model's own, a `Trainer` lets it grow only if a sample
+            has such a token.
 
     Returns:
         The network. It takes (batch, length) ids, (batch, height, width, 3) images or (batch, samples, 1) sounds.
@@ -364,8 +406,8 @@ def pretrained(
     """
     if lora is not None and from_scratch:
         raise UsageError(f"lora={lora}: expected published weights to adapt, found from_scratch")
-    if task == "preferences" and from_scratch:
-        raise UsageError("task='preferences': expected published weights as the reference, found from_scratch")
+    if task in TASKS and TASKS[task].has_reference and from_scratch:
+        raise UsageError(f"task={task!r}: expected published weights as the reference, found from_scratch")
     if lora is None and (lora_alpha, lora_modules) != (None, None):
         raise UsageError(f"lora_{'modules' if lora_alpha is None else 'alpha'}: expected lora=, a rank, with it")
     name = name if isinstance(name, str) else os.path.abspath(name)
@@ -375,13 +417,14 @@ def pretrained(
         raise UsageError(
             f"tokenizer={tokenizer}: expected a folder with {TOKENIZER} and {TOKENIZER_CONFIG}, or a name on the hub"
         )
-    has_own_task = bool(published.labels or published.task == "embeddings")
+    own = published.task
+    has_own_task = bool(published.labels or published.head is Head.VECTORS)
     is_guessed = task is None and classes is None and has_own_task
-    if is_guessed and published.task in ("tags", "embeddings") and not published.adapter:
-        logger.info("%s: it predicts masked words; task=%r keeps what it was published for", name, published.task)
+    if own is not None and is_guessed and not (own.is_kept or published.adapter):
+        logger.info("%s: it predicts masked words; task=%r keeps what it was published for", name, own.name)
         is_guessed = False
-    task = published.task if is_guessed else task
-    classes = published.labels or None if classes is None and task == published.task else classes
+    if own is not None and (is_guessed or task == own.name):
+        task, classes = own.name, published.labels or None if classes is None else classes
     modules = [lora_modules] if isinstance(lora_modules, str) else lora_modules
     network = network_for(task)(published, classes, dropout, lora, batch_norm, lora_alpha, modules)
     if is_guessed:  # a program may only want its preprocessing, to read the classes of other data

@@ -7,7 +7,7 @@ import numpy as np
 
 from mpitrain.models.published.bert import BERT
 from mpitrain.models.published.encoder import Encoder, block_names, text_architectures, usual_sizes
-from mpitrain.models.published.family import FINE_TUNING, dropout
+from mpitrain.models.published.family import FINE_TUNING, Head, dropout
 from mpitrain.models.published.names import Names, linear, same
 from mpitrain.models.published.rotary import FULL, SLIDING, rotary_of
 from mpitrain.models.published.settings import Settings
@@ -62,15 +62,15 @@ def _attention(config: Settings, layers: int, head_width: int) -> list[dict[str,
     return [{"rotary": rotary[kind], "window": windows[kind], "bias": bias} for kind in kinds]
 
 
-def _network(config: Settings, head: str, classes: int) -> Sequential:
+def _network(config: Settings, head: Head, classes: int) -> Sequential:
     encoder = modernbert_encoder(config)
     activation, bias = config.activation("classifier_activation", "gelu"), config.flag("classifier_bias", False)
     transform, words_bias = encoder.transform(activation, bias), config.flag("decoder_bias", True)
     first_only = config.one_of("classifier_pooling", "cls", "mean") == "cls"
     dropped = config.dropout("classifier_dropout", 0.0)
-    if head == "masked words":
+    if head is Head.MASKED_WORDS:
         return encoder.for_words(config, transform, words_bias)
-    if head != "classes":
+    if head is not Head.CLASSES:
         return encoder.for_positions(head, classes, {"transform": transform, **dropout(dropped, "thin")})
     layers = encoder.body(first_only) | ({} if first_only else {"mean": GlobalAveragePool()})
     return Sequential(

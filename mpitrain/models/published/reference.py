@@ -12,15 +12,12 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.data.samples.batch import IGNORED
-from mpitrain.errors import UsageError
 from mpitrain.nn.container import Sequential, with_layers
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.logits import DeferredHead
 from mpitrain.nn.packing import Packed, is_packable
 
 REFERENCE = "reference"
-
-ONLY_DATA_RANKS = "preferences: expected CPUs, and a mesh with only a data side; --shard and --lora save memory"
 
 
 def is_reference(name: str) -> bool:
@@ -34,8 +31,6 @@ class Likelihood(Sequential):
     Given ids alone, it returns logits. Labels are `IGNORED` where they do not count, and so at the padding.
     """
 
-    refuses_pipeline = ONLY_DATA_RANKS  # the stages would not have this `forward`
-
     def look_at_layers(self) -> None:
         """Note what `forward` must know of the layers, before a trainer wraps them."""
         self._vocabulary: int = self.layers["head"].outputs  # type: ignore[attr-defined]
@@ -47,8 +42,6 @@ class Likelihood(Sequential):
             decoder = with_layers(self, layers)
             logits, contexts = Sequential.forward(decoder, x, call)
             return logits, (decoder, contexts, None)
-        if not isinstance(x[0], np.ndarray) or len(call.counts or ()) > 1:
-            raise UsageError(ONLY_DATA_RANKS, agreed=True)
         ids, labels = (array.reshape(-1, array.shape[-1]) for array in x)
         layers |= {name: Packed(layers[name]) for name in self._blocks}
         layers["head"] = DeferredHead(layers["head"], self._vocabulary, layers.pop("cap", None))

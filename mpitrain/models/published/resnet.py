@@ -8,7 +8,7 @@ stage halves the sides, and its shortcut is a convolution.
 
 from collections.abc import Sequence
 
-from mpitrain.models.published.family import FINE_TUNING, Family
+from mpitrain.models.published.family import FINE_TUNING, Family, Head
 from mpitrain.models.published.names import conv2d, linear, same
 from mpitrain.models.published.settings import MOST_LAYERS, Settings
 from mpitrain.nn.container import Residual, Sequential
@@ -32,7 +32,7 @@ TIMM_ARCHITECTURES = {
 }
 
 
-def network(config: Settings, head: str, classes: int, first: int = 0) -> Sequential:
+def network(config: Settings, head: Head, classes: int, first: int = 0) -> Sequential:
     """Build the network, from (batch, height, width, 3) images to logits. Stages count from `first`, as in its file."""
     config.one_of("hidden_act", "relu")
     config.one_of("num_channels", 3)
@@ -72,7 +72,7 @@ def network(config: Settings, head: str, classes: int, first: int = 0) -> Sequen
     return Sequential(**layers, mean=GlobalAveragePool(), head=Linear(inputs, classes, normal(0.01)))
 
 
-def timm_network(config: Settings, head: str, classes: int) -> Sequential:
+def timm_network(config: Settings, head: Head, classes: int) -> Sequential:
     """Build the network that timm's config.json names."""
     kind, depths = TIMM_ARCHITECTURES[config.one_of("architecture", *TIMM_ARCHITECTURES)]
     config.one_of("global_pool", "avg")
@@ -109,7 +109,7 @@ RESNET = Family(
     prefix="resnet.",
     takes="images",
     recipe=FINE_TUNING(lr=5e-4, global_batch=16, epochs=5),
-    architectures={"classes": "ResNetForImageClassification"},
+    architectures={Head.CLASSES: "ResNetForImageClassification"},
     spare=r".*\.num_batches_tracked",
     without_effect=r"stage_names|out_features|out_indices",
 )
@@ -118,6 +118,6 @@ TIMM_RESNET = RESNET._replace(
     network=timm_network,
     names=lambda config: TIMM_NAMES,
     prefix="",
-    architectures={"classes": "TimmWrapperForImageClassification"},
+    architectures={Head.CLASSES: "TimmWrapperForImageClassification"},
     without_effect=r"num_classes|num_features|pretrained_cfg|label_names|label_descriptions|do_pooling|initializer_range",
 )

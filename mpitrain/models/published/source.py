@@ -19,6 +19,7 @@ from mpitrain.errors import UsageError
 from mpitrain.files import read
 from mpitrain.models.published.adapter import PeftAdapter, Training, unmerged
 from mpitrain.models.published.families import family_of
+from mpitrain.models.published.family import Head
 from mpitrain.models.published.files import (
     ADAPTER,
     ADAPTER_TRAINING,
@@ -41,8 +42,9 @@ from mpitrain.models.published.hub import folders_of, is_folder, tokenizer_folde
 from mpitrain.models.published.lora import LORA_LR
 from mpitrain.models.published.names import look_up
 from mpitrain.models.published.resnet import TIMM_RESNET
+from mpitrain.models.published.sentence_vectors import SentenceSettings
 from mpitrain.models.published.settings import EDITION, Settings
-from mpitrain.models.published.tasks import TASKS
+from mpitrain.models.published.tasks import ModelTask, task_with
 from mpitrain.models.published.vocabulary import are_equal
 from mpitrain.models.recipe import Recipe
 
@@ -64,7 +66,7 @@ class Published:
         edition: That of the rules by which its network is built: today's, unless the folder is a run's older copy.
         limit: The longest text for which the network is right, if a setting for longer ones is not implemented.
         rows: The number of tokens that the published weights have rows for; 0 for a model without tokens.
-        vocabulary: The number of tokens of the network; more than `rows` for a larger tokenizer.
+        vocabulary: The number of tokens of the network; more than `rows` if its table has grown.
     """
 
     def __init__(self, folder: Path, name: str = "", inputs: Path | None = None, adapter: Path | None = None):
@@ -93,12 +95,16 @@ class Published:
         return self.adapter_alone if self.adapter_alone and files_in(self.adapter_alone, files) else self.folder
 
     def settled(self, weights: bool) -> "Published":
-        """Return the model as all its files make it: its tokenizer, and its `weights` if a network starts from them."""
+        """Return the model with rows for another tokenizer, and with what its `weights` say, if these are taken."""
         model = self.changed(self._said_by_weights()) if weights else self
-        if self.family.by_token:
-            with suppress(UsageError):  # a network needs no tokenizer; what is wrong with it is said when data are read
-                model = model.grown(Tokenizer(self._preprocessing.tokenizer, self.name).vocabulary)
-        return model
+        return model if self.other_tokenizer is None else model.grown(self.tokens)
+
+    @cached_property
+    def tokens(self) -> int:
+        """The number of ids that the tokenizer has; 0 if there is none. It may be more than the table's rows."""
+        with suppress(UsageError):  # a network needs no tokenizer; what is wrong with it is said when data are read
+            return Tokenizer(self._preprocessing.tokenizer, self.name).vocabulary if self.family.by_token else 0
+        return 0
 
     def changed(self, settings: Mapping[str, Any]) -> "Published":
         """Return the model with these `settings`, which must not change any size but that of the vocabulary."""
@@ -124,15 +130,11 @@ class Published:
         if self._sizes.get(TIED) and self._tables[1] in self.tensors:
             found[TIED] = False
         adapted = adapter and adapter.settings.content.get("task_type")
-        task = "tags" if adapted == TASKS["tags"].peft else "classes"
-        if task in self.family.architectures and self.family is not TIMM_RESNET:
-            head = self.tensors.get(look_up(self.names, f"{TASKS[task].named_layer}.weight").names[0])
-            if (
-                head is not None
-                and head.shape
-                and (adapted == TASKS[task].peft or not self.config.get("architectures"))
-            ):
-                found["architectures"] = [self.family.architectures[task]]
+        task = task_with(Head.TAGS if adapted == task_with(Head.TAGS).peft else Head.CLASSES)
+        if task.head in self.family.architectures and self.family is not TIMM_RESNET:
+            head = self.tensors.get(look_up(self.names, f"{task.named_layer}.weight").names[0])
+            if head is not None and head.shape and (adapted == task.peft or not self.config.get("architectures")):
+                found["architectures"] = [self.family.architectures[task.head]]
                 if len(self.changed(found).labels) != head.shape[0]:
                     found["id2label"] = {str(number): f"LABEL_{number}" for number in range(head.shape[0])}
         return found
@@ -191,8 +193,11 @@ class Published:
     @property
     def preprocessing(self) -> Preprocessing:
         """What the model expects of its inputs."""
-        labels = self.labels if self.task in ("tags", "transcription") else ()
-        return replace(self._preprocessing, vocabulary=self.vocabulary, labels=labels)
+        labels = self.labels if self.task and self.task.extends_labels else ()
+        cut = 0
+        with suppress(UsageError):  # other tasks do not need these files; a network for vectors reports them
+            cut = self.sentence_settings.longest if self.head is Head.VECTORS else 0
+        return replace(self._preprocessing, vocabulary=self.vocabulary, labels=labels, cut=cut)
 
     @cached_property
     def _preprocessing(self) -> Preprocessing:
@@ -239,9 +244,9 @@ class Published:
         config = self.config
         if self.family is TIMM_RESNET:
             names, count = config.get("label_names"), config.get("num_classes", 0)
-        elif self.task == "transcription":
+        elif self.head is Head.LETTERS:
             return letters_of(self._folder_with("vocab.json"))
-        elif self.task in ("classes", "tags"):
+        elif self.head in (Head.CLASSES, Head.TAGS):
             names, count = config.get("id2label"), config.get("num_labels", 2)
         else:
             return ()
@@ -252,16 +257,26 @@ class Published:
         return tuple(f"LABEL_{number}" for number in range(count if type(count) is int and count < 1 << 24 else 0))
 
     @property
-    def task(self) -> str:
-        """The task of the published head, by the family's class or one's own for the same; "" if it is none of ours."""
+    def head(self) -> Head | None:
+        """The published head, by the family's class or a custom one for the same; None if it is none of ours."""
         architectures, named = self.family.architectures, self.config.get("architectures")
         if self.family is TIMM_RESNET:
-            return "classes"
-        if "embeddings" in architectures and (self.sentence_folder / MODULES).exists():
-            return "embeddings"
-        endings = {task: name.partition("For")[2] for task, name in architectures.items()}
+            return Head.CLASSES
+        if Head.VECTORS in architectures and (self.sentence_folder / MODULES).exists():
+            return Head.VECTORS
+        endings = {head: name.partition("For")[2] for head, name in architectures.items()}
         names = list(map(str, named)) if isinstance(named, list) else []
-        return next((task for task, end in endings.items() if end and any(one.endswith(end) for one in names)), "")
+        return next((head for head, end in endings.items() if end and any(one.endswith(end) for one in names)), None)
+
+    @property
+    def task(self) -> ModelTask | None:
+        """The task of the published head."""
+        return self.head and task_with(self.head)
+
+    @cached_property
+    def sentence_settings(self) -> SentenceSettings:
+        """What the files of sentence-transformers say, if the model has any."""
+        return SentenceSettings.of(self.sentence_folder)
 
     @property
     def sentence_folder(self) -> Path:

@@ -12,7 +12,7 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.models.published.encoder import Encoder, block_names, usual_sizes
-from mpitrain.models.published.family import FINE_TUNING, Family, dropout
+from mpitrain.models.published.family import FINE_TUNING, Family, Head, dropout
 from mpitrain.models.published.names import Names, conv2d, linear, same
 from mpitrain.models.published.settings import Settings
 from mpitrain.models.published.stems import Patches
@@ -76,7 +76,7 @@ def vit_encoder(config: Settings) -> Encoder:
     return Encoder(**_shared(config, 16, 1e-12), hidden=hidden, after_attention=dropped, after_mlp=dropped)
 
 
-def _vit(config: Settings, head: str, classes: int) -> Sequential:
+def _vit(config: Settings, head: Head, classes: int) -> Sequential:
     return vit_encoder(config).for_classes(classes, {})
 
 
@@ -91,7 +91,7 @@ VIT = Family(
     prefix="vit.",
     takes="images",
     recipe=FINE_TUNING(lr=1e-4, global_batch=16, epochs=5),
-    architectures={"classes": "ViTForImageClassification"},
+    architectures={Head.CLASSES: "ViTForImageClassification"},
     image_size="image_size",
     spare=r"vit\.pooler\..*|vit\.embeddings\.mask_token",
     without_effect=r"encoder_stride|pooler_.*",
@@ -118,7 +118,7 @@ def dinov2_encoder(config: Settings) -> Encoder:
     return replace(encoder, gated=True, activation="silu", hidden=(2 * hidden // 3 + 7) // 8 * 8)
 
 
-def _dinov2(config: Settings, head: str, classes: int) -> Sequential:
+def _dinov2(config: Settings, head: Head, classes: int) -> Sequential:
     encoder = dinov2_encoder(config)
     return Sequential(**encoder.body(), pool=FirstAndMean(), head=Linear(2 * encoder.width, classes, encoder.start))
 
@@ -148,7 +148,7 @@ DINOV2 = Family(
     prefix="dinov2.",
     takes="images",
     recipe=FINE_TUNING(lr=2e-5, global_batch=16, epochs=5),
-    architectures={"classes": "Dinov2ForImageClassification"},
+    architectures={Head.CLASSES: "Dinov2ForImageClassification"},
     spare=r"dinov2\.embeddings\.mask_token",
     without_effect=r"stage_names|out_features|out_indices|apply_layernorm|reshape_hidden_states|use_mask_token",
     exported=(("use_mask_token", False),),  # else transformers wants the vector of pre-training's hidden patches

@@ -12,7 +12,7 @@ from typing import Any
 
 from mpitrain.array import Array, namespace
 from mpitrain.models.published.encoder import Encoder, Layers, block_names, usual_sizes
-from mpitrain.models.published.family import FINE_TUNING, Family, dropout
+from mpitrain.models.published.family import FINE_TUNING, Family, Head, dropout
 from mpitrain.models.published.names import Names, conv1d, linear, same
 from mpitrain.models.published.settings import Settings
 from mpitrain.nn.container import Residual, Sequential
@@ -63,10 +63,10 @@ def wav2vec2_encoder(config: Settings) -> Encoder:
     return replace(encoder, stem=stem)
 
 
-def network(config: Settings, head: str, classes: int) -> Sequential:
+def network(config: Settings, head: Head, classes: int) -> Sequential:
     """Build the network, from (batch, samples, 1) sounds to logits."""
     encoder, pooled = wav2vec2_encoder(config), config.size("classifier_proj_size", 256)
-    if head == "transcription":
+    if head is Head.LETTERS:
         dropped = dropout(config.dropout("final_dropout", 0.1), "thin")
         return Sequential(**encoder.body(), **dropped, letters=Linear(encoder.width, classes, encoder.start))
     pool = encoder.container(mean=GlobalAveragePool(), dense=Linear(encoder.width, pooled, encoder.start))
@@ -151,7 +151,7 @@ WAV2VEC2 = Family(
     prefix="wav2vec2.",
     takes="sound",
     recipe=FINE_TUNING(lr=5e-5, global_batch=8, epochs=5),
-    architectures={"classes": "Wav2Vec2ForSequenceClassification", "transcription": "Wav2Vec2ForCTC"},
+    architectures={Head.CLASSES: "Wav2Vec2ForSequenceClassification", Head.LETTERS: "Wav2Vec2ForCTC"},
     head=("pool", "head", "letters"),
     freeze=("features",),
     spare=r"wav2vec2\.masked_spec_embed",

@@ -13,7 +13,7 @@ own, or none. Those are stored side by side, too, so that one product serves all
 """
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -139,33 +139,3 @@ def layers_and_parts(model: Layer) -> Iterator[tuple[str, Any, Any]]:
         yield path, leaf, leaf
         if isinstance(parts := getattr(leaf, "parts", None), dict):
             yield from ((joined(path, str(name)), leaf, part) for name, part in parts.items())
-
-
-# In runs of format 10 and before, the projections of a weight share one A.
-
-
-def share_adapters(model: Layer, weights: Mapping[str, Any]) -> bool:
-    """Let projections share their A where the `weights` of a stored run do. Return True if the model has changed."""
-    found = list(_stored_as_shared(model, weights))
-    for _, leaf, adapter in found:
-        leaf.adapter = Adapter(adapter.rank, adapter.scale)
-    return bool(found)
-
-
-def with_own_adapters(model: Layer, weights: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the `weights` of a stored run with a copy of each shared A for each projection. Outputs stay the same."""
-    copies = {
-        name: np.tile(np.asarray(weights[name]), len(adapter.adapted))
-        for name, _, adapter in _stored_as_shared(model, weights)
-    }
-    return {**weights, **copies} if copies else weights
-
-
-def _stored_as_shared(model: Layer, weights: Mapping[str, Any]) -> Iterator[tuple[str, Any, Adapter]]:
-    """Yield the name of each A that the `weights` have once for all projections, its leaf, and today's adapter."""
-    for path, leaf, layer in layers_and_parts(model):
-        adapter, name = getattr(layer, "adapter", None), joined(path, A)
-        if not isinstance(adapter, Adapter) or adapter.scale != USUAL_SCALE or name not in weights:
-            continue
-        if 1 < len(adapter.adapted) == len(adapter.shares) and weights[name].shape[1:] == (adapter.rank,):
-            yield name, leaf, adapter

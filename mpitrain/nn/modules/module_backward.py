@@ -94,6 +94,9 @@ def run_backward(
         sink.finish(own, None if finished is None else partial(finished, unit))
     backward.run_to()
     found = recording.end_backward(backward)
+    if weights and (missed := recording.conditions.missed) is not None and missed.get(root, True):
+        names = _names_of(recording.outline, learning.fresh - sink.reached)
+        missed[root] = missed.get(root, names) & names
     if not input_gradient:
         return None
     return recording.nested_inputs(map(_whole, found, recording.blanks))
@@ -110,6 +113,12 @@ def _learning(holders: Sequence[Holder]) -> Gradients:
     """Return the gradients of those parameters that are not frozen."""
     arrays = (layer.gradients[name] for layer, name in holders if name not in notes_on(layer).frozen)
     return {id(array): array for array in arrays}
+
+
+def _names_of(outline: Outline, gradients: frozenset[int]) -> set[str]:
+    """Return the names that the parameters with these gradients have in the whole network."""
+    holders = (holder for _, some in outline.units for holder in some)
+    return {joined(layer.path, name) for layer, name in holders if id(layer.gradients[name]) in gradients}
 
 
 def _is_shared(holder: Holder) -> bool:
@@ -139,6 +148,7 @@ class ParameterGradients:
     Attributes:
         buckets: The bucket of each gradient, if only one has memory at a time; else None for each.
         bucket: The one that has memory now.
+        reached: The gradients that have got a part.
     """
 
     def __init__(
@@ -148,6 +158,7 @@ class ParameterGradients:
         self._learning, self._keep = learning, keep
         self.buckets: dict[int, int | None] = {}
         self.bucket: int | None = None
+        self.reached: set[int] = set()
         self._unwritten = set() if accumulate else set(learning.fresh)
         self._spare: Gradients = {}
 
@@ -160,6 +171,7 @@ class ParameterGradients:
         if not (learns and self._weights):
             return layer.backward_input(*layer.prepare_backward(contexts.pop(), dy)) if input_gradient else None
         own, shares = self._learning.within(member)
+        self.reached.update(own)
         if self._later is None and not (shares or self.buckets):  # the usual case, in few steps
             if self._unwritten.isdisjoint(own):
                 return layer.backward(contexts.pop(), dy, True, None, input_gradient)
@@ -186,6 +198,7 @@ class ParameterGradients:
         if not self._weights:
             return
         gradient = layer.gradients[name]
+        self.reached.add(id(gradient))
         if self._is_early(id(gradient)):
             gradient = self._spare_for(gradient)
         self._write(gradient, part)

@@ -21,6 +21,7 @@ from mpitrain.log import logger
 from mpitrain.models import Pretrained
 from mpitrain.nn.cost import InputMismatch
 from mpitrain.nn.layer import Layer
+from mpitrain.nn.selection import frozen_parameters
 from mpitrain.ops.cast import is_half
 from mpitrain.optim import OPTIMISERS
 from mpitrain.parallel import SHARDED
@@ -31,7 +32,6 @@ from mpitrain.training.command.config import Config
 from mpitrain.training.description import rules
 from mpitrain.training.description.precision import PRECISIONS
 from mpitrain.training.description.run import Ranks
-from mpitrain.training.trainer.assembly import frozen_parameters
 from mpitrain.training.trainer.capacity import free_for_each_rank
 from mpitrain.world import World
 

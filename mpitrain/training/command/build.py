@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from mpitrain.array import Array
+from mpitrain.compat.adapters import share_adapters
 from mpitrain.data.samples.protocols import DescribedSamples, Form
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device
@@ -14,13 +15,14 @@ from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Pretrained, Task, balanced_weights
 from mpitrain.models.catalogue import check_positions
-from mpitrain.nn.layers.lora import share_adapters
 from mpitrain.optim import OPTIMISERS, SCALINGS, SCHEDULES, Optimiser
 from mpitrain.planning.job import Arrangement
 from mpitrain.training.command.auto_mesh import applied, global_batch_of, with_choice
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.published import PublishedConfig
+from mpitrain.training.description import rules
 from mpitrain.training.description.options import AUTO
+from mpitrain.training.description.run import TaskTraits
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.assembly import Ingredients, ranks_of
 from mpitrain.world import World
@@ -43,10 +45,10 @@ def build(
     agreed(world, lambda: check_suited(config, samples))
     agreed(world, lambda: config.check(ranks_of(world)))
     recipe = config.recipe
-    model, task = (
-        agreed(world, lambda: config.build_network(Form.of(samples), schema_in(samples))),
-        agreed(world, lambda: _task(config, samples)),
-    )
+    model = agreed(world, lambda: config.build_network(Form.of(samples), schema_in(samples)))
+    task = agreed(world, lambda: _task(config, samples))
+    if config.class_weights == "balanced":
+        task = task.with_class_weights(agreed(world, lambda: balanced_weights(samples)))
     share_adapters(model, initial or {})
     if initial is None and config.takes_weights and isinstance(model, Pretrained):
         agreed(world, partial(model.take_weights, schema_in(samples)))
@@ -86,25 +88,17 @@ def _optimiser(config: Config) -> Callable[..., Optimiser]:
 
 
 def _task(config: Config, samples: DescribedSamples) -> Task:
-    """The model's; one that tells classes apart learns numbers where the data have those."""
+    """Return the model's task, without class weights. A classifier learns numbers where the data have those."""
     task, schema = config.entry.task, schema_in(samples)
-    task = config.task_for(samples) if isinstance(config, PublishedConfig) else task
-    if config.class_weights == "balanced":
-        if task.score is not CLASSES.score or task.loss is not CLASSES.loss or samples.classes is None:
-            found = (schema and schema.task) or ("text" if samples.kind == "text" else "numbers")
-            raise UsageError(
-                f"--class-weights {config.class_weights}: expected classes to predict, but {samples.name} has "
-                f"{found}; omit --class-weights",
-                agreed=True,
-            )
-        return task.with_class_weights(balanced_weights(samples))
+    if isinstance(config, PublishedConfig):
+        task = config.task_for(samples).objective(*((schema.classes, schema.samples_in_row) if schema else ((), 0)))
     if task is NEXT_BYTE and schema is not None and schema.vocabulary:
         return NEXT_TOKEN
     return NUMBERS if task is CLASSES and samples.classes is None else task
 
 
 def check_suited(config: Config, samples: DescribedSamples) -> None:
-    """Raise `UsageError` if the data are not for the model."""
+    """Raise `UsageError` if the data are not for the model, or their task breaks a rule."""
     model = config.entry
     if samples.kind not in model.kinds:
         fitting = ", ".join(name for name, other in MODELS.items() if samples.kind in other.kinds)
@@ -118,3 +112,10 @@ def check_suited(config: Config, samples: DescribedSamples) -> None:
             f"--data {samples.name}: classes to predict, expected numbers for model {config.model}; "
             f"`mpitrain models` lists what each model takes"
         )
+    task, schema = _task(config, samples), schema_in(samples)
+    traits = TaskTraits(
+        f"{(schema and schema.task) or ('text' if samples.kind == 'text' else 'numbers')} in {samples.name}",
+        has_classes=task._loss.takes_labels and task.score is CLASSES.score,
+        has_reference=isinstance(config, PublishedConfig) and config.task_for(samples).has_reference,
+    )
+    rules.check(replace(config.described(), task=traits))

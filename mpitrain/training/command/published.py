@@ -14,17 +14,15 @@ from typing import Any
 from mpitrain.data.samples.preprocessing import KINDS_TAKEN
 from mpitrain.data.samples.protocols import DescribedSamples, Form
 from mpitrain.data.samples.schema import Schema, schema_in
-from mpitrain.data.text.matching_texts import check_global_batch
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
-from mpitrain.models import CLASSES, Model, Task
+from mpitrain.models import CLASSES, Model
+from mpitrain.models.published.family import Head
 from mpitrain.models.published.files import CONFIG, read_config
 from mpitrain.models.published.model import Pretrained, network_for
-from mpitrain.models.published.reference import ONLY_DATA_RANKS
 from mpitrain.models.published.source import TIED, Published
-from mpitrain.models.published.tasks import TASKS, task_of
+from mpitrain.models.published.tasks import ModelTask, task_of
 from mpitrain.nn.layer import Layer
-from mpitrain.training.command.auto_mesh import global_batch_of
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.preparation import Ranks
 from mpitrain.training.description.options import AUTO
@@ -34,9 +32,6 @@ from mpitrain.world import World
 
 TOKENS_AT_ONCE = 2048
 """By default a rank takes no more in one microbatch: each needs a megabyte or so, with its logits."""
-
-ROWS_TOGETHER = 32
-"""In a batch for embeddings. Each row gives the others their negatives."""
 
 FEWEST_STEPS, MOST_EPOCHS = 100, 20
 """Few samples get more epochs: a new head, and the running statistics of batch norm, need some 60 steps."""
@@ -64,25 +59,14 @@ class PublishedConfig(Config):
     def build_network(self, form: Form, schema: Schema | None = None) -> Layer:
         names = () if schema is None else schema.classes or schema.targets
         task = task_of(form.kind, self.published.family.takes, schema)
-        classes = None if not TASKS[task].named_layer else names if len(names) == form.outputs else form.outputs
+        classes = None if not task.named_layer else names if len(names) == form.outputs else form.outputs
         published = self.published if schema is None else self.published.grown(schema.vocabulary)
         options = self.dropout, self.lora, self.recipe.batch_norm, self.lora_alpha, self.lora_modules
-        return network_for(task)(published, classes, *options)
+        return network_for(task.name)(published, classes, *options)
 
-    def task_for(self, samples: DescribedSamples) -> Task:
-        """Return the loss and the metrics for these samples. Raise `UsageError` for options that they do not allow."""
-        schema = schema_in(samples)
-        task = task_of(samples.kind, self.published.family.takes, schema)
-        if task == "preferences" and (self.from_scratch or self.init_weights is not None):
-            raise UsageError(
-                f"--{'from-scratch' if self.from_scratch else 'init-weights'}: expected none for preferences, whose "
-                f"reference is the --model; to go on from a run, export it, and give that folder as --model"
-            )
-        if task == "preferences" and (self.device != "cpu" or self.mesh == AUTO or self.sides.keys() - {"data"}):
-            raise UsageError(ONLY_DATA_RANKS)
-        if task == "embeddings" and schema is not None:
-            check_global_batch(schema, global_batch_of(self, self.ranks, samples.count))
-        return TASKS[task].objective(*((schema.classes, len(schema.columns)) if schema else ((), 0)))
+    def task_for(self, samples: DescribedSamples) -> ModelTask:
+        """Return what the model learns from these samples."""
+        return task_of(samples.kind, self.published.family.takes, schema_in(samples))
 
     def for_reader(self, **more: Any) -> Any:
         if self.published.other_tokenizer is not None:  # --tokenizer, with all its files
@@ -92,12 +76,11 @@ class PublishedConfig(Config):
     def suited(self, samples: DescribedSamples) -> Config:
         """Return the completed options: the family's recipe, and microbatches that fit into memory."""
         config: Config = self
-        schema = schema_in(samples)
-        task = task_of(samples.kind, self.published.family.takes, schema)
-        if self.lr is None and TASKS[task].rates:
-            config = replace(config, lr=TASKS[task].rates[self.lora is not None])
-        if task == "embeddings" and schema is not None and self.batch is None and self.global_batch is None:
-            config = replace(config, global_batch=ROWS_TOGETHER * len(schema.columns))
+        schema, task = schema_in(samples), self.task_for(samples)
+        if self.lr is None and task.rates:
+            config = replace(config, lr=task.rates[self.lora is not None])
+        if task.rows_in_batch and schema is not None and self.batch is None and self.global_batch is None:
+            config = replace(config, global_batch=task.rows_in_batch * schema.samples_in_row)
         config = config._filled()
         if self.freeze is None and self.lora is None and not self.from_scratch:
             config = replace(config, freeze=self.published.family.freeze or None)
@@ -112,7 +95,7 @@ class PublishedConfig(Config):
         ):
             cuts = self.sides.get("sequence", 1)
             sharing = self.ranks // (self.stages * cuts)  # the ranks with samples of their own
-            at_once = max(1, TOKENS_AT_ONCE * cuts // (samples.shape[0] * TASKS[task].texts_at_once))
+            at_once = max(1, TOKENS_AT_ONCE * cuts // (samples.shape[0] * task.texts_at_once))
             needed = math.ceil(math.ceil(batch / max(1, sharing)) / at_once)
             config = replace(config, microbatches=max(config.microbatches or 1, needed))
         return replace(config, data=os.path.abspath(os.path.expanduser(str(self.data)))) if self.has_path else config
@@ -169,7 +152,7 @@ def fetched(config: Config) -> Config:
     if not config.is_published:
         return config
     published = Published.fetch(config.model, config.takes_weights, tokenizer=config.tokenizer)
-    classes = ["any"] if "classes" in published.family.architectures else None  # the data will tell
+    classes = ["any"] if Head.CLASSES in published.family.architectures else None  # the data will tell
     network = Pretrained(
         published, classes, config.dropout, config.lora, "sync", config.lora_alpha, config.lora_modules
     )

@@ -124,7 +124,7 @@ class Sweep:
             failed.append(f"{trial.name}: {result}")
             text = f"failed: {result}"
         else:
-            text = f"{result['score']} {result['shown_score']}" if result.get("shown_score") else "finished"
+            text = "{label} {shown}".format_map(result["judged_by"]) if result.get("judged_by") else "finished"
         if self.job.progress != "none":
             sys.stderr.write(f"{trial.name}: {text}\n")  # in one piece, between the lines of other ranks
             sys.stderr.flush()

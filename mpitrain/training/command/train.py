@@ -37,6 +37,7 @@ from mpitrain.training.store.checkpoint import Checkpoint, Weights, read_schema
 from mpitrain.training.store.run_folder import RunFolder, cannot_write, tensorboard_writer
 from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.assembly import ranks_of
+from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.world import World
 
 
@@ -109,8 +110,7 @@ def _train_on(
             folder = open_folder(world, partial(_new_folder, config))
         folder.signals, folder.began, folder.again = signals, began, f"continue with --resume {folder.files.path}"
         folder.network = None if config.virtual is None else config.network or "flat"
-        announcer, score = Announcer(config, new=folder.saved is None), trainer.task.score.key
-        score = trainer.task.metrics[-1].name if trainer.task.metrics else score  # balanced accuracy, F1 or word errors
+        announcer, score = Announcer(config, new=folder.saved is None), trainer.task._judged_by.key
         stopping = [] if config.patience is None else [EarlyStopping(score, config.patience)]
         try:
             summary = fit(
@@ -219,7 +219,7 @@ class Announcer(Callback):
                 raise cannot_write(files.pretrained, error) from None
 
 
-def _say_frozen(trainer: Trainer) -> None:
+def _say_frozen(trainer: BaseTrainer) -> None:
     whole = trainer.partition.whole
     frozen = whole.only(trainer.frozen).size
     logger.info("%s of %s parameters learn; the others are frozen", f"{whole.size - frozen:,}", f"{whole.size:,}")

@@ -8,17 +8,16 @@ from pathlib import Path
 
 import numpy as np
 
+from mpitrain.compat.run_texts import is_network_of
 from mpitrain.data.samples.batch import Batch, without_spare_padding
 from mpitrain.data.samples.protocols import DescribedSamples, Form
 from mpitrain.data.samples.scaling import Scaling
-from mpitrain.data.samples.schema import schema_in
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.models import Pretrained
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layers.lora import share_adapters
-from mpitrain.nn.layout import Layout, load_weights
+from mpitrain.nn.layout import Layout, adapt_network, load_weights
 from mpitrain.nn.notes import annotate
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
@@ -26,7 +25,6 @@ from mpitrain.training.command.published import with_model_of
 from mpitrain.training.description.changes import StoredRun, learners_of, network_changes, stored_network
 from mpitrain.training.description.network import describe_network
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, below, newest_in, open_weights, read_schema
-from mpitrain.training.store.old_texts import is_network_of
 from mpitrain.training.store.run_folder import RunFolder, about_best
 from mpitrain.training.trainer.initial import schema_of_run
 
@@ -118,7 +116,7 @@ def weights_of(run: Path, checkpoint: Checkpoint, best: bool) -> tuple[Mapping[s
 def _bind(model: Layer, weights: Mapping[str, np.ndarray], where: Path) -> None:
     """Let the network compute with these weights. Raise `UsageError` if they are another's, or not finite."""
     arrays = dict(weights)
-    share_adapters(model, arrays)
+    adapt_network(model, arrays)
     Layout.of(model).check(arrays, str(where))
     if not all(np.isfinite(array).all() for array in arrays.values()):
         raise UsageError(f"{where}: some weights are infinite or NaN, expected finite ones: train again")
@@ -151,11 +149,10 @@ class Trained:
     def outputs(self, samples: DescribedSamples) -> Iterator[np.ndarray]:
         """Yield the network's outputs for the held-out samples, some at a time."""
         at_once = max(1, min(AT_ONCE, PREDICTED_AT_ONCE // (samples.predictions or 1)))
-        if isinstance(self.model, Pretrained) and self.model.task_name in ("transcription", "preferences"):
-            at_once = 1  # so that a sound has no padding, and the activations of long texts stay small
-        schema = schema_in(samples)
+        task = self.model._task if isinstance(self.model, Pretrained) else None
+        at_once = (task and task.predicted_at_once) or at_once
         for start in range(0, samples.test_count, at_once):
             batch = Batch(*samples.test_batch(slice(start, start + at_once)))
-            batch = without_spare_padding(batch) if schema and schema.task in ("tags", "embeddings") else batch
+            batch = without_spare_padding(batch) if task and task.trims_padding else batch
             call = Call(False, samples=start + np.arange(len(batch.targets)), forgetting=True, mask=batch.mask)
             yield self.model.forward(batch.inputs, call)[0].copy()

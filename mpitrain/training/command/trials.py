@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.data.account import log_account
 from mpitrain.data.catalogue import notes_of
 from mpitrain.engines.agreement import texts
 from mpitrain.engines.cores import blas_threads, limit_blas_threads
@@ -104,6 +105,8 @@ class Groups:
         samples = samples_for(world, config, first.folder, signals=signals)
         for note in notes_of(samples) if world.rank == 0 else ():
             logger.info("%s", note)
+        if world.rank == 0:
+            log_account(samples)
         distinct: dict[Config, Trial] = {}
         for trial in trials:  # no seed and no rate keeps a trainer from being built
             distinct.setdefault(replace(trial.config, name=None, seed=0, lr=None), trial)

@@ -4,9 +4,8 @@ Whatever only one of the two knows is not compared: a later version may add an o
 """
 
 import json
-import math
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import chain, zip_longest
+from itertools import chain
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -91,11 +90,9 @@ def changes(old: StoredRun, run: Description) -> Iterator[Change]:
         return
     yield from _option_changes(old, new, run)
     if old.get("learners") and new["learners"]:
-        # A function of the learning rate may well depend on these.
-        elsewhere = (old["steps"], old["ranks"]) != (new["steps"], new["ranks"])
         for name, learner in learners_of(new).items():
             own = learners_of(old)[name]
-            found = chain(_learner_changes(own, learner, elsewhere), _option_changes(own, learner, run))
+            found = chain(_learner_changes(own, learner), _option_changes(own, learner, run))
             prefix = f"{name}: " if name else ""
             yield from (Change(prefix + was, prefix + now, allowed) for was, now, allowed in found)
 
@@ -110,13 +107,15 @@ def _option_changes(old: StoredRun, new: StoredRun, run: Description) -> Iterato
     defaults = _in_json(Options().values())
     for name, declaration in OPTIONS.items():
         was, now = (one.get("options", {}).get(name, defaults[name]) for one in (old, new))
-        noted = declaration.resume is OnResume.NOTED and was is not None and now is not None
+        noted = declaration.resume is OnResume.NOTED
         if (noted or declaration.resume is OnResume.FIXED) and not _is_same(name, was, now):
             yield Change(run.spelled(name, _from_json(was)), run.spelled(name, _from_json(now)), allowed=noted)
 
 
 def _is_same(name: str, was: object, now: object) -> bool:
     """Return whether two values of an option mean the same."""
+    if name == "lr" and None in (was, now):  # a program's function, which may be called only for the step that is due
+        return True
     off = (None, 0, "inf") if name == "clip" else (None, "none")
     return was == now or (was in off and now in off)
 
@@ -125,7 +124,7 @@ def _from_json(value: Any) -> Any:
     return tuple(map(_from_json, value)) if isinstance(value, list) else value
 
 
-def _learner_changes(old: StoredRun, new: StoredRun, other_schedule_allowed: bool) -> Iterator[Change]:
+def _learner_changes(old: StoredRun, new: StoredRun) -> Iterator[Change]:
     yield from network_changes(old["network"], new["network"])
     yield from _component_changes("the optimiser", old["optimiser"], new["optimiser"])
     for name in sorted({*old["frozen"]} ^ {*new["frozen"]})[:1]:
@@ -135,15 +134,6 @@ def _learner_changes(old: StoredRun, new: StoredRun, other_schedule_allowed: boo
             yield Change.of(f"{name}={one[name]!r}" for one in (old, new))
     if old.get("class_weights", new["class_weights"]) != new["class_weights"]:
         yield Change.of("class weights" if one["class_weights"] else "no class weights" for one in (old, new))
-    pairs = zip_longest(old["schedule"], new["schedule"], fillvalue=1.0)
-    if not all(math.isclose(was, now, abs_tol=0.01) for was, now in pairs):
-        yield Change(_schedule(old["schedule"]), _schedule(new["schedule"]), other_schedule_allowed)
-
-
-def _schedule(shares: list[float]) -> str:
-    if not shares:
-        return "a constant lr"
-    return f"a schedule of lr that goes through {', '.join(f'{share:.2g}' for share in shares)} times its highest"
 
 
 def network_changes(old: StoredRun, new: StoredRun) -> Iterator[Change]:

@@ -354,6 +354,7 @@ class Options(DataOptions, Subject):
         None,
         "Limit for the norm of the gradient; a larger one is scaled down to it. 0: no limit.",
         Range("a number above 0, or 0 for no limit", NOT_NEGATIVE.holds),
+        resume=NOTED,
         keyword=True,
     )
     class_weights: str | None = option(

@@ -13,6 +13,8 @@ from mpitrain.collectives.catalogue import CATALOGUE, LIBRARY, find
 from mpitrain.errors import UsageError
 from mpitrain.models import Recipe
 from mpitrain.models.published.hub import TESTED
+from mpitrain.optim import OPTIMISERS
+from mpitrain.optim.optimiser import needs_of
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.mesh import misfit, shown
 from mpitrain.training.description.options import AUTO, OPTIONS, Options
@@ -135,6 +137,17 @@ def _of_the_network(option: str, words: str) -> Words:
     return lambda run: run.given(option) if getattr(run.options, option) else words
 
 
+def _needs_whole_matrices(run: Description) -> bool:
+    if run.learners:
+        return any(learner.whole_matrices for learner in run.learners)
+    return run.options.optimiser is not None and needs_of(OPTIMISERS[run.options.optimiser]).whole_matrices
+
+
+def _optimiser_named(run: Description) -> str:
+    kinds = (learner.optimiser.kind for learner in run.learners if learner.whole_matrices)
+    return run.given("optimiser") if run.options.optimiser else f"optimiser={next(kinds)}"
+
+
 def _data_ranks(run: Description) -> int:
     """Return the size of the mesh's data side; 1 as long as that is not known."""
     sides = run.options.sides
@@ -208,20 +221,32 @@ SUMMED_STATISTICS = Trait(
 )
 
 NESTEROV, NO_MOMENTUM = given("nesterov"), among("momentum", "`--momentum 0`", 0)
-MUON = Trait(
-    "`--optimiser muon`",
-    "optimiser",
-    lambda run: run.options.optimiser == "muon" or any(one.optimiser.kind == "Muon" for one in run.learners),
-    _of_the_network("optimiser", "optimiser=Muon"),
+WHOLE_MATRICES = Trait(
+    "an optimiser that needs whole matrices, such as `muon`", "optimiser", _needs_whole_matrices, _optimiser_named
 )
+
 STREAM = Trait("a `Stream`", None, lambda run: run.stream, lambda run: "a Stream")
 LOSS_OF_WHOLE_SEQUENCES = Trait(
-    "a loss of your own that is not `positionwise`", None, lambda run: not run.positionwise, lambda run: "the task"
+    "a loss of your own that is not `positionwise`", None, lambda run: not run.task.positionwise, lambda run: "the task"
 )
 WHOLE_BATCH = Trait(
-    "a task `with_whole_batch()`", None, lambda run: run.whole_batch, lambda run: "a loss of the whole batch"
+    "a task `with_whole_batch()`", None, lambda run: run.task.whole_batch, lambda run: "a loss of the whole batch"
 )
-FUNCTION_LOSS = Trait("`Task.from_function`", None, lambda run: run.function_loss, lambda run: "Task.from_function")
+FUNCTION_LOSS = Trait("`Task.from_function`", None, lambda run: run.task.is_taped, lambda run: "Task.from_function")
+REFERENCE = Trait("preferences", None, lambda run: run.task.has_reference)
+BUILT_FOR = Trait(
+    "a pretrained network", None, lambda run: run.task.built_for, lambda run: f"a network for {run.task.built_for}"
+)
+OTHER_TASK = Trait("the samples of another task", None, lambda run: run.task.built_for, lambda run: run.task.name)
+ROWS = Trait("embeddings", None, lambda run: run.task.samples_in_row)
+CUT_ROWS = Trait(
+    "a global batch that cuts a row of texts",
+    "global_batch",
+    lambda run: run.task.global_batch % (run.task.samples_in_row or 1),
+    lambda run: run.spelled("global_batch", run.task.global_batch),
+)
+CLASS_WEIGHTS = among("class_weights", "`--class-weights balanced`", "balanced")
+NO_CLASSES = Trait("other targets than classes", None, lambda run: not run.task.has_classes, lambda run: run.task.name)
 DYNAMIC_MODULE = Trait(
     "a module that is not `static`",
     None,
@@ -267,6 +292,8 @@ NO_PIPELINE = Trait(
 )
 TENSOR, SEQUENCE = with_sides("tensor ranks", "tensor"), with_sides("sequence ranks", "sequence")
 INNER_SIDES = with_sides("tensor, sequence or expert ranks", "tensor", "sequence", "expert")
+LAYER_SIDES = with_sides("pipeline, tensor or sequence ranks", "pipeline", "tensor", "sequence")
+EXPERT_SIDE = with_sides("expert ranks", "expert")
 MODEL_SIDES = with_sides("a mesh with other sides than `data`", "pipeline", "tensor", "sequence", "expert")
 SCHEDULE = given("pipeline", "another `--pipeline` than `1f1b`", usual="1f1b")
 SHARD = given("shard", usual="none")
@@ -310,12 +337,23 @@ MORE_RANKS_THAN_PARTS = Trait(
     "more data parallel ranks than parts", None, lambda run: _data_ranks(run) > (run.options.parts or _data_ranks(run))
 )
 
-OF_SIDES = (TENSOR, SEQUENCE, INNER_SIDES, MODEL_SIDES, MORE_RANKS_THAN_PARTS, UNORDERED_ALGORITHM)
+OF_SIDES = (
+    LAYER_SIDES,
+    EXPERT_SIDE,
+    TENSOR,
+    SEQUENCE,
+    INNER_SIDES,
+    MODEL_SIDES,
+    MORE_RANKS_THAN_PARTS,
+    UNORDERED_ALGORITHM,
+)
 """The traits by which the planner leaves out a mesh."""
 
 A_PUBLISHED_MODEL = f"a published {{--model}} with it, such as {TESTED[0]}"
 ITS_OWN_SIZES = "none for a published model: its config.json has its sizes"
 VIRTUAL_RANKS = "{--virtual} and a number of ranks with it"
+THE_REFERENCE = "none for {it}, whose reference is the {--model}; to go on from a run, export it, and give that folder"
+ONLY_DATA_RANKS = "data parallel ranks alone for {it}; sharding and LoRA save memory"
 
 RULES = (
     needs(EXPERTS_OPTION, NO_GPT, "{--model} gpt with it"),
@@ -333,6 +371,25 @@ RULES = (
     excludes(CNN, MANY_CHANNELS, "one or two convolutions"),
     needs(REINITIALISE, RANDOM_START, "{--init_weights} with it"),
     needs(NESTEROV, NO_MOMENTUM, "a {--momentum} above 0 with it, found 0"),
+    needs(CLASS_WEIGHTS, NO_CLASSES, "classes to predict, found {it}; omit it"),
+    needs(
+        BUILT_FOR,
+        OTHER_TASK,
+        "samples for that, but with these it now trains {it}; build it by pretrained(..., task='{it}'), or read them "
+        "as 0.3.0 did, by load(..., edition=2)",
+        tolerated=True,
+    ),
+    excludes(
+        ROWS,
+        CUT_ROWS,
+        lambda run: f"a multiple of {run.task.samples_in_row}, since it counts texts, and each row has so many",
+    ),
+    excludes(REFERENCE, FROM_SCRATCH, THE_REFERENCE),
+    excludes(REFERENCE, INIT_WEIGHTS, THE_REFERENCE),
+    excludes(REFERENCE, GPU, "cpu for {it}"),
+    excludes(REFERENCE, LAYER_SIDES, ONLY_DATA_RANKS),
+    excludes(REFERENCE, EXPERT_SIDE, ONLY_DATA_RANKS, tolerated=True),
+    excludes(REFERENCE, PLANNED, ONLY_DATA_RANKS),
     excludes(OWN_STEP, MODEL_SIDES, "data parallel ranks alone with {it}, which calls whole networks"),
     excludes(
         OWN_STEP, SHARDED_PARAMETERS, "ShardedGradients at most with {it}, which may call any network at any time"
@@ -382,7 +439,9 @@ RULES = (
     excludes(
         PIPELINE, SHARDED_GRADIENTS, "{none or optimiser} with {it}, whose microbatches would each send all gradients"
     ),
-    excludes(TENSOR, MUON, "another optimiser with {it}, since it needs whole matrices; or a mesh without tensor"),
+    excludes(
+        TENSOR, WHOLE_MATRICES, "another optimiser with {it}, since it needs whole matrices; or a mesh without tensor"
+    ),
     excludes(OWN_COLLECTIVES, OWN_PACE, "a synchronous one with {it}, since all ranks must make its calls together"),
     excludes(OWN_COLLECTIVES, REPRODUCIBLE, "none with {it}, whose results depend on the ranks"),
     excludes(OWN_COLLECTIVES, GRAPHS, "none with {it}: a graph cannot exchange between its layers"),

@@ -12,6 +12,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
+from mpitrain.data.samples.schema import schema_in
+from mpitrain.models.published.model import Pretrained
+from mpitrain.models.task import Task
+from mpitrain.nn.container import descendants
+from mpitrain.nn.layer import Layer
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.training.description.fields import flag
 from mpitrain.training.description.network import Component, Network
@@ -36,9 +41,7 @@ class LearnerDescription(NamedTuple):
         groups: For each group of parameters: its patterns, the factor of its learning rate, and its weight decay.
         decays: Which parameters decay: "all", or "weights".
         class_weights: Whether its loss weighs the classes. The weights may follow the data, and so change.
-        first_lr: Where a program's function gives the learning rate: that of the first step.
-        schedule: That function's rates at some steps from the first to the last, as shares of the highest. Empty for a
-            constant rate, and for a schedule that has a name.
+        whole_matrices: Whether its optimiser needs them.
         name: What a run with a step of its own calls it; else empty.
         options: In such a run, the options that it has for itself, such as `lr`.
     """
@@ -49,8 +52,7 @@ class LearnerDescription(NamedTuple):
     groups: tuple[tuple[Any, ...], ...] = ()
     decays: str = "all"
     class_weights: bool = False
-    first_lr: float | None = None
-    schedule: tuple[float, ...] = ()
+    whole_matrices: bool = False
     name: str = ""
     options: Mapping[str, Any] = {}
 
@@ -82,6 +84,48 @@ class Exchange(NamedTuple):
         )
 
 
+class TaskTraits(NamedTuple):
+    """What the rules must know of what a run learns. The defaults break no rule.
+
+    Attributes:
+        name: What a message calls its targets.
+        has_classes: Class weights can be applied.
+        has_reference: The network is compared with a frozen copy of a pretrained one.
+        built_for: The task of a pretrained network, if its samples are for another one.
+        samples_in_row: Its samples belong together in rows of so many.
+        global_batch: The samples of a step, once they are cut to the number of all; 0 if that is not known.
+        positionwise: Its loss is a sum over the positions of a sequence.
+        whole_batch: Its loss couples samples, and sees the whole global batch.
+        is_taped: It comes from `Task.from_function`.
+    """
+
+    name: str = ""
+    has_classes: bool = True
+    has_reference: bool = False
+    built_for: str = ""
+    samples_in_row: int = 0
+    global_batch: int = 0
+    positionwise: bool = True
+    whole_batch: bool = False
+    is_taped: bool = False
+
+    @classmethod
+    def of(cls, task: Task, model: Layer, samples: Any, global_batch: int) -> "TaskTraits":
+        """Describe the task that a model learns from some samples."""
+        loss, schema = task._loss, schema_in(samples)
+        name, built_for = schema.task if schema else "", model.task_name if isinstance(model, Pretrained) else ""
+        return cls(
+            name,
+            has_reference=any(part.constant_layers for _, part in descendants(model)),
+            built_for=built_for if name and name != built_for else "",
+            samples_in_row=loss.samples_in_row,
+            global_batch=min(global_batch, getattr(samples, "count", 0)),
+            positionwise=task.positionwise or loss.is_built_in,
+            whole_batch=loss.sees_whole_batch,
+            is_taped=loss.is_taped,
+        )
+
+
 class Ranks(NamedTuple):
     """How many ranks train, and whether they are on more than one node."""
 
@@ -102,9 +146,7 @@ class Description:
         steps: The steps of all its epochs; None until its data are read.
         own_step: Whether a program has written its step.
         stream: Whether each rank brings batches of its own.
-        positionwise: Whether its loss is a sum over the positions of a sequence.
-        whole_batch: Whether its loss couples samples, and sees the whole global batch.
-        function_loss: Whether its task comes from `Task.from_function`.
+        task: What it learns.
     """
 
     caller: Caller
@@ -115,9 +157,7 @@ class Description:
     steps: int | None = None
     own_step: bool = False
     stream: bool = False
-    positionwise: bool = True
-    whole_batch: bool = False
-    function_loss: bool = False
+    task: TaskTraits = field(default_factory=TaskTraits)
 
     def named(self, name: str) -> str:
         """Return the name of an option as the caller writes it: `--clip` or `clip=`."""

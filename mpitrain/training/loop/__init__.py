@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.data.account import log_account
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
@@ -21,11 +22,11 @@ from mpitrain.training.description.run import Description
 from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import EndedOutsideSteps, Signals
-from mpitrain.training.loop.start import OpenFolder, keep_stored_network, open_folder, resume, stored_summary
+from mpitrain.training.loop.start import OpenFolder, open_folder, resume, stored_summary
 from mpitrain.training.loop.steps import Periods, TrainingLoop
 from mpitrain.training.store.folder_lock import check_attempt
 from mpitrain.training.store.run_folder import RunFolder, tensorboard_writer
-from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.cleanup import close_when_unused
 from mpitrain.world import World
 
@@ -35,7 +36,7 @@ class Interrupted(SystemExit):
 
 
 def fit(
-    trainer: Trainer,
+    trainer: BaseTrainer,
     path: str | Path | OpenFolder,
     *,
     callbacks: Sequence[Callback] = (),
@@ -86,7 +87,6 @@ def fit(
         signals.stuck = folder.saved is None
         at_the_end.callback(folder.files.close)
         at_the_end.callback(lambda: trainer.batches.close())
-        keep_stored_network(trainer, folder.saved)
         close_when_unused(world, trainer, trainer.resources.close, trainer.mesh)
         changes = resume(trainer, folder)
         run = TrainingLoop(trainer, folder, callbacks)
@@ -147,6 +147,8 @@ def _prepare(run: TrainingLoop, folder: OpenFolder, changes: Sequence[str], tens
         files.keep_format1()
         check_attempt()
         files.summary.unlink(missing_ok=True)  # by which an ended run is known
+    else:
+        log_account(trainer.samples)
     files.forget_after(trainer.done, run.evaluation_due)  # also of a run that died before it had saved itself
     if tensorboard:
         files.show_in_tensorboard()

@@ -1,21 +1,17 @@
 """Callbacks: a program's own code within `fit`, and the two that most runs want."""
 
-import json
 import math
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
-from mpitrain.data.samples.batch import numbers_in_prediction
-from mpitrain.engines.agreement import agreed, from_rank_0, text_of
+from mpitrain.compat.best import best_without_loss
+from mpitrain.engines.agreement import agreed, from_rank_0
 from mpitrain.errors import UsageError
-from mpitrain.files import FAULTS
 from mpitrain.log import logger
 from mpitrain.training.store.checkpoint import omitted_names, write_best
 from mpitrain.training.store.run_folder import about_best, cannot_write
-from mpitrain.training.trainer import StepDone, Trainer
-from mpitrain.training.trainer.assembly import task_for
+from mpitrain.training.trainer.base import StepDone
 
 if TYPE_CHECKING:
     from mpitrain.training.loop.run import Run
@@ -100,38 +96,12 @@ class Monitor(Callback):
         return self._sign * (new.value - best.value) > margin
 
     def _restored(self, run: "Run", saved: Mapping[str, Any], value: float | None) -> Standing | None:
-        """Return the best evaluation of a run that continues, which has `saved` it with this `value`. Collective.
-
-        0.3.0 stored no loss, and kept the first of equal results. The run's metrics have the loss of that one.
-        """
+        """Return the best evaluation of a run that continues, which has `saved` it with this `value`. Collective."""
         if value is None:
             return None
         if saved.get("loss") is not None:
             return Standing(value, saved["loss"])
-        own = _first_loss_at(run.files.metrics, self.metric, value) if run.world.rank == 0 else None
-        loss = json.loads(text_of(run.world, json.dumps(own)))
-        is_old_score = "loss" not in saved and self.metric == run.trainer.task.score.key
-        return Standing(_per_number(run.trainer, value) if is_old_score else value, loss)
-
-
-def _per_number(trainer: Trainer, score: float) -> float:
-    """Return today's value of a score of 0.3.0, which did not divide by the numbers in a prediction."""
-    samples, batches = trainer.samples, trainer.batches
-    numbers = numbers_in_prediction(batches.checked(samples.test_batch(slice(0, 1))), batches.predictions)
-    old = task_for(trainer._given.task, samples)
-    new = old.per_number(lambda: numbers)
-    return score if new is old else score * new.score.of(0.0, 1.0) / old.score.of(0.0, 1.0)
-
-
-def _first_loss_at(metrics: Path, metric: str, value: float) -> float | None:
-    """Return the held-out loss of the first evaluation in a file of metrics at which `metric` had this `value`."""
-    with suppress(OSError), metrics.open(errors="replace") as lines:
-        for text in lines:
-            with suppress(*FAULTS, KeyError):  # a line that is damaged, or not of an evaluation
-                line = dict(json.loads(text))
-                if line.get(f"test_{metric}", line.get(metric)) == value:
-                    return float(line["test_loss"])
-    return None
+        return Standing(*best_without_loss(run.trainer, run.files.metrics, self.metric, saved, value))
 
 
 class EarlyStopping(Monitor):
@@ -226,7 +196,7 @@ class KeepBest(Monitor):
 
         def write() -> None:
             stored = omitted_names(run._omitted)
-            weights = (block for one in trainer._by_network.values() for block in one._weight_blocks_without(stored))
+            weights = (block for one in trainer._learners.values() for block in one.weight_blocks(stored))
             try:
                 if run.world.rank == 0:
                     write_best(run.files.best, trainer._shapes, weights, about, run._omitted)

@@ -18,8 +18,8 @@ from mpitrain.launch.lifeline import tell
 from mpitrain.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.training.description.changes import stored
-from mpitrain.training.trainer import Trainer
 from mpitrain.training.trainer.assembly import drifting_algorithm, is_built_in
+from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.hardware import Comparisons, Dissent
 
 MOST_BLAMED = 64
@@ -38,10 +38,10 @@ class HardwareChecks:
     `before_end` is called on all ranks before a fault ends them.
     """
 
-    def __init__(self, trainer: Trainer, survives: bool, before_end: Callable[[], None]):
+    def __init__(self, trainer: BaseTrainer, survives: bool, before_end: Callable[[], None]):
         self._trainer, self._survives, self._before_end = trainer, survives, before_end
         self._comparisons = Comparisons(trainer)
-        networks = trainer._by_network.values()
+        networks = trainer._learners.values()
         self._compares_replicas = True
         parts = [
             (one.strategy, one.update.plain, getattr(one.strategy.feedback, "compressor", one)) for one in networks
@@ -68,7 +68,7 @@ class HardwareChecks:
     def _judge_replicas(self, found: Dissent, line: str) -> None:
         """End the run over replicas that differ, unless they may do so by design."""
         trainer, world = self._trainer, self._trainer.world
-        drifts = any(drifting_algorithm(one.strategy) for one in trainer._by_network.values())
+        drifts = any(drifting_algorithm(one.strategy) for one in trainer._learners.values())
         if first_rank(world, drifts) is not None:  # the trainer has warned of that
             return
         settings = json.dumps(stored(trainer.description))
@@ -112,10 +112,8 @@ class HardwareChecks:
     @property
     def _has_own_model(self) -> bool:
         """Whether a pass runs code of the program."""
-        task, layers = self._trainer.task, descendants(self._trainer.model)
-        return task.is_from_function or not (
-            is_built_in(task.loss) and all(is_built_in(type(one)) for _, one in layers)
-        )
+        loss, layers = self._trainer.replica.objective, descendants(self._trainer.model)
+        return not (loss.is_built_in and all(is_built_in(type(one)) for _, one in layers))
 
     def _check_cores(self) -> None:
         found, is_telling = self._comparisons.of_cores()

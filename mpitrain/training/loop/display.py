@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from mpitrain.launch.environment import stdout_terminal
 from mpitrain.models.task import Score
 from mpitrain.training.loop.time_shares import Shares
-from mpitrain.training.trainer import StepDone
+from mpitrain.training.trainer.base import StepDone
 from mpitrain.training.trainer.evaluation import Evaluation
 from mpitrain.world import World
 

@@ -87,7 +87,7 @@ class Recovery:
 
     def start(self) -> None:
         """Begin the account of this attempt's steps, and plan its first snapshot."""
-        account, strategies = self._account, [one.strategy for one in self._run.trainer._by_network.values()]
+        account, strategies = self._account, [one.strategy for one in self._run.trainer._learners.values()]
         nbytes = sum(array.nbytes for one in strategies for array in one.state().values())
         nbytes += sum(2 * 4 * one.layout.count for one in strategies)  # the comparison's forward and backward
         self._interval = min(max(SHORTEST, nbytes / BYTES_A_SECOND / SHARE), LONGEST_GUESS)

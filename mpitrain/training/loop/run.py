@@ -8,7 +8,7 @@ from mpitrain.training.loop.callbacks import Callback
 from mpitrain.training.loop.hooks import Hooks
 from mpitrain.training.store.checkpoint import Omitted
 from mpitrain.training.store.run_folder import RunFolder
-from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.base import BaseTrainer
 
 
 class Run:
@@ -25,7 +25,7 @@ class Run:
 
     _omitted: Omitted | None = None  # from the files of weights
 
-    def __init__(self, trainer: Trainer, files: RunFolder, callbacks: Sequence[Callback]):
+    def __init__(self, trainer: BaseTrainer, files: RunFolder, callbacks: Sequence[Callback]):
         self.trainer, self.world, self.files, self.callbacks = trainer, trainer.world, files, callbacks
         self.new_data = False
         self.summary: dict[str, Any] = {}

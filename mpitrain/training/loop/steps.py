@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.compat.migrations import migrate_epoch
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.cores import blas_threads
@@ -24,7 +25,6 @@ from mpitrain.engines.watch.recorder import RECORDER
 from mpitrain.errors import Diverged, UsageError
 from mpitrain.files import parsing
 from mpitrain.launch.attempt import current_attempt
-from mpitrain.log import logger
 from mpitrain.nn.container import descendants
 from mpitrain.training.description.changes import stored
 from mpitrain.training.description.options import Every, Options
@@ -34,7 +34,7 @@ from mpitrain.training.loop.display import EpochEnd, display, terminal
 from mpitrain.training.loop.recovery import Recovery
 from mpitrain.training.loop.run import Run
 from mpitrain.training.loop.signals import Asked, EndedOutsideSteps, Questions, Signals
-from mpitrain.training.loop.start import OpenFolder, fingerprint
+from mpitrain.training.loop.start import OpenFolder
 from mpitrain.training.loop.summary import apart, show, summarise
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
 from mpitrain.training.loop.timeline import Timeline
@@ -49,9 +49,9 @@ from mpitrain.training.store.checkpoint import (
     write_weights,
 )
 from mpitrain.training.store.folder_lock import check_attempt
-from mpitrain.training.store.formats import migrate_epoch
-from mpitrain.training.trainer import StepDone, Trainer
+from mpitrain.training.trainer.base import BaseTrainer, StepDone
 from mpitrain.training.trainer.evaluation import Evaluation, EvaluationCutShort
+from mpitrain.training.trainer.same_data import fingerprint
 from mpitrain.training.trainer.state import OLDER, constant_names, constant_state, state_of
 from mpitrain.training.trainer.terms import sums_by_name
 from mpitrain.world import World
@@ -134,11 +134,10 @@ class Periods(NamedTuple):
 class TrainingLoop(Run):
     """The run of a trainer that has loaded the checkpoint of its `folder`. Collective to make."""
 
-    def __init__(self, trainer: Trainer, folder: OpenFolder, callbacks: Sequence[Callback]):
+    def __init__(self, trainer: BaseTrainer, folder: OpenFolder, callbacks: Sequence[Callback]):
         super().__init__(trainer, folder.files, callbacks)
         self._opened, self._totals, self.new_data = folder, EpochTotals(), folder.new_data
         self._evaluated = -1  # the step of the last evaluation that callbacks have seen
-        self._whole_fields = False  # a release to 0.3.0 began the run, and its loss stays a sum over each field
         self.evaluation_due = False  # after the last step, and it is not yet in the metrics
         if (saved := folder.saved) is not None:
             keys = [key for key in saved.state.keys if key in ("epoch", "run") or key.startswith(f"{CALLBACKS}/")]
@@ -161,13 +160,6 @@ class TrainingLoop(Run):
         self._evaluated = own.get("evaluated", -1)
         self.evaluation_due = bool(own.get("due"))
         self._hooks.load_state(own, state)
-        self._whole_fields = own.get("whole_fields", True) and trainer.batches.count_whole_fields()
-        if "whole_fields" not in own and self._whole_fields and self.world.rank == 0:
-            logger.warning(
-                "%s: the run keeps the loss that it began with, a sum over each field. Its RMSE so far was too large "
-                "by the root of a field's size, and is right from here on",
-                saved.path,
-            )
 
     def checkpoint_state(self) -> dict[str, Any]:
         """Return this rank's share of a checkpoint. Collective."""
@@ -178,7 +170,8 @@ class TrainingLoop(Run):
             due: dict[str, Any] = {"due": True} if self.evaluation_due else {}
             due |= {"terms": totals.terms} if totals.terms else {}
             due |= {"results": totals.results} if totals.results else {}
-            text = json.dumps(plain | {"evaluated": self._evaluated, "whole_fields": self._whole_fields} | due).encode()
+            plain |= {"evaluated": self._evaluated, "whole_fields": self.trainer.batches.counts_whole_fields}
+            text = json.dumps(plain | due).encode()
             return {"epoch": totals.state(), "run": np.frombuffer(text, np.uint8), **arrays}
 
         return state | agreed(self.world, lambda: own() if self.world.rank == 0 else {})
@@ -233,7 +226,9 @@ class TrainingLoop(Run):
         if frozen.names and any(one.always_frozen or one.constant_layers for _, one in descendants(trainer.model)):
             self._omitted = frozen.omitted()
         self._description = stored(trainer.description)
-        self._data = fingerprint(trainer) if world.rank == 0 else ""  # which writes the manifests
+        self._data = (
+            fingerprint(trainer.samples, trainer.shown) if world.rank == 0 else ""
+        )  # which writes the manifests
         self._written = 0.0  # by so many ranks
         epochs = trainer.batches.epochs - trainer.done // trainer.steps_an_epoch
         self._timeline = Timeline(trainer.mesh.worlds, files.timeline if world.rank == 0 else None, max(1, epochs))

@@ -18,7 +18,7 @@ from mpitrain.native import LOSS, kernel_path, kernel_threads
 from mpitrain.training.description.rules import BALANCE, broken
 from mpitrain.training.loop.results import beside_guessing
 from mpitrain.training.loop.time_shares import PARTS, TOGETHER, TimeShares
-from mpitrain.training.trainer import Trainer
+from mpitrain.training.trainer.base import BaseTrainer
 from mpitrain.training.trainer.evaluation import Evaluation
 
 if TYPE_CHECKING:
@@ -31,21 +31,22 @@ WORTH_A_HINT = 0.15
 """The share of a run's time that balancing must promise to save, for the summary to name it."""
 
 
-def digest(trainer: Trainer) -> str:
+def digest(trainer: BaseTrainer) -> str:
     """SHA-256 of the parameters, as 64 hexadecimal digits. Collective."""
     found = hashlib.sha256()
-    for _, block in trainer._parameter_blocks():
-        found.update(block.data)
+    for learner in trainer._learners.values():
+        for _, block in learner.parameter_blocks():
+            found.update(block.data)
     return found.hexdigest()
 
 
-def replicas_alike(trainer: Trainer, known: str | None = None) -> bool:
+def replicas_alike(trainer: BaseTrainer, known: str | None = None) -> bool:
     """Return whether all ranks hold the same bits. `known`: this rank's `digest`. Collective."""
     own = np.frombuffer(bytes.fromhex(known or digest(trainer)), np.uint8)
     return first_rank(trainer.world, bool((trainer.world.bcast(own.copy(), algorithm=TREE) != own).any())) is None
 
 
-def apart(trainer: Trainer) -> float:
+def apart(trainer: BaseTrainer) -> float:
     """How far the models are from their mean: the largest distance, of its length. Collective."""
     own = to_host(trainer.strategy.masters).copy()
     with trainer.strategy.consensus():
@@ -63,7 +64,7 @@ def describe_kernels() -> str:
 
 
 def summarise(
-    trainer: Trainer,
+    trainer: BaseTrainer,
     spent: TimeShares,
     training_loss: float,
     held_out: Evaluation | None,
@@ -74,7 +75,7 @@ def summarise(
     virtual ranks. Collective."""
     steps = spent.step_seconds  # none, if the run had taken all of them, but was cut before its end
     world, shares, score, memory = trainer.world, spent.total, trainer.task.score, trainer.device.memory()
-    rate, own = spent.samples / sum(steps) if steps else None, dict[str, Any]()
+    rate, own = spent.samples / sum(steps) if sum(steps) else None, dict[str, Any]()
     if not trainer.strategy.alike:
         rates = rows(world, np.array([rate or 0.0]))[:, 0].tolist()
         rate = sum(rates) / trainer.together.size
@@ -92,11 +93,11 @@ def summarise(
     with nullcontext() if trainer.strategy.alike else trainer.strategy.consensus():
         found = digest(trainer)
     same = replicas_alike(trainer, found)
-    has_skipped = any(one.passes.has_skipped for one in trainer._by_network.values())
+    has_skipped = any(one.passes.has_skipped for one in trainer._learners.values())
     flops, skipping = world.allreduce(np.array([trainer.flops, has_skipped], np.float64), "mean").tolist()
     metrics = {"loss": math.nan} if held_out is None else held_out.metrics
     results = {f"test_{name}": value if math.isfinite(value) else None for name, value in metrics.items()}
-    on_host, networks = trainer.device.xp is np, trainer._by_network
+    on_host, networks = trainer.device.xp is np, trainer._learners
     if trainer.description.own_step:
         own |= {"learners": list(networks), "test_loss": None}
         score = score._replace(label=score.label if held_out is None else held_out.main)
@@ -106,6 +107,7 @@ def summarise(
         **results,
         "score": score.label,
         "shown_score": "" if held_out is None else score.shown(held_out.score),
+        "judged_by": None if held_out is None or trainer.description.own_step else _judge(trainer, held_out),
         "held_out_samples": trainer.held_out_count,
         "train_loss": training_loss,
         "model": ", ".join(name or type(trainer.model).__name__ for name in networks),
@@ -145,7 +147,19 @@ def summarise(
     }
 
 
-def _slow_replica(trainer: Trainer, spent: TimeShares) -> dict[str, Any] | None:
+def _judge(trainer: BaseTrainer, held_out: Evaluation) -> dict[str, Any]:
+    """Describe the result by which the run is compared with others. It has a `batch` if it depends on that."""
+    judge = trainer.task._judged_by
+    return {
+        "key": judge.key,
+        "label": judge.label,
+        "shown": judge.shown(held_out.metrics[judge.key]),
+        "higher_is_better": judge.higher_is_better,
+        "batch": trainer.global_batch if trainer.description.task.whole_batch else None,
+    }
+
+
+def _slow_replica(trainer: BaseTrainer, spent: TimeShares) -> dict[str, Any] | None:
     """Return which replica has kept the others waiting, and what balancing promises; None if that is little.
 
     Collective.
@@ -158,7 +172,7 @@ def _slow_replica(trainer: Trainer, spent: TimeShares) -> dict[str, Any] | None:
     return from_rank_0(trainer.world, lambda: _slowest_among(trainer, spent, np.asarray(computing)))
 
 
-def _slowest_among(trainer: Trainer, spent: TimeShares, computing: np.ndarray) -> dict[str, Any] | None:
+def _slowest_among(trainer: BaseTrainer, spent: TimeShares, computing: np.ndarray) -> dict[str, Any] | None:
     """Do the work of `_slow_replica`, given the seconds that each rank has computed."""
     run, counts = trainer.description, trainer.batches.of_replicas()
     seconds = computing.reshape(len(counts), -1).max(axis=1)  # the ranks of a replica are neighbours
@@ -231,7 +245,7 @@ def show(console: "Console", summary: dict[str, Any], folder: str, task: Task) -
     alike = "identical on all ranks" if summary["replicas_alike"] else "NOT identical on all ranks"
     if "apart" in summary:
         alike = f"the mean of all models (they differ from it by {100 * summary['apart']:.3g} %)"
-    network, timed = summary["network"], summary["step_seconds"] is not None
+    network, timed = summary["network"], summary["samples_per_second"] is not None
     slowest, waiting = f"rank {summary['slowest_rank']}", summary["waiting_seconds"]
     if waiting is None:
         exchanging = {TOGETHER[1]: f"{spent('communicating')}, least on {slowest}"}

@@ -13,7 +13,7 @@ import numpy as np
 
 from mpitrain.engines.agreement import first_rank
 from mpitrain.training.loop.timeline import Timeline
-from mpitrain.training.trainer import StepDone
+from mpitrain.training.trainer.base import StepDone
 from mpitrain.world import World
 
 

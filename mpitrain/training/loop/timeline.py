@@ -19,7 +19,7 @@ from mpitrain.engines.agreement import gathered_bytes, rows
 from mpitrain.engines.perfetto import Counter, TraceFile, as_text, event_of, events_of
 from mpitrain.log import logger
 from mpitrain.training.store.folder_lock import check_attempt
-from mpitrain.training.trainer import StepDone
+from mpitrain.training.trainer.base import StepDone
 from mpitrain.world import Activity, Event, World
 
 MOST_BYTES = 48_000_000

@@ -32,6 +32,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 
+from mpitrain.compat.migrations import FORMAT1_FOLDER, from_format1, migrate
 from mpitrain.data.samples.protocols import Form
 from mpitrain.data.samples.schema import Schema
 from mpitrain.engines.agreement import TREE, agreed, first_text, from_rank_0, text_of, vector_from
@@ -47,7 +48,7 @@ from mpitrain.tensor_files import map_safetensors, open_safetensors, safetensors
 from mpitrain.training.description.changes import StoredRun
 from mpitrain.training.store.damage import MISSING, Damaged, checking, reading
 from mpitrain.training.store.folder_lock import check_attempt
-from mpitrain.training.store.formats import FORMAT, FORMAT1_FOLDER, Manifest, from_format1, migrate, refuse_newer
+from mpitrain.training.store.formats import FORMAT, Manifest, refuse_newer
 from mpitrain.training.store.rank_files import EXPECTED, RankFiles, file_name
 from mpitrain.training.store.run_folder import (
     BEST,
@@ -634,6 +635,11 @@ class Weights(Mapping[str, np.ndarray]):
             key = f"{vector}/{name}"
             replicas = self._state.replicas([key]) if key.startswith(EACH) and key in self._state.keys else [0]
             yield from ((key, int(replica)) for replica in replicas)
+
+    @property
+    def frozen(self) -> frozenset[str]:
+        """The names of the parameters that did not learn."""
+        return frozenset(self._frozen)
 
     def stand_ins(self) -> dict[str, Any]:
         """Return weights with which to build a trainer that will load the checkpoint: only the frozen ones are real.

@@ -28,6 +28,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TextIO
 
+from mpitrain.compat.migrations import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS, parsing, read, write_at_once
 from mpitrain.models.published.files import (
@@ -43,7 +44,7 @@ from mpitrain.tensor_files import map_safetensors
 from mpitrain.training.description.options import Options
 from mpitrain.training.store.damage import MISSING, REMEDIES, Damaged, checking, reading
 from mpitrain.training.store.folder_lock import LOCK, FolderLock, check_attempt, unwatch_lock
-from mpitrain.training.store.formats import FORMAT1_FILE, FORMAT1_FOLDER, UNREADABLE, format1_step, refuse_newer
+from mpitrain.training.store.formats import refuse_newer
 from mpitrain.training.store.metric_fields import EVENTS, TEXTS
 
 MANIFEST = "manifest.json"

@@ -17,16 +17,17 @@ from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
-from mpitrain.models.objectives import check_texts_in_row
+from mpitrain.models.loss import Loss
 from mpitrain.models.task import Task
 from mpitrain.native import kernel_path
 from mpitrain.nn.cost import InputMismatch
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import ON_DEVICES
 from mpitrain.nn.predict import checked_inputs, rows_of
-from mpitrain.nn.selection import select
+from mpitrain.nn.selection import frozen_parameters, select
 from mpitrain.optim import Optimiser
 from mpitrain.optim.groups import ParameterGroup
+from mpitrain.optim.optimiser import needs_of
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.footprint import unwrapped
 from mpitrain.parallel.frozen import FrozenWeights, Types, frozen_types
@@ -41,7 +42,14 @@ from mpitrain.training.description import rules
 from mpitrain.training.description.network import Component, describe_network, settings_of
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.precision import PRECISIONS
-from mpitrain.training.description.run import FOLLOWING_THE_MESH, Description, Exchange, LearnerDescription, Ranks
+from mpitrain.training.description.run import (
+    FOLLOWING_THE_MESH,
+    Description,
+    Exchange,
+    LearnerDescription,
+    Ranks,
+    TaskTraits,
+)
 from mpitrain.training.trainer.balance import BalancedPasses
 from mpitrain.training.trainer.capacity import check_memory
 from mpitrain.training.trainer.cleanup import close_unused
@@ -60,7 +68,8 @@ from mpitrain.world import World
 class Ingredients(NamedTuple):
     """What a trainer needs besides the plain values of its description. `Trainer` explains these.
 
-    If there is no `mesh`, it is made from the options. `slowdown` is this rank's own.
+    If there is no `mesh`, it is made from the options. `slowdown` is this rank's own. `frozen` names the
+    parameters that do not learn, in the place of the option `freeze` and of what the network declares.
     """
 
     model: Layer
@@ -76,6 +85,7 @@ class Ingredients(NamedTuple):
     groups: Sequence[ParameterGroup] = ()
     decays: str = "all"
     slowdown: float = 1.0
+    frozen: frozenset[str] | None = None
 
 
 class Assembly(NamedTuple):
@@ -109,6 +119,7 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
     model, device = given.model, given.device or find("cpu")
     _check_counts(given.samples)
     given.task.check_loss()
+    start = start_of(world, model, given.initial, given.reinitialise, given.samples)
     run = _with_facts(world, run, given)
     warnings = agreed(world, lambda: rules.check(run))
     agreed(world, kernel_path)
@@ -121,7 +132,6 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
         agreed(world, device.allow_tf32)
     if options.reproducible:
         prepare(world, run)
-    start = agreed(world, lambda: start_of(model, given.initial, given.reinitialise, given.samples))
     if world.rank == 0:
         describe_start(start)
     samples = start.samples
@@ -152,8 +162,8 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
     if not run.own_step:
         replica.skip_unused(model, is_padded=first.padded_length > 0)
     passes = _kind_of_passes(run, making)(options, mesh, replica, strategy, first.padded_length)
-    if not run.own_step and _needs_probe(given.task, options, mesh):
-        passes.probe = CouplingProbe(replica, given.task.loss)
+    if not run.own_step and _needs_probe(replica.objective, options, mesh):
+        passes.probe = CouplingProbe(replica)
     return Assembly(run, passes, samples, shown, first.positions)
 
 
@@ -167,19 +177,13 @@ def drifting_algorithm(strategy: Strategy) -> str:
     return next((one.name for one in sums if bits_differ(one, strategy.world.size)), "")
 
 
-def _needs_probe(task: Task, options: Options, mesh: Mesh) -> bool:
+def _needs_probe(loss: Loss, options: Options, mesh: Mesh) -> bool:
     """Return whether to look if the loss couples samples.
 
     `Task(loss)` is left alone where it gets whole batches, and where more calls could change what it does.
     """
     is_cut = mesh.size(OWN_SAMPLES) > 1 or (options.microbatches or 1) > 1 or bool(options.reproducible)
-    return (
-        _has_own_loss(task) and not task.sees_whole_batch and (task.is_from_function or (is_cut and is_pure(task.loss)))
-    )
-
-
-def _has_own_loss(task: Task) -> bool:
-    return task.is_from_function or not is_built_in(task.loss)
+    return not (loss.is_built_in or loss.sees_whole_batch) and (loss.is_taped or (is_cut and is_pure(loss.function)))
 
 
 def _kind_of_passes(run: Description, making: Callable[..., Strategy]) -> Callable[..., Passes]:
@@ -200,23 +204,23 @@ def _check_counts(samples: Any) -> None:
 
 def _with_facts(world: World, run: Description, given: Ingredients) -> Description:
     """Return the description with what the rules must know of network, data and ranks."""
-    optimiser = unwrapped(given.optimiser)[0]
+    optimiser, loss = unwrapped(given.optimiser)[0], given.task._loss
+    frozen = frozen_parameters(given.model, run.options.freeze or ()) if given.frozen is None else given.frozen
     learner = LearnerDescription(
         describe_network(given.model),
         Component(getattr(optimiser, "__name__", type(optimiser).__name__)),
-        frozen=tuple(sorted(frozen_parameters(given.model, run.options.freeze or ()))),
+        frozen=tuple(sorted(frozen)),
         groups=tuple(checked_group(group) for group in given.groups),
         decays=given.decays,
-        class_weights=given.task.class_weights is not None,
+        class_weights=loss.class_weights is not None,
+        whole_matrices=needs_of(given.optimiser).whole_matrices,
     )
     return replace(
         run,
         learners=(learner,),
         ranks=ranks_of(world),
         stream=isinstance(given.samples, Stream),
-        positionwise=given.task.positionwise or not _has_own_loss(given.task),
-        whole_batch=given.task.sees_whole_batch,
-        function_loss=given.task.is_from_function,
+        task=TaskTraits.of(given.task, given.model, given.samples, run.options.global_batch or 0),
     )
 
 
@@ -237,7 +241,13 @@ def task_for(task: Task, samples: Any) -> Task:
     """Return the task with its score in the unit of the samples' targets. Raise `UsageError` if they do not fit."""
     if (schema := schema_in(samples)) is None:
         return task
-    check_texts_in_row(task, schema)
+    expected, found = task._loss.samples_in_row, schema.samples_in_row
+    if expected and found and expected != found:
+        raise UsageError(
+            f"the data have {found} texts in a row, expected {expected} for this task; use "
+            f"mpitrain.models.embedding(texts={found})",
+            agreed=True,
+        )
     return task.in_unit(schema.target_deviation)
 
 
@@ -311,34 +321,11 @@ def _bind(replica: Replica, strategy: Strategy, mesh: Mesh, whole: Layer, sample
     with replica.frozen.on_trial():
         replica.bind(strategy.gradients, sample)
     if replica.terms.has_modules:
-        replica.supervise(log=replica.terms.log)
+        replica.supervise(log=replica.terms.log, missed=replica.missed)
     if recompute:
         replica.recompute()
     replica.forget_below_lowest()
     partition.stage.parts = [replica.frozen.asking(strategy.asking(part)) for part in partition.stage.parts]
-
-
-def frozen_parameters(model: Layer, freeze: Sequence[str]) -> frozenset[str]:
-    """Return the names of the frozen parameters. Raise `UsageError` if nothing is left to learn."""
-    if not (model.always_frozen or freeze or model.constant_layers):
-        return frozenset()
-    frozen = select(model, [*model.always_frozen, *freeze], "freeze")
-    for layer in model.constant_layers:
-        constant = select(model, layer, "freeze")
-        if shared := sorted(name for name in constant - frozen if not name.startswith(f"{layer}.")):
-            raise UsageError(
-                f"freeze: {shared[0]} would learn, expected it frozen, since the {layer} shares it; train it without "
-                f"LoRA, or omit that exception",
-                agreed=True,
-            )
-        frozen |= constant
-    if len(frozen) == len(model.parameters()):
-        last = model.parameters()[-1].name.partition(".")[0]
-        raise UsageError(
-            f"freeze: all parameters are frozen, expected some that learn; add an exception, such as '!{last}'",
-            agreed=True,
-        )
-    return frozen
 
 
 def checked_group(group: ParameterGroup) -> tuple[Any, ...]:

@@ -22,6 +22,10 @@ class Resources:
     def __init__(self, *closers: Callable[[], None]):
         self._closers = list(closers)
 
+    def add(self, *closers: Callable[[], None]) -> None:
+        """Take more things to close."""
+        self._closers += closers
+
     @property
     def closed(self) -> bool:
         return not self._closers

@@ -19,7 +19,6 @@ from mpitrain.data.samples.batch import Batch
 from mpitrain.engines.agreement import first_rank, rows
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
-from mpitrain.models.function_loss import FunctionLoss, name_of_function
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.predict import widened_copy
 from mpitrain.tape.traced import flattened, is_inexact, mapped
@@ -172,15 +171,15 @@ class WholeBatchLoss(Pieces):
 
 
 class CouplingProbe(Pieces):
-    """Finds out whether a user's `loss` couples samples: then a batch gives other results than its two halves.
+    """Finds out whether a user's loss couples samples: then a batch gives other results than its two halves.
 
     It keeps some outputs of one step. All last stages probe the same samples, so that a rank needs no two of its own,
     and a loss that communicates is called alike everywhere.
     """
 
-    def __init__(self, replica: Replica, loss: Any):
+    def __init__(self, replica: Replica):
         super().__init__()
-        self._replica, self._loss, self._most = replica, loss, PROBED_SAMPLES
+        self._replica, self._loss, self._most = replica, replica.objective, PROBED_SAMPLES
 
     def watch(self, place: int, output: Any, batch: Batch) -> None:
         """Keep samples of a microbatch, until there are enough."""
@@ -200,13 +199,11 @@ class CouplingProbe(Pieces):
         couples = self.like is not None and self._couples(sharing)
         if first_rank(everyone, couples) is None:
             return
-        is_function = isinstance(self._loss, FunctionLoss)
         text = (
-            f"the loss {name_of_function(self._loss.function if is_function else self._loss)} couples samples: a batch "
-            f"gives other results than its two halves, so they depend on ranks and microbatches; expected a loss of "
-            f"each sample alone, or task.with_whole_batch()"
+            f"the loss {self._loss.name} couples samples: a batch gives other results than its two halves, so they "
+            f"depend on ranks and microbatches; expected a loss of each sample alone, or task.with_whole_batch()"
         )
-        if is_function:
+        if self._loss.is_taped:
             raise UsageError(text, agreed=everyone.size == job.size)
         if job.rank == 0:  # it may gather the samples itself, or be meant so
             logger.warning("%s; the training goes on", text)
@@ -225,7 +222,7 @@ class CouplingProbe(Pieces):
             with np.errstate(all="ignore"):
                 once, again, first, second = (self._results(whole.rows(part)) for part in parts)
         except Exception as error:
-            if isinstance(self._loss, FunctionLoss):
+            if self._loss.is_taped:
                 error.add_note(
                     "This call looks whether the loss couples samples. If it does, say so by task.with_whole_batch()."
                 )

@@ -34,7 +34,7 @@ from mpitrain.training.trainer.tallies import Tallies
 from mpitrain.world import Work, World
 
 if TYPE_CHECKING:
-    from mpitrain.training.trainer import Trainer
+    from mpitrain.training.trainer.base import BaseTrainer
 
 EVALUATED_AT_ONCE = 64
 """Samples; fewer if each has many predictions, of which then `PREDICTED_AT_ONCE`."""
@@ -83,7 +83,7 @@ class Evaluation(_LossAndScore):
         """The name under which `metrics` have the `loss`: for a `StepTrainer` that need not be "loss"."""
         return "loss" if "loss" in self.metrics else next(iter(self.metrics), "loss")
 
-    def details(self, trainer: "Trainer") -> Details | None:
+    def details(self, trainer: "BaseTrainer") -> Details | None:
         """Return what guessing gets, and the results for each class or target, as summary.json has them. Collective.
 
         Args:
@@ -98,13 +98,13 @@ class Evaluation(_LossAndScore):
         if (tally := self._tallies.total(world)) is not None:
             loss = self.loss - sum(self.terms.values())
             details = details_of(tally, task.score, loss, self.score, schema_in(trainer.samples))
-            details |= {} if task.class_weights is None else {"class_weights": True}
+            details |= {} if task._loss.class_weights is None else {"class_weights": True}
         text = np.frombuffer(json.dumps(details).encode(), np.uint8)
         text = np.resize(text, world.bcast(np.array([len(text)])))
         return json.loads(world.bcast(text).tobytes())
 
 
-def evaluate(trainer: "Trainer") -> Evaluation:
+def evaluate(trainer: "BaseTrainer") -> Evaluation:
     """Do the work of `Trainer.evaluate`."""
     samples, batches, task = trainer.samples, trainer.batches, trainer.task
     if not samples.test_count:
@@ -149,7 +149,7 @@ def evaluate(trainer: "Trainer") -> Evaluation:
 
     trainer.replica.terms.begin()
     in_shares = _microbatches(trainer, range(samples.test_count), read, score, not batches.fixed, loads)
-    for part, found in _run(trainer, in_whole_batches() if task.sees_whole_batch else in_shares):
+    for part, found in _run(trainer, in_whole_batches() if task._loss.sees_whole_batch else in_shares):
         totals[part][:2] += found
     loss_sum, score_sum, count = sum_of_parts(trainer.world, totals, parts, 3).tolist()
     if not count:
@@ -180,7 +180,7 @@ def _keep(pieces: Pieces, read: Callable[[], Batch], part: int, call: Call, outp
     return pieces.keep(int(call.samples[0]) if len(call.samples) else 0, output, read())
 
 
-def predict(trainer: "Trainer", inputs: Any, mask: Any) -> Any:
+def predict(trainer: "BaseTrainer", inputs: Any, mask: Any) -> Any:
     """Do the work of `Trainer.predict`."""
     inputs, mask, count = checked_inputs(inputs, mask)
     world, own = trainer.world, list[Any]()
@@ -237,7 +237,7 @@ def _gathered(world: World, outputs: np.ndarray | None, count: int) -> np.ndarra
     return every.reshape(count, *shape)
 
 
-def _run(trainer: "Trainer", microbatches: Dealt) -> list[tuple[int, list[float]]]:
+def _run(trainer: "BaseTrainer", microbatches: Dealt) -> list[tuple[int, list[float]]]:
     """Pass the microbatches through the network; return the part of each, and its sums of loss and score. Collective.
 
     Between two of them the ranks compare their `trainer._asked_to_end()`, if `fit` has set it. If it is true on any
@@ -281,7 +281,7 @@ def _checksum(inputs: Any, mask: np.ndarray | None) -> str:
 
 
 def _microbatches(
-    trainer: "Trainer",
+    trainer: "BaseTrainer",
     window: range,
     read: Callable[[slice], Batch],
     finish: Callable[[Callable[[], Batch], int, Call, Array], Scored],
@@ -335,7 +335,7 @@ def _microbatches(
     replica.check_bound()
 
 
-def _counted_rows(trainer: "Trainer", output: Any, batch: Batch) -> tuple[Any, Any]:
+def _counted_rows(trainer: "BaseTrainer", output: Any, batch: Batch) -> tuple[Any, Any]:
     """Return outputs and targets as metrics get them: in their own unit, and only the predictions that count."""
     output, targets = map(trainer.scaling.outputs, (output, batch.targets))
     if not isinstance(output, np.ndarray):  # one without a row for each prediction keeps a row for each sample

@@ -39,7 +39,7 @@ from mpitrain.rank_names import numbered
 from mpitrain.tape.traced import flattened, is_array, mapped
 
 if TYPE_CHECKING:
-    from mpitrain.training.trainer import Trainer
+    from mpitrain.training.trainer.base import BaseTrainer
 
 ROW = 1023
 """Words of 8 bytes that are summed into one before they are hashed, which is ten times as fast."""
@@ -140,7 +140,7 @@ class Hashing(Wrapper):
 class Comparisons:
     """The two comparisons for the ranks of a trainer. Each is collective, and changes nothing for the next step."""
 
-    def __init__(self, trainer: "Trainer"):
+    def __init__(self, trainer: "BaseTrainer"):
         self.trainer = trainer
 
     def of_replicas(self) -> Dissent | None:
@@ -150,7 +150,7 @@ class Comparisons:
         return self._vote(REPLICAS, {0: hash_of(self._replicated())})
 
     def _replicated(self) -> Iterator[Array]:
-        for one in self.trainer._by_network.values():
+        for one in self.trainer._learners.values():
             strategy, frozen = one.strategy, one.replica.frozen
             if strategy.part is None:
                 yield from map(one.device.xp.asarray, strategy.state().values())
@@ -261,7 +261,7 @@ class Comparisons:
         return found and Dissent(*found)
 
 
-def _rank_in_job(trainer: "Trainer") -> int:
+def _rank_in_job(trainer: "BaseTrainer") -> int:
     """Return the number that this rank has for its launcher; of a virtual rank, that in its world."""
     launched = environment_rank(os.environ)
     return trainer.world.rank if launched is None or trainer.world.engine == "virtual" else launched.rank

@@ -2,28 +2,43 @@
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain
 from os import PathLike
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from mpitrain.array import Array
+from mpitrain.compat.adapters import with_own_adapters
+from mpitrain.data import Stream, share
+from mpitrain.data.samples.batch import as_batch
 from mpitrain.data.samples.protocols import Form
-from mpitrain.data.samples.schema import Schema
+from mpitrain.data.samples.schema import Schema, schema_in
+from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
-from mpitrain.nn.container import joined, leaves
+from mpitrain.models.published.model import Pretrained
+from mpitrain.models.published.source import Published
+from mpitrain.models.published.vocabulary import GrownTable
+from mpitrain.nn.container import descendants, joined, leaves
 from mpitrain.nn.layer import Layer
-from mpitrain.nn.layers.lora import with_own_adapters
-from mpitrain.nn.layout import Layout
+from mpitrain.nn.layout import Layout, take_shapes
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.omitted_weights import completed
 from mpitrain.nn.selection import select
+from mpitrain.tape.traced import flattened
+from mpitrain.training.batches import name_of
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, newest_in, open_weights, read_schema
 from mpitrain.training.store.export_metadata import exported_schema
 from mpitrain.training.store.run_folder import RunFolder
 from mpitrain.training.trainer.matching import Matching, scaled_as
+from mpitrain.world import World
 
 Initial = Mapping[str, Array] | str | PathLike[str] | None
+
+AT_ONCE = 256
+"""Samples that are searched together for their highest id."""
 
 OTHER_NORMALISATION = (
     "its weights were trained on data with another normalisation, and a step of your own gets these samples as they "
@@ -65,9 +80,14 @@ class Without(Mapping[str, Array]):
 
 
 def start_of(
-    model: Layer, initial: Initial | Start, reinitialise: str | Sequence[str], samples: Any, matches: bool = True
+    world: World,
+    model: Layer,
+    initial: Initial | Start,
+    reinitialise: str | Sequence[str],
+    samples: Any,
+    matches: bool = True,
 ) -> Start:
-    """Return what the network starts from, unless `initial` says so already.
+    """Return what the network starts from, unless `initial` says so already. Its tables of tokens may grow. Collective.
 
     If it `matches`, the weights of a run are matched to the samples; see matching.py. That needs a network which takes
     the inputs and predicts the targets.
@@ -77,9 +97,56 @@ def start_of(
     """
     if isinstance(initial, Start):
         return initial
-    layout = Layout.of(model)
+    start = agreed(world, lambda: _own_start(model, initial, reinitialise, samples, matches))
+    for path, part in list(descendants(model)):
+        if isinstance(part, Pretrained) and (tokens := _tokens_needed(world, part.published, samples)):
+            start = _with_grown_tables(start, path, part, tokens)
+    return start
+
+
+def _with_grown_tables(start: Start, path: str, part: Pretrained, tokens: int) -> Start:
+    """Give the pretrained `part` at a `path` rows for so many `tokens`, and return the start with these."""
+    before, weights = part.shapes(), {**start.weights}
+    part._replace_tables(part.published.grown(tokens))
+    published = _loaded(part)[0]
+    for name, shape in part.shapes().items():
+        if name not in before and name in published:  # it was tied to a table that learns now
+            weights[joined(path, name)] = published[name]
+        elif shape != before.get(name) and joined(path, name) in weights:
+            weights[joined(path, name)] = GrownTable(weights[joined(path, name)], tokens)
+    return start._replace(weights=weights, notes=[*start.notes, *part._growth()])
+
+
+def _tokens_needed(world: World, published: Published, samples: Any) -> int:
+    """Return the size to which a table of tokens must grow for these samples; 0 if it is large enough. Collective."""
+    if (schema := schema_in(samples)) is not None:
+        return schema.vocabulary if 0 < published.vocabulary < schema.vocabulary else 0
+    if published.tokens <= published.vocabulary:
+        return 0
+    if isinstance(samples, Stream):  # nobody can know its ids
+        return published.tokens
+    place = world.rank, world.size
+    highest = agreed(
+        world, lambda: _highest_id(samples, share(samples.count, *place), share(samples.test_count, *place))
+    )
+    return published.tokens if world.allreduce(np.array([highest]), "max")[0] >= published.vocabulary else 0
+
+
+def _highest_id(samples: Any, trained: range, held_out: range) -> int:
+    """Return the highest whole number in some of a program's samples to train on, and in some held-out ones."""
+    batches = chain(
+        (samples.batch(np.array(trained[at : at + AT_ONCE])) for at in range(0, len(trained), AT_ONCE)),
+        (samples.test_batch(slice(at, min(at + AT_ONCE, held_out.stop))) for at in held_out[::AT_ONCE]),
+    )
+    arrays = (array for batch in batches for array in flattened(as_batch(batch, name_of(samples))[:2])[0])
+    return max((int(array.max(initial=0)) for array in arrays if array.dtype.kind in "iu"), default=0)
+
+
+def _own_start(model: Layer, initial: Initial, reinitialise: str | Sequence[str], samples: Any, matches: bool) -> Start:
     weights, before = _loaded(model) if initial is None else _read(initial)
-    where = "initial" if isinstance(initial, Mapping) else str(initial)
+    if initial is not None:
+        take_shapes(model, weights)
+    layout, where = Layout.of(model), "initial" if isinstance(initial, Mapping) else str(initial)
     weights = with_own_adapters(model, completed(model, weights, where))
     drawn = set(select(model, reinitialise, "reinitialise") if reinitialise else ())
     layers = {name.rpartition(".")[0] for name in drawn}

@@ -3,24 +3,23 @@
     StepTrainer.step             reads this rank's share of the batch
       the program's step         runs as the code of a module, without a tape
         Learner.learn            the ranks compare where they are
-          LearnerTrainer.learn   records the loss on a tape; its backward sends that network's buckets; the update
+          StepLearner.learn      records the loss on a tape; its backward sends that network's buckets; the update
       Results.means              the results of all ranks, and what `fit` asks
 
 `fit` sees one trainer. Its state is that of all learners, whose parameters have their names in front.
 """
 
-import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property
-from itertools import chain
 from typing import Any, NoReturn
 
 import numpy as np
 
 from mpitrain.array import Array
+from mpitrain.compat.names import add_old_names
 from mpitrain.data import Batch, Samples, Stream, share
 from mpitrain.data.samples.batch import unpacked_targets
 from mpitrain.engines.agreement import agreed
@@ -39,25 +38,18 @@ from mpitrain.tape.traced import mapped
 from mpitrain.training.description.options import Options
 from mpitrain.training.description.run import Description
 from mpitrain.training.store.checkpoint import below
-from mpitrain.training.trainer import Blocks, StepDone, Trainer
-from mpitrain.training.trainer.cleanup import Resources
+from mpitrain.training.trainer.base import BaseTrainer, StepDone
 from mpitrain.training.trainer.evaluation import EVALUATED_AT_ONCE, Evaluation, EvaluationCutShort
-from mpitrain.training.trainer.keywords import Computation, Parallelism
+from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism
 from mpitrain.training.trainer.learner import OF_A_LEARNER, STEP, Learner
-from mpitrain.training.trainer.learner_trainer import LearnerTrainer, Lesson, Objective
 from mpitrain.training.trainer.named_results import Results
+from mpitrain.training.trainer.step_learner import Lesson, Objective, StepLearner
 from mpitrain.world import World
 
 OwnCode = Callable[[Batch], Mapping[str, Any] | None]
 
-SHARED = """
-    mesh together passes strategy device seed precision positions samples shown batches task global_batch steps_an_epoch
-    form scaling
-""".split()  # noqa: SIM905
-"""The attributes that a run takes from its first learner with an optimiser."""
 
-
-class StepTrainer(Trainer):
+class StepTrainer(BaseTrainer):
     """Trains several networks by a step of your own, such as a GAN, or a teacher and its student. Give it to `fit`.
 
         def step(batch):
@@ -107,97 +99,53 @@ class StepTrainer(Trainer):
         making = strategy_named(strategy) if isinstance(strategy, str) else strategy
         keywords: dict[str, Any] = {"global_batch": global_batch, "epochs": epochs, "steps": steps, "seed": seed}
         keywords |= vars(Parallelism()) | vars(Computation()) | options
-        self.world, self._step, self._evaluate = world, step, evaluate
-        self._assemble(learners, samples, making, keywords)
-
-    def _start_again(self, weights: Mapping[str, Any]) -> None:
-        learners, samples, keywords = (
-            {one.name: learner for learner, one in self._trainers.items()},
-            self.samples,
-            self._keywords,
-        )
-        self.close()
-        self._assemble(learners, samples, self._making, keywords, weights)
-
-    def _assemble(
-        self,
-        learners: Mapping[str, Learner],
-        samples: Any,
-        making: Callable[..., Strategy],
-        keywords: dict[str, Any],
-        weights: Mapping[str, Any] | None = None,
-    ) -> None:
-        """Make the trainer of each learner. If the `weights` of all are given, they start from these."""
-        world, self._making, self._keywords = self.world, making, keywords
-        self._trainers: dict[Learner, LearnerTrainer] = {}
+        self._step, self._evaluate = step, evaluate
+        bound: dict[Learner, StepLearner] = {}
         for name, learner in sorted(learners.items(), key=lambda pair: isinstance(pair[1].initial, Learner)):
-            initial = learner.initial if weights is None else below(name, weights)
+            initial = learner.initial
             if isinstance(initial, Learner):
-                initial = self._weights_of(initial, name)
-            trainer = LearnerTrainer(world, name, learner, initial, samples, making, keywords)
-            self._trainers[learner], keywords["mesh"] = trainer, trainer.mesh
-        self._trainers = {learner: self._trainers[learner] for learner in learners.values()}
-        self._first = next(trainer for trainer in self._each if trainer.learns)
-        self._share()
-        self.model = Container({name: learner.network for name, learner in learners.items()})
-        self.options = replace(self._first.options, **{name: getattr(Options, name) for name in OWN_OPTIONS})
-        self.frozen = frozenset(
-            name for one in self._each for name in (one.frozen if one.learns else one.layout.parameters)
-        )
-        self.resources = Resources(*(trainer.resources.close for trainer in self._each))
-        self.last_loss, self._asked_to_end = math.nan, None
-        self._lockstep = self._first.partition.lockstep
-        resting = frozenset(trainer.name for trainer in self._each if not trainer.learns)
-        for trainer in self._each:
-            others = tuple(other.model for other in self._each if other is not trainer)
-            trainer.replica.supervise(beside=others, resting=resting, lockstep=self._lockstep)
-        every = tuple(trainer.model for trainer in self._each)
+                initial = _weights_of(bound.get(initial), name)
+            bound[learner] = StepLearner(world, name, learner, initial, samples, making, keywords)
+            keywords["mesh"] = bound[learner].mesh
+        self._bound = {learner: bound[learner] for learner in learners.values()}
+        super().__init__(world, {one.name: one for one in self._each})
+
+    def _connect(self) -> None:
+        super()._connect()
+        self.model = Container({one.name: one.network for one in self._each})
+        self.options = replace(self.options, **{name: getattr(Options, name) for name in OWN_OPTIONS})
+        self._lockstep = self.partition.lockstep
+        resting = frozenset(one.name for one in self._each if not one.learns)
+        for one in self._each:
+            others = tuple(other.model for other in self._each if other is not one)
+            one.replica.supervise(beside=others, resting=resting, lockstep=self._lockstep)
+        every = tuple(one.model for one in self._each)
         self._runner = with_conditions(Objective(), beside=every, resting=resting, lockstep=self._lockstep)
 
-    def _weights_of(self, learner: Learner, name: str) -> dict[str, np.ndarray]:
-        if (trainer := self._trainers.get(learner)) is None:
-            raise UsageError(f"learner {name}: its initial learner is not among those before it", agreed=True)
-        return below(trainer.name, dict(trainer.weights()))
-
-    def _share(self) -> None:
-        vars(self).update({name: getattr(self._first, name) for name in SHARED})
-        self._given = self._first._given._replace(groups=(), decays="all")
-        vars(self).pop("description", None)
+    @property
+    def _each(self) -> Collection[StepLearner]:
+        return self._bound.values()
 
     @property
-    def _each(self) -> Collection[LearnerTrainer]:
-        return self._trainers.values()
+    def _main_name(self) -> str:
+        return next(one.name for one in self._each if one is self._main)
 
     @property
-    def _by_network(self) -> Mapping[str, Trainer]:
-        return {trainer.name: trainer for trainer in self._each}
-
-    @property
-    def done(self) -> int:
-        """The number of steps that are done."""
-        return self._first.done
-
-    @done.setter
-    def done(self, count: int) -> None:
-        for trainer in self._each:
-            trainer.done = count
+    def optimisation(self) -> Optimisation:
+        """The defaults of this group: each learner has its own."""
+        return Optimisation()
 
     @property
     def held_out_count(self) -> int:
         """The samples that `evaluate` takes; 0 if the run has no function for that."""
         return 0 if self._evaluate is None else super().held_out_count
 
-    def _take(self, samples: Any, shown: tuple[float, ...]) -> None:
-        for trainer in self._each:
-            trainer._take(samples, shown)
-        self._share()
-
     @cached_property
     def description(self) -> Description:
         """The run in plain values, as its checkpoints store it."""
-        run = self._first.description
+        run = self._main.description
         options = replace(run.options, **{name: getattr(Options, name) for name in OWN_OPTIONS})
-        return replace(run, options=options, learners=tuple(trainer.described for trainer in self._each))
+        return replace(run, options=options, learners=tuple(bound.described for bound in self._each))
 
     def step(self, asked: tuple[float, ...] = NOTHING) -> StepDone:
         """Run the program's step on one global batch.
@@ -234,7 +182,8 @@ class StepTrainer(Trainer):
                 own_results.add(name, total, len(own))
         results, answers = own_results.means(self.world, asked)
         loss = self.last_loss = results.pop("loss", sum(running.losses.values(), 0.0))
-        self.done, ended = step + 1, self.world.now()
+        self._count_steps(step + 1)
+        ended = self.world.now()
         exchanged = Exchanged(loss * samples, 0.0, clock.summing, arrived, ended, answers)
         epoch = step // self.steps_an_epoch + 1
         done = StepDone(
@@ -243,25 +192,25 @@ class StepTrainer(Trainer):
             loss,
             loss,
             samples,
-            running.rates[self._first.name],
+            running.rates[self._main_name],
             clock.begun,
             ended,
             exchanged,
             waits=tuple(running.waits),
             targets=samples,
         )
-        done.results = results
+        done.results, self._last_step = results, done
         return done
 
     def _resume(self) -> None:
-        for trainer in self._each:
-            trainer.replica.resume()
+        for bound in self._each:
+            bound.replica.resume()
 
     def _placed(self, batch: Batch) -> Batch:
         """Return a batch on the device, with its inputs in the networks' type."""
         others = unpacked_targets(batch.targets), batch.mask, batch.target_mask
         others = mapped(lambda one: None if one is None else self.device.array(np.ascontiguousarray(one)), others)
-        return Batch(self._first.replica.place(batch.inputs), *others)
+        return Batch(self.replica.place(batch.inputs), *others)
 
     def _run_code(self, code: OwnCode, batch: Batch, call: Call, running: "RunningStep | None" = None) -> Any:
         """Return what the program's code returns for a batch. It may call all networks, and nothing is recorded."""
@@ -273,7 +222,7 @@ class StepTrainer(Trainer):
             self._runner.forward(lesson, call._replace(forgetting=True))
         except ForeignLayer as error:
             raise UsageError(
-                f"{error.layer} belongs to no network of the run, expected one of {', '.join(self._by_network)}; add "
+                f"{error.layer} belongs to no network of the run, expected one of {', '.join(self._learners)}; add "
                 f"its network to the learners, if need be as a Learner without an optimiser"
             ) from None
         finally:
@@ -293,10 +242,6 @@ class StepTrainer(Trainer):
                 agreed=True,
             ) from None
 
-    def lr(self, step: int) -> float:
-        """Return the learning rate of a `step`, from 0, of the first learner with an optimiser."""
-        return self._first.lr(step)
-
     def evaluate(self) -> Evaluation:
         """Return the means of the results that the program's `evaluate` gives for the held-out samples.
 
@@ -309,10 +254,10 @@ class StepTrainer(Trainer):
             raise UsageError(f"evaluate: {lack}, expected a function of a batch, and held-out samples", agreed=True)
         world, count, results = self.world, self.held_out_count, Results("evaluate")
         at_once = self.global_batch or EVALUATED_AT_ONCE  # the same batches on any number of ranks
-        for trainer in self._each:
-            trainer.replica.check_loaded()
+        for bound in self._each:
+            bound.replica.check_loaded()
         self._resume()
-        statistics, cut_short = [trainer.replica.buffers.copy() for trainer in self._each], False
+        statistics, cut_short = [bound.replica.buffers.copy() for bound in self._each], False
         with self.consensus():
             for start in range(0, count, at_once):
                 asks = start > 0 and self._asked_to_end
@@ -325,8 +270,8 @@ class StepTrainer(Trainer):
                 call = Call(False, self.seed, self.done, own, mask=batch.mask, counts=(len(own),))
                 results.add_returned(self._run_code(self._evaluate, batch, call), len(own))
         if cut_short:
-            for trainer, kept in zip(self._each, statistics, strict=True):
-                trainer.replica.buffers[...] = kept
+            for bound, kept in zip(self._each, statistics, strict=True):
+                bound.replica.buffers[...] = kept
             raise EvaluationCutShort
         if not (means := results.means(world)[0]):
             raise UsageError("evaluate returns no results, expected a dict of some by name", agreed=True)
@@ -336,28 +281,10 @@ class StepTrainer(Trainer):
     def predict(self, inputs: Any, mask: Array | None = None) -> NoReturn:
         """Raise `UsageError`: no network is the run's own, for these `inputs` and their `mask`."""
         raise UsageError(
-            f"predict: expected a call of one of the networks, such as {self._first.name}(x); within `with "
+            f"predict: expected a call of one of the networks, such as {self._main_name}(x); within `with "
             f"trainer.consensus()` they have the weights that evaluate uses",
             agreed=True,
         )
-
-    @contextmanager
-    def consensus(self) -> Iterator[None]:
-        """Give all networks the weights and statistics that are evaluated, while this lasts."""
-        with ExitStack() as stack:
-            for trainer in self._each:
-                stack.enter_context(trainer.consensus())
-            yield
-
-    def _parameter_blocks(self, own: Array | None = None, but: Collection[str] = ()) -> Blocks:
-        return chain.from_iterable(trainer._parameter_blocks() for trainer in self._each)
-
-    def _weight_blocks(self) -> Blocks:
-        return chain.from_iterable(trainer._weight_blocks() for trainer in self._each)
-
-    def gradients(self) -> dict[str, np.ndarray]:
-        """Return the gradients of each network's last update by name, on the host."""
-        return {name: array for one in self._each if one.learns for name, array in one.gradients().items()}
 
 
 OWN_OPTIONS = ("lr", "freeze", "clip", "average")
@@ -377,42 +304,42 @@ class RunningStep:
     def __init__(self, run: StepTrainer, call: Call, samples: int):
         self._run, self._call, self._samples = run, call, samples
         self._updates = Counter[str]()
-        self.rates = {trainer.name: float(trainer.lr(call.step)) for trainer in run._each}
+        self.rates = {bound.name: float(bound.lr(call.step)) for bound in run._each}
         self.losses: dict[str, float] = {}
         self.terms: dict[str, Any] = {}
         self.waits: list[tuple[float, float]] = []
 
     def learn(self, learner: Learner, loss: Callable[..., Array], arguments: tuple[Any, ...]) -> float:
         """Do the work of `Learner.learn`."""
-        trainer = self._trainer(learner, "learn")
-        if not trainer.learns:
-            raise refusal(f"{trainer.name}.learn: {trainer.name} has no optimiser, expected a Learner with one")
+        bound = self._bound(learner, "learn")
+        if not bound.learns:
+            raise refusal(f"{bound.name}.learn: {bound.name} has no optimiser, expected a Learner with one")
         if not callable(loss):
-            raise refusal(f"{trainer.name}.learn: found a result, expected the function itself: learn(loss, batch)")
-        self._updates[trainer.name] += 1
-        low, high = philox_key(self._call.seed, f"update {self._updates[trainer.name]} of {trainer.name}")
+            raise refusal(f"{bound.name}.learn: found a result, expected the function itself: learn(loss, batch)")
+        self._updates[bound.name] += 1
+        low, high = philox_key(self._call.seed, f"update {self._updates[bound.name]} of {bound.name}")
         call = self._call._replace(seed=high << 31 ^ low)
-        with self._paused(f"{trainer.name}.learn"):
-            learnt = trainer.learn(loss, arguments, call, self._samples, self.rates[trainer.name])
+        with self._paused(f"{bound.name}.learn"):
+            learnt = bound.learn(loss, arguments, call, self._samples, self.rates[bound.name])
         self._run.passes.clock.summing += learnt.exchanged.seconds
         self.waits.append((learnt.exchanged.arrived, learnt.exchanged.ended))
-        self.losses[trainer.name] = learnt.loss
+        self.losses[bound.name] = learnt.loss
         self.terms |= learnt.terms
         return learnt.loss
 
     def follow(self, learner: Learner, leader: Learner, decay: float) -> None:
         """Do the work of `Learner.follow`."""
-        trainer, other = self._trainer(learner, "follow"), self._trainer(leader, "follow")
-        with self._paused(f"{trainer.name}.follow"):
-            trainer.follow(other, decay)
+        bound, other = self._bound(learner, "follow"), self._bound(leader, "follow")
+        with self._paused(f"{bound.name}.follow"):
+            bound.follow(other, decay)
 
-    def _trainer(self, learner: Learner, method: str) -> LearnerTrainer:
-        if (trainer := self._run._trainers.get(learner)) is None:
+    def _bound(self, learner: Learner, method: str) -> StepLearner:
+        if (bound := self._run._bound.get(learner)) is None:
             raise refusal(
                 f"{method}: the Learner of this {type(learner.network).__name__} is not the trainer's, expected one of "
-                f"{', '.join(self._run._by_network)}"
+                f"{', '.join(self._run._learners)}"
             )
-        return trainer
+        return bound
 
     @contextmanager
     def _paused(self, where: str) -> Iterator[None]:
@@ -453,3 +380,13 @@ def _check(learners: Any, step: Any, evaluate: Any, options: Mapping[str, Any]) 
                     f"{path} is the same object as {owner}, expected each layer in one learner; make a shared part a "
                     f"learner of its own, or build a second network"
                 )
+
+
+def _weights_of(initial: StepLearner | None, name: str) -> dict[str, np.ndarray]:
+    """Return the weights of the learner from which the one of this `name` starts. Collective."""
+    if initial is None:
+        raise UsageError(f"learner {name}: its initial learner is not among those before it", agreed=True)
+    return below(initial.name, dict(initial.whole(initial.weight_blocks())))
+
+
+add_old_names(__name__)

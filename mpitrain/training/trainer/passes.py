@@ -102,7 +102,7 @@ class Passes:
             ]
 
         loss: Callable[[int, Any, Batch], Scored] = own_loss
-        if replica.task.sees_whole_batch:
+        if replica.objective.sees_whole_batch:
             whole = WholeBatchLoss(replica, self.mesh[OWN_SAMPLES], scale, predictions)
             # Reproducible ranks differ in their number of microbatches, and must all take the same way.
             if len(numbers) > 1 or self.options.reproducible:

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
@@ -21,7 +22,7 @@ from mpitrain.nn.cost import cost
 from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.logits import DeferredHead, DeferredLogits, final_layers, has_large_head
-from mpitrain.nn.loss import Scored, softmax_cross_entropy
+from mpitrain.nn.loss import Scored
 from mpitrain.nn.modules.module import Module
 from mpitrain.nn.modules.outline import all_with_conditions, with_conditions
 from mpitrain.nn.modules.recompute import recomputed, recomputed_blocks
@@ -128,24 +129,28 @@ class Replica:
     """A rank's partition of the network, bound to its numbers.
 
     `values` are the parameters that learn, a flat vector that a strategy keeps. `frozen` are the others.
-    `buffers` are what the layers keep, and `terms` what its modules add to the loss.
+    `buffers` are what the layers keep, `objective` is the task's loss, and `terms` what modules add to it.
     """
 
     skips_unused = False  # see `skip_unused`
 
     def __init__(self, partition: ModelPartition, task: Task, values: Array, device: Device, frozen: FrozenWeights):
         self.partition, self.model, self.layout = partition, partition.model, partition.layout
-        self.device, self.task, self.values = device, task, values
-        self._weighted_loss = task.loss
-        if task.class_weights is not None:  # so that no step copies them to the device
-            self._weighted_loss = partial(task.loss, weights=device.array(task.class_weights))
+        self.device, self.values = device, values
+        self._take_task(task)
         self._may_overwrite = _forgets_result(self.model)
         self.terms = Terms()
+        self.missed: dict[str, set[str]] = {}  # see `Conditions`
         self._complete_parts: Sequence[Layer] = ()  # of the stage, before `skip_unused`
         self._bindings: list[LayerBinding] = []
         self.buffers = device.xp.empty(self.layout.buffer_count, np.float32)
         self.layout.initialise_buffers(self.buffers)
         self.frozen = frozen
+
+    def _take_task(self, task: Task) -> None:
+        self.task, self.objective = task, task._loss
+        if (weights := self.objective.class_weights) is not None:  # so that no step copies them to the device
+            self.objective = replace(self.objective, class_weights=self.device.array(weights))
 
     def _unread_gradients(self) -> dict[str, Array]:
         """Return a place for the gradient of each frozen parameter, which all layers share.
@@ -215,7 +220,7 @@ class Replica:
 
     def use(self, whole: Layer, task: Task, scaling: Scaling) -> None:
         """Take the task and the scaling of some samples, and `own` the layers of the `whole` network."""
-        self.task = task
+        self._take_task(task)
         self.resume()
         self.own(whole, scaling)
 
@@ -257,7 +262,7 @@ class Replica:
     def pass_placed(self, inputs: Any, targets: Array, scale: float, call: Call) -> Scored:
         """Forward and backward of a batch that is on the device."""
         output, context = self._plain_model.forward(_cast(inputs, self.values.dtype), call)
-        scored = self._weighted_loss(output, targets, scale)
+        scored = self.objective(output, targets, scale)
         self._plain_model.backward(context, scored.gradient, input_gradient=False)
         return scored
 
@@ -269,20 +274,18 @@ class Replica:
         Outside of `training` class weights do not count, and the gradient may be missing. `predictions` is as for
         `count_targets`. Raise `UsageError` if the last layer does not fit the targets.
         """
-        loss, targets, counted = self._weighted_loss, batch.targets, batch.target_mask
-        own = loss.func if isinstance(loss, partial) else loss
-        if self.task.is_from_function:
+        loss, targets, counted = self.objective, batch.targets, batch.target_mask
+        if loss.is_taped:
             count = count_targets(batch, predictions)
             with in_a_loss(self._addresses):
                 return loss(output, self._placed_targets(targets), scale if training else None, counted, count)
-        is_ours = getattr(own, "__module__", "").startswith("mpitrain.")
-        if is_ours and (isinstance(output, tuple | list | dict) or targets.dtype.names):
+        if loss.is_built_in and (isinstance(output, tuple | list | dict) or targets.dtype.names):
             found = (
                 "a batch has no single array of targets" if targets.dtype.names else "the network has several outputs"
             )
             raise UsageError(f"{found}, expected one for this task; write a loss for them, with Task.from_function")
         try:
-            if own is not softmax_cross_entropy:
+            if not loss.takes_labels:
                 if counted is not None:
                     return self._loss_of_rows(output, targets, counted, scale)
                 return loss(output, self._placed_targets(targets), scale)
@@ -297,8 +300,8 @@ class Replica:
             options |= {"in_place": True} if self._may_overwrite else {}
             return loss(output, self.device.array(targets), scale, **options)
         except ValueError as error:
-            if not is_ours:
-                raise  # a loss of the user's own
+            if not loss.is_built_in:
+                raise
             if counted is None and targets.dtype.kind == "i" and (targets == self.task.ignored_label).any():
                 raise UsageError(
                     f"a batch has the ignored label {self.task.ignored_label}, expected none: its samples have a fixed "
@@ -316,7 +319,7 @@ class Replica:
             check_outputs(one.shape, counted)
         rows = [one.reshape(counted.size, *one.shape[counted.ndim :]) for one in outputs]
         chosen = self.device.array(np.flatnonzero(counted))
-        scored = self.task.loss(nested(one[chosen] for one in rows), self._placed_targets(targets[counted]), scale)
+        scored = self.objective(nested(one[chosen] for one in rows), self._placed_targets(targets[counted]), scale)
         gradients = [namespace(one).zeros_like(one) for one in rows]
         for gradient, found in zip(gradients, flattened(scored.gradient)[0], strict=True):
             gradient[chosen] = 0 if found is None else found
@@ -376,8 +379,7 @@ class Replica:
         if not self.device.on_host:
             return
         self._complete_parts = stage.parts
-        has_labels = getattr(self.task.loss, "func", self.task.loss) is softmax_cross_entropy
-        has_labels = has_labels and not self.task.sees_whole_batch
+        has_labels = self.objective.takes_labels and not self.objective.sees_whole_batch
         parts, paths = list(stage.parts), set[str]()
         if is_padded and partition.ring is None and partition.group.size == 1:
             paths = skippable(whole, is_read=not has_labels)

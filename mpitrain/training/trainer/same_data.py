@@ -1,11 +1,12 @@
 """Whether all ranks have the same data, and by which numbers these are known."""
 
+import hashlib
 from typing import Any
 
 import numpy as np
 
 from mpitrain.data import Stream
-from mpitrain.data.samples.batch import as_batch, unpacked_targets
+from mpitrain.data.samples.batch import NO_TARGETS, SAME_TEXT, as_batch, packed_targets, unpacked_targets
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.engines.agreement import TREE, first_rank, rows
 from mpitrain.errors import UsageError
@@ -15,10 +16,17 @@ from mpitrain.training.batches import name_of
 from mpitrain.world import World
 
 
+def _stated(targets: np.ndarray) -> np.ndarray:
+    """Return the targets of a batch; none if they follow from its inputs, and so tell nothing more of the data."""
+    return np.zeros(len(targets), NO_TARGETS) if targets.dtype == np.dtype([(SAME_TEXT, np.uint32)]) else targets
+
+
 def _sums(batch: Any, name: str, by_place: bool = False) -> list[float]:
     """Return the sum of the absolute values of each array of a batch; `by_place`, later samples weigh more."""
     inputs, targets, *_ = as_batch(batch, name)
-    arrays = [np.abs(array) for array in flattened((inputs, unpacked_targets(targets)))[0] if array is not None]
+    arrays = [
+        np.abs(array) for array in flattened((inputs, unpacked_targets(_stated(targets))))[0] if array is not None
+    ]
     return [float((array.T * np.arange(1.0, len(array) + 1) if by_place else array).sum()) for array in arrays]
 
 
@@ -45,3 +53,20 @@ def known_by(world: World, samples: Any) -> tuple[float, ...]:
             agreed=True,
         )
     return tuple(own.tolist())
+
+
+def fingerprint(samples: Any, shown: tuple[float, ...]) -> str:
+    """Return a checksum of the data: of the numbers that are `shown` of them, and of some 256 targets from all over."""
+    digest = hashlib.sha256(" ".join(f"{number:.4g}" for number in shown).encode())
+    if not isinstance(samples, Stream):
+        spread = np.arange(0, samples.count, -(-samples.count // 256))
+        for start in range(0, len(spread), 16):  # inputs may be large
+            inputs, targets, *_ = samples.batch(spread[start : start + 16])
+            digest.update(_stated(packed_targets(targets, inputs, name_of(samples))).tobytes())
+    return digest.hexdigest()[:8]
+
+
+def data_differ(world: World, samples: Any, shown: tuple[float, ...], checksum: str) -> bool:
+    """Return whether rank 0's samples have another `fingerprint` than a stored `checksum`, if any. Collective."""
+    differ = world.rank == 0 and checksum not in ("", fingerprint(samples, shown))
+    return bool(world.allreduce(np.array([int(differ)]), "max")[0])

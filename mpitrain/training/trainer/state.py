@@ -15,7 +15,7 @@ each node if it is large (`portion_of`). They broadcast what they have read.
 
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -29,10 +29,8 @@ from mpitrain.parallel.pieces import EvenShare, LazyArray, Mean, Piece, Shard, p
 from mpitrain.parallel.strategies.sharded import own_piece
 from mpitrain.training.store.checkpoint import CALLBACKS, FROZEN, STATISTICS, vector_of
 from mpitrain.training.store.saved_state import EACH, SavedArray, SavedState
-
-if TYPE_CHECKING:
-    from mpitrain.training.trainer import Trainer
-
+from mpitrain.training.trainer.base import BaseTrainer
+from mpitrain.training.trainer.bound_learner import BoundLearner
 
 OF_THE_RUN = ("done", "last_loss")
 
@@ -57,7 +55,7 @@ class Source(NamedTuple):
     alike: bool
 
 
-def state_of(trainer: "Trainer") -> dict[str, Any]:
+def state_of(trainer: BaseTrainer) -> dict[str, Any]:
     """Return this rank's share of all that the next step depends on: arrays, and `Piece`s of arrays. Collective.
 
     What several ranks have, the first of them returns.
@@ -65,89 +63,89 @@ def state_of(trainer: "Trainer") -> dict[str, Any]:
     state: dict[str, Any] = {}
     if trainer.world.rank == 0:
         state = {"done": np.array(trainer.done), "last_loss": np.array(trainer.last_loss)}
-    for name, one in trainer._by_network.items():
+    for name, one in trainer._learners.items():
         own = _state_of_network(one)
         state |= {f"{key}/of {name}" if name and "/" not in key else key: array for key, array in own.items()}
     return state
 
 
-def constant_names(trainer: "Trainer") -> frozenset[str]:
+def constant_names(trainer: BaseTrainer) -> frozenset[str]:
     """Return the names of the frozen parameters that a run stores only once; the same on all ranks."""
-    frozen = (one.replica.frozen for one in trainer._by_network.values())
+    frozen = (one.replica.frozen for one in trainer._learners.values())
     return frozenset(name for one in frozen if one.is_constant for name in one.types)
 
 
-def constant_state(trainer: "Trainer") -> dict[str, Any]:
+def constant_state(trainer: BaseTrainer) -> dict[str, Any]:
     """Return those parameters, as this rank has them in `state_of`. Collective."""
     state: dict[str, Any] = {}
-    for one in trainer._by_network.values():
+    for one in trainer._learners.values():
         if one.replica.frozen.is_constant:
             state |= _first_held(one, FROZEN, one.replica.frozen.first_pieces())
     return state
 
 
-def _state_of_network(trainer: "Trainer") -> dict[str, Any]:
-    partition, strategy = trainer.partition, trainer.strategy
-    first, replica = trainer.world.rank == 0, trainer.mesh.place(REPLICAS)
-    buffers = to_host(partition.gathered_buffers(trainer.replica.buffers))
-    every = trainer.world.gather(buffers, algorithm=TREE) if trainer.statistics_differ else buffers
+def _state_of_network(learner: BoundLearner) -> dict[str, Any]:
+    partition, strategy = learner.partition, learner.strategy
+    first, replica = learner.world.rank == 0, learner.mesh.place(REPLICAS)
+    buffers = to_host(partition.gathered_buffers(learner.replica.buffers))
+    every = learner.world.gather(buffers, algorithm=TREE) if learner.statistics_differ else buffers
     state: dict[str, Any] = {}
     if first and every is not None:
         for name, place in partition.whole.named_buffers(np.arange(len(buffers))).items():
             state[f"{STATISTICS}/{name}"] = every.reshape(-1, len(buffers))[:, place.ravel()].reshape(-1, *place.shape)
     own = strategy.own_state()
-    frozen = trainer.replica.frozen
-    state |= _first_held(trainer, FROZEN, frozen.first_pieces())
+    frozen = learner.replica.frozen
+    state |= _first_held(learner, FROZEN, frozen.first_pieces())
     common, number, count = strategy.state(), 0 if replica == 0 or strategy.part is not None else None, 1
     if strategy.part is None and strategy.alike:
         vectors = (array for array in common.values() if array.shape == strategy.masters.shape)
-        number, count = portion_of(trainer.mesh[REPLICAS], sum(array.nbytes for array in vectors))
+        number, count = portion_of(learner.mesh[REPLICAS], sum(array.nbytes for array in vectors))
     if number is not None:
-        state |= _named(trainer, common, first, number, count)
-    named = _named(trainer, own, partition.first)
+        state |= _named(learner, common, first, number, count)
+    named = _named(learner, own, partition.first)
     if not partition.first:
         others = {name: array for name, array in own.items() if array.shape != strategy.masters.shape}
-        named |= {f"{name}/{_place(trainer)}": np.array(to_host(array)) for name, array in others.items()}
+        named |= {f"{name}/{_place(learner)}": np.array(to_host(array)) for name, array in others.items()}
     return state | {f"{replica}:{name}": array for name, array in named.items()}
 
 
-def _place(trainer: "Trainer") -> str:
+def _place(learner: BoundLearner) -> str:
     """Return a name for this rank's part of the network, which is the same only on a mesh that cuts it alike."""
-    at, sides = trainer.mesh.at, trainer.mesh.sides
+    at, sides = learner.mesh.at, learner.mesh.sides
     return ",".join(
         f"{side} {at[side]} of {sides[side]}" for side in OWN_PARAMETERS if side != "expert" or sides[side] > 1
     )
 
 
 def _named(
-    trainer: "Trainer", kept: Mapping[str, Array], numbers: bool, portion: int = 0, portions: int = 1
+    learner: BoundLearner, kept: Mapping[str, Array], numbers: bool, portion: int = 0, portions: int = 1
 ) -> dict[str, Any]:
     """Cut the vectors among `kept` into parameters. Other arrays are included as they are, if `numbers` says so.
 
     Of whole vectors it takes one of so many `portions`.
     """
-    strategy, found = trainer.strategy, dict[str, Any]()
-    whole = slice(0, trainer.partition.layout.count)
+    strategy, found = learner.strategy, dict[str, Any]()
+    whole = slice(0, learner.partition.layout.count)
     for name, array in kept.items():
         if array.shape == strategy.masters.shape and strategy.part is not None:
             division = strategy._divided, strategy.world.rank, strategy.world.size
-            found |= _first_held(trainer, name, _shares(trainer, array, strategy.part, *division))
+            found |= _first_held(learner, name, _shares(learner, array, strategy.part, *division))
         elif array.shape == strategy.masters.shape:
             own = own_piece(whole, portion, portions)
-            found |= _first_held(trainer, name, _shares(trainer, array[own], Shard((own,)), [whole], portion, portions))
+            found |= _first_held(learner, name, _shares(learner, array[own], Shard((own,)), [whole], portion, portions))
         elif numbers:
             found[name] = np.array(to_host(array))
     return found
 
 
 def _shares(
-    trainer: "Trainer", own: Array, part: Shard, spans: Sequence[slice], number: int, count: int
+    learner: BoundLearner, own: Array, part: Shard, spans: Sequence[slice], number: int, count: int
 ) -> Iterator[tuple[str, Piece]]:
     """Yield the pieces of a vector's `part`, on the host. That is the share `number` of `count` of each of the `spans`.
 
     Each parameter gets a piece, if only an empty one, so that the files of all shares are of one kind.
     """
-    layout, own = trainer.partition.layout, to_host(own)
+    layout, own = learner.partition.layout, to_host(own)
     held = dict(pieces(own, layout, part))
     if count == 1 or not spans:
         yield from held.items()
@@ -161,9 +159,9 @@ def _shares(
         )
 
 
-def _first_held(trainer: "Trainer", name: str, held: Iterable[tuple[str, Piece]]) -> dict[str, Any]:
+def _first_held(learner: BoundLearner, name: str, held: Iterable[tuple[str, Piece]]) -> dict[str, Any]:
     """Return those pieces of the vector `name` that no earlier rank of this replica has."""
-    owners, found = trainer.partition.owners, {}
+    owners, found = learner.partition.owners, {}
     for parameter, piece in held:
         if owners is None or owners.first[parameter]:
             whole = piece.array.size == math.prod(piece.shape) and (piece.even is None or piece.even.shares == 1)
@@ -171,12 +169,12 @@ def _first_held(trainer: "Trainer", name: str, held: Iterable[tuple[str, Piece]]
     return found
 
 
-def load_state(trainer: "Trainer", *states: State) -> list[str]:
+def load_state(trainer: BaseTrainer, *states: State) -> list[str]:
     """Do as `load_saved`, given the states of all ranks, rank 0's first."""
     return load_saved(trainer, SavedState(states))
 
 
-def load_saved(trainer: "Trainer", saved: SavedState) -> list[str]:
+def load_saved(trainer: BaseTrainer, saved: SavedState) -> list[str]:
     """Let the trainer continue from a state of any mesh and strategy. Collective.
 
     Return the names of what has no place here. Raise `UsageError` if something is missing. What this strategy keeps
@@ -186,36 +184,36 @@ def load_saved(trainer: "Trainer", saved: SavedState) -> list[str]:
     for name in OF_THE_RUN:
         if numbers.get(name, np.empty(0)).shape != ():
             raise UsageError(f"the saved state has no {name}; {OLDER}", agreed=True)
-    for name, one in trainer._by_network.items():
-        left.update(_load_network(one, _of_learner(name, saved) if name else saved, numbers))
-    trainer.last_loss = numbers["last_loss"].item()
+    for name, one in trainer._learners.items():
+        left.update(_load_network(one, _of_learner(name, saved) if name else saved, numbers["done"].item()))
+    trainer.done, trainer.last_loss = numbers["done"].item(), numbers["last_loss"].item()
+    trainer._checks_gradients = not trainer.done
     return sorted(left)
 
 
 def _of_learner(name: str, saved: SavedState) -> SavedState:
-    """Return the part of a state that is one learner's, as its trainer has given it."""
+    """Return the part of a state that is one learner's, as it has given it."""
     keys = {key: key for key in saved.keys if key.partition("/")[2].partition(".")[0] == name}
     keys |= {key.partition("/")[0]: key for key in saved.keys if key.partition("/")[2] == f"of {name}"}
     return saved.renamed(keys)
 
 
-def _load_network(trainer: "Trainer", saved: SavedState, numbers: Mapping[str, np.ndarray]) -> set[str]:
-    replica, strategy = trainer.replica, trainer.strategy
+def _load_network(learner: BoundLearner, saved: SavedState, done: int) -> set[str]:
+    replica, strategy = learner.replica, learner.strategy
     own = strategy.own_state()
     kept = strategy.state() | own
 
     def look() -> tuple[list[SavedArray], tuple[Types, dict[str, SavedArray]], dict[str, Source]]:
-        frozen = _saved_frozen(trainer, saved)
-        return _saved_buffers(trainer, saved), frozen, _sources(trainer, kept, own, saved)
+        frozen = _saved_frozen(learner, saved)
+        return _saved_buffers(learner, saved), frozen, _sources(learner, kept, own, saved)
 
-    buffers, frozen, sources = agreed(trainer.world, look)  # nothing has changed so far
-    _load_frozen(trainer, *frozen)
-    trainer.done, trainer.last_loss = numbers["done"].item(), numbers["last_loss"].item()
-    trainer.passes.continue_at(trainer.done)
-    replica.buffers[...] = trainer.device.xp.asarray(trainer.partition.taken_buffers(_read_buffers(trainer, buffers)))
+    buffers, frozen, sources = agreed(learner.world, look)  # nothing has changed so far
+    _load_frozen(learner, *frozen)
+    learner.passes.continue_at(done)
+    replica.buffers[...] = learner.device.xp.asarray(learner.partition.taken_buffers(_read_buffers(learner, buffers)))
     others_kept = {name: np.array(to_host(array)) for name, array in kept.items() if name not in sources}
     copies = [name for name, array in others_kept.items() if _is_copy(array, strategy.masters)]
-    found = _read(trainer, kept, sources)
+    found = _read(learner, kept, sources)
     strategy.load_state(others_kept | dict.fromkeys(copies, found["values"]) | found)
     return {vector_of(key) for key in saved.keys} - {*found, *BESIDES}
 
@@ -224,10 +222,10 @@ def _is_copy(array: np.ndarray, masters: Array) -> bool:
     return array.shape == masters.shape and bool(array.any()) and np.array_equal(array, to_host(masters))
 
 
-def _saved_buffers(trainer: "Trainer", saved: SavedState) -> list[SavedArray]:
+def _saved_buffers(learner: BoundLearner, saved: SavedState) -> list[SavedArray]:
     """Return the saved rows of each buffer of the whole network. Raise `UsageError` if one does not fit."""
     every = []
-    for name, shape, _ in trainer.partition.whole.buffers:
+    for name, shape, _ in learner.partition.whole.buffers:
         found = saved.find(f"{STATISTICS}/{name}")
         if found is None or found.shape[1:] != shape or not math.prod(found.shape[:1]):
             raise UsageError(
@@ -238,9 +236,9 @@ def _saved_buffers(trainer: "Trainer", saved: SavedState) -> list[SavedArray]:
     return every
 
 
-def _read_buffers(trainer: "Trainer", buffers: Sequence[SavedArray]) -> np.ndarray:
+def _read_buffers(learner: BoundLearner, buffers: Sequence[SavedArray]) -> np.ndarray:
     """Return this rank's saved buffers, or the mean of all if the ranks were not as many. Collective."""
-    world, own = trainer.world, np.empty(trainer.partition.whole.buffer_count, np.float32)
+    world, own = learner.world, np.empty(learner.partition.whole.buffer_count, np.float32)
     if not buffers:
         return own
     count = world.size if all(one.shape[0] == world.size for one in buffers) else 1
@@ -256,9 +254,9 @@ def _read_buffers(trainer: "Trainer", buffers: Sequence[SavedArray]) -> np.ndarr
     return world.bcast(own if rows is None else rows, algorithm=TREE)
 
 
-def _saved_frozen(trainer: "Trainer", saved: SavedState) -> tuple[Types, dict[str, SavedArray]]:
+def _saved_frozen(learner: BoundLearner, saved: SavedState) -> tuple[Types, dict[str, SavedArray]]:
     """Return the types of the saved frozen parameters, and those. Raise `UsageError` if one does not fit."""
-    frozen, sources = trainer.replica.frozen, {}
+    frozen, sources = learner.replica.frozen, {}
     whole = frozen.whole.only(frozen.types)
     for name, _, shape, *_ in (slot for slot in whole.slots if math.prod(slot.shape)):
         found = saved.find(f"{FROZEN}/{name}")
@@ -268,12 +266,12 @@ def _saved_frozen(trainer: "Trainer", saved: SavedState) -> tuple[Types, dict[st
                 f"resume with the model that was saved"
             )
         sources[name] = found
-    return frozen_types(whole, sources, trainer.strategy.values.dtype), sources
+    return frozen_types(whole, sources, learner.strategy.values.dtype), sources
 
 
-def _load_frozen(trainer: "Trainer", types: Types, sources: Mapping[str, SavedArray]) -> None:
+def _load_frozen(learner: BoundLearner, types: Types, sources: Mapping[str, SavedArray]) -> None:
     """Read the frozen parameters. Collective."""
-    frozen = trainer.replica.frozen
+    frozen = learner.replica.frozen
     cuts, faults = {slot.name: slot.cut for slot in frozen.layout.slots}, list[UsageError]()
 
     def fill(name: str, part: np.ndarray, start: int) -> None:
@@ -288,17 +286,17 @@ def _load_frozen(trainer: "Trainer", types: Types, sources: Mapping[str, SavedAr
             raise faults[0]
 
     frozen.load(types, fill)
-    agreed(trainer.world, report)
+    agreed(learner.world, report)
 
 
 def _sources(
-    trainer: "Trainer", kept: Mapping[str, Array], own: Mapping[str, Array], saved: SavedState
+    learner: BoundLearner, kept: Mapping[str, Array], own: Mapping[str, Array], saved: SavedState
 ) -> dict[str, Source]:
     """Return what was saved of what the strategy has `kept`; the mean, if each of other replicas had its own.
 
     `own` differs between replicas. What does not fit, since it is of another mesh, is left out.
     """
-    strategy, mesh, found = trainer.strategy, trainer.mesh, {}
+    strategy, mesh, found = learner.strategy, learner.mesh, {}
     for name, like in kept.items():
         replicas = saved.replicas(key for key in saved.keys if key.partition("/")[0] == EACH + name)
         is_own = name in own and len(replicas) == mesh.size(REPLICAS) == replicas[-1] + 1
@@ -306,10 +304,10 @@ def _sources(
         places += [(EACH + name, one) for one in ([mesh.place(REPLICAS)] if is_own else replicas.tolist())]
         if like.shape == strategy.masters.shape:
             if places:
-                arrays = _saved_parameters(trainer, places, like, saved)
+                arrays = _saved_parameters(learner, places, like, saved)
                 found[name] = Source(arrays, alike=not is_own and strategy.part is None)
             continue
-        here = [(f"{key}/{_place(trainer)}", replica) for key, replica in places]
+        here = [(f"{key}/{_place(learner)}", replica) for key, replica in places]
         places = here if any(key in saved.keys for key, _ in here) else places
         every = [array for place in places if (array := saved.find(*place)) is not None]
         if every and all((array.shape, array.dtype) == (like.shape, like.dtype) for array in every):
@@ -320,14 +318,14 @@ def _sources(
 
 
 def _saved_parameters(
-    trainer: "Trainer", places: Sequence[tuple[str, int]], like: Array, saved: SavedState
+    learner: BoundLearner, places: Sequence[tuple[str, int]], like: Array, saved: SavedState
 ) -> dict[str, LazyArray]:
     """Return the parameters in this rank's part of a vector: the mean of those of some `places`, vectors of replicas.
 
     Raise `UsageError` if a parameter is missing or does not fit.
     """
     sources: dict[str, LazyArray] = {}
-    for parameter, piece in pieces(like, trainer.partition.layout, trainer.strategy.part):
+    for parameter, piece in pieces(like, learner.partition.layout, learner.strategy.part):
         found = []
         for vector, replica in places:
             whole = saved.find(f"{vector}/{parameter}", replica)
@@ -342,10 +340,10 @@ def _saved_parameters(
     return sources
 
 
-def _read(trainer: "Trainer", kept: Mapping[str, Array], sources: Mapping[str, Source]) -> dict[str, Array]:
+def _read(learner: BoundLearner, kept: Mapping[str, Array], sources: Mapping[str, Source]) -> dict[str, Array]:
     """Return the arrays of the `sources`, read block by block, and where possible into those `kept`. Collective."""
-    strategy, layout, replicas = trainer.strategy, trainer.partition.layout, trainer.mesh[REPLICAS]
-    found = {name: _buffer(trainer, name, kept[name]) for name in sources}
+    strategy, layout, replicas = learner.strategy, learner.partition.layout, learner.mesh[REPLICAS]
+    found = {name: _buffer(learner, name, kept[name]) for name in sources}
     common = repr([(name, found[name].shape, found[name].dtype) for name, one in sources.items() if one.alike])
     if first_rank(replicas, common != text_of(replicas, common)) is not None:  # a strategy keeps other arrays on some
         sources = {name: source._replace(alike=False) for name, source in sources.items()}
@@ -366,7 +364,7 @@ def _read(trainer: "Trainer", kept: Mapping[str, Array], sources: Mapping[str, S
             for parameter, piece in pieces(vector, layout, part):
                 read_part(arrays[parameter], piece.array, piece.cut, piece.start)
 
-    agreed(trainer.world, read)
+    agreed(learner.world, read)
     readers = replicas.allreduce(np.array([replicas.rank * (one == number) for one in range(count)])).tolist()
     for name, source in sources.items():
         if name in vectors:
@@ -377,9 +375,9 @@ def _read(trainer: "Trainer", kept: Mapping[str, Array], sources: Mapping[str, S
     return found
 
 
-def _buffer(trainer: "Trainer", name: str, like: Array) -> Array:
+def _buffer(learner: BoundLearner, name: str, like: Array) -> Array:
     """Return the array into which to read one that the strategy keeps: that itself, if it is this rank's alone."""
-    if like.shape != trainer.strategy.masters.shape:
+    if like.shape != learner.strategy.masters.shape:
         return np.empty(like.shape, like.dtype)
-    in_place = like is trainer.strategy.masters or name.startswith(OF_THE_UPDATE)
+    in_place = like is learner.strategy.masters or name.startswith(OF_THE_UPDATE)
     return like if in_place else namespace(like).zeros(like.shape, like.dtype)

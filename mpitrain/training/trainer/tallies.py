@@ -249,7 +249,7 @@ class Tallies:
 
     def __init__(self, task: Task):
         self.kind: Any = KINDS.get(task.score.key)
-        if task.is_from_function and self.kind is not Classes:  # its score has only the name of a function
+        if task._loss.is_taped and self.kind is not Classes:  # its score has only the name of a function
             self.kind = None
         self.reads_outputs = self.kind in (Classes, Numbers)
         self._parts: dict[int, Any] = {}

@@ -40,10 +40,10 @@ def read_features(table: Table) -> Labelled:
         raise UsageError(f"{request.path}: a table, expected arrays: the run was trained on such, and knows no columns")
     targets = target_columns(table)
     if schema is None:
-        columns, identifiers = _inputs(table, [target.name for target in targets])
+        columns, identifiers, unused = _inputs(table, [target.name for target in targets])
     else:
         columns = [table.column(one.name, one.kind, one.spelling) for one in schema.columns]
-        identifiers = list(schema.identifiers)
+        identifiers, unused = list(schema.identifiers), dict.fromkeys(table.names, "the run was trained without it")
         _note_new_columns(table, schema, targets)
         for ours, theirs in zip(schema.columns, columns, strict=True):
             if theirs.unit and theirs.unit != ours.unit:
@@ -58,6 +58,8 @@ def read_features(table: Table) -> Labelled:
     empty = [columns[at].name for at in sorted(set(range(len(columns))) - set(places))]
     for note in few((f"column {name} is left out: it is empty" for name in empty), "are empty"):
         request.note(note)
+    unused |= dict.fromkeys(empty, "it is empty")
+    table.account([columns[at].name for at in places], [target.name for target in targets], unused)
     if not places:
         why = "".join(f"; {note}" for note in request.notes if "is left out" in note)
         raise UsageError(f"{table.source.path}: no column to learn from, expected one besides the target{why}")
@@ -92,13 +94,14 @@ def kept_if_small(convert: "FeatureEncoder", cells: np.ndarray) -> Rows:
     return rows[:] if math.prod(rows.shape) * rows.dtype.itemsize <= SMALL else rows
 
 
-def _inputs(table: Table, targets: Sequence[str]) -> tuple[list[Column], list[str]]:
-    """Return the columns that are inputs, and those that only name the rows. Note those that are left out."""
+def _inputs(table: Table, targets: Sequence[str]) -> tuple[list[Column], list[str], dict[str, str]]:
+    """Return the columns that are inputs, those that only name the rows, and why each of the others is not used."""
     request, options = table.request, table.request.options
     ignored, chosen = set(table.resolved("--ignore", options.ignore)), set(table.resolved("--inputs", options.inputs))
     kinds: dict[str, ColumnKind] = dict.fromkeys(table.resolved("--numbers", options.numbers), "number")
     kinds |= dict.fromkeys(table.resolved("--categories", options.categories), "category")
     columns, identifiers, left_out, doubts, unsure, predicted = [], [], [], [], [], set(targets)
+    unused: dict[str, str] = {}
     for place, name in enumerate(table.names):
         profile, asked = table.profiles[place], name in kinds or name in chosen
         names_rows = profile.filled and (table.is_index(name) or profile.counts_rows or profile.all_different)
@@ -106,19 +109,26 @@ def _inputs(table: Table, targets: Sequence[str]) -> tuple[list[Column], list[st
             continue
         if name in ignored or (chosen and name not in chosen):
             identifiers += [name] * bool(names_rows and profile.words < 4)
+            unused[name] = "--inputs does not name it"
         elif asked or place in table.source.nested or (profile.filled and not names_rows):
             columns.append(table.column(name, kinds.get(name, profile.kind)))
             doubts += [doubt] if name not in kinds and (doubt := _doubt(name, profile)) else []
         elif not profile.filled:  # in the sample: all rows will show whether it is empty
             columns += [table.column(name, "number")] * (name not in ("", f"column {place + 1}"))
+            unused[name] = "it is empty"
         else:
             identifiers += [name] * (profile.words < 4 or table.is_index(name))
+            unused[name] = "it only numbers the rows" if profile.counts_rows else "most of its cells differ"
             left_out.append(_why_left_out(name, profile, table.is_index(name)))
             unsure += [name] * (profile.words < 4 and profile.distinct < 0.99 * profile.filled)
     table.make_sure(name for name in unsure if not table.is_index(name))  # few repeats in a sample may be many in all
     for note in [*few(left_out, "are left out, since they name the rows"), *few(doubts, "may be meant otherwise")]:
         request.note(note)
-    return sorted(columns, key=lambda column: folded(column.name)) if table.source.has_header else columns, identifiers
+    return (
+        sorted(columns, key=lambda column: folded(column.name)) if table.source.has_header else columns,
+        identifiers,
+        unused,
+    )
 
 
 def _why_left_out(name: str, profile: Profile, is_index: bool) -> str:

@@ -21,7 +21,7 @@ from mpitrain.data.readers.tables.json_values import not_json
 from mpitrain.data.readers.tables.lines import Lines, check_text
 from mpitrain.data.readers.tables.source import MOST_TASKS, Batch, Record, TableFile, pieces_of, sampled
 from mpitrain.data.samples.schema import Column
-from mpitrain.data.wording import counted, listed, shortened
+from mpitrain.data.wording import counted, folded, listed, shortened
 from mpitrain.errors import UsageError
 
 CELLS_AT_ONCE = 1 << 22
@@ -36,6 +36,7 @@ class JsonLines(TableFile):
     """
 
     format = "JSON Lines"
+    _respelt: Mapping[str, str] = {}
 
     def __init__(self, request: Request, path: Path, known: Collection[str]):
         self.path, self.word, file = path, "line", None
@@ -52,8 +53,33 @@ class JsonLines(TableFile):
             kinds = self._columns(request)
         else:
             kinds = request.prepared(["keys", what], lambda draft: self._columns(request)).about
+        self._respelt = self._same_keys(request, kinds)
+        kinds = {key: kind for key, kind in kinds.items() if key not in self._respelt}
         self.names = list(kinds)
         self.nested = {place: kind for place, kind in enumerate(kinds.values()) if kind}
+
+    def _same_keys(self, request: Request, keys: Collection[str]) -> dict[str, str]:
+        """Return for each key that is another in a second case, and never in one row with it, its first spelling.
+
+        A run that has stored no roles has read them as two columns, and goes on so.
+        """
+        first = {folded(key): key for key in reversed(list(keys))}
+        later = {key: first[folded(key)] for key in keys if key != first[folded(key)]}
+        if not later or (request.schema is not None and not request.schema.roles and request.purpose == "train"):
+            return {}
+
+        def together(task: int) -> list[str]:
+            rows = (row for piece in pieces_of(task, self.pieces) for row in self._records(piece)[0])
+            spellings = ([folded(key) for key in row] for row in rows if not later.keys().isdisjoint(row))
+            return list({key for row in spellings for key in row if row.count(key) > 1})
+
+        different = {
+            key for some in request.team.map("comparing the keys", together, range(self.tasks)) for key in some
+        }
+        later = {key: name for key, name in later.items() if folded(key) not in different}
+        for key, name in list(later.items())[:5]:
+            request.note(f"{self.path.name}: the key {key} is read as {name}, which other rows have in its place")
+        return later
 
     def _columns(self, request: Request) -> dict[str, str]:
         """Return the keys in the order in which they come, each with "list" or "object" if it holds one, else ""."""
@@ -104,6 +130,12 @@ class JsonLines(TableFile):
 
     def _records(self, piece: int) -> tuple[list[dict[str, Any]], Sequence[int]]:
         """Return the rows of a piece, and how many of its lines come before each."""
+        records, places = self._as_written(piece)
+        if self._respelt:
+            records = [{self._respelt.get(key, key): cell for key, cell in row.items()} for row in records]
+        return records, places
+
+    def _as_written(self, piece: int) -> tuple[list[dict[str, Any]], Sequence[int]]:
         lines = self.lines.read(*self.lines.bounds[piece : piece + 2]).splitlines()
         places = [before for before, line in enumerate(lines) if line and not line.isspace()]
         with suppress(ValueError, RecursionError):  # all at once is much faster; the loop below finds the line

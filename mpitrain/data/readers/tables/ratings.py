@@ -129,6 +129,8 @@ def read_ratings(table: Table) -> Ratings:
         if request.purpose != "predict"
         else []
     )
+    why = "it only names the rows, or is empty" if schema is None else "the run was trained without it"
+    table.account([one.name for one in columns], [one.name for one in targets], dict.fromkeys(table.names, why))
     prepared = table.prepare([*columns, *targets], Conversion(len(targets)))
     cells = prepared.cells
     split, how = _split(request, prepared)

@@ -1,11 +1,12 @@
 """Decide between two spellings of a column: the decimal mark of its numbers, or the order in its dates."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from mpitrain.data.loading.request import Request
-from mpitrain.data.readers.tables.columns import Profile
-from mpitrain.data.readers.tables.source import TableFile
-from mpitrain.data.samples.schema import ColumnKind
+from mpitrain.data.readers.tables.cells import Coded, as_coded
+from mpitrain.data.readers.tables.columns import Profile, profile_of_cells
+from mpitrain.data.readers.tables.source import Batch, TableFile
+from mpitrain.data.samples.schema import Column, ColumnKind
 from mpitrain.errors import UsageError
 
 
@@ -40,3 +41,41 @@ def spelling_of(
     if spelling is None:
         request.note(f"column {name}: {profile.example!r} can be read in two ways, and is read as in the run ({was})")
     return spelling or was
+
+
+def own_mark(request: Request, source: TableFile, sample: Sequence[Batch], place: int | None) -> str:
+    """Return the decimal mark of a column in one file: "" if it needs none, and "?" if it has no numbers."""
+    cells = [batch.cells[place] for batch in sample if place is not None and place in batch.cells]
+    profile = profile_of_cells("", cells, request.rules)
+    if profile.kind != "number":
+        return "?"
+    return "," if "," in profile.spellings[1:] and source.separator == ";" else "".join(profile.spellings[:1])
+
+
+class WithPoints(TableFile):
+    """A file whose decimal commas in the columns at some `places` are read as points, like those of other files."""
+
+    def __init__(self, file: TableFile, places: Collection[int]):
+        self.file, self.places = file, places
+        self.path, self.format, self.names, self.tasks = file.path, file.format, file.names, file.tasks
+        self.has_header, self.separator, self.nested = file.has_header, file.separator, file.nested
+
+    def has_more_than(self, sampled_rows: int) -> bool:
+        return self.file.has_more_than(sampled_rows)
+
+    def sample(self) -> Iterator[Batch]:
+        return map(self._with_points, self.file.sample())
+
+    def most_rows(self, task: int) -> int:
+        return self.file.most_rows(task)
+
+    def batches(self, task: int, wanted: Mapping[int, Column]) -> Iterator[Batch]:
+        as_text = {place: Column(one.name, "text") for place, one in wanted.items() if place in self.places}
+        return map(self._with_points, self.file.batches(task, {**wanted, **as_text}))
+
+    def _with_points(self, batch: Batch) -> Batch:
+        cells = dict(batch.cells)
+        for place in cells.keys() & self.places:
+            codes, texts = as_coded(cells[place])
+            cells[place] = Coded(codes, [text.replace(".", "").replace(",", ".") for text in texts])
+        return batch._replace(cells=cells)

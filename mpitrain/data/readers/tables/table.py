@@ -4,6 +4,7 @@ A large table is parsed only once, so its columns are first judged by a sample. 
 is left open by it, is settled by all cells of that column, and the reader starts again: see `Misjudged`.
 """
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -25,14 +26,17 @@ from mpitrain.data.readers.tables.rows import (
     sums_of_file,
 )
 from mpitrain.data.readers.tables.source import Batch, TableFile
-from mpitrain.data.readers.tables.spelling import certain_mark, spelling_of
+from mpitrain.data.readers.tables.spelling import WithPoints, certain_mark, own_mark, spelling_of
 from mpitrain.data.readers.tables.survey import survey
+from mpitrain.data.readers.tables.unused import note_unused
 from mpitrain.data.samples.report import Keys
+from mpitrain.data.samples.roles import Roles
 from mpitrain.data.samples.schema import Column, ColumnKind
 from mpitrain.data.wording import Places, counted, few, find_name, listed, resolved
 from mpitrain.errors import UsageError
 from mpitrain.files import size
 
+SHORT_YEAR = r"(?!.*\d{4}).*\d.*"  # a date without four digits in a row
 SAMPLED = 8  # files of a folder
 KEPT = 1 << 23  # bytes of small files that stay parsed after they were searched for totals
 
@@ -55,10 +59,35 @@ class Table:
         self.source, self.names = self.files[0][0], self.files[0][0].names
         request.format = self.source.format + (f", {len(self.files):,} files" if len(self.files) > 1 else "")
         others = dict.fromkeys(name for source, _ in self.files[1:] for name in source.names)
-        if others := dict.fromkeys(name for name in others if not (self.has(name) or self.is_index(name))):
-            request.note(
-                f"{counted(len(others), 'column')} not used, since not in {self.source.path.name}: {listed(others)}"
-            )
+        self.in_later_files = [name for name in others if not (self.has(name) or self.is_index(name))]
+        if self.in_later_files:
+            count, first = counted(len(self.in_later_files), "column"), self.source.path.name
+            request.note(f"{count} not used, since not in {first}: {listed(self.in_later_files)}")
+        request.roles = Roles(self.names)
+
+    def account(self, inputs: Sequence[str], targets: Sequence[str], why: str | Mapping[str, str] = "") -> None:
+        """Give each column its role. `why` says of each other column why it is not used.
+
+        If it is one reason for all of them, the user hears of those that hold anything, and what they may mean.
+        """
+        request = self.request
+        roles = request.roles = Roles([*self.names, *self.in_later_files])
+        roles.give("input", (self.names[self.place(self.source, name)] for name in inputs if name))
+        roles.give("target", (self.names[self.place(self.source, name)] for name in targets if name))
+        roles.give("unused", self.in_later_files, f"not in {self.source.path.name}")
+        roles.give("unused", filter(self.is_index, roles.open), "it only numbers the rows")
+        if request.schema is None:
+            roles.give("unused", self.resolved("--ignore", request.options.ignore), "--ignore names it")
+        if not isinstance(why, str):
+            for name, own in why.items():
+                roles.give("unused", [name], own)
+        elif why:
+            note_unused(request, {name: self._content(name) for name in roles.open}, () if targets else inputs, why)
+            roles.give("unused", roles.open, why)
+
+    def _content(self, name: str) -> Profile | None:
+        """Return what is known of a column; None if it holds lists or objects."""
+        return None if self.place(self.source, name) in self.source.nested else self.profile(name)
 
     def _judge(self) -> None:
         """Leave out totals, add the columns that folders name, and profile all by the samples of some files."""
@@ -79,10 +108,37 @@ class Table:
         changed = (unseen or any(notes or sums for _, notes, sums in findings)) and self._leave_out_summaries()
         if request.path.is_dir():
             plain, self.files = self.files, with_partitions(request.path, self.files)
+            self._agree_on_marks(chosen)
             changed = changed or any(one[0] is not other[0] for one, other in zip(plain, self.files, strict=True))
         if changed:
             sources = [self.files[at][0] for at in chosen]
             self._set_profiles(*request.once(lambda: self._profiles([(one, list(one.sample())) for one in sources])))
+
+    def _agree_on_marks(self, chosen: Sequence[int]) -> None:
+        """Give decimal points to the columns that have points in some files and commas in others."""
+        request, run = self.request, self.request.schema
+        as_text = [column.name for column in run.columns if column.kind != "number"] if run else []
+        names = [
+            name
+            for name, one in zip(self.source.names, self.profiles, strict=False)
+            if not (one.whole or name in as_text)
+        ]
+
+        def marks(source: TableFile) -> list[str]:
+            places = [self._find_place(source, name) for name in names]
+            sample = list(source.sample())
+            source.forget_sample()
+            return [own_mark(request, source, sample, place) for place in places]
+
+        if len(self.files) < 2 or not self.source.separator or request.options.decimal or not names:
+            return
+        seen = request.team.map("looking at the decimal marks", marks, [self.files[at][0] for at in chosen])
+        if names := [name for name, *own in zip(names, *seen, strict=True) if {".", ","} <= {*own} <= {".", ",", ""}]:
+            request.note(f"{listed(names)}: some files have decimal commas, and others points; each is read by its own")
+            each = request.team.map("looking at the decimal marks", marks, [source for source, _ in self.files])
+            for at, ((source, held), own) in enumerate(zip(self.files, each, strict=True)):
+                places = {self.place(source, name) for name, mark in zip(names, own, strict=True) if mark == ","}
+                self.files[at] = WithPoints(source, places) if places else source, held
 
     def _set_profiles(self, profiles: Sequence[Sequence[Any]], large: bool) -> None:
         self.profiles = [Profile(*profile) for profile in profiles]
@@ -284,6 +340,11 @@ class Table:
         except UsageError:
             self.make_sure(name for name, one in zip(self.names, self.profiles, strict=True) if len(one.spellings) > 1)
             raise
+        if kind == "date" and self.request.schema is None and re.fullmatch(SHORT_YEAR, profile.example.strip()):
+            self.request.note(
+                f"column {name}: a year of two digits, as in {profile.example!r}, is read as one of 1969 to 2068; if "
+                f"some are earlier, write all four digits"
+            )
         return Column(self.names[place], kind, spelling, profile.unit)
 
     def readings(self, columns: Sequence[Column]) -> list[Reading]:

@@ -64,20 +64,21 @@ def text_changes(text: str, run: Description, built: Built) -> Iterator[Change]:
     was, now = _statements(text), _statements(_text_of(run, built))
     if is_network_of(text, built.model):
         del was["a network"], now["a network"]
+    if run.options.lr is None:  # a function, which is asked only for the step that is due
+        was["lr"] = now["lr"]
     for name in was | now:
         old, new = was.get(name), now.get(name)
         if old != new and not (name.startswith("setting") and None in (old, new)):
-            yield Change(old or f"no {name}", new or f"no {name}", allowed=name == "lr")
+            yield Change(old or f"no {name}", new or f"no {name}", allowed=name in ("lr", "clip"))
 
 
 def _text_of(run: Description, built: Built) -> str:
     options, frozen = run.options, run.learners[0].frozen
-    first_lr = (options.lr if run.learners[0].first_lr is None else run.learners[0].first_lr) or 0
     count = sum(math.prod(parameter.shape) for parameter in built.model.parameters())
     lines = [
         f"data {options.data} (checksum 0)",
         f"a network of {count} parameters ({_digest(_as_text(built.model, ()))})",
-        f"{described(built.optimiser)}, lr {first_lr:g}, clip {options.clip or math.inf:g}",
+        f"{described(built.optimiser)}, lr {options.lr or 0:g}, clip {options.clip or math.inf:g}",
         f"global batch {options.global_batch or 0}, seed {options.seed}, {options.precision}",
     ]
     lines += [f"{len(frozen)} frozen parameters ({_digest(repr(list(frozen)))})"] * bool(frozen)

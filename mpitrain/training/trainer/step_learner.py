@@ -1,4 +1,4 @@
-"""The trainer of one learner: a `Trainer` of its network, whose forward is whatever loss it is given.
+"""A learner of a `StepTrainer`: its forward is whatever loss the program's step gives it.
 
 So a learner has its own strategy, buckets, update and state, all as in a run of one network. Its layers have paths that
 begin with its name, such as `critic.fc1`: those seed their weights, and name them in a checkpoint.
@@ -8,7 +8,6 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from glob import escape
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -21,7 +20,7 @@ from mpitrain.nn.container import joined
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.module import Module
-from mpitrain.nn.selection import select
+from mpitrain.nn.selection import frozen_parameters, select
 from mpitrain.optim import Optimiser
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
@@ -29,8 +28,8 @@ from mpitrain.tape.refusals import refusal
 from mpitrain.tape.traced import is_array, is_inexact, mapped, plain
 from mpitrain.training.description.network import describe_network
 from mpitrain.training.description.run import LearnerDescription
-from mpitrain.training.trainer import Trainer
-from mpitrain.training.trainer.assembly import Ingredients, checked_group, frozen_parameters
+from mpitrain.training.trainer.assembly import Ingredients, checked_group
+from mpitrain.training.trainer.bound_learner import BoundLearner
 from mpitrain.training.trainer.initial import Initial, Start, start_of
 from mpitrain.training.trainer.keywords import translated
 from mpitrain.training.trainer.learner import Learner
@@ -73,7 +72,7 @@ class Learnt(NamedTuple):
     terms: Mapping[str, Any]
 
 
-class LearnerTrainer(Trainer):
+class StepLearner(BoundLearner):
     """Holds one network of a `StepTrainer`, and updates it by the losses that it is given. Collective to make.
 
     Args:
@@ -96,38 +95,38 @@ class LearnerTrainer(Trainer):
         strategy: Callable[..., Strategy],
         keywords: Mapping[str, Any],
     ):
-        self.name, self.network, self.learns = name, learner.network, learner.optimiser is not None
-        self._is_first = True
+        self.name, self.network, self._learns = name, learner.network, learner.optimiser is not None
+        self._last_loss = math.nan
+        own = learner.optimisation
+        try:  # on the network itself, so that errors have the names that the program knows
+            start = start_of(world, self.network, initial, learner.reinitialise, samples, matches=False)
+            frozen = frozen_parameters(self.network, _below("", own.freeze)) if self.learns else ()
+            for group in own.groups:
+                select(self.network, checked_group(group)[0], "groups")
+        except UsageError as error:
+            raise UsageError(f"learner {name}: {error}", error.agreed) from None
+        weights = {joined(name, key): start.weights[key] for key in start.weights}
+        notes, warnings = ([f"learner {name}: {line}" for line in some] for some in (start.notes, start.warnings))
+        given = Ingredients(
+            Objective(**{name: self.network}),
+            Task(_no_loss),
+            samples,
+            learner.optimiser or Optimiser,
+            strategy if self.learns else NoUpdate,
+            0.0 if learner.lr is None else learner.lr,
+            initial=Start(weights, samples, notes, warnings),
+            frozen=frozenset(joined(name, one) for one in frozen),
+        )
+        own = replace(own, groups=[one._replace(patterns=_below(name, one.patterns)) for one in own.groups])
+        run, given = agreed(world, lambda: translated(given, {**keywords, **vars(own)}))
+        super().__init__(world, replace(run, own_step=True), given)
 
-        def described() -> tuple[Any, Ingredients]:
-            own = learner.optimisation
-            try:  # on the network itself, so that errors have the names that the program knows
-                frozen = frozen_parameters(self.network, _below("", own.freeze)) if self.learns else ()
-                for group in own.groups:
-                    select(self.network, checked_group(group)[0], "groups")
-                start = start_of(self.network, initial, learner.reinitialise, samples, matches=False)
-            except UsageError as error:
-                raise UsageError(f"learner {name}: {error}", error.agreed) from None
-            weights = {joined(name, key): start.weights[key] for key in start.weights}
-            notes, warnings = ([f"learner {name}: {line}" for line in some] for some in (start.notes, start.warnings))
-            groups = [one._replace(patterns=_below(name, one.patterns)) for one in own.groups]
-            given = Ingredients(
-                Objective(**{name: self.network}),
-                Task(_no_loss),
-                samples,
-                learner.optimiser or Optimiser,
-                strategy if self.learns else NoUpdate,
-                0.0 if learner.lr is None else learner.lr,
-                initial=Start(weights, samples, notes, warnings),
-            )
-            own = replace(own, freeze=_below(name, sorted(map(escape, frozen))), groups=groups)
-            run, given = translated(given, {**keywords, **vars(own)})
-            return replace(run, own_step=True), given
+    @property
+    def learns(self) -> bool:
+        return self._learns
 
-        self._set_up(world, *agreed(world, described))
-
-    def _take(self, samples: Any, shown: tuple[float, ...]) -> None:
-        super()._take(samples, shown)
+    def take(self, samples: Any, shown: tuple[float, ...]) -> None:
+        super().take(samples, shown)
         self.replica.own(self.network, self.scaling)
 
     @property
@@ -143,7 +142,7 @@ class LearnerTrainer(Trainer):
         """Update the network by the mean of a loss over the global batch, which has so many `samples`. Collective."""
         strategy, accumulator, objective = self.strategy, self.passes.gradients, self.partition.stage.parts[0]
         assert call.samples is not None
-        strategy.begin(self.done)
+        strategy.begin(call.step)
         self.replica.terms.begin()
         own = {at: one for at, one in enumerate(arguments) if isinstance(one, list | dict)}  # which it may fill
         arguments = tuple(None if at in own else mapped(plain, one) for at, one in enumerate(arguments))
@@ -157,19 +156,19 @@ class LearnerTrainer(Trainer):
         self.replica.check_bound()
         self.world.wait_for_compute()
         exchanged, updated = strategy.step(lr)
-        self._check_vectors()
+        self.check_vectors()
         mean = exchanged.loss_sum / (samples or 1)
-        if not (math.isfinite(mean) and (updated or self.update.loss_scale is not None)):
+        if self.has_diverged(mean, updated):
             try:
-                self._report_divergence(mean, {})
+                self.report_divergence(call.step, mean, self._last_loss, {})
             except Diverged as error:
                 raise Diverged(f"{self.name}, {error}", error.agreed) from None
-        if self._is_first and not exchanged.score_sum:
+        if math.isnan(self._last_loss) and not exchanged.score_sum:
             raise refusal(
                 f"{self.name}.learn: the loss does not call {self.name}, so it has no gradient: expected the call "
                 f"inside the loss; what the step has computed before is a constant"
             )
-        self._is_first, self.last_loss = False, mean
+        self._last_loss = mean
         terms = dict[str, Any]()
         for name, total in self.replica.terms.summands[:-1]:  # the last is the loss itself
             terms[name] = terms.get(name, 0.0) + total
@@ -186,7 +185,7 @@ class LearnerTrainer(Trainer):
         assert isinstance(self.model, Objective)
         self.model.add_loss("loss", each)
 
-    def follow(self, leader: "LearnerTrainer", decay: float) -> None:
+    def follow(self, leader: "StepLearner", decay: float) -> None:
         """Do the work of `Learner.follow`. Collective."""
         if self.learns:
             raise refusal(f"{self.name}.follow: {self.name} has an optimiser, expected a Learner without one")

@@ -1,0 +1,180 @@
+"""Let a trainer continue a run as it was begun, where today's code reads its data or builds its network otherwise.
+
+The command line builds its trainer from the checkpoint. A program has built its own before `fit` sees the folder. So
+`upgrade` finds the run's samples, changes the network, and then gives each learner what has changed, in one step.
+"""
+
+import json
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from itertools import combinations
+from typing import Any
+
+from mpitrain.compat.run_texts import Built, text_changes
+from mpitrain.data.catalogue import as_released
+from mpitrain.data.samples.schema import Schema, schema_in
+from mpitrain.engines.agreement import agreed
+from mpitrain.errors import UsageError
+from mpitrain.files import FAULTS
+from mpitrain.log import logger
+from mpitrain.nn.container import descendants, joined, leaves
+from mpitrain.nn.layer import Layer
+from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layout import Layout, adapt_network
+from mpitrain.training.description.changes import Change, changes, learners_of
+from mpitrain.training.store.checkpoint import Checkpoint, Origin, Weights, read_schema
+from mpitrain.training.trainer.base import BaseTrainer
+from mpitrain.training.trainer.bound_learner import BoundLearner
+from mpitrain.training.trainer.initial import Start, schema_of_run
+from mpitrain.training.trainer.matching import scaled_as
+from mpitrain.training.trainer.same_data import data_differ, known_by
+
+Say = Callable[[str], None]
+
+
+def upgrade(trainer: BaseTrainer, saved: Checkpoint) -> Iterator[Change]:
+    """Adapt a trainer to the run of a checkpoint, and return what still differs between the two. Collective."""
+
+    def say(text: str) -> None:
+        if trainer.world.rank == 0:
+            logger.warning("%s: %s", saved.path, text)
+
+    if trainer.description.caller == "program":
+        _adapt(trainer, saved, say)
+    _keep_whole_fields(trainer, saved, say)
+    run, stored = trainer.description, saved.origin.description
+    if run.caller == "program" and "text" in stored and not run.own_step:
+        return text_changes(
+            stored["text"], run, Built(trainer.model, trainer.update.plain, trainer.optimisation.groups)
+        )
+    return changes(stored, run)
+
+
+def _adapt(trainer: BaseTrainer, saved: Checkpoint, say: Say) -> None:
+    world, today, stored = trainer.world, trainer.samples, Weights(saved, latest=True)
+    samples, shown = _samples_of_run(trainer, saved)
+    if _meaning(schema_in(samples)) != _meaning(schema_in(today)):
+        say("the run goes on with its data as it has read them so far; a new run reads them otherwise")
+    weights, is_resized = agreed(world, stored.stand_ins), False
+    for learner in trainer._learners.values():
+        changed = agreed(world, partial(adapt_network, learner.model, weights))
+        frozen = _frozen_in_run(learner, stored.frozen)
+        if frozen != learner.frozen and not changed:
+            say(f"the run keeps its {len(frozen)} frozen parameters; a new run has {len(learner.frozen)}")
+        for layer in (gained := _gained_dropout(learner.model, saved.origin)):
+            layer.dropout, changed = 0.0, True
+        if gained:
+            say("the run goes on without dropout of attention weights, as it began")
+        if _sizes(samples) != _sizes(today) and _resize(learner.model, stored.shapes):
+            changed = is_resized = True
+        shapes = Layout.of(learner.model).shapes if changed else learner.partition.whole.shapes
+        fits = all(name in weights and weights[name].shape == shape for name, shape in shapes.items())
+        if fits and (changed or frozen != learner.frozen):
+            learner.replace(Start({name: weights[name] for name in shapes}, samples), frozen)
+        elif not fits and _sizes(samples) != _sizes(today):
+            raise UsageError(
+                f"{saved.path}: its data were read with other inputs or classes than today, and the network cannot "
+                f"take those; build it for load(..., edition={getattr(schema_in(samples), 'edition', 1)})",
+                agreed=True,
+            )
+        elif samples is not today:
+            learner.take(samples, shown)
+    trainer._connect()
+    if is_resized and type(samples) is type(today):  # the program may yet give its own samples to the network
+        for name in vars(today).keys() - vars(samples):
+            vars(today).pop(name, None)
+        vars(today).update(vars(samples))
+
+
+def _samples_of_run(trainer: BaseTrainer, saved: Checkpoint) -> tuple[Any, tuple[float, ...]]:
+    """Return the samples that the run has trained on, and the numbers that they are known by. Collective.
+
+    They are the trainer's, read through the stored schema or with the stored normalisation. If the data have changed
+    since, they are the trainer's as they are.
+    """
+    world, today, checksum = trainer.world, trainer.samples, saved.origin.data
+    if data_differ(world, today, trainer.shown, checksum):
+        schema = agreed(world, lambda: read_schema(saved))
+        read_again = partial(as_released, today, 1 if schema is None else schema.edition, schema)
+        for other in (read_again, lambda: scaled_as(today, schema_of_run(saved, saved.origin.samples))):
+            if (samples := agreed(world, other)) is not None:
+                shown = known_by(world, samples)
+                if not data_differ(world, samples, shown, checksum):
+                    return samples, shown
+    return today, trainer.shown
+
+
+def _meaning(schema: Schema | None) -> tuple[Any, ...]:
+    """Return what a reader has taken for the inputs and for the targets."""
+    return () if schema is None else (schema.task, [column[:2] for column in schema.columns], schema.targets)
+
+
+def _sizes(samples: Any) -> tuple[Any, ...]:
+    """Return the sizes of samples on which any network depends. A length need not be among them."""
+    if schema_in(samples) is None:
+        return ()
+    return samples.classes, samples.shape[-1:] if samples.kind not in ("text", "texts") else ()
+
+
+def _resize(model: Layer, shapes: Mapping[str, tuple[int, ...]]) -> bool:
+    """Give the layers of a program the stored `shapes`, by those of their attributes that hold a size which differs.
+
+    Return True if any layer has changed.
+    """
+    changed = False
+    for path, layer in leaves(model):
+        pairs = [(own, shapes.get(joined(path, name), own)) for name, own in _shapes_of(layer).items()]
+        sizes = {now: was for own, stored in pairs for now, was in zip(own, stored, strict=False) if now != was}
+        before = dict(vars(layer))
+        others = [(name, other) for name, value in before.items() if (other := _with_sizes(value, sizes)) is not value]
+        for chosen in (some for count in range(1, 4) for some in combinations(others, count)):
+            vars(layer).update(chosen)
+            if [*_shapes_of(layer).values()] == [stored for _, stored in pairs]:
+                changed = True
+                break
+            vars(layer).update(before)
+    return changed
+
+
+def _shapes_of(layer: Layer) -> dict[str, tuple[int, ...]]:
+    return {one.name: one.shape for one in layer.parameters()} | {one.name: one.shape for one in layer.buffers()}
+
+
+def _with_sizes(value: Any, sizes: Mapping[int, int]) -> Any:
+    """Return a number or a shape with other `sizes`; the same object if it has none of them."""
+    if type(value) is tuple and any(type(one) is int and one in sizes for one in value):
+        return tuple(_with_sizes(one, sizes) for one in value)
+    return sizes.get(value, value) if type(value) is int else value
+
+
+def _frozen_in_run(learner: BoundLearner, stored: frozenset[str]) -> frozenset[str]:
+    """Return the frozen parameters of a learner: in parts that declare theirs, those that the run has `stored` so."""
+    parts = [path for path, part in descendants(learner.model) if part.always_frozen or part.constant_layers]
+    within = tuple(f"{path}." if path else "" for path in parts if learner.learns)
+    others = frozenset(name for name in learner.frozen if not name.startswith(within))
+    return others | {name for name in stored if name.startswith(within)}
+
+
+def _gained_dropout(model: Layer, origin: Origin) -> list[Attention]:
+    """Return the attentions that have dropout, and had none in the stored run, as `pretrained` built it up to 0.3.0."""
+    had = {
+        joined(name, path)
+        for name, learner in learners_of(origin.description).items()
+        for path, layer in learner["network"].items()
+        if layer.get("settings", {}).get("dropout")
+    }
+    return [one for path, one in descendants(model) if isinstance(one, Attention) and one.dropout and path not in had]
+
+
+def _keep_whole_fields(trainer: BaseTrainer, saved: Checkpoint, say: Say) -> None:
+    """Let the loss stay a sum over each field, if a release up to 0.3.0 has begun the run. Collective."""
+    own: dict[str, Any] = {}
+    for text in saved.state.broadcast(trainer.world, {"run"} & set(saved.state.keys)).values():
+        with suppress(*FAULTS, TypeError):  # the loop reports that
+            own = dict(json.loads(text.tobytes()))
+    if own.get("whole_fields", True) and trainer.batches.count_whole_fields() and "whole_fields" not in own:
+        say(
+            "the run keeps the loss that it began with, a sum over each field. Its RMSE so far was too large by the "
+            "root of a field's size, and is right from here on"
+        )

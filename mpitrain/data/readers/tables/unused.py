@@ -1,0 +1,45 @@
+"""What the user hears of the columns that a task does not use: their names, and which may change the meaning.
+
+That is judged by their cells, never by their names.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from mpitrain.data.loading.request import Request
+from mpitrain.data.readers.tables.columns import Profile
+from mpitrain.data.wording import few, listed, shortened
+
+FALSE = frozenset(("0", "0.0", "false", "no"))
+
+
+def note_unused(request: Request, columns: Mapping[str, Profile | None], inputs: Sequence[str], why: str) -> None:
+    """Note the unused `columns` that hold anything, and `why`. One of lists or objects has no profile.
+
+    `inputs` are the columns that are read, if these have no target; else none.
+    """
+    filled = {name: one for name, one in columns.items() if one is None or (one.filled and not one.counts_rows)}
+    if filled:
+        remedy = "; --inputs and --target choose other columns" * (request.schema is None)
+        request.note(f"not used: {listed(filled)}; {why}{remedy}")
+    inputs = inputs if request.takes != "next token" else ()
+    doubts = (_doubt(name, one, inputs) for name, one in filled.items() if one and request.schema is None)
+    for note in few(filter(None, doubts), "may change the meaning, too"):
+        request.note(note)
+
+
+def _doubt(name: str, profile: Profile, inputs: Sequence[str]) -> str:
+    """Return a warning if an unused column may mark rows as right or wrong, or holds more text; else ""."""
+    is_number = profile.kind == "number"
+    is_id = profile.whole and profile.distinct == profile.filled > 2
+    is_score = is_number and not is_id and (profile.distinct > 1 or profile.high == 0)
+    if is_score or profile.distinct == 2 < profile.filled or FALSE & {value.lower() for value in profile.values}:
+        values = f"{profile.low:g} to {profile.high:g}" if is_number else listed(profile.values, 3)
+        return (
+            f"column {name} ({values}) has no effect: all rows are learnt, whatever it says; remove those that it "
+            f"marks as wrong{f', or predict it with --target {name}' * bool(inputs)}; --ignore {name} confirms"
+        )
+    if profile.words >= 2 and profile.distinct > 2:
+        remedy = f"--inputs {' '.join([*inputs, name])} adds it" if inputs else "--inputs or --target may name it"
+        example = shortened(profile.example, 30)
+        return f"column {name} has text that is not learnt, such as {example!r}; {remedy}; --ignore {name} confirms"
+    return ""

@@ -1,0 +1,251 @@
+"""What `fit` needs of a trainer, and what `Trainer` and `StepTrainer` do in the same way with their learners."""
+
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import cached_property
+from itertools import chain
+from typing import Any, NamedTuple, Self
+
+import numpy as np
+
+from mpitrain.array import Array, namespace
+from mpitrain.data.wording import listed
+from mpitrain.errors import UsageError
+from mpitrain.log import logger
+from mpitrain.parallel.strategies.strategy import NOTHING, Exchanged
+from mpitrain.training.description.run import Description
+from mpitrain.training.trainer.bound_learner import BoundLearner
+from mpitrain.training.trainer.cleanup import Resources
+from mpitrain.training.trainer.evaluation import Evaluation
+from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, grouped
+from mpitrain.training.trainer.own_pace import OwnPace
+from mpitrain.training.trainer.reproducible import ReproduciblePasses
+from mpitrain.training.trainer.same_data import known_by
+from mpitrain.world import World
+
+MOST_NAMED = 20
+"""Parameters in one warning."""
+
+
+class _StepFields(NamedTuple):
+    step: int
+    epoch: int
+    loss: float
+    score: float
+    samples: int
+    lr: float
+    begun: float
+    ended: float
+    exchanged: Exchanged
+    met: bool = False
+    waits: tuple[tuple[float, float], ...] = ()
+    targets: float = 0
+
+
+class StepDone(_StepFields):
+    """What one step of a `Trainer` did. Where replicas have models of their own, the numbers are this replica's.
+
+    Attributes:
+        step: The number of steps that are done, with this one.
+        epoch: Its epoch, from 1.
+        loss: The mean loss over the targets of the global batch that count, plus the `terms`.
+        score: The task's score on the global batch.
+        samples: The samples in the global batch.
+        lr: The learning rate.
+        begun: When the step began, in seconds on the world's clock.
+        ended: When it ended.
+        exchanged: The sums that the ranks exchanged, and the time that this took.
+        met: True if it was no step: ranks that go at their own pace have waited for each other.
+        waits: From when to when this rank waited for others that have parts of the same network.
+        targets: The targets in the global batch that count.
+        terms: By name, what modules have added to the loss in this step: the mean over the samples of the global batch.
+        results: By name, the means of what the step of a `StepTrainer` has returned, and of its networks' terms.
+    """
+
+    terms: Mapping[str, float] = {}
+    results: Mapping[str, float] = {}
+
+
+class BaseTrainer(ABC):
+    """A run of some `learners` by name; that of a `Trainer` is called "". A subclass says how they step and evaluate.
+
+    `fit` knows a trainer by this class alone. It calls `step` and `evaluate`, and saves the state of the `_learners`.
+    The attributes that describe the data and the ranks are those of the `_main` one: the first with an optimiser.
+    """
+
+    def __init__(self, world: World, learners: Mapping[str, BoundLearner]):
+        self.world, self._learners = world, learners
+        self._main = next(learner for learner in learners.values() if learner.learns)
+        self.resources = Resources(*(learner.resources.close for learner in learners.values()))
+        self.done = 0
+        self.last_loss = math.nan
+        self._last_step: StepDone | None = None
+        self._asked_to_end: Callable[[], bool] | None = None  # set by `fit` while a signal may end an evaluation
+        self._checks_gradients = True  # at the end of the first epoch; not if a part of it was before a checkpoint
+        self._connect()
+
+    def _connect(self) -> None:
+        """Take over what the learners have, after these have got their parts or other samples."""
+        main, learners = self._main, self._learners.values()
+        self.model, self.options = main.model, main.options
+        self.seed, self.precision = main.seed, main.precision
+        self.mesh, self.together, self.device = main.mesh, main.together, main.device
+        self.passes, self.replica, self.strategy, self.update = main.passes, main.replica, main.strategy, main.update
+        self.partition, self.layout = main.partition, main.layout
+        self.samples, self.shown, self.form, self.scaling = main.samples, main.shown, main.form, main.scaling
+        self.task, self.batches, self.positions = main.task, main.batches, main.positions
+        self.global_batch, self.steps_an_epoch = main.global_batch, main.steps_an_epoch
+        self.frozen = frozenset(
+            name for one in learners for name in (one.frozen if one.learns else one.layout.parameters)
+        )
+        vars(self).pop("description", None)
+
+    @abstractmethod
+    def step(self, asked: tuple[float, ...] = NOTHING) -> StepDone:
+        """Train on one global batch. The sums of the numbers that the ranks have `asked` come with the result."""
+
+    @abstractmethod
+    def evaluate(self) -> Evaluation:
+        """Return the results on the held-out samples."""
+
+    @cached_property
+    def description(self) -> Description:
+        """The run in plain values, as its checkpoints store it."""
+        return self._main.description
+
+    def use(self, samples: Any) -> None:
+        """Train and evaluate on these `samples` from now on. They must have the shapes of the earlier ones."""
+        shown = known_by(self.world, samples)
+        for learner in self._learners.values():
+            learner.take(samples, shown)
+        self._connect()
+
+    def _count_steps(self, done: int, together: bool = True) -> None:
+        """Note that so many steps are `done`. If all ranks are here `together`, that is collective."""
+        self.done = done
+        if not (self._checks_gradients and together and done >= min(self.steps_an_epoch, self.batches.last)):
+            return
+        self._checks_gradients = False
+        names = [name for learner in self._learners.values() for name in learner.without_gradient()]
+        if names and self.world.rank == 0:
+            logger.warning(
+                "no gradient in the first epoch for %s: the loss does not depend on these parameters, but they still "
+                "decay; use them, remove them, or name them in freeze=",
+                listed(names, MOST_NAMED),
+            )
+
+    @property
+    def flops(self) -> float:
+        """The operations that this rank has done in its steps."""
+        return self.passes.flops
+
+    @flops.setter
+    def flops(self, count: float) -> None:
+        self.passes.flops = count
+
+    @property
+    def slowdown(self) -> float:
+        """How many times as long this rank takes for its passes. It may be set between two steps."""
+        return self.passes.clock.slowdown
+
+    @slowdown.setter
+    def slowdown(self, factor: float) -> None:
+        self.passes.clock.slowdown = factor
+
+    @property
+    def pace(self) -> OwnPace | None:
+        """The passes, if each rank goes at its own pace: set their `until` to the step at which ranks are to meet."""
+        return self.passes if isinstance(self.passes, OwnPace) else None
+
+    @property
+    def parts(self) -> ReproduciblePasses | None:
+        """The passes, if the run is reproducible."""
+        return self.passes if isinstance(self.passes, ReproduciblePasses) else None
+
+    @property
+    def optimisation(self) -> Optimisation:
+        """The trainer's options of this group."""
+        return grouped(Optimisation, self.options, self._main.given)
+
+    @property
+    def parallelism(self) -> Parallelism:
+        """The trainer's options of this group."""
+        return grouped(Parallelism, self.options, self._main.given)
+
+    @property
+    def computation(self) -> Computation:
+        """The trainer's options of this group."""
+        return grouped(Computation, self.options, self._main.given)
+
+    @property
+    def values(self) -> Array:
+        """All parameters as one vector, in float32."""
+        found = [array.ravel() for _, array in self.parameters()]
+        return namespace(found[0]).concatenate(found)
+
+    def parameters(self) -> Iterator[tuple[str, Array]]:
+        """Yield the name and the present value of each parameter, in float32. Every rank must take all of them."""
+        found = chain.from_iterable(one.whole(one.parameter_blocks()) for one in self._learners.values())
+        return ((name, self.device.xp.asarray(array)) for name, array in found)
+
+    def weights(self) -> Iterator[tuple[str, np.ndarray]]:
+        """Yield the name and a copy on the host of each parameter and buffer, as `evaluate` uses them.
+
+        Every rank must take all of them, as `dict(trainer.weights())` does.
+        """
+        return chain.from_iterable(one.whole(one.weight_blocks()) for one in self._learners.values())
+
+    def gradients(self) -> dict[str, np.ndarray]:
+        """Return the gradients of each network's last update by name, on the host. Frozen parameters have none."""
+        learning = (one for one in self._learners.values() if one.learns)
+        blocks = (one.whole(one.parameter_blocks(one.strategy.summed(), one.frozen)) for one in learning)
+        return dict(chain.from_iterable(blocks))
+
+    @property
+    def _shapes(self) -> dict[str, tuple[int, ...]]:
+        """The shapes of all parameters and buffers, in the order of `weights`."""
+        return {name: shape for one in self._learners.values() for name, shape in one.partition.whole.shapes.items()}
+
+    @property
+    def held_out_count(self) -> int:
+        """The number of samples that `evaluate` takes."""
+        return int(self.samples.test_count)
+
+    @property
+    def statistics_differ(self) -> bool:
+        """Whether each rank keeps running statistics of its own."""
+        return any(learner.statistics_differ for learner in self._learners.values())
+
+    def lr(self, step: int) -> float:
+        """Return the learning rate of a `step`, from 0; of several learners, that of the first with an optimiser."""
+        return self._main.lr(step)
+
+    @contextmanager
+    def consensus(self) -> Iterator[None]:
+        """Give all replicas the weights that are evaluated, with the mean of their statistics, while this lasts."""
+        with ExitStack() as stack:
+            for learner in self._learners.values():
+                stack.enter_context(learner.consensus())
+            yield
+
+    def _check_open(self, method: str) -> None:
+        if self.resources.closed:
+            raise UsageError(f"{method}: the trainer is closed, expected an open one; use mpitrain.load", agreed=True)
+
+    def close(self) -> None:
+        """Free the trainer's shared memory and plans. A second call does nothing.
+
+        `with Trainer(...) as trainer` calls this. A trainer that `fit` has trained need not be closed.
+        """
+        for learner in self._learners.values():
+            learner.batches.close()
+        self.resources.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is None:  # after an error, other ranks may never come
+            self.close()

@@ -1,0 +1,192 @@
+"""One learner of a run on one rank: a network bound to its loss, optimiser, strategy, data and state."""
+
+import math
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from dataclasses import replace
+from functools import partial
+from typing import Any, NoReturn
+
+import numpy as np
+
+from mpitrain.array import Array, to_host
+from mpitrain.data import Form
+from mpitrain.data.samples.scaling import Scaling
+from mpitrain.data.samples.schema import schema_in
+from mpitrain.engines.agreement import rows
+from mpitrain.errors import Diverged, UsageError
+from mpitrain.nn.container import leaves
+from mpitrain.nn.layers.batch_norm import BatchNorm
+from mpitrain.parallel.mesh import OWN_SAMPLES
+from mpitrain.rank_names import numbered
+from mpitrain.training.description.run import Description
+from mpitrain.training.trainer.assembly import Ingredients, assemble, task_for
+from mpitrain.training.trainer.cleanup import Resources
+from mpitrain.training.trainer.initial import Start
+from mpitrain.world import World
+
+Blocks = Iterator[tuple[str, np.ndarray]]
+"""Arrays in flat blocks of some megabytes on the host, each with the name of its array, and valid until the next."""
+
+
+class BoundLearner:
+    """The learner that a `run` describes, made of the `given` ingredients. Making it and its methods are collective.
+
+    Attributes:
+        given: The ingredients, without the samples and the initial weights, which may be large.
+        frozen: The names of the parameters that do not learn.
+        layout: That of the others on this rank, without padding.
+        shown: Some numbers by which the samples are known.
+        positions: The number of predictions that a sample has.
+    """
+
+    def __init__(self, world: World, run: Description, given: Ingredients):
+        self.world, self.resources = world, Resources()
+        self._set_up(run, given)
+
+    def _set_up(self, run: Description, given: Ingredients) -> None:
+        self._run, self.passes, samples, shown, self.positions = assemble(self.world, run, given)
+        self.given, self.model, self.options = given._replace(samples=None, initial=None), given.model, run.options
+        self.seed, self.precision = run.options.seed, run.options.precision
+        self.passes.clock.slowdown = float(given.slowdown)
+        self.mesh, self.together = self.passes.mesh, self.passes.together
+        self.replica, self.strategy = self.passes.replica, self.passes.strategy
+        self.partition, self.device, self.update = self.replica.partition, self.replica.device, self.strategy.update
+        self.frozen = frozenset(self._run.learners[0].frozen)
+        self.layout = self.partition.unpadded
+        self.resources.add(self.strategy.close, self.partition.close, self.replica.frozen.close)
+        self._vectors = {name: getattr(self.strategy, name) for name in ("values", "gradients", "masters")}
+        self.take(samples, shown)
+
+    def replace(self, start: Start, frozen: frozenset[str]) -> None:
+        """Free the learner's parts, and make them for its network as it is now, with these `frozen` parameters."""
+        self.close()
+        self._set_up(
+            self._run, self.given._replace(samples=start.samples, mesh=self.mesh, initial=start, frozen=frozen)
+        )
+
+    def take(self, samples: Any, shown: tuple[float, ...]) -> None:
+        """Train on these `samples` from now on."""
+        task = self.given.task
+        self.samples, self.shown = samples, shown
+        self.batches = self.passes.deal(samples, task.ignored_label)
+        if task._loss.sees_whole_batch:
+            self.batches.keep_padding()
+        self.task = task_for(task, samples).per_number(self.batches.numbers_in_prediction)
+        self.global_batch, self.steps_an_epoch = self.batches.global_batch, self.batches.steps_an_epoch
+        described = all(hasattr(samples, name) for name in ("kind", "shape", "classes"))
+        self.form = Form.of(samples) if described else None
+        self.scaling = Scaling.of(self.form, schema_in(samples))
+        self.replica.use(self.model, self.task, self.scaling)
+
+    @property
+    def description(self) -> Description:
+        """The run of this learner alone, in plain values."""
+        options = replace(self._run.options, global_batch=self.global_batch or None)
+        if self._run.caller == "program":
+            options = replace(options, data=self.batches.name)
+        return replace(self._run, options=options, steps=self.batches.steps)
+
+    def lr(self, step: int) -> float:
+        """Return the learning rate of a `step`, from 0. A program's function may count its calls: ask once a step."""
+        return self.given.lr(step, self.batches.steps) if callable(self.given.lr) else self.given.lr
+
+    def check_vectors(self) -> None:
+        """Raise `UsageError` if the strategy has new vectors: network and optimiser would never hear of them."""
+        for name, vector in self._vectors.items():
+            if getattr(self.strategy, name) is not vector:
+                raise UsageError(
+                    f"strategy {type(self.strategy).__name__}: self.{name} is another array now: expected a change in "
+                    f"place, as in self.{name}[...] = new"
+                )
+
+    def has_diverged(self, loss: float, updated: bool) -> bool:
+        """Return whether a step's loss or gradient was not finite, unless a scale of the loss explains that."""
+        return not (math.isfinite(loss) and (updated or self.update.loss_scale is not None))
+
+    def report_divergence(self, done: int, loss: float, last_loss: float, terms: Mapping[str, float]) -> NoReturn:
+        """Raise `Diverged` for the step after so many are `done`."""
+        if not self.strategy.alike:
+            raise Diverged(
+                f"rank {self.world.rank}, step {done + 1}: the loss is {loss}, or the gradient is not finite; try "
+                f"a smaller learning rate (--lr), or a warm-up (--warmup-steps)",
+                agreed=False,
+            )
+        finite = rows(self.world, np.array([math.isfinite(float(self.passes.own_sums[0]))]))
+        culprits = [rank for rank in range(self.world.size) if not finite[rank]]
+        wrong = (f"the term {name} of the loss is {value}" for name, value in terms.items() if not math.isfinite(value))
+        where = next(wrong, "the gradient is not finite")
+        where = f"the loss is {loss}, on {numbered(culprits)}" if culprits else where
+        last = f"the last finite step is {done}, loss {last_loss:.6g}" if done else "no step was finite"
+        raise Diverged(
+            f"step {done + 1}: {where}; {last}; try a smaller learning rate (--lr), or a warm-up (--warmup-steps)"
+        )
+
+    def without_gradient(self) -> list[str]:
+        """Return the trainable parameters that no backward of any rank has reached. Only modules can have such."""
+        if not self.replica.terms.has_modules:
+            return []
+        names = [name for name in self.partition.whole.parameters if name not in self.frozen]
+        missed = set[str]().union(*self.replica.missed.values())
+        own = np.array([name in self.layout.parameters and name not in missed for name in names], np.int32)
+        return [name for name, reached in zip(names, self.world.allreduce(own, "max"), strict=True) if not reached]
+
+    def parameter_blocks(self, own: Array | None = None, but: Collection[str] = ()) -> Blocks:
+        """Yield the parameters of the whole network, `but` for some, from a vector like `masters`."""
+        own = self.strategy.masters if own is None else own
+        return self.partition.blocks(own, partial(self.strategy.whole, own), self.replica.frozen, but)
+
+    def weight_blocks(self, but: Collection[str] = ()) -> Blocks:
+        """Yield the parameters, `but` for some, and the buffers, as an evaluation uses them."""
+        with self.statistics_kept(), self.consensus():
+            yield from self.parameter_blocks(but=but)
+            buffers = to_host(self.partition.gathered_buffers(self.replica.buffers))
+            for name, array in self.partition.whole.named_buffers(buffers).items():
+                yield name, array.ravel()
+
+    def whole(self, blocks: Blocks) -> Iterator[tuple[str, np.ndarray]]:
+        """Put parameters and buffers together from their blocks, in new memory."""
+        shapes, done = self.partition.whole.shapes, 0
+        for name, block in blocks:
+            if not done:
+                whole = np.empty(math.prod(shapes[name]), block.dtype)
+            whole[done : done + block.size] = block
+            done += block.size
+            if done == whole.size:
+                done = 0
+                yield name, whole.reshape(shapes[name])
+
+    @property
+    def learns(self) -> bool:
+        """Whether it has an optimiser."""
+        return True
+
+    @property
+    def statistics_differ(self) -> bool:
+        """Whether each rank keeps running statistics of its own."""
+        if self.options.reproducible or self.world.size == 1:
+            return False
+        own = not self.strategy.alike and self.layout.buffer_count > 0
+        return own or any(type(layer) is BatchNorm for _, layer in leaves(self.model))
+
+    @contextmanager
+    def consensus(self) -> Iterator[None]:
+        """Give all replicas the network that is evaluated, with the mean of their statistics, while this lasts."""
+        with nullcontext() if self.strategy.alike else self.statistics_kept():
+            if self.statistics_differ:
+                self.replica.buffers[...] *= self.passes.weight()
+                self.mesh[OWN_SAMPLES].allreduce(self.replica.buffers, "mean")
+            with self.strategy.consensus():
+                yield
+
+    @contextmanager
+    def statistics_kept(self) -> Iterator[None]:
+        """Put this rank's running statistics back at the end."""
+        kept = self.replica.buffers.copy()
+        yield
+        self.replica.buffers[...] = kept
+
+    def close(self) -> None:
+        """Free the learner's shared memory and plans. A second call does nothing."""
+        self.batches.close()
+        self.resources.close()
