@@ -4,6 +4,7 @@
 gradients always travel together.
 """
 
+import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -14,6 +15,11 @@ import tensorflow as tf
 from mpitrain.errors import UsageError
 from mpitrain.keras.ranks import check_process_set, global_process_set, size
 from mpitrain.keras.tensors import Average, Sum, allgather, combined
+
+_MARK = ".mpitrain."
+"""In a saved optimiser's name, it precedes the settings of its exchange. Keras alone would refuse any other key."""
+
+_DEFAULTS: list[Any] = [Average, None, False, 1.0, True, 1]
 
 
 @dataclass
@@ -31,6 +37,13 @@ class Exchange:
     def __post_init__(self) -> None:
         if self.predivide != 1 and self.op != Average:
             raise UsageError(f"mpitrain.keras: gradient_predivide_factor={self.predivide}: expected op=Average with it")
+
+    def _saved(self) -> str:
+        """Return the end of a saved optimiser's name. It is hexadecimal, since TensorFlow restricts names."""
+        compression = self.compression and tf.as_dtype(self.compression).name
+        flags = bool(self.sparse_as_dense), float(self.predivide), bool(self.scale_local), int(self.factor)
+        settings = [self.op, compression, *flags]
+        return "" if settings == _DEFAULTS else _MARK + json.dumps(settings).encode().hex()
 
     def of(self, gradients: Sequence[Any], variables: Sequence[Any]) -> list[Any]:
         """Return the combined gradients of these variables; None where a variable has none."""
@@ -110,18 +123,22 @@ def _exchanging(optimizer: Any, exchange: Exchange) -> Any:
     """Give the optimiser a subclass of the same name, so that a saved model loads without mpitrain."""
     kind = getattr(optimizer, "_mpitrain_class", type(optimizer))
 
+    def get_config(self: Any) -> dict[str, Any]:
+        return kind.get_config(self) | {"name": self.name.partition(_MARK)[0] + exchange._saved()}
+
     def apply(self: Any, grads: Any, trainable_variables: Any = None) -> Any:
         variables = self._trainable_variables if trainable_variables is None else list(trainable_variables)
         return kind.apply(self, exchange.of(grads, variables), None if trainable_variables is None else variables)
 
+    saving = type(kind.__name__, (kind,), {"get_config": get_config, "__module__": kind.__module__})
     members = {
         "apply": apply,
         "register_local_var": lambda self, variable: exchange.local.add(id(variable)),
-        "_mpitrain_class": kind,
+        "_mpitrain_class": saving,
         "_mpitrain_exchange": exchange,
         "__module__": kind.__module__,
     }
-    optimizer.__class__ = type(kind.__name__, (kind,), members)
+    optimizer.__class__ = type(kind.__name__, (saving,), members)
     return optimizer
 
 
@@ -146,16 +163,22 @@ def load_model(
         filepath: the model's file.
         custom_optimizers: your own classes of optimisers that the model uses.
         custom_objects: your other classes and functions that it uses, by name.
-        compression: `Compression.fp16` sends floats as float16. None sends them as they are.
+        compression: `Compression.fp16` sends floats as float16. None sends them as the saved optimiser did.
         legacy_opts: has no effect; Horovod takes it.
 
     Returns:
-        The model. Its optimiser keeps its state, and applies the mean of all ranks' gradients.
+        The model. Its optimiser keeps its state and the arguments that `DistributedOptimizer` got; if it was not
+        distributed, it applies the mean of all ranks' gradients.
     """
     known = {kind.__name__: kind for kind in custom_optimizers or ()} | (custom_objects or {})
     model = keras.models.load_model(filepath, custom_objects=known)
-    if getattr(model, "optimizer", None) is not None:
-        DistributedOptimizer(model.optimizer, compression=compression)
+    if (optimizer := getattr(model, "optimizer", None)) is not None:
+        saved = ""
+        for one in (optimizer, getattr(optimizer, "inner_optimizer", optimizer)):
+            one.name, _, digits = one.name.partition(_MARK)
+            saved = saved or digits
+        op, narrow, *others = json.loads(bytes.fromhex(saved)) if saved else _DEFAULTS
+        _exchanging(optimizer, Exchange(op, compression or (narrow and tf.as_dtype(narrow)), *others))
         model.jit_compile = False
     return model
 

@@ -130,7 +130,7 @@ def broadcast(value: Any, root_rank: int = 0, name: str | None = None) -> Any:
 def broadcast_variables(
     variables: Sequence[Any], root_rank: int = 0, process_set: Any = global_process_set, inplace: bool = False
 ) -> None:
-    """Give variables the root's values on every rank.
+    """Give variables the root's values on every rank. The states of Keras's random generators stay each rank's own.
 
     Args:
         variables: the variables to assign to.
@@ -140,7 +140,8 @@ def broadcast_variables(
     """
     check_process_set(process_set)
     for variable in variables:
-        variable.assign(broadcast(variable, root_rank))
+        if getattr(variable, "name", "") != "seed_generator_state":  # Keras 3 counts it among a model's variables
+            variable.assign(broadcast(variable, root_rank))
 
 
 def broadcast_object(

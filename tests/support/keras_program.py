@@ -163,6 +163,36 @@ def skipped_together():
     assert model.weights[0].numpy().item() == -1
 
 
+def own_random_states():
+    """The broadcasts leave each rank its own dropout, as those of Horovod do."""
+    keras.utils.set_random_seed(hvd.rank())
+    dropout, inputs = keras.layers.Dropout(0.5), np.ones((1, 256), "float32")
+    model = keras.Sequential([keras.Input((256,)), dropout, keras.layers.Dense(1)])
+    model.compile(hvd.DistributedOptimizer(keras.optimizers.SGD(0.01)), "mse")
+    model.fit(inputs, inputs[:, :1], verbose=0, callbacks=[hvd.callbacks.BroadcastGlobalVariablesCallback(0)])
+    assert alike(model)
+    hvd.broadcast_variables(model.variables)
+    assert len(np.unique(hvd.allgather(dropout(inputs, training=True)), axis=0)) == hvd.size()
+
+
+def loaded():
+    """A loaded optimiser still adds up two batches of all ranks, also within a scaling of the loss."""
+    inputs, path = np.full((2, 1), hvd.rank() + 1.0, "float32"), os.path.join(tempfile.mkdtemp(), "m.keras")
+    for policy, wraps in (("float32", False), ("float32", True), ("mixed_float16", False)):
+        keras.mixed_precision.set_global_policy(policy)
+        layer = keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros", dtype="float32")
+        model = keras.Sequential([keras.Input((1,)), layer])
+        keras.mixed_precision.set_global_policy("float32")
+        optimizer = hvd.DistributedOptimizer(keras.optimizers.SGD(1.0), op=hvd.Sum, backward_passes_per_step=2)
+        model.compile(keras.optimizers.LossScaleOptimizer(optimizer) if wraps else optimizer, "mae")
+        for rounds in (1, 2, 3):
+            model.fit(inputs, inputs + 1e4, batch_size=1, verbose=0, callbacks=[hvd.MetricAverageCallback()])
+            np.testing.assert_allclose(model.weights[0].numpy().item(), rounds * hvd.size() * (hvd.size() + 1))
+            model.save(path)
+            model = hvd.load_model(path)
+        assert not hasattr(keras.models.load_model(path).optimizer, "register_local_var")
+
+
 def old_order():
     """That of mpitrain 0.2.0."""
     with warnings.catch_warnings(record=True) as heard:
@@ -178,7 +208,17 @@ def old_order():
 def main():
     hvd.init()
     tf.config.threading.set_intra_op_parallelism_threads(1)
-    for check in (tensors, warmed_up, built_late, options, sparse, skipped_together, old_order):
+    for check in (
+        tensors,
+        warmed_up,
+        built_late,
+        options,
+        sparse,
+        skipped_together,
+        own_random_states,
+        loaded,
+        old_order,
+    ):
         check()
     found = {"fit": by_fit(), "tape": by_tape()}
     if hvd.rank() == 0:
