@@ -7,7 +7,8 @@ from typing import Any
 import numpy as np
 
 from mpitrain.array import Array
-from mpitrain.tape.refusals import refusal
+from mpitrain.errors import UsageError
+from mpitrain.tape.refusals import no_rule, refusal
 from mpitrain.tape.rules import determinants, elementwise, fourier, indexing, products, reductions, shapes  # noqa: F401
 from mpitrain.tape.rules.reductions import summing_method
 from mpitrain.tape.traced import FUNCTIONS, Operand, Traced, call_function, overwrite, plain
@@ -37,8 +38,8 @@ COMPARISONS = {
 }
 UNARY = {"neg": np.negative, "pos": np.positive, "abs": np.absolute, "invert": np.invert}
 METHODS = """
-    all any argmax argmin argsort astype clip copy cumprod cumsum diagonal dot max min nonzero prod ravel repeat
-    round squeeze std sum swapaxes take trace var
+    all any argmax argmin argpartition argsort copy cumprod cumsum diagonal dot max min nonzero prod ravel repeat
+    round searchsorted squeeze std swapaxes take trace var
 """.split()  # noqa: SIM905
 FACTS = ("shape", "dtype", "ndim", "size", "itemsize", "nbytes", "strides", "device")
 FOREIGN = {
@@ -57,6 +58,20 @@ EXPORTS = ("tobytes", "tofile", "view")
 """Methods that hand out the bare numbers. They serve arrays without a gradient."""
 
 
+class _NoAttribute(UsageError, AttributeError):
+    """A refusal that `hasattr` takes for a no."""
+
+
+class _Missing:
+    """Stands for an attribute of NumPy's arrays that has no rule, such as `flat`."""
+
+    def __init__(self, name: str):
+        self._name = name
+
+    def __get__(self, x: Any, kind: type | None = None) -> Any:
+        raise _NoAttribute(str(no_rule(f"x.{self._name}")))
+
+
 def _reflected(function: Callable[..., Any]) -> Callable[..., Any]:
     return lambda x, other: function(other, x)
 
@@ -64,9 +79,10 @@ def _reflected(function: Callable[..., Any]) -> Callable[..., Any]:
 def _in_place(function: Callable[..., Any]) -> Callable[..., Any]:
     def operator(x: Any, other: Any) -> Any:
         y = function(_writable(x), other)
-        if y.shape != x.shape or not np.can_cast(_kind(y), _kind(x), "same_kind"):
+        if y.shape == x.shape and np.can_cast(_kind(y), _kind(x), "same_kind"):
+            y = elementwise.astype(y, x.dtype, copy=False)
+        elif x.ndim:
             raise ValueError(f"a result of {y.dtype} {y.shape} cannot be written into {x.dtype} {x.shape}")
-        y = elementwise.astype(y, x.dtype, copy=False)
         if not x.ndim:  # as NumPy's scalars, which sums are: after `total = loss`, `total += 1` leaves the loss alone
             return y
         overwrite(x, y)
@@ -105,12 +121,22 @@ def _foreign(name: str, instead: str) -> Callable[..., Any]:
     return method
 
 
+def _fact(name: str) -> property:
+    return property(lambda x: getattr(plain(x), name))
+
+
 def _rows(x: Any) -> Iterator[Array]:
     return (x[row] for row in range(len(x)))
 
 
-def _sort(x: Any, axis: int = -1, kind: Any = None) -> None:
-    overwrite(_writable(x), np.sort(x, axis))
+def _sort(x: Any, *arguments: Any, **options: Any) -> None:
+    overwrite(_writable(x), np.sort(x, *arguments, **options))
+
+
+def _astype(x: Any, dtype: Any, order: str = "K", *more: Any, copy: bool = True, **options: Any) -> Array:
+    if more or options:
+        raise no_rule("x.astype with these arguments")
+    return elementwise.astype(x, dtype, copy)
 
 
 def _define() -> None:
@@ -120,12 +146,15 @@ def _define() -> None:
         "__iter__": _rows,
         "__len__": lambda x: len(plain(x)),
         "__divmod__": lambda x, other: (x // other, x % other),
+        "__rdivmod__": lambda x, other: (other // x, other % x),
+        "__contains__": lambda x, other: bool(np.any(x == other)),
         "__round__": lambda x, digits=None: int(np.rint(x)) if digits is None else np.round(x, digits),
         "reshape": shapes.reshape_method,
         "transpose": lambda x, *axes: shapes.transpose(x, axes[0] if len(axes) == 1 else axes or None),
         "flatten": lambda x, order="C": np.copy(np.ravel(x, order)),
-        "conj": FUNCTIONS[np.conjugate],
-        "conjugate": FUNCTIONS[np.conjugate],
+        "clip": lambda x, min=None, max=None, *more, **options: np.clip(x, min, max, *more, **options),
+        "conj": lambda x, *out: np.conjugate(x, *out),
+        "conjugate": lambda x, *out: np.conjugate(x, *out),
         "fill": lambda x, value: indexing.setitem(_writable(x), ..., value),
         "sort": _sort,
         "T": property(shapes.transpose),
@@ -138,14 +167,17 @@ def _define() -> None:
         own |= {f"__{name}__": function, f"__r{name}__": _reflected(function), f"__i{name}__": _in_place(function)}
     own |= {f"__{name}__": FUNCTIONS[ufunc] for name, ufunc in (COMPARISONS | UNARY).items()}
     own |= {name: _method(getattr(np, name)) for name in METHODS}
-    own |= {"astype": elementwise.astype, "sum": summing_method(np.sum), "mean": summing_method(np.mean)}
-    for name, method in own.items():
-        setattr(Operand, name, method)
-    more = {name: _export(name) for name in EXPORTS} | {name: _foreign(name, own) for name, own in FOREIGN.items()}
-    for name, method in (more | {"__copy__": elementwise.copy, "at": property(more["at"])}).items():
-        setattr(Traced, name, method)
-    for name in FACTS:
-        setattr(Traced, name, property(attrgetter(f"value.{name}")))
+    own |= {"astype": _astype, "sum": summing_method(np.sum), "mean": summing_method(np.mean)}
+    own |= {name: _export(name) for name in EXPORTS} | {name: _foreign(name, text) for name, text in FOREIGN.items()}
+    own |= {name: _fact(name) for name in FACTS if name != "shape"}
+    of_traced = {"__copy__": elementwise.copy, "at": property(own.pop("at"))}  # a `Weight` is also a layer
+    of_traced |= {name: property(attrgetter(f"value.{name}")) for name in FACTS}
+    for kind, members in ((Operand, own), (Traced, of_traced)):
+        for name, member in members.items():
+            setattr(kind, name, member)
+    for name in dir(np.ndarray):
+        if not name.startswith("_") and not hasattr(Traced, name):
+            setattr(Operand, name, _Missing(name))
 
 
 _define()

@@ -9,6 +9,10 @@ from mpitrain.errors import UsageError
 _LIBRARIES = tuple({sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")})
 
 CUT_IT = "if no gradient is wanted, use nn.stop_gradient(x)"
+SPARSE = (
+    "a sparse matrix passes on no gradient, expected a dense array; use matrix.toarray(), or for matrix @ x in COO "
+    "form nn.segment_sum(matrix.data[:, None] * x[matrix.col], matrix.row, matrix.shape[0])"
+)
 
 
 def users_line() -> str:

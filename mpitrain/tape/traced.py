@@ -7,6 +7,7 @@ A write in place never changes memory, which a rule may still need. It gives the
 place. Its views would have changed with it in NumPy, so they become unusable.
 """
 
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 from weakref import ref
@@ -14,7 +15,7 @@ from weakref import ref
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
-from mpitrain.tape.refusals import CUT_IT, no_rule, refusal, users_line
+from mpitrain.tape.refusals import CUT_IT, SPARSE, no_rule, refusal, users_line
 from mpitrain.tape.tape import CONSTANT, OPEN, Tape
 
 FUNCTIONS: dict[Any, Callable[..., Any]] = {}
@@ -63,6 +64,8 @@ class Operand:
         return call_function(function, arguments, options)
 
     def __array__(self, dtype: Any = None, copy: bool | None = None) -> np.ndarray:
+        if sys._getframe(1).f_globals.get("__name__", "").startswith("scipy.sparse") and any_traced(self):
+            raise refusal(SPARSE)
         array = np.array(to_host(self._numbers("np.asarray(x), np.array([x]) or plain[...] = x")), dtype, copy=copy)
         return array if copy else read_only(array)
 
@@ -230,7 +233,11 @@ def read_only(x: Any) -> Any:
 
 
 def check_subclass(x: Any) -> None:
-    """Raise `UsageError` for an array whose arithmetic differs from that of its numbers."""
+    """Raise `UsageError` for an operand whose arithmetic differs from that of the array that NumPy makes of it."""
+    if x is None or isinstance(x, str):  # None would become NaN
+        raise refusal(f"an operand is {x!r}, expected an array or a number")
+    if hasattr(x, "tocoo"):
+        raise refusal(SPARSE)
     if isinstance(x, np.ndarray) and type(x) is not np.ndarray and isinstance(x, np.ma.MaskedArray | np.matrix):
         raise refusal(f"a {type(x).__name__} has no gradient, expected a plain array; use np.asarray, and np.where")
 
@@ -285,9 +292,8 @@ def call_function(function: Any, arguments: tuple[Any, ...], options: dict[str, 
     if own is not None and options.get("out") is None:
         try:
             return own(*arguments, **{key: value for key, value in options.items() if key != "out"})
-        except TypeError as error:  # if it comes from the call itself, ours lacks an argument that NumPy's has
-            if error.__traceback__ is None or error.__traceback__.tb_next is not None:
-                raise
+        except TypeError:  # ours does not take these arguments; NumPy says below whether they are wrong
+            pass
     name = f"{function.__module__.replace('numpy', 'np')}.{function.__name__}"
     target = (*arguments, *options.values())[0] if function in WRITING else None
     if target is not None and (isinstance(target, Operand) or any_traced((arguments, options))):
@@ -304,7 +310,7 @@ def without_rule(function: Any, name: str, arguments: tuple[Any, ...], options: 
     try:
         result = computed_plainly(function, guarded, options)
     except ValueError as error:
-        if "read-only" not in str(error):
+        if "read-only" not in str(error) and "output array is not acceptable" not in str(error):
             raise
         _refuse_writing(name)
     if traced and any(_may_have_gradient(x) for x in flattened(result)[0]):

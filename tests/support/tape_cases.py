@@ -39,6 +39,7 @@ TEXT = """
     np.sign(z) ||| np.sgn(z)
     z.real * z.imag + z.conj() + z.conjugate() + np.imag(a) ||| z.real * z.imag + 2 * z.conj()
     np.maximum(t, t[..., :1]) + 2 * np.minimum(t, t[:1]) + np.maximum(a, b)
+    np.fmax(t, t[:1]) + 2 * np.fmin(a, np.where(M, b, np.nan))
     np.maximum(t, 1.0) ||| np.maximum(t, np.ones_like(t))
     np.maximum(t, 0) + np.maximum(0.0, a) ||| np.relu(t) + np.relu(a)
     np.hypot(a, c) + np.arctan2(a, p) + np.logaddexp(a, c)
@@ -57,6 +58,7 @@ TEXT = """
     a * (np.floor(b) + np.ceil(b) + np.trunc(b) + np.fix(b) + np.round(b) + b.round())
     a * (np.rint(b) + np.around(b)) + round(s.sum(), 1) ||| a * 2 * b.round() + s.round(decimals=1)
     sum(divmod(p, r)) ||| (p / r).floor() + p % r
+    sum(divmod(3, p)) * (3 not in p) ||| (3 / p).floor() + 3 - (3 / p).floor() * p
     a * np.ones_like(a) + np.zeros_like(a) + np.full_like(a, 2) + np.empty_like(a).size ||| a + 2 + a.numel()
     np.full_like(a, s) ||| s.expand(a.shape)
     a * ((t < 0) | (t >= 1) ^ (t == 1) & ~(t != 0)) + b * (t <= 0) + c * (t > P)
@@ -81,7 +83,10 @@ TEXT = """
     sum(row * row for row in a) + a.sum(0) * len(a)
     np.take(a, K, -1) + a.take(K, axis=2) + np.take(a, K) ||| 2 * a[..., K] + a.ravel()[K]
     np.take_along_axis(a, b.argsort(1), 1) ||| a.gather(1, b.argsort(1))
+    np.take(a, M[0, 0], -1) + np.take(a, b > 0) ||| a[..., M[0, 0].long()] + a.ravel()[(b > 0).long()]
     np.delete(a, 0, -1) ||| a[..., 1:]
+    np.delete(v, w > 0) ||| v[w <= 0]
+    v[v.astype(float).argpartition(0)[0]] * np.sort(w).searchsorted(0) ||| v.min() * (w < 0).sum()
     np.sort(a) + np.sort(t, 0) ||| a.sort(stable=True)[0] + t.sort(dim=0, stable=True)[0]
     np.sort(a, None) ||| a.ravel().sort()[0]
     a.ravel()[a.argmax()] + a.ravel()[a.argmin()] + a[(a > 0).nonzero()].sum() ||| a.max() + a.min() + a[a > 0].sum()

@@ -62,6 +62,9 @@ def model(text):
         ("np.fill_diagonal(np.outer(x, x), 0)", WRITES),
         ("np.add.at(np.zeros(3), [0, 0, 1], x)", "np.add.at writes in place, expected a new array; use nn.segment_sum"),
         ("x.detach()", "x.detach is not NumPy's, expected nn.stop_gradient(x)"),
+        ("x.flat[0]", "x.flat " + NO_RULE),
+        ("x.astype(float, casting='safe')", "x.astype with these arguments " + NO_RULE),
+        ("x + None", "an operand is None, expected an array or a number"),
         ("np.unique(x)", "np.unique " + NO_RULE),
         ("np.linalg.eigh(np.outer(x, x))", "np.linalg.eigh " + NO_RULE),
         ("np.apply_along_axis(np.sum, 0, x)", "np.apply_along_axis " + NO_RULE),
@@ -86,6 +89,14 @@ def test_what_would_lose_a_gradient_is_refused_with_the_line_and_a_remedy(text, 
 def test_scipy_is_refused(name, words):
     pytest.importorskip("scipy.special")
     assert words in refused(grad(model(f"import scipy.special; scipy.special.{name}(x)")), X)
+
+
+@pytest.mark.parametrize("kind", ["csr_array", "coo_matrix"])
+@pytest.mark.parametrize("text", ["a @ x", "x @ a", "a.dot(x)", "np.dot(x, a)", "x * a", "a.multiply(x)", "x + a"])
+def test_a_sparse_matrix_is_refused_by_name(text, kind):
+    pytest.importorskip("scipy.sparse")
+    message = refused(grad(model(f"import scipy.sparse; a = scipy.sparse.{kind}(np.eye(3)); {text}")), X)
+    assert message.startswith("model.py:2: a sparse matrix passes on no gradient, expected a dense array; use matrix.")
 
 
 def test_there_is_no_buffer_to_take():
@@ -117,6 +128,10 @@ def test_there_is_no_buffer_to_take():
         ("c = np.array(nn.stop_gradient(x)); y = x * c; c *= 0; return y.sum()", [1, 2, 3]),
         ("loss = x.sum(); total = loss; total += x[0]; return loss", [1, 1, 1]),
         ("total = 0; total += x[0]; total += x[0]; return total + max(x) + sum(x)", [3, 1, 2]),
+        ("count = (x > 1).sum(); count += x[0]; return count", [1, 0, 0]),
+        ("assert not hasattr(x, 'flags'); return x.sum()", [1, 1, 1]),
+        ("return np.nansum(abs(x - [0, np.nan, 4]))", [1, 0, -1]),
+        ("return np.logaddexp(x[0] - 1e30, x[1] - 1e30)", [0.5, 0.5, 0]),
         ("y = copy.copy(x); y[0] = 0; return (x + y).sum()", [1, 2, 2]),
         ("return np.stack([x[:2], [x[2], 1.0]]).sum() + (x[0] * [[x[1]], [1.0]]).sum()", [4, 2, 1]),
         ("assert f'{x[0]:.1f}' == '1.0' and np.allclose(x, x) and 2 in x; return x[int(x[0])]", [0, 1, 0]),
@@ -125,6 +140,11 @@ def test_there_is_no_buffer_to_take():
 def test_the_gradient_is_that_of_what_was_computed(text, expected):
     np.testing.assert_allclose(grad(model(text))(X), expected)
     assert X.tolist() == [1, 2, 3]
+
+
+def test_what_a_relu_drops_gets_0_below_an_infinite_gradient():
+    with np.errstate(divide="ignore"):
+        assert grad(lambda x: np.sqrt(np.maximum(x - 2, 0)).sum())(X).tolist() == [0, 0, 0.5]
 
 
 def test_the_caller_may_change_the_argument_meanwhile():

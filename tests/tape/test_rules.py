@@ -32,7 +32,8 @@ def test_every_function_operator_and_method_has_a_case(monkeypatch):
     def noted(key, function):
         return lambda *arguments, **options: called.add(key) or function(*arguments, **options)
 
-    names = [name for name, one in vars(Operand).items() if getattr(one, "__module__", "").startswith(methods.__name__)]
+    names = [name for name, one in vars(Operand).items() if callable(one) and one.__module__ == methods.__name__]
+    names = set(names) - {*methods.EXPORTS, *methods.FOREIGN}  # which only refuse
     operators = methods.ARITHMETIC | methods.COMPARISONS | methods.UNARY
     names = {
         *names,

@@ -134,8 +134,8 @@ def _share(a: Array, b: Array, wins: Any) -> Pull:
 
 def _base_rule(y: Array, a: Array, b: Array) -> Pull:
     if not is_array(b):
-        return lambda dy: multiply(dy, b * _power(a, b - 1)) if b else dy * 0
-    return lambda dy: dy * b * _power(a, where(plain(b) == 0, 1, b - 1))
+        return lambda dy: multiply(dy, b * _power(a, b - 1)) if b else np.zeros_like(dy)
+    return lambda dy: where(is_zero := plain(b) == 0, 0, dy) * b * _power(a, where(is_zero, 0, b - 1))
 
 
 def _exponent_rule(y: Array, a: Array, b: Array) -> Pull:
@@ -147,7 +147,8 @@ def _exponent_rule(y: Array, a: Array, b: Array) -> Pull:
 def _absolute_rule(y: Array, x: Array) -> Pull:
     if x.dtype.kind == "c":
         return lambda dy: dy * np.conjugate(x) / where(plain(y) == 0, 1, y)
-    return lambda dy: multiply(dy, np.sign(plain(x)))
+    x = plain(x)
+    return lambda dy: multiply(dy, (x > 0).astype(x.dtype) - (x < 0))  # unlike `sign`, 0 at NaN, which a mask may hide
 
 
 def _over(a: Array, b: Array) -> Array:
@@ -178,7 +179,7 @@ _binary(
     lambda y, a, b: lambda dy: _over(-dy * a, a * a + b * b),
 )
 _logaddexp = _binary(
-    np.logaddexp, lambda y, a, b: lambda dy: dy * exp(a - y), lambda y, a, b: lambda dy: dy * exp(b - y)
+    np.logaddexp, lambda y, a, b: lambda dy: dy * logistic(a - b), lambda y, a, b: lambda dy: dy * logistic(b - a)
 )
 
 exp: Function = _unary(np.exp, lambda y, x: bound(multiply, y))
@@ -220,8 +221,8 @@ def power(a: Any, b: Any) -> Array:
 
 # Activations whose derivative follows from their result y. One kernel multiplies a gradient by it.
 
-_SLOPES: dict[str, Function] = {"tanh": lambda y: 1 - y * y, "sigmoid": lambda y: y * (1 - y), "relu": lambda y: y > 0}
-_BENDS: dict[str, Function] = {"tanh": lambda y: multiply(y, -2), "sigmoid": lambda y: 1 - 2 * y, "relu": lambda y: 0}
+_SLOPES: dict[str, Function] = {"tanh": lambda y: 1 - y * y, "sigmoid": lambda y: y * (1 - y)}
+_BENDS: dict[str, Function] = {"tanh": lambda y: multiply(y, -2), "sigmoid": lambda y: 1 - 2 * y}
 
 
 def has_kernel(*arrays: Array) -> bool:
@@ -232,9 +233,16 @@ def has_kernel(*arrays: Array) -> bool:
     return bool(first.size and first.dtype.kind != "c" and all(x.dtype == first.dtype for x in arrays))
 
 
+def _compute_through_relu(dy: Array, y: Array) -> Array:
+    """Return `dy`, and 0 where `y` is 0. A product of the bits keeps no NaN, and is 3 times as fast as `where`."""
+    if type(dy) is np.ndarray and dy.ndim and dy.itemsize <= 8:
+        return (dy.view(f"u{dy.itemsize}") * ~(y <= 0)).view(dy.dtype)
+    return _compute_where(0, dy, y <= 0)
+
+
 def _compute_through(dy: Array, y: Array, activation: str) -> Array:
     if not has_kernel(dy, y):
-        return dy * _SLOPES[activation](y)
+        return _compute_through_relu(dy, y) if activation == "relu" else dy * _SLOPES[activation](y)
     dx = empty(y.shape, y.dtype, namespace(y))
     activation_backward(y, dy, activation, dx)
     return dx
@@ -263,7 +271,7 @@ def _through_tanh(y: Array, dy: Array) -> Array:
 
 
 tanh: Function = _unary(np.tanh, lambda y, x: bound(_through_tanh, y))
-relu: Function = primitive(_compute_relu, (lambda y, x: lambda dy: through(dy, y, activation="relu"),))
+relu: Function = primitive(_compute_relu, (lambda y, x: lambda dy: through(dy, plain(y), activation="relu"),))
 
 
 def _compute_sigmoid(x: Array) -> Array:
@@ -339,12 +347,24 @@ def where(condition: Any, *choices: Any) -> Array:
     return _where(*choices, mask=mask)
 
 
+def _clipping(ufunc: np.ufunc, is_inside: Function, is_beyond: Function) -> Function:
+    """Return one half of `clip`. Where the array or its bound is NaN, neither is chosen."""
+    rules = [lambda y, a, b, test=test: _chosen(test(plain(a), plain(b))) for test in (is_inside, is_beyond)]
+    return primitive(_pooled(ufunc), rules, keeps=False)
+
+
+_at_least = _clipping(np.maximum, operator.ge, operator.lt)
+_at_most = _clipping(np.minimum, operator.le, operator.gt)
+implements(np.fmax)(lambda a, b: where(np.greater_equal(a, b) | np.isnan(b), a, b))
+implements(np.fmin)(lambda a, b: where(np.less_equal(a, b) | np.isnan(b), a, b))
+
+
 @implements(np.clip)
 def clip(a: Any, a_min: Any = None, a_max: Any = None, *, min: Any = None, max: Any = None) -> Array:
     """Return `a` within the bounds. An element on a bound keeps its gradient."""
     low, high = a_min if min is None else min, a_max if max is None else max
-    y = a if low is None else where(np.less(a, low), low, a)
-    y = y if high is None else where(np.greater(y, high), high, y)
+    y = a if low is None else _at_least(a, low)
+    y = y if high is None else _at_most(y, high)
     return copy(a) if y is a else y
 
 
@@ -464,7 +484,7 @@ def sign(x: Any) -> Array:
 
 
 implements(np.float_power)(lambda a, b: _power(*(astype(x, float) if is_array(x) else x for x in (a, b))))
-implements(np.copysign)(lambda a, b: where(np.signbit(b), -abs(a), abs(a)))
+implements(np.copysign)(lambda a, b: where(np.signbit(b), -1 * abs(a), abs(a)))
 implements(np.sinc)(lambda x: where(x == 0, 1 - square(math.pi * x) / 6, _over(sin(math.pi * x), math.pi * x)))
 
 

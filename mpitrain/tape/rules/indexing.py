@@ -33,6 +33,7 @@ from mpitrain.tape.traced import (
 )
 
 Index = tuple[Any, ...]
+_WHOLE = slice(None)
 
 
 class Scattered(NamedTuple):
@@ -70,7 +71,7 @@ def along(axis: int, part: Any) -> Index:
 
 
 def _is_whole(part: Any) -> bool:
-    return type(part) is slice and part == slice(None)
+    return type(part) is slice and part == _WHOLE
 
 
 def _is_integers(part: Any) -> bool:
@@ -216,7 +217,9 @@ def _without_repeats(x: Traced, index: Index, values: Array) -> tuple[Array, Ind
 def take(a: Any, indices: Any, axis: int | None = None) -> Array:
     """Return the elements with these numbers along an axis."""
     a, axis = (np.ravel(a), 0) if axis is None else (a, normalize_axis_index(axis, a.ndim))
-    return getitem(_beside(a, indices), along(axis, indices if is_array(indices) else np.asarray(indices, np.intp)))
+    indices = indices if is_array(indices) else np.asarray(indices, np.intp)
+    indices = indices.astype(np.intp) if indices.dtype == bool else indices  # 0 and 1 here, not a mask
+    return getitem(_beside(a, indices), along(axis, indices))
 
 
 def _beside(a: Any, indices: Any) -> Any:
@@ -230,15 +233,17 @@ def _beside(a: Any, indices: Any) -> Any:
 def take_along_axis(arr: Any, indices: Any, axis: int | None = -1) -> Array:
     """Return for each position of `indices` the element with that number along the axis."""
     arr, axis = (np.ravel(arr), 0) if axis is None else (arr, normalize_axis_index(axis, arr.ndim))
-    if indices.ndim != arr.ndim:
-        raise ValueError(f"np.take_along_axis: expected indices with {arr.ndim} axes, found shape {indices.shape}")
+    if indices.ndim != arr.ndim or not _is_integers(indices):
+        found = f"{indices.dtype} of shape {indices.shape}"
+        raise ValueError(f"np.take_along_axis: expected integers with {arr.ndim} axes as indices, found {found}")
     others = np.indices(arr.shape, sparse=True)
     return getitem(_beside(arr, indices), (*others[:axis], indices, *others[axis + 1 :]))
 
 
 @implements(np.delete)
 def _delete(arr: Any, obj: Any, axis: int | None = None) -> Array:
-    return take(arr, np.delete(np.arange(arr.size if axis is None else arr.shape[axis]), obj), axis)
+    positions = np.arange(arr.size if axis is None else arr.shape[axis])
+    return take(arr, np.delete(positions, np.asarray(obj) if isinstance(obj, Operand) else obj), axis)
 
 
 @implements(np.sort)

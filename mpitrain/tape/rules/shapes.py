@@ -17,13 +17,14 @@ from mpitrain.tape.refusals import no_rule
 from mpitrain.tape.rules.elementwise import copy, passes, where
 from mpitrain.tape.rules.indexing import along, getitem, take
 from mpitrain.tape.tape import Pull
-from mpitrain.tape.traced import Operand, Traced, as_view, is_array, recorded
+from mpitrain.tape.traced import Operand, Traced, as_view, call_function, check_subclass, is_array, recorded
 
 
 def _compute_reshape(x: Array, shape: tuple[int, ...]) -> Array:
     has_gaps = type(x) is np.ndarray and not x.flags.c_contiguous
     keeps_sides = has_gaps and [side for side in x.shape if side != 1] == [side for side in shape if side != 1]
-    return (copied(x) if has_gaps and not keeps_sides else x).reshape(shape)
+    y = (copied(x) if has_gaps and not keeps_sides else x).reshape(shape)
+    return y
 
 
 def _back_to(shape: tuple[int, ...], dy: Array) -> Array:
@@ -49,6 +50,7 @@ def as_operand(x: Any) -> Array:
     """Return a list or a number as an array. Arrays stay as they are."""
     if is_array(x):
         return x
+    check_subclass(x)
     return stack(x) if holds_operands(x) else np.asarray(x)
 
 
@@ -64,13 +66,13 @@ def reshape(a: Any, shape: Any, order: str = "C") -> Array:
     return as_view(_reshape(a, shape=shape), a)
 
 
-def reshape_method(a: Any, *shape: Any, order: str = "C") -> Array:
+def reshape_method(a: Any, *shape: Any, order: str = "C", **options: Any) -> Array:
     """Return `a.reshape(2, 3)`, or `a.reshape((2, 3))`. A contiguous array of the host takes a short way."""
     x = a.value if type(a) is Traced and a.tape.recording else None
-    if type(x) is np.ndarray and order == "C" and x.size and x.flags.c_contiguous:
+    if type(x) is np.ndarray and order == "C" and x.size and x.flags.c_contiguous and not options:
         y = x.reshape(*shape)
         return as_view(recorded(y, a.tape, (y.shape, y.dtype, a.place, bound(_back_to, x.shape))), a)
-    return reshape(a, shape[0] if len(shape) == 1 else shape, order)
+    return call_function(np.reshape, (a, shape[0] if len(shape) == 1 else shape, order), options)
 
 
 @implements(np.transpose)
@@ -203,7 +205,9 @@ def concatenate(arrays: Any, axis: int | None = 0) -> Array:
     parts = [as_operand(x) for x in arrays]
     if axis is None:
         parts, axis = [ravel(x) for x in parts], 0
-    return _concatenate(*parts, axis=normalize_axis_index(axis, parts[0].ndim))
+    axis = normalize_axis_index(axis, parts[0].ndim)
+    y = _concatenate(*parts, axis=axis)
+    return y
 
 
 @implements(np.stack)
@@ -279,8 +283,8 @@ def _tile(a: Any, reps: Any) -> Array:
     sides = (1,) * (len(times) - a.ndim) + a.shape
     pairs = list(zip((1,) * (a.ndim - len(times)) + times, sides, strict=True))
     single = _reshape(a, shape=tuple(size for _, side in pairs for size in (1, side)))
-    repeated = copy(_broadcast(single, shape=tuple(size for pair in pairs for size in pair)))
-    return _reshape(repeated, shape=tuple(map(math.prod, pairs)))
+    repeated = _broadcast(single, shape=tuple(size for pair in pairs for size in pair))
+    return copy(_reshape(repeated, shape=tuple(map(math.prod, pairs))))
 
 
 def _roll_rule(y: Array, x: Array, shift: Any, axis: Any) -> Pull:
