@@ -3,6 +3,7 @@
     traced.py      an array that knows its place on a tape, and takes over NumPy's functions
     primitive.py   an operation with a rule for each operand: compute it, and record it
     rules/         the table: what each function of NumPy does with traced arrays
+    rows.py        which sample each row belongs to, after rules have moved rows
     tape.py        the list of what was recorded
     backward.py    goes through that list from its end
     grad.py        `grad` and `value_and_grad`

@@ -12,7 +12,8 @@ import pytest
 
 import mpitrain
 from mpitrain import UsageError, grad, nn
-from mpitrain.testing import check_gradients
+from mpitrain.data import Features
+from mpitrain.testing import assert_equals_serial, check_gradients
 
 X = np.random.default_rng(0).standard_normal((5, 4))
 TRAINING = nn.Call(True, samples=np.arange(5))
@@ -74,6 +75,27 @@ def test_a_module_survives_a_copy_and_a_pickle_after_a_forward():
         np.testing.assert_array_equal(other(X), expected)
 
 
+@pytest.mark.parametrize(
+    ("hold", "path"),
+    [
+        (lambda outer: outer, "Tower.own.shared is Tower itself"),
+        (lambda outer: {"all": [outer]}, "Tower.own.shared.all.0 is Tower itself"),
+        (lambda outer: nn.Sequential(outer), "Tower.own.shared.0 is Tower itself"),
+    ],
+)
+def test_modules_that_hold_each_other_are_refused_with_the_attribute(hold, path):
+    outer = Tower(nn.Linear(4, 4))
+    outer.own = Tower(hold(outer))
+    with pytest.raises(UsageError, match=f"{path}, expected modules that do not hold each other; give the inner one"):
+        nn.init_weights(outer)
+
+
+def test_an_inner_module_may_share_a_weight_or_get_the_outer_one_as_an_argument():
+    table = nn.Weight(X[:4])
+    inner = module_of(lambda self, x, outer: np.sin(x @ self.table) @ outer.table, table=table)
+    check_gradients(module_of(lambda self, x: self.inner(x @ self.table, self), table=table, inner=inner), X)
+
+
 def test_a_layer_that_is_set_later_counts():
     model = Nested()
     nn.init_weights(model)
@@ -112,6 +134,59 @@ def test_each_call_of_a_dropout_has_its_own_mask():
     model = module_of(lambda self, x: (self.drop(x), self.drop(x)), drop=nn.Dropout(0.5))
     (first, second), _ = model.forward(np.ones((5, 4000)), TRAINING)
     assert abs(np.corrcoef(first.ravel(), second.ravel())[0, 1]) < 0.03
+
+
+def dropped(text, samples, drop):
+    """Return what `text` makes of ones, (samples, 6, 8), in a training step; `drop` is a layer that draws."""
+    model = module_of(lambda self, x: eval(text, {"np": np, "x": x, "n": len(x), "drop": self.drop}), drop=drop)
+    x = np.ones((len(samples), 6, 8)) * np.arange(6)[:, None]
+    return model.forward(x, nn.Call(True, samples=np.array(samples)))[0]
+
+
+@pytest.mark.parametrize("drop", [nn.Dropout(0.5), nn.Attention(8, 2, dropout=0.5)], ids=["dropout", "attention"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "np.stack(np.split(drop(np.concatenate([x, x])), 2), 1)",
+        "np.stack(np.split(drop(np.vstack([np.vstack([x, x]), x]) + 1), 3), 1)",
+        "np.stack(np.split(drop(np.concatenate([x, x, x])[n:]), 2), 1)",
+        "np.stack(np.split(drop(np.tile(x, (2, 1, 1))), 2), 1)",
+        "drop(np.stack([x, x]).reshape(-1, 6, 8)).reshape(2, n, 6, 8).swapaxes(0, 1)",
+        "drop(x.reshape(n, 2, 3, 8).swapaxes(0, 1).reshape(-1, 3, 8)).reshape(2, n, 3, 8).swapaxes(0, 1)",
+        "drop(np.concatenate([x, x]).reshape(-1, 3, 8)).reshape(2, n, 2, 3, 8).swapaxes(0, 1)",
+        "drop(x.reshape(-1, 3, 8)).reshape(n, 2, 3, 8)",
+        "drop(np.repeat(x, 2, 0)).reshape(n, 2, 6, 8)",
+        "drop(x[np.tile(np.arange(n), 2)]).reshape(2, n, 6, 8).swapaxes(0, 1)",
+    ],
+)
+def test_the_dropout_of_a_joined_batch_belongs_to_the_sample_and_differs_between_its_rows(text, drop):
+    whole = dropped(text, range(9), drop)
+    parts = [dropped(text, samples, drop) for samples in ([0], [1, 2, 3], [4, 5, 6, 7, 8])]
+    np.testing.assert_allclose(np.concatenate(parts), whole)
+    assert not np.allclose(whole[:, 0], whole[:, 1])
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "drop(x[1:])",
+        "drop(x[::-1])",
+        "drop(x[np.argsort(-np.arange(n))])",
+        "drop(x[x[..., 0] > np.arange(n)[:, None]])",
+        "drop(np.concatenate([x[2:], x[:2]]))",
+        "drop(x.swapaxes(0, 1))",
+        "drop(np.stack([x, x, x]))",
+        "drop(np.stack([x, x, x]).reshape(-1, 6, 8))",
+        "drop(np.tile(x, (3, 1, 1)))",
+        "drop(x[:, :3].swapaxes(0, 1).reshape(-1, 8))",
+        "drop(np.concatenate([np.ones((n, 8))] * 2))",
+        "drop(np.concatenate([x, x]) + np.repeat(x, 2, 0))",
+    ],
+)
+def test_a_dropout_that_cannot_tell_the_samples_of_its_rows_warns(text):
+    with pytest.warns(UserWarning, match=r"<string>:1: drop \(Dropout\) cannot tell the sample of each row, so its"):
+        dropped(text, range(3), nn.Dropout(0.5))
+    dropped(text, range(3), nn.Dropout(0))
 
 
 def test_random_numbers_belong_to_the_sample_and_have_their_distribution():
@@ -338,3 +413,18 @@ def test_the_check_takes_a_dict_of_results_and_blames_a_modules_own_code():
     check_gradients(module_of(lambda self, x: {"all": [x * self.gain, x > 0]}, gain=nn.Weight(2.0)), X)
     with pytest.raises(AssertionError, match=r"^Own: the gradient of the input is wrong, 0\.5 times.*stop_gradient$"):
         check_gradients(module_of(lambda self, x: x * nn.stop_gradient(x)), X)
+
+
+class Joining(nn.Module):
+    def __init__(self):
+        self.blocks = [nn.Sequential(nn.Linear(4, 4), nn.Dropout(0.3)) for _ in range(2)]
+
+    def __call__(self, x):
+        return np.subtract(*np.split(self.blocks[1](self.blocks[0](np.concatenate([x, x * x]))), 2))
+
+
+@pytest.mark.parametrize("options", [{}, {"microbatches": 2, "recompute": True}])
+def test_three_ranks_equal_one_with_a_dropout_on_joined_batches(options):
+    points, labels = np.tile(X, (8, 1)).astype(np.float32), np.arange(40) % 4
+    samples = Features("points", 4, points, labels, points[:7], labels[:7])
+    assert_equals_serial(Joining(), samples, mesh="data=3", steps=2, **options)

@@ -4,6 +4,7 @@ It runs its `forward` on plain arrays, and later its `backward`. So its kernels,
 work as in a `Sequential`.
 """
 
+import warnings
 import zlib
 from collections.abc import Callable
 from typing import Any
@@ -18,11 +19,16 @@ from mpitrain.nn.modules.outline import Member
 from mpitrain.nn.modules.recording import Paused, Recording, fitted, like_parameter, named
 from mpitrain.tape.counting import LISTENER
 from mpitrain.tape.primitive import record_first_order, record_step, tapes_in
-from mpitrain.tape.refusals import refusal
+from mpitrain.tape.refusals import refusal, users_line
 from mpitrain.tape.traced import Operand, Traced, constant, flattened, is_array, is_inexact, mapped, plain, resolved
 
 SEED_STEP = 0x9E3779B97F4A7C15
 """Between the seeds of two calls of one layer in one forward: odd, and far from any seed that people choose."""
+
+UNKNOWN_ROWS = (
+    "cannot tell the sample of each row, so its dropout depends on the ranks and microbatches: expected the samples in "
+    "their order on the first axis; call it before you rearrange the batch, or once for each part"
+)
 
 Nested = Callable[[Any], Any]
 
@@ -161,8 +167,13 @@ def _call_for(recording: Recording, member: Member, x: Any, is_step: bool, is_ne
         earlier += zlib.crc32(recording.outline.root.path.encode())
     if earlier:
         call = call._replace(seed=(call.seed + earlier * SEED_STEP) % (1 << 63))
-    if call.samples is not None and shape and shape[0] != len(call.samples):
-        call = call._replace(samples=_samples_of_rows(call.samples, shape[0]))
+    drops = member.drops and call.training
+    if call.samples is not None and shape and (drops or shape[0] != len(call.samples)):
+        order = None if recording.orders is None else recording.orders.of(shape[0])
+        if drops and order is None and recording.orders is not None:
+            warnings.warn(f"{users_line()}: {named(layer)} {UNKNOWN_ROWS}", stacklevel=1)
+        if shape[0] != len(call.samples):
+            call = call._replace(samples=_samples_of_rows(call.samples, shape[0], order))
     forgetting = not is_nested and (call.forgetting or not is_step)
     return call if forgetting == call.forgetting else call._replace(forgetting=forgetting)
 
@@ -178,12 +189,13 @@ def _check_mask(layer: Layer, shape: tuple[int, ...], call: Call) -> None:
         )
 
 
-def _samples_of_rows(samples: Array, rows: int) -> Array:
-    """Return a number for each row of an input that has other rows than the batch, for its random numbers.
+def _samples_of_rows(samples: Array, rows: int, order: Array | None) -> Array:
+    """Return a number for each row of an input, for its random numbers: from its sample, and its place in that.
 
-    If each sample has become some rows, the numbers do not depend on how the samples are dealt to ranks.
+    If the `order` of the rows is known, the numbers do not depend on how the samples are dealt to ranks.
     """
     if len(samples) and rows % len(samples) == 0:
         each = rows // len(samples)
-        return (np.asarray(samples, np.int64)[:, np.newaxis] * each + np.arange(each)).ravel()
+        numbers = (np.asarray(samples, np.int64)[:, np.newaxis] * each + np.arange(each)).ravel()
+        return numbers if order is None else numbers[np.argsort(np.argsort(order, kind="stable"))]
     return (zlib.crc32(np.asarray(samples, np.int64).tobytes()) << 30) + np.arange(rows)

@@ -238,13 +238,12 @@ class Module(Inlined):
     def _parts(self) -> Container:
         """Return the layers that the attributes hold now."""
         if self.__source is None:
-            own = (pair for pair in vars(self).items() if not pair[0].startswith("_Module__") and pair[0] not in ARRAYS)
             first: dict[int, tuple[str, Layer]] = {}  # a layer under several names is known by the first
-            for name, value in own:
-                for path, layer in _layers_in(name, value):
-                    first.setdefault(id(layer), (path, layer))
+            for path, layer in _held_by(self):
+                first.setdefault(id(layer), (path, layer))
             found = tuple(first.values())
             if self.__parts is None or [(p, id(x)) for p, x in found] != [(p, id(x)) for p, x in self.__found]:
+                _check_no_cycle(self, type(self).__name__, {})
                 self.__parts, self.__found = Container(_grouped(found), self.__ties), found
         assert self.__parts is not None
         return self.__parts
@@ -317,6 +316,24 @@ def _takes_several(code: Callable[..., Any]) -> bool:
     kinds = [parameter.kind for parameter in inspect.signature(code).parameters.values()][1:]
     positions = sum(kind <= inspect.Parameter.POSITIONAL_OR_KEYWORD for kind in kinds)
     return positions > 1 or inspect.Parameter.VAR_POSITIONAL in kinds
+
+
+def _held_by(module: Module) -> Iterator[tuple[str, Layer]]:
+    """Yield the layers in the attributes of a module, with their paths."""
+    for name, value in vars(module).items():
+        if not name.startswith("_Module__") and name not in ARRAYS:
+            yield from _layers_in(name, value)
+
+
+def _check_no_cycle(layer: Layer, path: str, around: Mapping[int, str]) -> None:
+    """Raise `UsageError` if a layer leads back to itself, or to one of those `around` it: their paths by address."""
+    if id(layer) in around:
+        raise refusal(
+            f"{path} is {around[id(layer)]} itself, expected modules that do not hold each other; give the inner one "
+            f"only the layer or Weight that it shares, or pass the outer one as an argument of its call"
+        )
+    for name, inner in _held_by(layer) if isinstance(layer, Module) else layer.children().items():
+        _check_no_cycle(inner, f"{path}.{name}", {**around, id(layer): path})
 
 
 def _layers_in(path: str, value: Any) -> Iterator[tuple[str, Layer]]:

@@ -16,6 +16,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.container import Branches, Container, Sequential, descendants, joined, leaves, put_off, with_layers
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.attention import Attention
+from mpitrain.nn.layers.dropout import Dropout
 from mpitrain.nn.layers.experts import MixtureOfExperts
 from mpitrain.nn.layers.pooling import GlobalAveragePool
 from mpitrain.nn.layers.recurrent import Recurrent
@@ -102,6 +103,7 @@ class Member(NamedTuple):
         talkers: The layers in it that may communicate.
         is_cut: Tensor ranks share a parameter of it.
         reads_mask: It reads the padding mask of its input.
+        drops: It has a dropout, whose random numbers depend on the sample of each row.
         adds_terms: It may add a term to the loss, so its backward matters even if nobody uses its result.
         is_own: It belongs to the network that learns in this forward.
         is_inner: It lies in a `Sequential` that tensor ranks share, and cannot work alone.
@@ -115,6 +117,7 @@ class Member(NamedTuple):
     talkers: tuple[Layer, ...]
     is_cut: bool
     reads_mask: bool
+    drops: bool
     adds_terms: bool
     is_own: bool
     is_inner: bool
@@ -132,6 +135,7 @@ class Member(NamedTuple):
             tuple(one for one in inside if type(one).communicates is not Layer.communicates),
             any(parameter.cut is not None for parameter in layer.parameters()),
             _reads_mask(layer),
+            any(one.p if isinstance(one, Dropout) else isinstance(one, Attention) and one.dropout for one in inside),
             any(isinstance(one, Inlined | MixtureOfExperts) for one in inside),
             is_own,
             is_inner,

@@ -45,6 +45,7 @@ def call_recomputed(recording: Recording, name: str, code: Callable[[Any], Any],
     conditions = recording.conditions._replace(recomputed=frozenset())
     again = recording.going_on(call._replace(recomputing=True), conditions._replace(lockstep=None, log=None), Tape())
     first = recording.going_on(call._replace(forgetting=True), conditions, forgetful := Tape())
+    first.orders = recording.orders
     forgetful.entries = deque(maxlen=0)  # type: ignore[assignment]
     tape.recording, tape.waiting = False, True  # what is not an argument must not be used
     try:

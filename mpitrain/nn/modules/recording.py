@@ -23,6 +23,7 @@ from mpitrain.ops.cast import is_half, wide_type
 from mpitrain.tape.backward import Backward
 from mpitrain.tape.primitive import copied, record_step, tapes_in
 from mpitrain.tape.refusals import refusal, users_line
+from mpitrain.tape.rows import ORDERS, RowOrders
 from mpitrain.tape.rules.shapes import as_operand
 from mpitrain.tape.tape import OPEN, Tape
 from mpitrain.tape.traced import Traced, alias, constant, flattened, is_array, is_inexact, plain, resolved, watch
@@ -61,6 +62,7 @@ class Recording:
         counts: The calls of each layer so far, and the draws of each module.
         like: An array with the device and the type of the network.
         rows: The number of samples.
+        orders: In training on several samples: how the code has moved their rows. Else None.
         learning: In a loss: the addresses of the layers of the network that is trained.
     """
 
@@ -77,6 +79,7 @@ class Recording:
         self.counts: dict[str, int] = {}
         self.like: Array | None = None
         self.rows = 0
+        self.orders: RowOrders | None = None
         self.learning: Collection[int] = ()
         self._read: dict[tuple[int, str], Traced] = {}  # the parameters that the code has read
 
@@ -89,6 +92,8 @@ class Recording:
         given, recording.nested_inputs = flattened(x)
         arrays = [one for one in given if is_array(one)]
         recording.rows = len(call.samples) if call.samples is not None else len(arrays[0]) if arrays else 0
+        if call.training and call.samples is not None and recording.rows > 1:
+            recording.orders = RowOrders(recording.rows)
         known = [*map(like_parameter, outline.whole.holders[:1]), *(one for one in arrays if is_inexact(one.dtype))]
         if known or arrays:
             like = (known or arrays)[0]
@@ -108,7 +113,7 @@ class Recording:
     ) -> tuple[list[Any], Callable[[Any], Any]]:
         """Run `code` on plain arrays, of which those that are `watched` get a gradient. Return its results, flat."""
         tape = self.tape
-        tokens = RECORDING.set(self), OPEN.set(())
+        tokens = RECORDING.set(self), OPEN.set(()), ORDERS.set(self.orders)
         if tape is not None and self.outline is not None:
             _RUNNING[id(self)] = self.outline, get_ident()
         try:
@@ -126,6 +131,7 @@ class Recording:
         finally:
             RECORDING.reset(tokens[0])
             OPEN.reset(tokens[1])
+            ORDERS.reset(tokens[2])
             _RUNNING.pop(id(self), None)
             self._read = {}
             if tape is not None:
@@ -140,6 +146,7 @@ class Recording:
         """Return a recording that goes on from here, on another tape."""
         other = Recording(self.outline, call, conditions, tape)
         other.counts, other.like, other.rows = dict(self.counts), self.like, self.rows
+        other.orders = copy(self.orders)
         return other
 
     # For the layers that its code calls

@@ -17,6 +17,7 @@ from mpitrain.memory import empty
 from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import scatter_add
 from mpitrain.tape.primitive import Function, bound, copied, holds_operands, implements, primitive, zeros
+from mpitrain.tape.rows import RowOrders, report
 from mpitrain.tape.rules.elementwise import astype, where
 from mpitrain.tape.tape import Pull
 from mpitrain.tape.traced import (
@@ -159,9 +160,13 @@ def getitem(x: Any, given: Any) -> Array:
         view = recorded(y, x.tape, (y.shape, y.dtype, x.place, bound(Scattered, index)))
         if not y.ndim:
             return view
+        if index and index[0] != _WHOLE and x.value.ndim:
+            report(RowOrders.taken, y, len(x.value), index[0])
     else:
         index = _as_index(given, x)
         view = _getitem(x, index=index)
+        if index and x.ndim and not _is_whole(index[0]):
+            report(RowOrders.taken, view, x.shape[0], index[0])
         if type(x) is not Traced or not view.ndim or any(map(is_array, index)):
             return view
     view.origin = ref(x), given

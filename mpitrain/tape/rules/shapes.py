@@ -14,6 +14,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.tape.primitive import bound, copied, holds_operands, implements, primitive
 from mpitrain.tape.refusals import no_rule
+from mpitrain.tape.rows import RowOrders, report
 from mpitrain.tape.rules.elementwise import copy, passes, where
 from mpitrain.tape.rules.indexing import along, getitem, take
 from mpitrain.tape.tape import Pull
@@ -24,7 +25,7 @@ def _compute_reshape(x: Array, shape: tuple[int, ...]) -> Array:
     has_gaps = type(x) is np.ndarray and not x.flags.c_contiguous
     keeps_sides = has_gaps and [side for side in x.shape if side != 1] == [side for side in shape if side != 1]
     y = (copied(x) if has_gaps and not keeps_sides else x).reshape(shape)
-    return y
+    return y if y.shape[:1] == x.shape[:1] else report(RowOrders.reshaped, y, x.shape, x.strides)
 
 
 def _back_to(shape: tuple[int, ...], dy: Array) -> Array:
@@ -71,6 +72,8 @@ def reshape_method(a: Any, *shape: Any, order: str = "C", **options: Any) -> Arr
     x = a.value if type(a) is Traced and a.tape.recording else None
     if type(x) is np.ndarray and order == "C" and x.size and x.flags.c_contiguous and not options:
         y = x.reshape(*shape)
+        if y.ndim and x.ndim and len(y) != len(x):
+            report(RowOrders.reshaped, y, x.shape, x.strides)
         return as_view(recorded(y, a.tape, (y.shape, y.dtype, a.place, bound(_back_to, x.shape))), a)
     return call_function(np.reshape, (a, shape[0] if len(shape) == 1 else shape, order), options)
 
@@ -207,7 +210,7 @@ def concatenate(arrays: Any, axis: int | None = 0) -> Array:
         parts, axis = [ravel(x) for x in parts], 0
     axis = normalize_axis_index(axis, parts[0].ndim)
     y = _concatenate(*parts, axis=axis)
-    return y
+    return report(RowOrders.joined, y, [len(x) for x in parts]) if axis == 0 and y.ndim > 1 else y
 
 
 @implements(np.stack)
