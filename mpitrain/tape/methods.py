@@ -97,7 +97,10 @@ def _kind(x: Array) -> Any:
 
 def _writable(x: Any) -> Traced:
     if type(x) is not Traced:
-        raise refusal("a weight is changed in place, expected only its optimiser to change it; write y = weight + ...")
+        raise refusal(
+            "a weight is changed in place, expected only its optimiser to change it; write y = weight + ..., or in the "
+            'step of a StepTrainer, weight.values[""][...] = ...'
+        )
     return x
 
 

@@ -46,7 +46,11 @@ def call_module(module: Layer, code: Code, arguments: Any) -> Any:
     if recording is None:
         return _by_itself(module, code, arguments)
     if recording.outline is None or (member := recording.outline.members.get(id(module))) is None:
-        return code(arguments)
+        conditions, recording.conditions = recording.conditions, recording.conditions._replace(lend=None)
+        try:
+            return code(arguments)
+        finally:
+            recording.conditions = conditions
     if (watch := recording.conditions.watch) is not None:
         code = partial(watch, member.layer.path, recording.tape, code)
     return _call_block(recording, member, code, arguments)

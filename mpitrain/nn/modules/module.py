@@ -303,7 +303,7 @@ def _entered(code: Callable[..., Any]) -> Callable[..., Any]:
     def entered(module: Module, *arguments: Any, **options: Any) -> Any:
         recording = RECORDING.get()
         is_outermost = getattr(type(module).__call__, "own_code", None) is code  # else a subclass has called it
-        if not is_outermost or not (recording is None or recording.conditions.recomputed or recording.conditions.watch):
+        if not is_outermost or not (recording is None or recording.conditions.concern_calls):
             return code(module, *arguments, **options)
         return call_module(module, lambda given: code(module, *given[0], **given[1]), (arguments, options))
 

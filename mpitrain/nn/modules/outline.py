@@ -48,6 +48,7 @@ class Conditions(NamedTuple):
         recomputed: The blocks that keep only their inputs, and run again in the backward.
         log: Is told the name of each term that is added to the loss, and its sum over the samples.
         missed: For the path of each module, the trainable parameters that none of its backwards has reached so far.
+        lend: Takes the name and the array of a parameter that the root's code reads, and returns what that gets.
         beside: Other networks that its code may call. Gradients pass through them, but their parameters get none.
         resting: Layers that compute as in an evaluation, with all layers in them, such as a teacher.
         watch: Is called in place of the code of each module, with the module's path, the tape, the code and its input.
@@ -60,9 +61,15 @@ class Conditions(NamedTuple):
     recomputed: frozenset[str] = frozenset()
     log: Callable[[str, Array], None] | None = None
     missed: dict[str, set[str]] | None = None
+    lend: Callable[[str, Array], Array] | None = None
     beside: tuple[Layer, ...] = ()
     resting: frozenset[str] = frozenset()
     watch: Callable[[str, Any, Callable[[Any], Any], Any], Any] | None = None
+
+    @property
+    def concern_calls(self) -> bool:
+        """Whether anything is to be done when the code calls a module."""
+        return bool(self.recomputed or self.watch or self.lend)
 
 
 class Inlined(Container):

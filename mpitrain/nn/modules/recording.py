@@ -3,6 +3,7 @@
 An evaluation has no tape. Its arrays are traced all the same, as constants, so that the code does the same with them.
 """
 
+import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from copy import copy
@@ -14,6 +15,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.errors import UsageError
+from mpitrain.nn.container import joined
 from mpitrain.nn.layer import RECORDING, UNBOUND, Call, Layer
 from mpitrain.nn.modules.exchanges import Exchanges
 from mpitrain.nn.modules.outline import Conditions, Holder, Member, Outline
@@ -26,7 +28,18 @@ from mpitrain.tape.refusals import refusal, users_line
 from mpitrain.tape.rows import ORDERS, RowOrders
 from mpitrain.tape.rules.shapes import as_operand
 from mpitrain.tape.tape import OPEN, Tape
-from mpitrain.tape.traced import Traced, alias, constant, flattened, is_array, is_inexact, plain, resolved, watch
+from mpitrain.tape.traced import (
+    Overwritten,
+    Traced,
+    alias,
+    constant,
+    flattened,
+    is_array,
+    is_inexact,
+    plain,
+    resolved,
+    watch,
+)
 
 INFERENCE = Call(False, forgetting=True)
 
@@ -82,6 +95,7 @@ class Recording:
         self.orders: RowOrders | None = None
         self.learning: Collection[int] = ()
         self._read: dict[tuple[int, str], Traced] = {}  # the parameters that the code has read
+        self._given: list[tuple[Traced, Array, Layer, str]] = []  # what it has got for them, each with its value
 
     @classmethod
     def of_forward(
@@ -127,13 +141,14 @@ class Recording:
                 self.changed = [
                     type(x) is Traced and x.value is not was for x, was in zip(arguments, given, strict=True)
                 ]
+                self._warn_of_writes()
                 return [plain(y) for y in results], nested
         finally:
             RECORDING.reset(tokens[0])
             OPEN.reset(tokens[1])
             ORDERS.reset(tokens[2])
             _RUNNING.pop(id(self), None)
-            self._read = {}
+            self._read, self._given = {}, []
             if tape is not None:
                 tape.waiting = True
 
@@ -243,7 +258,25 @@ class Recording:
         stored = vars(layer if member is None else member.layer).get("values", UNBOUND)
         return TracedValues(stored, partial(self._parameter, layer)) if isinstance(stored, Mapping) else stored
 
-    def _parameter(self, given: Layer, name: str) -> Traced:
+    def _parameter(self, given: Layer, name: str) -> Array:
+        """Return what the code gets for a parameter. Unless it is lent, a write into it changes only a copy."""
+        found = self._traced_parameter(given, name)
+        if (lend := self.conditions.lend) is not None:
+            return lend(joined(self.member(given).layer.path, name), plain(found))
+        if self.outline is not None:
+            self._given.append((found, found.value, given, name))
+        return found
+
+    def _warn_of_writes(self) -> None:
+        for traced, value, layer, name in self._given:
+            if traced.value is not value or type(traced.tape) is Overwritten:
+                warnings.warn(
+                    f"a write into {joined(layer.path, name)} in a module or a loss changes only a copy; to change the "
+                    f"weight, write into it in the step of a StepTrainer, or to keep this, into its .copy()",
+                    stacklevel=1,
+                )
+
+    def _traced_parameter(self, given: Layer, name: str) -> Traced:
         if (known := self._read.get((id(given), name))) is not None:
             return alias(known)
         member = self.member(given)

@@ -44,6 +44,7 @@ from mpitrain.training.trainer.keywords import Computation, Optimisation, Parall
 from mpitrain.training.trainer.learner import OF_A_LEARNER, STEP, Learner
 from mpitrain.training.trainer.named_results import Results
 from mpitrain.training.trainer.step_learner import Lesson, Objective, StepLearner
+from mpitrain.training.trainer.weight_writes import LentWeights
 from mpitrain.world import World
 
 OwnCode = Callable[[Batch], Mapping[str, Any] | None]
@@ -120,7 +121,9 @@ class StepTrainer(BaseTrainer):
             others = tuple(other.model for other in self._each if other is not one)
             one.replica.supervise(beside=others, resting=resting, lockstep=self._lockstep)
         every = tuple(one.model for one in self._each)
+        self._weights = LentWeights(self._learners)
         self._runner = with_conditions(Objective(), beside=every, resting=resting, lockstep=self._lockstep)
+        self._stepping = with_conditions(self._runner, lend=self._weights.lend)
 
     @property
     def _each(self) -> Collection[StepLearner]:
@@ -170,7 +173,8 @@ class StepTrainer(BaseTrainer):
         reduce = clock.timed(self.world.allreduce) if self.world.size > 1 else None
         call = Call(True, self.seed, step, own, reduce, mask=batch.mask, counts=(len(own),))
         running = RunningStep(self, call, samples)
-        returned = self._run_code(self._step, batch, call, running)
+        self._weights.refresh()
+        returned = self._run_code(self._stepping, self._step, batch, call, running)
         self.world.wait_for_compute()
         clock.lag()
         arrived = self.world.now()
@@ -212,14 +216,16 @@ class StepTrainer(BaseTrainer):
         others = mapped(lambda one: None if one is None else self.device.array(np.ascontiguousarray(one)), others)
         return Batch(self.replica.place(batch.inputs), *others)
 
-    def _run_code(self, code: OwnCode, batch: Batch, call: Call, running: "RunningStep | None" = None) -> Any:
+    def _run_code(
+        self, runner: Objective, code: OwnCode, batch: Batch, call: Call, running: "RunningStep | None" = None
+    ) -> Any:
         """Return what the program's code returns for a batch. It may call all networks, and nothing is recorded."""
         returned: list[Any] = []
         like = self.strategy.values[:0]  # the first floats among the arguments give random numbers their type
         lesson = Lesson(lambda like, batch: returned.append(code(batch)), (like, batch))
         token = STEP.set(running)
         try:
-            self._runner.forward(lesson, call._replace(forgetting=True))
+            runner.forward(lesson, call._replace(forgetting=True))
         except ForeignLayer as error:
             raise UsageError(
                 f"{error.layer} belongs to no network of the run, expected one of {', '.join(self._learners)}; add "
@@ -230,15 +236,17 @@ class StepTrainer(BaseTrainer):
         return returned[0]
 
     def _meet(self, where: str) -> None:
-        """Raise `UsageError` unless all ranks are at this place of the step. Collective."""
+        """Raise `UsageError` unless all ranks are at this place of the step, and have written the same. Collective."""
+        where += self._weights.settle()
         if self._lockstep is None:
             return
         try:
             self._lockstep.expect(where)
         except RanksDiffer as error:
             raise UsageError(
-                f"the ranks take different steps: {error.places}; expected the same calls of learn and follow on "
-                f"all ranks; decide by what they have in common, such as trainer.done or the result of learn",
+                f"the ranks take different steps: {error.places}; expected the same calls of learn and follow, and "
+                f"the same writes into weights, on all ranks; "
+                f"decide by what they have in common, such as trainer.done or the result of learn",
                 agreed=True,
             ) from None
 
@@ -258,6 +266,8 @@ class StepTrainer(BaseTrainer):
             bound.replica.check_loaded()
         self._resume()
         statistics, cut_short = [bound.replica.buffers.copy() for bound in self._each], False
+        weights = LentWeights(self._learners, "this is an evaluation: expected it in the step")
+        runner = with_conditions(self._runner, lend=weights.lend)
         with self.consensus():
             for start in range(0, count, at_once):
                 asks = start > 0 and self._asked_to_end
@@ -268,7 +278,8 @@ class StepTrainer(BaseTrainer):
                 batch = self.batches.checked(self.samples.test_batch(slice(start + part.start, start + part.stop)))
                 batch = self._placed(batch)
                 call = Call(False, self.seed, self.done, own, mask=batch.mask, counts=(len(own),))
-                results.add_returned(self._run_code(self._evaluate, batch, call), len(own))
+                results.add_returned(self._run_code(runner, self._evaluate, batch, call), len(own))
+                weights.settle()
         if cut_short:
             for bound, kept in zip(self._each, statistics, strict=True):
                 bound.replica.buffers[...] = kept
@@ -348,6 +359,7 @@ class RunningStep:
         try:
             self._run.passes.clock.timed(self._run._meet)(where)
             yield
+            self._run._weights.refresh()
         finally:
             RECORDING.reset(tokens[0])
             STEP.reset(tokens[1])
