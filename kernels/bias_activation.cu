@@ -34,6 +34,13 @@ __device__ void forward(const T *x, const T *bias, T *out, T *slope, long long r
     }
 }
 
+template <typename F, typename W>
+__device__ __forceinline__ W times_slope(F, W dy, W kept) { return dy * F::slope(kept); }
+
+// ReLU chooses: a product with 0 would make NaN of an infinite gradient.
+template <typename W>
+__device__ __forceinline__ W times_slope(Relu, W dy, W y) { return y <= 0 ? W(0) : dy; }
+
 template <typename F, typename T, int length>
 __device__ void backward(const T *kept, const T *dy, T *out, long long count) {
     const long long start = (blockIdx.x * (long long)blockDim.x + threadIdx.x) * length;
@@ -42,7 +49,7 @@ __device__ void backward(const T *kept, const T *dy, T *out, long long count) {
     const Group<T, length> known = *(const Group<T, length> *)(kept + start);
     Group<T, length> slopes = *(const Group<T, length> *)(dy + start);
     for (int k = 0; k < length; ++k)
-        slopes.numbers[k] = narrow<T>(widen(slopes.numbers[k]) * F::slope(widen(known.numbers[k])));
+        slopes.numbers[k] = narrow<T>(times_slope(F(), widen(slopes.numbers[k]), widen(known.numbers[k])));
     *(Group<T, length> *)(out + start) = slopes;
 }
 

@@ -100,10 +100,10 @@ static void activation_backward_work(const void *job, Size start, Size stop, voi
     FOR_VECTORS(i, n, stop - start, {
         Vector y = load(kept + i, n), slope = y; /* GELU and SiLU have kept the slope itself */
         if (activation == IDENTITY) slope = splat(1);
-        if (activation == RELU) slope = where(y > splat(0), splat(1), splat(0));
         if (activation == TANH) slope = 1.0f - y * y;
         if (activation == SIGMOID) slope = y - y * y;
-        store(dx + i, load(dy + i, n) * slope, n);
+        Vector given = load(dy + i, n); /* ReLU chooses: a product with 0 would make NaN of an infinite gradient */
+        store(dx + i, activation == RELU ? where(y <= splat(0), splat(0), given) : given * slope, n);
     });
 }
 

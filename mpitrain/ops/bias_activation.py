@@ -203,7 +203,8 @@ def _identity_backward(y: Array, dy: Array, out: Array) -> None:
 
 
 def _relu_backward(y: Array, dy: Array, out: Array) -> None:
-    np.multiply(dy, np.greater(y, 0), out=out)
+    bits = f"u{out.itemsize}"  # their product with 0 is 0, also if dy is infinite; `where` is several times slower
+    np.multiply(dy.astype(out.dtype, copy=False).view(bits), ~np.less_equal(y, 0), out=out.view(bits))
 
 
 def _tanh_backward(y: Array, dy: Array, out: Array) -> None:

@@ -136,7 +136,7 @@ def _sort(x: Any, *arguments: Any, **options: Any) -> None:
     overwrite(_writable(x), np.sort(x, *arguments, **options))
 
 
-def _astype(x: Any, dtype: Any, order: str = "K", *more: Any, copy: bool = True, **options: Any) -> Array:
+def _astype(x: Any, dtype: Any, copy: bool = True, *more: Any, order: str = "K", **options: Any) -> Array:
     if more or options:
         raise no_rule("x.astype with these arguments")
     return elementwise.astype(x, dtype, copy)

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from refusals import refused
 
-from mpitrain import grad, nn, value_and_grad, virtual
+from mpitrain import emulated, grad, nn, value_and_grad, virtual
 
 X = np.array([1.0, 2.0, 3.0])
 LOST = "would lose the gradient of x: expected NumPy's functions on x itself; to join arrays use np.stack"
@@ -142,9 +142,12 @@ def test_the_gradient_is_that_of_what_was_computed(text, expected):
     assert X.tolist() == [1, 2, 3]
 
 
-def test_what_a_relu_drops_gets_0_below_an_infinite_gradient():
+@pytest.mark.parametrize("place", [np.asarray, emulated.asarray], ids=["host", "emulated"])
+@pytest.mark.parametrize("dtype", [np.float16, np.float32, np.float64])
+@pytest.mark.parametrize("relu", [lambda x: np.maximum(x, 0), nn.ReLU()], ids=["maximum", "layer"])
+def test_what_a_relu_drops_gets_0_below_an_infinite_gradient(relu, dtype, place):
     with np.errstate(divide="ignore"):
-        assert grad(lambda x: np.sqrt(np.maximum(x - 2, 0)).sum())(X).tolist() == [0, 0, 0.5]
+        assert grad(lambda x: np.sqrt(relu(x - 2)).sum())(place(X.astype(dtype))).tolist() == [0, 0, 0.5]
 
 
 def test_the_caller_may_change_the_argument_meanwhile():

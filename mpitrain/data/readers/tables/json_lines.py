@@ -65,7 +65,10 @@ class JsonLines(TableFile):
         """
         first = {folded(key): key for key in reversed(list(keys))}
         later = {key: first[folded(key)] for key in keys if key != first[folded(key)]}
-        if not later or (request.schema is not None and not request.schema.roles and request.purpose == "train"):
+        if (run := request.schema) is not None and not run.roles:
+            used = {column.name for column in run.columns}
+            later = {} if request.purpose == "train" else {key: later[key] for key in later.keys() - used}
+        if not later:
             return {}
 
         def together(task: int) -> list[str]:
