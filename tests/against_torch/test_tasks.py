@@ -17,6 +17,7 @@ import mpitrain  # noqa: E402
 from mpitrain.data import load  # noqa: E402
 from mpitrain.engines.solo import SoloWorld  # noqa: E402
 from mpitrain.models import embedding, pretrained, save_pretrained, transcribed  # noqa: E402
+from mpitrain.models.objectives import tagging  # noqa: E402
 from mpitrain.ops.ctc import ctc  # noqa: E402
 from mpitrain.optim import AdamW  # noqa: E402
 
@@ -194,3 +195,17 @@ def test_peft_loads_the_adapter_and_it_loads_here(folder, name, task, classes, d
     np.testing.assert_allclose(adapted(given)[0].detach(), merged, atol=1e-4)
     exported = pretrained("out", task=task.replace("preferences", "next token"))
     np.testing.assert_allclose(pretrained("adapter").predict(inputs), exported.predict(inputs), atol=1e-4)
+
+
+@pytest.mark.published
+@pytest.mark.parametrize("marks", ["BI", "IE", "BIES", "BMES"])
+def test_f1_is_that_of_seqeval(marks):
+    """Random tags also break their scheme, as those of an untrained network do."""
+    from seqeval.metrics import f1_score
+
+    tags = ["O", *(f"{mark}-{kind}" for mark in marks for kind in ("PER", "A-B"))]
+    truth, predicted = np.random.default_rng(0).integers(len(tags), size=(2, 300, 7))
+    predicted[::2, :5] = truth[::2, :5]
+    theirs = [[[tags[one].replace("M-", "I-") for one in row] for row in rows] for rows in (truth, predicted)]
+    (f1,) = tagging(tags).metrics
+    assert f1.value(f1.sums(np.eye(len(tags))[predicted], truth)) == pytest.approx(f1_score(*theirs), abs=1e-12)

@@ -142,9 +142,9 @@ def test_ranks_compute_what_one_does(command, task, options):
         (
             "preferences",
             "--virtual 2 --mesh pipeline=2",
-            "preferences: expected CPUs, and a mesh with only a data side",
+            "--mesh pipeline=2: expected data parallel ranks alone for preferences",
         ),
-        ("transcription", "--class-weights balanced", "expected classes to predict, but speech has transcription"),
+        ("transcription", "--class-weights balanced", "expected classes to predict, found transcription in speech"),
     ],
 )
 def test_options_that_a_task_does_not_allow(command, task, options, told):
@@ -225,3 +225,28 @@ def test_the_task_of_pairs_refuses_rows_with_a_negative(command, tmp_path):
     with pytest.raises(mpitrain.UsageError, match=r"3 texts in a row, expected 2 for this task; use .*\(texts=3\)"):
         mpitrain.Trainer(SoloWorld(), model, model.task, samples, lr=0.1, global_batch=18)
     mpitrain.Trainer(SoloWorld(), model, embedding(texts=3), samples, lr=0.1, global_batch=18).close()
+
+
+@pytest.mark.parametrize(
+    ("task", "key", "better", "worse"),
+    [("tags", "f1", 0.5, 0.0), pytest.param("transcription", "wer", 0.5, 1.0, marks=thorough)],
+)
+def test_a_sweep_and_runs_judge_by_the_metric_of_the_task(command, task, key, better, worse):
+    name, data, _ = RUNS[task]
+    write_model(Path("tiny").absolute(), name)
+    command(f"sweep --model tiny --data {data} --steps 1 --vary seed=1,2 --folder F")
+    for best in (1, 2):  # whose loss and accuracy are the worse ones
+        for seed in (1, 2):
+            found = json.loads((path := Path(f"F/seed={seed}/summary.json")).read_text())
+            own = {f"test_{key}": better if seed == best else worse, "test_loss": 1 + (seed == best)}
+            path.write_text(json.dumps(found | own | {"test_accuracy": 0.9 - 0.5 * (seed == best)}))
+        assert re.findall(r"F/seed=(\d)", command("runs F"))[0] == str(best)
+    assert f"  {key} " in command("runs .")
+
+
+@thorough
+def test_recalls_of_different_batches_are_not_ranked_against_each_other(command):
+    write_model(Path("tiny").absolute(), "bert")
+    out = command("sweep --model tiny --data pairs.csv --steps 1 --vary global_batch=3,18 --folder F")
+    assert re.findall(r"F/global-batch=(\d+)", out) == ["18", "3"]
+    assert "warning: the recall depends on the global batch, so only trials with the same one are compared" in out

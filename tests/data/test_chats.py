@@ -409,14 +409,13 @@ def test_parts_and_calls_may_switch_the_loss_off(more, read):
 @pytest.mark.parametrize("ending", [".jsonl", ".csv", ".parquet"])
 def test_a_column_that_marks_bad_answers_is_named(ending, read):
     records = [
-        {"id": at, "prompt": "Q", "completion": "A", "label": at > 0, "weight": at // 2 * 0.5, "seen": True}
-        for at in range(3)
+        {"prompt": "Q", "completion": "A", "label": at > 0, "weight": at // 2 * 0.5, "seen": True} for at in range(3)
     ]
     assert len(read(CHATML, *records, ending=ending)) == 3
     assert read.notes[1:] == [
-        f"{rows} false or 0: the column has no effect, and their answers are learnt like all others; remove the rows "
-        f"whose answers are not to be learnt"
-        for rows in ("2 rows with label", "4 rows with weight")
+        f"column {name} ({values}) has no effect: all rows are learnt, whatever it says; remove those that it marks as "
+        f"wrong; --ignore {name} confirms"
+        for name, values in (("label", "False, True"), ("weight", "0 to 0.5"))
     ]
 
 
@@ -458,7 +457,7 @@ def test_parquet_gives_what_json_gives(read):
 def test_a_chat_without_its_last_answer_gets_the_chosen_one(read):
     record = {"conversations": chat("Q", "A", "Q"), "chosen": {"from": "gpt", "value": "B"}, "rejected": "C"}
     assert learnt(read(CHATML, record)) == ["B<|im_end|>"]
-    assert read.notes[1].startswith("the chats are in conversations, chosen; not used: rejected;")
+    assert read.notes[1].startswith("not used: rejected; the chats are in other columns;")
     assert (
         learnt(read(CHATML, answered() | {"answer": "42"})) == ["A<|im_end|>"] and "not used: answer" in read.notes[0]
     )

@@ -101,7 +101,8 @@ def test_dates_in_any_spelling_are_what_strptime_reads(tmp_path, form):
     cells = [moment.strftime(form) for moment in moments]
     _, days, notes = one_column(tmp_path, cells)
     right = [datetime.datetime.strptime(cell, form) - datetime.datetime(1970, 1, 1) for cell in cells]
-    assert days.tolist() == pytest.approx([one / datetime.timedelta(1) for one in right], abs=1e-7) and notes == ()
+    assert days.tolist() == pytest.approx([one / datetime.timedelta(1) for one in right], abs=1e-7)
+    assert ["is read as one of 1969 to 2068" in note for note in notes] == [True] * ("%y" in form)
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """The readers of tags, texts that belong together, preferences and transcripts; and the metrics of these tasks."""
 
 import json
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -8,12 +9,16 @@ from published import write_data, write_model
 from refusals import refused
 from task_data import LETTERS, write_jsonl, write_task_data, write_task_model
 
-from mpitrain.data import IGNORED, load
+from mpitrain.data import IGNORED, catalogue, load
+from mpitrain.data.loading.request import Options
+from mpitrain.data.samples.batch import unpacked_targets
 from mpitrain.data.samples.entities import entities
+from mpitrain.data.samples.letters import Speller
 from mpitrain.models import embedding, pretrained
 from mpitrain.models.objectives import edit_distance, tagging, transcription
 
 WORDS, TAGS = ["tea", "good.", "#"], ["B-DISH", "O", "O"]
+PAIRS = list(zip(WORDS, TAGS, strict=True))
 
 
 @pytest.fixture(scope="module")
@@ -41,9 +46,7 @@ def read(models, tmp_path, monkeypatch):
 
 
 def conll(line, before=""):
-    return (
-        before + "".join(line.format(n + 1, *pair) for n, pair in enumerate(zip(WORDS, TAGS, strict=True))) + "\n"
-    ) * 3
+    return (before + "".join(line.format(n + 1, *pair) for n, pair in enumerate(PAIRS)) + "\n") * 3
 
 
 @pytest.mark.parametrize(
@@ -55,6 +58,9 @@ def conll(line, before=""):
         ("a.iob2", conll("{0}\t{1}\t{2}\t-\t-\n", "# text = tea good. #\n")),
         ("a.conll", "# sentence0\n0 tea B-DISH\n1 good. O\n2 # O\n\n" * 3),
         ("a.conll", conll("{0} {1} NN {2}\n")),
+        ("a.conll", "".join(f"{n} {word} {tag}\n" + "\n" * (word == "#") for n in "789" for word, tag in PAIRS)),
+        ("a.tsv", conll("doc\t{0}\t{1}\t{2}\n")),
+        ("a.conllu", conll("{0}\t{1}\t_\t{2}" + "\t_" * 6 + "\n", "#Source\n")),
         ("a.conll", conll("{1} _ _ {2}\n", "# id 7f\tdomain=en\n")),
         ("a.conll", conll("{1} {2}\n", "# sentence0\n")),
         ("a.tsv", conll("{0}\t{1}\t{2}\tO\n", "#\ta source\t[2009-10-17]\n")),
@@ -75,6 +81,29 @@ def test_the_first_token_of_each_word_has_its_tag(read, name, content):
 def test_a_sentence_may_begin_with_the_word_hash(read):
     batch = read("bert", "a.conll", "# O\ntea B-DISH\n\n" * 3).test_batch(slice(1))
     assert batch.targets.tolist() == [[IGNORED, 0, 1, IGNORED]]
+
+
+def test_a_text_file_with_the_tags_of_bmes_is_no_plain_text(read):
+    samples = read("bert", "a.txt", "tea B-X\nsoup M-X\nis M-X\nhot E-X\n\n" * 3)
+    assert sorted(samples.schema.classes) == ["B-X", "E-X", "M-X"]
+
+
+def test_a_second_column_of_entities_is_named_and_can_be_chosen(read):
+    samples = read("bert", "a.conll", "tea B-NP B-DISH\nis O O\n\n" * 3)
+    assert "column 2 marks entities, too, and is not used: the tags are those of column 3" in str(samples.report.notes)
+    chosen = read("bert", "a.conll", target="2")
+    assert chosen.schema.classes == ("O", "B-NP") and "marks entities" not in str(chosen.report.notes)
+    assert read("bert", "a.conll", schema=chosen.schema).test_batch(slice(1)).targets[0, 1] == 1
+
+
+@pytest.mark.parametrize(
+    ("text", "words"), [("हिंदी भाषा.", ["हिंदी", "भाषा", "."]), ("e\u0301te\u0301!", ["e\u0301te\u0301", "!"])]
+)
+def test_vowel_signs_and_accents_stay_in_their_word(read, text, words):
+    schema = read("bert", "a.conll", conll("{1} {2}\n")).schema
+    (path := Path("new.txt")).write_text(f"{text}\n")
+    samples = catalogue.read(path, None, Options(), schema=schema, purpose="predict")
+    assert [word for _, word in samples.report.keys.rows()] == words
 
 
 def test_the_tag_minus_100_does_not_count(read):
@@ -103,8 +132,8 @@ def test_a_long_sentence_loses_no_word(read):
         (
             "bert",
             "a.jsonl",
-            [{"query": "tea", "pos": ["hot"]}],
-            "1: a list or an object in pos, expected one text",
+            [{"query": "tea", "positive": [{"text": "hot"}]}] * 2,
+            "1: a list or an object in positive, expected one text",
         ),
         ("wav2vec2", "a.csv", "path,text\ngone.wav,a b\n", "line 2: no file 'gone.wav', expected the path of a sound"),
     ],
@@ -119,6 +148,41 @@ def test_the_texts_of_a_row_stay_neighbours(read, tmp_path):
     order = samples.order_of_epoch(6, 0, 1).reshape(-1, 3)
     assert (samples.count, samples.test_count) == (54, 6) and (np.diff(order[:, 0]) < 0).any()
     assert sorted(order.tolist()) == np.arange(54).reshape(-1, 3).tolist()
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "a.csv"])
+def test_of_a_list_of_positives_the_first_is_learnt_with_a_note(read, name):
+    rows = [{"query": f"how is word{n}", "pos": ["the tea", "the soup"]} for n in range(9)]
+    content = rows if name == "a.jsonl" else "query,pos\n" + "".join(f'{r["query"]},"{r["pos"]}"\n' for r in rows)
+    samples = read("bert", name, content, inputs=["query", "pos"])
+    batch = samples.test_batch(slice(2))
+    assert batch.inputs[1, batch.mask[1]].tolist() == [1, 11, 12, 2]
+    assert "9 rows with a list in pos, of which only the first text is used" in " ".join(samples.report.notes)
+
+
+def test_a_question_that_the_answers_repeat_stands_once(read):
+    def chat(answer):
+        return [{"role": role, "content": text} for role, text in (("system", "dear"), ("user", "tea"), answer)]
+
+    row = {"chosen": chat(("assistant", "hot")), "rejected": chat(("assistant", "cold"))}
+    alone, asked = (
+        read("llama", name, [one] * 2, target="chosen,rejected").test_batch(slice(1)).inputs[0]
+        for name, one in (("a.jsonl", row), ("b.jsonl", {"prompt": "tea"} | row))
+    )
+    assert asked.tolist() == alone.tolist()
+
+
+@pytest.mark.parametrize(
+    ("known", "word", "letters"),
+    [
+        (["c", "h", "ch", "a"], "chach", ["ch", "a", "ch"]),
+        (["\u095c", "a"], "a\u095c", ["a", "\u095c"]),  # which NFC takes apart
+        (["e", "\u0301"], "\xe9", ["e", "\u0301"]),
+        (["\xe9"], "e\u0301", ["\xe9"]),
+    ],
+)
+def test_letters_are_the_tokens_of_the_model(known, word, letters):
+    assert Speller(known, by_tokens=True).letters(word) == letters
 
 
 def test_pairs_with_a_score_are_not_taken_for_matches(read):
@@ -212,7 +276,8 @@ def test_other_steps_of_sentence_transformers_are_refused(tmp_path):
     [
         ("B-A I-A B-A O I-B I-A", {(0, 2, "A"), (2, 3, "A"), (4, 5, "B"), (5, 6, "A")}),
         ("S-A B-A E-A I-A U-A B-B L-B", {(0, 1, "A"), (1, 3, "A"), (3, 4, "A"), (4, 5, "A"), (5, 7, "B")}),
-        ("O NOUN B", set()),
+        ("B-A M-A M-A E-A S-A O M-A", {(0, 4, "A"), (4, 5, "A"), (6, 7, "A")}),
+        ("B M E S B E", {(0, 3, ""), (3, 4, ""), (4, 6, "")}),
     ],
 )
 def test_entities_are_those_of_conlleval(tags, expected):
@@ -237,3 +302,11 @@ def test_recall_takes_the_positives_and_negatives_of_all_rows():
     vectors = np.eye(4)[[0, 0, 1, 1, 2, 3]]  # the second anchor is nearest to the first row's negative
     assert embedding(3).loss(vectors, None, None).score_sum / 6 == 0.5
     assert embedding(3).loss(np.eye(4)[[0] * 6], None, None).score_sum / 6 == 0.25  # equal vectors only guess
+
+
+def test_recall_counts_the_same_text_in_another_row_as_a_hit(read):
+    rows = [{"query": f"how is word{n}", "passage": f"the {('tea', 'soup')[n // 3]} is hot"} for n in range(4)]
+    schema = read("bert", "a.jsonl", rows, inputs=["query", "passage"]).schema
+    targets = unpacked_targets(read("bert", "a.jsonl", schema=schema).test_batch(slice(8)).targets)
+    vectors = np.eye(2)[[0, 0, 0, 0, 1, 0, 1, 1]]  # only the third query is nearest to the other passage
+    assert embedding(2).loss(vectors, targets, None).score_sum / 8 == 3 / 4

@@ -67,6 +67,11 @@ RECIPES = {
     "fit_chats": Recipe(2, 4, "inputs/chats.py"),
     "fit_letters": Recipe(2, 4, "inputs/letters.py"),
     "fit_learners": Recipe(2, 13, "inputs/learners.py"),
+    **{
+        f"fit_{name}": Recipe(2, 4, f"inputs/{name}.py")
+        for name in ("years", "tag_file", "numbered", "more_tokens", "own_head", "inner_lora", "falling_rate")
+    },
+    "fit_own_attention": Recipe(2, 4, "inputs/own_attention.py"),
 }
 
 KILLED = """

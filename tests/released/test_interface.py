@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 import command_lines
+import methods
 import pytest
 from python_names import broken_call, fault, find, parse_signature
 
@@ -43,6 +44,12 @@ def test_a_record_unpacks_as_it_did(line):
     kind = find(*name.split(":"))
     assert [*kind._fields] == fields, "make what is new an attribute of a subclass, as `Evaluation` does"
     assert [*tuple.__new__(kind, fields)] == fields
+
+
+@pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")
+@pytest.mark.parametrize("path", sorted(HERE.glob("*/methods.txt")), ids=lambda path: path.parent.name)
+def test_methods_may_be_overridden_as_they_were(path):
+    assert {line: why for line in path.read_text().splitlines() if (why := methods.override_fault(line))} == {}
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -147,6 +154,16 @@ def test_a_signature_may_grow(new):
 )
 def test_a_signature_that_breaks_a_call_is_noticed(new):
     assert broken_call(parse_signature("(a, b=..., *, c=...)"), parse_signature(new))
+
+
+@pytest.mark.parametrize("parameters", ["(self, x)", "(self, x, call, more)"])
+def test_a_method_that_has_gained_or_lost_a_parameter_is_noticed(parameters):
+    assert methods.override_fault("mpitrain.nn:Linear.forward(self, x, call)") is None
+    assert methods.override_fault(f"mpitrain.nn:Linear.forward{parameters}")
+
+
+def test_an_optional_parameter_breaks_an_override_too():
+    assert methods.broken_override(parse_signature("(self, x)"), lambda self, x, more=None: None)
 
 
 def test_any_number_of_arguments_stays_so():

@@ -94,7 +94,6 @@ NETWORK = r"a network of \d+ parameters \(\w{8}\)"
         ("a2523c3/fit_transformer", "dropout=0.1", "dropout=0.2", NETWORK, NETWORK),
         ("a2523c3/fit_own_layers", "decay=0.05", "decay=0.1", "weight_decay=0.05", "weight_decay=0.1"),
         ("dc2c79a/fit", "epochs=4", "epochs=4, seed=1", "seed 0", "seed 1"),
-        ("dc2c79a/fit", "epochs=4", "epochs=4, clip=2", "no clip", "clip 2"),
     ],
 )
 def test_another_run_is_still_refused_and_stays(resume, tmp_path, stored, old, new, was, now):
@@ -102,6 +101,11 @@ def test_another_run_is_still_refused_and_stays(resume, tmp_path, stored, old, n
         resume(stored, old, new)
     kept = files_in(HERE / stored.replace("/", "/runs/") / "checkpoints")
     assert sorted(files_in(tmp_path / "run/checkpoints").values()) == sorted(kept.values())
+
+
+def test_another_clip_is_taken_with_a_warning(resume, capsys):
+    resume("dc2c79a/fit", "epochs=4", "epochs=4, clip=2")
+    assert "no clip has changed to clip 2; the run continues with that" in capsys.readouterr().err
 
 
 def text_with(checksum):

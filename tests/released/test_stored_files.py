@@ -31,6 +31,7 @@ SWEEPS = {
     for name, entry in json.loads(path.read_text()).items()
 }
 QUICK = {"a2523c3": ("fit_own_layers", "fit_own_container", "table", "published"), "931fe60": ("table",)}
+QUICK |= {"a2523c3-programs": (), "931fe60-programs": ()}  # test_old_programs.py continues these
 """The runs of 0.3.0 and 0.4.0 that `make test` takes. Their others are left to `make test-thorough`."""
 
 ONE_OF_EACH_FORMAT = [
@@ -122,13 +123,14 @@ def test_a_run_evaluates_as_it_did(here, expected):
 
 @pytest.mark.thorough(except_for=ONE_OF_EACH_FORMAT)
 @pytest.mark.parametrize("stored", cases("killed_after"))
-def test_a_run_resumes_to_the_same_end(launch, expected, tmp_path):
+def test_a_run_resumes_to_the_same_end(launch, stored, expected, tmp_path):
     made_by, run = expected["made_by"], tmp_path / "runs/stored"
     first_step = (run / "metrics.jsonl").read_text().partition("\n")[0]
     command = (made_by, "runs/stored") if made_by.endswith(".py") else ("-m", "mpitrain", "--resume", "runs/stored")
     job = launch(expected["ranks"], *command)
     out, err = job.communicate(timeout=60)
     assert job.returncode == 0, err
+    out = out[out.find("runs/stored") :] if "-programs/" in stored else out  # after their notes
     out = out.partition("\n")[2] if "harvest" in made_by and out.startswith(("line 202", "1 row")) else out  # its note
     assert out.startswith(f"runs/stored continues at step {expected['killed_after']} of ")  # nothing was dropped
     assert (run / "metrics.jsonl").read_text().startswith(first_step)

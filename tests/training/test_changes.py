@@ -212,8 +212,6 @@ def around(layer, *arguments):
     return {"model": lambda: network(nn.Sequential(inner=layer(*arguments)))}
 
 
-HALVING = {"lr": lambda step, steps: 0.5 if step < steps // 2 else 0.25}
-HALVES = "a schedule of lr that goes through 1, 1, 1, 1, 1, 1, 1, 1, 0.5, 0.5, 0.5, 0.5, 0.5 times its highest"
 INNER = "layer middle.inner"
 
 
@@ -222,12 +220,9 @@ INNER = "layer middle.inner"
     [
         ({"average": 0.9}, {"average": 0.5}, "average=0.9", "average=0.5"),
         ({}, {"average": 0.5}, "average=0.0", "average=0.5"),
-        ({"clip": 1.0}, {}, "clip=1.0", "clip=None"),
         ({}, {"seed": 1}, "seed=0", "seed=1"),
         ({}, {"precision": "fp64"}, "precision='fp32'", "precision='fp64'"),
         ({}, {"decays": "weights"}, "decays='all'", "decays='weights'"),
-        ({}, HALVING, "a constant lr", HALVES),
-        (HALVING, {}, HALVES, "a constant lr"),
         ({}, {"optimiser": AdamW}, "SGD as the optimiser", "AdamW as the optimiser"),
         (
             {"optimiser": AdamW},
@@ -266,11 +261,26 @@ def test_fit_names_the_field_and_both_values(tmp_path, before, after, was, now):
     assert files_in(tmp_path) == files
 
 
-def test_a_schedule_that_counts_its_calls_is_not_asked_ahead(tmp_path):
-    rates = iter([0.9, 0.5, 0.4, 0.3])  # `fit` has always taken one for itself
-    found = trained(tmp_path / "counted", 3, lr=lambda step, steps: next(rates))
-    expected = trained(tmp_path / "plain", 3, lr=lambda step, steps: (0.5, 0.4, 0.3)[step])
-    assert found["parameters_sha256"] == expected["parameters_sha256"]
+def test_a_schedule_is_called_once_for_each_step_that_is_taken(tmp_path):
+    calls = []
+
+    def rate(step, steps):
+        calls.append((step, steps))
+        return 0.5
+
+    trained(tmp_path, 2, lr=rate)
+    trained(tmp_path, 3, lr=rate)
+    assert calls == [(0, 16), (1, 16), (2, 16)]
+
+
+@pytest.mark.parametrize(("before", "after"), [(1.0, None), (None, 0.01), (1.0, 0.01)])
+def test_another_clip_is_taken_with_a_warning(tmp_path, capsys, before, after):
+    hashes = set()
+    for name, clip in (("same", before), ("other", after)):
+        trained(tmp_path / name, 1, clip=before, lr=5.0)
+        hashes.add(trained(tmp_path / name, 2, clip=clip, lr=5.0)["parameters_sha256"])
+    assert f"clip={before} has changed to clip={after}; the run continues with that" in capsys.readouterr().err
+    assert len(hashes) == 2
 
 
 def test_a_schedule_of_one_argument_is_refused_at_once(tmp_path):
@@ -284,10 +294,8 @@ def test_unusual_numbers_of_a_release_train_and_resume(tmp_path, options):
     assert trained(tmp_path, 2, **options)["resumed_at"] == 1
 
 
-def test_a_schedule_is_known_by_its_rates_and_may_follow_more_epochs(tmp_path, capsys):
+def test_a_schedule_may_be_another_function_and_follow_more_epochs(tmp_path, capsys):
     trained(tmp_path, 1, lr=partial(linear_decay, 0.5))
-    with pytest.raises(UsageError, match=r"saved with a schedule of lr that .*, found a schedule of lr that"):
-        trained(tmp_path, 2, lr=partial(linear_decay, 0.5, warmup=8))
     assert trained(tmp_path, 2, lr=lambda step, steps: linear_decay(0.5, step, steps))["resumed_at"] == 1
     assert capsys.readouterr().err == ""
     assert trained(tmp_path, 3, lr=partial(linear_decay, 0.5), epochs=9)["resumed_at"] == 2

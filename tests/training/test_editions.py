@@ -12,20 +12,21 @@ from mpitrain.training.loop import fit
 from mpitrain.training.trainer import Trainer
 
 
-def test_a_run_whose_columns_are_read_otherwise_today_names_its_edition(tmp_path, monkeypatch):
+def test_a_run_whose_columns_are_read_otherwise_today_goes_on_as_it_began(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("MPITRAIN_CACHE", str(tmp_path / "cache"))
     (path := tmp_path / "a.csv").write_text("size,y\n" + "".join(f"{n * 7 % 30}ha,{n / 7}\n" for n in range(100)))
 
-    def run(epochs, **options):
+    def run(folder, epochs, **options):
         samples = load(path, **options)
         model = Sequential(fc=Linear(samples.shape[0], 1))
         trainer = Trainer(mpitrain.init(), model, NUMBERS, samples, SGD, lr=0.01, global_batch=10, epochs=epochs)
-        fit(trainer, tmp_path / "run", progress="none")
-        return samples.shape, trainer.done
+        summary = fit(trainer, tmp_path / folder, progress="none")
+        return summary["resumed_at"], summary["parameters_sha256"], model.predict(samples.batch(slice(3))[0]).tolist()
 
-    assert run(1, edition=2) == ((30,), 9)
-    assert refused(run, 2).endswith("to continue this run, call load(..., edition=2)")
-    assert run(2, edition=2) == ((30,), 18)
+    assert (load(path, edition=2).shape, load(path).shape) == ((30,), (1,))
+    run("run", 1, edition=2)
+    assert run("run", 2) == (9, *run("straight", 2, edition=2)[1:])
+    assert "the run goes on with its data as it has read them so far" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("edition", [0, 4, "2"])

@@ -137,7 +137,7 @@ def test_one_learner_takes_the_steps_of_a_trainer():
     assert np.allclose(own.values, usual.values, atol=1e-6)
 
 
-@pytest.mark.parametrize("ranks", [5, *(pytest.param(ranks, marks=pytest.mark.thorough) for ranks in (2, 3, 8))])
+@pytest.mark.parametrize("ranks", [1, 5, *(pytest.param(ranks, marks=pytest.mark.thorough) for ranks in (2, 3, 8))])
 def test_many_ranks_equal_one(on_one_rank, ranks):
     for found in virtual.run(partial(trained, strategy=partial(DataParallel, bucket_bytes=1)), ranks).results:
         assert_close(found, on_one_rank)
@@ -359,7 +359,7 @@ def test_a_signal_saves_the_run(tmp_path):
     [
         ({"width": 6}, "generator: outputs=5 in layer up, found generator: outputs=6 in layer up"),
         ({"of_critic": {"optimiser": Adam}}, "critic: SGD as the optimiser, found critic: Adam as the optimiser"),
-        ({"of_critic": {"clip": 1}}, "critic: clip=0.5, found critic: clip=1"),
+        ({"of_critic": {"average": 0.5}}, "critic: average=0.0, found critic: average=0.5"),
         ({"of_critic": {"freeze": "up.bias"}}, "critic: critic.up.bias learning, found critic: critic.up.bias frozen"),
         ({"names": ("generator", "judge", "shadow")}, "the learners critic, generator, shadow, found the learners gen"),
     ],
@@ -371,10 +371,11 @@ def test_another_run_is_refused_by_what_has_changed(tmp_path, change, told):
 
 
 @pytest.mark.thorough
-def test_a_learning_rate_may_change_with_a_warning(tmp_path, capsys):
+def test_a_learning_rate_and_a_clip_may_change_with_a_warning(tmp_path, capsys):
     fit(gan(steps=1), tmp_path, progress="none")
-    fit(gan(of_critic={"lr": 0.01}), tmp_path, progress="none")
-    assert "critic: lr=0.05 has changed to critic: lr=0.01" in "".join(capsys.readouterr())
+    fit(gan(of_critic={"lr": 0.01, "clip": 1}), tmp_path, progress="none")
+    said = "".join(capsys.readouterr())
+    assert "critic: lr=0.05 has changed to critic: lr=0.01" in said and "critic: clip=0.5 has changed to" in said
 
 
 def test_each_network_is_loaded_by_its_name(tmp_path):

@@ -13,15 +13,17 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import pytest
+from published import write_model
+from task_data import write_task_data
 
 from mpitrain import Learner, Network, StepTrainer, Trainer, fit, nn, virtual
 from mpitrain.cli.options import train_options
-from mpitrain.data import Features, Stream
+from mpitrain.data import Features, Stream, load
 from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.models import CLASSES, Task
+from mpitrain.models import CLASSES, Task, embedding, pretrained
 from mpitrain.optim import SGD, Muon, ParameterGroup
 from mpitrain.parallel import SHARDED, DataParallel, SharedWeights, strategy_named
 from mpitrain.parallel.mesh import SIDES
@@ -40,7 +42,10 @@ LLAMA = "--model tiny/llama --data signs.npz"
 ON_GPU = "--device emulated --graphs"
 TINY = "--data signs.npz --hidden 4 4 --global-batch 8"
 
+PREFERRING = "--model llama --data preferences.jsonl --target chosen,rejected"
+
 # Arguments of `Trainer`, and those of `trained`.
+PAIRS, PREFERENCES = ("bert", "embeddings", "pairs.csv"), ("llama", "preferences", "preferences.jsonl")
 GPU = {"device": "emulated"}
 GRAPHED = GPU | {"graphs": True}
 SAME_BITS = {"reproducible": True}
@@ -107,6 +112,15 @@ EXAMPLES = [
     example("CNN MANY_CHANNELS", "--model cnn --channels 2 2 2"),
     example("REINITIALISE RANDOM_START", "--reinitialise fc1"),
     example("NESTEROV NO_MOMENTUM", "--nesterov --momentum 0"),
+    example("CLASS_WEIGHTS NO_CLASSES", "--data plane.npz --class-weights balanced"),
+    example("BUILT_FOR OTHER_TASK", published=("bert", "masked words", "tags.conll")),
+    example("ROWS CUT_ROWS", "--model bert --data pairs.csv --global-batch 8", published=PAIRS),
+    example("REFERENCE FROM_SCRATCH", f"{PREFERRING} --from-scratch"),
+    example("REFERENCE INIT_WEIGHTS", f"{PREFERRING} --init-weights llama/model.safetensors"),
+    example("REFERENCE GPU", f"{PREFERRING} --device emulated", GPU, published=PREFERENCES),
+    example("REFERENCE LAYER_SIDES", f"{PREFERRING} --virtual 2 --mesh pipeline=2", STAGES, published=PREFERENCES),
+    example("REFERENCE EXPERT_SIDE", f"{PREFERRING} --virtual 2 --mesh expert=2"),
+    example("REFERENCE PLANNED", f"{PREFERRING} --mesh auto"),
     example("OWN_STEP MODEL_SIDES", "", STAGES, own_step=True),
     example("OWN_STEP SHARDED_PARAMETERS", "", ALL_SHARDED, own_step=True),
     example("OWN_STEP OWN_MODELS", strategy="local", own_step=True),
@@ -147,7 +161,7 @@ EXAMPLES = [
     example("MEMORY NOT_PLANNED", "--memory 1G"),
     example("SCHEDULE NO_PIPELINE", "--pipeline gpipe", pipeline="gpipe"),
     example("PIPELINE SHARDED_GRADIENTS", "--mesh pipeline=2 --shard parameters", ALL_SHARDED, STAGES),
-    example("TENSOR MUON", "--mesh tensor=2 --optimiser muon", optimiser=Muon, mesh="tensor=2", ranks=2),
+    example("TENSOR WHOLE_MATRICES", "--mesh tensor=2 --optimiser muon", optimiser=Muon, mesh="tensor=2", ranks=2),
     example("OWN_COLLECTIVES OWN_PACE", "", layer=partial(Holding, 2), strategy="adpsgd", ranks=2),
     example("OWN_COLLECTIVES REPRODUCIBLE", "", SAME_BITS, layer=partial(Holding, 2), ranks=2),
     example("OWN_COLLECTIVES GRAPHS", "", GRAPHED, layer=partial(StaticHolding, 2), ranks=2),
@@ -193,16 +207,40 @@ def with_own_step(world, model, task, samples, lr, **options):
     return StepTrainer(world, {"only": Learner(model, SGD, lr=lr)}, lambda batch: None, samples, **options)
 
 
-def trained(ranks=1, layer=nn.ReLU, device=None, task=CLASSES, samples=SAMPLES, own_step=False, **options):
-    """Train a small network, with a `layer` in its middle, for 3 steps. Return its parameters as bytes."""
+def with_task(name, task, data):
+    """Return a tiny pretrained model for a task, that task, and samples from a file of `task_files`."""
+    model = pretrained(name, task=None if task == "masked words" else task)
+    return model, embedding(3) if task == "embeddings" else model.task, load(data, preprocessing=model.preprocessing)
+
+
+@pytest.fixture
+def task_files(one, tmp_path, monkeypatch):
+    """Writes tiny models and their data, if the example needs any."""
+    monkeypatch.chdir(tmp_path)
+    if "published" in one.program or one.command.startswith(PREFERRING):
+        write_task_data(tmp_path)
+        write_model(tmp_path / "llama", "llama")
+        write_model(tmp_path / "bert", "bert, masked words")
+
+
+def trained(
+    ranks=1, layer=nn.ReLU, device=None, task=CLASSES, samples=SAMPLES, own_step=False, published=(), **options
+):
+    """Train a small network with a `layer` in its middle, or one `with_task`, for 3 steps. Return its parameters."""
     found = device and find(device)
 
     def program(host):
-        model = nn.Sequential(fc1=nn.Linear(2, 4), middle=layer(), fc2=nn.Linear(4, 2))
+        model, own_task, own_samples = (
+            nn.Sequential(fc1=nn.Linear(2, 4), middle=layer(), fc2=nn.Linear(4, 2)),
+            task,
+            samples,
+        )
+        if published:
+            model, own_task, own_samples = with_task(*published)
         keywords = {"lr": 0.5, "global_batch": 8, "device": found} | options
         with (
             reach_devices(host, found) if found else nullcontext(host) as world,
-            (with_own_step if own_step else Trainer)(world, model, task, samples, **keywords) as trainer,
+            (with_own_step if own_step else Trainer)(world, model, own_task, own_samples, **keywords) as trainer,
         ):
             for _ in range(3):
                 trainer.step()
@@ -229,6 +267,7 @@ def said(monkeypatch):
 def command(here, tmp_path):
     """Runs the command line in a folder with small data. A first "-n 2" stands for a launcher."""
     np.savez(tmp_path / "signs.npz", x=POINTS, y=LABELS)
+    np.savez(tmp_path / "plane.npz", x=POINTS, y=POINTS.sum(axis=1))
 
     def run(text):
         words = ["--progress", "none", *text.split()]
@@ -253,22 +292,22 @@ def test_every_rule_has_an_example():
 
 
 @pytest.mark.parametrize("one", examples("command"))
-def test_the_command_line_refuses(command, said, tmp_path, one):
+def test_the_command_line_refuses(command, said, task_files, tmp_path, one):
     code, _, err = command(one.command)
     message, rule = err.removeprefix("mpitrain: ").removesuffix("\n"), rule_of(one)
     assert code == 2 and said.get(message) is rule, err
     assert message.startswith(flag(rule.blamed.option)) and "\n" not in message
     keywords = "|".join(OPTIONS.keys() - SIDES)
     assert not re.search(rf"[`{{}}]|\b({keywords})=", message)
-    assert not (tmp_path / "runs").exists()
+    assert not [*tmp_path.glob("runs/[!.]*")]
 
 
 @pytest.mark.parametrize("one", examples("program"))
-def test_a_trainer_refuses_or_warns(said, caplog, one):
+def test_a_trainer_refuses_or_warns(said, task_files, caplog, one):
     rule = rule_of(one)
     if rule.tolerated:
         assert np.isfinite(np.frombuffer(trained(**one.program), np.float32)).all()
-        (warning,) = caplog.messages
+        (warning,) = (line for line in caplog.messages if "tokenizer.json" not in line)
         message = warning.removesuffix("; the training goes on")
     else:
         with pytest.raises(UsageError) as refusal:
@@ -301,6 +340,15 @@ def test_a_message_is_in_the_words_of_its_caller(command, traits, to_a_command, 
     with pytest.raises(UsageError) as refusal:
         trained(**one.program)
     assert str(refusal.value) == to_a_program
+
+
+def test_an_optimiser_of_a_program_is_refused_by_its_own_name():
+    class Orthogonal(SGD):
+        def __init__(self, values, matrices=()):
+            super().__init__(values)
+
+    with pytest.raises(UsageError, match=r"^optimiser=Orthogonal: .* since it needs whole matrices"):
+        trained(optimiser=Orthogonal, mesh="tensor=2", ranks=2)
 
 
 def test_the_docs_have_the_table_of_the_rules():

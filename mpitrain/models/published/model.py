@@ -417,7 +417,7 @@ def pretrained(
         raise UsageError(
             f"tokenizer={tokenizer}: expected a folder with {TOKENIZER} and {TOKENIZER_CONFIG}, or a name on the hub"
         )
-    own = published.task
+    own = published._task
     has_own_task = bool(published.labels or published.head is Head.VECTORS)
     is_guessed = task is None and classes is None and has_own_task
     if own is not None and is_guessed and not (own.is_kept or published.adapter):

@@ -193,7 +193,7 @@ class Published:
     @property
     def preprocessing(self) -> Preprocessing:
         """What the model expects of its inputs."""
-        labels = self.labels if self.task and self.task.extends_labels else ()
+        labels = self.labels if self._task and self._task.extends_labels else ()
         cut = 0
         with suppress(UsageError):  # other tasks do not need these files; a network for vectors reports them
             cut = self.sentence_settings.longest if self.head is Head.VECTORS else 0
@@ -269,9 +269,13 @@ class Published:
         return next((head for head, end in endings.items() if end and any(one.endswith(end) for one in names)), None)
 
     @property
-    def task(self) -> ModelTask | None:
-        """The task of the published head."""
+    def _task(self) -> ModelTask | None:
         return self.head and task_with(self.head)
+
+    @property
+    def task(self) -> str:
+        """The name of the published head's task; "" if it is none of ours."""
+        return self._task.name if self._task else ""
 
     @cached_property
     def sentence_settings(self) -> SentenceSettings:

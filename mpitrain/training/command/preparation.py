@@ -135,9 +135,12 @@ class Ranks(Team):
         try:
             while not self._meet(share, bar):
                 pass
+        except BaseException:
+            share.last = -1
+            raise
         finally:
-            share.last = min([share.last, *share.faults]) if sys.exception() is None else -1
             bar.close()
+        share.last = min([share.last, *share.faults])
         if share.last < len(tasks):
             owner = share.last % self.size
             raise UsageError(text_of(self.world, str(share.faults.get(share.last, "")), owner), agreed=True)

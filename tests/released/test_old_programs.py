@@ -1,0 +1,81 @@
+"""Programs of a release that were killed in that release, and go on unchanged in today's code.
+
+Each of them would build another network today, or read its data otherwise.
+"""
+
+import json
+import runpy
+import shutil
+import sys
+from contextlib import nullcontext
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+from stored_runs import final_metrics
+
+import mpitrain
+from mpitrain import Learner, StepTrainer, Trainer, nn
+from mpitrain.data import Features
+from mpitrain.engines.solo import SoloWorld
+from mpitrain.optim import SGD
+
+HERE = Path(__file__).parent
+RUNS = {
+    f"{path.parent.name}/runs/{name}": entry
+    for path in sorted(HERE.glob("*-programs/runs.json"))
+    for name, entry in json.loads(path.read_text()).items()
+}
+
+
+@pytest.fixture
+def program(stored, tmp_path, monkeypatch):
+    """The path of the program that has made a stored run. A copy of the run is in the folder `run`."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "argv", ["program", "run"])
+    monkeypatch.setattr(mpitrain, "init", lambda: nullcontext(SoloWorld()))
+    shutil.copytree(HERE / "inputs", "inputs")
+    shutil.copytree(HERE / stored, "run")
+    return RUNS[stored]["made_by"]
+
+
+@pytest.mark.parametrize("stored", RUNS)
+def test_a_program_continues_to_the_end_of_its_release_and_loads_that(program, stored, capsys):
+    names = runpy.run_path(program, run_name="__main__")
+    out, err = capsys.readouterr()
+    assert f"run continues at step {RUNS[stored]['killed_after']} of " in out and "changed" not in err
+    final = final_metrics(Path("run"))
+    for key in ("step", "train_loss", "test_loss"):
+        assert final[key] == pytest.approx(RUNS[stored]["final"][key], abs=1e-4)
+    if "years" not in stored:  # whose network only `fit` can adapt, with the samples
+        inputs = names["samples"].test_batch(slice(2))[0]
+        loaded = mpitrain.load("run", names["network"]())
+        np.testing.assert_allclose(loaded.predict(inputs), names["model"].predict(inputs), atol=1e-5)
+
+
+@pytest.mark.parametrize("stored", [name for name in RUNS if name.endswith(("own_head", "more_tokens"))])
+def test_exported_weights_fit_the_network_that_the_program_builds(program, here):
+    assert here("checkpoint", "export", "run", "--layout", "mpitrain", "-o", "exported")[0] == 0
+    weights, model = load_file("exported"), runpy.run_path(program)["network"]()
+    nn.load_weights(model, weights)
+    assert model.shapes() == {name: array.shape for name, array in weights.items()}
+
+
+@pytest.mark.parametrize("stored", ["a2523c3-programs/runs/fit_tag_file"])
+def test_a_new_run_of_the_program_on_tags_is_told_what_it_trains(program, capsys):
+    shutil.rmtree("run")
+    runpy.run_path(program, run_name="__main__")
+    assert "with these it now trains tags" in capsys.readouterr().err
+
+
+@pytest.mark.filterwarnings("ignore:.* is deprecated:DeprecationWarning")
+def test_a_step_trainer_has_the_members_that_were_released_for_it():
+    """The lists know only classes, so they cannot see an attribute that an instance lacks."""
+    points = np.zeros((4, 1), np.float32)
+    samples, learner = Features("zeros", None, points, points, points, points), Learner(nn.Linear(1, 1), SGD, lr=0.1)
+    trainer = StepTrainer(SoloWorld(), {"only": learner}, lambda batch: None, samples, global_batch=2)
+    lines = (HERE / "931fe60/names.txt").read_text().splitlines()
+    members = [line.partition(".")[2].partition("(")[0] for line in lines if line.startswith("mpitrain:StepTrainer.")]
+    assert len(members) > 40 and [name for name in members if not hasattr(trainer, name)] == []
+    assert isinstance(trainer, Trainer)
