@@ -143,4 +143,5 @@ def test_ranks_that_multiply_in_different_ways_are_refused(launch, option):
     process = launch(2, "-c", UNLIKE, "auto,numpy", *option.split())
     _, err = process.communicate(timeout=120)
     assert process.returncode == 2
-    assert f"mpitrain: {option}: ranks multiply matrices in different ways (compiled kernels; " in err
+    named = option.replace("--optimiser muon", "the optimiser Muon")
+    assert f"mpitrain: {named}: ranks multiply matrices in different ways (compiled kernels; " in err

@@ -248,7 +248,7 @@ def _meet(name: str, world: World, x: Any, free: int | None = None, **options: A
     if not isinstance(world, World):
         found = "an array" if is_array(world) else f"a {type(world).__name__}"
         raise refusal(f"parallel.{name}: the first argument is {found}, expected a World; write {name}(world, x)")
-    x = as_operand(x)
+    x = np.array(None) if x is None else as_operand(x)  # as in MPI programs, where only the root has a value
     if x.dtype.kind not in "biufc" and x.dtype.name != "bfloat16":
         raise refusal(f"parallel.{name}: found {x.dtype}, expected an array of numbers on every rank")
     if (lockstep := present_recording().exchanges.lockstep) is not None:  # a rank that skips this call waits there

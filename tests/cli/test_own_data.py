@@ -41,6 +41,8 @@ def test_data_shows_what_would_be_read(told, tmp_path):
         "            soil    3 categories: Löss, clay, sand\n"
         "            width   number, some missing\n"
         "target    species: 3 classes: alder (90), birch (95), cedar (115)\n"
+        "not used  id: it only numbers the rows\n"
+        "a sample  [-0.243, 1, 0, 0, -0.221, 0] -> birch\n"
         "model     mlp\n"
         "note      column id is left out: it only numbers the rows; --numbers id keeps it\n"
         "note      missing cells: 27 of width\n"

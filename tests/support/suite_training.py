@@ -16,7 +16,7 @@ from mpitrain.data import Images, load
 from mpitrain.data.text.windows import Memory
 from mpitrain.engines.agreement import agreed
 from mpitrain.engines.solo import SoloWorld
-from mpitrain.errors import UsageError
+from mpitrain.errors import Diverged, UsageError
 from mpitrain.training import loop
 from mpitrain.training.command.build import build
 from mpitrain.training.command.config import Config
@@ -27,7 +27,6 @@ from mpitrain.training.loop.signals import Asked
 from mpitrain.training.loop.summary import replicas_alike
 from mpitrain.training.store.checkpoint import Checkpoint, Writer, newest
 from mpitrain.training.store.run_folder import RunFolder
-from mpitrain.training.trainer import Diverged
 
 STEPS = 10
 
