@@ -7,6 +7,7 @@ import math
 import re
 import tomllib
 from collections.abc import Callable, Mapping
+from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -82,8 +83,15 @@ def _add_frozen_files(manifest: Manifest) -> Manifest:
 
 
 def _add_index(manifest: Manifest) -> Manifest:
-    """Say that there is none: one rank makes it from the headers of the files."""
-    return manifest | {"format": 12, "kinds": None, "holders": None}
+    """Say that there is none: one rank makes it from the headers of the files.
+
+    For a function as `lr`, such a run has stored the first and the highest rate. Today none is stored.
+    """
+    run = deepcopy(manifest.get("description", {}))
+    for learner in run.get("learners", ()):
+        for part in (run, learner) if learner.get("first_lr") is not None else ():
+            part.get("options", {}).pop("lr", None)
+    return manifest | {"format": 12, "kinds": None, "holders": None} | ({"description": run} if run else {})
 
 
 def migrate_epoch(sums: np.ndarray, predictions: int) -> np.ndarray:

@@ -346,11 +346,20 @@ def _allow_attend_without_variant(attention: Any) -> None:
     def adapt(subclass: type, **keywords: Any) -> None:
         super(attention, subclass).__init_subclass__(**keywords)
         for name, method in methods.items():
-            own = getattr(getattr(subclass, name), "__code__", None)  # it may come from a mixin
-            if own and own.co_argcount == method.__code__.co_argcount - 1:
-                setattr(subclass, name, _without_variant(getattr(subclass, name), method.__code__.co_argcount))
+            own, count = getattr(subclass, name), method.__code__.co_argcount  # it may come from a mixin
+            if not hasattr(own, "takes_variant") and _lacks_variant(own, count):
+                setattr(subclass, name, _without_variant(own))
 
     attention.__init_subclass__ = classmethod(adapt)
+
+
+def _lacks_variant(method: Callable[..., Any], count: int) -> bool:
+    """Return whether a method has the parameters of 0.3.0, perhaps with optional ones, and not today's `count`."""
+    from inspect import signature
+
+    parameters = signature(method).parameters.values()
+    required = sum(one.default is one.empty and one.kind is not one.VAR_KEYWORD for one in parameters)
+    return required < count and not any(one.name == "variant" or one.kind is one.VAR_POSITIONAL for one in parameters)
 
 
 def _with_default_variant(method: Callable[..., Any]) -> Callable[..., Any]:
@@ -368,17 +377,18 @@ def _with_default_variant(method: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
-def _without_variant(override: Callable[..., Any], count: int) -> Callable[..., Any]:
+def _without_variant(override: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(override)
     def call(*arguments: Any, **keywords: Any) -> Any:
-        if len(arguments) < count:  # from the program itself
-            return override(*arguments, **keywords)
+        if not isinstance(arguments[4:] and arguments[4], import_module("mpitrain.ops.attention").Variant):
+            return override(*arguments, **keywords)  # the program itself calls it
         token = _VARIANT.set(arguments[4])
         try:
             return override(*arguments[:4], *arguments[5:])
         finally:
             _VARIANT.reset(token)
 
+    vars(call)["takes_variant"] = True
     return call
 
 

@@ -5,20 +5,20 @@ The command line builds its trainer from the checkpoint. A program has built its
 """
 
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from itertools import combinations
 from typing import Any
 
 from mpitrain.compat.run_texts import Built, text_changes
-from mpitrain.data.catalogue import as_released
+from mpitrain.compat.tables import has_same_options, resize
+from mpitrain.data.catalogue import reader_of
 from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.files import FAULTS
 from mpitrain.log import logger
-from mpitrain.nn.container import descendants, joined, leaves
+from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layout import Layout, adapt_network
@@ -59,25 +59,26 @@ def _adapt(trainer: BaseTrainer, saved: Checkpoint, say: Say) -> None:
     weights, is_resized = agreed(world, stored.stand_ins), False
     for learner in trainer._learners.values():
         changed = agreed(world, partial(adapt_network, learner.model, weights))
-        frozen = _frozen_in_run(learner, stored.frozen)
+        frozen = _frozen_in_run(learner, stored.frozen, saved.origin)
         if frozen != learner.frozen and not changed:
             say(f"the run keeps its {len(frozen)} frozen parameters; a new run has {len(learner.frozen)}")
         for layer in (gained := _gained_dropout(learner.model, saved.origin)):
             layer.dropout, changed = 0.0, True
         if gained:
             say("the run goes on without dropout of attention weights, as it began")
-        if _sizes(samples) != _sizes(today) and _resize(learner.model, stored.shapes):
+        if _sizes(samples) != _sizes(today) and resize(learner.model, stored.shapes, schema_in(samples)):
             changed = is_resized = True
         shapes = Layout.of(learner.model).shapes if changed else learner.partition.whole.shapes
         fits = all(name in weights and weights[name].shape == shape for name, shape in shapes.items())
+        if not fits and _sizes(samples) != _sizes(today):
+            raise _other_sizes(saved, samples)
         if fits and (changed or frozen != learner.frozen):
-            learner.replace(Start({name: weights[name] for name in shapes}, samples), frozen)
-        elif not fits and _sizes(samples) != _sizes(today):
-            raise UsageError(
-                f"{saved.path}: its data were read with other inputs or classes than today, and the network cannot "
-                f"take those; build it for load(..., edition={getattr(schema_in(samples), 'edition', 1)})",
-                agreed=True,
-            )
+            try:
+                learner.replace(Start({name: weights[name] for name in shapes}, samples), frozen)
+            except ValueError as error:
+                if not is_resized:
+                    raise
+                raise _other_sizes(saved, samples) from error  # the program's code has the size, too
         elif samples is not today:
             learner.take(samples, shown)
     trainer._connect()
@@ -85,6 +86,14 @@ def _adapt(trainer: BaseTrainer, saved: Checkpoint, say: Say) -> None:
         for name in vars(today).keys() - vars(samples):
             vars(today).pop(name, None)
         vars(today).update(vars(samples))
+
+
+def _other_sizes(saved: Checkpoint, samples: Any) -> UsageError:
+    return UsageError(
+        f"{saved.path}: its data were read with other inputs or classes than today, and the network cannot take those; "
+        f"build it as it was, for load(..., edition={getattr(schema_in(samples), 'edition', 1)})",
+        agreed=True,
+    )
 
 
 def _samples_of_run(trainer: BaseTrainer, saved: Checkpoint) -> tuple[Any, tuple[float, ...]]:
@@ -96,13 +105,23 @@ def _samples_of_run(trainer: BaseTrainer, saved: Checkpoint) -> tuple[Any, tuple
     world, today, checksum = trainer.world, trainer.samples, saved.origin.data
     if data_differ(world, today, trainer.shown, checksum):
         schema = agreed(world, lambda: read_schema(saved))
-        read_again = partial(as_released, today, 1 if schema is None else schema.edition, schema)
-        for other in (read_again, lambda: scaled_as(today, schema_of_run(saved, saved.origin.samples))):
+        for other in (
+            partial(_read_again, today, schema),
+            lambda: scaled_as(today, schema_of_run(saved, saved.origin.samples)),
+        ):
             if (samples := agreed(world, other)) is not None:
                 shown = known_by(world, samples)
                 if not data_differ(world, samples, shown, checksum):
                     return samples, shown
     return today, trainer.shown
+
+
+def _read_again(samples: Any, schema: Schema | None) -> Any:
+    """Return a program's samples, read through a run's `schema`; None if it has asked for others than the run's."""
+    if (found := reader_of(samples)) is not None and (schema is None or has_same_options(found[1], schema)):
+        with suppress(UsageError):
+            return found[0](edition=1 if schema is None else schema.edition, schema=schema)
+    return None
 
 
 def _meaning(schema: Schema | None) -> tuple[Any, ...]:
@@ -117,39 +136,11 @@ def _sizes(samples: Any) -> tuple[Any, ...]:
     return samples.classes, samples.shape[-1:] if samples.kind not in ("text", "texts") else ()
 
 
-def _resize(model: Layer, shapes: Mapping[str, tuple[int, ...]]) -> bool:
-    """Give the layers of a program the stored `shapes`, by those of their attributes that hold a size which differs.
-
-    Return True if any layer has changed.
-    """
-    changed = False
-    for path, layer in leaves(model):
-        pairs = [(own, shapes.get(joined(path, name), own)) for name, own in _shapes_of(layer).items()]
-        sizes = {now: was for own, stored in pairs for now, was in zip(own, stored, strict=False) if now != was}
-        before = dict(vars(layer))
-        others = [(name, other) for name, value in before.items() if (other := _with_sizes(value, sizes)) is not value]
-        for chosen in (some for count in range(1, 4) for some in combinations(others, count)):
-            vars(layer).update(chosen)
-            if [*_shapes_of(layer).values()] == [stored for _, stored in pairs]:
-                changed = True
-                break
-            vars(layer).update(before)
-    return changed
-
-
-def _shapes_of(layer: Layer) -> dict[str, tuple[int, ...]]:
-    return {one.name: one.shape for one in layer.parameters()} | {one.name: one.shape for one in layer.buffers()}
-
-
-def _with_sizes(value: Any, sizes: Mapping[int, int]) -> Any:
-    """Return a number or a shape with other `sizes`; the same object if it has none of them."""
-    if type(value) is tuple and any(type(one) is int and one in sizes for one in value):
-        return tuple(_with_sizes(one, sizes) for one in value)
-    return sizes.get(value, value) if type(value) is int else value
-
-
-def _frozen_in_run(learner: BoundLearner, stored: frozenset[str]) -> frozenset[str]:
+def _frozen_in_run(learner: BoundLearner, stored: frozenset[str], origin: Origin) -> frozenset[str]:
     """Return the frozen parameters of a learner: in parts that declare theirs, those that the run has `stored` so."""
+    options = origin.description.get("options")
+    if options and not learner.description.own_step and options.get("freeze", []) != [*(learner.options.freeze or ())]:
+        return learner.frozen  # the program has changed
     parts = [path for path, part in descendants(learner.model) if part.always_frozen or part.constant_layers]
     within = tuple(f"{path}." if path else "" for path in parts if learner.learns)
     others = frozenset(name for name in learner.frozen if not name.startswith(within))

@@ -21,7 +21,7 @@ from mpitrain.data.loading.team import Team
 from mpitrain.data.samples.labelled import Images
 from mpitrain.data.samples.preprocessing import BEYOND_THE_TABLE
 from mpitrain.data.samples.protocols import DescribedSamples, SampleKind
-from mpitrain.data.samples.schema import Schema
+from mpitrain.data.samples.schema import Schema, schema_in
 from mpitrain.data.tasks import function_named
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
@@ -156,25 +156,18 @@ def load(
     purpose: Purpose = "train" if schema is None else "score"
     samples = read(name, path, given, schema=schema, purpose=purpose, edition=1 if old_rules else edition)
     if schema is None and not old_rules:
-        _AS_RELEASED[samples] = partial(read, name, path, given)
+        _READERS[samples] = partial(read, name, path, given)
     for note in notes_of(samples):
         logging.getLogger("mpitrain.data").warning("%s: %s", samples.name, note)
     return samples
 
 
-_AS_RELEASED = WeakKeyDictionary[object, Callable[..., DescribedSamples]]()
+_READERS = WeakKeyDictionary[object, "partial[DescribedSamples]"]()
 
 
-def as_released(samples: object, edition: int, schema: Schema | None = None) -> DescribedSamples | None:
-    """Return samples that `load` has read, read again by the rules of an `edition`, or through a run's `schema`.
-
-    Return None for other samples, and if those rules refuse the data.
-    """
-    again = next((again for loaded, again in list(_AS_RELEASED.items()) if loaded is samples), None)
-    try:
-        return None if again is None else again(edition=edition, schema=schema)
-    except UsageError:
-        return None
+def reader_of(samples: object) -> tuple[Callable[..., DescribedSamples], Options] | None:
+    """Return `read` with the arguments for which `load` has returned these samples, and their options; else None."""
+    return next(((again, again.args[2]) for loaded, again in list(_READERS.items()) if loaded is samples), None)
 
 
 def notes_of(samples: object) -> tuple[str, ...]:
@@ -313,7 +306,9 @@ def _read_as(format: str, request: Request) -> DescribedSamples:
         request.options, request.notes = options, notes
         return _read_as(format, request)
     roles = request.roles.checked()
-    return replace(samples, schema=replace(samples.schema, roles=roles)) if roles and not request.schema else samples
+    if request.schema is not None or schema_in(samples) is None:
+        return samples
+    return replace(samples, schema=replace(samples.schema, roles=roles, options=request.options.chosen()))
 
 
 def explained(path: Path, fault: OSError | MemoryError) -> UsageError:

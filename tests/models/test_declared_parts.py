@@ -66,6 +66,14 @@ def test_the_table_grows_only_for_an_id_that_a_sample_has(tiny, grows):
     assert (model.shapes()["embed.weight"][0], "embed.weight" in changed) == (VOCABULARY + grows, grows)
 
 
+def test_it_also_grows_for_layers_that_are_built_for_all_tokens_and_on_request(tiny):
+    model = nn.Sequential(inner=pretrained(tiny), last=nn.Linear(VOCABULARY + 1, VOCABULARY))
+    assert np.isfinite(trainer_of(model).step().loss)
+    asked = pretrained(tiny, tokenizer=tiny)
+    assert asked.shapes()["embed.weight"][0] == VOCABULARY + 1
+    assert pretrained(tiny).predict([[1, VOCABULARY]]).tolist() == asked.predict([[1, VOCABULARY]]).tolist()
+
+
 @pytest.mark.parametrize("grows", [False, pytest.param(True, marks=pytest.mark.thorough)])
 def test_so_it_does_on_the_command_line(tiny, here, tmp_path, grows):
     (tmp_path / "a.txt").write_text("the tea is good . " * 20 + "[IMAGE] " * grows + "thank you " * 20)

@@ -17,7 +17,9 @@ from stored_runs import final_metrics
 
 import mpitrain
 from mpitrain import Learner, StepTrainer, Trainer, nn
+from mpitrain.compat.tables import resize
 from mpitrain.data import Features
+from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.optim import SGD
 
@@ -48,10 +50,9 @@ def test_a_program_continues_to_the_end_of_its_release_and_loads_that(program, s
     final = final_metrics(Path("run"))
     for key in ("step", "train_loss", "test_loss"):
         assert final[key] == pytest.approx(RUNS[stored]["final"][key], abs=1e-4)
-    if "years" not in stored:  # whose network only `fit` can adapt, with the samples
-        inputs = names["samples"].test_batch(slice(2))[0]
-        loaded = mpitrain.load("run", names["network"]())
-        np.testing.assert_allclose(loaded.predict(inputs), names["model"].predict(inputs), atol=1e-5)
+    inputs = names["samples"].test_batch(slice(2))[0]
+    fresh = nn.Sequential(head=nn.Linear(2, 2)) if "years" in stored else names["network"]()  # as in a new process
+    np.testing.assert_allclose(mpitrain.load("run", fresh).predict(inputs), names["model"].predict(inputs), atol=1e-5)
 
 
 @pytest.mark.parametrize("stored", [name for name in RUNS if name.endswith(("own_head", "more_tokens"))])
@@ -60,6 +61,36 @@ def test_exported_weights_fit_the_network_that_the_program_builds(program, here)
     weights, model = load_file("exported"), runpy.run_path(program)["network"]()
     nn.load_weights(model, weights)
     assert model.shapes() == {name: array.shape for name, array in weights.items()}
+
+
+@pytest.mark.parametrize(("hidden", "is_resized"), [(8, True), (12, True), (64, False)])
+def test_only_the_sizes_that_follow_from_the_data_are_adapted(hidden, is_resized):
+    def network(inputs, hidden):
+        return nn.Sequential(norm=nn.LayerNorm(inputs), up=nn.Linear(inputs, hidden), head=nn.Linear(hidden, 5))
+
+    model, stored = network(3, hidden), network(2, 8).shapes()
+    schema = Schema(kind="features", shape=(2,), columns=(Column("rain", "number"),), classes=tuple("abcde"), edition=2)
+    assert resize(model, stored, schema) == is_resized
+    assert model.shapes() == (stored if is_resized else network(3, hidden).shapes())
+
+
+@pytest.mark.parametrize("kind", ["decorated", "with an option"])
+def test_other_overrides_of_attend_get_what_they_got(kind):
+    class Decorated(nn.Attention):
+        @np.errstate(under="ignore")
+        def attend(self, heads, mask, causal):
+            return super().attend(heads, mask, causal)
+
+    class WithOption(nn.Attention):
+        def attend(self, heads, mask, causal, keep=False):
+            assert keep is False
+            return super().attend(heads, mask, causal)
+
+    own = type("Below", (Decorated if kind == "decorated" else WithOption,), {})
+    x, layers = np.random.default_rng(0).normal(size=(2, 5, 4)), [one(4, 2, True) for one in (own, nn.Attention)]
+    for layer in layers:
+        nn.init_weights(layer)
+    assert layers[0].predict(x).tolist() == layers[1].predict(x).tolist()
 
 
 @pytest.mark.parametrize("stored", ["a2523c3-programs/runs/fit_tag_file"])

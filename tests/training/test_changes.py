@@ -283,6 +283,12 @@ def test_another_clip_is_taken_with_a_warning(tmp_path, capsys, before, after):
     assert len(hashes) == 2
 
 
+def test_a_function_in_the_place_of_a_number_is_noticed(tmp_path):
+    trained(tmp_path, 1)
+    with pytest.raises(UsageError, match=r"lr=0\.5 has changed to a function as lr"):
+        trained(tmp_path, 1, lr=lambda step, steps: 0.1)
+
+
 def test_a_schedule_of_one_argument_is_refused_at_once(tmp_path):
     with pytest.raises(TypeError, match="lr: expected a function of two arguments"):
         trained(tmp_path, 1, lr=lambda step: 0.1)
@@ -340,7 +346,7 @@ def test_every_argument_that_changes_what_a_layer_computes_is_noticed(layer, arg
         ({}, {"ranks": 2, "mesh": "tensor=2"}),
         ({}, {"ranks": 3, "strategy": ShardedOptimiser}),
         ({"ranks": 4, "mesh": "data=2,pipeline=2", "slowdown": 2}, {}),
-        ({}, {"clip": 0, "optimiser": partial(SGD, momentum=0.9), "lr": lambda step, steps: 0.5}),
+        ({}, {"clip": 0, "optimiser": partial(SGD, momentum=0.9)}),
     ],
 )
 def test_fit_may_change_how_a_run_computes_and_how_long(tmp_path, capsys, before, after):

@@ -1,5 +1,8 @@
 """A program whose run was begun under earlier rules for reading data."""
 
+import re
+from dataclasses import replace
+
 import pytest
 from refusals import refused
 
@@ -27,6 +30,26 @@ def test_a_run_whose_columns_are_read_otherwise_today_goes_on_as_it_began(tmp_pa
     run("run", 1, edition=2)
     assert run("run", 2) == (9, *run("straight", 2, edition=2)[1:])
     assert "the run goes on with its data as it has read them so far" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+@pytest.mark.parametrize("other", [{"inputs": ["b"]}, {"inputs": ["a", "b"], "ignore": "a"}, {"inputs": ["b", "c"]}])
+def test_a_program_that_asks_for_other_columns_is_not_given_those_of_the_run(tmp_path, monkeypatch, other, is_older):
+    monkeypatch.setenv("MPITRAIN_CACHE", str(tmp_path / "cache"))
+    rows = "".join(f"{n * 7 % 30},{n * 3 % 11},{n * 5 % 13},{n / 7}\n" for n in range(50))
+    (path := tmp_path / "a.csv").write_text(f"a,b,c,y\n{rows}")
+
+    def run(samples):
+        model = Sequential(fc=Linear(samples.shape[0], 1))
+        fit(
+            Trainer(mpitrain.init(), model, NUMBERS, samples, lr=0.01, global_batch=10),
+            tmp_path / "run",
+            progress="none",
+        )
+
+    first = load(path, inputs=["a", "b"])
+    run(replace(first, schema=replace(first.schema, roles=(), options=None)) if is_older else first)
+    assert re.search("holds another run|the data have changed", refused(run, load(path, **other)))
 
 
 @pytest.mark.parametrize("edition", [0, 4, "2"])

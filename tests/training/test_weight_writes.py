@@ -61,6 +61,44 @@ def test_clipped_weights_are_those_of_numpy(ranks, options, is_first):
         np.testing.assert_allclose(found, by_numpy(is_first), atol=5e-3 if "precision" in options else 1e-6)
 
 
+@pytest.mark.parametrize("options", [{"precision": "bf16"}, {"strategy": ShardedOptimiser}])
+@pytest.mark.parametrize("way", ["fetched before the run", "in the loss", "assigned", "scaled"])
+def test_no_way_to_write_is_lost(way, options):
+    def program(world):
+        net = Learner(nn.Linear(3, 2), SGD, lr=0.0, initial=START)
+
+        def loss(x, lent):
+            if way == "in the loss":
+                lent["weight"][...] = 0
+            return net(x).sum(axis=1)
+
+        def step(batch):
+            net.learn(loss, batch.inputs, dict(net.network.values))
+            if way == "fetched before the run":
+                early[...] = 0
+            elif way == "assigned":
+                net.network.values["weight"] = 0
+            elif way == "scaled":
+                net.network.values["weight"] *= 0
+
+        with StepTrainer(world, {"net": net}, step, SAMPLES, global_batch=12, **options) as trainer:
+            early = net.network.values["weight"]
+            trainer.step()
+            assert not trainer._weights._lent  # else each later step would compare them
+            return dict(trainer.weights())["net.weight"]
+
+    assert not np.any(virtual.run(program, 2).results)
+
+
+def test_load_weights_in_a_step_is_refused():
+    net = Learner(nn.Linear(3, 2), SGD, lr=0.1)
+    trainer = StepTrainer(
+        SoloWorld(), {"net": net}, lambda _: nn.load_weights(net.network, START), SAMPLES, global_batch=6
+    )
+    with pytest.raises(UsageError, match=r"^net was given other arrays in the step, as by load_weights"):
+        trainer.step()
+
+
 def test_numbers_that_are_not_written_keep_their_full_precision():
     def prune(weight):
         weight[0, 0] = 0
@@ -93,9 +131,16 @@ class Careless(nn.Module):
         return self.used(x)
 
 
-def test_a_write_in_a_module_gets_a_warning():
-    with pytest.warns(UserWarning, match=r"a write into used\.weight in a module or a loss changes only a copy"):
-        Trainer(SoloWorld(), Careless(writes=True), NUMBERS, SAMPLES, lr=0.1, global_batch=6).step()
+def test_a_write_in_a_module_gets_a_warning_from_one_rank():
+    def program(world):
+        Trainer(world, Careless(writes=True), NUMBERS, SAMPLES, lr=0.1, global_batch=6).step()
+
+    counts = []
+    for ranks in (1, 3):
+        with pytest.warns(UserWarning, match=r"a write into used\.weight in a module or a loss changes only") as found:
+            virtual.run(program, ranks)
+        counts.append(len(found))
+    assert counts[0] == counts[1]
 
 
 @pytest.mark.parametrize("ranks", [1, 3])

@@ -1,7 +1,7 @@
 """What a reader is asked for."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -44,6 +44,11 @@ class Options:
     kinds: tuple[SampleKind, ...] = ()  # that the model takes: they settle what a file leaves open
     per_step: bool = False  # the model can give a target for each step, so (n, length) is no row of numbers
     preprocessing: Preprocessing | None = None  # that a published model expects
+
+    def chosen(self) -> tuple[str, ...]:
+        """Return the options that the user has set, each as "name=value"."""
+        own = (one for one in fields(self) if one.name not in ("kinds", "per_step", "preprocessing"))
+        return tuple(f"{one.name}={value}" for one in own if (value := getattr(self, one.name)) != one.default)
 
 
 @dataclass

@@ -60,6 +60,7 @@ class Schema:
         per_position: there is a target for each pixel or step. The inputs may then have any size.
         task: "tags", "embeddings", "preferences" or "transcription"; empty if the `kind` says what is learnt.
         roles: for each column or key of the data, whether it is an input, a target or unused, and why.
+        options: those that the reader was given, each as "name=value"; None if they were not stored.
     """
 
     kind: SampleKind
@@ -86,6 +87,7 @@ class Schema:
     per_position: bool = False
     task: str = ""
     roles: tuple[Role, ...] = ()
+    options: tuple[str, ...] | None = field(default=None, compare=False)
 
     @property
     def _task(self) -> DataTask | None:

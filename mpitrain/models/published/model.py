@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate
@@ -10,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from mpitrain.array import Array
 from mpitrain.data.samples.preprocessing import Preprocessing
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import listed
@@ -36,7 +38,7 @@ from mpitrain.models.task import Task
 from mpitrain.nn.container import Sequential, leaves
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layers.dropout import Dropout
-from mpitrain.nn.stored_weights import start_from
+from mpitrain.nn.stored_weights import ValuesOnDemand, start_from
 
 Classes = int | Sequence[str] | None
 
@@ -135,6 +137,15 @@ class Pretrained(Sequential):
         if self._has_adapters:
             self.always_frozen = twin.always_frozen
         vars(self).pop("_own_units", None)
+
+    def predict(self, inputs: Any, mask: Array | None = None, batch: int = 256) -> Array:
+        published, ids = self.published, inputs[0] if isinstance(inputs, tuple) else inputs
+        is_untrained = all(type(layer.values) is ValuesOnDemand for _, layer in leaves(self) if layer.parameters())
+        if is_untrained and published.vocabulary < published.tokens:
+            with suppress(ValueError, TypeError):  # what is no array of ids is refused below
+                if np.max(ids) >= published.vocabulary:
+                    self._replace_tables(published.grown(published.tokens))
+        return super().predict(inputs, mask, batch)
 
     @property
     def _grown(self) -> list[str]:

@@ -170,7 +170,7 @@ def _call_for(recording: Recording, member: Member, x: Any, is_step: bool, is_ne
     drops = member.drops and call.training
     if call.samples is not None and shape and (drops or shape[0] != len(call.samples)):
         order = None if recording.orders is None else recording.orders.of(shape[0])
-        if drops and order is None and recording.orders is not None:
+        if drops and order is None and recording.orders is not None and recording.conditions.warns:
             warnings.warn(f"{users_line()}: {named(layer)} {UNKNOWN_ROWS}", stacklevel=1)
         if shape[0] != len(call.samples):
             call = call._replace(samples=_samples_of_rows(call.samples, shape[0], order))

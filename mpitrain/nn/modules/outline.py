@@ -48,6 +48,7 @@ class Conditions(NamedTuple):
         recomputed: The blocks that keep only their inputs, and run again in the backward.
         log: Is told the name of each term that is added to the loss, and its sum over the samples.
         missed: For the path of each module, the trainable parameters that none of its backwards has reached so far.
+        warns: Whether this rank gives the warnings that all ranks would give.
         lend: Takes the name and the array of a parameter that the root's code reads, and returns what that gets.
         beside: Other networks that its code may call. Gradients pass through them, but their parameters get none.
         resting: Layers that compute as in an evaluation, with all layers in them, such as a teacher.
@@ -61,6 +62,7 @@ class Conditions(NamedTuple):
     recomputed: frozenset[str] = frozenset()
     log: Callable[[str, Array], None] | None = None
     missed: dict[str, set[str]] | None = None
+    warns: bool = True
     lend: Callable[[str, Array], Array] | None = None
     beside: tuple[Layer, ...] = ()
     resting: frozenset[str] = frozenset()

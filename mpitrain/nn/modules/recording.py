@@ -263,7 +263,7 @@ class Recording:
         found = self._traced_parameter(given, name)
         if (lend := self.conditions.lend) is not None:
             return lend(joined(self.member(given).layer.path, name), plain(found))
-        if self.outline is not None:
+        if self.outline is not None and self.conditions.warns and self.call.training:
             self._given.append((found, found.value, given, name))
         return found
 
@@ -348,6 +348,9 @@ class TracedValues(Mapping[str, Array]):
         if self._values and name not in list(self._values):
             raise KeyError(name)
         return self._read(name)
+
+    def __setitem__(self, name: str, value: Array) -> None:
+        self[name][...] = value
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._values)

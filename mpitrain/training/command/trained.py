@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from mpitrain.compat.run_texts import is_network_of
+from mpitrain.compat.tables import resize
 from mpitrain.data.samples.batch import Batch, without_spare_padding
 from mpitrain.data.samples.protocols import DescribedSamples, Form
 from mpitrain.data.samples.scaling import Scaling
@@ -66,7 +67,16 @@ def load(path: str | Path, model: Layer | None = None, *, best: bool = False, na
         form = checkpoint.origin.samples
         name = _network_named(name, checkpoint.origin.description, path)
         weights = weights_of(path, checkpoint, best)[0]
-        _bind(model, below(name, weights) if name else weights, path)
+        weights = below(name, weights) if name else weights
+        read = read_schema(checkpoint)
+        if read is not None and resize(model, {key: np.shape(array) for key, array in weights.items()}, read):
+            logger.warning(
+                "%s: the network gets the run's numbers of inputs and classes in the place of its own; an earlier "
+                "release may have read the table otherwise, and load(..., edition=%d) reads it by the run's rules",
+                path,
+                read.edition,
+            )
+        _bind(model, weights, path)
         _warn_of_other_layers(model, name, checkpoint, path)
     schema = schema_of_run(checkpoint, form)
     for _, layer in descendants(model):

@@ -108,14 +108,14 @@ def _option_changes(old: StoredRun, new: StoredRun, run: Description) -> Iterato
     for name, declaration in OPTIONS.items():
         was, now = (one.get("options", {}).get(name, defaults[name]) for one in (old, new))
         noted = declaration.resume is OnResume.NOTED
+        if name == "lr" and None in (was, now) and run.caller == "command":  # the recipe's, which was not stored
+            continue
         if (noted or declaration.resume is OnResume.FIXED) and not _is_same(name, was, now):
             yield Change(run.spelled(name, _from_json(was)), run.spelled(name, _from_json(now)), allowed=noted)
 
 
 def _is_same(name: str, was: object, now: object) -> bool:
     """Return whether two values of an option mean the same."""
-    if name == "lr" and None in (was, now):  # a program's function, which may be called only for the step that is due
-        return True
     off = (None, 0, "inf") if name == "clip" else (None, "none")
     return was == now or (was in off and now in off)
 

@@ -165,6 +165,8 @@ class Description:
 
     def spelled(self, name: str, value: object) -> str:
         """Return an option with a value as the caller writes it: `--clip 1.5` or `clip=1.5`."""
+        if self.caller == "program" and (name, value) == ("lr", None):
+            return "a function as lr"
         if self.caller == "program":
             return f"{name}={list(value) if isinstance(value, tuple) else value!r}"
         if value is None or value is False:

@@ -99,9 +99,18 @@ def start_of(
         return initial
     start = agreed(world, lambda: _own_start(model, initial, reinitialise, samples, matches))
     for path, part in list(descendants(model)):
-        if isinstance(part, Pretrained) and (tokens := _tokens_needed(world, part.published, samples)):
+        if not isinstance(part, Pretrained):
+            continue
+        published = part.published
+        if tokens := _tokens_around(model, path, published) or _tokens_needed(world, published, samples):
             start = _with_grown_tables(start, path, part, tokens)
     return start
+
+
+def _tokens_around(model: Layer, path: str, published: Published) -> int:
+    """Return the size of a larger tokenizer if the layers around the part at a `path` are built for it; else 0."""
+    sides = {side for one in model.parameters() if not one.name.startswith(f"{path}.") for side in one.shape}
+    return published.tokens if path and published.vocabulary < published.tokens in sides else 0
 
 
 def _with_grown_tables(start: Start, path: str, part: Pretrained, tokens: int) -> Start:

@@ -121,8 +121,10 @@ class StepTrainer(BaseTrainer):
             others = tuple(other.model for other in self._each if other is not one)
             one.replica.supervise(beside=others, resting=resting, lockstep=self._lockstep)
         every = tuple(one.model for one in self._each)
-        self._weights = LentWeights(self._learners)
-        self._runner = with_conditions(Objective(), beside=every, resting=resting, lockstep=self._lockstep)
+        self._weights = LentWeights({one.name: one for one in self._each})
+        self._runner = with_conditions(
+            Objective(), beside=every, resting=resting, lockstep=self._lockstep, warns=self.world.rank == 0
+        )
         self._stepping = with_conditions(self._runner, lend=self._weights.lend)
 
     @property
@@ -173,12 +175,12 @@ class StepTrainer(BaseTrainer):
         reduce = clock.timed(self.world.allreduce) if self.world.size > 1 else None
         call = Call(True, self.seed, step, own, reduce, mask=batch.mask, counts=(len(own),))
         running = RunningStep(self, call, samples)
-        self._weights.refresh()
         returned = self._run_code(self._stepping, self._step, batch, call, running)
         self.world.wait_for_compute()
         clock.lag()
         arrived = self.world.now()
         self._meet("the end of the step")
+        self._weights.end_step()
         own_results = Results("the step")
         own_results.add_returned(returned, len(own))
         for name, total in running.terms.items():
@@ -237,7 +239,13 @@ class StepTrainer(BaseTrainer):
 
     def _meet(self, where: str) -> None:
         """Raise `UsageError` unless all ranks are at this place of the step, and have written the same. Collective."""
-        where += self._weights.settle()
+        where += self._weights.written()
+        for bound in self._each:
+            if bound.replica.is_rebound:
+                raise UsageError(
+                    f"{bound.name} was given other arrays in the step, as by load_weights: expected writes into its "
+                    f'own, such as layer.values["weight"][...] = new'
+                )
         if self._lockstep is None:
             return
         try:
@@ -266,7 +274,7 @@ class StepTrainer(BaseTrainer):
             bound.replica.check_loaded()
         self._resume()
         statistics, cut_short = [bound.replica.buffers.copy() for bound in self._each], False
-        weights = LentWeights(self._learners, "this is an evaluation: expected it in the step")
+        weights = LentWeights({one.name: one for one in self._each}, "this is an evaluation: expected it in the step")
         runner = with_conditions(self._runner, lend=weights.lend)
         with self.consensus():
             for start in range(0, count, at_once):
@@ -279,7 +287,7 @@ class StepTrainer(BaseTrainer):
                 batch = self._placed(batch)
                 call = Call(False, self.seed, self.done, own, mask=batch.mask, counts=(len(own),))
                 results.add_returned(self._run_code(runner, self._evaluate, batch, call), len(own))
-                weights.settle()
+                weights.written()
         if cut_short:
             for bound, kept in zip(self._each, statistics, strict=True):
                 bound.replica.buffers[...] = kept

@@ -242,9 +242,14 @@ class Replica:
                         "evaluate those, make a Trainer with initial=weights"
                     )
 
+    @property
+    def is_rebound(self) -> bool:
+        """Whether the layers have been bound to other arrays since `resume`."""
+        return any(bound.layer.gradients is not bound.gradients for bound in self._learning[:1])
+
     def check_bound(self) -> None:
         """Raise `UsageError` if the layers were bound to other arrays in the midst of a pass."""
-        if any(bound.layer.gradients is not bound.gradients for bound in self._learning[:1]):
+        if self.is_rebound:
             raise UsageError(
                 "two trainers use one network at the same time: expected one for each; on virtual ranks, build the "
                 "network inside the function that each rank runs"

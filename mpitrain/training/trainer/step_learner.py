@@ -21,6 +21,7 @@ from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.module import Module
 from mpitrain.nn.selection import frozen_parameters, select
+from mpitrain.ops.cast import cast
 from mpitrain.optim import Optimiser
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
@@ -148,6 +149,7 @@ class StepLearner(BoundLearner):
         arguments = tuple(None if at in own else mapped(plain, one) for at, one in enumerate(arguments))
         lesson = Lesson(partial(self._add_loss, loss, len(call.samples), own), arguments)
         _, recording = objective.forward(lesson, call._replace(sample_weight=self.update.scale / (samples or 1)))
+        self.adopt_writes()
         self.passes.own_sums = sum(total for _, total in self.replica.terms.summands), float(bool(recording.uses))
         strategy.scored(*self.passes.own_sums)
         accumulator.begin()
@@ -189,6 +191,8 @@ class StepLearner(BoundLearner):
         """Do the work of `Learner.follow`. Collective."""
         if self.learns:
             raise refusal(f"{self.name}.follow: {self.name} has an optimiser, expected a Learner without one")
+        self.adopt_writes()
+        leader.adopt_writes()
         own, theirs = self._arrays(), leader._arrays()
         for name in own | theirs:
             shapes = [f"shape {one[name].shape}" if name in one else "none" for one in (own, theirs)]
@@ -200,6 +204,19 @@ class StepLearner(BoundLearner):
         for name, array in own.items():
             array[...] = decay * array + (1 - decay) * namespace(array).asarray(theirs[name])
         self.strategy.publish()
+
+    def adopt_writes(self) -> None:
+        """Give the masters each number that the program has written into the vector with which the layers compute."""
+        values, masters, part = self.strategy.values, self.strategy.masters, self.strategy.part
+        if masters is values or self.options.weights == "shared":
+            return
+        xp, own, published = namespace(values), values, masters
+        if part is not None:
+            part.take(values, own := xp.empty(masters.shape, values.dtype))
+        if masters.dtype != values.dtype:
+            cast(masters, published := xp.empty(masters.shape, values.dtype))
+        bits = f"u{values.itemsize}"
+        masters[...] = xp.where(own.view(bits) == published.view(bits), masters, own.astype(masters.dtype))
 
     def _arrays(self) -> dict[str, Array]:
         """Return the parameters in full precision, and the buffers, by their names in the network. Collective."""

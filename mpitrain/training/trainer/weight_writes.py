@@ -1,7 +1,7 @@
 """Writes into weights by a program's step, as clipping and pruning make them.
 
 The step gets the arrays that the layers compute with, so any write shows at once. Before each update and at the step's
-end, the ranks compare what they have written, and the masters in full precision take it over.
+end, the ranks compare what they have written. `StepLearner.adopt_writes` brings it into the masters.
 """
 
 import zlib
@@ -11,23 +11,21 @@ from typing import NamedTuple
 from mpitrain.array import Array, to_host
 from mpitrain.errors import UsageError
 from mpitrain.nn.container import owners_of
-from mpitrain.parallel.pieces import pieces
-from mpitrain.training.trainer.bound_learner import BoundLearner
+from mpitrain.training.trainer.step_learner import StepLearner
 
 
 class Lent(NamedTuple):
-    """The `array` that a step has: the `original` weight, or a copy if there is an `obstacle`; and it as `before`."""
+    """A `weight`, and a `copy` that shows writes. The step has the weight; if there is an `obstacle`, the copy."""
 
-    array: Array
-    before: Array
-    original: Array
+    weight: Array
+    copy: Array
     obstacle: str
 
 
 class LentWeights:
-    """The weights of some `learners` that a program's code has read. With an `obstacle`, none may be written."""
+    """The weights of some `learners` that one step or evaluation has read. With an `obstacle`, none may be written."""
 
-    def __init__(self, learners: Mapping[str, BoundLearner], obstacle: str = ""):
+    def __init__(self, learners: Mapping[str, StepLearner], obstacle: str = ""):
         self._learners, self._obstacle = learners, obstacle
         self._lent: dict[str, Lent] = {}
 
@@ -39,34 +37,35 @@ class LentWeights:
                 obstacle = "it is frozen: expected a parameter that learns; for other values, give initial="
             elif learner.options.weights == "shared":
                 obstacle = obstacle or "the ranks share its memory: expected another strategy than SharedWeights"
-            self._lent[name] = Lent(array.copy() if obstacle else array, array.copy(), array, obstacle)
-        return self._lent[name].array
+            self._lent[name] = Lent(array, array.copy(), obstacle)
+        weight, copy, obstacle = self._lent[name]
+        return copy if obstacle else weight
 
     def refresh(self) -> None:
-        """Take the weights as they are now for unwritten, after something else has changed them."""
-        for array, before, original, obstacle in self._lent.values():
-            before[...] = original
-            if obstacle:
-                array[...] = original
+        """Take the weights as they are now for unwritten, after an update."""
+        for weight, copy, _ in self._lent.values():
+            copy[...] = weight
 
-    def settle(self) -> str:
-        """Give the masters what has been written. Return words for the writes, which differ if these do; else "".
+    def written(self) -> str:
+        """Return words for the writes since `refresh`, which differ if these do; "" if there are none.
 
         Raises:
             UsageError: A weight was written that cannot be.
         """
-        written, checksum = [], 0
-        for name, (array, before, _, obstacle) in self._lent.items():
-            if not (changed := ((array != before) & ((array == array) | (before == before))).ravel()).any():
+        names, checksum = [], 0
+        for name, (weight, copy, obstacle) in self._lent.items():
+            if not (weight.view(f"u{weight.itemsize}") != copy.view(f"u{weight.itemsize}")).any():
                 continue
             if obstacle:
                 raise UsageError(f"{name} is changed in place, but {obstacle}")
-            learner = self._learners[name.partition(".")[0]]
-            strategy, owner = learner.strategy, owners_of(learner.model).get(name, name)
-            masters = dict(pieces(strategy.masters, learner.partition.layout, strategy.part))
-            if (piece := masters.get(owner)) is not None:
-                own = slice(piece.start, piece.start + piece.array.size)
-                piece.array[changed[own]] = array.ravel()[own][changed[own]]
-            written.append(name)
-            checksum = zlib.crc32(to_host(array).tobytes(), checksum)
-        return f", after a write into {', '.join(written)} (checksum {checksum:08x})" if written else ""
+            names.append(name)
+            checksum = zlib.crc32(to_host(weight).tobytes(), checksum)
+        return f", after a write into {', '.join(names)} (checksum {checksum:08x})" if names else ""
+
+    def end_step(self) -> None:
+        """Bring all writes into the masters, and take the weights back."""
+        readers = {name.partition(".")[0] for name in self._lent}
+        for name, learner in self._learners.items():
+            if learner.learns or name in readers:
+                learner.adopt_writes()
+        self._lent.clear()
