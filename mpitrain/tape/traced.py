@@ -170,6 +170,7 @@ def overwrite(x: Traced, new: Array) -> None:
 
 def as_view(view: Array, of: Any) -> Array:
     """Take note that `view` shares its memory with the array `of`, and return it."""
+    of = of if type(of) is Traced else resolved(of)  # a Weight
     if type(of) is Traced and view is not of:
         views = getattr(of, "views", None)
         if views is None:

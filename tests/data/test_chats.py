@@ -12,12 +12,12 @@ import pyarrow as pa
 import pytest
 import tokenizers
 from chat_templates import CALLS, PROMPT, STYLES, marked, plain, turns
+from editions import as_released
 from model_inputs import MARKS, TURNS, WORDS, chat, sentences, write_json, write_lines, write_text_model
 from pyarrow import parquet
 from refusals import refused
 
 from mpitrain.data import IGNORED, Form, Schema, load, preprocessing_of
-from mpitrain.data.catalogue import as_released
 from mpitrain.data.readers.tables import lines
 from mpitrain.data.text.chats import end_ids, is_dialogue, prompt_ids
 

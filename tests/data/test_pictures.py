@@ -5,12 +5,12 @@ import json
 import numpy as np
 import pytest
 from deep_images import png_bytes, tiff_bytes
+from editions import as_released
 from own_files import write_photos
 from PIL import Image
 from refusals import refused
 
 from mpitrain.data import load, preprocessing_of
-from mpitrain.data.catalogue import as_released
 from mpitrain.data.samples.augment import crop_and_flip
 
 PIXELS = np.random.default_rng(0).integers(256, size=(8, 6, 3), dtype=np.uint8)

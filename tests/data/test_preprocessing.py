@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
+from editions import as_released
 from model_inputs import WORDS, chat, sentences, write_json, write_lines, write_sounds, write_text_model
 from own_files import write_photos
 from padded import TASK
@@ -11,7 +12,6 @@ from refusals import refused
 
 from mpitrain import Trainer, init, virtual
 from mpitrain.data import IGNORED, Form, Schema, load, preprocessing_of
-from mpitrain.data.catalogue import as_released
 from mpitrain.data.samples.labelled import WholeTexts
 from mpitrain.data.text.chats import Chats
 from mpitrain.nn import Attention, Dropout, Embedding, GlobalAveragePool, Linear, Sequential

@@ -84,12 +84,17 @@ def test_a_reader_that_forgets_a_column_fails(read, monkeypatch):
 
 
 @pytest.mark.parametrize(("model", "rows"), [("bert", PAIRS), ("llama", CHATS)])
-@pytest.mark.parametrize("values", [[0, 1], ["yes", "no"], [0.25, 0.5, 1], [True, False]])
+@pytest.mark.parametrize("values", [[0, 1], ["yes", "no"], [0.25, 0.5, 1], ["good", "fair", "bad"], ["x", None], [-1]])
 def test_a_column_that_may_mark_rows_as_wrong_gets_a_warning_until_it_is_ignored(read, model, rows, values):
     rows = with_column(rows, "verdict", values)
     (warning,) = (note for note in read(rows, model).report.notes if "has no effect" in note)
     assert warning.startswith("column verdict (") and warning.endswith("; --ignore verdict confirms")
     assert "verdict" not in " ".join(read(rows, model, ignore="verdict").report.notes)
+
+
+def test_ids_and_lengths_get_none(read):
+    rows = with_column(with_column(PAIRS, "topic", [100, 101, 102]), "tokens", [5, 30, 17])
+    assert "has no effect" not in " ".join(read(rows, "bert").report.notes)
 
 
 def test_more_text_beside_pairs_gets_the_command_that_learns_it(read):
@@ -113,6 +118,14 @@ def test_each_file_of_a_folder_keeps_its_decimal_mark(tmp_path):
     samples = load(tmp_path, target="kind")
     inputs = load(tmp_path, schema=samples.schema).test_batch(slice(40))[0]
     assert inputs.shape == (40, 1) and inputs[:20].tolist() == inputs[20:].tolist()
+
+
+@pytest.mark.parametrize(("first", "second"), [("1,{:03}.5", "2,{:03}"), ("1.{:03},5", "2.{:03}")])
+def test_marks_for_thousands_are_no_second_decimal_mark(tmp_path, first, second):
+    for name, form in (("a", first), ("b", second)):
+        rows = [f"{form.format(7 * n)};{name}" for n in range(20)]
+        (tmp_path / f"{name}.csv").write_text("\n".join(["size;kind", *rows]))
+    assert 1400 < load(tmp_path, target="kind").schema.mean[0] < 1700
 
 
 def test_a_training_prints_the_account_once_and_stores_the_roles(here, tmp_path):

@@ -3,12 +3,12 @@
 import wave
 
 import pytest
+from editions import as_released
 from PIL import Image
 from refusals import refused
 
 from mpitrain.compat.editions import rules_of
 from mpitrain.data import load
-from mpitrain.data.catalogue import reader_of
 from mpitrain.data.loading.folders import in_parts
 
 
@@ -125,7 +125,7 @@ def test_classes_may_have_a_folder_for_each_source(tmp_path):
 
 @pytest.mark.parametrize(("layout", "classes"), [(0, "eval train"), (2, "cat dog"), (5, "Cat DOG cat dog")])
 def test_earlier_releases_read_as_they_did_and_say_so(tmp_path, layout, classes):
-    old = reader_of(load(tree(tmp_path, SPLIT[layout])))[0](edition=2)
+    old = as_released(load(tree(tmp_path, SPLIT[layout])), 2)
     assert old.schema.classes == tuple(classes.split()) and (old.test_count == 12) == (layout == 5)
     assert "as in earlier releases" in old.report.notes[0]
 
@@ -140,7 +140,7 @@ def test_tables_come_split(tmp_path, folders):
 def test_corpora_come_split(tmp_path, folders):
     data = load(tree(tmp_path, folders, text), sequence=8)
     assert 0.8 < data.test_count / data.count < 1.2
-    assert reader_of(data)[0](edition=2).test_count < data.count / 3
+    assert as_released(data, 2).test_count < data.count / 3
 
 
 @pytest.mark.parametrize("write", [table, text])

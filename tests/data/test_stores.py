@@ -8,11 +8,11 @@ import h5py
 import numpy as np
 import pytest
 import zarr
+from editions import as_released
 from refusals import refused
 
 from mpitrain import budget
 from mpitrain.data import load
-from mpitrain.data.catalogue import reader_of
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:numpy.ndarray size changed",  # of netCDF4's wheel
@@ -103,7 +103,7 @@ def test_times_of_xarray_are_missing_where_it_says_so(tmp_path, form, kind, enco
     today = load(path, target="when")
     assert today.count + today.test_count == (~GAPS).sum()
     if not encoding:
-        old = reader_of(today)[0](edition=2)
+        old = as_released(today, 2)
         assert old.count + old.test_count == COUNT and "as in earlier releases" in " ".join(old.report.notes)
 
 
@@ -199,7 +199,7 @@ def test_earlier_releases_read_a_fill_value_as_a_number_and_say_so(tmp_path):
     group.create_array("features", data=np.where(NUMBERS > 285, -9999, NUMBERS), **how)
     group["labels"] = TURNS
     today = load(tmp_path / "a")
-    old = reader_of(today)[0](edition=2)
+    old = as_released(today, 2)
     assert max(old.schema.mean) < 0 and min(today.schema.mean) > 270
     assert today.report.notes == () and old.report.notes[0].startswith("features is read as in earlier releases")
 
@@ -218,7 +218,7 @@ def test_links_are_followed(tmp_path):
     np.testing.assert_array_equal(data.train_inputs[:], NUMBERS)
     np.testing.assert_array_equal(data.test_inputs[:], NUMBERS + 1)
     assert data.report.notes == ()
-    old = reader_of(data)[0](edition=2)
+    old = as_released(data, 2)
     assert old.count + old.test_count == COUNT and old.report.notes[0].startswith("3 links not followed")
     path = to_hdf5(tmp_path / "b.h5", **links | {"test_features": h5py.ExternalLink("gone.h5", "held")})
     assert refused(load, path) == f"{path}: test_features: a link to held in gone.h5, which is not there; restore it"
@@ -292,7 +292,7 @@ def test_held_out_samples_without_a_label_are_no_class(tmp_path, trained, held, 
     assert (data.classes, data.count + data.test_count) == (classes, COUNT + (count or 0))
     assert any("no label" in note for note in data.report.notes) == (count != 6)
     assert load(tmp_path / "a.npz", schema=data.schema).test_count == COUNT + (count or 0)
-    assert reader_of(data)[0](edition=2).test_count == 6
+    assert as_released(data, 2).test_count == 6
 
 
 @pytest.mark.parametrize("names", ["train/x train/y eval/x eval/y", "a/train/x a/train/y a/holdout/x a/holdout/y"])

@@ -8,11 +8,12 @@ from collections import Counter
 import numpy as np
 import pandas as pd
 import pytest
+from editions import as_released
 from own_files import write_table
 from refusals import refused
 
 from mpitrain.data import load
-from mpitrain.data.catalogue import as_released, notes_of
+from mpitrain.data.catalogue import notes_of
 from mpitrain.data.readers.tables import delimited, lines
 from mpitrain.data.readers.tables.survey import ThinnedCounts
 

@@ -14,12 +14,12 @@ import openpyxl
 import pandas as pd
 import pyarrow as pa
 import pytest
+from editions import as_released
 from own_files import HEADER, plants, write_table
 from pyarrow import parquet
 from refusals import refused
 
 from mpitrain.data import load
-from mpitrain.data.catalogue import as_released
 from mpitrain.data.readers.tables import lines
 from mpitrain.data.readers.tables.json_values import JsonValues
 from mpitrain.data.readers.tables.parquet_pages import page_sizes

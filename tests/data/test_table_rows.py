@@ -7,12 +7,13 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
+from editions import as_released
 from own_files import as_text, write_table
 from pyarrow import parquet
 from refusals import refused
 
 from mpitrain.data import load
-from mpitrain.data.catalogue import as_released, read
+from mpitrain.data.catalogue import read
 from mpitrain.data.loading.request import Options
 from mpitrain.data.readers.tables import delimited, lines
 

@@ -59,6 +59,8 @@ def conll(line, before=""):
         ("a.conll", "# sentence0\n0 tea B-DISH\n1 good. O\n2 # O\n\n" * 3),
         ("a.conll", conll("{0} {1} NN {2}\n")),
         ("a.conll", "".join(f"{n} {word} {tag}\n" + "\n" * (word == "#") for n in "789" for word, tag in PAIRS)),
+        ("a.conll", conll("t{0}\t{1}\t{2}\n")),
+        ("a.conll", conll("#7\t{1}\t{2}\n")),
         ("a.tsv", conll("doc\t{0}\t{1}\t{2}\n")),
         ("a.conllu", conll("{0}\t{1}\t_\t{2}" + "\t_" * 6 + "\n", "#Source\n")),
         ("a.conll", conll("{1} _ _ {2}\n", "# id 7f\tdomain=en\n")),
@@ -81,6 +83,13 @@ def test_the_first_token_of_each_word_has_its_tag(read, name, content):
 def test_a_sentence_may_begin_with_the_word_hash(read):
     batch = read("bert", "a.conll", "# O\ntea B-DISH\n\n" * 3).test_batch(slice(1))
     assert batch.targets.tolist() == [[IGNORED, 0, 1, IGNORED]]
+
+
+def test_a_file_whose_words_are_in_another_column_than_in_the_first_shows_its_own(read, tmp_path):
+    (tmp_path / "both").mkdir()
+    (tmp_path / "both/train.conll").write_text(conll("{1} NN {2}\n"))
+    (tmp_path / "both/test.conll").write_text(conll("7 {1} {2}\n"))
+    assert read("bert", "both").test_batch(slice(1)).inputs.tolist() == [[1, 12, 16, 8, 0, 2]]
 
 
 def test_a_text_file_with_the_tags_of_bmes_is_no_plain_text(read):

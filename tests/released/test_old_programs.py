@@ -21,6 +21,7 @@ from mpitrain.compat.tables import resize
 from mpitrain.data import Features
 from mpitrain.data.samples.schema import Column, Schema
 from mpitrain.engines.solo import SoloWorld
+from mpitrain.nn.layout import Layout
 from mpitrain.optim import SGD
 
 HERE = Path(__file__).parent
@@ -68,10 +69,10 @@ def test_only_the_sizes_that_follow_from_the_data_are_adapted(hidden, is_resized
     def network(inputs, hidden):
         return nn.Sequential(norm=nn.LayerNorm(inputs), up=nn.Linear(inputs, hidden), head=nn.Linear(hidden, 5))
 
-    model, stored = network(3, hidden), network(2, 8).shapes()
+    model, stored = network(3, hidden), Layout.of(network(2, 8)).shapes
     schema = Schema(kind="features", shape=(2,), columns=(Column("rain", "number"),), classes=tuple("abcde"), edition=2)
     assert resize(model, stored, schema) == is_resized
-    assert model.shapes() == (stored if is_resized else network(3, hidden).shapes())
+    assert Layout.of(model).shapes == (stored if is_resized else Layout.of(network(3, hidden)).shapes)
 
 
 @pytest.mark.parametrize("kind", ["decorated", "with an option"])
@@ -91,6 +92,13 @@ def test_other_overrides_of_attend_get_what_they_got(kind):
     for layer in layers:
         nn.init_weights(layer)
     assert layers[0].predict(x).tolist() == layers[1].predict(x).tolist()
+
+
+@pytest.mark.parametrize("stored", ["931fe60-programs/runs/fit_numbered"])
+def test_other_data_of_a_run_are_read_by_the_columns_that_it_has_learnt(program):
+    schema = Schema.from_json(Path("run/checkpoints/4/schema.json").read_text())
+    ids = mpitrain.data.load("inputs/numbered.conll", schema=schema).test_batch(slice(1)).inputs
+    assert ids.tolist() == [[1, 0, 0, 0, 0, 0, 2]]  # the number of the sentence is no word of the model
 
 
 @pytest.mark.parametrize("stored", ["a2523c3-programs/runs/fit_tag_file"])

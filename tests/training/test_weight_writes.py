@@ -90,13 +90,34 @@ def test_no_way_to_write_is_lost(way, options):
     assert not np.any(virtual.run(program, 2).results)
 
 
-def test_load_weights_in_a_step_is_refused():
-    net = Learner(nn.Linear(3, 2), SGD, lr=0.1)
-    trainer = StepTrainer(
-        SoloWorld(), {"net": net}, lambda _: nn.load_weights(net.network, START), SAMPLES, global_batch=6
-    )
-    with pytest.raises(UsageError, match=r"^net was given other arrays in the step, as by load_weights"):
-        trainer.step()
+class Scaled(nn.Module):
+    def __init__(self):
+        self.scale, self.last = nn.Weight(np.ones((3, 3))), nn.Linear(3, 2)
+
+    def __call__(self, x):
+        return self.last(x @ self.scale)
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "net.scale[0] = 0",
+        "net.scale[0][:] = 0",
+        "net.scale.T[...] = 0",
+        "row = net.scale[0]; row *= 0",
+        "net.scale.reshape(-1)[:4] = 0",
+        "net.scale = np.clip(net.scale, 0, 0)",
+        "nn.load_weights(net.last, START)",
+        "net.last.values = START",
+    ],
+)
+def test_what_would_not_reach_the_weights_is_refused_with_the_way_that_does(code):
+    def step(batch):
+        exec(code, globals(), {"net": learner.network})
+
+    learner = Learner(Scaled(), SGD, lr=0.1)
+    with pytest.raises(UsageError, match=r'\.values\["\w*"\]\[.*\] = '):
+        StepTrainer(SoloWorld(), {"net": learner}, step, SAMPLES, global_batch=6).step()
 
 
 def test_numbers_that_are_not_written_keep_their_full_precision():

@@ -131,13 +131,7 @@ def _columns_of(request: Request, sentences: list[list[list[str]]]) -> TagColumn
         [int(name) - 1 for name in resolved(option, given, names, f"the columns of {request.path}")]
         for option, given in (("--target", request.options.target), ("--ignore", request.options.ignore))
     )
-    long = [sentence for sentence in sentences if len(sentence) > 1]
-
-    def is_key(place: int) -> bool:
-        """Return whether a column numbers the words, or names their sentence."""
-        is_constant = bool(long) and all(len({row[place] for row in sentence}) == 1 for sentence in long)
-        return is_constant or all(re.fullmatch(r"\d+([-.:_]\d+)*", cell) for cell in cells[place])
-
+    is_key = partial(_is_key, sentences)
     left = [place for place in range(width) if place not in ignored]
     if target:
         tag = target[0]
@@ -151,6 +145,17 @@ def _columns_of(request: Request, sentences: list[list[list[str]]]) -> TagColumn
     if width > 1 and (target[1:] or word == tag or {word, tag} & {*ignored}):
         raise UsageError(f"{request.path}: expected one column of tags, and one of words; change --target or --ignore")
     return TagColumns(width, word, tag)
+
+
+def _is_key(sentences: list[list[list[str]]], place: int) -> bool:
+    """Return whether a column numbers the words, names each of them, or names their sentence."""
+    cells = [(at, row[place]) for sentence in sentences for at, row in enumerate(sentence)]
+    long = [sentence for sentence in sentences if len(sentence) > 1]
+    is_constant = bool(long) and all(len({row[place] for row in sentence}) == 1 for sentence in long)
+    is_unique = len({cell for _, cell in cells}) == len(cells) >= 20
+    is_place = len(long) > 2 and len(set(cells)) == max(map(len, sentences))
+    form = r".*\d.*" if is_unique or is_place else r"\d+([-.:_]\d+)*"
+    return is_constant or all(re.fullmatch(form, cell) for _, cell in cells)
 
 
 def _usual_columns(rows: list[list[str]]) -> TagColumns:
@@ -167,9 +172,11 @@ def _usual_columns(rows: list[list[str]]) -> TagColumns:
 
 def _tagged_sentences(request: Request, path: Path, columns: TagColumns | None) -> Iterator[Row]:
     """Yield the words and the tags of each sentence. A file that has not these `columns` shows its own."""
-    as_begun = columns is None and request.purpose == "train" and request.schema is not None
-    if not as_begun and (seen := _first_sentences(request, path)) and len(seen[0][0]) != (columns and columns.width):
-        columns = _columns_of(request, seen)
+    as_begun = request.schema is not None and request.schema.options is None  # a run of 0.4.0
+    seen = [] if as_begun else _first_sentences(request, path)
+    if seen and (columns is None or len(seen[0][0]) != columns.width or _is_key(seen, columns.word)):
+        own = _columns_of(request, seen)
+        columns = columns if columns and own[:2] == columns[:2] else own
     for rows in _sentences(request, path, all_comments=columns is not None and columns.word > 0):
         width, word, tag = columns = columns or _usual_columns([row for _, row in rows])
         for number, row in rows:
@@ -183,11 +190,11 @@ def _tagged_sentences(request: Request, path: Path, columns: TagColumns | None) 
 
 
 def _sentences(request: Request, path: Path, all_comments: bool) -> Iterator[Sentence]:
-    """Yield the lines of each sentence. With `all_comments`, no word stands first, so each # begins a comment."""
+    """Yield the lines of each sentence. With `all_comments`, no word stands first, so # is a comment or an id."""
     lines = (
         (number, line)
         for number, line in enumerate(lines_of(request, path), 1)
-        if not (_is_comment(line) or (all_comments and line.lstrip("\ufeff").startswith("#")))
+        if not (_is_comment(line) or (all_comments and re.match(r"\ufeff?#(?!\d+\t.*\t)", line)))
     )
     is_first = True
     for is_empty, some in groupby(lines, lambda pair: not pair[1].strip()):

@@ -32,6 +32,8 @@ USUAL = {
 }
 """The special tokens of a published model whose files say nothing of them. No chat template gets these."""
 
+OF_THE_RUN = "the run's tokenizer"
+
 
 class Bytes:
     """The tokenizer of those who name none: the ids of a text are its bytes in UTF-8."""
@@ -204,9 +206,12 @@ class ModelTokenizer(Tokenizer):
 
     def _check(self, ids: np.ndarray) -> None:
         if (most := int(ids.max(initial=0))) >= self.vocabulary:
+            remedy = "use the tokenizer that the model was trained with"
+            if self.where == OF_THE_RUN:
+                remedy = "no sample of the run had it; remove it, or train again with the model's name as --tokenizer"
             raise UsageError(
                 f"{self.where}: token {most:,} ({self.decode([most])!r}), expected ids below {self.vocabulary:,}, "
-                f"{BEYOND_THE_TABLE}; use the tokenizer that the model was trained with"
+                f"{BEYOND_THE_TABLE}; {remedy}"
             )
 
 
@@ -228,7 +233,7 @@ def tokenizer_of(schema: Schema) -> Tokenizer:
     """Return the tokenizer of a run. Raise `UsageError` if it has none."""
     if not schema.tokenizer:
         raise UsageError("the run has no tokenizer, expected one to turn text into tokens; name it with --tokenizer")
-    return _tokenizer(schema.tokenizer, "the run's tokenizer", schema.preprocessing, schema.vocabulary)
+    return _tokenizer(schema.tokenizer, OF_THE_RUN, schema.preprocessing, schema.vocabulary)
 
 
 def tokenizer_for(request: Request, for_text: bool = True) -> Bytes:

@@ -28,7 +28,7 @@ from mpitrain.nn.modules.outline import Conditions, Group, Inlined, Outline
 from mpitrain.nn.modules.random_numbers import RandomNumbers
 from mpitrain.nn.modules.recording import Recording, check_thread, present_recording
 from mpitrain.tape.refusals import refusal
-from mpitrain.tape.traced import Operand, plain
+from mpitrain.tape.traced import Operand, constant, plain
 
 LONG = 256
 """Items. A longer list or dict that begins with a number or a text is data, and is not searched for layers."""
@@ -89,6 +89,8 @@ class Weight(Layer, Operand):
                 "nn.Weight(0.1 * values), or give it a function such as nn.initialise.normal(0.1)"
             )
         value = self.values[""]
+        if _is_in_a_step():
+            return present_recording().watched(constant(value), self, "")
         return value.resolved() if isinstance(value, Operand) else value
 
     @property
@@ -108,6 +110,11 @@ class Weight(Layer, Operand):
 
     def __bool__(self) -> bool:
         return True
+
+
+def _is_in_a_step() -> bool:
+    """Return whether the step of a `StepTrainer` runs now, outside of any module."""
+    return (recording := RECORDING.get()) is not None and recording.conditions.lend is not None
 
 
 def _given(array: np.ndarray, generator: Any, shape: tuple[int, ...]) -> np.ndarray:
@@ -171,6 +178,10 @@ class Module(Inlined):
             cls.__call__ = _entered(cls.__call__)  # type: ignore[method-assign]
 
     def __setattr__(self, name: str, value: Any) -> None:
+        if isinstance(vars(self).get(name), Weight) and not isinstance(value, Layer) and _is_in_a_step():
+            raise refusal(
+                f'{name} is a Weight, and would be replaced by an array: expected a write, {name}.values[""][...] = new'
+            )
         has_layers = name in (*ARRAYS, "path", "forward") and any(_layers_in(name, value))
         is_no_method = name in OWN_METHODS and (isinstance(value, Layer) or not callable(value))
         if has_layers or is_no_method or (name in ARRAYS and not isinstance(value, Mapping)):

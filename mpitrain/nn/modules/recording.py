@@ -141,7 +141,7 @@ class Recording:
                 self.changed = [
                     type(x) is Traced and x.value is not was for x, was in zip(arguments, given, strict=True)
                 ]
-                self._warn_of_writes()
+                self._report_writes()
                 return [plain(y) for y in results], nested
         finally:
             RECORDING.reset(tokens[0])
@@ -264,12 +264,22 @@ class Recording:
         if (lend := self.conditions.lend) is not None:
             return lend(joined(self.member(given).layer.path, name), plain(found))
         if self.outline is not None and self.conditions.warns and self.call.training:
-            self._given.append((found, found.value, given, name))
+            self.watched(found, given, name)
         return found
 
-    def _warn_of_writes(self) -> None:
+    def watched(self, traced: Traced, layer: Layer, name: str) -> Traced:
+        """Return a `traced` parameter, and look at the end whether the code has written into it or into a view."""
+        self._given.append((traced, traced.value, layer, name))
+        return traced
+
+    def _report_writes(self) -> None:
         for traced, value, layer, name in self._given:
             if traced.value is not value or type(traced.tape) is Overwritten:
+                if self.conditions.lend is not None:
+                    raise UsageError(
+                        f"a write into a view of {layer.path} changes only a copy: expected one into the array that "
+                        f'the Weight has as values[""], such as weight.values[""][0] = 0'
+                    )
                 warnings.warn(
                     f"a write into {joined(layer.path, name)} in a module or a loss changes only a copy; to change the "
                     f"weight, write into it in the step of a StepTrainer, or to keep this, into its .copy()",

@@ -245,11 +245,11 @@ class Replica:
     @property
     def is_rebound(self) -> bool:
         """Whether the layers have been bound to other arrays since `resume`."""
-        return any(bound.layer.gradients is not bound.gradients for bound in self._learning[:1])
+        return any(values and vars(layer).get("values") is not values for layer, values, *_ in self._bindings)
 
     def check_bound(self) -> None:
         """Raise `UsageError` if the layers were bound to other arrays in the midst of a pass."""
-        if self.is_rebound:
+        if any(bound.layer.gradients is not bound.gradients for bound in self._learning[:1]):
             raise UsageError(
                 "two trainers use one network at the same time: expected one for each; on virtual ranks, build the "
                 "network inside the function that each rank runs"

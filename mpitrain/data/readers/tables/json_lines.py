@@ -81,7 +81,8 @@ class JsonLines(TableFile):
         }
         later = {key: name for key, name in later.items() if folded(key) not in different}
         for key, name in list(later.items())[:5]:
-            request.note(f"{self.path.name}: the key {key} is read as {name}, which other rows have in its place")
+            where = f"{self.path.name}: " * (self.path != request.path)
+            request.note(f"{where}the key {key} is read as {name}, which other rows have in its place")
         return later
 
     def _columns(self, request: Request) -> dict[str, str]:

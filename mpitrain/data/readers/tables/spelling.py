@@ -1,5 +1,6 @@
 """Decide between two spellings of a column: the decimal mark of its numbers, or the order in its dates."""
 
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from mpitrain.data.loading.request import Request
@@ -44,12 +45,12 @@ def spelling_of(
 
 
 def own_mark(request: Request, source: TableFile, sample: Sequence[Batch], place: int | None) -> str:
-    """Return the decimal mark of a column in one file: "" if it needs none, and "?" if it has no numbers."""
+    """Return the decimal marks that fit a column in one file, the likelier first; "?" if it has no numbers."""
     cells = [batch.cells[place] for batch in sample if place is not None and place in batch.cells]
     profile = profile_of_cells("", cells, request.rules)
     if profile.kind != "number":
         return "?"
-    return "," if "," in profile.spellings[1:] and source.separator == ";" else "".join(profile.spellings[:1])
+    return "".join(sorted(profile.spellings, reverse=source.separator != ";"))
 
 
 class WithPoints(TableFile):
@@ -77,5 +78,5 @@ class WithPoints(TableFile):
         cells = dict(batch.cells)
         for place in cells.keys() & self.places:
             codes, texts = as_coded(cells[place])
-            cells[place] = Coded(codes, [text.replace(".", "").replace(",", ".") for text in texts])
+            cells[place] = Coded(codes, [re.sub(r"\.(?=\d{3}(?!\d))", "", text).replace(",", ".") for text in texts])
         return batch._replace(cells=cells)

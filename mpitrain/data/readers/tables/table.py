@@ -115,7 +115,7 @@ class Table:
             self._set_profiles(*request.once(lambda: self._profiles([(one, list(one.sample())) for one in sources])))
 
     def _agree_on_marks(self, chosen: Sequence[int]) -> None:
-        """Give decimal points to the columns that have points in some files and commas in others."""
+        """Give decimal points to the columns that can only have points in some files, and only commas in others."""
         request, run = self.request, self.request.schema
         as_text = [column.name for column in run.columns if column.kind != "number"] if run else []
         names = [
@@ -133,11 +133,11 @@ class Table:
         if len(self.files) < 2 or not self.source.separator or request.options.decimal or not names:
             return
         seen = request.team.map("looking at the decimal marks", marks, [self.files[at][0] for at in chosen])
-        if names := [name for name, *own in zip(names, *seen, strict=True) if {".", ","} <= {*own} <= {".", ",", ""}]:
+        if names := [name for name, *own in zip(names, *seen, strict=True) if {".", ","} <= {*own} and "?" not in own]:
             request.note(f"{listed(names)}: some files have decimal commas, and others points; each is read by its own")
             each = request.team.map("looking at the decimal marks", marks, [source for source, _ in self.files])
             for at, ((source, held), own) in enumerate(zip(self.files, each, strict=True)):
-                places = {self.place(source, name) for name, mark in zip(names, own, strict=True) if mark == ","}
+                places = {self.place(source, name) for name, mark in zip(names, own, strict=True) if mark[:1] == ","}
                 self.files[at] = WithPoints(source, places) if places else source, held
 
     def _set_profiles(self, profiles: Sequence[Sequence[Any]], large: bool) -> None:

@@ -10,6 +10,7 @@ from mpitrain.data.readers.tables.columns import Profile
 from mpitrain.data.wording import few, listed, shortened
 
 FALSE = frozenset(("0", "0.0", "false", "no"))
+MOST_VERDICTS = 5  # different words in a column, such as relevant, partial and irrelevant
 
 
 def note_unused(request: Request, columns: Mapping[str, Profile | None], inputs: Sequence[str], why: str) -> None:
@@ -30,9 +31,12 @@ def note_unused(request: Request, columns: Mapping[str, Profile | None], inputs:
 def _doubt(name: str, profile: Profile, inputs: Sequence[str]) -> str:
     """Return a warning if an unused column may mark rows as right or wrong, or holds more text; else ""."""
     is_number = profile.kind == "number"
-    is_id = profile.whole and profile.distinct == profile.filled > 2
-    is_score = is_number and not is_id and (profile.distinct > 1 or profile.high == 0)
-    if is_score or profile.distinct == 2 < profile.filled or FALSE & {value.lower() for value in profile.values}:
+    is_count = profile.whole and (profile.distinct == profile.filled > 2 or (profile.low > 1 and profile.high > 10))
+    is_score = is_number and not is_count and (profile.distinct > 1 or profile.high <= 0)
+    is_verdict = not is_number and profile.words < 2 and 1 < profile.distinct <= min(MOST_VERDICTS, profile.filled - 1)
+    is_flag = profile.distinct == 1 and profile.filled < profile.rows
+    is_pair = profile.distinct == 2 < profile.filled
+    if is_score or is_verdict or is_flag or is_pair or FALSE & {value.lower() for value in profile.values}:
         values = f"{profile.low:g} to {profile.high:g}" if is_number else listed(profile.values, 3)
         return (
             f"column {name} ({values}) has no effect: all rows are learnt, whatever it says; remove those that it "
