@@ -126,7 +126,7 @@ def test_a_run_with_a_larger_tokenizer_learns_its_tokens_continues_and_exports(c
     assert Path("run/weights.safetensors").read_bytes() == Path("whole/weights.safetensors").read_bytes()
     command("eval run")
     command("checkpoint export run -o mine")
-    tables = [table for table in load_file("mine/model.safetensors").values() if len(table) == VOCABULARY + 2]
+    tables = [table for table in load_file("mine/model.safetensors").values() if table.shape[:-1] == (VOCABULARY + 2,)]
     assert tables and not any(np.array_equal(*table[VOCABULARY:]) for table in tables)
     assert not any("grows" in note for note in pretrained("mine").notes)
 

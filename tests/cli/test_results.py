@@ -61,8 +61,8 @@ def test_class_weights_find_the_rare_class_and_eval_shows_it(here, table, tmp_pa
 @pytest.mark.thorough
 def test_numbers_are_judged_in_their_own_unit(here, table, tmp_path):
     options = [*OPTIONS, "--target", "price", "--inputs", "x"]
-    line = "mpitrain: --class-weights balanced: expected classes to predict, but table.csv has numbers"
-    assert here(*options, "--class-weights", "balanced")[::2] == (2, f"{line}; omit --class-weights\n")
+    line = "mpitrain: --class-weights balanced: expected classes to predict, found numbers in table.csv"
+    assert here(*options, "--class-weights", "balanced")[::2] == (2, f"{line}; omit it\n")
     assert "warning" not in rows_of(here(*options)[1])
     truth, predicted = table[1], np.array(here("predict", "run", "table.csv")[1].split(), float)
     out = here("eval", "run", "--data", "table.csv")[1]
