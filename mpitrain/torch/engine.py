@@ -235,7 +235,9 @@ class Engine:
 def waits(values: Mapping[str, Any]) -> Told | None:
     """For the report of ranks that wait."""
     operation = values.get("self")
-    return (operation.name, operation.peer, None) if isinstance(operation, Operation) else None
+    if not isinstance(operation, Operation) or not vars(operation).keys() >= {"name", "peer"}:
+        return None  # the watch's thread may look while the constructor runs
+    return operation.name, operation.peer, None
 
 
 TELLERS[__file__] = waits

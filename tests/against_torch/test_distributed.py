@@ -165,3 +165,8 @@ def test_a_script_that_spawns_its_ranks_prints_what_it_prints_alone(tmp_path):
 def test_ranks_that_the_job_does_not_have_are_refused(tmp_path, arguments, per_node, code, line):
     done = spawning(tmp_path, 2, *arguments, MPITRAIN_RANKS_PER_NODE=str(per_node))
     assert (done.returncode, done.stderr.count(line)) == (code, 1), done.stderr
+
+
+def test_the_watch_passes_over_an_operation_that_is_still_being_built():
+    code = "from mpitrain.torch.engine import Operation, waits; print(waits({'self': Operation.__new__(Operation)}))"
+    assert subprocess.run([sys.executable, "-c", code], text=True, capture_output=True, timeout=120).stdout == "None\n"
