@@ -23,7 +23,7 @@ NAMES = {*DATA_TASKS, "masked words"}
 def compared_names(source):
     """Return the names of tasks that some code compares with, looks up or matches."""
     found = []
-    for node in ast.walk(ast.parse(source)):
+    for node in ast.walk(ast.parse(source)) if any(f'"{name}"' in source for name in NAMES) else ():
         if isinstance(node, ast.Compare):
             found += [one for side in (node.left, *node.comparators) for one in getattr(side, "elts", [side])]
         elif isinstance(node, ast.MatchValue):

@@ -3,7 +3,6 @@
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import accumulate
@@ -11,7 +10,6 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
 from mpitrain.data.samples.preprocessing import Preprocessing
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.wording import listed
@@ -138,14 +136,11 @@ class Pretrained(Sequential):
             self.always_frozen = twin.always_frozen
         vars(self).pop("_own_units", None)
 
-    def predict(self, inputs: Any, mask: Array | None = None, batch: int = 256) -> Array:
-        published, ids = self.published, inputs[0] if isinstance(inputs, tuple) else inputs
-        is_untrained = all(type(layer.values) is ValuesOnDemand for _, layer in leaves(self) if layer.parameters())
-        if is_untrained and published.vocabulary < published.tokens:
-            with suppress(ValueError, TypeError):  # what is no array of ids is refused below
-                if np.max(ids) >= published.vocabulary:
-                    self._replace_tables(published.grown(published.tokens))
-        return super().predict(inputs, mask, batch)
+    def _shrink_tables(self) -> None:
+        """Give up the rows for the model's own tokenizer, unless the network has been trained, loaded or changed."""
+        is_as_built = all(type(layer.values) is ValuesOnDemand for _, layer in leaves(self) if layer.parameters())
+        if is_as_built and self.published.vocabulary > self._first.vocabulary:
+            self._replace_tables(self._first)
 
     @property
     def _grown(self) -> list[str]:
@@ -158,7 +153,7 @@ class Pretrained(Sequential):
     def preprocessing(self) -> Preprocessing:
         """What the model expects of its inputs: give it to `mpitrain.data.load`."""
         labels = self._classes if self._task.extends_labels else ()
-        own = replace(self.published.preprocessing, task=self._data_task)
+        own = replace(self.published.preprocessing, task=self._data_task, vocabulary=self._first.vocabulary)
         return replace(own, labels=labels) if labels else own
 
     @property
@@ -406,8 +401,8 @@ def pretrained(
         from_scratch: Take the architecture alone, and start from random weights.
         batch_norm: For a ResNet: "sync" takes the statistics of the global batch, "local" those of each rank.
         tokenizer: The folder or the name of another tokenizer, which brings its chat template. If it has more tokens
-            than the model, the table of tokens grows. For the model's own, a `Trainer` lets it grow only if a sample
-            has such a token.
+            than the model, the table of tokens grows. If that is the model's own, a `Trainer` keeps the new rows only
+            if a sample has such a token.
 
     Returns:
         The network. It takes (batch, length) ids, (batch, height, width, 3) images or (batch, samples, 1) sounds.
@@ -446,4 +441,6 @@ def pretrained(
         network.take_weights()
     for note in network.notes:
         logger.info("%s: %s", published.name, note)
+    if published.tokens > published.vocabulary:  # a trainer keeps these rows only if its samples need them
+        network._replace_tables(published.grown(published.tokens))
     return network

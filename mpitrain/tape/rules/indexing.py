@@ -167,7 +167,7 @@ def getitem(x: Any, given: Any) -> Array:
         view = _getitem(x, index=index)
         if index and x.ndim and not _is_whole(index[0]):
             report(RowOrders.taken, view, x.shape[0], index[0])
-        if not isinstance(x, Operand) or type(view) is not Traced or not view.ndim or any(map(is_array, index)):
+        if not isinstance(x, Operand) or not view.ndim or type(view) is not Traced or any(map(is_array, index)):
             return view
     view.origin = ref(x), given
     return as_view(view, x)

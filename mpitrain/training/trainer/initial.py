@@ -97,10 +97,11 @@ def start_of(
     """
     if isinstance(initial, Start):
         return initial
+    parts = [(path, part) for path, part in descendants(model) if isinstance(part, Pretrained)]
+    for _, part in parts:
+        part._shrink_tables()
     start = agreed(world, lambda: _own_start(model, initial, reinitialise, samples, matches))
-    for path, part in list(descendants(model)):
-        if not isinstance(part, Pretrained):
-            continue
+    for path, part in parts:
         published = part.published
         if tokens := _tokens_around(model, path, published) or _tokens_needed(world, published, samples):
             start = _with_grown_tables(start, path, part, tokens)
