@@ -43,11 +43,13 @@ MESHES = [
     "--model gpt --experts 3 --dropout 0.1 --mesh expert=2,sequence=2 --precision bf16",
 ]
 
+NOTES = ("run", "input: ", "target: ", "not used: ", "a sample: ")
+
 
 def said(done):
     code, out, errors = done
     assert (code, "Traceback" in errors) == (0, False), errors[-3000:]
-    return [json.loads(line) for line in out.splitlines() if not line.startswith("run")]
+    return [json.loads(line) for line in out.splitlines() if not line.startswith(NOTES)]
 
 
 @pytest.mark.parametrize(
