@@ -7,6 +7,8 @@ import pytest
 
 from mpitrain import Learner, StepTrainer, Trainer, UsageError, fit, nn, virtual
 from mpitrain.data import Features
+from mpitrain.device import find
+from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.models import NUMBERS
 from mpitrain.optim import SGD
@@ -118,6 +120,13 @@ def test_what_would_not_reach_the_weights_is_refused_with_the_way_that_does(code
     learner = Learner(Scaled(), SGD, lr=0.1)
     with pytest.raises(UsageError, match=r'\.values\["\w*"\]\[.*\] = '):
         StepTrainer(SoloWorld(), {"net": learner}, step, SAMPLES, global_batch=6).step()
+
+
+@pytest.mark.thorough
+def test_a_write_reaches_the_masters_on_a_device():
+    with reach_devices(SoloWorld(), device := find("emulated")) as world:
+        found = trained(world, lambda weight: weight.fill(LIMIT), device=device, precision="bf16")
+    assert np.all(found == LIMIT)
 
 
 def test_numbers_that_are_not_written_keep_their_full_precision():

@@ -216,7 +216,9 @@ class StepLearner(BoundLearner):
         if masters.dtype != values.dtype:
             cast(masters, published := xp.empty(masters.shape, values.dtype))
         bits = f"u{values.itemsize}"
-        masters[...] = xp.where(own.view(bits) == published.view(bits), masters, own.astype(masters.dtype))
+        written = own.view(bits) != published.view(bits)
+        if not self.device.on_host or written.any():  # to ask a GPU would make the host wait
+            masters[...] = xp.where(written, own.astype(masters.dtype), masters)
 
     def _arrays(self) -> dict[str, Array]:
         """Return the parameters in full precision, and the buffers, by their names in the network. Collective."""
