@@ -41,7 +41,7 @@ def _add_callbacks(manifest: Manifest) -> Manifest:
 
 
 def _add_published(manifest: Manifest) -> Manifest:
-    """Change only the number: such a run has no published model."""
+    """Change only the number: such a run has no pretrained model."""
     return manifest | {"format": 6}
 
 

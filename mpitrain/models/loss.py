@@ -23,7 +23,7 @@ class Loss:
         is_taped: The tape finds its gradient. It takes the mask of the targets and their count; see `FunctionLoss`.
         sees_whole_batch: It couples samples, and gets the global batch.
         class_weights: The weight of each class in training, if they differ.
-        ignored: The label that it has been told to ignore, if any.
+        ignored: The label that a `partial` gives it as `ignore`, if any.
         samples_in_row: It takes the samples in rows of so many, such as an anchor and its positive; 0 if it has none.
     """
 

@@ -62,7 +62,7 @@ class RowOrders:
 
 
 ORDERS: ContextVar[RowOrders | None] = ContextVar("orders of rows", default=None)
-"""Those of the training forward that runs now. Each virtual rank has its own."""
+"""The orders of rows in the training forward that runs now. Each virtual rank has its own."""
 
 
 def report(move: Callable[..., Any], y: Array, *facts: Any) -> Array:
