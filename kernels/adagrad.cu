@@ -9,6 +9,7 @@
 //
 // Rounds after each operation: --fmad=false
 
+#include "entry.cuh"
 #include "flat.cuh"
 
 template <typename T, typename G, typename C>
@@ -41,9 +42,9 @@ struct Adagrad {
 };
 
 #define ADAGRAD(SUFFIX, T, G, C)                                                                                 \
-    extern "C" __global__ void adagrad_##SUFFIX(T *values, const G *gradients, T *total, C *copy,                \
-                                                const unsigned char *decayed, T lr, T eps, T decay, T scale,     \
-                                                const float *scale_here, long long count) {                      \
+    ENTRY(adagrad_##SUFFIX)(T *values, const G *gradients, T *total, C *copy,                                    \
+                            const unsigned char *decayed, T lr, T eps, T decay, T scale,                         \
+                            const float *scale_here, long long count) {                                          \
         const T factor = Scale<T>{scale, scale_here}.factor();                                                   \
         const Adagrad<T, G, C> step{values, gradients, total, copy, decayed, lr, eps, decay, factor};            \
         walk_all<16 / sizeof(T)>(step, step.packed(), count);                                                    \
@@ -53,9 +54,9 @@ FOR_ALL_TYPES(ADAGRAD)
 // A block for each number in `ids`. Of those that name the same row the first to claim it does the row; which it is
 // makes no difference to the result. `claimed`, one number a row, starts as 0.
 #define ADAGRAD_ROWS(SUFFIX, T, G, C)                                                                            \
-    extern "C" __global__ void adagrad_rows_##SUFFIX(T *values, const G *gradients, T *total, C *copy,           \
-                                                     const long long *ids, int *claimed, T lr, T eps,            \
-                                                     T scale, const float *scale_here, long long width) {        \
+    ENTRY(adagrad_rows_##SUFFIX)(T *values, const G *gradients, T *total, C *copy,                               \
+                                 const long long *ids, int *claimed, T lr, T eps,                                \
+                                 T scale, const float *scale_here, long long width) {                            \
         __shared__ bool mine;                                                                                    \
         const long long row = ids[blockIdx.x];                                                                   \
         if (threadIdx.x == 0)                                                                                    \

@@ -13,6 +13,7 @@
 //
 // Rounds after each operation: --fmad=false
 
+#include "entry.cuh"
 #include "flat.cuh"
 
 template <typename T>
@@ -59,10 +60,10 @@ struct Adamw {
 };
 
 #define ADAMW(SUFFIX, T, G, C)                                                                                       \
-    extern "C" __global__ void adamw_##SUFFIX(T *values, const G *gradients, T *mean, T *square, C *copy,            \
-                                              const unsigned char *decayed, T keep1, T take1, T keep2, T take2,      \
-                                              T rate, T floor, T decay, T shrink, T scale, const float *scale_here,  \
-                                              long long count) {                                                     \
+    ENTRY(adamw_##SUFFIX)(T *values, const G *gradients, T *mean, T *square, C *copy,                                \
+                          const unsigned char *decayed, T keep1, T take1, T keep2, T take2,                          \
+                          T rate, T floor, T decay, T shrink, T scale, const float *scale_here,                      \
+                          long long count) {                                                                         \
         const T factor = Scale<T>{scale, scale_here}.factor();                                                       \
         const Numbers<T> by{keep1, take1, keep2, take2, rate, floor, decay, shrink};                                 \
         const Adamw<T, G, C> step{values, gradients, mean, square, copy, decayed, by, factor};                       \

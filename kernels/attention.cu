@@ -19,6 +19,7 @@
 
 #include "attention_shape.cuh"
 #include "attention_tile.cuh"
+#include "entry.cuh"
 #include "numbers.cuh"
 #include "warp.cuh"
 
@@ -138,20 +139,20 @@ __device__ void deltas(const T *y, const T *dy, float *delta, long long rows, in
 }
 
 #define ATTENTION(DTYPE, T, WIDTH, OWN)                                                                            \
-    extern "C" __global__ void __launch_bounds__(WARPS *LANES, 4) attention_forward_##WIDTH##_##DTYPE(                \
+    ENTRY(attention_forward_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 4))(                                   \
         const T *q, const T *k, const T *v, T *y, float *logsumexp, long long q_stride, long long k_stride,        \
         long long v_stride, SHAPE) {                                                                               \
         extern __shared__ __align__(16) float room[];                                                                            \
         forward<WIDTH, OWN>(q, k, v, y, logsumexp, q_stride, k_stride, v_stride, SHAPED, room);                          \
     }                                                                                                              \
-    extern "C" __global__ void __launch_bounds__(WARPS *LANES, 4) attention_queries_##WIDTH##_##DTYPE(                \
+    ENTRY(attention_queries_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 4))(                                   \
         const T *q, const T *k, const T *v, const T *dy, const float *logsumexp, const float *delta, T *dq,        \
         long long q_stride, long long k_stride, long long v_stride, long long dq_stride, SHAPE) {                  \
         extern __shared__ __align__(16) float room[];                                                                            \
         backward<false, WIDTH, OWN>(q, k, v, dy, logsumexp, delta, dq, (T *)0, q_stride, k_stride, v_stride,       \
                                     dq_stride, 0, SHAPED, room);                                                         \
     }                                                                                                              \
-    extern "C" __global__ void __launch_bounds__(WARPS *LANES, 3) attention_keys_##WIDTH##_##DTYPE(                   \
+    ENTRY(attention_keys_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 3))(                                      \
         const T *q, const T *k, const T *v, const T *dy, const float *logsumexp, const float *delta, T *dk, T *dv, \
         long long q_stride, long long k_stride, long long v_stride, long long dk_stride, long long dv_stride,      \
         SHAPE) {                                                                                                   \
@@ -161,8 +162,8 @@ __device__ void deltas(const T *y, const T *dy, float *delta, long long rows, in
     }
 
 #define ATTENTIONS(DTYPE, T)                                                                                       \
-    extern "C" __global__ void attention_deltas_##DTYPE(const T *y, const T *dy, float *delta, long long rows,     \
-                                                        int queries, int heads, int width) {                       \
+    ENTRY(attention_deltas_##DTYPE)(const T *y, const T *dy, float *delta, long long rows,                         \
+                                    int queries, int heads, int width) {                                           \
         deltas(y, dy, delta, rows, queries, heads, width);                                                         \
     }                                                                                                              \
     ATTENTION(DTYPE, T, 32, 8)                                                                                     \

@@ -6,6 +6,7 @@
 // rows padded by 16 bytes, so that the eight rows a warp reads at once lie in different banks.
 
 #include "attention_shape.cuh"
+#include "entry.cuh"
 #include "numbers.cuh"
 #include "tensor_core.cuh"
 #include "warp.cuh"
@@ -231,20 +232,20 @@ __device__ void backward(const T *q, const T *k, const T *v, const T *dy, const 
 }
 
 #define ATTENTION(DTYPE, T, WIDTH)                                                                                 \
-    extern "C" __global__ void __launch_bounds__(WARPS *LANES, 2) attention_tensor_forward_##WIDTH##_##DTYPE(      \
+    ENTRY(attention_tensor_forward_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 2))(                         \
         const T *q, const T *k, const T *v, T *y, float *logsumexp, long long q_stride, long long k_stride,        \
         long long v_stride, SHAPE) {                                                                               \
         extern __shared__ __align__(16) unsigned char room[];                                                      \
         forward<WIDTH>(q, k, v, y, logsumexp, q_stride, k_stride, v_stride, SHAPED, (T *)room);                    \
     }                                                                                                              \
-    extern "C" __global__ void __launch_bounds__(WARPS *LANES, 2) attention_tensor_queries_##WIDTH##_##DTYPE(      \
+    ENTRY(attention_tensor_queries_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 2))(                         \
         const T *q, const T *k, const T *v, const T *dy, const float *logsumexp, const float *delta, T *dq,        \
         long long q_stride, long long k_stride, long long v_stride, long long dq_stride, SHAPE) {                  \
         extern __shared__ __align__(16) unsigned char room[];                                                      \
         backward<false, WIDTH>(q, k, v, dy, logsumexp, delta, dq, (T *)0, q_stride, k_stride, v_stride, dq_stride, \
                                0, SHAPED, (T *)room);                                                              \
     }                                                                                                              \
-    extern "C" __global__ void __launch_bounds__(WARPS *LANES, 2) attention_tensor_keys_##WIDTH##_##DTYPE(         \
+    ENTRY(attention_tensor_keys_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 2))(                            \
         const T *q, const T *k, const T *v, const T *dy, const float *logsumexp, const float *delta, T *dk, T *dv, \
         long long q_stride, long long k_stride, long long v_stride, long long dk_stride, long long dv_stride,      \
         SHAPE) {                                                                                                   \

@@ -4,6 +4,7 @@
 //
 // Rounds after each operation: --fmad=false
 
+#include "entry.cuh"
 #include "flat.cuh"
 
 template <typename T>
@@ -23,7 +24,7 @@ struct Average {
 };
 
 #define AVERAGE(NAME, T)                                                                                     \
-    extern "C" __global__ void average_##NAME(T *average, const T *values, T take, long long count) {        \
+    ENTRY(average_##NAME)(T *average, const T *values, T take, long long count) {                            \
         constexpr int N = 16 / sizeof(T);                                                                    \
         walk_all<N>(Average<T>{average, values, take}, fits<N>(average) && fits<N>(values), count);          \
     }

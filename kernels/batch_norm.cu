@@ -5,6 +5,7 @@
 // a block are summed in float32 (float64 for float64), after a mean of some rows was taken off; what blocks have is
 // added in float64, in a fixed order: no atomics, so the same input gives the same bits.
 
+#include "entry.cuh"
 #include "numbers.cuh"
 #include "warp.cuh"
 
@@ -97,7 +98,7 @@ __device__ void slope_sums(const T *x, const T *dy, const double *mean, const do
 }
 
 // totals[blockIdx.x] = sum over the parts of their number blockIdx.x; each part has gridDim.x numbers.
-extern "C" __global__ void add_parts(const double *parts, double *totals, int count) {
+ENTRY(add_parts)(const double *parts, double *totals, int count) {
     double sum = 0;
     for (int part = threadIdx.x; part < count; part += blockDim.x)
         sum += parts[(long long)part * gridDim.x + blockIdx.x];
@@ -107,8 +108,8 @@ extern "C" __global__ void add_parts(const double *parts, double *totals, int co
 }
 
 // From (rows, sums of x, sums of x^2): mean, 1 / sqrt(variance + epsilon), and the running moments moved, if given.
-extern "C" __global__ void moments(const double *sums, double *mean, double *scale, float *running_mean,
-                                   float *running_variance, double epsilon, double momentum, int width) {
+ENTRY(moments)(const double *sums, double *mean, double *scale, float *running_mean,
+               float *running_variance, double epsilon, double momentum, int width) {
     const int column = blockIdx.x * blockDim.x + threadIdx.x;
     if (column >= width)
         return;
@@ -180,20 +181,20 @@ __device__ void gradient(const T *x, const T *dy, T *dx, const double *mean, con
 // `packed` says that units of 16 bytes fit.
 #define EITHER(T, kernel, ...) packed ? kernel<T, Pack<T>>(__VA_ARGS__) : kernel<T, T>(__VA_ARGS__)
 #define KERNELS(T, NAME)                                                                                               \
-    extern "C" __global__ void column_sums_##NAME(const T *x, double *parts, unsigned rows, int width, int packed) {   \
+    ENTRY(column_sums_##NAME)(const T *x, double *parts, unsigned rows, int width, int packed) {                       \
         EITHER(T, column_sums, x, parts, rows, width);                                                                 \
     }                                                                                                                  \
-    extern "C" __global__ void slope_sums_##NAME(const T *x, const T *dy, const double *mean, const double *scale,     \
-                                                 double *parts, unsigned rows, int width, int packed) {                \
+    ENTRY(slope_sums_##NAME)(const T *x, const T *dy, const double *mean, const double *scale,                         \
+                             double *parts, unsigned rows, int width, int packed) {                                    \
         EITHER(T, slope_sums, x, dy, mean, scale, parts, rows, width);                                                 \
     }                                                                                                                  \
-    extern "C" __global__ void normalise_##NAME(const T *x, T *y, const double *mean, const double *scale,             \
-                                                const T *gain, const T *bias, unsigned rows, int width, int packed) {  \
+    ENTRY(normalise_##NAME)(const T *x, T *y, const double *mean, const double *scale,                                 \
+                            const T *gain, const T *bias, unsigned rows, int width, int packed) {                      \
         EITHER(T, normalise, x, y, mean, scale, gain, bias, rows, width);                                              \
     }                                                                                                                  \
-    extern "C" __global__ void gradient_##NAME(const T *x, const T *dy, T *dx, const double *mean,                     \
-                                               const double *scale, const T *gain, const double *sums,                 \
-                                               const double *count, unsigned rows, int width, int packed) {            \
+    ENTRY(gradient_##NAME)(const T *x, const T *dy, T *dx, const double *mean,                                         \
+                           const double *scale, const T *gain, const double *sums,                                     \
+                           const double *count, unsigned rows, int width, int packed) {                                \
         EITHER(T, gradient, x, dy, dx, mean, scale, gain, sums, count, rows, width);                                   \
     }
 

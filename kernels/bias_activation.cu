@@ -6,6 +6,7 @@
 // that it reads its piece of the bias once. Blocks are two-dimensional: x over the columns of a row, y over rows.
 // Without a bias all numbers are one row.
 
+#include "entry.cuh"
 #include "numbers.cuh"
 #include "group.cuh"
 #include "functions.cuh"
@@ -78,13 +79,13 @@ __device__ void backward(const T *kept, const T *dy, T *out, long long count) {
         backward<F, T, 1>(kept, dy, out, count)
 
 #define KERNELS(NAME, TYPE)                                                                                           \
-    extern "C" __global__ void bias_activation_##NAME(const TYPE *x, const TYPE *bias, TYPE *out, TYPE *slope,        \
-                                                      int activation, int packed, long long rows, long long width) {  \
+    ENTRY(bias_activation_##NAME)(const TYPE *x, const TYPE *bias, TYPE *out, TYPE *slope,                            \
+                                  int activation, int packed, long long rows, long long width) {                      \
         using T = TYPE;                                                                                               \
         EACH_ACTIVATION(FORWARD)                                                                                      \
     }                                                                                                                 \
-    extern "C" __global__ void activation_backward_##NAME(const TYPE *kept, const TYPE *dy, TYPE *out,                \
-                                                          int activation, int packed, long long count) {              \
+    ENTRY(activation_backward_##NAME)(const TYPE *kept, const TYPE *dy, TYPE *out,                                    \
+                                      int activation, int packed, long long count) {                                  \
         using T = TYPE;                                                                                               \
         EACH_ACTIVATION(BACKWARD)                                                                                     \
     }

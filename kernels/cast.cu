@@ -1,6 +1,7 @@
 // A vector in another type, rounded to nearest, ties to even; what is too large becomes infinite. As many elements at a
 // time as are 16 bytes in the wider of the two types. From double to a half type it goes by float, and so rounds twice.
 
+#include "entry.cuh"
 #include "flat.cuh"
 
 template <typename From, typename To>
@@ -19,7 +20,7 @@ struct Cast {
 };
 
 #define CAST(SUFFIX, From, To)                                                                             \
-    extern "C" __global__ void cast_##SUFFIX(const From *from, To *to, long long count) {                  \
+    ENTRY(cast_##SUFFIX)(const From *from, To *to, long long count) {                                      \
         constexpr int N = 16 / (sizeof(From) > sizeof(To) ? sizeof(From) : sizeof(To));                    \
         walk_all<N>(Cast<From, To>{from, to}, fits<N>(from) && fits<N>(to), count);                        \
     }

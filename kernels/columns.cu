@@ -7,6 +7,7 @@
 // gather: every number is written by one thread, once, and sums have an order of their own. No atomics, so the same
 // input gives the same bits.
 
+#include "entry.cuh"
 #include "numbers.cuh"
 #include "window.cuh"
 
@@ -64,15 +65,15 @@ __device__ void col2im(const T *matrix, T *dx, Window window, int groups, unsign
 
 // `count` is the number of windows, or of pixels, in the batch; `packed` says that units of 16 bytes fit.
 #define KERNELS(T, NAME)                                                                                               \
-    extern "C" __global__ void im2col_##NAME(const T *x, T *matrix, WINDOW_NUMBERS, int groups, unsigned count,       \
-                                             int packed) {                                                             \
+    ENTRY(im2col_##NAME)(const T *x, T *matrix, WINDOW_NUMBERS, int groups, unsigned count,                           \
+                         int packed) {                                                                                 \
         if (packed)                                                                                                    \
             im2col<T, Pack<T>>(x, matrix, WINDOW, groups, count);                                                      \
         else                                                                                                           \
             im2col<T, T>(x, matrix, WINDOW, groups, count);                                                            \
     }                                                                                                                  \
-    extern "C" __global__ void col2im_##NAME(const T *matrix, T *dx, WINDOW_NUMBERS, int groups, unsigned count,      \
-                                             int packed) {                                                             \
+    ENTRY(col2im_##NAME)(const T *matrix, T *dx, WINDOW_NUMBERS, int groups, unsigned count,                          \
+                         int packed) {                                                                                 \
         if (packed)                                                                                                    \
             col2im<T, Pack<T>>(matrix, dx, WINDOW, groups, count);                                                     \
         else                                                                                                           \

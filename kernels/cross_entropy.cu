@@ -12,6 +12,7 @@
 //
 // A label that is no class gives NaN, loss and gradient: the device cannot raise an error.
 
+#include "entry.cuh"
 #include "numbers.cuh"
 #include "group.cuh"
 #include "functions.cuh"
@@ -158,8 +159,7 @@ __device__ void row(const T *logits, const long long *labels, T *gradient, wide<
 }
 
 #define KERNEL(NAME, T)                                                                                               \
-    extern "C" __global__ void __launch_bounds__(1024)                                                                \
-        cross_entropy_##NAME(const T *logits, const long long *labels, T *gradient, wide<T> *losses, int *rights,     \
+    ENTRY(cross_entropy_##NAME, __launch_bounds__(1024))(const T *logits, const long long *labels, T *gradient, wide<T> *losses, int *rights,                        \
                              int classes, wide<T> scale, wide<T> smoothing, long long ignore, int has_ignore,         \
                              int packed, int held) {                                                                  \
         row(logits, labels, gradient, losses, rights, classes, scale, smoothing, ignore, has_ignore, packed, held);   \

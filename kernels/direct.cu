@@ -6,6 +6,7 @@
 // is written once, by one thread; the weight's gradient is summed by blocks, each over a fixed part of the windows, and
 // the caller adds their parts: no atomics, so the same input gives the same bits.
 
+#include "entry.cuh"
 #include "numbers.cuh"
 #include "window.cuh"
 
@@ -89,16 +90,16 @@ __device__ void direct_weight_gradient(const T *x, const T *dy, wide<T> *parts, 
 
 // `inputs` are those of a group, `outputs` all; `count` is the number of windows, or of pixels, in the batch.
 #define KERNELS(T, NAME)                                                                                               \
-    extern "C" __global__ void direct_##NAME(const T *x, const T *weight, T *y, WINDOW_NUMBERS, int inputs,            \
-                                             int outputs, unsigned count) {                                            \
+    ENTRY(direct_##NAME)(const T *x, const T *weight, T *y, WINDOW_NUMBERS, int inputs,                                \
+                         int outputs, unsigned count) {                                                                \
         direct<T>(x, weight, y, WINDOW, inputs, outputs, count);                                                       \
     }                                                                                                                  \
-    extern "C" __global__ void direct_input_gradient_##NAME(const T *dy, const T *weight, T *dx, WINDOW_NUMBERS,       \
-                                                            int inputs, int outputs, unsigned count) {                 \
+    ENTRY(direct_input_gradient_##NAME)(const T *dy, const T *weight, T *dx, WINDOW_NUMBERS,                           \
+                                        int inputs, int outputs, unsigned count) {                                     \
         direct_input_gradient<T>(dy, weight, dx, WINDOW, inputs, outputs, count);                                      \
     }                                                                                                                  \
-    extern "C" __global__ void direct_weight_gradient_##NAME(const T *x, const T *dy, wide<T> *parts, WINDOW_NUMBERS,  \
-                                                             int inputs, int outputs, unsigned count) {                \
+    ENTRY(direct_weight_gradient_##NAME)(const T *x, const T *dy, wide<T> *parts, WINDOW_NUMBERS,                      \
+                                         int inputs, int outputs, unsigned count) {                                    \
         direct_weight_gradient<T>(x, dy, parts, WINDOW, inputs, outputs, count);                                       \
     }
 

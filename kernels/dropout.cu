@@ -5,19 +5,22 @@
 // Forward and backward are the same kernel: drawing again is cheaper here than reading a mask. A thread takes 8
 // numbers, 16 bytes at a time where rows and arrays lie on such boundaries (`packed`).
 
+#include "entry.cuh"
 #include "numbers.cuh"
 #include "philox.cuh"
 
 constexpr int BLOCK = 8;  // numbers that one counter serves
 
+// `counters` has the step, and then the number of each row's sample.
 template <typename T>
-__device__ void dropout(const T *x, const long long *samples, T *out, unsigned int level, unsigned int key0,
-                        unsigned int key1, unsigned int step, wide<T> scale, int packed, long long rows,
-                        long long width, unsigned int first_block) {
+__device__ void dropout(const T *x, const long long *counters, T *out, unsigned int level, unsigned int key0,
+                        unsigned int key1, wide<T> scale, int packed, long long rows, long long width,
+                        unsigned int first_block) {
+    const unsigned int step = counters[0];
     const long long blocks = (width + BLOCK - 1) / BLOCK, threads = gridDim.x * (long long)blockDim.x;
     for (long long i = blockIdx.x * (long long)blockDim.x + threadIdx.x; i < rows * blocks; i += threads) {
         const long long row = i / blocks, block = i - row * blocks, start = row * width + block * BLOCK;
-        const unsigned long long sample = samples[row];
+        const unsigned long long sample = counters[1 + row];
         const unsigned int place = first_block + (unsigned int)block;
         const Words words = philox({{place, (unsigned int)sample, (unsigned int)(sample >> 32), step}}, key0, key1);
         const auto kept = [&](int k) { return (words.word[k / 2] >> 16 * (k % 2) & 0xffffu) >= level; };
@@ -44,10 +47,10 @@ __device__ void dropout(const T *x, const long long *samples, T *out, unsigned i
 }
 
 #define KERNEL(NAME, T)                                                                                               \
-    extern "C" __global__ void dropout_##NAME(const T *x, const long long *samples, T *out, unsigned int level,       \
-                                              unsigned int key0, unsigned int key1, unsigned int step, wide<T> scale, \
-                                              int packed, long long rows, long long width, unsigned int first_block) { \
-        dropout(x, samples, out, level, key0, key1, step, scale, packed, rows, width, first_block);                   \
+    ENTRY(dropout_##NAME)(const T *x, const long long *counters, T *out, unsigned int level, unsigned int key0,       \
+                          unsigned int key1, wide<T> scale, int packed, long long rows, long long width,              \
+                          unsigned int first_block) {                                                                 \
+        dropout(x, counters, out, level, key0, key1, scale, packed, rows, width, first_block);                        \
     }
 
 KERNEL(float32, float)

@@ -12,6 +12,7 @@
 //
 // The NumPy twin is mpitrain/ops/embedding.py.
 
+#include "entry.cuh"
 #include "numbers.cuh"
 #include "rows.cuh"
 
@@ -87,20 +88,20 @@ __device__ void join(T *gradient, const long long *ids, const wide<T> *edges, lo
 }
 
 #define EMBEDDING(DTYPE, T)                                                                                        \
-    extern "C" __global__ void embedding_gather_##DTYPE(const T *table, const long long *ids, T *rows,             \
-                                                        long long places, long long count, int width) {            \
+    ENTRY(embedding_gather_##DTYPE)(const T *table, const long long *ids, T *rows,                                 \
+                                    long long places, long long count, int width) {                                \
         if (width % Pack<T>::length == 0 && aligned(table) && aligned(rows))                                       \
             gather<T, Pack<T>::length>(table, ids, rows, places, count, width);                                    \
         else                                                                                                       \
             gather<T, 1>(table, ids, rows, places, count, width);                                                  \
     }                                                                                                              \
-    extern "C" __global__ void embedding_sums_##DTYPE(T *gradient, const long long *ids, const long long *order,   \
-                                                      const T *rows, wide<T> *edges, long long places,             \
-                                                      long long count, int width, int add) {                       \
+    ENTRY(embedding_sums_##DTYPE)(T *gradient, const long long *ids, const long long *order,                       \
+                                  const T *rows, wide<T> *edges, long long places,                                 \
+                                  long long count, int width, int add) {                                           \
         sums(gradient, ids, order, rows, edges, places, count, width, add);                                        \
     }                                                                                                              \
-    extern "C" __global__ void embedding_join_##DTYPE(T *gradient, const long long *ids, const wide<T> *edges,     \
-                                                      long long places, long long count, int width, int add) {     \
+    ENTRY(embedding_join_##DTYPE)(T *gradient, const long long *ids, const wide<T> *edges,                         \
+                                  long long places, long long count, int width, int add) {                         \
         join(gradient, ids, edges, places, count, width, add);                                                     \
     }
 

@@ -11,6 +11,7 @@
 //
 // Rounds after each operation: --fmad=false
 
+#include "entry.cuh"
 #include "layers.cuh"
 
 template <typename T>
@@ -60,7 +61,7 @@ struct Moments {
 };
 
 #define LAMB_MOMENTS(SUFFIX, T, G)                                                                                    \
-    extern "C" __global__ void lamb_moments_##SUFFIX(                                                                 \
+    ENTRY(lamb_moments_##SUFFIX)(                                                                                     \
         const T *values, const G *gradients, T *mean, T *square, const long long *edges, const int *layer,            \
         double *partial, T keep1, T take1, T keep2, T take2, T correct, T floor, T decay, T scale,                    \
         const float *scale_here) {                                                                                    \
@@ -102,9 +103,9 @@ struct Lamb {
 
 // sums: the squares of every layer's values, then those of its moves.
 #define LAMB(SUFFIX, T, C)                                                                                           \
-    extern "C" __global__ void lamb_##SUFFIX(T *values, const T *mean, const T *square, C *copy,                     \
-                                             const long long *edges, const int *layer, const double *sums,           \
-                                             int layers, double lr, T correct, T floor, T decay) {                   \
+    ENTRY(lamb_##SUFFIX)(T *values, const T *mean, const T *square, C *copy,                                         \
+                         const long long *edges, const int *layer, const double *sums,                               \
+                         int layers, double lr, T correct, T floor, T decay) {                                       \
         const Chunks chunks{edges, layer};                                                                           \
         const int own = chunks.own();                                                                                \
         const double rate = own >= 0 ? lr * ratio(sqrt(sums[own]), sqrt(sums[layers + own])) : lr;                   \

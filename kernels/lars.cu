@@ -10,6 +10,7 @@
 //
 // Rounds after each operation: --fmad=false
 
+#include "entry.cuh"
 #include "layers.cuh"
 
 template <typename T, typename G>
@@ -31,8 +32,8 @@ struct Norms {
 };
 
 #define LARS_NORMS(SUFFIX, T, G)                                                                                     \
-    extern "C" __global__ void lars_norms_##SUFFIX(const T *values, const G *gradients, const long long *edges,      \
-                                                   const int *layer, double *partial) {                              \
+    ENTRY(lars_norms_##SUFFIX)(const T *values, const G *gradients, const long long *edges,                          \
+                               const int *layer, double *partial) {                                                  \
         constexpr int N = 16 / sizeof(T);                                                                            \
         double lengths = 0, slopes = 0;                                                                              \
         const Norms<T, G> norms{values, gradients, &lengths, &slopes};                                               \
@@ -76,10 +77,10 @@ struct Lars {
 
 // sums: the squares of every layer's values, then those of its gradients.
 #define LARS(SUFFIX, T, G, C)                                                                                         \
-    extern "C" __global__ void lars_##SUFFIX(T *values, const G *gradients, T *velocity, C *copy,                     \
-                                             const long long *edges, const int *layer, const double *sums,            \
-                                             int layers, double lr, double decay, double trust, T momentum, T scale,  \
-                                             const float *scale_here) {                                               \
+    ENTRY(lars_##SUFFIX)(T *values, const G *gradients, T *velocity, C *copy,                                         \
+                         const long long *edges, const int *layer, const double *sums,                                \
+                         int layers, double lr, double decay, double trust, T momentum, T scale,                      \
+                         const float *scale_here) {                                                                   \
         const Chunks chunks{edges, layer};                                                                            \
         const T factor = Scale<T>{scale, scale_here}.factor();                                                        \
         const int own = chunks.own();                                                                                 \

@@ -11,6 +11,7 @@
 // The sums over rows come in two stages, each in one order, so that they have the same bits every time: blocks of rows,
 // then the blocks. The NumPy twin is mpitrain/ops/normalise.py.
 
+#include "entry.cuh"
 #include "numbers.cuh"
 #include "rows.cuh"
 #include "warp.cuh"
@@ -162,17 +163,17 @@ __device__ bool in_packs(int width, const T *a, const T *b, const T *c, const T 
         function<T, 1, false>(__VA_ARGS__);
 
 #define LAYER_NORM(DTYPE, T)                                                                                       \
-    extern "C" __global__ void __launch_bounds__(MOST_THREADS) layer_norm_forward_##DTYPE(                         \
+    ENTRY(layer_norm_forward_##DTYPE, __launch_bounds__(MOST_THREADS))(                                            \
         const T *x, const T *gain, const T *bias, T *y, wide<T> *mean, wide<T> *rstd, long long rows, int width,   \
         wide<T> eps, int threads_of_row) {                                                                         \
         EACH_WAY(T, in_packs(width, x, y, gain, bias), forward, x, gain, bias, y, mean, rstd, rows, width, eps)    \
     }                                                                                                              \
-    extern "C" __global__ void __launch_bounds__(MOST_THREADS) layer_norm_backward_##DTYPE(                        \
+    ENTRY(layer_norm_backward_##DTYPE, __launch_bounds__(MOST_THREADS))(                                           \
         const T *x, const wide<T> *mean, const wide<T> *rstd, const T *gain, const T *dy, T *dx, long long rows,   \
         int width, int threads_of_row) {                                                                           \
         EACH_WAY(T, in_packs(width, x, dy, dx, gain), backward, x, mean, rstd, gain, dy, dx, rows, width)          \
     }                                                                                                              \
-    extern "C" __global__ void __launch_bounds__(256) layer_norm_sums_##DTYPE(                                     \
+    ENTRY(layer_norm_sums_##DTYPE, __launch_bounds__(256))(                                                        \
         const T *x, const wide<T> *mean, const wide<T> *rstd, const T *dy, wide<T> *partial, long long rows,       \
         int width, int packs) {                                                                                    \
         if (packs)                                                                                                 \
@@ -186,9 +187,9 @@ LAYER_NORM(float64, double)
 LAYER_NORM(float16, __half)
 LAYER_NORM(bfloat16, __nv_bfloat16)
 
-extern "C" __global__ void layer_norm_join_float32(const float *partial, float *slopes, int blocks, int columns) {
+ENTRY(layer_norm_join_float32)(const float *partial, float *slopes, int blocks, int columns) {
     join(partial, slopes, blocks, columns);
 }
-extern "C" __global__ void layer_norm_join_float64(const double *partial, double *slopes, int blocks, int columns) {
+ENTRY(layer_norm_join_float64)(const double *partial, double *slopes, int blocks, int columns) {
     join(partial, slopes, blocks, columns);
 }

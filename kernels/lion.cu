@@ -9,6 +9,7 @@
 //
 // Rounds after each operation: --fmad=false
 
+#include "entry.cuh"
 #include "flat.cuh"
 
 template <typename T, typename G, typename C>
@@ -43,9 +44,9 @@ struct Lion {
 };
 
 #define LION(SUFFIX, T, G, C)                                                                                          \
-    extern "C" __global__ void lion_##SUFFIX(T *values, const G *gradients, T *mean, C *copy,                          \
-                                             const unsigned char *decayed, T blend, T mix, T keep, T take, T lr,       \
-                                             T shrink, T scale, const float *scale_here, long long count) {            \
+    ENTRY(lion_##SUFFIX)(T *values, const G *gradients, T *mean, C *copy,                                              \
+                         const unsigned char *decayed, T blend, T mix, T keep, T take, T lr,                           \
+                         T shrink, T scale, const float *scale_here, long long count) {                                \
         const T factor = Scale<T>{scale, scale_here}.factor();                                                         \
         const Lion<T, G, C> step{values, gradients, mean, copy, decayed, blend, mix, keep, take, lr, shrink, factor};  \
         walk_all<16 / sizeof(T)>(step, step.packed(), count);                                                          \

@@ -4,6 +4,7 @@
 // the first place wins. The backward gathers: a pixel asks the few windows that see it whether it was their largest, so
 // there are no atomics, and the same input gives the same bits.
 
+#include "entry.cuh"
 #include "numbers.cuh"
 #include "window.cuh"
 
@@ -59,12 +60,12 @@ __device__ void max_pool_gradient(const T *dy, const unsigned char *winner, T *d
 
 // `count` is the number of windows, or of pixels, in the batch.
 #define KERNELS(T, NAME)                                                                                               \
-    extern "C" __global__ void max_pool_##NAME(const T *x, T *y, unsigned char *winner, WINDOW_NUMBERS,                \
-                                               unsigned count) {                                                      \
+    ENTRY(max_pool_##NAME)(const T *x, T *y, unsigned char *winner, WINDOW_NUMBERS,                                    \
+                           unsigned count) {                                                                          \
         max_pool<T>(x, y, winner, WINDOW, count);                                                                      \
     }                                                                                                                  \
-    extern "C" __global__ void max_pool_gradient_##NAME(const T *dy, const unsigned char *winner, T *dx,               \
-                                                        WINDOW_NUMBERS, unsigned count) {                             \
+    ENTRY(max_pool_gradient_##NAME)(const T *dy, const unsigned char *winner, T *dx,                                   \
+                                    WINDOW_NUMBERS, unsigned count) {                                                 \
         max_pool_gradient<T>(dy, winner, dx, WINDOW, count);                                                           \
     }
 

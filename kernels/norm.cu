@@ -4,6 +4,7 @@
 // A block leaves one partial sum, and a second launch adds them up in their order. So the result depends on the number
 // of blocks, which the launch fixes, and on nothing else: no atomic addition, whose order changes from run to run.
 
+#include "entry.cuh"
 #include "flat.cuh"
 #include "warp.cuh"
 
@@ -23,7 +24,7 @@ struct Squares {
 };
 
 #define SUM_OF_SQUARES(NAME, T)                                                                                  \
-    extern "C" __global__ void sum_of_squares_##NAME(const T *vector, double *partial, long long count) {        \
+    ENTRY(sum_of_squares_##NAME)(const T *vector, double *partial, long long count) {                            \
         constexpr int N = 16 / sizeof(T);                                                                        \
         double sum = 0;                                                                                          \
         walk_all<N>(Squares<T>{vector, &sum}, fits<N>(vector), count);                                           \
@@ -38,8 +39,8 @@ SUM_OF_SQUARES(bfloat16, __nv_bfloat16)
 
 // One block for each sum: sums[i] of the partial sums [ranges[2 i], ranges[2 i + 1]), or of all `count` if there are no
 // ranges. With more than one kind of sum those of a kind lie behind each other, in `partial` and in `sums`.
-extern "C" __global__ void add_partial(const double *partial, const long long *ranges, long long count, int sums_a_kind,
-                                       double *sums) {
+ENTRY(add_partial)(const double *partial, const long long *ranges, long long count, int sums_a_kind,
+                   double *sums) {
     const int which = blockIdx.x % sums_a_kind, kind = blockIdx.x / sums_a_kind;
     const long long first = ranges ? ranges[2 * which] : 0, last = ranges ? ranges[2 * which + 1] : count;
     double sum = 0;
@@ -51,7 +52,7 @@ extern "C" __global__ void add_partial(const double *partial, const long long *r
 }
 
 // What clips scale * vector to a norm of `limit`: see mpitrain/optim/clip.py.
-extern "C" __global__ void clip_factor(const double *squares, double limit, double scale, double *norm, float *factor) {
+ENTRY(clip_factor)(const double *squares, double limit, double scale, double *norm, float *factor) {
     const double length = fabs(scale) * sqrt(*squares), share = limit / (length + 1e-6);
     *norm = length;
     *factor = (float)(scale * (share < 1 ? share : 1));

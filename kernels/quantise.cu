@@ -8,6 +8,7 @@
 //
 // Rounds after each operation: --fmad=false
 
+#include "entry.cuh"
 #include "flat.cuh"
 #include "philox.cuh"
 #include "warp.cuh"
@@ -90,9 +91,9 @@ __device__ __forceinline__ long long last_of(long long group, long long count) {
 }
 
 #define QUANTISE(NAME, T)                                                                                              \
-    extern "C" __global__ void quantise_##NAME(const T *vector, signed char *codes, float *scales, long long group,    \
-                                               long long count, int random, unsigned int key0, unsigned int key1,      \
-                                               unsigned int step) {                                                    \
+    ENTRY(quantise_##NAME)(const T *vector, signed char *codes, float *scales, long long group,                        \
+                           long long count, int random, unsigned int key0, unsigned int key1,                          \
+                           unsigned int step) {                                                                        \
         constexpr int N = 16 / sizeof(T);                                                                              \
         const long long first = first_of(group), last = last_of(group, count);                                         \
         const bool packed = fits<N>(vector) && fits<N>(codes);                                                         \
@@ -109,8 +110,8 @@ __device__ __forceinline__ long long last_of(long long group, long long count) {
         else                                                                                                           \
             walk<N>(Encode<T>{vector, codes, inverse}, packed, first, last, threadIdx.x, blockDim.x);                  \
     }                                                                                                                  \
-    extern "C" __global__ void dequantise_##NAME(const signed char *codes, const float *scales, T *vector,             \
-                                                 long long group, long long count) {                                   \
+    ENTRY(dequantise_##NAME)(const signed char *codes, const float *scales, T *vector,                                 \
+                             long long group, long long count) {                                                       \
         constexpr int N = 16 / sizeof(T);                                                                              \
         const Decode<T> decode{codes, vector, scales[blockIdx.x]};                                                     \
         const bool packed = fits<N>(vector) && fits<N>(codes);                                                         \

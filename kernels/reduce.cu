@@ -13,6 +13,7 @@
 //
 // Rounds after each operation: --fmad=false
 
+#include "entry.cuh"
 #include "numbers.cuh"
 
 // Integers are computed with as they are.
@@ -76,7 +77,7 @@ __device__ void reduce(T *own, const T *incoming, long long count) {
 }
 
 #define REDUCE(OP, JOIN, NAME, T)                                                                        \
-    extern "C" __global__ void reduce_##OP##_##NAME(T *own, const T *incoming, long long count) {        \
+    ENTRY(reduce_##OP##_##NAME)(T *own, const T *incoming, long long count) {                            \
         reduce<T, JOIN>(own, incoming, count);                                                           \
     }
 
@@ -94,13 +95,13 @@ REDUCTIONS(int32, int)
 REDUCTIONS(int64, long long)
 
 #define WEIGHTS(NAME, T)                                                                                           \
-    extern "C" __global__ void scale_##NAME(T *target, const T *source, wide<T> weight, long long count) {         \
+    ENTRY(scale_##NAME)(T *target, const T *source, wide<T> weight, long long count) {                             \
         each(target, source, count, [weight](wide<T>, wide<T> value) { return value * weight; });                  \
     }                                                                                                              \
-    extern "C" __global__ void mix_##NAME(T *own, const T *incoming, wide<T> keep, wide<T> weight, long long count) { \
+    ENTRY(mix_##NAME)(T *own, const T *incoming, wide<T> keep, wide<T> weight, long long count) {                     \
         each(own, incoming, count, [keep, weight](wide<T> a, wide<T> b) { return keep * a + weight * b; });        \
     }                                                                                                              \
-    extern "C" __global__ void divide_##NAME(T *values, wide<T> size, long long count) {                           \
+    ENTRY(divide_##NAME)(T *values, wide<T> size, long long count) {                                               \
         each(values, values, count, [size](wide<T> value, wide<T>) { return value / size; });                      \
     }
 

@@ -6,6 +6,7 @@
 // The first `pairs` pairs are turned and multiplied by `factor`; the others stay.
 // The NumPy twin is mpitrain/ops/rotary.py.
 
+#include "entry.cuh"
 #include "numbers.cuh"
 
 template <typename T>
@@ -27,9 +28,9 @@ __device__ void rotate(T *x, long long rows, int length, int heads, int width, l
 }
 
 #define ROTARY(DTYPE, T)                                                                                           \
-    extern "C" __global__ void rotary_##DTYPE(T *x, long long rows, int length, int heads, int width,              \
-                                              long long stride, const double *frequencies, int pairs,              \
-                                              double factor, int back, long long start) {                          \
+    ENTRY(rotary_##DTYPE)(T *x, long long rows, int length, int heads, int width,                                  \
+                          long long stride, const double *frequencies, int pairs,                                  \
+                          double factor, int back, long long start) {                                              \
         rotate(x, rows, length, heads, width, stride, frequencies, pairs, factor, back, start);                    \
     }
 

@@ -7,6 +7,7 @@
 // launch one block a column does the same with that matrix. Nobody adds to what another adds to, so that the order is
 // always one.
 
+#include "entry.cuh"
 #include "numbers.cuh"
 #include "group.cuh"
 
@@ -43,15 +44,15 @@ __device__ void row_sum(const T *matrix, Out *out, long long rows, long long wid
 }
 
 #define KERNELS(NAME, T)                                                                                          \
-    extern "C" __global__ void row_sum_begin_##NAME(const T *matrix, wide<T> *out, int packed, long long rows,    \
-                                                    long long width) {                                            \
+    ENTRY(row_sum_begin_##NAME)(const T *matrix, wide<T> *out, int packed, long long rows,                        \
+                                long long width) {                                                                \
         if (packed)                                                                                               \
             row_sum<T, wide<T>, Pack<T>::length>(matrix, out, rows, width, 0);                                    \
         else                                                                                                      \
             row_sum<T, wide<T>, 1>(matrix, out, rows, width, 0);                                                  \
     }                                                                                                             \
-    extern "C" __global__ void row_sum_end_##NAME(const wide<T> *parts, T *out, int accumulate, long long rows,   \
-                                                  long long width) {                                              \
+    ENTRY(row_sum_end_##NAME)(const wide<T> *parts, T *out, int accumulate, long long rows,                       \
+                              long long width) {                                                                  \
         row_sum<wide<T>, T, 1>(parts, out, rows, width, accumulate);                                              \
     }
 

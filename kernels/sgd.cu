@@ -11,6 +11,7 @@
 //
 // Rounds after each operation: --fmad=false
 
+#include "entry.cuh"
 #include "flat.cuh"
 
 template <typename T, typename G, typename C>
@@ -45,9 +46,9 @@ struct Sgd {
 };
 
 #define SGD(SUFFIX, T, G, C)                                                                                        \
-    extern "C" __global__ void sgd_##SUFFIX(T *values, const G *gradients, T *velocity, C *copy,                    \
-                                            const unsigned char *decayed, T lr, T momentum, T decay, int nesterov,  \
-                                            T scale, const float *scale_here, long long count) {                    \
+    ENTRY(sgd_##SUFFIX)(T *values, const G *gradients, T *velocity, C *copy,                                        \
+                        const unsigned char *decayed, T lr, T momentum, T decay, int nesterov,                      \
+                        T scale, const float *scale_here, long long count) {                                        \
         const T factor = Scale<T>{scale, scale_here}.factor();                                                      \
         const Sgd<T, G, C> step{values, gradients, velocity, copy,   decayed,                                       \
                                 lr,     momentum,  decay,    factor, nesterov != 0};                                \

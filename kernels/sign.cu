@@ -3,6 +3,7 @@
 // sign_pack also leaves each block's sum of magnitudes, which norm.cu adds up; their mean is the scale (Bernstein et
 // al. 2018, signSGD; Karimireddy et al. 2019, Error feedback fixes signSGD, whose compressor is mean |x| * sign(x)).
 
+#include "entry.cuh"
 #include "flat.cuh"
 #include "warp.cuh"
 
@@ -48,7 +49,7 @@ __device__ void pack_signs(const T *vector, unsigned char *bits, double *partial
         partial[blockIdx.x] = sum;
 }
 
-extern "C" __global__ void sign_scale(const double *sum, long long count, float *scale) {
+ENTRY(sign_scale)(const double *sum, long long count, float *scale) {
     *scale = (float)(*sum / count);
 }
 
@@ -69,12 +70,12 @@ struct Unpack {
 };
 
 #define SIGN(NAME, T)                                                                                             \
-    extern "C" __global__ void sign_pack_##NAME(const T *vector, unsigned char *bits, double *partial,            \
-                                                long long count) {                                                \
+    ENTRY(sign_pack_##NAME)(const T *vector, unsigned char *bits, double *partial,                                \
+                            long long count) {                                                                    \
         pack_signs(vector, bits, partial, count);                                                                 \
     }                                                                                                             \
-    extern "C" __global__ void sign_unpack_##NAME(const unsigned char *bits, const float *scale, T *vector,       \
-                                                  long long count) {                                              \
+    ENTRY(sign_unpack_##NAME)(const unsigned char *bits, const float *scale, T *vector,                           \
+                              long long count) {                                                                  \
         constexpr int N = 16 / sizeof(T);                                                                         \
         walk_all<N>(Unpack<T>{bits, vector, *scale}, fits<N>(vector), count);                                     \
     }

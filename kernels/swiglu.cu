@@ -3,6 +3,7 @@
 // A thread keeps to its columns of both halves and goes down the rows. It takes 16 bytes at a time where rows and
 // arrays lie on such boundaries (`packed`). Without dy, `out` gets the result; with it, the gradient of x.
 
+#include "entry.cuh"
 #include "numbers.cuh"
 #include "group.cuh"
 #include "functions.cuh"
@@ -40,8 +41,8 @@ __device__ void gated(const T *x, const T *dy, T *out, int packed, long long row
 
 // The number of the activation is its place in the table of mpitrain/ops/bias_activation.py.
 #define KERNEL(NAME, T)                                                                                    \
-    extern "C" __global__ void swiglu_##NAME(const T *x, const T *dy, T *out, int activation, int packed,  \
-                                             long long rows, long long width) {                            \
+    ENTRY(swiglu_##NAME)(const T *x, const T *dy, T *out, int activation, int packed,                      \
+                         long long rows, long long width) {                                                \
         switch (activation) {                                                                              \
         case 2: gated<Gelu>(x, dy, out, packed, rows, width); break;                                       \
         case 3: gated<Silu>(x, dy, out, packed, rows, width); break;                                       \

@@ -10,6 +10,7 @@
 // Counts are integers, so atomic additions give the same in any order. Nothing waits for the host. (Radix selection as
 // in Alabi et al. 2012, Fast k-selection algorithms for graphics processing units.)
 
+#include "entry.cuh"
 #include "numbers.cuh"
 #include "warp.cuh"
 
@@ -57,7 +58,7 @@ __device__ void count_digits(const T *vector, const State *state, int *counts, i
 }
 
 // One block.
-extern "C" __global__ void topk_digit(State *state, const int *counts) {
+ENTRY(topk_digit)(State *state, const int *counts) {
     __shared__ int own[256];
     for (int digit = threadIdx.x; digit < 256; digit += blockDim.x)
         own[digit] = counts[digit];
@@ -102,7 +103,7 @@ __device__ void tally(const T *vector, const State *state, int *tallies, long lo
 }
 
 // One block, with a thread for each of the others: each tally becomes the sum of those before it.
-extern "C" __global__ void topk_offsets(int *tallies, int blocks) {
+ENTRY(topk_offsets)(int *tallies, int blocks) {
     __shared__ int all[2 * 1024];
     for (int i = threadIdx.x; i < 2 * blocks; i += blockDim.x)
         all[i] = tallies[i];
@@ -168,16 +169,16 @@ __device__ void gather(const T *vector, const State *state, const int *offsets, 
 }
 
 #define TOPK(NAME, T)                                                                                               \
-    extern "C" __global__ void topk_count_##NAME(const T *vector, const State *state, int *counts, int shift,       \
-                                                 long long count) {                                                 \
+    ENTRY(topk_count_##NAME)(const T *vector, const State *state, int *counts, int shift,                           \
+                             long long count) {                                                                     \
         count_digits(vector, state, counts, shift, count);                                                          \
     }                                                                                                               \
-    extern "C" __global__ void topk_tally_##NAME(const T *vector, const State *state, int *tallies,                 \
-                                                 long long count) {                                                 \
+    ENTRY(topk_tally_##NAME)(const T *vector, const State *state, int *tallies,                                     \
+                             long long count) {                                                                     \
         tally(vector, state, tallies, count);                                                                       \
     }                                                                                                               \
-    extern "C" __global__ void topk_gather_##NAME(const T *vector, const State *state, const int *offsets,          \
-                                                  int *indices, T *values, long long count) {                       \
+    ENTRY(topk_gather_##NAME)(const T *vector, const State *state, const int *offsets,                              \
+                              int *indices, T *values, long long count) {                                           \
         gather(vector, state, offsets, indices, values, count);                                                     \
     }
 TOPK(float64, double)

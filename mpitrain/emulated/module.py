@@ -26,6 +26,7 @@ STATIC = 1 << 10  # bytes that count as a kernel's static ones, if its source ha
 MOST_SHARED = 227 << 10  # bytes; of an H100, the most that any GPU so far gives
 
 _order = threading.local()
+_locks: dict[str, threading.Lock] = {}  # by source: the block that runs keeps its state in the library
 
 
 class LaunchError(RuntimeError):
@@ -49,7 +50,7 @@ class RawModule:
     def __init__(self, *, code: str, options: Sequence[str] = ()):
         self.code, self.options = code, tuple(options)
         self._static = STATIC if re.search(r"^\s*__shared__", code, re.MULTILINE) else 0
-        self._lock = threading.Lock()  # the block that runs keeps its state in the library
+        self._lock = _locks.setdefault(code, threading.Lock())
 
     @cached_property
     def _library(self) -> ctypes.CDLL:

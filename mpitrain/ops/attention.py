@@ -31,7 +31,7 @@ from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.dropout import WeightDropout
-from mpitrain.ops.launch import NULL, launch
+from mpitrain.ops.launch import NULL, launch, type_name
 
 
 class Variant(NamedTuple):
@@ -116,7 +116,7 @@ def backward(
     dq, dk, dv = slopes
     delta, rows = empty(logsumexp.shape, np.float32, xp), batch * queries * heads
     sizes = (np.int64(rows), np.int32(queries), np.int32(heads), np.int32(width))
-    name = f"attention_deltas_{q.dtype.name}"
+    name = f"attention_deltas_{type_name(q.dtype)}"
     launch(xp, FILE, name, -(-rows // WARPS), WARPS * LANES, (y, dy, delta, *sizes))
     arrays, strides = (q, k, v, dy, logsumexp, delta), tuple(map(_stride, (q, k, v)))
     shape = _shape(q, k, scale, causal, mask, variant)
@@ -140,7 +140,7 @@ def _launch(xp: ModuleType, name: str, q: Array, rows: int, tiles: int, args: tu
     shared = row * (tiles // 2 * owned + 2 * LANES) + (0 if tensor else 4 * owned * LANES)
     file, kind = (TENSOR_FILE, "attention_tensor") if tensor else (FILE, "attention")
     grid = (-(-rows // owned), heads, batch)
-    launch(xp, file, f"{kind}_{name}_{wide}_{q.dtype.name}", grid, WARPS * LANES, args, shared)
+    launch(xp, file, f"{kind}_{name}_{wide}_{type_name(q.dtype)}", grid, WARPS * LANES, args, shared)
 
 
 def _shape(q: Array, k: Array, scale: float, causal: bool, mask: Array | None, variant: Variant) -> tuple[Any, ...]:

@@ -20,7 +20,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
-from mpitrain.ops.launch import NULL, THREADS, in_packs, launch, over_rows, units_of
+from mpitrain.ops.launch import NULL, THREADS, in_packs, launch, over_rows, type_name, units_of
 
 FILE = "batch_norm.cu"
 TILE = 1 << 16  # elements that go through all passes while they are in the cache
@@ -176,7 +176,7 @@ def _start(kernel: str, arrays: tuple[Array, ...], *others: Any) -> None:
     """The others are what the kernel takes between the arrays and their sizes."""
     (rows, width), (grid, block, packed) = arrays[0].shape, _over(arrays)
     sizes = np.uint32(rows), np.int32(width), np.int32(packed)
-    xp, name = namespace(arrays[0]), f"{kernel}_{arrays[0].dtype.name}"
+    xp, name = namespace(arrays[0]), f"{kernel}_{type_name(arrays[0].dtype)}"
     launch(xp, FILE, name, grid, block, (*arrays, *others, *sizes))
 
 

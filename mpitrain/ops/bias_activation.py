@@ -26,7 +26,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import copy_rounded, is_half, widened
-from mpitrain.ops.launch import NULL, THREADS, in_packs, launch, over_rows, units_of
+from mpitrain.ops.launch import NULL, THREADS, in_packs, launch, over_rows, type_name, units_of
 
 # Elements. A tile of x, y, slope and scratch in float32 is 512 KiB, half of a core's second-level cache.
 TILE = 1 << 15
@@ -90,7 +90,7 @@ def _forward_on_gpu(x: Array, bias: Array | None, activation: str, out: Array, s
     packed, grid, block = _grid(rows, width, arrays)
     numbers = (np.int32(activation_number(activation)), np.int32(packed), np.int64(rows), np.int64(width))
     pointers = tuple(NULL if array is None else array for array in arrays)
-    launch(xp, "bias_activation.cu", f"bias_activation_{x.dtype.name}", grid, block, (*pointers, *numbers))
+    launch(xp, "bias_activation.cu", f"bias_activation_{type_name(x.dtype)}", grid, block, (*pointers, *numbers))
 
 
 def _backward_on_gpu(kept: Array, dy: Array, activation: str, out: Array) -> None:
@@ -98,7 +98,7 @@ def _backward_on_gpu(kept: Array, dy: Array, activation: str, out: Array) -> Non
     arrays = (xp.ascontiguousarray(kept), xp.ascontiguousarray(dy), out)
     packed, grid, block = _grid(1, dy.size, arrays)
     numbers = (np.int32(activation_number(activation)), np.int32(packed), np.int64(dy.size))
-    launch(xp, "bias_activation.cu", f"activation_backward_{dy.dtype.name}", grid, block, (*arrays, *numbers))
+    launch(xp, "bias_activation.cu", f"activation_backward_{type_name(dy.dtype)}", grid, block, (*arrays, *numbers))
 
 
 def _grid(rows: int, width: int, arrays: tuple[Array | None, ...]) -> tuple[bool, tuple[int, int], tuple[int, int]]:

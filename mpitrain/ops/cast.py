@@ -10,7 +10,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
-from mpitrain.ops.launch import PACK, THREADS, blocks, launch
+from mpitrain.ops.launch import PACK, THREADS, blocks, launch, type_name
 
 TILE = 1 << 14  # elements that go from float64 to float32 at a time
 
@@ -73,7 +73,7 @@ def cast(x: Array, out: Array) -> Array:
         _cast_on_cpu(x.reshape(-1), out.reshape(-1))
     else:
         each = PACK // max(x.dtype.itemsize, out.dtype.itemsize)
-        name = f"cast_{x.dtype.name}_{out.dtype.name}"
+        name = f"cast_{type_name(x.dtype)}_{type_name(out.dtype)}"
         launch(xp, "cast.cu", name, blocks(x, -(-x.size // each)), THREADS, (x, out, np.int64(x.size)))
     return out
 

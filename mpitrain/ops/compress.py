@@ -9,7 +9,7 @@ from mpitrain.memory import empty
 from mpitrain.ops import flat
 from mpitrain.ops.dropout import HALF, MASK, philox
 from mpitrain.ops.flat import check_vector
-from mpitrain.ops.launch import PACK, THREADS, blocks, launch
+from mpitrain.ops.launch import PACK, THREADS, blocks, launch, type_name
 from mpitrain.ops.norm import BLOCKS, add_partial
 
 # A vector in 8 bits an element, with a scale for each group of elements: what a quantised gradient sends.
@@ -51,7 +51,7 @@ def quantise(vector: Array, group: int = 1024, key: tuple[int, int] | None = Non
     if xp is not np:
         chance = (np.int32(key is not None), *map(np.uint32, key or (0, 0)), np.uint32(step))
         args = (vector, *quantised, np.int64(group), np.int64(count), *chance)
-        launch(xp, "quantise.cu", f"quantise_{vector.dtype.name}", groups, THREADS, args)
+        launch(xp, "quantise.cu", f"quantise_{type_name(vector.dtype)}", groups, THREADS, args)
         return quantised
     for number, part, codes in _groups(vector, quantised.codes, group):
         numbers = part.astype(np.float32)
@@ -75,7 +75,7 @@ def dequantise(quantised: Quantised, out: Array, group: int = 1024) -> Array:
     xp, count = namespace(out), len(out)
     if xp is not np:
         args = (*quantised, out, np.int64(group), np.int64(count))
-        launch(xp, "quantise.cu", f"dequantise_{out.dtype.name}", -(-count // group), THREADS, args)
+        launch(xp, "quantise.cu", f"dequantise_{type_name(out.dtype)}", -(-count // group), THREADS, args)
         return out
     for number, codes, part in _groups(quantised.codes, out, group):
         part[...] = codes * quantised.scales[number : number + len(part), None]
@@ -131,7 +131,7 @@ def pack_signs(vector: Array) -> Signs:
         grid = min(-(-len(signs.bits) // THREADS), BLOCKS)
         partial = empty((1, grid), np.float64, xp)
         args = (vector, signs.bits, partial, np.int64(count))
-        launch(xp, "sign.cu", f"sign_pack_{vector.dtype.name}", grid, THREADS, args)
+        launch(xp, "sign.cu", f"sign_pack_{type_name(vector.dtype)}", grid, THREADS, args)
         launch(xp, "sign.cu", "sign_scale", 1, 1, (add_partial(partial), np.int64(count), signs.scale))
         return signs
     total = 0.0
@@ -149,7 +149,7 @@ def unpack_signs(signs: Signs, out: Array) -> Array:
     xp, count = namespace(out), len(out)
     if xp is not np:
         each = PACK // out.dtype.itemsize
-        name, grid = f"sign_unpack_{out.dtype.name}", blocks(out, -(-count // each))
+        name, grid = f"sign_unpack_{type_name(out.dtype)}", blocks(out, -(-count // each))
         launch(xp, "sign.cu", name, grid, THREADS, (*signs, out, np.int64(count)))
         return out
     both = np.array([signs.scale[0], -signs.scale[0]]).astype(out.dtype)

@@ -9,7 +9,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.ops.cast import wide_type
-from mpitrain.ops.launch import blocks, in_packs, launch, over_rows, units_of
+from mpitrain.ops.launch import blocks, in_packs, launch, over_rows, type_name, units_of
 
 # Where windows stand in an image, for convolutions and pooling.
 
@@ -229,7 +229,7 @@ def _launch(
         np.uint32(rows),
         np.int32(packed),
     )
-    launch(namespace(images), "columns.cu", f"{kernel}_{images.dtype.name}", grid, block, arguments)
+    launch(namespace(images), "columns.cu", f"{kernel}_{type_name(images.dtype)}", grid, block, arguments)
 
 
 def _windows(padded: Array, window: Window, groups: int) -> Array:
@@ -333,7 +333,7 @@ def _launch_direct(
     grid, block = over_rows(result, result.shape[-1], rows)
     arrays = tuple(map(namespace(result).ascontiguousarray, arrays))
     arguments = (*arrays, *window_numbers(window, images), *map(np.int32, channels), np.uint32(rows))
-    launch(namespace(result), FILE, f"{kernel}_{result.dtype.name}", grid, block, arguments)
+    launch(namespace(result), FILE, f"{kernel}_{type_name(result.dtype)}", grid, block, arguments)
 
 
 def _weight_gradient_on_device(x: Array, dy: Array, window: Window, inputs: int) -> Array:
@@ -346,7 +346,7 @@ def _weight_gradient_on_device(x: Array, dy: Array, window: Window, inputs: int)
     numbers = window_numbers(window, x.shape)
     given = xp.ascontiguousarray(x), xp.ascontiguousarray(dy)
     arguments = (*given, partial, *numbers, np.int32(inputs), np.int32(outputs), np.uint32(rows))
-    name = f"direct_weight_gradient_{dy.dtype.name}"
+    name = f"direct_weight_gradient_{type_name(dy.dtype)}"
     launch(xp, FILE, name, (columns, split, weights), (32, 8), arguments)
     return partial.sum(axis=0)
 

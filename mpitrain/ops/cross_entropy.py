@@ -21,7 +21,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import is_half, wide_type, widened
-from mpitrain.ops.launch import in_packs, launch, units_of
+from mpitrain.ops.launch import in_packs, launch, type_name, units_of
 from mpitrain.ops.matmul import matmul
 
 TILE = 1 << 16  # elements; logits and gradient in float32 are half of a core's second-level cache
@@ -141,7 +141,7 @@ def _on_gpu(
     launch(
         xp,
         "cross_entropy.cu",
-        f"cross_entropy_{logits.dtype.name}",
+        f"cross_entropy_{type_name(logits.dtype)}",
         rows,
         threads,
         (logits, labels, gradient, losses, rights, np.int32(classes), *target, np.int32(packed), np.int32(held)),

@@ -14,6 +14,10 @@ kernel as the forward, kernels/dropout.cu. The twin for CPUs is kernels/native/d
 
 import hashlib
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from types import ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,7 +26,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
-from mpitrain.ops.launch import THREADS, blocks, in_packs, launch
+from mpitrain.ops.launch import THREADS, blocks, in_packs, launch, type_name
 
 # Philox4x32-10: random numbers by counting (Salmon et al. 2011, "Parallel random numbers: as easy as 1, 2, 3").
 #
@@ -81,12 +85,42 @@ BLOCK = 8  # numbers that one counter serves
 TILE = 1 << 14  # blocks; their counters and words in uint64 are 1 MiB, about a core's second-level cache
 
 
+_placed: ContextVar[tuple[Any, Array]] = ContextVar("placed", default=(None, None))
+"""The last result of `counters_on_device`, behind what it was made of."""
+
+
+def counters_on_device(xp: ModuleType, samples: Array, step: int) -> Array:
+    """Return int64 (1 + batch,) on a device: the `step`, then the numbers of the `samples`, which kernels count from.
+
+    They are in memory, not among a launch's arguments, so that a CUDA graph can draw anew. All layers of a pass get the
+    same array.
+    """
+    if namespace(samples) is not np:
+        return xp.concatenate([xp.full(1, step, np.int64), samples.astype(np.int64)])
+    if (last := _placed.get())[0] != (made_of := _made_of(xp, samples, step)):
+        _placed.set(last := (made_of, xp.asarray(np.append(np.int64(step), np.asarray(samples, np.int64)))))
+    return last[1]
+
+
+@contextmanager
+def counting_from(counters: Array, samples: np.ndarray, step: int) -> Iterator[None]:
+    """Make `counters_on_device` return these `counters` for these `samples` at this `step`, within the block."""
+    before = _placed.set((_made_of(namespace(counters), samples, step), counters))
+    try:
+        yield
+    finally:
+        _placed.reset(before)
+
+
+def _made_of(xp: ModuleType, samples: np.ndarray, step: int) -> tuple[Any, ...]:
+    return xp, xp.cuda.Device().id, step, np.asarray(samples, np.int64).tobytes()
+
+
 class Places(NamedTuple):
     """Whose numbers are drawn, instead of a mask: on a device."""
 
     key: tuple[int, int]
-    samples: Array  # (batch,) int64, on the device
-    step: int
+    counters: Array  # see `counters_on_device`
     first: int
 
 
@@ -105,7 +139,7 @@ def dropout(x: Array, level: int, key: tuple[int, int], samples: Array, step: in
     kept = (
         kept_bits(math.prod(x.shape[1:]), level, key, samples, step, first)
         if xp is np
-        else Places(key, xp.asarray(samples, np.int64), step, first)
+        else Places(key, counters_on_device(xp, samples, step), first)
     )
     dropout_backward(kept, x, level, out)
     return kept
@@ -201,9 +235,9 @@ def _on_gpu(places: Places, dy: Array, level: int, scale: float, out: Array) -> 
     launch(
         xp,
         "dropout.cu",
-        f"dropout_{dy.dtype.name}",
+        f"dropout_{type_name(dy.dtype)}",
         blocks(dy, rows * -(-width // BLOCK)),
         THREADS,
-        (dy, places.samples, out, *map(np.uint32, (level, *places.key, places.step)), wide_type(dy.dtype).type(scale))
+        (dy, places.counters, out, *map(np.uint32, (level, *places.key)), wide_type(dy.dtype).type(scale))
         + (np.int32(packed), np.int64(rows), np.int64(width), np.uint32(places.first)),
     )

@@ -11,7 +11,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
-from mpitrain.ops.launch import THREADS, blocks, launch
+from mpitrain.ops.launch import THREADS, blocks, launch, type_name
 
 FILE = "embedding.cu"
 PLACES = 32  # that a block of the kernel sums up
@@ -28,7 +28,7 @@ def gather(table: Array, ids: Array) -> Array:
         ids = xp.ascontiguousarray(ids, np.int64)
         grid = blocks(table, -(-rows.nbytes // 16))
         args = (table, ids, rows, np.int64(ids.size), np.int64(count), np.int32(width))
-        launch(xp, FILE, f"embedding_gather_{table.dtype.name}", grid, THREADS, args)
+        launch(xp, FILE, f"embedding_gather_{type_name(table.dtype)}", grid, THREADS, args)
         return rows
     check_ids(ids, count)
     # With mode "raise" NumPy would gather into a copy first.
@@ -75,5 +75,5 @@ def _scatter_on_device(gradient: Array, ordered: Array, order: Array, rows: Arra
     edges = empty((parts, 2, width), wide_type(dtype), xp)
     sizes = (np.int64(len(ordered)), np.int64(count), np.int32(width), np.int32(accumulate))
     args = (gradient, ordered, order, rows, edges, *sizes)
-    launch(xp, FILE, f"embedding_sums_{dtype.name}", parts, threads, args)
-    launch(xp, FILE, f"embedding_join_{dtype.name}", parts, threads, (gradient, ordered, edges, *sizes))
+    launch(xp, FILE, f"embedding_sums_{type_name(dtype)}", parts, threads, args)
+    launch(xp, FILE, f"embedding_join_{type_name(dtype)}", parts, threads, (gradient, ordered, edges, *sizes))

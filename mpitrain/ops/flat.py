@@ -18,7 +18,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import for_kernel
-from mpitrain.ops.launch import NULL, PACK, THREADS, blocks, launch
+from mpitrain.ops.launch import NULL, PACK, THREADS, blocks, launch, type_name
 from mpitrain.ops.norm import sum_of_squares
 
 # Parts of a flat vector, given as slices: for NumPy the pieces of a tile, for a kernel one bit an element.
@@ -311,7 +311,7 @@ def launch_step(
 
 def types(gradients: Array, copy: Array | None) -> str:
     """The end of a kernel's name."""
-    return f"{gradients.dtype.name}_{gradients.dtype.name if copy is None else copy.dtype.name}"
+    return f"{type_name(gradients.dtype)}_{gradients.dtype.name if copy is None else copy.dtype.name}"
 
 
 def typed(dtype: Any, *numbers: Any) -> tuple[Any, ...]:

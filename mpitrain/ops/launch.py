@@ -1,9 +1,17 @@
 """Launching the kernels of `kernels/*.cu` on a device, CuPy's or the emulated one.
 
-A file is compiled once a process and device, when one of its kernels is first asked for.
+Each kernel is compiled by itself, when it is first launched (kernels/entry.cuh). CuPy keeps the result on disk, so of
+the ranks of a node one compiles it, and the others wait for that.
 """
 
+import fcntl
+import os
 import re
+import tempfile
+import time
+import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import cache
 from importlib import resources
 from types import ModuleType
@@ -54,6 +62,8 @@ THREADS = 256  # of a block, where a kernel has no reason for another number
 PACK = 16  # bytes that a thread reads or writes at a time, where they lie on such a boundary
 RESIDENT = 2048  # threads that a multiprocessor holds at once
 
+LONGEST_COMPILATION = 60  # seconds that a rank waits for another one's
+
 NULL = np.uint64(0)  # instead of an array: no address
 
 # What NVRTC is told. A file whose kernels must round as NumPy does, after each operation, says so in a line of its own:
@@ -62,9 +72,16 @@ OPTIONS = ("--std=c++17",)
 ROUNDED = "// Rounds after each operation: --fmad=false"
 
 
-def options(file: str) -> tuple[str, ...]:
-    """NVRTC's options for a file of `kernels/`."""
-    return (*OPTIONS, "--fmad=false") if ROUNDED in source(file).splitlines() else OPTIONS
+def options(file: str, name: str | None = None) -> tuple[str, ...]:
+    """Return NVRTC's options for the kernel `name` in a file of `kernels/`; without a name, for all of them."""
+    rounding = ("--fmad=false",) if ROUNDED in source(file).splitlines() else ()
+    return (*OPTIONS, *rounding, *(() if name is None else ("-DSOME", f"-DWANTED_{name}=,")))
+
+
+@cache
+def type_name(dtype: np.dtype[Any]) -> str:
+    """Return `dtype.name`, as kernels have it in their names. NumPy takes microseconds to compute that each time."""
+    return dtype.name
 
 
 _granted: dict[Any, int] = {}  # by kernel: dynamic shared memory that it may have; to ask the driver takes time
@@ -114,13 +131,38 @@ def _multiprocessors(xp: ModuleType, device: int) -> int:
 
 
 @cache
-def _module(xp: ModuleType, file: str) -> Any:
-    return xp.RawModule(code=source(file), options=options(file))
-
-
-@cache
 def _function(xp: ModuleType, file: str, name: str) -> Any:
-    return _module(xp, file).get_function(name)
+    module = xp.RawModule(code=source(file), options=options(file, name))
+    with _after_first_on_node(name):
+        return module.get_function(name)
+
+
+@contextmanager
+def _after_first_on_node(name: str) -> Iterator[None]:
+    """Let one process of this user and host do the work of this `name` first, and the others once it is done.
+
+    They lock one byte of an empty file. Where that is impossible, or takes too long, each does the work at once.
+    """
+    path = os.path.join(tempfile.gettempdir(), f"mpitrain-{os.getuid()}-{os.uname().nodename}-kernels.lock")
+    file, byte, deadline = None, zlib.crc32(name.encode()), time.monotonic() + LONGEST_COMPILATION
+
+    def take(descriptor: int, kind: int) -> bool:
+        try:
+            fcntl.lockf(descriptor, kind | fcntl.LOCK_NB, 1, byte)
+        except (BlockingIOError, PermissionError):
+            return False
+        return True
+
+    with suppress(OSError):
+        file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        if not take(file, fcntl.LOCK_EX):
+            while not take(file, fcntl.LOCK_SH) and time.monotonic() < deadline:
+                time.sleep(0.01)
+    try:
+        yield
+    finally:
+        if file is not None:
+            os.close(file)
 
 
 # Grids for kernels over rows: threads lie along a row (x) and down the rows (y), 16 bytes each where that fits.

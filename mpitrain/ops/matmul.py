@@ -23,7 +23,7 @@ from mpitrain.native import compiled
 from mpitrain.ops import cublas
 from mpitrain.ops.bias_activation import activation_number, bias_activation
 from mpitrain.ops.cast import converted, copy_rounded, for_kernel, is_half, wide_type, widened
-from mpitrain.ops.launch import THREADS, blocks, in_packs, launch, units_of
+from mpitrain.ops.launch import THREADS, blocks, in_packs, launch, type_name, units_of
 
 # Arrays of any shape as matrices of rows, which is how layers and kernels see what has one last axis to work on.
 
@@ -194,7 +194,7 @@ def _on_gpu(matrix: Array, out: Array, accumulate: bool) -> None:
     parts = empty((max(min(-(-rows // down), most), 1), width), wide, xp)
     sizes = (np.int64(rows), np.int64(width))
     shared = THREADS * wide.itemsize * (width // groups if groups else 1)
-    begin, end = (f"row_sum_{stage}_{matrix.dtype.name}" for stage in ("begin", "end"))
+    begin, end = (f"row_sum_{stage}_{type_name(matrix.dtype)}" for stage in ("begin", "end"))
     given = (matrix, parts, np.int32(packed), *sizes)
     launch(xp, "row_sum.cu", begin, (columns, len(parts)), (across, down), given, shared)
 

@@ -13,7 +13,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.convolution import Window, bordered, pad, parts, places, window_numbers
-from mpitrain.ops.launch import launch, over_rows
+from mpitrain.ops.launch import launch, over_rows, type_name
 
 TILE = 1 << 20  # elements of the images that go through all places while they are in the cache
 
@@ -84,4 +84,4 @@ def _launch(kernel: str, arrays: tuple[Array, ...], result: Array, window: Windo
     grid, block = over_rows(result, channels, rows)
     arrays = tuple(map(namespace(result).ascontiguousarray, arrays))
     arguments = (*arrays, *window_numbers(window, images), np.uint32(rows))
-    launch(namespace(result), "max_pool.cu", f"{kernel}_{result.dtype.name}", grid, block, arguments)
+    launch(namespace(result), "max_pool.cu", f"{kernel}_{type_name(result.dtype)}", grid, block, arguments)

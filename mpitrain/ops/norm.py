@@ -20,7 +20,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import for_kernel, widened
-from mpitrain.ops.launch import NULL, THREADS, launch
+from mpitrain.ops.launch import NULL, THREADS, launch, type_name
 
 TILE = 1 << 16  # elements
 COLUMNS = 256
@@ -34,7 +34,7 @@ def sum_of_squares(vector: Array) -> Array:
     if xp is not np:
         blocks = min(-(-len(vector) * vector.dtype.itemsize // (16 * THREADS)), BLOCKS)
         partial = empty((1, blocks), np.float64, xp)
-        name = f"sum_of_squares_{vector.dtype.name}"
+        name = f"sum_of_squares_{type_name(vector.dtype)}"
         launch(xp, "norm.cu", name, blocks, THREADS, (vector, partial, np.int64(len(vector))))
         return add_partial(partial)[0]
     if kernels := compiled(halves=(vector,)):

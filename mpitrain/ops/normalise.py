@@ -22,7 +22,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
-from mpitrain.ops.launch import NULL, in_packs, launch, units_of
+from mpitrain.ops.launch import NULL, in_packs, launch, type_name, units_of
 
 FILE = "layer_norm.cu"
 TILE = 1 << 17  # elements: with the scratch, a second-level cache of float32; half as many take a tenth longer
@@ -143,9 +143,9 @@ def _backward_on_device(
         parts = max(1, min(-(-rows // ROWS_OF_BLOCK), MOST_BLOCKS // tiles, MOST_PARTS))
         partial, slopes = empty((parts, 2, width), wide, xp), empty((2, width), wide, xp)
         args = (x, _or_null(mean), rstd, dy, partial, np.int64(rows), np.int32(width), np.int32(packs))
-        launch(xp, FILE, f"layer_norm_sums_{x.dtype.name}", (tiles, parts), 256, args)
+        launch(xp, FILE, f"layer_norm_sums_{type_name(x.dtype)}", (tiles, parts), 256, args)
         joined = (partial, slopes, np.int32(parts), np.int32(2 * width))
-        launch(xp, FILE, f"layer_norm_join_{wide.name}", -(-2 * width // 256), 256, joined)
+        launch(xp, FILE, f"layer_norm_join_{type_name(wide)}", -(-2 * width // 256), 256, joined)
         dgain, dbias = slopes
     return Slopes(dx, dgain, dbias)
 
@@ -159,7 +159,7 @@ def _launch_on_rows(xp: ModuleType, name: str, x: Array, args: tuple[Any, ...]) 
     else:
         of_row = threads = min(MOST_THREADS, -(-width // (32 * held)) * 32)
         blocks = rows
-    launch(xp, FILE, f"layer_norm_{name}_{x.dtype.name}", blocks, threads, (*args, np.int32(of_row)))
+    launch(xp, FILE, f"layer_norm_{name}_{type_name(x.dtype)}", blocks, threads, (*args, np.int32(of_row)))
 
 
 def _or_null(array: Array | None) -> Any:

@@ -12,7 +12,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.ops.cast import widened
-from mpitrain.ops.launch import launch
+from mpitrain.ops.launch import launch, type_name
 
 OPS: Mapping[str, Callable[..., Any]] = {"sum": np.add, "prod": np.multiply, "min": np.minimum, "max": np.maximum}
 
@@ -63,7 +63,7 @@ def check(name: str, dtype: np.dtype[Any]) -> None:
     """`TypeError` where no kernel reduces (`name` "reduce") or weights (any other) numbers of this type."""
     dtypes = DTYPES if name.startswith("reduce") else FLOATS
     if dtype.name not in dtypes:
-        raise TypeError(f"{name} on a device: expected one of {', '.join(dtypes)}; found {dtype.name}")
+        raise TypeError(f"{name} on a device: expected one of {', '.join(dtypes)}; found {type_name(dtype)}")
 
 
 def _launch(name: str, like: Array, *arguments: Any) -> None:
@@ -72,7 +72,9 @@ def _launch(name: str, like: Array, *arguments: Any) -> None:
     if count == 0:
         return  # a grid of no blocks cannot be launched
     blocks = min(MOST_BLOCKS, -(-like.nbytes // (THREADS * BYTES_OF_A_THREAD)))
-    launch(namespace(like), "reduce.cu", f"{name}_{like.dtype.name}", blocks, THREADS, (*arguments, np.int64(count)))
+    launch(
+        namespace(like), "reduce.cu", f"{name}_{type_name(like.dtype)}", blocks, THREADS, (*arguments, np.int64(count))
+    )
 
 
 def _number(like: Array, value: float) -> np.generic:

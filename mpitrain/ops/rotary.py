@@ -18,7 +18,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.ops.cast import is_half
-from mpitrain.ops.launch import THREADS, blocks, launch
+from mpitrain.ops.launch import THREADS, blocks, launch, type_name
 
 SHARED_LENGTH = 128  # sequences whose lengths round up to the same multiple of it share their table of turns
 
@@ -66,7 +66,7 @@ def rotate(x: Array, rotary: float | Rotary, back: bool = False, start: int = 0)
             frequencies = _on_device(xp, x.device.id, rotary, width)
             turning = (frequencies, np.int32(len(frequencies)), np.float64(_factor(rotary)))
             args = (x, *sizes, np.int64(x.strides[1] // x.itemsize), *turning, np.int32(back), np.int64(start))
-            launch(xp, "rotary.cu", f"rotary_{x.dtype.name}", blocks(x, x.size // (2 * heads)), THREADS, args)
+            launch(xp, "rotary.cu", f"rotary_{type_name(x.dtype)}", blocks(x, x.size // (2 * heads)), THREADS, args)
         return
     rows = x.reshape(batch, length, heads * width)
     if x.size and not np.may_share_memory(rows, x):

@@ -13,7 +13,7 @@ from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.bias_activation import TILE, activation_number, bias_activation
 from mpitrain.ops.cast import wide_type, widened
-from mpitrain.ops.launch import NULL, THREADS, in_packs, launch, over_rows, units_of
+from mpitrain.ops.launch import NULL, THREADS, in_packs, launch, over_rows, type_name, units_of
 
 
 def check_gate(activation: str) -> None:
@@ -42,7 +42,7 @@ def _one_pass(x: Array, dy: Array | None, activation: str, out: Array) -> Array:
         grid, block = over_rows(x, units_of(width, x, packed), rows, THREADS)
         numbers = (np.int32(activation_number(activation)), np.int32(packed), np.int64(rows), np.int64(width))
         arguments = (x, NULL if dy is None else dy, out, *numbers)
-        launch(xp, "swiglu.cu", f"swiglu_{x.dtype.name}", grid, block, arguments)
+        launch(xp, "swiglu.cu", f"swiglu_{type_name(x.dtype)}", grid, block, arguments)
         return out
     if kernels := compiled(x, dy, out):
         kernels.swiglu(x, dy, out, activation_number(activation))

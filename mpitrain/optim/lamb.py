@@ -24,7 +24,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.ops import flat
 from mpitrain.ops.flat import OUTSIDE, Layers, Reduce, ratios, summed, summed_whole
-from mpitrain.ops.launch import NULL, THREADS, launch
+from mpitrain.ops.launch import NULL, THREADS, launch, type_name
 from mpitrain.ops.norm import TILE, add_partial, add_tiles, sum_of_squares
 from mpitrain.optim.adam import Adam, corrections, direction, shares, take
 from mpitrain.optim.optimiser import Needs
@@ -129,7 +129,7 @@ class LAMB(Adam):
         partial = empty((2, grid), np.float64, xp)
         factors = flat.scale_arguments(values.dtype, scale)
         args = (values, gradients, self.mean, self.square, *where, partial, *numbers, *factors)
-        launch(xp, "lamb.cu", f"lamb_moments_{gradients.dtype.name}", grid, THREADS, args)
+        launch(xp, "lamb.cu", f"lamb_moments_{type_name(gradients.dtype)}", grid, THREADS, args)
         sums = summed(add_partial(partial, table.ranges), self.reduce)
         rounded = (NULL, values.dtype) if copy is None else (copy, copy.dtype)
         own = (np.int32(len(self.layers)), np.float64(lr), *numbers[4:])

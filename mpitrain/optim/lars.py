@@ -20,7 +20,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.ops import flat
 from mpitrain.ops.flat import OUTSIDE, Layers, Reduce, ratios, summed, summed_whole
-from mpitrain.ops.launch import NULL, THREADS, launch
+from mpitrain.ops.launch import NULL, THREADS, launch, type_name
 from mpitrain.ops.norm import add_partial, sums_of_squares
 from mpitrain.optim.optimiser import Needs, Optimiser, check_below_one, check_not_negative
 
@@ -102,7 +102,14 @@ class LARS(Optimiser):
         table = self.layers.table(xp)
         grid, where = len(table.layer), (table.edges, table.layer)
         partial = empty((2, grid), np.float64, xp)
-        launch(xp, "lars.cu", f"lars_norms_{gradients.dtype.name}", grid, THREADS, (values, gradients, *where, partial))
+        launch(
+            xp,
+            "lars.cu",
+            f"lars_norms_{type_name(gradients.dtype)}",
+            grid,
+            THREADS,
+            (values, gradients, *where, partial),
+        )
         sums = summed(add_partial(partial, table.ranges), self.reduce)
         numbers = (np.int32(len(self.layers)), *map(np.float64, (lr, self.weight_decay, self.trust)))
         factors = (*flat.typed(values.dtype, self.momentum), *flat.scale_arguments(values.dtype, scale))
