@@ -1,6 +1,15 @@
-"""The real CuPy wheel without a GPU: its types, views, pool, streams and bindings run over a mock of CUDA.
+"""The real CuPy wheel without a GPU: it runs over a mock of CUDA, which computes.
 
-`build(folder)` compiles the libraries once; `install(folder)` puts the mock in place, before CuPy is imported.
+NVRTC compiles each kernel, CuPy's and ours, and an interpreter runs its PTX. cuBLAS, NCCL and the other libraries are
+NumPy. Call `install` before CuPy is imported, and end the process with `leave`; or run `python -m mock_cuda`.
+
+    runtime.py, driver.py, cublas.py, nccl.py   NVIDIA's functions; linking.py puts them in the place of the real ones
+    libraries.py                                sorting, Fourier transforms and solvers
+    gpu.py, streams.py                          memory, and the order of work
+    interpreter/                                kernels
+
+MOCK_CUDA sets it up, as in `MOCK_CUDA="capability=80 nccl=0"`: see `install`. What is compiled stays in the folder
+`mpitrain/mock_cuda` of the user's cache.
 """
 
 import inspect
@@ -9,28 +18,83 @@ import sys
 import traceback
 from pathlib import Path
 
+from mock_cuda.cublas import Cublas
+from mock_cuda.driver import Driver
 from mock_cuda.gpu import GPUs
-from mock_cuda.linking import address_of, binding, build_library, load_library, redirect, symbols
+from mock_cuda.libraries import replace_libraries
+from mock_cuda.linking import address_of, binding, imported, load_library, redirect
+from mock_cuda.nccl import Nccl
+from mock_cuda.runtime import Runtime
 
 INVALID = 1
 """The status of a call that is refused."""
 
-
-def build(folder):
-    for library, prefix in (("libcuda.so.1", "cu"), ("libcublas.so.13", "cublas"), ("libnccl.so.2", "nccl")):
-        names = {name for name in dir(GPUs) if name.startswith(prefix) and name[len(prefix)].isupper()}
-        if prefix != "cu":
-            names |= {name for _, name in symbols(binding(prefix), "-D", "--undefined-only") if name.startswith(prefix)}
-        build_library(Path(folder) / library, sorted(names))
-    build_library(Path(folder) / "libcublasLt.so.13", ["cublasLtCreate"])  # which is looked for first
+gpus = None
+"""The `GPUs` of this process, once they are installed."""
 
 
-def install(folder, nccl=True, compiling=False):
-    """Return the mock. `compiling`: NVRTC really compiles every kernel, CuPy's too."""
-    gpus = GPUs()
+def cache():
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "mpitrain", "mock_cuda")
 
-    def address_for(name):
-        method = getattr(gpus, name, None)
+
+def install(**options):
+    """Put the mock in place, and return its `GPUs`. The `options` override those in MOCK_CUDA.
+
+    Args:
+        computes: If 0, nothing is compiled or computed. That is for counting the work of steps that are too large.
+        nccl: If 0, there is no NCCL.
+        capability: The compute capability. Default: 90.
+    """
+    global gpus
+    pairs = (word.split("=") for word in os.environ.get("MOCK_CUDA", "").split())
+    options = {"computes": 1, "nccl": 1, "capability": 90} | {name: int(value) for name, value in pairs} | options
+    gpus = GPUs(options["computes"])
+    runtime = Runtime(gpus, options["capability"])
+    libraries = {
+        "libcuda.so.1": (Driver(gpus, cache()), "cu", []),
+        "libcublasLt.so.13": (None, "", ["cublasLtCreate"]),  # which is looked for first
+        "libcublas.so.13": (Cublas(gpus), "cublas", imported("cublas")),
+    }
+    if options["nccl"]:
+        libraries["libnccl.so.2"] = Nccl(gpus), "nccl", imported("nccl")
+    for library, (mock, prefix, others) in libraries.items():
+        load_library(cache(), library, _functions(mock, prefix, others))
+    os.environ["CUPY_ACCELERATORS"] = ""  # CUB has a runtime of its own
+    os.environ["CUPY_COMPILE_WITH_PTX"] = "1"
+    os.environ["CUPY_CACHE_DIR"] = str(cache() / "kernels")
+    import cupy
+
+    redirect(binding("runtime"), _functions(runtime, "cuda", []))
+    replace_libraries(cupy, gpus)
+    if gpus.computes:
+        runtime.in_each_thread = lambda: _watch_pool(cupy)
+    else:
+        cupy.cuda.compiler._compile_module_with_cache = lambda *arguments, **options: _empty_module(cupy)
+    return gpus
+
+
+def leave(code=0):
+    """End the process at once, since CuPy would free its memory through the mock after Python has ended.
+
+    Work that nobody has waited for is done first. If any work has failed, so does the process.
+    """
+    for mark in gpus.streams.ends() if not code else ():
+        gpus.streams.wait(mark)
+    sys.stdout.flush()
+    sys.stderr.flush()
+    if "mpi4py.MPI" in sys.modules and not sys.modules["mpi4py.MPI"].Is_finalized():
+        from mpitrain.engines.mpi.start import MPI, run_endings
+
+        run_endings()
+        MPI.Finalize()
+    os._exit(code or len(gpus.streams.faults) > 0)
+
+
+def _functions(mock, prefix, others):
+    """Return by name the C functions for the methods of a `mock`, and for `others`, which fail if it lacks them."""
+
+    def function(name):
+        method = getattr(mock, name, None)
 
         def call(*arguments):
             try:
@@ -43,41 +107,26 @@ def install(folder, nccl=True, compiling=False):
 
         return address_of(call, 0 if method is None else len(inspect.signature(method).parameters))
 
-    for library in ("libcuda.so.1", "libcublasLt.so.13", "libcublas.so.13", *["libnccl.so.2"] * nccl):
-        load_library(Path(folder) / library, address_for)
-    os.environ["CUPY_ACCELERATORS"] = ""  # CUB has a runtime of its own
-    os.environ["CUPY_CACHE_DIR"] = str(Path(folder) / "kernels")
-    import cupy
+    return {
+        name: function(name) for name in (*others, *(name for name in dir(mock) if prefix and name.startswith(prefix)))
+    }
 
-    redirect(binding("runtime"), {name for name in dir(gpus) if name.startswith("cuda")}, address_for)
-    _sort_without_thrust(cupy)
-    if not compiling:
-        cupy.cuda.compiler._compile_module_with_cache = lambda *arguments, **options: _empty_module(cupy)
-    return gpus
+
+def _watch_pool(cupy):
+    """Tell the memory what CuPy's pools hand out in this thread. Kernels may touch nothing else."""
+
+    class Watch(cupy.cuda.MemoryHook):
+        name = "mock"
+
+        def malloc_postprocess(self, size, mem_size, mem_ptr, **others):
+            if mem_ptr:
+                stream = cupy.cuda.get_current_stream().ptr
+                gpus.streams.add(stream, lambda: gpus.memory.hand_out(mem_ptr, size, mem_size))
+
+    Watch().__enter__()
 
 
 def _empty_module(cupy):
     module = cupy.cuda.function.Module()
-    module.load(b"no code")
+    module.load(b"// no code")
     return module
-
-
-def _sort_without_thrust(cupy):
-    """Thrust has a runtime of its own, too. It is called for bfloat16 only, which it refuses before it needs a GPU."""
-    for name in ("sort", "argsort"):
-        real = getattr(cupy.cuda.thrust, name)
-        setattr(
-            cupy.cuda.thrust, name, lambda dtype, *rest, real=real: real(dtype, *rest) if dtype == "bfloat16" else None
-        )
-
-
-def leave(code=0):
-    """End the process at once: CuPy would free its memory through the mock after Python has ended."""
-    sys.stdout.flush()
-    sys.stderr.flush()
-    if "mpi4py.MPI" in sys.modules:
-        from mpitrain.engines.mpi.start import MPI, run_endings
-
-        run_endings()
-        MPI.Finalize()
-    os._exit(code)
