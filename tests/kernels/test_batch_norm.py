@@ -52,8 +52,9 @@ def test_kernels_are_their_numpy_twins(shape, dtype, start):
 
 
 def close(found, expected, tolerance):
+    """With one row, terms of about 1 cancel to 0. A GPU's fused multiply-add leaves the rounding error of one term."""
     found, expected = found.astype(float), expected.astype(float)
-    np.testing.assert_allclose(found, expected, rtol=tolerance, atol=tolerance * np.abs(expected).max(initial=0))
+    np.testing.assert_allclose(found, expected, rtol=tolerance, atol=tolerance * np.abs(expected).max(initial=1))
 
 
 def test_a_large_mean_leaves_the_variance():
