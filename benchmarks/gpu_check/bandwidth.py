@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
+from machine import scale
 from parity import dtype_of
 from results import FAILED, OK, SKIPPED, Row, fault
 from timing import seconds_per_call
@@ -21,9 +22,9 @@ from mpitrain.ops.normalise import normalise, normalise_backward
 from mpitrain.optim import SGD, AdamW, Optimiser
 
 Array = Any
-COUNT = {"cuda": 1 << 27, "emulated": 1 << 10}  # elements of a flat vector: 512 MiB of float32
-ROWS = {"cuda": (8192, 16384), "emulated": (3, 96)}
-VOCABULARY = {"cuda": (8192, 50304), "emulated": (3, 100)}
+COUNT = {"full": 1 << 27, "tiny": 1 << 10}  # elements of a flat vector: 512 MiB of float32
+ROWS = {"full": (8192, 16384), "tiny": (3, 96)}
+VOCABULARY = {"full": (8192, 50304), "tiny": (3, 100)}
 
 
 class Kernel(NamedTuple):
@@ -85,7 +86,7 @@ def rows(device: Device) -> Iterator[Row]:
     rate = copy_rate(device)
     yield Row("bandwidth", "copy", f"{rate / 1e12:.2f} TB/s" if timed(device) else "runs")
     for kernel in KERNELS:
-        shape = kernel.shape[device.name]
+        shape = kernel.shape[scale(device)]
         shape = shape if isinstance(shape, tuple) else (shape,)
         if dtype_of(kernel.dtype) is None:
             yield Row("bandwidth", kernel.name, "no ml_dtypes", SKIPPED)
@@ -110,7 +111,7 @@ def timed(device: Device) -> bool:
 
 def copy_rate(device: Device) -> float:
     """Bytes a second, read and written."""
-    xp, count = device.xp, COUNT[device.name] * 2
+    xp, count = device.xp, COUNT[scale(device)] * 2
     source, target = xp.zeros(count, np.float32), xp.empty(count, np.float32)
 
     def copy() -> None:

@@ -24,6 +24,7 @@ from mpitrain.ops.max_pool import max_pool, max_pool_gradient
 from mpitrain.ops.norm import clip_factor, sum_of_squares
 from mpitrain.ops.normalise import normalise, normalise_backward
 from mpitrain.ops.rotary import rotate
+from mpitrain.ops.swiglu import swiglu, swiglu_backward
 from mpitrain.optim import OPTIMISERS, Average
 
 Array = Any
@@ -135,6 +136,10 @@ def _activation(kind: str) -> Callable[..., tuple[Array, ...]]:
     return call
 
 
+def _swiglu(x: Array, dy: Array) -> tuple[Array, ...]:
+    return swiglu(x), swiglu_backward(x, dy)
+
+
 def _normalise(centred: bool) -> Callable[..., tuple[Array, ...]]:
     def call(x: Array, gain: Array, bias: Array, dy: Array) -> tuple[Array, ...]:
         y, mean, rstd = normalise(x, gain, bias if centred else None, 1e-5, centred)
@@ -238,6 +243,7 @@ CASES = (
         Case(f"bias + {kind}", ALL, lambda n: (n(ROWS, WIDTH), n(WIDTH), n(ROWS, WIDTH)), _activation(kind))
         for kind in ("relu", "gelu", "silu", "tanh", "sigmoid")
     ),
+    Case("SwiGLU", ALL, lambda n: (n(ROWS, 2 * WIDTH), n(ROWS, WIDTH)), _swiglu),
     Case("layer norm", ALL, lambda n: (n(ROWS, WIDTH), n(WIDTH), n(WIDTH), n(ROWS, WIDTH)), _normalise(True)),
     Case("RMS norm", ALL, lambda n: (n(ROWS, WIDTH), n(WIDTH), n(WIDTH), n(ROWS, WIDTH)), _normalise(False)),
     Case("cross-entropy", ALL, lambda n: (n(ROWS, WIDTH), n.whole(WIDTH, ROWS)), _cross_entropy),

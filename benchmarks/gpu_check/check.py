@@ -5,7 +5,8 @@ MPI library are used if they are there. It runs from a clone, installed or not, 
 docs/gpu.md. Each part runs in a process of its own, so that one that hangs or breaks the device takes nothing with it.
 Exit code 0 if nothing failed, 1 if something did, 2 without a GPU.
 
-`--device emulated` runs the same on the CPU, at tiny sizes and without times: for testing this program itself.
+`--device emulated` runs the same on the CPU, at tiny sizes and without times: for testing this program itself. Over
+the mock of CUDA (python -m mock_cuda benchmarks/gpu_check) the sizes are tiny, too. Neither writes into docs/.
 """
 
 import argparse
@@ -18,6 +19,7 @@ import clone
 
 clone.use()
 
+from machine import limit, scale  # noqa: E402
 from results import FAILED, Row, rows_of, table, write  # noqa: E402
 
 from mpitrain.device import find  # noqa: E402
@@ -44,19 +46,19 @@ def main() -> int:
     parser.add_argument("--page", type=Path, help=f"where to write; by default {PAGE}, for all parts on a GPU only")
     arguments = parser.parse_args()
     try:
-        find(arguments.device)
+        device = find(arguments.device)
     except UsageError as error:
         print(f"gpu-check: {error}", file=sys.stderr)
         return 2
     begun, rows = time.monotonic(), []
     for part in arguments.parts:
         command = [sys.executable, str(HERE), "part", part, arguments.device]
-        for row in rows_of(part, "all others", command, PARTS[part]):
+        for row in rows_of(part, "all others", command, limit(device, PARTS[part])):
             print(f"{row.verdict:<8} {row.part}: {row.what}: {row.result}", flush=True)
             rows.append(row)
     failed = sum(row.verdict == FAILED for row in rows)
     print(f"\n{table(rows)}\n{len(rows)} rows, {failed} failed, {time.monotonic() - begun:.0f} s")
-    whole = arguments.device == "cuda" and arguments.parts == list(PARTS)
+    whole = scale(device) == "full" and arguments.parts == list(PARTS)
     if arguments.page or whole:
         write(arguments.page or PAGE, rows)
     return 1 if failed else 0

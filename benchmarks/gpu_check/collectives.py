@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from machine import limit
 from results import SKIPPED, Row, rows_of
 
 from mpitrain.device import Device
@@ -26,7 +27,7 @@ def rows(device: Device) -> Iterator[Row]:
         except (ImportError, UsageError) as error:
             yield Row("NCCL", f"ranks: {ranks}", str(error), SKIPPED)
             continue
-        yield from rows_of("NCCL", f"ranks: {ranks}", command, seconds, environment)
+        yield from rows_of("NCCL", f"ranks: {ranks}", command, limit(device, seconds), environment)
 
 
 def on_ranks(ranks: int, program: tuple[str, ...]) -> tuple[tuple[str, ...], dict[str, str]]:

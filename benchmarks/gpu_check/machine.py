@@ -12,6 +12,20 @@ from results import Row
 from mpitrain.device import Device
 
 
+def scale(device: Device) -> str:
+    """Return the key of the sizes for a device: "full" on a real GPU, else "tiny"."""
+    return "tiny" if device.name != "cuda" or _is_mock(device) else "full"
+
+
+def limit(device: Device, seconds: float) -> float:
+    """Return the time limit for a job that a GPU does in `seconds`. The mock interprets every instruction."""
+    return 20 * seconds if _is_mock(device) else seconds
+
+
+def _is_mock(device: Device) -> bool:
+    return bool(device.xp.cuda.runtime.getDeviceProperties(device.index)["name"] == b"Mock")
+
+
 def rows(device: Device) -> Iterator[Row]:
     """One for each thing."""
     runtime = device.xp.cuda.runtime

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
+from machine import scale
 from parity import dtype_of
 from results import FAILED, SKIPPED, Row, fault
 from timing import seconds_per_call
@@ -26,8 +27,8 @@ from mpitrain.models.resnet import resnet
 from mpitrain.optim import SGD, AdamW
 from mpitrain.training.trainer import Trainer
 
-GPT = {"cuda": (SIZES["small"], 8), "emulated": (Size(layers=1, width=16, heads=2, sequence=8), 2)}
-RESNET = {"cuda": (20, (128, 32, 32, 3)), "emulated": (8, (4, 8, 8, 3))}  # depth, shape of a batch
+GPT = {"full": (SIZES["small"], 8), "tiny": (Size(layers=1, width=16, heads=2, sequence=8), 2)}
+RESNET = {"full": (20, (128, 32, 32, 3)), "tiny": (8, (4, 8, 8, 3))}  # depth, shape of a batch
 KINDS = 10  # of images
 
 
@@ -92,7 +93,7 @@ def _trainer(device: Device, *what: Any, batch: int, **options: Any) -> Trainer:
 
 
 def _our_gpt(device: Device) -> Trainer:
-    size, batch = GPT[device.name]
+    size, batch = GPT[scale(device)]
     text = Text("text", Memory(b"All work and no play. " * batch * size.sequence), size.sequence, size.sequence)
     optimiser = partial(AdamW, weight_decay=0.1)
     precision = "fp32" if dtype_of("bfloat16") is None else "bf16"
@@ -103,7 +104,7 @@ def _their_gpt() -> Callable[[], Any]:
     import torch
     from torch_models import GPT as Network
 
-    size, batch = GPT["cuda"]
+    size, batch = GPT["full"]
     network = Network(256, size.layers, size.width, size.heads, size.sequence).cuda()
     for parameter in network.parameters():
         torch.nn.init.normal_(parameter, std=0.02)
@@ -113,7 +114,7 @@ def _their_gpt() -> Callable[[], Any]:
 
 
 def _our_resnet(device: Device) -> Trainer:
-    depth, shape = RESNET[device.name]
+    depth, shape = RESNET[scale(device)]
     generator = np.random.default_rng(0)
     images, labels = generator.standard_normal(shape).astype(np.float32), generator.integers(0, KINDS, shape[0])
     samples = Images("images", KINDS, images, labels, images, labels)
@@ -126,7 +127,7 @@ def _their_resnet() -> Callable[[], Any]:
     from torch_models import ResNet
 
     torch.backends.cudnn.benchmark, torch.backends.cudnn.allow_tf32 = True, False
-    depth, (batch, height, width, colours) = RESNET["cuda"]
+    depth, (batch, height, width, colours) = RESNET["full"]
     network = ResNet(depth, colours, KINDS).cuda().to(memory_format=torch.channels_last)
     optimiser = torch.optim.SGD(network.parameters(), lr=0.01, momentum=0.9, weight_decay=1e-4, fused=True)
     images = torch.randn(batch, colours, height, width, device="cuda").contiguous(memory_format=torch.channels_last)

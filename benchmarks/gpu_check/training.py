@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from collectives import on_ranks
+from machine import limit
 from results import FAILED, OK, SKIPPED, Row, rows_of
 
 from mpitrain.device import Device
@@ -24,21 +25,21 @@ def rows(device: Device) -> Iterator[Row]:
         except (ImportError, UsageError) as error:
             yield Row("training", f"ranks: {ranks}", str(error), SKIPPED)
             continue
-        yield from rows_of("training", f"ranks: {ranks}", command, seconds, environment)
+        yield from rows_of("training", f"ranks: {ranks}", command, limit(device, seconds), environment)
         if ranks == 2:
-            yield _hang([*command, "hang"], environment)
+            yield _hang([*command, "hang"], environment, limit(device, 30))
 
 
-def _hang(command: list[str], environment: dict[str, str]) -> Row:
+def _hang(command: list[str], environment: dict[str, str], seconds: float) -> Row:
     limits = {"MPITRAIN_STALL_WARN": "2", "MPITRAIN_STALL_ABORT": "4", "MPITRAIN_CHECK": "0"}
     with subprocess.Popen(
         command, env=environment | limits, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
     ) as job:
         try:
-            said, _ = job.communicate(timeout=30)
+            said, _ = job.communicate(timeout=seconds)
         except subprocess.TimeoutExpired:
             job.terminate()
-            return Row("training", HANG, "it still runs after 30 s", FAILED)
+            return Row("training", HANG, f"it still runs after {seconds} s", FAILED)
     reported = job.returncode != 0 and "rank 1 has not arrived" in said
     result = f"exit code {job.returncode}, {'with' if reported else 'without'} the missing rank's name"
     return Row("training", HANG, result, OK if reported else FAILED)

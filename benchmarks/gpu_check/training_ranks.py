@@ -16,6 +16,7 @@ import clone
 clone.use()
 
 import numpy as np  # noqa: E402
+from machine import scale  # noqa: E402
 from results import FAILED, SKIPPED, Row, fault  # noqa: E402
 
 import mpitrain  # noqa: E402
@@ -110,11 +111,12 @@ def many_classes() -> str:
 
 def time_of_the_gpu() -> str:
     """Check that a rank which has nobody to talk to spends its time computing."""
-    if DEVICE.name != "cuda":
-        raise Skipped("no times")
-    with trainer_of(hidden=(4096, 4096), global_batch=4096) as trainer:
+    size = {"full": 4096, "tiny": 8}[scale(DEVICE)]
+    with trainer_of(hidden=(size, size), global_batch=size) as trainer:
         *_, step = (trainer.step() for _ in range(3))
     share = step.exchanged.seconds / (step.ended - step.begun)
+    if scale(DEVICE) == "tiny":
+        raise Skipped("no times")
     assert share < 0.2, f"{share:.0%} of a step are reported as communication"
     return f"{share:.0%} of a step are reported as communication"
 

@@ -23,6 +23,7 @@ def test_any_grid_will_do(blocks, threads):
     np.testing.assert_array_equal(on_device[0].get(), vectors[0])
 
 
+@pytest.mark.emulated_only
 def test_grid(monkeypatch):
     """Nothing for nothing, a thread for up to 4 elements, at most 8 blocks a multiprocessor, of which there are 2."""
     launched, call = [], module.Function.__call__

@@ -1,13 +1,9 @@
-"""Programs on the real CuPy over the mock of CUDA: python programs.py LIBRARIES FUNCTION [ARGUMENTS]"""
+"""Programs on the real CuPy over the mock of CUDA: python -m mock_cuda programs.py FUNCTION [ARGUMENTS]"""
 
 import json
-import math
-import os
 import shlex
 import sys
 import time
-from dataclasses import replace
-from pathlib import Path
 
 import ml_dtypes
 import mock_cuda
@@ -19,11 +15,9 @@ from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.models.recipe import SIZES, Size
 from mpitrain.training.command.build import build
-from mpitrain.training.command.train import train
-from mpitrain.training.trainer import Trainer
 
-_, LIBRARIES, FUNCTION, *ARGUMENTS = sys.argv
-GPUS = mock_cuda.install(LIBRARIES, nccl="WITHOUT_NCCL" not in os.environ, compiling="COMPILING" in os.environ)
+_, FUNCTION, *ARGUMENTS = sys.argv
+GPUS = mock_cuda.gpus
 WORLD = mpitrain.init()
 DEVICE = find("cuda", WORLD.node_rank)
 cupy = DEVICE.xp
@@ -37,35 +31,6 @@ def say(found):
 
 def config_of(options):
     return train_options(shlex.split(f"--device cuda --progress none --global-batch 8 {options}")).config
-
-
-def runs(*every):
-    """Each takes steps, evaluates, saves, resumes, and gives its weights to a new run."""
-    evaluate = Trainer.evaluate
-
-    def evaluate_a_few(trainer):
-        samples, trainer.samples = trainer.samples, FewHeldOut(trainer.samples)
-        found, trainer.samples = evaluate(trainer), samples
-        return found
-
-    Trainer.evaluate = evaluate_a_few
-    for number, options in enumerate(every):
-        print(options, file=sys.stderr, flush=True)  # before the traceback, if there is one
-        config, folder = config_of(f"{options} --steps 3"), Path(f"run{number}")
-        train(WORLD, config, into=folder)
-        summary = train(WORLD, replace(config, steps=4), into=folder)
-        say([options, summary["steps"], summary["engine"].partition(",")[0]])
-        if "wav" in options:
-            train(WORLD, replace(config, steps=1, init_weights=folder), into=Path(f"from{number}"))
-    assert {DEVICE.index} == GPUS.used, GPUS.used
-
-
-class FewHeldOut:
-    def __init__(self, samples):
-        self._samples, self.test_count = samples, 5
-
-    def __getattr__(self, name):
-        return getattr(self._samples, name)
 
 
 def trainer_of(options, transport="auto"):
@@ -82,7 +47,7 @@ def products():
     matmul(a, b, out)
     DEVICE.allow_tf32()
     matmul(a, b, out)
-    say(GPUS.products)
+    say([[*product[:-2], product.compute] for product in GPUS.products])
 
 
 def refusals():
@@ -124,11 +89,15 @@ def refusals():
 
 
 def many_classes():
+    """Whether the loss is NumPy's, around the sizes at which a row no longer fits into shared memory."""
     from mpitrain.ops.cross_entropy import cross_entropy
 
+    random, labels, same = np.random.default_rng(0), np.array([0, 11_999]), []
     for classes in (12_000, 12_288, 12_289, 28_672, 50_257):
-        cross_entropy(cupy.empty((2, classes), np.float32), cupy.zeros(2, np.int64), 1.0)
-    say(sum(what == "cross_entropy_float32" for what, _ in GPUS.log))
+        logits = random.standard_normal((2, classes), np.float32)
+        found = float(cross_entropy(cupy.asarray(logits), cupy.asarray(labels), 1.0).loss_sum)
+        same.append(bool(np.isclose(found, cross_entropy(logits, labels, 1.0).loss_sum, rtol=1e-5)))
+    say(same)
 
 
 def recording():
@@ -142,13 +111,13 @@ def recording():
 
 def thread_moves():
     """The progress thread alone sees a collective through, for each transport that needs the host."""
-    world, GPUS.kernel_seconds = reach_devices(WORLD, DEVICE, "staged"), 0.05
+    world = reach_devices(WORLD, DEVICE, "staged")
     world.devices.progress.mode = "thread"
-    work = world.start_allreduce(cupy.ones(1000) + 1)
+    work = world.start_allreduce(cupy.asarray(np.full(1000, 2.0)))
     while work.last is None and not work.done:
         time.sleep(0.01)
-    work.wait()
-    world.background(lambda: cupy.ones(3)).wait()
+    assert (work.wait().get() == 2 * WORLD.size).all()
+    world.background(lambda: cupy.zeros(3)).wait()
     say(WORLD.allgather(np.array([GPUS.used == {rank} for rank in range(WORLD.size)])).tolist())
 
 
@@ -164,17 +133,17 @@ def mesh():
 
 def reduce_keeps():
     """Bytes that the pool has lent while a reduce is under way, on a rank that gets no result."""
-    world, pool, GPUS.nccl_seconds = reach_devices(WORLD, DEVICE), cupy.get_default_memory_pool(), 0.5
-    world.start_reduce(cupy.ones(1 << 20, np.uint8), root=1).wait()
+    world, pool = reach_devices(WORLD, DEVICE), cupy.get_default_memory_pool()
+    world.start_reduce(cupy.zeros(1 << 20, np.uint8), root=1).wait()
     say(pool.used_bytes())
     world.settle()
 
 
 def time_of_the_gpu(transport):
     """Whether the GPU was done with the backward when the exchange was said to begin."""
-    trainer, seen = trainer_of("", transport), []
+    trainer, seen = trainer_of("--hidden 6", transport), []
     trainer.step()
-    GPUS.kernel_seconds, step = 0.01, trainer.strategy.step
+    step = trainer.strategy.step
     trainer.strategy.step = lambda lr: (seen.append(cupy.cuda.get_current_stream().done), step(lr))[1]
     trainer.step()
     say(seen)
@@ -183,18 +152,19 @@ def time_of_the_gpu(transport):
 def hang(how):
     """Rank 1 does not make the call that rank 0 waits for, inside CuPy."""
     world = reach_devices(WORLD, DEVICE).split(0)  # a second communicator, as on a mesh
-    world.allreduce(gradients := cupy.ones(1000, np.float32))
+    world.allreduce(gradients := cupy.zeros(1000, np.float32))
+    gradients.get()
     if WORLD.rank == 0:
-        GPUS.nccl_seconds, GPUS.nccl_error = math.inf, 6 * (how == "error")
+        GPUS.nccl_error = 6 * (how == "error")
         world.allreduce(gradients)
         gradients.get()
     time.sleep(60)
 
 
 def message_with_gaps():
-    world, x = reach_devices(WORLD, DEVICE), cupy.zeros((3, 3))
-    sending = world.start_send(x[:, :2], 1 - WORLD.rank)
-    say(world.recv(x.T[:2].T, 1 - WORLD.rank).shape)
+    world, x = reach_devices(WORLD, DEVICE), cupy.asarray(np.arange(9.0).reshape(3, 3) + 10 * WORLD.rank)
+    sending = world.start_send(x.copy()[:, :2], 1 - WORLD.rank)
+    say(world.recv(x.T[:2].T, 1 - WORLD.rank).tolist())
     sending.wait()
 
 
@@ -204,26 +174,4 @@ def alignment():
     say([sum(view.data.ptr % 16 > 0 for view in views), trainer.layout.count == trainer.values.size])
 
 
-def tape_rules():
-    """Take two derivatives of each case. Say those that fail, or whose types differ from the host's."""
-    import tape_cases
-
-    faults = []
-    for case in tape_cases.CASES:
-        is_real = not {"x", "y", "z"} & {*case.letters} and "1j" not in case.text
-        for dtype in () if case.needs_solver else (np.float32, np.float16, ml_dtypes.bfloat16)[: 3 if is_real else 1]:
-            names = tape_cases.arrays_of(tape_cases.sides_of(case, 1)[0], dtype)
-            try:
-                with np.errstate(all="ignore"):
-                    found, expected = (
-                        [(x.ndim, x.dtype) for level in tape_cases.derivatives(case, names, 2, place) for x in level]
-                        for place in (cupy.asarray, np.asarray)
-                    )
-                assert found == expected, (found, expected)
-            except Exception as error:
-                faults.append(f"{case}, {np.dtype(dtype)}: {error!r}")
-    say(faults)
-
-
 globals()[FUNCTION](*ARGUMENTS)
-mock_cuda.leave()

@@ -7,6 +7,7 @@ NumPy. Call `install` before CuPy is imported, and end the process with `leave`;
     libraries.py                                sorting, Fourier transforms and solvers
     gpu.py, streams.py                          memory, and the order of work
     interpreter/                                kernels
+    plugin.py                                   runs the tests of the emulated device on CuPy
 
 MOCK_CUDA sets it up, as in `MOCK_CUDA="capability=80 nccl=0"`: see `install`. What is compiled stays in the folder
 `mpitrain/mock_cuda` of the user's cache.
@@ -26,6 +27,8 @@ from mock_cuda.linking import address_of, binding, imported, load_library, redir
 from mock_cuda.nccl import Nccl
 from mock_cuda.runtime import Runtime
 
+DEFAULTS = {"computes": 1, "nccl": 1, "aware": 0, "capability": 90, "gpus": 8}
+
 INVALID = 1
 """The status of a call that is refused."""
 
@@ -43,13 +46,15 @@ def install(**options):
     Args:
         computes: If 0, nothing is compiled or computed. That is for counting the work of steps that are too large.
         nccl: If 0, there is no NCCL.
+        aware: If 1, the host can use the addresses of the GPU, and so can MPI. Else that crashes.
         capability: The compute capability. Default: 90.
+        gpus: The number of GPUs. Default: 8.
     """
     global gpus
     pairs = (word.split("=") for word in os.environ.get("MOCK_CUDA", "").split())
-    options = {"computes": 1, "nccl": 1, "capability": 90} | {name: int(value) for name, value in pairs} | options
-    gpus = GPUs(options["computes"])
-    runtime = Runtime(gpus, options["capability"])
+    options = DEFAULTS | {name: int(value) for name, value in pairs} | options
+    gpus = GPUs(options["computes"], options["aware"])
+    runtime = Runtime(gpus, options["capability"], options["gpus"])
     libraries = {
         "libcuda.so.1": (Driver(gpus, cache()), "cu", []),
         "libcublasLt.so.13": (None, "", ["cublasLtCreate"]),  # which is looked for first

@@ -12,8 +12,6 @@ import numpy as np
 
 from mock_cuda.streams import Streams
 
-GPUS = 8
-
 
 class Refused(Exception):
     """What the real library refuses, or what would go wrong on a real GPU."""
@@ -36,15 +34,16 @@ def reserve(nbytes, protection=mmap.PROT_READ | mmap.PROT_WRITE):
 
 
 class Memory:
-    """The memory of the GPUs: `size` addresses from `start` on, which crash the host if it touches them.
+    """The memory of the GPUs: `size` addresses from `start` on, which crash the host unless it `is_open`.
 
     Their contents are at `bytes`. At `usable` is a byte for each address, which is 1 if it belongs to an array.
     """
 
     size = 1 << 36
 
-    def __init__(self):
-        self.start, self.bytes, self.usable = reserve(self.size, 0), reserve(self.size), reserve(self.size)
+    def __init__(self, is_open):
+        self.bytes, self.usable = reserve(self.size), reserve(self.size)
+        self.start = self.bytes if is_open else reserve(self.size, 0)
         self._edges = [self.start]  # of allocations, which are never used again
         self._pinned = []
 
@@ -91,8 +90,8 @@ class GPUs:
         nccl_error: What NCCL reports in the background. Tests set it.
     """
 
-    def __init__(self, computes):
-        self.computes, self.memory, self.streams = computes, Memory(), Streams()
+    def __init__(self, computes, aware):
+        self.computes, self.memory, self.streams = computes, Memory(aware), Streams()
         self.used, self.log, self.products, self.counters, self.nccl_error = set(), [], [], Counter(), 0
         self.thread = threading.local()
         self._handles, self._owners, self._texts = itertools.count(4096), {}, []

@@ -7,7 +7,7 @@ from ctypes import c_float, c_int
 
 import numpy as np
 
-from mock_cuda.gpu import GPUS, Refused, as_int, put
+from mock_cuda.gpu import Refused, as_int, put
 from mock_cuda.streams import DEFAULT
 
 NOT_READY, LAUNCH_FAILED = 600, 719
@@ -15,9 +15,10 @@ MOST_SHARED = 227 << 10
 
 
 class Runtime:
-    """`capability` is the compute capability, such as 90. Each thread that uses it calls `in_each_thread` once."""
+    """For `count` GPUs of a compute `capability`, such as 90. Each thread that uses it calls `in_each_thread` once."""
 
-    def __init__(self, gpus, capability):
+    def __init__(self, gpus, capability, count):
+        self._count = count
         self._gpus, self._memory, self._streams = gpus, gpus.memory, gpus.streams
         # By cudaDeviceAttr. With few multiprocessors, the loops of small kernels go round more than once.
         multiprocessors = 2 if gpus.computes else 132
@@ -29,7 +30,7 @@ class Runtime:
     # Devices.
 
     def cudaGetDeviceCount(self, out):
-        put(out, GPUS, c_int)
+        put(out, self._count, c_int)
 
     def cudaGetDevice(self, out):
         put(out, self._gpus.current, c_int)

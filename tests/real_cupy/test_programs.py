@@ -1,0 +1,95 @@
+"""What CuPy, cuBLAS and NCCL are told, and how a job ends if they fail. programs.py has the programs."""
+
+import json
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.cuda
+gate = pytest.mark.gate
+
+COUNTING = {"MOCK_CUDA": "computes=0"}  # where numbers do not matter, nothing needs to be compiled
+
+
+@pytest.fixture
+def on_cupy(python):
+    """Runs a function of programs.py on some ranks."""
+    program = Path(__file__).with_name("programs.py")
+    return lambda ranks, *arguments, **environment: python(ranks, "-m", "mock_cuda", program, *arguments, **environment)
+
+
+def said(done):
+    code, out, errors = done
+    assert (code, "Traceback" in errors) == (0, False), errors[-3000:]
+    return [json.loads(line) for line in out.splitlines()]
+
+
+@gate
+def test_cublas_is_told_what_cupy_tells_it(on_cupy):
+    ((theirs, ours, tf32),) = said(on_cupy(0, "products", **COUNTING))
+    assert ours[:-1] == theirs[:-1] == [[0, 0], [7, 2, 3, 5], [7, 3, 7], [21, 6, 14], [0, 0, 0]]
+    assert (ours[-1], tf32[-1]) == (68, 77)  # CUBLAS_COMPUTE_32F and CUBLAS_COMPUTE_32F_FAST_TF32 in cublas_api.h
+
+
+@gate
+def test_the_emulated_device_refuses_what_cupy_refuses(on_cupy):
+    (found,) = said(on_cupy(0, "refusals", **COUNTING))
+    assert {name: emulated for name, (_, emulated) in found.items()} == {
+        name: real for name, (real, _) in found.items()
+    }
+    assert [name for name, (real, _) in found.items() if real] == ["stacks", "sort", "record a sum"]
+
+
+@pytest.mark.parametrize(
+    ("ranks", "program", "mock", "expected"),
+    [
+        (0, "many_classes", {}, [True] * 5),
+        pytest.param(0, "recording", COUNTING, "waits for stream 0", marks=gate),
+        pytest.param(0, "alignment", COUNTING, [0, True], marks=gate),
+        pytest.param(2, "thread_moves", {}, [True, True], marks=gate),
+        (4, "mesh", COUNTING, [1, True, 4]),
+        (2, "message_with_gaps", {}, [[10, 11], [13, 14], [16, 17]]),
+        pytest.param(2, "reduce_keeps", {}, 1 << 20, marks=gate),
+        (2, "time_of_the_gpu nccl", {}, [True]),
+        (2, "time_of_the_gpu staged", {}, [True]),
+    ],
+)
+def test_what_the_gpu_is_given(on_cupy, ranks, program, mock, expected):
+    assert said(on_cupy(ranks, *program.split(), **mock)) == [expected]
+
+
+@gate
+def test_a_hang_in_nccl_is_reported_recorded_and_ended(on_cupy, mpitrain):
+    limits = {"MPITRAIN_STALL_WARN": "1", "MPITRAIN_STALL_ABORT": "2", "MPITRAIN_CHECK": "0"}
+    code, out, errors = on_cupy(2, "hang", "late", MPITRAIN_RECORD="calls", **limits)
+    assert (code, out) == (1, "the mock's NCCL is aborted\n"), errors
+    assert "in allreduce of 4,000 bytes on the GPU (algorithm library, engine nccl); rank 1 has not arrived" in errors
+    assert re.search(
+        r"rank 0: .*allreduce\(count=1000.*engine=nccl\) at \S*programs.py", mpitrain("autopsy", "calls")[1]
+    )
+
+
+@gate
+def test_an_error_of_nccl_ends_the_job(on_cupy):
+    code, out, errors = on_cupy(2, "hang", "error", MPITRAIN_CHECK="0")
+    assert (code, out) == (1, "the mock's NCCL is aborted\n"), errors
+    assert "mpitrain: rank 0 of 2: NCCL has failed: NCCL_ERROR_REMOTE_ERROR: remote process exited" in errors
+
+
+@gate
+@pytest.mark.parametrize(("nccl", "found"), [(True, (22707, "")), (False, (None, "libnccl.so.2 cannot be loaded"))])
+def test_doctor_asks_the_real_cupy(python, nccl, found):
+    from mpitrain.doctor.facts import ASK_CUPY
+
+    _, out, errors = python(0, "-m", "mock_cuda", "-c", ASK_CUPY, MOCK_CUDA=f"nccl={nccl:d}")
+    facts = json.loads(out or errors)
+    assert (facts["names"], (facts["nccl"], facts["nccl_fault"])) == (["Mock"], found)
+
+
+@gate
+@pytest.mark.skipif(shutil.which("nvidia-smi") is not None, reason="this machine has a GPU")
+def test_doctor_is_content_with_cupy_on_a_login_node(mpitrain, python):
+    code, out, _ = mpitrain("doctor")
+    assert code == 0 and "CuPy is installed, but this machine has no GPU" in out, out

@@ -1,0 +1,60 @@
+"""The tests of the emulated device, repeated on the real CuPy; mock_cuda/plugin.py puts it in that place."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.cuda
+
+TESTS = Path(__file__).parents[1]
+UNUSED_PLUGINS = [f"-pno:{name}" for name in ("cacheprovider", "xdist")]
+
+
+@pytest.fixture
+def passes(python):
+    """Runs pytest over the mock, on files or folders of tests/ and with more options; gives its output."""
+
+    def run(paths, *options, ranks=0, **environment):
+        arguments = (*(TESTS / path for path in paths.split()), "-q", "--tb=short", *UNUSED_PLUGINS, *options)
+        code, out, errors = python(ranks, "-m", "pytest", "-p", "mock_cuda.plugin", *arguments, **environment)
+        assert code == 0, out[-6000:] + errors[-3000:]
+        return out
+
+    return run
+
+
+def test_the_mock_itself(passes):
+    passes("real_cupy/of_the_mock.py")
+
+
+def test_every_kernel(passes):
+    """A family is the kernels of one ENTRY, for all types and widths."""
+    not_for_gpus = (f"--ignore={TESTS / 'kernels' / name}" for name in ("native", "test_executor.py"))
+    out = passes("kernels", "--suite=kernels", *not_for_gpus)
+    launched = re.search(r"^launched: (.*)", out, re.MULTILINE)[1].split()
+    sources = "".join(path.read_text() for path in (TESTS.parent / "kernels").glob("*.cu"))
+    families = {re.sub(r"#*[A-Z]+#*", "[a-z0-9_]+", name) for name in re.findall(r"ENTRY\(([\w#]+)", sources)}
+    patterns = sorted(families, key=lambda family: -len(family.replace("[a-z0-9_]+", "")))  # lamb_moments_, then lamb_
+    seen = {next((family for family in patterns if re.fullmatch(family, name)), None) for name in launched}
+    assert families and families - seen == set()
+
+
+@pytest.mark.parametrize(
+    ("paths", "chosen"),
+    [
+        ("tape/test_rules.py", "emulated_device"),
+        ("tape/test_rules.py", "narrow and emulated"),
+        ("tape/test_grad.py tape/test_no_lost_gradient.py optim/test_on_a_device.py ops/test_cublas.py", ""),
+        ("nn/test_contract.py nn/test_activation_and_shape.py nn/test_everyday_layers.py", ""),
+        ("nn/test_layer.py nn/test_loss.py nn/test_padding.py nn/test_gradient_check.py", ""),
+        ("parallel/test_modules_as_layers.py", "emulated"),
+        ("models/test_published_on_a_device.py", ""),
+    ],
+)
+def test_one_process(passes, paths, chosen):
+    passes(paths, "-k", chosen)
+
+
+def test_collectives_by_every_transport(passes):
+    passes("mpi/test_device.py mpi/test_collective_gradients.py", "--with-mpi", ranks=3, MOCK_CUDA="aware=1")

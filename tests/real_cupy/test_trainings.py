@@ -1,0 +1,201 @@
+"""Trainings on the real CuPy, over the mock of CUDA, against the same ones on the CPU. trainings.py runs them."""
+
+import json
+import re
+from pathlib import Path
+
+import numpy as np
+import pytest
+from own_files import write_photos
+from published import write_data, write_model
+from task_data import write_task_data
+
+from mpitrain.data.tasks import DATA_TASKS
+from mpitrain.models import MODELS
+from mpitrain.optim import OPTIMISERS
+from mpitrain.parallel.compressors import COMPRESSORS
+from mpitrain.parallel.pipeline_schedules import SCHEDULES
+
+pytestmark = pytest.mark.cuda
+gate = pytest.mark.gate
+
+PROGRAM = Path(__file__).with_name("trainings.py")
+
+TOLERANCES = {"fp32": (2e-5, 2e-3), "tf32": (2e-3, 0.05), "fp16": (2e-3, 0.05), "bf16": (2e-2, 0.2)}
+"""Of a loss, and of the change of a weight. The last three types round to 2^-11, 2^-11 and 2^-8."""
+
+# With SGD, the change of a weight is a sum of its gradients. Adam would hide a wrong factor, and magnify rounding.
+TINY = {
+    "mlp": "--data images.npz --hidden 6",
+    "cnn": "--data images.npz --channels 2 3 --hidden 8",
+    "resnet20": "--data images.npz",
+    "resnet56": "--data images.npz",
+    "gpt": "--data text.txt",
+    "wav": "--data series.npz --channels 4 5",
+    "textcnn": "--data reviews.csv --target stars --inputs text --channels 4 5",
+    "dlrm": "--data ratings.csv --hidden 8",
+    "drive": "--data angles.npz --channels 2 3 --hidden 8",
+    "unet": "--data masks.npz --channels 2 4",
+}
+MODEL = {name: f"--model {name} {TINY[name]} --optimiser sgd --lr 0.05" for name in MODELS}
+MLP, GPT, WAV = MODEL["mlp"], MODEL["gpt"], MODEL["wav"]
+
+STRATEGIES = ("sync", "local(every=2)", "diloco(every=2)", "dpsgd", "sgp", "median", "trimmed_mean")
+ON_ONE_RANK = {
+    **{name: [f"{MODEL[name]} --precision {kind}" for kind in ("fp32", "bf16", "fp16", "tf32")] for name in MODELS},
+    "graphs": [f"{MODEL[name]} --precision bf16 --graphs" for name in ("mlp", "cnn", "gpt", "wav", "dlrm")],
+    "optimisers": [f"{MLP.replace('sgd', name)} --average 0.9 --clip 1" for name in OPTIMISERS],
+}
+ON_TWO_RANKS = {
+    "strategies": [f"{MLP} --strategy {name} --precision {kind}" for name in STRATEGIES for kind in ("fp32", "bf16")],
+    "compression": [
+        *(f"{MLP} --compress {name}" for name in COMPRESSORS),
+        *(f"{MLP} --strategy {name} --compress topk" for name in ("diloco(every=2)", "dpsgd")),
+    ],
+    "sharding": [
+        f"{GPT} --shard {what} --precision {kind}"
+        for what in ("optimiser", "gradients", "parameters")
+        for kind in ("fp32", "bf16")
+    ],
+    "pipelines": [f"{GPT} --mesh pipeline=2 --microbatches 2 --pipeline {name}" for name in SCHEDULES],
+    "others": [
+        f"{GPT} --mesh tensor=2 --precision bf16 --recompute",
+        f"{WAV} --batch-norm sync",
+        f"{WAV} --batch-norm local --graphs",
+        f"{MLP} --algorithm ring --precision fp16",
+    ],
+}
+MESHES = [
+    f"{GPT} --mesh data=2,tensor=2 --shard parameters",
+    f"{GPT} --mesh data=2,pipeline=2 --microbatches 2 --shard optimiser --precision bf16",
+    f"{GPT} --mesh pipeline=2,tensor=2 --microbatches 2",
+    f"{GPT} --experts 3 --dropout 0.1 --mesh expert=2,sequence=2",
+]
+TRANSPORTS = {"nccl": "", "staged": "nccl=0", "cuda_aware": "nccl=0 aware=1"}
+"""The mock on which mpitrain should choose each."""
+
+PRETRAINED = {
+    "next token": ("gpt2", "letters.txt"),
+    "chats": ("llama", "chats.jsonl --lora 2"),
+    "masked words": ("bert, masked words", "letters.txt"),
+    "classes": ("bert", "reviews.csv --target stars --inputs text"),
+    "numbers": ("bert", "reviews.csv --target price --inputs text"),
+    "images": ("resnet", "photos"),
+    "audio": ("wav2vec2", "sounds"),
+    "tags": ("bert", "tags.conll"),
+    "embeddings": ("bert", "pairs.csv"),
+    "preferences": ("llama", "preferences.jsonl --target chosen,rejected"),
+    "transcription": ("wav2vec2, large", "speech"),
+}
+
+
+@pytest.fixture(autouse=True)
+def tiny_data(tmp_path):
+    random, count = np.random.default_rng(0), 48
+    images, labels = random.standard_normal((count, 12, 12, 2), np.float32), np.arange(count) % 3
+    np.savez(tmp_path / "images.npz", images=images, labels=labels)
+    np.savez(tmp_path / "angles.npz", images=images, angles=random.standard_normal(count, np.float32))
+    np.savez(tmp_path / "masks.npz", images=images, masks=images.argmax(-1))
+    np.savez(tmp_path / "series.npz", series=images.reshape(count, -1, 6), labels=labels)
+    (tmp_path / "text.txt").write_text("All work and no play makes Jack a dull boy.\n" * 9)
+    rows = (f"user{n % 7},item{n % 5},{1 + n * n % 5}\n" for n in range(count))
+    (tmp_path / "ratings.csv").write_text("".join(["user,item,rating\n", *rows]))
+    write_data(tmp_path)
+
+
+@pytest.fixture
+def check(python):
+    """Trains with each of some options, and fails if one differs from the CPU. Gives what trainings.py has printed."""
+
+    def run(ranks, every, transport="nccl", mock="", **environment):
+        mock = f"{TRANSPORTS[transport]} {mock}"
+        code, out, errors = python(ranks, "-m", "mock_cuda", PROGRAM, *every, MOCK_CUDA=mock, **environment)
+        assert code == 0 and "Traceback" not in errors, errors[-6000:]
+        results, wrong = [json.loads(line) for line in out.splitlines() if line.startswith("{")], []
+        for options, found in zip(every, results, strict=True):
+            print(options, found)
+            precision = re.search(r"--precision (\w+)|$", options)[1] or "fp32"
+            assert (found["steps"], found["engine"]) == (4, transport if ranks else "device"), options
+            assert found["tf32"] == (precision == "tf32"), options
+            loss, change = TOLERANCES[precision]
+            if "computes=0" not in mock and not (found["loss"] < loss and found["change"] < change):
+                wrong.append(f"{options}: {found}")
+        assert not wrong, "\n".join(["differs from the CPU:", *wrong])
+        return results
+
+    return run
+
+
+def check_the_gpt_of_the_gate(check, **environment):
+    (found,) = check(2, [f"{GPT} --precision bf16"], **environment)
+    assert found["mma"] > 0
+
+
+@gate
+def test_the_mlp(check):
+    check(0, [MLP])
+
+
+@gate
+def test_a_gpt_on_tensor_cores_and_two_ranks(check):
+    check_the_gpt_of_the_gate(check)
+
+
+@pytest.mark.parametrize(
+    ("fault", "sign"),
+    [
+        ("mma", "differs from the CPU"),
+        ("barrier", "a race for byte"),
+        ("wait for gradients", "differs from the CPU|Diverged"),
+        ("wait for sums", "differs from the CPU|Diverged"),
+    ],
+)
+def test_a_planted_fault_fails_the_gate(check, fault, sign):
+    with pytest.raises(AssertionError, match=sign):
+        check_the_gpt_of_the_gate(check, PLANTED=fault)
+
+
+@gate
+@pytest.mark.parametrize(
+    ("ranks", "transport", "every"),
+    [
+        (0, "nccl", [f"{options} --precision bf16" for name, options in MODEL.items() if name != "resnet56"]),
+        (0, "nccl", [*ON_ONE_RANK["graphs"], *ON_ONE_RANK["optimisers"], *ON_ONE_RANK["gpt"]]),
+        (2, "nccl", [options for group in ON_TWO_RANKS.values() for options in group]),
+        (2, "staged", [MLP]),
+    ],
+    ids=["models", "options", "nccl", "staged"],
+)
+def test_cupy_takes_all_calls(check, ranks, transport, every):
+    """Nothing is compiled or computed, so the gate has time for this."""
+    check(ranks, every, transport, "computes=0")
+
+
+@pytest.mark.parametrize("group", ON_ONE_RANK)
+def test_one_rank(check, group):
+    check(0, ON_ONE_RANK[group])
+
+
+def test_a_gpu_without_tensor_cores(check):
+    (found,) = check(0, [f"{GPT} --precision fp16"], mock="capability=75")
+    assert found["mma"] == 0
+
+
+@pytest.mark.parametrize("transport", TRANSPORTS)
+@pytest.mark.parametrize("group", ON_TWO_RANKS)
+def test_two_ranks(check, group, transport):
+    check(2, ON_TWO_RANKS[group], transport)
+
+
+def test_meshes_of_four_ranks(check):
+    check(4, MESHES)
+
+
+@pytest.mark.parametrize("task", PRETRAINED)
+def test_tasks_of_pretrained_models(check, tmp_path, task):
+    assert set(DATA_TASKS) <= set(PRETRAINED)
+    name, data = PRETRAINED[task]
+    write_model(tmp_path / "tiny", name)
+    write_task_data(tmp_path)
+    write_photos(tmp_path / "photos")
+    check(0, [f"--model tiny --data {data} --optimiser sgd --lr 0.05"])

@@ -1,0 +1,93 @@
+"""Trains on the GPU and on the CPU: python -m mock_cuda trainings.py OPTIONS ...
+
+Each run takes two steps, evaluates and saves; then it resumes for two more. Rank 0 prints a line of JSON for each, with
+the differences to the CPU. PLANTED names a fault that is put into mpitrain first.
+"""
+
+import json
+import os
+import shlex
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import mock_cuda
+import numpy as np
+from safetensors.numpy import load_file
+
+import mpitrain
+from mpitrain.cli.options import train_options
+from mpitrain.engines.devices.streams import DeviceQueue
+from mpitrain.models.recipe import SIZES, Size
+from mpitrain.ops import launch
+from mpitrain.training.command.config_file import configuration, options_of
+from mpitrain.training.command.train import train
+
+COMMON = "--device cuda --progress none --global-batch 8 --warmup-steps 0"
+WORLD = mpitrain.init()
+SIZES["nano"] = Size(layers=4 if WORLD.size > 1 else 2, width=32, heads=2, sequence=8)
+
+
+def replace_in_kernels(file, old, new):
+    """Make the compiler see `new` in the place of `old`, in a file of kernels/."""
+    read = launch._read
+    assert old in read(file), f"the fault cannot be planted: {file} lacks {old}"
+    launch._read = lambda name: read(name).replace(old, new) if name == file else read(name)
+
+
+def replace_method(kind, name, method):
+    assert hasattr(kind, name), f"the fault cannot be planted: {kind} lacks {name}"
+    setattr(kind, name, method)
+
+
+FAULTS = {
+    "none": lambda: None,
+    "mma": lambda: replace_in_kernels("tensor_core.cuh", '"r"(a[1]), "r"(a[2])', '"r"(a[2]), "r"(a[1])'),
+    "barrier": lambda: replace_in_kernels("warp.cuh", "= value;\n    __syncthreads();", "= value;\n"),
+    "wait for gradients": lambda: replace_method(DeviceQueue, "follow_caller", lambda queue: None),
+    "wait for sums": lambda: replace_method(DeviceQueue, "caller_follows", lambda queue, mark: mark),
+}
+
+
+def run(config, folder):
+    """Return a run's summary, its losses with the held-out one, and the change of its weights after the resume."""
+    weights = []
+    for steps in (2, 4):
+        summary = train(WORLD, replace(config, steps=steps), into=folder)
+        WORLD.barrier()
+        config = configuration(options_of(folder), folder)  # with the options that depend on the data
+        weights.append(load_file(folder / "weights.safetensors"))
+    lines = map(json.loads, (folder / "metrics.jsonl").read_text().splitlines())
+    losses = [line["loss"] for line in lines if line["kind"] == "step"]
+    change = {name: np.subtract(weights[1][name], before, dtype=float) for name, before in weights[0].items()}
+    return summary, np.array([*losses, summary["test_loss"]], float), change
+
+
+def compare(options, number):
+    """Return the largest relative differences of a loss, and of the change of a weight."""
+    config = train_options(shlex.split(f"{COMMON} {options}")).config
+    summary, losses, change = run(config, Path(f"gpu{number}"))
+    found = {"steps": summary["steps"], "engine": summary["engine"].partition(",")[0]}
+    if not mock_cuda.gpus.computes:
+        return found
+    on_cpu = replace(config, device="cpu", graphs=False, precision=config.precision.replace("tf32", "fp32"))
+    _, expected_losses, expected = run(on_cpu, Path(f"cpu{number}"))
+    sizes = {name: np.linalg.norm(one) for name, one in expected.items()}
+    least = max(sizes.values()) / 100  # a smaller change may be all rounding, as that of a bias before a norm
+    return found | {
+        "loss": np.abs(losses / expected_losses - 1).max(),
+        "change": np.max([np.linalg.norm(change[name] - expected[name]) / max(sizes[name], least) for name in sizes]),
+    }
+
+
+FAULTS[os.environ.get("PLANTED", "none")]()
+for number, options in enumerate(sys.argv[1:]):
+    print(options, file=sys.stderr, flush=True)  # before the traceback, if there is one
+    mock_cuda.gpus.counters.clear()
+    mock_cuda.gpus.products.clear()
+    found = compare(options, number)
+    found["mma"] = sum(count for (_, counter), count in mock_cuda.gpus.counters.items() if counter == "products")
+    found["tf32"] = any(product.compute == mock_cuda.cublas.IN_TF32 for product in mock_cuda.gpus.products)
+    if WORLD.rank == 0:
+        print(json.dumps(found), flush=True)
+assert mock_cuda.gpus.used == {WORLD.node_rank}, mock_cuda.gpus.used
