@@ -7,8 +7,8 @@
 // The row is read once. Maximum and sum come from that one pass ("online", Milakov & Gimelshein 2018), since a sum of
 // exp(x_j - m) becomes that of a larger m when multiplied by exp(m - larger). Meanwhile each thread puts its numbers
 // into shared memory (`held`), from where it takes them again for the gradient: nobody else's, so there is no barrier. A
-// row that is too long for that is read twice. Where rows lie on 16-byte boundaries (`packed`), a thread takes 16 bytes
-// at a time.
+// row that is too long for that is read twice. Where rows begin on 16-byte boundaries (`packed`), a thread takes 16 bytes
+// at a time, and the few numbers behind the last such piece one by one. The gradient may overwrite the logits.
 //
 // A label that is no class gives NaN, loss and gradient: the device cannot raise an error.
 
@@ -75,16 +75,40 @@ __device__ __forceinline__ wide<T> power(wide<T> x, wide<T> base) {
         return exponential(x - base);
 }
 
+// Add a piece of a row, which begins at the class `first`, to a tally.
 template <typename T, int length>
-__device__ void cross_entropy(const T *__restrict__ logits, T *__restrict__ gradient, wide<T> *loss, int *right,
-                              int label, int classes, wide<T> scale, wide<T> smoothing, bool held) {
+__device__ __forceinline__ void count(Tally<wide<T>> &tally, const Group<T, length> &piece, int first,
+                                      wide<T> of_label, bool smoothing) {
+    using W = wide<T>;
+    W largest = tally.largest;
+    for (int k = 0; k < length; ++k) {
+        const W x = widen(piece.numbers[k]);
+        largest = x > largest ? x : largest;
+    }
+    if (tally.sum)
+        tally.sum *= power<T>(tally.largest, largest);
+    tally.largest = largest;
+    const W base = largest > -W(infinity()) ? largest : W(0);  // all so far may be masked by -infinity
+    for (int k = 0; k < length; ++k) {
+        const W x = widen(piece.numbers[k]);
+        tally.sum += power<T>(x, base);
+        if (x == of_label)
+            tally.first = min(tally.first, first + k);
+        if (smoothing)
+            tally.above_label += x - of_label;
+    }
+}
+
+template <typename T, int length>
+__device__ void cross_entropy(const T *logits, T *gradient, double *loss, double *right, int label, int classes,
+                              wide<T> scale, wide<T> smoothing, bool held) {
     using W = wide<T>;
     using Piece = Group<T, length>;
     extern __shared__ __align__(16) unsigned char shared[];
     const Piece *const row = (const Piece *)logits;
     Piece *const kept = (Piece *)shared;
     const W of_label = widen(logits[label]);
-    const int pieces = classes / length;
+    const int pieces = classes / length, single = pieces * length + threadIdx.x;
 
     Tally<W> tally = {-W(infinity()), 0, 0, classes};
 #pragma unroll 2
@@ -92,38 +116,26 @@ __device__ void cross_entropy(const T *__restrict__ logits, T *__restrict__ grad
         const Piece piece = row[i];
         if (held)
             kept[i] = piece;
-        W largest = tally.largest;
-        for (int k = 0; k < length; ++k) {
-            const W x = widen(piece.numbers[k]);
-            largest = x > largest ? x : largest;
-        }
-        if (tally.sum)
-            tally.sum *= power<T>(tally.largest, largest);
-        tally.largest = largest;
-        const W base = largest > -W(infinity()) ? largest : W(0);  // all so far may be masked by -infinity
-        for (int k = 0; k < length; ++k) {
-            const W x = widen(piece.numbers[k]);
-            tally.sum += power<T>(x, base);
-            if (x == of_label)
-                tally.first = min(tally.first, i * length + k);
-            if (smoothing)
-                tally.above_label += x - of_label;
-        }
+        count(tally, piece, i * length, of_label, smoothing);
     }
+    if (single < classes)
+        count(tally, Group<T, 1>{{logits[single]}}, single, of_label, smoothing);
     tally = over_block(tally);
 
     const W even = smoothing / classes, factor = scale / tally.sum;
+    const auto slope = [&](W x, W target) { return narrow<T>(power<T>(x, tally.largest) * factor - target); };
 #pragma unroll 2
     for (int i = threadIdx.x; i < pieces; i += blockDim.x) {
         Piece piece = held ? kept[i] : row[i];
         for (int k = 0; k < length; ++k)
-            piece.numbers[k] = narrow<T>(power<T>(widen(piece.numbers[k]), tally.largest) * factor - scale * even);
+            piece.numbers[k] = slope(widen(piece.numbers[k]), scale * even);
         ((Piece *)gradient)[i] = piece;
     }
+    if (single < classes)
+        gradient[single] = slope(widen(logits[single]), scale * even);
     // The label's own gradient once more, by the thread that has just written it.
-    if (threadIdx.x == label / length % blockDim.x) {
-        const W target = scale * even + scale * (1 - smoothing);
-        gradient[label] = narrow<T>(power<T>(of_label, tally.largest) * factor - target);
+    if (label < pieces * length ? threadIdx.x == label / length % blockDim.x : label == single) {
+        gradient[label] = slope(of_label, scale * even + scale * (1 - smoothing));
         *loss = logarithm(tally.sum) + (tally.largest - of_label) - even * tally.above_label;
         *right = tally.largest == of_label && tally.first == label;
     }
@@ -131,7 +143,7 @@ __device__ void cross_entropy(const T *__restrict__ logits, T *__restrict__ grad
 
 // A row that counts for nothing, or whose label is no class.
 template <typename T>
-__device__ void filled(T *gradient, wide<T> *loss, int *right, int classes, wide<T> value) {
+__device__ void filled(T *gradient, double *loss, double *right, int classes, wide<T> value) {
     for (int i = threadIdx.x; i < classes; i += blockDim.x)
         gradient[i] = narrow<T>(value);
     if (threadIdx.x == 0) {
@@ -140,29 +152,29 @@ __device__ void filled(T *gradient, wide<T> *loss, int *right, int classes, wide
     }
 }
 
+// Rows are `stride` numbers apart. `results` gets the loss of each row, and then for each whether it is right.
 template <typename T>
-__device__ void row(const T *logits, const long long *labels, T *gradient, wide<T> *losses, int *rights, int classes,
+__device__ void row(const T *logits, const long long *labels, T *gradient, double *results, int classes, int stride,
                     wide<T> scale, wide<T> smoothing, long long ignore, int has_ignore, int packed, int held) {
-    const long long label = labels[blockIdx.x], start = blockIdx.x * (long long)classes;
+    const long long label = labels[blockIdx.x], start = blockIdx.x * (long long)stride;
+    double *const loss = results + blockIdx.x, *const right = loss + gridDim.x;
     logits += start;
     gradient += start;
-    losses += blockIdx.x;
-    rights += blockIdx.x;
     if (has_ignore && label == ignore)
-        filled<T>(gradient, losses, rights, classes, 0);
+        filled<T>(gradient, loss, right, classes, 0);
     else if (label < 0 || label >= classes)
-        filled<T>(gradient, losses, rights, classes, infinity() - infinity());
+        filled<T>(gradient, loss, right, classes, infinity() - infinity());
     else if (packed)
-        cross_entropy<T, Pack<T>::length>(logits, gradient, losses, rights, label, classes, scale, smoothing, held);
+        cross_entropy<T, Pack<T>::length>(logits, gradient, loss, right, label, classes, scale, smoothing, held);
     else
-        cross_entropy<T, 1>(logits, gradient, losses, rights, label, classes, scale, smoothing, held);
+        cross_entropy<T, 1>(logits, gradient, loss, right, label, classes, scale, smoothing, held);
 }
 
 #define KERNEL(NAME, T)                                                                                               \
-    ENTRY(cross_entropy_##NAME, __launch_bounds__(1024))(const T *logits, const long long *labels, T *gradient, wide<T> *losses, int *rights,                        \
-                             int classes, wide<T> scale, wide<T> smoothing, long long ignore, int has_ignore,         \
-                             int packed, int held) {                                                                  \
-        row(logits, labels, gradient, losses, rights, classes, scale, smoothing, ignore, has_ignore, packed, held);   \
+    ENTRY(cross_entropy_##NAME, __launch_bounds__(1024))(                                                             \
+        const T *logits, const long long *labels, T *gradient, double *results, int classes, int stride,              \
+        wide<T> scale, wide<T> smoothing, long long ignore, int has_ignore, int packed, int held) {                   \
+        row(logits, labels, gradient, results, classes, stride, scale, smoothing, ignore, has_ignore, packed, held);  \
     }
 
 KERNEL(float32, float)

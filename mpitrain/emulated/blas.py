@@ -7,26 +7,27 @@ import numpy as np
 from mpitrain.emulated import capture
 
 
-def gemm(a: Any, b: Any, c: Any, sizes: tuple[int, int, int, int], accumulate: bool, compute: int) -> None:
+def gemm(gemm: Any, a: Any, b: Any, c: Any, scale: float, accumulate: bool) -> None:
     """Do what `mpitrain.ops.cublas.Handle.gemm` does. Half types are summed in float32, and rounded once."""
-    rows, columns, inner, count = sizes
-    left, right, out = _read(a, count, rows, inner), _read(b, count, inner, columns), _read(c, count, rows, columns)
+    rows, columns, inner, count = gemm.sizes
+    left, right = _read(a, gemm.a, count, rows, inner), _read(b, gemm.b, count, inner, columns)
+    out = _read(c, gemm.c, count, rows, columns)
     wide = np.float64 if out.itemsize == 8 else np.float32
 
     def work() -> None:
         with np.errstate(all="ignore"):
-            found = np.matmul(left.astype(wide), right.astype(wide))
+            found = scale * np.matmul(left.astype(wide), right.astype(wide))
             out[...] = found + out.astype(wide) if accumulate else found
 
     work()
     capture.record(work)
 
 
-def _read(operand: Any, count: int, rows: int, columns: int) -> np.ndarray:
+def _read(array: Any, operand: Any, count: int, rows: int, columns: int) -> np.ndarray:
     """Return a view of the matrices as cuBLAS reads them: by columns, unless they are transposed."""
     if operand.leading < (columns if operand.transposed else rows):
         raise RuntimeError("CUBLAS_STATUS_INVALID_VALUE: a leading dimension is too small")
-    host = operand.array._host
+    host = array._host
     steps = (operand.leading, 1) if operand.transposed else (1, operand.leading)
     bits = host.view(f"u{host.itemsize}")  # as_strided loses bfloat16
     strides = [step * host.itemsize for step in (operand.stride, *steps)]

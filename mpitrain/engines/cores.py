@@ -71,9 +71,10 @@ def check_same_products(world: World, option: str, xp: ModuleType = np) -> None:
 def _product_arithmetic(xp: ModuleType) -> str:
     """Return what the bits of a reproducible product depend on here. All compiled paths give the same."""
     if xp is not np:  # cuBLAS repeats its bits on one kind of GPU, with one version
-        runtime = xp.cuda.runtime
-        name = runtime.getDeviceProperties(xp.cuda.Device().id)["name"].decode()
-        return f"{name} with CUDA {runtime.runtimeGetVersion()}"
+        from mpitrain.ops import cublas
+
+        name = xp.cuda.runtime.getDeviceProperties(xp.cuda.Device().id)["name"].decode()
+        return f"{name} with cuBLAS {cublas.version()}" if xp.__name__ == "cupy" else str(name)
     if kernel_path().kernels is not None:
         return "compiled kernels"
     pools = _blas_pools()

@@ -6,35 +6,44 @@ The head's forward only notes its input. The loss knows which positions count, a
 
 The head's backward can be in that loop only if its gradients may be written already: if it is frozen, or if the
 network's backward is the next thing to happen. Else the backward computes the chunks again, unless there is only one.
+
+On a device each row of a chunk begins on 16 bytes, which cuBLAS's fastest kernels need, whatever the vocabulary is.
 """
 
 import math
 from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.container import Sequential, Wrapper, with_layers
 from mpitrain.nn.layer import Call, Finished, Later, Layer
 from mpitrain.nn.layers.activation import SoftCap
 from mpitrain.nn.layers.linear import Linear, VocabularyHead
 from mpitrain.nn.loss import Scored, check_label_shape, softmax_cross_entropy
-from mpitrain.nn.notes import is_built_in
-from mpitrain.ops.cast import is_half, wide_type, widened
+from mpitrain.nn.notes import is_built_in, notes_on
+from mpitrain.ops.cast import cast, is_half, wide_type, widened
 from mpitrain.ops.cross_entropy import check_labels
 from mpitrain.ops.matmul import as_rows
 
 CHUNK_BYTES = 128 << 20
 """The most bytes of logits in one chunk. Each chunk reads all of the head's weight, so smaller ones are slower."""
 
+DEVICE_FACTOR = 4
+"""Chunks on a device are so many times larger. There each costs launches, and a pass over the head's gradient."""
+
 TILE_BYTES = 4 << 20
 """The most bytes of logits that a `SoftCap` takes at a time. It makes several arrays of that size."""
 
+DEVICE_TILES = 8
+"""On a device a `SoftCap` takes a whole chunk in so many parts instead."""
+
 LEAST_VOCABULARY = 1000
-"""A trainer computes the logits of fewer tokens whole: they are no larger than the other activations."""
+"""On the host, a trainer computes the logits of fewer tokens whole: they are no larger than the other activations."""
 
 LossOfRows = Callable[[Array, slice], Scored]
 """Takes the logits of some of the rows that count, which it may overwrite, and the place of these rows among those."""
@@ -48,10 +57,17 @@ def final_layers(network: Layer) -> dict[str, Layer]:
     return dict(layers[-2:] if layers and type(layers[-1][1]) is SoftCap else layers[-1:])
 
 
-def has_large_head(network: Layer) -> bool:
+def has_large_head(network: Layer, on_host: bool = True) -> bool:
     """Return whether the first of the `final_layers` is a head that a trainer defers."""
     head = next(iter(final_layers(network).values()), None)
-    return type(head) is VocabularyHead and head.outputs >= LEAST_VOCABULARY
+    return type(head) is VocabularyHead and (head.outputs >= LEAST_VOCABULARY or not on_host)
+
+
+def chunk_bytes(on_host: bool, itemsize: int) -> float:
+    """Return the most bytes of logits in one chunk. On the host, a half type has only one chunk."""
+    if not on_host:
+        return DEVICE_FACTOR * CHUNK_BYTES
+    return CHUNK_BYTES if itemsize > 2 else math.inf
 
 
 def sketched(network: Any) -> Layer:
@@ -86,7 +102,7 @@ class _Sketch(Wrapper):
 
 
 class DeferredHead(Wrapper):
-    """A head whose forward returns `DeferredLogits`, on the host.
+    """A head whose forward returns `DeferredLogits`.
 
     Args:
         layer: The head, from (..., width) to (..., vocabulary).
@@ -107,6 +123,14 @@ class DeferredHead(Wrapper):
         super().__init__(layer)
         self.vocabulary, self.cap, self.group_counts = vocabulary, cap, group_counts
         self.input_gradient = input_gradient
+
+    @property
+    def linear(self) -> Layer:
+        """The head itself, inside its wrappers."""
+        layer = self.layer
+        while isinstance(layer, Wrapper):
+            layer = layer.layer
+        return layer
 
     def forward(self, x: Array, call: Call) -> tuple[Any, Any]:
         logits = DeferredLogits(self, x, call)
@@ -132,6 +156,7 @@ class DeferredLogits:
     """The logits of a `head` for the input `x`, which are not computed yet. On tensor ranks all methods are collective.
 
     Attributes:
+        head: The layer that has returned them.
         shape: That of the whole logits.
         accumulate: The argument of the backward, if that follows the loss at once. Else None.
     """
@@ -139,15 +164,24 @@ class DeferredLogits:
     def __init__(self, head: DeferredHead, x: Array, call: Call):
         self.shape = (*x.shape[:-1], head.vocabulary)
         self.accumulate: bool | None = None
-        self._head, self._x, self._call = head, x, call
+        self.head, self._x, self._call = head, x, call
+        self._xp = namespace(x)
         self._is_done = False  # the loss has run the head's backward
         self._dx: Array | None = None
         self._kept: list[tuple[slice, Any, Array]] = []  # the only chunk: its place, context and gradient
 
+    def anew(self) -> "DeferredLogits":
+        """Return the logits of what `x` holds now, for a forward that is repeated in the same memory."""
+        return DeferredLogits(self.head, self._x, self._call)
+
+    def skip_backward(self, dx: Array | None) -> None:
+        """Let the head's backward only return `dx`, since other logits of the same `x` have done its work."""
+        self._dx, self._is_done = dx, True
+
     def whole(self) -> Array:
         """Return all logits, for a pass without a backward."""
-        y = self._head.layer.forward(self._x, self._call)[0]
-        return y if self._head.cap is None else self._head.cap.forward(y, self._call)[0]
+        y = self.head.layer.forward(self._x, self._call)[0]
+        return y if self.head.cap is None else self.head.cap.forward(y, self._call)[0]
 
     def scored(self, loss: Callable[..., Scored], labels: np.ndarray, scale: float, ignore: int | None) -> Scored:
         """Return the sums of a `loss` like `softmax_cross_entropy` over the labels that are not `ignore`.
@@ -157,39 +191,41 @@ class DeferredLogits:
         self._choose(labels, ignore)
         own = self._labels  # a closure over `self` would keep the arrays until the garbage collector runs
         self._loss: LossOfRows = lambda logits, rows: loss(logits, own[rows], scale, in_place=True)
-        sums = np.zeros(2)
+        sums: list[Scored] = []
         if self._call.forgetting:
             self._forward(sums)
-        elif self.accumulate is not None or not self._head.is_trainable():
-            self._dx = self._back(self._chunks(sums), bool(self.accumulate), self._head.input_gradient)
+        elif self.accumulate is not None or not self.head.is_trainable():
+            self._dx = self._back(self._chunks(sums), bool(self.accumulate), self.head.input_gradient)
             self._is_done = True
         elif len(self._turns) == 1:
             self._kept = list(self._chunks(sums))
         else:
             self._forward(sums)
-        return Scored(float(sums[0]), int(sums[1]), None)
+        loss_sum, score_sum = (_total([one[at] for one in sums]) for at in range(2))
+        return Scored(loss_sum, score_sum, None)
 
-    def log_probabilities(self, labels: np.ndarray, ignore: int | None) -> np.ndarray:
+    def log_probabilities(self, labels: np.ndarray, ignore: int | None) -> Array:
         """Return log softmax(logits)[label] in the shape of the `labels`, with 0 where the label is `ignore`."""
         self._choose(labels, ignore)
-        own, found = self._labels, np.empty(len(self._labels), wide_type(self._x.dtype))
+        xp, own = self._xp, self._labels
+        found = xp.empty(len(own), wide_type(self._x.dtype))
 
         def note(logits: Array, rows: slice) -> Scored:
             wide = widened(logits)
             wide -= wide.max(axis=1, keepdims=True)
-            found[rows] = wide[np.arange(len(wide)), own[rows]]
-            found[rows] -= np.log(np.exp(wide, out=wide).sum(axis=1))
+            found[rows] = wide[xp.arange(len(wide)), own[rows]]
+            found[rows] -= xp.log(xp.exp(wide, out=wide).sum(axis=1))
             return Scored(0.0, 0, None)
 
         self._loss = note
-        self._forward(np.zeros(2))
-        every = np.zeros(labels.size, found.dtype)
-        every[self._rows] = found
+        self._forward([])
+        every = xp.zeros(labels.size, found.dtype)
+        every[self._place(slice(None))] = found
         return every.reshape(labels.shape)
 
-    def weigh(self, gradient: np.ndarray) -> None:
+    def weigh(self, gradient: Array) -> None:
         """Take the gradient of the `log_probabilities`, for the backward."""
-        own, factors = self._labels, gradient.reshape(-1, 1)[self._rows]
+        own, factors = self._labels, gradient.reshape(-1, 1)[self._place(slice(None))]
 
         def weighted(logits: Array, rows: slice) -> Scored:
             scored = softmax_cross_entropy(logits, own[rows], -1.0, in_place=True)
@@ -202,7 +238,7 @@ class DeferredLogits:
         self, accumulate: bool, finished: Finished | None, input_gradient: bool, later: Later | None
     ) -> Array | None:
         """Do the head's backward, unless the loss has done it. Arguments: see `Layer.backward`."""
-        learns = self._head.is_trainable()
+        learns = self.head.is_trainable()
         if self._is_done:
             dx = self._dx
         elif later is None or not learns:
@@ -220,14 +256,15 @@ class DeferredLogits:
     def _choose(self, labels: np.ndarray, ignore: int | None) -> None:
         """Find the rows that count, and cut them into chunks: equally many on all ranks that share the head."""
         check_label_shape(self.shape, labels.shape)
-        flat, head = labels.reshape(-1), self._head
-        self._rows = np.arange(flat.size) if ignore is None else np.flatnonzero(flat != ignore)
-        self._labels, count = flat[self._rows], len(self._rows)
-        check_labels(self._labels, head.vocabulary)
+        flat, head = labels.reshape(-1), self.head
+        rows = None if ignore is None or ignore not in flat else np.flatnonzero(flat != ignore)
+        check_labels(own := flat if rows is None else flat[rows], head.vocabulary)
+        self._rows = None if rows is None else self._xp.asarray(rows)
+        self._labels, count = self._xp.asarray(own), len(own)
         counts, copies = ([count], 1) if head.group_counts is None else (head.group_counts(count), 3)
-        most = max(1, CHUNK_BYTES // (copies * head.vocabulary * self._x.itemsize))
-        # In a half type the sum of the chunks' gradients would be rounded again and again.
-        turns = 1 if is_half(self._x.dtype) else max(1, math.ceil(max(counts) / most))
+        most = chunk_bytes(self._xp is np, self._x.itemsize)
+        row = copies * head.vocabulary * self._x.itemsize
+        turns = 1 if math.isinf(most) else max(1, math.ceil(max(counts) / max(1, most // row)))
 
         def chunk(rows: int, turn: int) -> range:  # none is larger than the one before, whose memory it gets
             size = math.ceil(rows / turns)
@@ -238,46 +275,89 @@ class DeferredLogits:
             for turn in range(turns)
         ]
 
-    def _chunks(self, sums: np.ndarray) -> Iterator[tuple[slice, Any, Array]]:
-        """Yield each chunk's place, the head's context and the gradient of its logits. Add its loss to the `sums`."""
+    def _place(self, rows: slice) -> Any:
+        """Return the index among all rows of some of the `rows` that count."""
+        return rows if self._rows is None else self._rows[rows]
+
+    def _chunks(self, sums: list[Scored]) -> Iterator[tuple[slice, Any, Array]]:
+        """Yield each chunk's place, the head's context and the gradient of its logits. Append its loss to `sums`."""
         x = as_rows(self._x)
         for rows, counts in self._turns:
-            yield rows, *self._chunk(x[rows] if len(self._rows) == len(x) else x[self._rows[rows]], rows, counts, sums)
+            yield rows, *self._chunk(x[self._place(rows)], rows, counts, sums)
 
-    def _chunk(self, x: Array, rows: slice, counts: tuple[int, ...], sums: np.ndarray) -> tuple[Any, Array]:
-        logits, context = self._head.layer.forward(x, self._call._replace(counts=counts))
-        if (cap := self._head.cap) is None:
+    def _chunk(self, x: Array, rows: slice, counts: tuple[int, ...], sums: list[Scored]) -> tuple[Any, Array]:
+        with _having(self.head.linear, "_aligns_rows", True):
+            logits, context = self.head.layer.forward(x, self._call._replace(counts=counts))
+        if (cap := self.head.cap) is None:
             scored = self._loss(logits, rows)
-            sums += scored[:2]
+            sums.append(scored._replace(gradient=None))
             return context, scored.gradient
-        step = max(1, TILE_BYTES // (logits.shape[1] * logits.itemsize))
+        most = TILE_BYTES if self._xp is np else chunk_bytes(False, logits.itemsize) / DEVICE_TILES
+        step = max(1, int(most // (logits.shape[1] * logits.itemsize)))
         for start in range(0, len(logits), step):
             tile = logits[start : start + step]
             capped, kept = cap.forward(tile, self._call)
             scored = self._loss(capped.copy(), slice(rows.start + start, rows.start + start + len(tile)))
-            sums += scored[:2]
+            sums.append(scored._replace(gradient=None))
             if scored.gradient is not None and not self._call.forgetting:
                 tile[...] = cap.backward_input(kept, scored.gradient)
         return context, logits
 
-    def _forward(self, sums: np.ndarray) -> None:
+    def _forward(self, sums: list[Scored]) -> None:
         for chunk in self._chunks(sums):
             del chunk  # before the next one is made
 
     def _again(self) -> Iterator[tuple[slice, Any, Array]]:
-        return iter(self._kept) if self._kept else self._chunks(np.zeros(2))
+        return iter(self._kept) if self._kept else self._chunks([])
 
     def _back(
         self, chunks: Iterator[tuple[slice, Any, Array]], accumulate: bool, input_gradient: bool, weights: bool = True
     ) -> Array | None:
         """Run the head's backward for each chunk, and return the gradient of the whole input."""
-        head, dx = self._head.layer, empty(self._x.shape, self._x.dtype) if input_gradient else None
-        if dx is not None and len(self._rows) < math.prod(self.shape[:-1]):
+        head, shape = self.head.layer, self._x.shape
+        dx = empty(shape, self._x.dtype, self._xp) if input_gradient else None
+        if dx is not None and self._rows is not None:
             dx[...] = 0
-        for rows, context, gradient in chunks:
-            own = head.backward(context, gradient, accumulate, None, input_gradient, None if weights else [])
-            if dx is not None:
-                as_rows(dx)[self._rows[rows]] = own
-            accumulate = True
-            del context, gradient  # before the next chunk is made
+        sums_wide = weights and len(self._turns) > 1 and is_half(self._x.dtype)
+        with _summing_in_float32(self.head.linear, accumulate) if sums_wide else nullcontext():
+            for rows, context, gradient in chunks:
+                own = head.backward(context, gradient, accumulate, None, input_gradient, None if weights else [])
+                if dx is not None:
+                    as_rows(dx)[self._place(rows)] = own
+                accumulate = True
+                del context, gradient  # before the next chunk is made
         return dx
+
+
+def _total(numbers: list[Any]) -> Any:
+    """Return the sum of numbers, or of arrays on a device. There an added 0 would cost a launch."""
+    return sum(numbers[1:], numbers[0]) if numbers else 0
+
+
+@contextmanager
+def _having(layer: Layer, name: str, value: Any) -> Iterator[None]:
+    """Give a layer another value of an attribute, within the block."""
+    own, before = vars(layer), vars(layer).get(name)
+    own[name] = value
+    try:
+        yield
+    finally:
+        if before is None:
+            del own[name]
+        else:
+            own[name] = before
+
+
+@contextmanager
+def _summing_in_float32(layer: Layer, accumulate: bool) -> Iterator[None]:
+    """Let a layer's backward add up its gradients in float32 within the block, and round them once at its end."""
+    frozen = notes_on(layer).frozen
+    learning = {one.name: layer.gradients[one.name] for one in layer.parameters() if one.name not in frozen}
+    sums = {name: empty(stored.shape, np.float32, namespace(stored)) for name, stored in learning.items()}
+    for name, stored in learning.items():
+        if layer.adds(name, accumulate):
+            cast(stored, sums[name])
+    with _having(layer, "gradients", sums):
+        yield
+    for name, stored in learning.items():
+        cast(sums[name], stored)

@@ -86,6 +86,10 @@ def _forward_on_gpu(x: Array, bias: Array | None, activation: str, out: Array, s
     width = x.size if bias is None else len(bias)
     rows = x.size // width if width else 0
     xp = namespace(x)
+    if not out.flags.c_contiguous:  # logits, whose rows are aligned
+        _forward_on_gpu(x, bias, activation, contiguous := empty(out.shape, out.dtype, xp), slope)
+        out[...] = contiguous
+        return
     arrays = (xp.ascontiguousarray(x), bias, out, slope)
     packed, grid, block = _grid(rows, width, arrays)
     numbers = (np.int32(activation_number(activation)), np.int32(packed), np.int64(rows), np.int64(width))

@@ -21,8 +21,9 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import is_half, wide_type, widened
-from mpitrain.ops.launch import in_packs, launch, type_name, units_of
+from mpitrain.ops.launch import attribute, in_packs, int32s, launch, type_name, units_of
 from mpitrain.ops.matmul import matmul
+from mpitrain.ops.norm import add_partial
 
 TILE = 1 << 16  # elements; logits and gradient in float32 are half of a core's second-level cache
 
@@ -52,12 +53,13 @@ def cross_entropy(
     """Of (rows, classes) logits and (rows,) integer labels; a row whose label is `ignore` counts for nothing.
 
     Right is a row whose largest logit, the first if there are several, is the label's. The loss is a Python float,
-    summed in float64, the count an int; on a device both are arrays of no dimension. Raises ValueError for labels that
-    are no class; on a device the loss is NaN then. `in_place`: on the host the gradient overwrites the logits.
+    summed in float64, the count an int; on a device both are float64 arrays of no dimension. Raises ValueError for
+    labels that are no class; on a device the loss is NaN then.
+    `in_place`: the gradient may overwrite the logits.
     `weights` (classes,): a row's loss and gradient are multiplied by the weight of its label.
     """
     if namespace(logits) is not np:
-        return _on_gpu(logits, labels, scale, smoothing, ignore, weights)
+        return _on_gpu(logits, labels, scale, smoothing, ignore, in_place, weights)
     rows, classes = logits.shape
     counted = np.ones(rows, bool) if ignore is None else labels != ignore
     labels = np.where(counted, labels, 0)
@@ -124,19 +126,19 @@ def _weigh(losses: Array, gradient: Array, factors: Array | None) -> None:
 
 
 def _on_gpu(
-    logits: Array, labels: Array, scale: float, smoothing: float, ignore: int | None, weights: Array | None
+    logits: Array, labels: Array, scale: float, smoothing: float, ignore: int | None, in_place: bool, weights: Array
 ) -> CrossEntropy:
-    xp, (rows, classes) = namespace(logits), logits.shape
-    logits, labels = xp.ascontiguousarray(logits), xp.ascontiguousarray(labels, np.int64)
-    wide = wide_type(logits.dtype)
-    gradient = empty(logits.shape, logits.dtype, xp)
-    losses, rights = empty((rows,), wide, xp), empty((rows,), np.int32, xp)
+    xp, (rows, classes), (down, across) = namespace(logits), logits.shape, logits.strides
+    if not (in_place and across == logits.itemsize and down >= classes * across):  # else rows may have gaps
+        logits, down = xp.ascontiguousarray(logits), classes * logits.itemsize
+    labels, wide, stride = xp.ascontiguousarray(labels, np.int64), wide_type(logits.dtype), down // logits.itemsize
+    gradient = logits if in_place else empty(logits.shape, logits.dtype, xp)
+    results = empty((2, rows), np.float64, xp)
 
-    packed = in_packs(classes, logits, gradient)
+    packed = in_packs(stride, logits, gradient)
     pieces = units_of(classes, logits, packed)
     threads = min(max(-(-pieces // (32 * PIECES)), 1) * 32, 1024)
-    limit = logits.device.attributes["MaxSharedMemoryPerBlockOptin"]
-    held = classes * logits.itemsize <= min(limit, MOST_HELD)
+    held = classes * logits.itemsize <= min(attribute(logits, "MaxSharedMemoryPerBlockOptin"), MOST_HELD)
     target = (wide.type(scale), wide.type(smoothing), np.int64(ignore or 0), np.int32(ignore is not None))
     launch(
         xp,
@@ -144,9 +146,10 @@ def _on_gpu(
         f"cross_entropy_{type_name(logits.dtype)}",
         rows,
         threads,
-        (logits, labels, gradient, losses, rights, np.int32(classes), *target, np.int32(packed), np.int32(held)),
+        (logits, labels, gradient, results, *int32s(classes, stride), *target, *int32s(packed, held)),
         classes * logits.itemsize if held else 0,
     )
     if weights is not None:  # a label that is no class is ignored, or has made its loss NaN
-        _weigh(losses, gradient, xp.asarray(weights)[xp.clip(labels, 0, classes - 1)])
-    return CrossEntropy(losses.sum(dtype=np.float64), rights.sum(dtype=np.int64), gradient)
+        _weigh(results[0], gradient, xp.asarray(weights)[xp.clip(labels, 0, classes - 1)])
+    sums = add_partial(results)
+    return CrossEntropy(sums[0, 0], sums[1, 0], gradient)

@@ -5,13 +5,17 @@ are transposed, and has no public switch for TF32. cuBLAS can be recorded if its
 
 cuBLAS reads matrices by columns, so it sees each of ours as its transpose: out = a b is asked for as out' = b' a'.
 
-    NVIDIA, cuBLAS documentation: cublasGemmStridedBatchedEx, cublasSetWorkspace and "CUDA Graphs Support"
+Its fastest kernels need rows that begin on 16 bytes, and whose length is a multiple of that. So if long rows begin
+there but end elsewhere, as logits may, their last few numbers get a product of their own.
+
+    NVIDIA, cuBLAS documentation: cublasGemmStridedBatchedEx, cublasSetWorkspace, "Tensor Core Usage" and "CUDA Graphs
+    Support"
 """
 
 import ctypes
 import threading
 from ctypes import c_int, c_longlong, c_size_t, c_void_p
-from functools import cache
+from functools import cache, lru_cache
 from importlib import import_module
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -21,6 +25,7 @@ import numpy as np
 from mpitrain.array import WITH_TF32, Array, namespace
 from mpitrain.errors import UsageError
 from mpitrain.memory import empty
+from mpitrain.ops.launch import PACK, type_name
 
 TYPES = {"float32": 0, "float64": 1, "float16": 2, "bfloat16": 14}
 """cudaDataType."""
@@ -31,25 +36,103 @@ IN_FLOAT32, IN_FLOAT64, IN_TF32 = 68, 70, 77
 ANY_ALGORITHM = -1
 SUMS_STAY_WIDE = 16  # cublasMath_t: partial sums of half types are not rounded
 WORKSPACE = 32 << 20  # bytes, as NVIDIA recommends for Hopper
+LONG_ROW = 1000  # numbers; for shorter rows, a second launch would cost more than it saves
 
 
 class Operand(NamedTuple):
     """A stack of matrices as cuBLAS takes it. Steps count elements: from row to row, and from matrix to matrix."""
 
-    array: Array
     transposed: bool  # it is stored by columns, and `leading` goes from column to column
     leading: int
     stride: int
+    dtype: np.dtype[Any]
 
 
-def product(a: Array, b: Array, out: Array, accumulate: bool) -> None:
-    """Set out = a @ b, or out += a @ b, on the current stream. Shapes are as for NumPy's `matmul`."""
+class Gemm:
+    """The arguments of c = a b, read by columns, but for its addresses.
+
+    `sizes` are the rows and columns of c, the inner dimension, and the number of matrices in the stack.
+
+    Raises:
+        TypeError: cuBLAS has no product of such numbers.
+    """
+
+    def __init__(self, a: Operand, b: Operand, c: Operand, sizes: tuple[int, int, int, int]):
+        if type_name(c.dtype) not in TYPES:
+            raise TypeError(f"matmul of {c.dtype} on a GPU: expected {', '.join(TYPES)}")
+        self.a, self.b, self.c, self.sizes = a, b, c, sizes
+        self.compute = IN_FLOAT64 if a.dtype.itemsize == 8 else IN_FLOAT32
+        # As ctypes passes them fastest: without `argtypes`, Python's integers are C's int.
+        self.front = tuple(map(int, (a.transposed, b.transposed, *sizes[:3])))
+        self.layouts = [(TYPES[type_name(x.dtype)], x.leading, c_longlong(x.stride)) for x in (a, b, c)]
+
+
+class Cut(NamedTuple):
+    """A product that is done in two: with the first so many `rows`, `inner` numbers or `columns`, and with the rest."""
+
+    side: str
+    at: int
+
+
+Described = tuple[tuple[int, ...], tuple[int, ...], np.dtype[Any]]
+"""The shape, strides and type of an array."""
+
+
+def product(a: Array, b: Array, out: Array, accumulate: bool, scale: float = 1.0) -> None:
+    """Set out = scale a @ b, or add that to it, on the current stream. Shapes are as for NumPy's `matmul`."""
+    plan = _plan((a.shape, a.strides, a.dtype), (b.shape, b.strides, b.dtype), (out.shape, out.strides, out.dtype))
+    if isinstance(plan, Gemm):
+        _blas(namespace(out)).gemm(plan, b, a, out, scale, accumulate)
+    elif plan is None:
+        _rearranged(a, b, out, accumulate, scale)
+    else:
+        # The short rest comes first: in a half type, the sum is then rounded once more where it is small.
+        for number, part in enumerate((slice(plan.at, None), slice(plan.at))):
+            if plan.side == "rows":
+                product(a[part], b, out[part], accumulate, scale)
+            elif plan.side == "columns":
+                product(a, b[:, part], out[:, part], accumulate, scale)
+            else:
+                product(a[:, part], b[part], out, accumulate or number > 0, scale)
+
+
+@lru_cache(maxsize=4096)
+def _plan(a: Described, b: Described, out: Described) -> Gemm | Cut | None:
+    """Return how cuBLAS multiplies such arrays where they are; None if they must be `_rearranged`."""
+    if not all(2 <= len(shape) <= 3 and 0 not in shape for shape, _, _ in (a, b, out)):
+        return None
+    (*of_a, rows, inner), (*of_b, inner_of_b, columns) = a[0], b[0]
+    if inner != inner_of_b or out[0] != (*np.broadcast_shapes(tuple(of_a), tuple(of_b)), rows, columns):
+        return None
+    left, right, result = _in_place(*a), _in_place(*b), _in_place(*out)
+    if left is None or right is None or result is None or result.transposed or not _has_types(a[2], b[2], out[2]):
+        return None
+    if len(out[0]) == 2:
+        along = (
+            ("rows", rows) if left.transposed else ("inner", inner),
+            ("inner", inner) if right.transposed else ("columns", columns),
+            ("columns", columns),
+        )
+        for operand, (side, length) in zip((left, right, result), along, strict=True):
+            pack = PACK // left.dtype.itemsize
+            if length >= LONG_ROW and length % pack and not operand.leading % pack:
+                return Cut(side, length - length % pack)
+    return Gemm(right, left, result, (columns, rows, inner, out[0][0] if len(out[0]) == 3 else 1))
+
+
+def _has_types(a: np.dtype[Any], b: np.dtype[Any], out: np.dtype[Any]) -> bool:
+    """Return whether cuBLAS takes these types together: all the same, or half types with a result in float32."""
+    return bool(a == b and (out == a or (out == np.float32 and type_name(a) in ("float16", "bfloat16"))))
+
+
+def _rearranged(a: Array, b: Array, out: Array, accumulate: bool, scale: float) -> None:
+    """Do a `product` of vectors, of empty arrays, of several stacks, or of arrays that cuBLAS takes as copies."""
     xp = namespace(out)
     if b.ndim == 1:
         b, out = b[:, None], out[..., None]
     if a.ndim == 1:
         a, out = a[None], out[..., None, :]
-    stacks = np.broadcast_shapes(a.shape[:-2], b.shape[:-2]) if a.ndim + b.ndim > 4 else ()
+    stacks = np.broadcast_shapes(a.shape[:-2], b.shape[:-2])
     if a.shape[-1] != b.shape[-2] or out.shape != (*stacks, a.shape[-2], b.shape[-1]):
         raise ValueError(f"matmul: shapes {a.shape} and {b.shape} do not give {out.shape}")
     if not out.size or not a.shape[-1]:
@@ -58,35 +141,31 @@ def product(a: Array, b: Array, out: Array, accumulate: bool) -> None:
     elif out.ndim > 3:
         for at in np.ndindex(stacks[:-1]):
             left, right = (xp.broadcast_to(x, (*stacks, *x.shape[-2:]))[at] for x in (a, b))
-            product(left, right, out[at], accumulate)
-    elif (result := _in_place(out)) is None or result.transposed or not a.dtype == b.dtype == out.dtype:
+            product(left, right, out[at], accumulate, scale)
+    elif (
+        (result := _in_place(out.shape, out.strides, out.dtype)) is None
+        or result.transposed
+        or not _has_types(a.dtype, b.dtype, out.dtype)
+    ):
         kind = np.result_type(a.dtype, b.dtype)
-        product(a.astype(kind, copy=False), b.astype(kind, copy=False), found := empty(out.shape, kind, xp), False)
+        found = empty(out.shape, kind, xp)
+        product(a.astype(kind, copy=False), b.astype(kind, copy=False), found, False, scale)
         out[...] = out + found if accumulate else found
     else:
-        compute = IN_FLOAT64 if out.itemsize == 8 else IN_FLOAT32
-        if out.itemsize == 4 and out.device.id in WITH_TF32:
-            compute = IN_TF32
-        sizes = out.shape[-1], out.shape[-2], a.shape[-1], len(out) if stacks else 1
-        _blas(xp).gemm(_operand(b), _operand(a), result, sizes, accumulate, compute)
+        a, b = (x if _in_place(x.shape, x.strides, x.dtype) else xp.ascontiguousarray(x) for x in (a, b))
+        product(a, b, out, accumulate, scale)
 
 
-def _in_place(x: Array) -> Operand | None:
-    """Describe `x` where it is; None if neither its rows nor its columns are without gaps."""
-    rows, columns = x.shape[-2:]
-    *between, down, across = (step // x.itemsize for step in x.strides)
-    stride = between[0] if between and len(x) > 1 else 0
+def _in_place(shape: tuple[int, ...], strides: tuple[int, ...], dtype: np.dtype[Any]) -> Operand | None:
+    """Describe an array where it is; None if neither its rows nor its columns are contiguous."""
+    rows, columns = shape[-2:]
+    *between, down, across = (step // dtype.itemsize for step in strides)
+    stride = between[0] if between and shape[0] > 1 else 0
     if stride >= 0 and (across == 1 or columns == 1) and (down >= columns or rows == 1):
-        return Operand(x, False, down if rows > 1 else columns, stride)
+        return Operand(False, down if rows > 1 else columns, stride, dtype)
     if stride >= 0 and (down == 1 or rows == 1) and (across >= rows or columns == 1):
-        return Operand(x, True, across if columns > 1 else rows, stride)
+        return Operand(True, across if columns > 1 else rows, stride, dtype)
     return None
-
-
-def _operand(x: Array) -> Operand:
-    found = _in_place(x) or _in_place(namespace(x).ascontiguousarray(x))
-    assert found is not None
-    return found
 
 
 _of_thread = threading.local()
@@ -112,15 +191,25 @@ def library() -> ctypes.CDLL:
         raise UsageError(
             "device cuda finds no cuBLAS: load the cluster's CUDA module, or install CuPy with its extra [ctk]"
         ) from None
-    matrices = (c_void_p, c_int, c_int, c_longlong)  # address, type, leading dimension, stride
-    found.cublasGemmStridedBatchedEx.argtypes = (
-        c_void_p, *[c_int] * 5, c_void_p, *matrices, *matrices, c_void_p, *matrices, c_int, c_int, c_int,
-    )  # fmt: skip
     found.cublasSetMathMode.argtypes = c_void_p, c_int
     found.cublasSetStream_v2.argtypes = c_void_p, c_void_p
     found.cublasSetWorkspace_v2.argtypes = c_void_p, c_void_p, c_size_t
     found.cublasGetStatusString.restype = ctypes.c_char_p
     return found
+
+
+def version() -> str:
+    """Return the version of cuBLAS, such as "13.1.0"."""
+    parts = [c_int() for _ in range(3)]
+    for kind, part in enumerate(parts):  # libraryPropertyType
+        library().cublasGetProperty(kind, ctypes.byref(part))
+    return ".".join(str(part.value) for part in parts)
+
+
+@lru_cache(maxsize=64)
+def _factor(number: float, compute: int) -> Any:
+    """Return a pointer to alpha or beta."""
+    return ctypes.byref((ctypes.c_double if compute == IN_FLOAT64 else ctypes.c_float)(number))
 
 
 class Handle:
@@ -133,19 +222,16 @@ class Handle:
         self._stream: int | None = None
         self._workspaces: dict[int, Array] = {}
 
-    def gemm(
-        self, a: Operand, b: Operand, c: Operand, sizes: tuple[int, int, int, int], accumulate: bool, compute: int
-    ) -> None:
-        """Set c = a b, or c += a b, read by columns. `sizes`: c's rows and columns, the inner side, the stack's."""
-        if c.array.dtype.name not in TYPES:
-            raise TypeError(f"matmul of {c.array.dtype} on a GPU: expected {', '.join(TYPES)}")
+    def gemm(self, gemm: Gemm, a: Array, b: Array, c: Array, scale: float, accumulate: bool) -> None:
+        """Set c = scale a b, or add that to c."""
         self._follow_stream()
-        number = ctypes.c_double if compute == IN_FLOAT64 else ctypes.c_float
-        alpha, beta = ctypes.byref(number(1)), ctypes.byref(number(accumulate))
-        first, second, third = ((x.array.data.ptr, TYPES[x.array.dtype.name], x.leading, x.stride) for x in (a, b, c))
+        compute, (of_a, of_b, of_c) = gemm.compute, gemm.layouts
+        if WITH_TF32 and a.itemsize == 4 and c.device.id in WITH_TF32:
+            compute = IN_TF32
         self._call(
-            "cublasGemmStridedBatchedEx", self._handle, a.transposed, b.transposed, *sizes[:3],
-            alpha, *first, *second, beta, *third, sizes[3], compute, ANY_ALGORITHM,
+            "cublasGemmStridedBatchedEx", self._handle, *gemm.front, _factor(scale, compute),
+            c_void_p(a.data.ptr), *of_a, c_void_p(b.data.ptr), *of_b, _factor(accumulate, compute),
+            c_void_p(c.data.ptr), *of_c, gemm.sizes[3], compute, ANY_ALGORITHM,
         )  # fmt: skip
 
     def _follow_stream(self) -> None:

@@ -12,7 +12,7 @@ import time
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import cache
+from functools import cache, lru_cache
 from importlib import resources
 from types import ModuleType
 from typing import Any
@@ -84,6 +84,12 @@ def type_name(dtype: np.dtype[Any]) -> str:
     return dtype.name
 
 
+@lru_cache(maxsize=4096)
+def int32s(*numbers: int) -> tuple[np.int32, ...]:
+    """Return numbers as arguments of type int. NumPy takes longer to make them anew than to look them up."""
+    return tuple(map(np.int32, numbers))
+
+
 _granted: dict[Any, int] = {}  # by kernel: dynamic shared memory that it may have; to ask the driver takes time
 
 
@@ -103,31 +109,36 @@ def launch(
         args: arrays, `NULL`, and NumPy scalars of exactly the types that the kernel takes.
         shared_bytes: of dynamic shared memory a block.
     """
-    grid, block = _shape(blocks), _shape(threads)
+    grid = (blocks,) if isinstance(blocks, int) else blocks
+    block = (threads,) if isinstance(threads, int) else threads
     if 0 in grid:
         return
     function = _function(xp, file, name)
-    if shared_bytes > _granted.get(function, 0):
+    if shared_bytes and shared_bytes > _granted.get(function, 0):
         if shared_bytes > function.max_dynamic_shared_size_bytes:  # at first 48 KiB, less the kernel's static memory
             function.max_dynamic_shared_size_bytes = shared_bytes
         _granted[function] = shared_bytes
-    with next(argument for argument in args if isinstance(argument, xp.ndarray)).device:
+    for first in args:
+        if isinstance(first, xp.ndarray):
+            break
+    with first.device:
         function(grid, block, args, shared_mem=shared_bytes)
 
 
 def blocks(array: Array, count: int, threads: int = THREADS) -> int:
     """Blocks for a grid-stride loop over `count` things: a thread each, but no more than the array's device holds."""
-    most = _multiprocessors(namespace(array), array.device.id) * max(RESIDENT // threads, 1)
+    most = attribute(array, "MultiProcessorCount") * max(RESIDENT // threads, 1)
     return min(-(-count // threads), most)
 
 
-def _shape(numbers: int | tuple[int, ...]) -> tuple[int, ...]:
-    return (numbers,) if isinstance(numbers, int) else numbers
+def attribute(array: Array, name: str) -> int:
+    """Return an attribute of the array's device, by its name in CuPy."""
+    return _attributes(namespace(array), array.device.id)[name]
 
 
 @cache
-def _multiprocessors(xp: ModuleType, device: int) -> int:
-    return int(xp.cuda.Device(device).attributes["MultiProcessorCount"])
+def _attributes(xp: ModuleType, device: int) -> dict[str, int]:
+    return dict(xp.cuda.Device(device).attributes)
 
 
 @cache
@@ -172,8 +183,10 @@ WIDEST = 64  # threads of a block along the channels of an image; the others of 
 
 def in_packs(width: int, *arrays: Array) -> bool:
     """Whether rows of so many numbers can be taken PACK bytes at a time in all arrays, which are of one type."""
-    whole = width % (PACK // arrays[0].itemsize) == 0
-    return whole and all(array.data.ptr % PACK == 0 for array in arrays)
+    addresses = width * arrays[0].itemsize
+    for array in arrays:
+        addresses |= array.data.ptr
+    return bool(addresses % PACK == 0)
 
 
 def units_of(width: int, array: Array, packed: bool) -> int:

@@ -23,15 +23,28 @@ from mpitrain.native import compiled
 from mpitrain.ops import cublas
 from mpitrain.ops.bias_activation import activation_number, bias_activation
 from mpitrain.ops.cast import converted, copy_rounded, for_kernel, is_half, wide_type, widened
-from mpitrain.ops.launch import THREADS, blocks, in_packs, launch, type_name, units_of
+from mpitrain.ops.launch import PACK, THREADS, blocks, in_packs, launch, type_name, units_of
 
 # Arrays of any shape as matrices of rows, which is how layers and kernels see what has one last axis to work on.
 
 
 def as_rows(x: Array) -> Array:
     """(..., width) as a contiguous matrix (rows, width): a view, or a copy if `x` itself is a view with gaps."""
-    rows = x.reshape(math.prod(x.shape[:-1]), x.shape[-1])
+    *others, width = x.shape
+    rows = x.reshape((math.prod(others), width))
     return rows if rows.flags.c_contiguous else namespace(x).ascontiguousarray(rows)
+
+
+def as_matrix(x: Array) -> Array:
+    """Return `as_rows(x)` for a product. A matrix on a device stays as it is: cuBLAS takes gaps between rows."""
+    return x if x.ndim == 2 and not isinstance(x, np.ndarray) else as_rows(x)
+
+
+def empty_aligned(shape: tuple[int, ...], like: Array) -> Array:
+    """Return a new array of the type and device of `like`. On a device each row begins on 16 bytes, after a gap."""
+    xp, width = namespace(like), shape[-1]
+    gap = 0 if xp is np else -width % (PACK // like.itemsize)
+    return empty((*shape[:-1], width + gap), like.dtype, xp)[..., :width] if gap else empty(shape, like.dtype, xp)
 
 
 FEW_ROWS = 64  # up to which it is faster to transpose the rows and their result than a large weight
@@ -74,6 +87,16 @@ def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducibl
     return out
 
 
+def scaled_product(a: Array, b: Array, out: Array, scale: float) -> Array:
+    """Set out = scale (a @ b), and return it."""
+    if isinstance(out, np.ndarray):
+        matmul(a, b, out)
+        out *= scale
+    else:
+        cublas.product(a, b, out, False, scale)
+    return out
+
+
 def _times_half(a: Array, b: Array, out: Array, accumulate: bool, reproducible: bool) -> None:
     """Do the work of `matmul` for a matrix b of a half type."""
     if kernels := _compiled_for(a, b, out):
@@ -97,8 +120,10 @@ def linear(
 
     The compiled kernel applies bias and activation to each part of the product while that is in the cache.
     """
-    has_own_kernel = not is_half(weight.dtype) and (_has_one_row_or_column(x, weight) or _is_sparse(x, weight))
-    if not has_own_kernel and (kernels := _compiled_for(x, weight, out)) and compiled(bias, slope):
+    may_fuse = isinstance(out, np.ndarray) and (
+        is_half(weight.dtype) or not (_has_one_row_or_column(x, weight) or _is_sparse(x, weight))
+    )
+    if may_fuse and (kernels := _compiled_for(x, weight, out)) and compiled(bias, slope):
         stacks = _as_stacks(x, for_kernel(weight), out)
         kernels.matmul(*stacks, bias, slope, activation_number(activation), False, False)
         return out
@@ -194,7 +219,7 @@ def _on_gpu(matrix: Array, out: Array, accumulate: bool) -> None:
     parts = empty((max(min(-(-rows // down), most), 1), width), wide, xp)
     sizes = (np.int64(rows), np.int64(width))
     shared = THREADS * wide.itemsize * (width // groups if groups else 1)
-    begin, end = (f"row_sum_{stage}_{type_name(matrix.dtype)}" for stage in ("begin", "end"))
+    begin, end = f"row_sum_begin_{type_name(matrix.dtype)}", f"row_sum_end_{type_name(out.dtype)}"
     given = (matrix, parts, np.int32(packed), *sizes)
     launch(xp, "row_sum.cu", begin, (columns, len(parts)), (across, down), given, shared)
 

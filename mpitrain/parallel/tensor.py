@@ -38,7 +38,8 @@ from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.modules.recording import named
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.embedding import check_ids
-from mpitrain.ops.matmul import as_rows
+from mpitrain.ops.launch import PACK
+from mpitrain.ops.matmul import as_rows, empty_aligned
 from mpitrain.world import World
 
 
@@ -326,6 +327,9 @@ class VocabParallelHead(ColumnParallelLinear):
         every = empty((*x.shape[:-1], self.outputs), dy.dtype, namespace(dy))
         by_rank, by_token = self._elements(dy.shape, counts)
         self._group.world.alltoall(blocks, every.reshape(-1), by_token, by_rank)
+        if every.ndim == 2 and namespace(every) is not np and every.strides[0] % PACK:  # a copy, for faster products
+            every, contiguous = empty_aligned(every.shape, every), every
+            every[...] = contiguous
         return context, every
 
     def _tokens(self) -> list[range]:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from functools import cache, lru_cache, partial
 from typing import NamedTuple
 
-from mpitrain.nn.logits import CHUNK_BYTES, final_layers, has_large_head
+from mpitrain.nn.logits import chunk_bytes, final_layers, has_large_head
 from mpitrain.parallel import SHARDED
 from mpitrain.parallel.footprint import footprint, snapshot_bytes
 from mpitrain.parallel.frozen import needs_copy
@@ -147,17 +147,15 @@ class Gauge:
         for row, at_a_time in zip(rows, self._samples_at_a_time(sides, samples), strict=True):
             held = _in_row(row, at_a_time, gathers)
             found.append(held._replace(kept=samples * row.taken) if recompute and row.nested and row.reached else held)
-        if not self.cuts.job.on_host:  # there the loss does not overwrite the logits
-            found[-1] = found[-1]._replace(peak=found[-1].peak + samples * rows[-1].given)
         return found
 
     def _samples_at_a_time(self, sides: Sides, samples: int) -> list[float]:
         """Return for each row how many of a microbatch's samples it holds: a large head takes them in chunks."""
         job, rows = self.cuts.job, self.cuts.rows(sides)
         final, found = final_layers(job.network), [float(samples)] * len(rows)
-        if job.on_host and job.dtype.itemsize >= 4 and has_large_head(job.network):
+        if has_large_head(job.network, job.on_host):
             copies = 3 if sides.tensor > 1 else 1  # of a chunk's logits, while tensor ranks exchange them
-            chunks = max(1, math.ceil(copies * samples * rows[-1].given / CHUNK_BYTES))
+            chunks = max(1, math.ceil(copies * samples * rows[-1].given / chunk_bytes(job.on_host, job.dtype.itemsize)))
             caps = len(final) - 1 if chunks > 1 else 0  # which work in the same memory
             found[-len(final) :] = [samples / chunks * copies / (copies + caps)] * len(final)
         return found

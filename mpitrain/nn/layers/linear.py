@@ -11,7 +11,7 @@ from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
 from mpitrain.nn.layers.lora import Adapter
 from mpitrain.nn.notes import as_stored, kept_for_weight, notes_on
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, check_activation, keeps_slope
-from mpitrain.ops.matmul import as_rows, linear, matmul
+from mpitrain.ops.matmul import as_matrix, as_rows, empty_aligned, linear, matmul
 
 
 class Linear(Layer):
@@ -35,6 +35,7 @@ class Linear(Layer):
     """
 
     adapter: Adapter | None = None  # LoRA; see lora.py
+    _aligns_rows = False  # its result is `empty_aligned`, for a caller that takes gaps; see logits.py
 
     def __init__(
         self,
@@ -66,12 +67,13 @@ class Linear(Layer):
             raise ValueError(
                 f"{self.path or 'Linear'}: expected {self.inputs} numbers on the last axis, found {x.shape}"
             )
-        y = empty((*x.shape[:-1], self.outputs), x.dtype, namespace(x))
+        shape = (*x.shape[:-1], self.outputs)
+        y = empty_aligned(shape, x) if self._aligns_rows else empty(shape, x.dtype, namespace(x))
         weight = self._weight()
         bias = self.values["bias"] if self.bias else None
         has_slope = keeps_slope(self.activation) and (call.training or not call.forgetting)
         slope = empty(y.shape, y.dtype, namespace(y)) if has_slope else None
-        rows, slopes = as_rows(y), None if slope is None else as_rows(slope)
+        rows, slopes = as_matrix(y), None if slope is None else as_rows(slope)
         if self.adapter is None:
             linear(as_rows(x), weight, bias, self.activation, rows, slopes)
             kept = kept_for_weight(self, x)
@@ -88,10 +90,10 @@ class Linear(Layer):
 
     def backward_input(self, context: Any, dy: Array) -> Array:
         dx = empty(context[0].shape, dy.dtype, namespace(dy))
-        dz = as_rows(self._before_activation(context[1], dy))
-        matmul(dz, self._weight().T, out=as_rows(dx))
+        dz, rows = as_matrix(self._before_activation(context[1], dy)), as_matrix(dx)
+        matmul(dz, self._weight().T, out=rows)
         if self.adapter is not None:
-            self.adapter.add_input_gradient(self, context[0], dz, as_rows(dx))
+            self.adapter.add_input_gradient(self, context[0], dz, rows)
         return dx
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
@@ -101,15 +103,15 @@ class Linear(Layer):
 
     def _prepared_input(self, kept: Any, dz: Array) -> Any:
         """Return what was `kept` of the input, with the adapter's work that both halves of the backward share."""
-        return kept if self.adapter is None else self.adapter.prepared(self, kept, as_rows(dz))
+        return kept if self.adapter is None else self.adapter.prepared(self, kept, as_matrix(dz))
 
     def _store_weight_gradient(self, kept: Any, dz: Array, accumulate: bool) -> None:
         if "weight" not in notes_on(self).frozen:
             x = kept if self.adapter is None else kept.x
             a, b = (dz, x) if self.transposed else (x, dz)
-            take_product(self.gradients["weight"], as_rows(a).T, as_rows(b), self.adds("weight", accumulate))
+            take_product(self.gradients["weight"], as_matrix(a).T, as_matrix(b), self.adds("weight", accumulate))
         if self.adapter is not None:
-            self.adapter.store_gradients(self, kept, as_rows(dz), accumulate)
+            self.adapter.store_gradients(self, kept, as_matrix(dz), accumulate)
 
     def _store_bias_gradient(self, dz: Array, accumulate: bool) -> None:
         if self.bias and "bias" not in notes_on(self).frozen:

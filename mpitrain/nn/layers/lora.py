@@ -14,6 +14,7 @@ own, or none. Those are stored side by side, too, so that one product serves all
 
 import math
 from collections.abc import Iterator
+from functools import cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -23,7 +24,7 @@ from mpitrain.memory import empty
 from mpitrain.nn.container import joined, leaves
 from mpitrain.nn.initialise import uniform, zeros
 from mpitrain.nn.layer import Cut, Layer, Parameter, take_product
-from mpitrain.ops.matmul import as_rows, matmul
+from mpitrain.ops.matmul import as_rows, matmul, scaled_product
 
 A, B = "lora_a", "lora_b"
 """The names of an adapter's parameters, beside the `weight` that they adapt."""
@@ -81,14 +82,9 @@ class Adapter(NamedTuple):
         """Return the cut of B, given that of the weight's `columns`. Each projection is some of its groups."""
         return columns._replace(groups=self._adapted_part(columns.groups))
 
-    def columns(self, outputs: int) -> Iterator[Columns]:
-        """Yield the columns of each adapted projection, for a weight with so many `outputs`."""
-        in_b, total = 0, sum(self.shares)
-        for place, number in enumerate(self.adapted):
-            start, width = outputs * sum(self.shares[:number]) // total, outputs * self.shares[number] // total
-            in_a = slice(place * self.rank, (place + 1) * self.rank)
-            yield Columns(slice(start, start + width), in_a, slice(in_b, in_b + width))
-            in_b += width
+    def columns(self, outputs: int) -> tuple[Columns, ...]:
+        """Return the columns of each adapted projection, for a weight with so many `outputs`."""
+        return _columns(self, outputs)
 
     def merged(self, weight: np.ndarray, a: np.ndarray, b: np.ndarray) -> np.ndarray:
         """Return a copy of the `weight` (inputs, outputs) with the adapters added to it."""
@@ -100,8 +96,7 @@ class Adapter(NamedTuple):
     def add_forward(self, layer: Layer, x: Array, product: Array) -> AdaptedInput:
         """Add the adapter's share to the matrix `product`, which is the rows of `x` times the weight."""
         a, b = layer.values[A], layer.values[B]
-        thin = matmul(as_rows(x), a, empty((len(product), a.shape[1]), x.dtype, namespace(x)))
-        thin *= self.scale
+        thin = scaled_product(as_rows(x), a, empty((len(product), a.shape[1]), x.dtype, namespace(x)), self.scale)
         for own in self.columns(product.shape[1]):
             matmul(thin[:, own.a], b[:, own.b], product[:, own.weight], accumulate=True)
         return AdaptedInput(x, thin)
@@ -112,8 +107,7 @@ class Adapter(NamedTuple):
             return kept
         gradient, b = empty(kept.thin.shape, dy.dtype, namespace(dy)), layer.values[B]
         for own in self.columns(dy.shape[1]):
-            matmul(dy[:, own.weight], b[:, own.b].T, gradient[:, own.a])
-        gradient *= self.scale
+            scaled_product(dy[:, own.weight], b[:, own.b].T, gradient[:, own.a], self.scale)
         return AdaptedInput(kept.x, kept.thin, gradient)
 
     def add_input_gradient(self, layer: Layer, kept: AdaptedInput, dy: Array, dx: Array) -> None:
@@ -131,6 +125,17 @@ class Adapter(NamedTuple):
     def _adapted_part(self, count: int) -> int:
         """Return how many of `count` columns or groups belong to the adapted projections."""
         return count * sum(self.shares[number] for number in self.adapted) // sum(self.shares)
+
+
+@cache
+def _columns(adapter: Adapter, outputs: int) -> tuple[Columns, ...]:
+    found, in_b, (rank, _, shares, adapted) = [], 0, adapter
+    for place, number in enumerate(adapted):
+        start, width = outputs * sum(shares[:number]) // sum(shares), outputs * shares[number] // sum(shares)
+        in_a = slice(place * rank, (place + 1) * rank)
+        found.append(Columns(slice(start, start + width), in_a, slice(in_b, in_b + width)))
+        in_b += width
+    return tuple(found)
 
 
 def layers_and_parts(model: Layer) -> Iterator[tuple[str, Any, Any]]:

@@ -88,11 +88,7 @@ class PublishedConfig(Config):
         if self.epochs is None and samples.kind != "text":
             wanted = math.ceil(FEWEST_STEPS / math.ceil(samples.count / batch))
             config = replace(config, epochs=max(config.recipe.epochs, min(wanted, MOST_EPOCHS)))
-        if (
-            self.microbatches is None
-            and samples.kind in ("text", "texts")
-            and not (self.graphs or self.parts or self.mesh == AUTO)
-        ):
+        if self.microbatches is None and samples.kind in ("text", "texts") and not (self.parts or self.mesh == AUTO):
             cuts = self.sides.get("sequence", 1)
             sharing = self.ranks // (self.stages * cuts)  # the ranks with samples of their own
             at_once = max(1, TOKENS_AT_ONCE * cuts // (samples.shape[0] * task.texts_at_once))

@@ -13,7 +13,6 @@ from mpitrain.nn.container import descendants, joined
 from mpitrain.nn.layer import Layer, is_plain
 from mpitrain.nn.layers.attention import NORMS, Attention
 from mpitrain.nn.layers.batch_norm import SyncBatchNorm
-from mpitrain.nn.layers.dropout import Dropout
 from mpitrain.nn.modules.module import Module
 from mpitrain.parallel.expert import mixtures
 from mpitrain.world import World
@@ -32,7 +31,6 @@ class Network(NamedTuple):
 
     Attributes:
         layers: Each layer, containers too. The whole network has the path "".
-        dropout: The highest probability of a `Dropout`, or of the dropout of an `Attention`.
         experts: The most experts that a layer has; 0 without any.
         sums_statistics: Whether a batch norm sums its statistics over the ranks.
         dynamic: The class of a module that does not declare `static = True`; empty if there is none.
@@ -40,7 +38,6 @@ class Network(NamedTuple):
     """
 
     layers: Mapping[str, Component]
-    dropout: float = 0.0
     experts: int = 0
     sums_statistics: bool = False
     dynamic: str = ""
@@ -54,16 +51,11 @@ def describe_network(model: Layer) -> Network:
     held = [value for layer in layers.values() if isinstance(layer, Module) for value in vars(layer).values()]
     return Network(
         {path: _describe_layer(layer) for path, layer in layers.items()},
-        dropout=max(map(_dropout_of, layers.values())),
         experts=max((layer.experts for layer in mixtures(model).values()), default=0),
         sums_statistics=any(isinstance(layer, SyncBatchNorm) for layer in layers.values()),
         dynamic=next((kind.__name__ for kind in modules if getattr(kind, "static", False) is not True), ""),
         ranks=max((value.size for value in held if isinstance(value, World)), default=0),
     )
-
-
-def _dropout_of(layer: Layer) -> float:
-    return layer.p if isinstance(layer, Dropout) else layer.dropout if isinstance(layer, Attention) else 0.0
 
 
 def _describe_layer(layer: Layer) -> Component:

@@ -125,13 +125,6 @@ def with_sides(label: str, *sides: str) -> Trait:
     return Trait(label, "mesh", lambda run: any(run.options.sides.get(side, 1) > 1 for side in sides))
 
 
-def _dropout(run: Description) -> float:
-    """Return the highest probability of dropout. Until a published model is built, it is taken to have some."""
-    if run.learners:
-        return max(learner.network.dropout for learner in run.learners)
-    return run.options.is_published if run.options.dropout is None else run.options.dropout
-
-
 def _of_the_network(option: str, words: str) -> Words:
     """Return how a message names what a network has: by the `option` if that has given it, else in `words`."""
     return lambda run: run.given(option) if getattr(run.options, option) else words
@@ -206,7 +199,6 @@ NO_EXPERTS = omitted("experts")
 FEWER_EXPERTS = Trait(
     "fewer `--experts`", "experts", lambda run: 0 < (run.options.experts or 0) < (run.options.experts_per_token or 0)
 )
-DROPOUT = Trait("dropout", "dropout", _dropout, _of_the_network("dropout", "the network's dropout"))
 EXPERTS = Trait(
     "experts",
     "experts",
@@ -232,7 +224,6 @@ LOSS_OF_WHOLE_SEQUENCES = Trait(
 WHOLE_BATCH = Trait(
     "a task `with_whole_batch()`", None, lambda run: run.task.whole_batch, lambda run: "a loss of the whole batch"
 )
-FUNCTION_LOSS = Trait("`Task.from_function`", None, lambda run: run.task.is_taped, lambda run: "Task.from_function")
 REFERENCE = Trait("preferences", None, lambda run: run.task.has_reference)
 BUILT_FOR = Trait(
     "a pretrained network", None, lambda run: run.task.built_for, lambda run: f"a network for {run.task.built_for}"
@@ -281,7 +272,7 @@ NO_CUDA = given("device", "another device than `cuda`", usual="cuda")
 TF32 = among("precision", "`--precision tf32`", "tf32")
 HALF = among("precision", "`--precision bf16` or `fp16`", "bf16", "fp16")
 FP64 = among("precision", "`--precision fp64`", "fp64")
-GRAPHS, RECOMPUTE, BALANCE = given("graphs"), given("recompute"), given("balance")
+GRAPHS, BALANCE = given("graphs"), given("balance")
 
 MESH, MEMORY = given("mesh", usual=AUTO), given("memory")
 PLANNED = among("mesh", "`--mesh auto`", AUTO)
@@ -403,8 +394,6 @@ RULES = (
     needs(MICROBATCHES, SMALLER_BATCH, lambda run: f"at most the {run.options.global_batch} samples of a step"),
     excludes(TF32, NO_CUDA, "cuda with {it}, a mode of its tensor cores", tolerated=True),
     excludes(GRAPHS, CPU, "cuda with {it}"),
-    excludes(GRAPHS, MICROBATCHES, "1 with {it}"),
-    excludes(GRAPHS, DROPOUT, "0 with {it}: each launch would drop the same numbers"),
     excludes(GRAPHS, EXPERTS, "none with {it}: their tokens are routed on the host"),
     needs(
         GRAPHS,
@@ -412,11 +401,8 @@ RULES = (
         "none with {it}, since a graph repeats one pass; if its code never branches on data, draws random numbers or "
         "takes arrays from the host, say so by static=True in its class",
     ),
-    needs(GRAPHS, FUNCTION_LOSS, "none with {it}, whose code a graph would not run again; or a Task(loss)"),
-    needs(GRAPHS, WHOLE_BATCH, "none with {it}: a graph cannot gather the outputs between its layers"),
     excludes(GRAPHS, MODEL_SIDES, "data parallel ranks alone with {it}"),
     excludes(GRAPHS, PLANNED, "none with {it}"),
-    excludes(GRAPHS, RECOMPUTE, "none with {it}, which records the plain pass", tolerated=True),
     excludes(GRAPHS, SHARDED_GRADIENTS, "{none or optimiser} with {it}"),
     excludes(GRAPHS, SUMMED_STATISTICS, "{local} with {it}: a graph cannot sum over ranks between its layers"),
     excludes(SHARED, GPU, "cpu with {it}"),

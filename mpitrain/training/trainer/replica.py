@@ -4,7 +4,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -30,6 +30,7 @@ from mpitrain.nn.modules.recording import in_a_loss
 from mpitrain.nn.notes import annotate, is_built_in, notes_on, rebind
 from mpitrain.nn.packing import packed, skippable
 from mpitrain.nn.positions import Positions
+from mpitrain.ops.cross_entropy import check_labels
 from mpitrain.parallel.frozen import FrozenWeights
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.partition import ModelPartition
@@ -259,18 +260,6 @@ class Replica:
         """Of a sample's way through a part of the stage; or of its gradient's way back, where weights are put off."""
         return self.input_flops[part] if back else self.costs[part].forward
 
-    @cached_property
-    def _plain_model(self) -> Layer:
-        """The network without the wrappers of its stage."""
-        return all_with_conditions(self.model, log=self.terms.log)
-
-    def pass_placed(self, inputs: Any, targets: Array, scale: float, call: Call) -> Scored:
-        """Forward and backward of a batch that is on the device."""
-        output, context = self._plain_model.forward(_cast(inputs, self.values.dtype), call)
-        scored = self.objective(output, targets, scale)
-        self._plain_model.backward(context, scored.gradient, input_gradient=False)
-        return scored
-
     def loss(
         self, output: Any, batch: Batch, scale: float, training: bool = True, predictions: int | None = None
     ) -> Scored:
@@ -302,6 +291,9 @@ class Replica:
                 targets = np.where(counted, targets.astype(np.int64, copy=False), options["ignore"])
             if isinstance(output, DeferredLogits):
                 return output.scored(partial(loss, **options), targets, scale, options.get("ignore"))
+            if not self.device.on_host:  # a kernel cannot raise an error
+                ignore = options.get("ignore", loss.ignored)
+                check_labels(targets.ravel() if ignore is None else targets[targets != ignore], output.shape[-1])
             options |= {"in_place": True} if self._may_overwrite else {}
             return loss(output, self.device.array(targets), scale, **options)
         except ValueError as error:
@@ -376,25 +368,24 @@ class Replica:
         stage.parts = parts
 
     def skip_unused(self, whole: Layer, is_padded: bool) -> None:
-        """Let the stage skip what the loss does not read: the padding, and logits without a label. Only on the host.
+        """Let the stage skip what the loss does not read: the padding, and logits without a label.
 
         `whole` is the network before it was cut, and `is_padded` says whether batches have masks.
         """
         partition, stage = self.partition, self.partition.stage
-        if not self.device.on_host:
-            return
         self._complete_parts = stage.parts
         has_labels = self.objective.takes_labels and not self.objective.sees_whole_batch
+        defers = has_labels and has_large_head(whole, self.device.on_host)
         parts, paths = list(stage.parts), set[str]()
         if is_padded and partition.ring is None and partition.group.size == 1:
             paths = skippable(whole, is_read=not has_labels)
-        if has_labels and has_large_head(whole):
+        if defers:
             name = next(iter(final_layers(whole)))
             paths.discard(name)
             if stage.place(len(parts) - 1) == stage.last:
                 parts[-1] = self._deferring(parts[-1], whole, name)
         stage.parts = [packed(part, paths) for part in parts]
-        self.skips_unused = bool(paths) or (has_labels and has_large_head(whole))
+        self.skips_unused = bool(paths) or defers
 
     def _deferring(self, last: Any, whole: Any, name: str) -> Layer:
         """Return the `last` part of the `whole` network, with a `DeferredHead` for the layer of this `name`."""

@@ -73,6 +73,7 @@ class Driver:
             counted = code.run(self._gpus.memory, shape, shared, arguments)
             self._gpus.counters.update({(function.name, name): count for name, count in counted.items()})
 
+        self._gpus.counters[function.name, "threads"] += math.prod(shape)
         self._gpus.give(function.name, stream, run)
 
     def cuGetErrorName(self, error, out):

@@ -60,8 +60,6 @@ class Runtime:
 
     def cudaMalloc(self, out, nbytes):
         self._gpus.check_current()
-        if self._streams.captures:
-            raise Refused("memory is allocated while a stream is captured")
         put(out, self._memory.allocate(nbytes))
 
     def cudaHostAlloc(self, out, nbytes, flags):

@@ -1,0 +1,260 @@
+"""What a training step asks of a GPU, and what it costs the host: python benchmarks/gpu_steps.py --against 931fe60f
+
+It needs no GPU, but the extra `test-cuda`: steps in bf16 run at their full size on the real CuPy, over the mock of CUDA
+in tests/support, which here only counts. So this says nothing about the GPU's own time.
+
+- launches: kernels, products, graphs, and copies and fills within the GPU. "copies" are those that only copy.
+- moved: the bytes of all arrays that a launch is given; of CuPy's kernels, its threads times the types in its name.
+- waits: how often the host waits for the GPU.
+- aligned: the share of the products' operations that meet cuBLAS's conditions for its fastest kernels.
+- host: the CPU time of a step, with C functions that do nothing in the place of CUDA's. A real driver adds its own time
+  for each launch. It is the least of the medians of some rounds, in which the versions take turns.
+- memory: what CuPy's pools have reserved.
+
+With --compile it measures the first step of GPT-2 instead: the CPU time in NVRTC, for sm_90 and with an empty cache.
+"""
+
+import argparse
+import ctypes
+import json
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+ROOT = Path(__file__).parents[1]
+sys.path.append(str(ROOT / "tests" / "support"))
+
+GPT2 = {
+    "model_type": "gpt2", "architectures": ["GPT2LMHeadModel"], "vocab_size": 50257, "n_embd": 768, "n_head": 12,
+    "n_layer": 12, "n_positions": 1024,
+}  # fmt: skip
+STEPS = {"gpt2": "GPT-2 124M, 16 x 1,024", "resnet20": "resnet20, batch 128", "qwen3": "Qwen3-0.6B, LoRA, 4 x 1,024"}
+ROUNDS, STEPS_A_ROUND = 7, 7
+
+IDLE = """
+#include <string.h>
+int nothing(void) { return 0; }
+int first_is_zero(int *out) { return *out = 0; }
+int second_is_zero(void *stream, int *out) { return *out = 0; }
+int copy(void *target, void *source, size_t size, int kind) { return kind == 2 && !memset(target, 0, size); }
+"""
+
+
+def with_files(name: str, parent: Path) -> Path:
+    """Return the folder of a step. If its model is a pretrained one, write that there first, with random weights."""
+    from pretrained_memory import QWEN3
+
+    from mpitrain.models import pretrained, save_pretrained
+
+    (folder := parent / name).mkdir(parents=True, exist_ok=True)
+    if name != "resnet20" and not (folder / "model").exists():
+        (folder / "config.json").write_text(json.dumps(GPT2 if name == "gpt2" else QWEN3))
+        save_pretrained(pretrained(folder, from_scratch=True), folder / "model", dtype="bfloat16")
+    return folder
+
+
+def trainer_for(name: str, folder: Path, graphs: bool) -> Any:
+    from published import OneBatch
+
+    import mpitrain
+    from mpitrain.cli.options import train_options
+    from mpitrain.data import Batch
+    from mpitrain.device import find
+    from mpitrain.engines.devices.transport import reach_devices
+    from mpitrain.models import CLASSES, pretrained
+    from mpitrain.optim import AdamW
+    from mpitrain.training.command.build import build
+
+    device = find("cuda")
+    world = reach_devices(mpitrain.init(), device)
+    if name == "resnet20":
+        options = "--device cuda --model resnet20 --precision bf16 --global-batch 128" + " --graphs" * graphs
+        config = train_options(options.split()).config
+        return build(world, config, config.load(), device)
+    model = pretrained(folder / "model", dropout=0.0, **({"lora": 8} if name == "qwen3" else {}))
+    ids = np.random.default_rng(0).integers(50_000, size=(16 if name == "gpt2" else 4, 1025))
+    samples = OneBatch(Batch(ids[:, :-1].copy(), ids[:, 1:].copy()))
+    how: dict[str, Any] = {"device": device, "precision": "bf16", "graphs": graphs}
+    return mpitrain.Trainer(
+        world, model, CLASSES, samples, AdamW, lr=1e-3, global_batch=len(ids), epochs=999, clip=1.0, **how
+    )
+
+
+class Counting:
+    """Counts the bytes of the arrays that our kernels are given, within its block."""
+
+    def __init__(self, cupy: Any):
+        self.moved, self._cupy = 0, cupy
+
+    def __enter__(self) -> "Counting":
+        from mpitrain.ops import launch
+
+        self._launch, self._function = launch, launch._function
+        launch._function = lambda *arguments: self._counted(self._function(*arguments))  # type: ignore[assignment]
+        return self
+
+    def __exit__(self, *failure: object) -> None:
+        self._launch._function = self._function
+
+    def _counted(self, kernel: Any) -> Any:
+        def call(grid: Any, block: Any, args: Any, shared_mem: int) -> None:
+            self.moved += sum(one.nbytes for one in args if isinstance(one, self._cupy.ndarray))
+            kernel(grid, block, args)
+
+        call.max_dynamic_shared_size_bytes = 1 << 20  # type: ignore[attr-defined]
+        return call
+
+
+def count(trainer: Any, gpus: Any) -> dict[str, float]:
+    """Return what one step gives the GPU."""
+    gpus.log.clear()
+    gpus.products.clear()
+    gpus.counters.clear()
+    with Counting(trainer.device.xp) as counting:
+        trainer.step()
+    moved = counting.moved
+    for (kernel, _), threads in gpus.counters.items():
+        if kernel.startswith("cupy_"):
+            moved += threads * (sum(int(bits) // 8 for bits in re.findall(r"(?:float|int)(\d+)", kernel)) or 4)
+    operations = aligned = 0
+    for product in gpus.products:
+        shapes = zip(product.stored_shapes, product.itemsizes, strict=True)
+        moved += product.sizes[3] * sum(rows * columns * size for (rows, columns), size in shapes)
+        operations += (own := int(np.prod(product.sizes)))
+        aligned += own * product.is_aligned
+    names = [what for what, _ in gpus.log if not what.startswith("waits for")]
+    return {
+        "launches": sum(name not in ("transfer", "host waits") for name in names),
+        "copies": sum(name == "copy" or name.startswith("cupy_copy") for name in names),
+        "moved": moved / 1e9,
+        "waits": names.count("host waits"),
+        "aligned": 100 * aligned / operations if operations else 100,
+        "memory": gpus.memory.allocated / 1e9,
+    }
+
+
+def make_cuda_idle(folder: Path) -> None:
+    """Replace the mock's functions that a step calls by C functions that do nothing."""
+    from mock_cuda.linking import binding, redirect, retarget
+
+    path = folder / f"idle-{os.getpid()}.so"
+    subprocess.run(["gcc", "-shared", "-fPIC", "-xc", "-", "-o", path], input=IDLE, text=True, check=True)
+    idle = ctypes.CDLL(str(path))
+    path.unlink()
+    nothing, first, second, copy = (
+        ctypes.cast(idle[name], ctypes.c_void_p).value
+        for name in ("nothing", "first_is_zero", "second_is_zero", "copy")
+    )
+    runtime = """SetDevice EventCreateWithFlags EventRecord EventQuery EventSynchronize EventDestroy EventElapsedTime
+        StreamWaitEvent StreamSynchronize MemsetAsync GraphLaunch"""
+    others = {"cudaGetDevice": first, "cudaStreamIsCapturing": second, "cudaMemcpyAsync": copy, "cudaMemcpy": copy}
+    redirect(binding("runtime"), {f"cuda{name}": nothing for name in runtime.split()} | others)
+    retarget("libcuda.so.1", {"cuLaunchKernel": nothing})
+    retarget("libcublas.so.13", {"cublasGemmStridedBatchedEx": nothing})
+
+
+def time_compiler() -> list[float]:
+    """Let NVRTC really compile for the GPU. Return a list that gets the seconds of each compilation."""
+    from cupy.cuda import compiler
+
+    seconds, loaded = list[float](), compiler._compile_module_with_cache
+
+    def compile_(source: str, options: tuple[str, ...] = (), **others: Any) -> Any:
+        began = time.process_time()
+        compiler._use_ptx = False
+        compiler.compile_using_nvrtc(source, (*options, "-ftz=true"), "90")
+        seconds.append(time.process_time() - began)
+        return loaded()
+
+    compiler._compile_module_with_cache = compile_
+    return seconds
+
+
+def serve(name: str, folder: Path, mode: str) -> None:
+    """Print the counts of a step, and then its time for each line of the input."""
+    import mock_cuda
+
+    gpus = mock_cuda.install(computes=0)
+    seconds = time_compiler() if mode == "compile" else []
+    trainer = trainer_for(name, folder, mode == "graphs")
+    for _ in range(3):
+        trainer.step()
+    print(json.dumps(count(trainer, gpus) | {"compilations": len(seconds), "compiling": sum(seconds)}), flush=True)
+    make_cuda_idle(folder)
+    for _ in sys.stdin:
+        clock = [time.process_time()]
+        for _ in range(STEPS_A_ROUND):
+            trainer.step()
+            clock.append(time.process_time())
+        print(1e3 * np.median(np.diff(clock)), flush=True)
+    mock_cuda.leave()
+
+
+def measure(name: str, folder: Path, mode: str, versions: dict[str, Path]) -> dict[str, dict[str, float]]:
+    """Return the figures of a step for each version of mpitrain, which is in its own folder."""
+    workers = {
+        version: subprocess.Popen(
+            [sys.executable, __file__, "--serve", mode, "--folder", folder, name],
+            env=os.environ | {"PYTHONPATH": str(root), "MPITRAIN_KERNELS": "numpy", "OPENBLAS_NUM_THREADS": "1"},
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1,
+        )
+        for version, root in versions.items()
+    }  # fmt: skip
+    pipes: dict[str, Any] = {version: (worker.stdin, worker.stdout) for version, worker in workers.items()}
+    found = {version: json.loads(answers.readline()) | {"host": np.inf} for version, (_, answers) in pipes.items()}
+    for _ in range(ROUNDS):
+        for version, (requests, answers) in pipes.items():
+            print(file=requests)
+            found[version]["host"] = min(found[version]["host"], float(answers.readline()))
+    for worker in workers.values():
+        worker.communicate()
+    return found
+
+
+def checked_out(commit: str, folder: Path) -> Path:
+    """Return a folder from which the package of a commit can be imported."""
+    if not folder.exists():
+        folder.mkdir(parents=True)
+        files = subprocess.check_output(["git", "-C", ROOT, "archive", commit, "mpitrain", "kernels"])
+        subprocess.run(["tar", "-x", "-C", folder], input=files, check=True)
+        (folder / "kernels").rename(folder / "mpitrain" / "kernels")
+    return folder
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("steps", nargs="*", default=list(STEPS), help=f"some of {', '.join(STEPS)}")
+    parser.add_argument("--against", metavar="COMMIT", help="measure this version, too")
+    parser.add_argument("--compile", action="store_true", help="measure the time in NVRTC instead")
+    parser.add_argument("--folder", type=Path, help="where the models' files stay, 1.5 GB; default: a temporary one")
+    parser.add_argument("--serve", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.serve:
+        serve(options.steps[0], options.folder, options.serve)
+    with tempfile.TemporaryDirectory() as temporary:
+        folder = options.folder or Path(temporary)
+        versions = {options.against: checked_out(options.against, folder / options.against)} if options.against else {}
+        versions["this"] = ROOT
+        if options.compile:
+            for version, found in measure("gpt2", with_files("gpt2", folder), "compile", versions).items():
+                print(f"{version}: {found['compilations']} compilations, {found['compiling']:.1f} s")
+            return
+        print("| step | graphs | version | launches | copies | moved, GB | waits | aligned | memory, GB | host, ms |")
+        print("| --- " * 10 + "|")
+        for name in options.steps:
+            for mode in ("plain", "graphs"):
+                for version, found in measure(name, with_files(name, folder), mode, versions).items():
+                    row = "{launches} | {copies} | {moved:.1f} | {waits} | {aligned:.1f} % | {memory:.1f} | {host:.2f}"
+                    graphs = "yes" if mode == "graphs" else "no"
+                    print(f"| {STEPS[name]} | {graphs} | {version} | {row.format_map(found)} |", flush=True)
+
+
+if __name__ == "__main__":
+    main()

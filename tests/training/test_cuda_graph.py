@@ -1,0 +1,134 @@
+"""Steps with CUDA graphs have the bits of those without, on the emulated device."""
+
+from functools import partial
+
+import numpy as np
+import pytest
+from published import OneBatch, batch_for, write_model
+
+from mpitrain import Trainer, nn
+from mpitrain.data import IGNORED, Batch
+from mpitrain.device import find
+from mpitrain.engines.devices.transport import reach_devices
+from mpitrain.engines.solo import SoloWorld
+from mpitrain.errors import UsageError
+from mpitrain.models import CLASSES, NEXT_TOKEN, NUMBERS, Task, pretrained
+from mpitrain.nn import logits
+from mpitrain.training.trainer import cuda_graph
+
+pytestmark = pytest.mark.kernels
+RANDOM = np.random.default_rng(0)
+POINTS, LABELS = RANDOM.standard_normal((14, 6)).astype(np.float32), RANDOM.integers(3, size=14)
+IDS = RANDOM.integers(11, size=(14, 6))
+LENGTHS = np.arange(5) < RANDOM.integers(1, 6, size=(14, 1))
+
+
+def trained(network, task, batch, **options):
+    """Return the losses and terms of three epochs of 3 steps, of which the last is smaller, and the weights."""
+    device = find("emulated")
+    options = {"lr": 0.1, "global_batch": 6, "epochs": 3, "device": device} | options
+    with (
+        reach_devices(SoloWorld(), device) as world,
+        Trainer(world, network(), task, OneBatch(batch), **options) as trainer,
+    ):
+        steps = [trainer.step() for _ in range(trainer.steps_an_epoch * 3)]
+        numbers = np.array([(step.loss, *step.terms.values()) for step in steps])
+        return numbers, np.concatenate([weight.ravel() for _, weight in trainer.weights()])
+
+
+def perceptron():
+    return nn.Sequential(nn.Linear(6, 8), nn.BatchNorm(8), nn.Dropout(0.3), nn.Linear(8, 3))
+
+
+def transformer():
+    def block():
+        return nn.Residual(
+            nn.Sequential(nn.LayerNorm(8), nn.Attention(8, 2, causal=True, dropout=0.2), nn.Dropout(0.2))
+        )
+
+    layers = {"embed": nn.Embedding(11, 8), "block1": block(), "block2": block(), "head": nn.VocabularyHead(8, 11)}
+    return nn.Sequential({"head.weight": "embed.weight"}, **layers)
+
+
+class Penalised(nn.Module):
+    static = True
+
+    def __init__(self):
+        self.first, self.drop, self.last = nn.Linear(6, 8), nn.Dropout(0.3), nn.Linear(8, 3)
+
+    def __call__(self, x):
+        hidden = self.drop(np.tanh(self.first(x)))
+        self.add_loss("size", (hidden * hidden).sum(axis=1))
+        return self.last(hidden)
+
+
+def squared_error(output, labels):
+    return (output[:, 0] - labels) ** 2
+
+
+TEXT = Batch(IDS[:, :-1].copy(), IDS[:, 1:].copy())
+
+
+@pytest.mark.parametrize(
+    ("network", "task", "batch", "options"),
+    [
+        (perceptron, CLASSES, Batch(POINTS, LABELS), {"microbatches": 3}),
+        (perceptron, CLASSES, Batch(POINTS, LABELS), {"microbatches": 2, "precision": "bf16"}),
+        (perceptron, Task.from_function(squared_error), Batch(POINTS, LABELS.astype(np.float32)), {}),
+        (Penalised, CLASSES, Batch(POINTS, LABELS), {"microbatches": 3}),
+        (transformer, NEXT_TOKEN, TEXT, {"microbatches": 2, "recompute": True}),
+        (transformer, NEXT_TOKEN, TEXT, {"precision": "fp16"}),
+        (transformer, NEXT_TOKEN, TEXT, {"freeze": ["embed.*", "block1.*"]}),
+    ],
+)
+def test_graphs_have_the_bits_of_plain_steps(monkeypatch, network, task, batch, options):
+    monkeypatch.setattr(logits, "CHUNK_BYTES", 50)
+    found, expected = (trained(network, task, batch, graphs=graphs, **options) for graphs in (True, False))
+    np.testing.assert_array_equal(found[0], expected[0])
+    np.testing.assert_array_equal(found[1], expected[1])
+
+
+@pytest.mark.parametrize("task", ["labels", "numbers"])
+def test_masks_change_from_step_to_step(task):
+    targets = np.where(LENGTHS, IDS[:, 1:], IGNORED) if task == "labels" else np.eye(11, dtype=np.float32)[IDS[:, 1:]]
+    given = transformer, NEXT_TOKEN if task == "labels" else NUMBERS, Batch(TEXT.inputs, targets, LENGTHS, LENGTHS)
+    for found, expected in zip(trained(*given, graphs=True), trained(*given, device=find("cpu")), strict=True):
+        np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-6)
+
+
+@pytest.mark.parametrize(("name", "kind"), [("qwen3", "Qwen3ForCausalLM"), ("bert", "BertForSequenceClassification")])
+def test_pretrained_models_with_padding_dropout_and_lora(tmp_path, name, kind):
+    folder, batch = write_model(tmp_path / "model", name), batch_for(kind)
+    given = (lambda: pretrained(folder, lora=2, dropout=0.1)), CLASSES, batch
+    options = {"global_batch": 2, "microbatches": 2, "recompute": True}
+    for found, expected in zip(trained(*given, graphs=True, **options), trained(*given, **options), strict=True):
+        np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-6)
+
+
+@pytest.mark.parametrize(("kept", "forwards"), [(2, 4), (1, 9)])
+def test_each_kind_of_batch_runs_in_python_twice(monkeypatch, kept, forwards):
+    """Unless its graphs have to make way for those of the other kind."""
+    calls = []
+
+    class Counted(nn.Linear):
+        def forward(self, x, call):
+            calls.append(call.training and len(x) > 1)
+            return super().forward(x, call)
+
+    monkeypatch.setattr(cuda_graph, "KEPT", kept)
+    given = partial(Counted, 6, 3), CLASSES, Batch(POINTS, LABELS)
+    found = trained(*given, graphs=True)
+    assert sum(calls) == forwards
+    np.testing.assert_array_equal(found[1], trained(*given)[1])
+
+
+def test_a_layer_that_reads_the_device_is_refused():
+    class Peeking(nn.Layer):
+        def forward(self, x, call):
+            return x * float(x.size and x.max() > 0), None
+
+        def backward_input(self, context, dy):
+            return dy
+
+    with pytest.raises(UsageError, match=r"graphs: a layer cannot be recorded \(.*captur.*\): expected layers that"):
+        trained(lambda: nn.Sequential(nn.Linear(6, 3), Peeking()), CLASSES, Batch(POINTS, LABELS), graphs=True)
