@@ -23,6 +23,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -43,6 +44,7 @@ IDLE = """
 int nothing(void) { return 0; }
 int first_is_zero(int *out) { return *out = 0; }
 int second_is_zero(void *stream, int *out) { return *out = 0; }
+int pageable(void *out) { return !memset(out, 0, 24); }
 int copy(void *target, void *source, size_t size, int kind) { return kind == 2 && !memset(target, 0, size); }
 """
 
@@ -134,7 +136,7 @@ def count(trainer: Any, gpus: Any) -> dict[str, float]:
         "launches": sum(name not in ("transfer", "host waits") for name in names),
         "copies": sum(name == "copy" or name.startswith("cupy_copy") for name in names),
         "moved": moved / 1e9,
-        "waits": names.count("host waits"),
+        "waits": sum(name == "host waits" for name, _ in groupby(names)),
         "aligned": 100 * aligned / operations if operations else 100,
         "memory": gpus.memory.allocated / 1e9,
     }
@@ -148,13 +150,14 @@ def make_cuda_idle(folder: Path) -> None:
     subprocess.run(["gcc", "-shared", "-fPIC", "-xc", "-", "-o", path], input=IDLE, text=True, check=True)
     idle = ctypes.CDLL(str(path))
     path.unlink()
-    nothing, first, second, copy = (
+    nothing, first, second, pageable, copy = (
         ctypes.cast(idle[name], ctypes.c_void_p).value
-        for name in ("nothing", "first_is_zero", "second_is_zero", "copy")
+        for name in ("nothing", "first_is_zero", "second_is_zero", "pageable", "copy")
     )
     runtime = """SetDevice EventCreateWithFlags EventRecord EventQuery EventSynchronize EventDestroy EventElapsedTime
         StreamWaitEvent StreamSynchronize MemsetAsync GraphLaunch"""
     others = {"cudaGetDevice": first, "cudaStreamIsCapturing": second, "cudaMemcpyAsync": copy, "cudaMemcpy": copy}
+    others["cudaPointerGetAttributes"] = pageable
     redirect(binding("runtime"), {f"cuda{name}": nothing for name in runtime.split()} | others)
     retarget("libcuda.so.1", {"cuLaunchKernel": nothing})
     retarget("libcublas.so.13", {"cublasGemmStridedBatchedEx": nothing})

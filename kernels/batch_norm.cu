@@ -97,14 +97,27 @@ __device__ void slope_sums(const T *x, const T *dy, const double *mean, const do
         }
 }
 
-// totals[blockIdx.x] = sum over the parts of their number blockIdx.x; each part has gridDim.x numbers.
-ENTRY(add_parts)(const double *parts, double *totals, int count) {
+// totals[first + blockIdx.x] = sum over the parts of their number blockIdx.x; each part has gridDim.x numbers. If
+// `first` is 1, the number of `rows` comes before them.
+ENTRY(add_parts)(const double *parts, double *totals, int count, int first, unsigned rows) {
     double sum = 0;
     for (int part = threadIdx.x; part < count; part += blockDim.x)
         sum += parts[(long long)part * gridDim.x + blockIdx.x];
     sum = over_block<Sum>(sum);
     if (threadIdx.x == 0)
-        totals[blockIdx.x] = sum;
+        totals[first + blockIdx.x] = sum;
+    if (threadIdx.x == 0 && blockIdx.x < first)
+        totals[0] = rows;
+}
+
+// The sums of dy and of dy * xhat become the gradients of bias and gain, or are added to them.
+template <typename T>
+__device__ void store_sums(const double *sums, T *bias, T *gain, int adds_bias, int adds_gain, int width) {
+    const int column = blockIdx.x * blockDim.x + threadIdx.x;
+    if (column < width) {
+        bias[column] = narrow<T>(sums[column] + (adds_bias ? widen(bias[column]) : 0));
+        gain[column] = narrow<T>(sums[width + column] + (adds_gain ? widen(gain[column]) : 0));
+    }
 }
 
 // From (rows, sums of x, sums of x^2): mean, 1 / sqrt(variance + epsilon), and the running moments moved, if given.
@@ -196,6 +209,9 @@ __device__ void gradient(const T *x, const T *dy, T *dx, const double *mean, con
                            const double *scale, const T *gain, const double *sums,                                     \
                            const double *count, unsigned rows, int width, int packed) {                                \
         EITHER(T, gradient, x, dy, dx, mean, scale, gain, sums, count, rows, width);                                   \
+    }                                                                                                                  \
+    ENTRY(store_sums_##NAME)(const double *sums, T *bias, T *gain, int adds_bias, int adds_gain, int width) {          \
+        store_sums(sums, bias, gain, adds_bias, adds_gain, width);                                                     \
     }
 
 KERNELS(float, float32)

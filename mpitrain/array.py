@@ -19,17 +19,20 @@ DLPACK_HOST = (1, 3)  # kDLCPU, kDLCUDAHost
 WITH_TF32: set[int] = set()
 """The GPUs whose float32 arrays may be multiplied in TF32: see `Device.allow_tf32`."""
 
+_NAMESPACES: dict[type, ModuleType] = {np.ndarray: np}
+
 
 def namespace(x: Any) -> ModuleType:
     """The module, numpy, cupy or mpitrain.emulated, whose functions work on `x`.
 
     The two devices are never imported here: an array of theirs cannot exist before somebody has imported them.
     """
-    if isinstance(x, np.ndarray):
-        return np
+    if (known := _NAMESPACES.get(type(x))) is not None:
+        return known
     for name in DEVICES:
         module = sys.modules.get(name)
         if module is not None and isinstance(x, module.ndarray):
+            _NAMESPACES[type(x)] = module
             return module
     return np
 

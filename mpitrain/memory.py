@@ -196,9 +196,11 @@ class PoolLoan(Loan):
 
 def empty(shape: tuple[int, ...], dtype: Any, xp: ModuleType = np) -> Array:
     """Like `xp.empty`, contiguous and not initialised. CuPy's arrays come from CuPy, which has such a pool itself."""
+    if xp is not np:
+        return xp.ndarray(shape, dtype)
     dtype = np.dtype(dtype)
-    if xp is not np or math.prod(shape) * dtype.itemsize < SMALLEST:
-        return xp.empty(shape, dtype)
+    if math.prod(shape) * dtype.itemsize < SMALLEST:
+        return np.empty(shape, dtype)
     if dtype.isbuiltin == 2:  # somebody's, such as bfloat16, which the array interface has no name for
         return empty(shape, f"u{dtype.itemsize}").view(dtype)
     return np.asarray(PoolLoan(shape, dtype))

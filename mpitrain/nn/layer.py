@@ -377,7 +377,10 @@ class Layer:
 
     def is_trainable(self) -> bool:
         """Return whether the layer has a parameter that is not frozen."""
-        frozen = notes_on(self).frozen
+        values = self.values
+        frozen = getattr(values, "notes", NO_NOTES).frozen
+        if isinstance(values, dict) and values:  # each backward asks, and this is faster than to list them
+            return not frozen.issuperset(values)
         return any(parameter.name not in frozen for parameter in self.parameters())
 
     def adds(self, name: str, accumulate: bool) -> bool:
@@ -445,12 +448,10 @@ class Layer:
         if not (learns or input_gradient):
             return None
         context, dy = self.prepare_backward(context, dy)
-        if learns:
-            weights = partial(self._weights_done, context, dy, accumulate, finished)
-            if later is None:
-                weights()
-            else:
-                later.append(weights)
+        if learns and later is None:
+            self._weights_done(context, dy, accumulate, finished)
+        elif learns and later is not None:
+            later.append(partial(self._weights_done, context, dy, accumulate, finished))
         return self.backward_input(context, dy) if input_gradient else None
 
     def _weights_done(self, context: Any, dy: Array, accumulate: bool, finished: Finished | None) -> None:

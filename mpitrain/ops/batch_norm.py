@@ -20,7 +20,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
-from mpitrain.ops.launch import NULL, THREADS, in_packs, launch, over_rows, type_name, units_of
+from mpitrain.ops.launch import NULL, THREADS, in_packs, int32s, launch, over_rows, type_name, units_of
 
 FILE = "batch_norm.cu"
 TILE = 1 << 16  # elements that go through all passes while they are in the cache
@@ -46,9 +46,7 @@ def column_sums(x: Array) -> Array:
     """The vector (count, sums of x, sums of x^2) of float64, for (rows, width)."""
     rows, width = x.shape
     if namespace(x) is not np:
-        sums = namespace(x).full(1 + 2 * width, rows, np.float64)
-        sums[1:] = _sums_on_device("column_sums", (x,)).reshape(-1)
-        return sums
+        return _sums_on_device("column_sums", (x,), (), (1 + 2 * width,))
     shift = x[:SAMPLE].mean(axis=0, dtype=np.float64).astype(_wide(x)) if rows else np.zeros(width)
     first, second = sums = np.zeros((2, width))
     if kernels := compiled(x, shift):
@@ -115,7 +113,7 @@ def slope_sums(x: Array, dy: Array, by: Moments) -> Array:
     """(2, width) of float64: sums of dy and of dy * xhat."""
     width = x.shape[1]
     if namespace(x) is not np:
-        return _sums_on_device("slope_sums", (x, dy), *by)
+        return _sums_on_device("slope_sums", (x, dy), by, (2, width))
     first, second = sums = np.zeros((2, width))
     if kernels := compiled(x, dy):
         kernels.column_sums(x, by.mean.astype(np.float32), dy, sums)
@@ -130,6 +128,16 @@ def slope_sums(x: Array, dy: Array, by: Moments) -> Array:
         second += _column_sum(products, width)
     second *= by.scale
     return sums
+
+
+def store_sums(sums: Array, bias: Array, gain: Array, adds: tuple[bool, bool]) -> None:
+    """Write the `slope_sums` into the gradients of `bias` and `gain`; or add them, for each of the two that `adds`."""
+    if (xp := namespace(sums)) is not np:
+        arguments = (sums, bias, gain, *int32s(*adds, len(bias)))
+        launch(xp, FILE, f"store_sums_{type_name(bias.dtype)}", -(-len(bias) // THREADS), THREADS, arguments)
+        return
+    for stored, total, is_added in zip((bias, gain), sums, adds, strict=True):
+        stored[...] = stored + total if is_added else total
 
 
 def gradient(
@@ -165,35 +173,32 @@ def gradient(
     return dx
 
 
-def _over(arrays: tuple[Array, ...]) -> tuple[tuple[int, int], tuple[int, int], bool]:
-    """Grid and block over arrays of (rows, width), and whether a thread takes 16 bytes of each at a time."""
+def _over(arrays: tuple[Array, ...]) -> tuple[tuple[int, int], tuple[int, int], tuple[Any, ...]]:
+    """Return the grid and the block over arrays of (rows, width), and the last arguments of a kernel for them."""
     rows, width = arrays[0].shape
     packed = in_packs(width, *arrays)
-    return *over_rows(arrays[0], units_of(width, arrays[0], packed), rows), packed
+    return *over_rows(arrays[0], units_of(width, arrays[0], packed), rows), (np.uint32(rows), *int32s(width, packed))
 
 
 def _start(kernel: str, arrays: tuple[Array, ...], *others: Any) -> None:
     """The others are what the kernel takes between the arrays and their sizes."""
-    (rows, width), (grid, block, packed) = arrays[0].shape, _over(arrays)
-    sizes = np.uint32(rows), np.int32(width), np.int32(packed)
-    xp, name = namespace(arrays[0]), f"{kernel}_{type_name(arrays[0].dtype)}"
-    launch(xp, FILE, name, grid, block, (*arrays, *others, *sizes))
+    grid, block, sizes = _over(arrays)
+    launch(namespace(arrays[0]), FILE, f"{kernel}_{type_name(arrays[0].dtype)}", grid, block, arrays + others + sizes)
 
 
-def _sums_on_device(kernel: str, arrays: tuple[Array, ...], *others: Array) -> Array:
-    """(2, width) of float64: what the blocks have summed, added up."""
-    xp, width = namespace(arrays[0]), arrays[0].shape[1]
-    (_, blocks), _, _ = _over(arrays)
-    parts, totals = empty((blocks, 2, width), np.float64, xp), empty((2, width), np.float64, xp)
-    _start(kernel, arrays, *others, parts)
-    launch(xp, FILE, "add_parts", 2 * width, THREADS, (parts, totals, np.int32(blocks)))
+def _sums_on_device(kernel: str, arrays: tuple[Array, ...], others: tuple[Array, ...], shape: tuple[int, ...]) -> Array:
+    """Return two float64 sums for each column, in an array of this `shape`. A vector has the row count first."""
+    xp, width, (grid, block, sizes) = namespace(arrays[0]), arrays[0].shape[1], _over(arrays)
+    parts, totals = empty((grid[1], 2, width), np.float64, xp), empty(shape, np.float64, xp)
+    launch(xp, FILE, f"{kernel}_{type_name(arrays[0].dtype)}", grid, block, (*arrays, *others, parts, *sizes))
+    launch(xp, FILE, "add_parts", 2 * width, THREADS, (parts, totals, *int32s(grid[1], len(shape) == 1), sizes[0]))
     return totals
 
 
 def _moments_on_device(sums: Array, epsilon: float, running: Running | None, momentum: float) -> Moments:
     xp, width = namespace(sums), len(sums) // 2
-    found = Moments(*empty((2, width), np.float64, xp))
-    arguments = (sums, *found, *(running or (NULL, NULL)), np.float64(epsilon), np.float64(momentum), np.int32(width))
+    found = Moments(empty((width,), np.float64, xp), empty((width,), np.float64, xp))
+    arguments = (sums, *found, *(running or (NULL, NULL)), np.float64(epsilon), np.float64(momentum), *int32s(width))
     launch(xp, FILE, "moments", -(-width // THREADS), THREADS, arguments)
     return found
 

@@ -18,6 +18,7 @@ as its exp. The twins are kernels/bias_activation.cu and kernels/native/bias_act
 
 import math
 from collections.abc import Callable, Iterator
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -26,7 +27,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import copy_rounded, is_half, widened
-from mpitrain.ops.launch import NULL, THREADS, in_packs, launch, over_rows, type_name, units_of
+from mpitrain.ops.launch import NULL, THREADS, in_packs, int32s, int64s, launch, over_rows, type_name, units_of
 
 # Elements. A tile of x, y, slope and scratch in float32 is 512 KiB, half of a core's second-level cache.
 TILE = 1 << 15
@@ -90,28 +91,24 @@ def _forward_on_gpu(x: Array, bias: Array | None, activation: str, out: Array, s
         _forward_on_gpu(x, bias, activation, contiguous := empty(out.shape, out.dtype, xp), slope)
         out[...] = contiguous
         return
-    arrays = (xp.ascontiguousarray(x), bias, out, slope)
-    packed, grid, block = _grid(rows, width, arrays)
-    numbers = (np.int32(activation_number(activation)), np.int32(packed), np.int64(rows), np.int64(width))
-    pointers = tuple(NULL if array is None else array for array in arrays)
-    launch(xp, "bias_activation.cu", f"bias_activation_{type_name(x.dtype)}", grid, block, (*pointers, *numbers))
+    x = xp.ascontiguousarray(x)
+    packed = in_packs(width, x, out, x if bias is None else bias, x if slope is None else slope)
+    grid, block = over_rows(x, units_of(width, x, packed), rows, THREADS)
+    arrays = (x, NULL if bias is None else bias, out, NULL if slope is None else slope)
+    numbers = (*int32s(activation_number(activation), packed), *int64s(rows, width))
+    launch(xp, "bias_activation.cu", f"bias_activation_{type_name(x.dtype)}", grid, block, arrays + numbers)
 
 
 def _backward_on_gpu(kept: Array, dy: Array, activation: str, out: Array) -> None:
-    xp = namespace(dy)
+    xp, count = namespace(dy), dy.size
     arrays = (xp.ascontiguousarray(kept), xp.ascontiguousarray(dy), out)
-    packed, grid, block = _grid(1, dy.size, arrays)
-    numbers = (np.int32(activation_number(activation)), np.int32(packed), np.int64(dy.size))
-    launch(xp, "bias_activation.cu", f"activation_backward_{type_name(dy.dtype)}", grid, block, (*arrays, *numbers))
+    packed = in_packs(count, *arrays)
+    grid, block = over_rows(dy, units_of(count, dy, packed), 1, THREADS)
+    numbers = (*int32s(activation_number(activation), packed), *int64s(count))
+    launch(xp, "bias_activation.cu", f"activation_backward_{type_name(dy.dtype)}", grid, block, arrays + numbers)
 
 
-def _grid(rows: int, width: int, arrays: tuple[Array | None, ...]) -> tuple[bool, tuple[int, int], tuple[int, int]]:
-    """Whether 16 bytes may be taken at a time, blocks and threads: along a row, and over rows."""
-    given = [array for array in arrays if array is not None]
-    packed = in_packs(width, *given)
-    return packed, *over_rows(given[0], units_of(width, given[0], packed), rows, THREADS)
-
-
+@cache
 def activation_number(activation: str) -> int:
     """Return the number by which kernels know an activation."""
     return list(_FORMS).index(activation)

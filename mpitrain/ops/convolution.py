@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -9,7 +10,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.ops.cast import wide_type
-from mpitrain.ops.launch import blocks, in_packs, launch, over_rows, type_name, units_of
+from mpitrain.ops.launch import blocks, in_packs, int32s, launch, over_rows, type_name, units_of
 
 # Where windows stand in an image, for convolutions and pooling.
 
@@ -47,28 +48,34 @@ class Window(NamedTuple):
     @property
     def reach(self) -> Pair:
         """From the first to the last pixel of a window, both included."""
-        down, across = ((places - 1) * apart + 1 for places, apart in zip(self.kernel, self.dilation, strict=True))
-        return down, across
+        (down, across), (apart_down, apart_across) = self.kernel, self.dilation
+        return (down - 1) * apart_down + 1, (across - 1) * apart_across + 1
 
     @property
     def is_point(self) -> bool:
         """Whether windows are the pixels themselves."""
-        return self == Window((1, 1))
+        return self == ((1, 1), (1, 1), (0, 0), (1, 1))
 
     def sides(self, image: Pair) -> Pair:
         """How many windows fit an image of (height, width); ValueError if none does."""
-        room = [side + 2 * padding for side, padding in zip(image, self.padding, strict=True)]
-        if any(side < reach for side, reach in zip(room, self.reach, strict=True)):
-            raise ValueError(
-                f"a window of {self.reach[0]} x {self.reach[1]} does not fit an image of {room[0]} x {room[1]} pixels, "
-                "padding included"
-            )
-        down, across = (
-            (side - reach) // stride + 1 for side, reach, stride in zip(room, self.reach, self.stride, strict=True)
+        return _sides(self, tuple(image))
+
+
+@lru_cache(maxsize=1024)
+def _sides(window: Window, image: Pair) -> Pair:
+    padded = [side + 2 * padding for side, padding in zip(image, window.padding, strict=True)]
+    if any(side < reach for side, reach in zip(padded, window.reach, strict=True)):
+        raise ValueError(
+            f"a window of {window.reach[0]} x {window.reach[1]} does not fit an image of {padded[0]} x {padded[1]} "
+            "pixels, padding included"
         )
-        return down, across
+    down, across = (
+        (side - reach) // stride + 1 for side, reach, stride in zip(padded, window.reach, window.stride, strict=True)
+    )
+    return down, across
 
 
+@lru_cache(maxsize=1024)
 def window_numbers(window: Window, images: tuple[int, ...]) -> tuple[Any, ...]:
     """What kernels take as WINDOW_NUMBERS, for images of shape (batch, height, width, channels)."""
     _, height, width, channels = images
@@ -144,12 +151,13 @@ NARROW_SCRATCH = 1 << 15
 def columns(x: Array, window: Window, groups: int = 1) -> Iterator[tuple[slice, Array]]:
     """For each part of the batch, its slice and its matrices (groups, windows, places * channels of a group).
 
-    The matrices share one scratch: each is good until the next is asked for. An empty batch has one part, empty too.
+    Of one group, the matrix has no first axis. Each matrix is good only until the next is asked for.
+    An empty batch has one part, empty too.
     """
     channels = x.shape[-1] // groups
     if window.is_point and groups == 1:
         window.sides(x.shape[1:3])
-        yield slice(0, len(x)), x.reshape(1, math.prod(x.shape[:3]), channels)
+        yield slice(0, len(x)), x.reshape(math.prod(x.shape[:3]), channels)
         return
     if namespace(x) is not np:
         yield from _columns_on_device(x, window, groups)
@@ -175,7 +183,7 @@ def columns(x: Array, window: Window, groups: int = 1) -> Iterator[tuple[slice, 
         shape = (groups, count * windows_of_one, inner)
         matrix = numbers.reshape(inner, shape[1]).T[None] if turned else numbers.reshape(shape)
         matrix.reshape(part.shape)[...] = part
-        yield images, matrix
+        yield images, matrix[0] if groups == 1 else matrix
 
 
 def add_columns(matrix: Array, dx: Array, window: Window) -> None:
@@ -202,33 +210,31 @@ def images_at_once(images: Array, elements: int) -> int:
     return max(1, min(len(images), room // max(1, elements)))
 
 
+def part_of(images: Array, part: slice) -> Array:
+    """Return `images[part]`; without the time for a view, if that is all."""
+    return images if part.start == 0 and part.stop >= len(images) else images[part]
+
+
 def _columns_on_device(x: Array, window: Window, groups: int) -> Iterator[tuple[slice, Array]]:
-    x = namespace(x).ascontiguousarray(x)
-    windows, inner = math.prod(window.sides(x.shape[1:3])), window.places * x.shape[-1] // groups
-    step = images_at_once(x, groups * windows * inner)
-    scratch = empty((step * windows * groups * inner,), x.dtype, namespace(x))
-    for start in range(0, max(1, len(x)), step):
-        part = x[start : start + step]
-        count = len(part) * windows
-        matrix = scratch[: groups * count * inner].reshape(groups, count, inner)
-        _launch("im2col", part, matrix, part, window, groups, count, window.places * x.shape[-1])
-        yield slice(start, start + len(part)), matrix
+    xp, (count, height, width, channels) = namespace(x), x.shape
+    x, windows, inner = xp.ascontiguousarray(x), math.prod(window.sides((height, width))), window.places * channels
+    step = images_at_once(x, windows * inner)
+    for start in range(0, max(1, count), step):
+        images = slice(start, min(start + step, count))
+        part, rows = part_of(x, images), (images.stop - start) * windows
+        matrix = empty((rows, inner) if groups == 1 else (groups, rows, inner // groups), x.dtype, xp)
+        _launch("im2col", part, matrix, part, window, groups, rows, inner)
+        yield images, matrix
 
 
 def _launch(
     kernel: str, source: Array, result: Array, images: Array, window: Window, groups: int, rows: int, width: int
 ) -> None:
     """Start a kernel on so many rows of so many numbers, which it takes 16 bytes at a time if it can."""
-    packed = in_packs(images.shape[-1] // groups, source, result)
+    shape = images.shape
+    packed = in_packs(shape[-1] // groups, source, result)
     grid, block = over_rows(images, units_of(width, images, packed), rows)
-    arguments = (
-        source,
-        result,
-        *window_numbers(window, images.shape),
-        np.int32(groups),
-        np.uint32(rows),
-        np.int32(packed),
-    )
+    arguments = (source, result, *window_numbers(window, shape), *int32s(groups), np.uint32(rows), *int32s(packed))
     launch(namespace(images), "columns.cu", f"{kernel}_{type_name(images.dtype)}", grid, block, arguments)
 
 

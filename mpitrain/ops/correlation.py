@@ -12,6 +12,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops import compiled_convolution
+from mpitrain.ops.bias_activation import bias_activation
 from mpitrain.ops.convolution import (
     Window,
     add_columns,
@@ -20,6 +21,7 @@ from mpitrain.ops.convolution import (
     direct_input_gradient,
     direct_weight_gradient,
     images_at_once,
+    part_of,
 )
 from mpitrain.ops.matmul import matmul
 
@@ -39,12 +41,15 @@ def correlate(x: Array, weight: Array, window: Window, groups: int = 1, bias: Ar
     height, width = window.sides(x.shape[1:3])
     y = empty((len(x), height, width, outputs), x.dtype, xp)
     # For a row of pixels at once: added pixel by pixel it would be many short loops.
-    row = None if bias is None else xp.tile(bias, width)
+    row = None if bias is None or xp is not np else np.tile(bias, width)
+    factors = _matrices(weight, groups)
     for images, matrices in columns(x, window, groups):
-        matmul(*_single(matrices, _matrices(weight, groups), _rows(y[images], groups)))
+        matmul(matrices, factors, _matrices(part_of(y, images), groups))
         if row is not None:
             rows = y[images].reshape(-1, width * outputs)
             rows += row
+    if bias is not None and row is None:
+        bias_activation(y, bias, "identity", y)
     return y
 
 
@@ -54,21 +59,21 @@ def input_gradient(dy: Array, weight: Array, window: Window, groups: int, shape:
         return compiled_convolution.input_gradient(kernels, np.ascontiguousarray(dy), weight, window, shape)
     if _goes_direct(dy, weight, groups):
         return direct_input_gradient(dy, weight, window, shape)
-    down, across = (reach - 1 - padding for reach, padding in zip(window.reach, window.padding, strict=True))
+    down, across = window.reach[0] - 1 - window.padding[0], window.reach[1] - 1 - window.padding[1]
     if window.stride == (1, 1) and min(down, across) >= 0:
         # Itself a correlation, with the kernel turned round: quicker, as it adds up in the product.
         turned = swapped(weight, groups)[::-1, ::-1]
-        return correlate(dy, turned, window._replace(padding=(down, across)), groups)
+        return correlate(dy, turned, Window(window.kernel, (1, 1), (down, across), window.dilation), groups)
     xp = namespace(dy)
     dx = empty(shape, dy.dtype, xp)
-    turned = _matrices(weight, groups).swapaxes(1, 2)
-    windows, inner = dy.shape[1] * dy.shape[2], turned.shape[2]
+    turned = _matrices(weight, groups).swapaxes(-1, -2)
+    windows, inner = dy.shape[1] * dy.shape[2], turned.shape[-1]
     step = images_at_once(dy, groups * windows * inner)
     scratch = empty((groups * step * windows * inner,), dy.dtype, xp)
     for start in range(0, len(dy), step):
         part = dy[start : start + step]
         product = scratch[: groups * len(part) * windows * inner].reshape(groups, -1, inner)
-        matmul(*_single(_rows(part, groups), turned, product))
+        matmul(_matrices(part, groups), turned, product[0] if groups == 1 else product)
         add_columns(product, dx[start : start + step], window)
     return dx
 
@@ -83,13 +88,14 @@ def add_weight_gradient(x: Array, dy: Array, gradient: Array, window: Window, gr
         direct_weight_gradient(x, dy, gradient, window, accumulate)
         return
     for images, matrices in columns(x, window, groups):
-        rows = _rows(dy[images], groups)
-        product, left, right = _single(_matrices(gradient, groups), matrices.swapaxes(1, 2), rows)
-        matmul(left, right, product, accumulate or images.start > 0)
+        rows = _matrices(part_of(dy, images), groups)
+        matmul(matrices.swapaxes(-1, -2), rows, _matrices(gradient, groups), accumulate or images.start > 0)
 
 
 def swapped(weight: Array, groups: int) -> Array:
     """The weight of the transpose: (..., inputs of a group, outputs) to (..., outputs of a group, inputs)."""
+    if groups == 1:
+        return weight.swapaxes(2, 3)
     *kernel, inputs, outputs = weight.shape
     by_group = weight.reshape(*kernel, inputs, groups, outputs // groups)
     return by_group.transpose(0, 1, 4, 3, 2).reshape(*kernel, outputs // groups, groups * inputs)
@@ -99,17 +105,10 @@ def _goes_direct(images: Array, weight: Array, groups: int) -> bool:
     return groups > 1 and weight.shape[2] <= (1 if namespace(images) is np else FEW)
 
 
-def _matrices(weight: Array, groups: int) -> Array:
-    """The view (groups, places * inputs of a group, outputs of a group) of a weight."""
-    return weight.reshape(-1, groups, weight.shape[-1] // groups).swapaxes(0, 1)
+def _matrices(array: Array, groups: int) -> Array:
+    """Return a weight or images as (groups, all other axes, channels of a group); of one group, as that matrix.
 
-
-def _single(*stacks: Array) -> tuple[Array, ...]:
-    """Stacks of one matrix as that matrix: all libraries take it turned, of a stack some make a copy first."""
-    return tuple(stack[0] for stack in stacks) if len(stacks[0]) == 1 else stacks
-
-
-def _rows(y: Array, groups: int) -> Array:
-    """The view (groups, pixels, channels of a group) of images."""
-    channels = y.shape[-1]
-    return y.reshape(-1, groups, channels // groups).swapaxes(0, 1)
+    All libraries take a matrix transposed. Of a stack, some make a copy first.
+    """
+    channels = array.shape[-1]
+    return array.reshape(-1, channels) if groups == 1 else array.reshape(-1, groups, channels // groups).swapaxes(0, 1)

@@ -90,6 +90,12 @@ def int32s(*numbers: int) -> tuple[np.int32, ...]:
     return tuple(map(np.int32, numbers))
 
 
+@lru_cache(maxsize=4096)
+def int64s(*numbers: int) -> tuple[np.int64, ...]:
+    """Return numbers as arguments of type long long; see `int32s`."""
+    return tuple(map(np.int64, numbers))
+
+
 _granted: dict[Any, int] = {}  # by kernel: dynamic shared memory that it may have; to ask the driver takes time
 
 
@@ -127,7 +133,11 @@ def launch(
 
 def blocks(array: Array, count: int, threads: int = THREADS) -> int:
     """Blocks for a grid-stride loop over `count` things: a thread each, but no more than the array's device holds."""
-    most = attribute(array, "MultiProcessorCount") * max(RESIDENT // threads, 1)
+    return _blocks(namespace(array), array.device.id, count, threads)
+
+
+def _blocks(xp: ModuleType, device: int, count: int, threads: int) -> int:
+    most = _attributes(xp, device)["MultiProcessorCount"] * max(RESIDENT // threads, 1)
     return min(-(-count // threads), most)
 
 
@@ -196,8 +206,13 @@ def units_of(width: int, array: Array, packed: bool) -> int:
 
 def over_rows(array: Array, units: int, rows: int, widest: int = WIDEST) -> tuple[tuple[int, int], tuple[int, int]]:
     """Grid and block for `rows` of so many units; a thread has one unit, and may have several rows."""
+    return _over_rows(namespace(array), array.device.id, units, rows, widest)
+
+
+@lru_cache(maxsize=4096)
+def _over_rows(xp: ModuleType, device: int, units: int, rows: int, widest: int) -> tuple[Any, Any]:
     across = min(widest, 1 << max(0, units - 1).bit_length())
     down = THREADS // across
     columns = -(-units // across)
-    most = max(1, blocks(array, units * rows) // max(1, columns))
+    most = max(1, _blocks(xp, device, units * rows, THREADS) // max(1, columns))
     return (columns, min(-(-rows // down), most)), (across, down)

@@ -13,6 +13,7 @@ would depend on the number of threads, and its threads would spin on the cores t
 """
 
 import math
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -23,16 +24,18 @@ from mpitrain.native import compiled
 from mpitrain.ops import cublas
 from mpitrain.ops.bias_activation import activation_number, bias_activation
 from mpitrain.ops.cast import converted, copy_rounded, for_kernel, is_half, wide_type, widened
-from mpitrain.ops.launch import PACK, THREADS, blocks, in_packs, launch, type_name, units_of
+from mpitrain.ops.launch import PACK, THREADS, blocks, in_packs, int32s, int64s, launch, type_name, units_of
 
 # Arrays of any shape as matrices of rows, which is how layers and kernels see what has one last axis to work on.
 
 
 def as_rows(x: Array) -> Array:
     """(..., width) as a contiguous matrix (rows, width): a view, or a copy if `x` itself is a view with gaps."""
-    *others, width = x.shape
-    rows = x.reshape((math.prod(others), width))
-    return rows if rows.flags.c_contiguous else namespace(x).ascontiguousarray(rows)
+    shape = x.shape
+    if (xp := namespace(x)) is not np:  # there a view takes longer than anything else here
+        return xp.ascontiguousarray(x if len(shape) == 2 else x.reshape(math.prod(shape[:-1]), shape[-1]))
+    rows = x.reshape(math.prod(shape[:-1]), shape[-1])
+    return rows if rows.flags.c_contiguous else np.ascontiguousarray(rows)
 
 
 def as_matrix(x: Array) -> Array:
@@ -216,18 +219,21 @@ def _on_gpu(matrix: Array, out: Array, accumulate: bool) -> None:
 
     columns, across, down = _block(groups)
     most = min(blocks(matrix, groups * max(rows, 1)) // max(columns, 1), PARTS)
-    parts = empty((max(min(-(-rows // down), most), 1), width), wide, xp)
-    sizes = (np.int64(rows), np.int64(width))
+    count = max(min(-(-rows // down), most), 1)
+    parts = empty((count, width), wide, xp)
     shared = THREADS * wide.itemsize * (width // groups if groups else 1)
-    begin, end = f"row_sum_begin_{type_name(matrix.dtype)}", f"row_sum_end_{type_name(out.dtype)}"
-    given = (matrix, parts, np.int32(packed), *sizes)
-    launch(xp, "row_sum.cu", begin, (columns, len(parts)), (across, down), given, shared)
+    given = (matrix, parts, *int32s(packed), *int64s(rows, width))
+    launch(
+        xp, "row_sum.cu", f"row_sum_begin_{type_name(matrix.dtype)}", (columns, count), (across, down), given, shared
+    )
 
     columns, across, down = _block(width)
-    given = (parts, out, np.int32(accumulate), np.int64(len(parts)), sizes[1])
-    launch(xp, "row_sum.cu", end, (columns, 1), (across, down), given, THREADS * wide.itemsize)
+    given = (parts, out, *int32s(accumulate), *int64s(count, width))
+    shared = THREADS * wide.itemsize
+    launch(xp, "row_sum.cu", f"row_sum_end_{type_name(out.dtype)}", columns, (across, down), given, shared)
 
 
+@lru_cache(maxsize=256)
 def _block(groups: int) -> tuple[int, int, int]:
     """Blocks beside each other over so many groups of columns, and the threads of one: across, and down the rows."""
     across = min(ACROSS, 1 << max(groups - 1, 0).bit_length())

@@ -76,9 +76,8 @@ class BatchNorm(Layer):
         return context, dy
 
     def backward_weights(self, context: Kept, dy: Array, accumulate: bool = False) -> None:
-        for name, total in zip(("bias", "gain"), self.prepare_backward(context, dy)[0].sums, strict=True):
-            gradient = self.gradients[name]
-            gradient[...] = gradient + total if self.adds(name, accumulate) else total
+        adds = self.adds("bias", accumulate), self.adds("gain", accumulate)
+        ops.store_sums(self.prepare_backward(context, dy)[0].sums, self.gradients["bias"], self.gradients["gain"], adds)
 
     def backward_input(self, context: Kept, dy: Array) -> Array:
         sums = self.prepare_backward(context, dy)[0].sums

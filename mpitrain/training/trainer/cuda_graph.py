@@ -58,6 +58,11 @@ class GraphedPasses(Passes):
         finally:
             stage.parts = parts
 
+    def _finished(self, samples: float, number: int, unit: str) -> None:
+        """Take note that a microbatch's whole backward is done, which `Graphed` reports once."""
+        self.computed(sum(self.replica.unit_flops.values()) * samples)
+        self.gradients.all_finished(number)
+
 
 @dataclass
 class Recorded:
@@ -69,7 +74,6 @@ class Recorded:
         summands: What modules add to the loss.
         context: That of the forward, until the backward is recorded.
         dy: The gradient of the output; for `DeferredLogits`, that of the head's input.
-        units: The units that the backward finishes, in its order.
     """
 
     given: Any
@@ -80,7 +84,6 @@ class Recorded:
     context: Any = None
     dy: Any = None
     backward: Any = None
-    units: list[str] = field(default_factory=list)
 
 
 class Graphed(Wrapper):
@@ -129,11 +132,16 @@ class Graphed(Wrapper):
         input_gradient: bool = True,
         later: Any = None,
     ) -> None:
-        """Write the gradients of the parameters, at once. Arguments: see `Layer.backward`."""
+        """Write the gradients of the parameters, and then call `finished("")`. Arguments: see `Layer.backward`."""
         recorded, own = context
         if recorded is None:
-            self.layer.backward(own, dy, accumulate, finished, False)
-            return
+            self.layer.backward(own, dy, accumulate, None, False)
+        else:
+            self._launch_backward(recorded, own, dy, accumulate)
+        if finished is not None:
+            finished("")
+
+    def _launch_backward(self, recorded: Recorded, own: DeferredLogits | None, dy: Any, accumulate: bool) -> None:
         if own is not None:
             dy = own.backward(accumulate, None, own.head.input_gradient, None)
         if recorded.backward is None:
@@ -144,9 +152,6 @@ class Graphed(Wrapper):
         else:
             raise UsageError("graphs: the loss reads other outputs than before, expected the same in each step")
         self._is_in_use = False
-        if finished is not None:
-            for unit in recorded.units:
-                finished(unit)
 
     def _record_forward(self, recorded: Recorded) -> None:
         before = len(self._terms.summands)
@@ -160,7 +165,7 @@ class Graphed(Wrapper):
             recorded.output.skip_backward(dy)
             dy = None
         context, recorded.context = recorded.context, None
-        arguments = context, dy, accumulate, recorded.units.append, False
+        arguments = context, dy, accumulate, None, False
         recorded.backward, _ = self._record(recorded, self.layer.backward, *arguments)
 
     def _record(self, recorded: Recorded, work: Callable[..., Any], *arguments: Any) -> tuple[Any, Any]:
