@@ -11,28 +11,32 @@
 
 constexpr int BLOCK = 8;  // numbers that one counter serves
 
-// `counters` has the step, and then the number of each row's sample.
+// `counters` has the step, and then the number of each sample. A row is a sample, unless samples are packed: then it is
+// position origins[row] % length of sample origins[row] / length, and may begin in the midst of a block.
 template <typename T>
 __device__ void dropout(const T *x, const long long *counters, T *out, unsigned int level, unsigned int key0,
                         unsigned int key1, wide<T> scale, int packed, long long rows, long long width,
-                        unsigned int first_block) {
+                        unsigned int first_block, const int *origins, int length) {
     const unsigned int step = counters[0];
-    const long long blocks = (width + BLOCK - 1) / BLOCK, threads = gridDim.x * (long long)blockDim.x;
+    const long long blocks = (width + BLOCK - 1) / BLOCK + (origins && width % BLOCK);
+    const long long threads = gridDim.x * (long long)blockDim.x;
     for (long long i = blockIdx.x * (long long)blockDim.x + threadIdx.x; i < rows * blocks; i += threads) {
-        const long long row = i / blocks, block = i - row * blocks, start = row * width + block * BLOCK;
-        const unsigned long long sample = counters[1 + row];
-        const unsigned int place = first_block + (unsigned int)block;
+        const long long row = i / blocks, block = i - row * blocks;
+        const long long before = origins ? origins[row] % length * width : 0;  // numbers of the same sample
+        const long long column = block * BLOCK - before % BLOCK, start = row * width + column;
+        const unsigned long long sample = counters[1 + (origins ? origins[row] / length : row)];
+        const unsigned int place = first_block + (unsigned int)(before / BLOCK + block);
+        const auto in_row = [&](int k) { return column + k >= 0 && column + k < width; };
         const Words words = philox({{place, (unsigned int)sample, (unsigned int)(sample >> 32), step}}, key0, key1);
         const auto kept = [&](int k) { return (words.word[k / 2] >> 16 * (k % 2) & 0xffffu) >= level; };
         const auto taken = [&](T number, int k) { return kept(k) ? narrow<T>(widen(number) * scale) : narrow<T>(0); };
-        constexpr int length = Pack<T>::length;
         if (packed) {
 #pragma unroll
-            for (int first = 0; first < BLOCK; first += length) {
-                if (first + block * BLOCK < width) {
+            for (int first = 0; first < BLOCK; first += Pack<T>::length) {
+                if (in_row(first)) {
                     Pack<T> pack = *(const Pack<T> *)(x + start + first);
 #pragma unroll
-                    for (int k = 0; k < length; ++k)
+                    for (int k = 0; k < Pack<T>::length; ++k)
                         pack.numbers[k] = taken(pack.numbers[k], first + k);
                     *(Pack<T> *)(out + start + first) = pack;
                 }
@@ -40,7 +44,7 @@ __device__ void dropout(const T *x, const long long *counters, T *out, unsigned 
         } else {
 #pragma unroll
             for (int k = 0; k < BLOCK; ++k)
-                if (block * BLOCK + k < width)
+                if (in_row(k))
                     out[start + k] = taken(x[start + k], k);
         }
     }
@@ -49,8 +53,8 @@ __device__ void dropout(const T *x, const long long *counters, T *out, unsigned 
 #define KERNEL(NAME, T)                                                                                               \
     ENTRY(dropout_##NAME)(const T *x, const long long *counters, T *out, unsigned int level, unsigned int key0,       \
                           unsigned int key1, wide<T> scale, int packed, long long rows, long long width,              \
-                          unsigned int first_block) {                                                                 \
-        dropout(x, counters, out, level, key0, key1, scale, packed, rows, width, first_block);                        \
+                          unsigned int first_block, const int *origins, int length) {                                 \
+        dropout(x, counters, out, level, key0, key1, scale, packed, rows, width, first_block, origins, length);       \
     }
 
 KERNEL(float32, float)

@@ -10,6 +10,8 @@
 //
 // The sums over rows come in two stages, each in one order, so that they have the same bits every time: blocks of rows,
 // then the blocks. The NumPy twin is mpitrain/ops/normalise.py.
+//
+// Rows may come in groups with gaps between them, as the heads of queries do. dx may be dy itself.
 
 #include "entry.cuh"
 #include "numbers.cuh"
@@ -18,14 +20,28 @@
 
 constexpr int MOST_THREADS = 512;  // of a block: 128 registers each
 
+// The rows of an input and of a result. `group` rows lie side by side, and the strides lead from a group to the next.
+struct Rows {
+    long long count;
+    int width, group, x_stride, y_stride;
+
+    __device__ long long at(long long row, int stride) const {
+        return group == 1 ? row * stride : row / group * stride + row % group * width;
+    }
+    __device__ long long x(long long row) const { return at(row, x_stride); }
+    __device__ long long y(long long row) const { return at(row, y_stride); }  // also of dy and dx
+};
+
 template <typename T, int N, bool BLOCK>
-__device__ void forward(const T *x, const T *gain, const T *bias, T *y, wide<T> *mean, wide<T> *rstd, long long rows,
-                        int width, wide<T> eps) {
+__device__ void forward(const T *x, const T *gain, const T *bias, T *y, wide<T> *mean, wide<T> *rstd, wide<T> eps,
+                        Rows rows) {
     using W = wide<T>;
     const long long row = Team<BLOCK>::row();
-    if (row >= rows)
+    if (row >= rows.count)
         return;  // whole warps, or nobody
-    Part<T, N, BLOCK, 1> part{{x + row * width}, width / N};
+    const int width = rows.width;
+    y += rows.y(row);
+    Part<T, N, BLOCK, 1> part{{x + rows.x(row)}, width / N};
     part.keep();
     W middle = 0;
     if (mean) {
@@ -51,7 +67,7 @@ __device__ void forward(const T *x, const T *gain, const T *bias, T *y, wide<T> 
             for (int n = 0; n < N; ++n)
                 result[n] += widen(biases.numbers[n]);
         }
-        store<T, N>(y + row * width, first, result);
+        store<T, N>(y, first, result);
     });
     if (Team<BLOCK>::thread() == 0) {
         if (mean)
@@ -62,12 +78,14 @@ __device__ void forward(const T *x, const T *gain, const T *bias, T *y, wide<T> 
 
 template <typename T, int N, bool BLOCK>
 __device__ void backward(const T *x, const wide<T> *mean, const wide<T> *rstd, const T *gain, const T *dy, T *dx,
-                         long long rows, int width) {
+                         Rows rows) {
     using W = wide<T>;
     const long long row = Team<BLOCK>::row();
-    if (row >= rows)
+    if (row >= rows.count)
         return;
-    Part<T, N, BLOCK, 2> part{{x + row * width, dy + row * width}, width / N};
+    const int width = rows.width;
+    dx += rows.y(row);
+    Part<T, N, BLOCK, 2> part{{x + rows.x(row), dy + rows.y(row)}, width / N};
     part.keep();
     const W middle = mean ? mean[row] : W(0), scale = rstd[row];
     W sum = 0, product = 0;
@@ -88,26 +106,26 @@ __device__ void backward(const T *x, const wide<T> *mean, const wide<T> *rstd, c
             const W h = (numbers.of[0][n] - middle) * scale;
             result[n] = scale * (numbers.of[1][n] * widen(gains.numbers[n]) - sum - h * product);
         }
-        store<T, N>(dx + row * width, first, result);
+        store<T, N>(dx, first, result);
     });
 }
 
 // The first stage of the sums over rows: block (c, b) sums the columns of its 32 groups over every `gridDim.y`-th part of
 // the rows, its warps taking turns, and leaves two rows of `partial` (blocks, 2, width): dgain, dbias.
 template <typename T, int N>
-__device__ void sums(const T *x, const wide<T> *mean, const wide<T> *rstd, const T *dy, wide<T> *partial,
-                     long long rows, int width) {
+__device__ void sums(const T *x, const wide<T> *mean, const wide<T> *rstd, const T *dy, wide<T> *partial, Rows rows) {
     using W = wide<T>;
     constexpr int WARPS = 8;
     __shared__ W of_warp[WARPS][2][32 * N + 1];
     const int lane = threadIdx.x % 32, warp = threadIdx.x / 32, first = (blockIdx.x * 32 + lane) * N;
-    const long long share = (rows + gridDim.y - 1) / gridDim.y, begin = blockIdx.y * share;
-    const long long end = begin + share < rows ? begin + share : rows;
+    const int width = rows.width;
+    const long long share = (rows.count + gridDim.y - 1) / gridDim.y, begin = blockIdx.y * share;
+    const long long end = begin + share < rows.count ? begin + share : rows.count;
     W gains[N] = {}, biases[N] = {};
     if (first < width) {
 #pragma unroll 4  // so that several rows are on their way at once
         for (long long row = begin + warp; row < end; row += WARPS) {
-            const Group<T, N> numbers = fetch<T, N>(x + row * width, first), slopes = fetch<T, N>(dy + row * width, first);
+            const Group<T, N> numbers = fetch<T, N>(x + rows.x(row), first), slopes = fetch<T, N>(dy + rows.y(row), first);
             const W middle = mean ? mean[row] : W(0), scale = rstd[row];
 #pragma unroll
             for (int n = 0; n < N; ++n) {
@@ -133,21 +151,22 @@ __device__ void sums(const T *x, const wide<T> *mean, const wide<T> *rstd, const
     }
 }
 
-// The second stage: a thread for each of the 2 * width sums.
-template <typename W>
-__device__ void join(const W *partial, W *slopes, int blocks, int columns) {
+// The second stage: a thread for each number of dgain (y = 0) and of dbias (y = 1), either of which may be NULL.
+template <typename T>
+__device__ void join(const wide<T> *partial, T *gradient, bool adds, int blocks, int width) {
     const int column = blockIdx.x * blockDim.x + threadIdx.x;
-    if (column >= columns)
+    if (!gradient || column >= width)
         return;
-    W total = 0;
+    wide<T> total = 0;
     for (int block = 0; block < blocks; ++block)
-        total += partial[(long long)block * columns + column];
-    slopes[column] = total;
+        total += partial[(block * 2ll + blockIdx.y) * width + column];
+    gradient[column] = narrow<T>(adds ? widen(gradient[column]) + total : total);
 }
 
 template <typename T>
-__device__ bool in_packs(int width, const T *a, const T *b, const T *c, const T *d) {
-    return width % Pack<T>::length == 0 && aligned(a) && aligned(b) && aligned(c) && aligned(d);
+__device__ bool in_packs(Rows rows, const T *a, const T *b, const T *c, const T *d) {
+    const bool whole = (rows.width | rows.x_stride | rows.y_stride) % Pack<T>::length == 0;
+    return whole && aligned(a) && aligned(b) && aligned(c) && aligned(d);
 }
 
 // Which of the four ways a row goes, all threads alike.
@@ -162,34 +181,36 @@ __device__ bool in_packs(int width, const T *a, const T *b, const T *c, const T 
     else                                                                                                           \
         function<T, 1, false>(__VA_ARGS__);
 
+#define ROW_PARAMETERS long long count, int width, int group, int x_stride, int y_stride
+
 #define LAYER_NORM(DTYPE, T)                                                                                       \
     ENTRY(layer_norm_forward_##DTYPE, __launch_bounds__(MOST_THREADS))(                                            \
-        const T *x, const T *gain, const T *bias, T *y, wide<T> *mean, wide<T> *rstd, long long rows, int width,   \
-        wide<T> eps, int threads_of_row) {                                                                         \
-        EACH_WAY(T, in_packs(width, x, y, gain, bias), forward, x, gain, bias, y, mean, rstd, rows, width, eps)    \
+        const T *x, const T *gain, const T *bias, T *y, wide<T> *mean, wide<T> *rstd, wide<T> eps, ROW_PARAMETERS, \
+        int threads_of_row) {                                                                                      \
+        const Rows rows{count, width, group, x_stride, y_stride};                                                  \
+        EACH_WAY(T, in_packs(rows, x, y, gain, bias), forward, x, gain, bias, y, mean, rstd, eps, rows)            \
     }                                                                                                              \
     ENTRY(layer_norm_backward_##DTYPE, __launch_bounds__(MOST_THREADS))(                                           \
-        const T *x, const wide<T> *mean, const wide<T> *rstd, const T *gain, const T *dy, T *dx, long long rows,   \
-        int width, int threads_of_row) {                                                                           \
-        EACH_WAY(T, in_packs(width, x, dy, dx, gain), backward, x, mean, rstd, gain, dy, dx, rows, width)          \
+        const T *x, const wide<T> *mean, const wide<T> *rstd, const T *gain, const T *dy, T *dx, ROW_PARAMETERS,   \
+        int threads_of_row) {                                                                                      \
+        const Rows rows{count, width, group, x_stride, y_stride};                                                  \
+        EACH_WAY(T, in_packs(rows, x, dy, dx, gain), backward, x, mean, rstd, gain, dy, dx, rows)                  \
     }                                                                                                              \
     ENTRY(layer_norm_sums_##DTYPE, __launch_bounds__(256))(                                                        \
-        const T *x, const wide<T> *mean, const wide<T> *rstd, const T *dy, wide<T> *partial, long long rows,       \
-        int width, int packs) {                                                                                    \
+        const T *x, const wide<T> *mean, const wide<T> *rstd, const T *dy, wide<T> *partial, ROW_PARAMETERS,       \
+        int packs) {                                                                                               \
+        const Rows rows{count, width, group, x_stride, y_stride};                                                  \
         if (packs)                                                                                                 \
-            sums<T, Pack<T>::length>(x, mean, rstd, dy, partial, rows, width);                                     \
+            sums<T, Pack<T>::length>(x, mean, rstd, dy, partial, rows);                                            \
         else                                                                                                       \
-            sums<T, 1>(x, mean, rstd, dy, partial, rows, width);                                                   \
+            sums<T, 1>(x, mean, rstd, dy, partial, rows);                                                          \
+    }                                                                                                              \
+    ENTRY(layer_norm_join_##DTYPE)(                                                                                \
+        const wide<T> *partial, T *dgain, T *dbias, int adds_gain, int adds_bias, int blocks, int width) {         \
+        join(partial, blockIdx.y ? dbias : dgain, blockIdx.y ? adds_bias : adds_gain, blocks, width);              \
     }
 
 LAYER_NORM(float32, float)
 LAYER_NORM(float64, double)
 LAYER_NORM(float16, __half)
 LAYER_NORM(bfloat16, __nv_bfloat16)
-
-ENTRY(layer_norm_join_float32)(const float *partial, float *slopes, int blocks, int columns) {
-    join(partial, slopes, blocks, columns);
-}
-ENTRY(layer_norm_join_float64)(const double *partial, double *slopes, int blocks, int columns) {
-    join(partial, slopes, blocks, columns);
-}

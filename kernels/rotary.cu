@@ -2,7 +2,8 @@
 // 2021, equation 34). A thread turns one pair of all heads at its position: the angle, in double precision since float
 // would lose a thousandth of a turn at position 10,000, is computed once for all of them.
 //
-// Row r of `rows` starts at x + r * stride and stands at position start + r % length.
+// Row r of `rows` starts at x + r * stride and stands at position start + r % length. For packed samples,
+// origins[r] takes the place of r there.
 // The first `pairs` pairs are turned and multiplied by `factor`; the others stay.
 // The NumPy twin is mpitrain/ops/rotary.py.
 
@@ -10,13 +11,13 @@
 #include "numbers.cuh"
 
 template <typename T>
-__device__ void rotate(T *x, long long rows, int length, int heads, int width, long long stride,
+__device__ void rotate(T *x, const int *origins, long long rows, int length, int heads, int width, long long stride,
                        const double *frequencies, int pairs, double factor, int back, long long start) {
     const long long threads = gridDim.x * (long long)blockDim.x;
     for (long long i = blockIdx.x * (long long)blockDim.x + threadIdx.x; i < rows * pairs; i += threads) {
         const long long row = i / pairs;
         const int pair = i % pairs;
-        const double angle = (start + row % length) * frequencies[pair];
+        const double angle = (start + (origins ? origins[row] : row) % length) * frequencies[pair];
         const wide<T> cosine = factor * cos(angle), sine = (back ? -factor : factor) * sin(angle);
         T *numbers = x + row * stride + 2 * pair;
         for (int head = 0; head < heads; ++head, numbers += width) {
@@ -28,10 +29,10 @@ __device__ void rotate(T *x, long long rows, int length, int heads, int width, l
 }
 
 #define ROTARY(DTYPE, T)                                                                                           \
-    ENTRY(rotary_##DTYPE)(T *x, long long rows, int length, int heads, int width,                                  \
+    ENTRY(rotary_##DTYPE)(T *x, const int *origins, long long rows, int length, int heads, int width,              \
                           long long stride, const double *frequencies, int pairs,                                  \
                           double factor, int back, long long start) {                                              \
-        rotate(x, rows, length, heads, width, stride, frequencies, pairs, factor, back, start);                    \
+        rotate(x, origins, rows, length, heads, width, stride, frequencies, pairs, factor, back, start);           \
     }
 
 ROTARY(float32, float)

@@ -6,6 +6,7 @@ from typing import Any
 
 from mpitrain.array import Array, namespace
 from mpitrain.ops.attention import Variant
+from mpitrain.ops.gather import Origins
 
 Heads = tuple[Array, Array, Array]
 """Queries, keys and values, or their gradients: each (batch, positions, heads, width of a head)."""
@@ -24,6 +25,8 @@ class Positions:
 
     A subclass reaches the other pieces.
     """
+
+    origins: Origins | None = None  # of packed samples on a device, whose kernels take all pieces in one launch
 
     def __init__(self, length: int, pieces: Sequence[range]):
         self.length, self.pieces = length, pieces

@@ -17,6 +17,7 @@ import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import lru_cache
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -26,7 +27,8 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
-from mpitrain.ops.launch import THREADS, blocks, in_packs, launch, type_name
+from mpitrain.ops.gather import Origins
+from mpitrain.ops.launch import NULL, THREADS, blocks, in_packs, launch, type_name
 
 # Philox4x32-10: random numbers by counting (Salmon et al. 2011, "Parallel random numbers: as easy as 1, 2, 3").
 #
@@ -63,6 +65,7 @@ def philox(counter: np.ndarray, key: tuple[int, int] | np.ndarray) -> np.ndarray
     return words
 
 
+@lru_cache(maxsize=4096, typed=True)
 def philox_key(seed: int, path: str) -> tuple[int, int]:
     """A key for one layer's numbers in one run, the same in every process."""
     digest = hashlib.sha256(f"{seed} {path}".encode()).digest()
@@ -122,6 +125,7 @@ class Places(NamedTuple):
     key: tuple[int, int]
     counters: Array  # see `counters_on_device`
     first: int
+    origins: Origins | None
 
 
 def drop_level(p: float) -> int:
@@ -129,17 +133,27 @@ def drop_level(p: float) -> int:
     return round(p * LEVELS)
 
 
-def dropout(x: Array, level: int, key: tuple[int, int], samples: Array, step: int, out: Array, first: int = 0) -> Any:
+def dropout(
+    x: Array,
+    level: int,
+    key: tuple[int, int],
+    samples: Array,
+    step: int,
+    out: Array,
+    first: int = 0,
+    origins: Origins | None = None,
+) -> Any:
     """out = x with each number 0 with probability level / 2^16, else scaled up by what is missing.
 
     `x` (batch, ...) is contiguous, `samples` (batch,) int64, on the host or x's device. Returns what `dropout_backward`
     is to be given: the mask, or what to draw again. If the rows are parts of samples, they begin at the block `first`.
+    On a device, `x` may be packed samples (1, positions, ...) with these `origins`.
     """
     xp = namespace(x)
     kept = (
         kept_bits(math.prod(x.shape[1:]), level, key, samples, step, first)
         if xp is np
-        else Places(key, counters_on_device(xp, samples, step), first)
+        else Places(key, counters_on_device(xp, samples, step), first, origins)
     )
     dropout_backward(kept, x, level, out)
     return kept
@@ -229,15 +243,10 @@ class WeightDropout(NamedTuple):
 
 
 def _on_gpu(places: Places, dy: Array, level: int, scale: float, out: Array) -> None:
-    xp, rows = namespace(dy), len(dy)
-    dy, width = xp.ascontiguousarray(dy), math.prod(dy.shape[1:])
-    packed = in_packs(width, dy, out)
-    launch(
-        xp,
-        "dropout.cu",
-        f"dropout_{type_name(dy.dtype)}",
-        blocks(dy, rows * -(-width // BLOCK)),
-        THREADS,
-        (dy, places.counters, out, *map(np.uint32, (level, *places.key)), wide_type(dy.dtype).type(scale))
-        + (np.int32(packed), np.int64(rows), np.int64(width), np.uint32(places.first)),
-    )
+    xp, (origins, length) = namespace(dy), places.origins or (NULL, 1)
+    rows, *rest = dy.shape if places.origins is None else dy.shape[1:]
+    dy, width = xp.ascontiguousarray(dy), math.prod(rest)
+    draws = (*map(np.uint32, (level, *places.key)), wide_type(dy.dtype).type(scale))
+    sizes = (np.int32(in_packs(width, dy, out)), np.int64(rows), np.int64(width), np.uint32(places.first))
+    args = (dy, places.counters, out, *draws, *sizes, origins, np.int32(length))
+    launch(xp, "dropout.cu", f"dropout_{type_name(dy.dtype)}", blocks(dy, rows * -(-width // BLOCK)), THREADS, args)

@@ -11,9 +11,13 @@ With h = (x - mean) rstd, the row before gain and bias, and s = dy gain:
 
 In NumPy tiles of rows go through all passes while they are in the cache. The twins are kernels/layer_norm.cu and
 kernels/native/layer_norm.c.
+
+The functions for a device also take a view of some heads, (batch, length, heads, width of a head), in the place of a
+matrix. Its positions must be evenly spaced. A row is then one head, or all heads of a position: as long as the gain.
 """
 
-from types import ModuleType
+import math
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -49,14 +53,12 @@ def normalise(
     y has the dtype of x, the statistics are (rows,) in float32, or float64 if x is. They come from the row itself less
     its mean, not from a mean of squares, which would cancel.
     """
-    xp, (rows, width) = namespace(x), x.shape
-    wide = wide_type(x.dtype)
-    y, rstd = empty(x.shape, x.dtype, xp), empty((rows,), wide, xp)
-    mean = empty((rows,), wide, xp) if centred else None
+    y = empty(x.shape, x.dtype, xp := namespace(x))
     if xp is not np:
-        arrays = (x, gain, _or_null(bias), y, _or_null(mean), rstd)
-        _launch_on_rows(xp, "forward", x, (*arrays, np.int64(rows), np.int32(width), wide.type(eps)))
-        return y, mean, rstd
+        return y, *normalise_on_device(x, gain, bias, eps, centred, y)
+    (rows, width), wide = x.shape, wide_type(x.dtype)
+    rstd = empty((rows,), wide)
+    mean = empty((rows,), wide) if centred else None
     if kernels := compiled(x, gain, bias):
         kernels.layer_norm(x, gain, bias, y, mean, rstd, eps)
         return y, mean, rstd
@@ -128,38 +130,89 @@ def _tiles(rows: int, width: int) -> list[slice]:
     return [slice(start, start + height) for start in range(0, rows, height)]
 
 
+def normalise_on_device(
+    x: Array, gain: Array, bias: Array | None, eps: float, centred: bool, y: Array
+) -> tuple[Array | None, Array]:
+    """Write the normalised rows of `x` into `y`, and return their mean and rstd as `normalise` does."""
+    xp, plan = namespace(x), _plan(x.shape, x.dtype, len(gain), x.strides, y.strides)
+    rstd = xp.empty(plan.rows, plan.wide)
+    mean = xp.empty(plan.rows, plan.wide) if centred else None
+    args = (x, gain, _or_null(bias), y, _or_null(mean), rstd, plan.wide.type(eps), *plan.sizes, plan.threads_of_row)
+    launch(xp, FILE, f"layer_norm_forward_{type_name(x.dtype)}", plan.blocks, plan.threads, args)
+    return mean, rstd
+
+
+def input_gradient_on_device(x: Array, mean: Array | None, rstd: Array, gain: Array, dy: Array, dx: Array) -> None:
+    """Write the gradient of `x` into `dx`, which has the strides of `dy` and may be `dy` itself."""
+    plan = _plan(x.shape, x.dtype, len(gain), x.strides, dy.strides)
+    args = (x, _or_null(mean), rstd, gain, dy, dx, *plan.sizes, plan.threads_of_row)
+    launch(namespace(x), FILE, f"layer_norm_backward_{type_name(x.dtype)}", plan.blocks, plan.threads, args)
+
+
+def partial_sums_on_device(x: Array, mean: Array | None, rstd: Array, width: int, dy: Array) -> Array:
+    """Return the gradients of gain and bias for some parts of the rows, (parts, 2, width). See `join_sums`."""
+    xp, plan = namespace(x), _plan(x.shape, x.dtype, width, x.strides, dy.strides)
+    packs = in_packs(plan.divisor, x, dy)
+    tiles = -(-units_of(width, x, packs) // 32)
+    parts = max(1, min(-(-plan.rows // ROWS_OF_BLOCK), MOST_BLOCKS // tiles, MOST_PARTS))
+    partial = xp.empty((parts, 2, width), plan.wide)
+    args = (x, _or_null(mean), rstd, dy, partial, *plan.sizes, np.int32(packs))
+    launch(xp, FILE, f"layer_norm_sums_{type_name(x.dtype)}", (tiles, parts), 256, args)
+    return partial
+
+
+def join_sums(partial: Array, dgain: Array | None, dbias: Array | None, adds: tuple[bool, bool]) -> None:
+    """Sum the parts of `partial` into `dgain` and `dbias`, which have one type. `adds` says for each whether to add."""
+    if (some := dbias if dgain is None else dgain) is None:
+        return
+    parts, _, width = partial.shape
+    partial = partial.astype(wide_type(some.dtype), copy=False)
+    args = (partial, _or_null(dgain), _or_null(dbias), *map(np.int32, (*adds, parts, width)))
+    launch(namespace(some), FILE, f"layer_norm_join_{type_name(some.dtype)}", (-(-width // 256), 2), 256, args)
+
+
 def _backward_on_device(
     x: Array, mean: Array | None, rstd: Array, gain: Array, dy: Array, of_input: bool, of_weights: bool
 ) -> Slopes:
-    xp, (rows, width), wide = namespace(x), x.shape, rstd.dtype
+    xp = namespace(x)
     dx = dgain = dbias = None
     if of_input:
         dx = empty(x.shape, x.dtype, xp)
-        arrays = (x, _or_null(mean), rstd, gain, dy, dx)
-        _launch_on_rows(xp, "backward", x, (*arrays, np.int64(rows), np.int32(width)))
+        input_gradient_on_device(x, mean, rstd, gain, dy, dx)
     if of_weights:
-        packs = in_packs(width, x, dy)
-        tiles = -(-units_of(width, x, packs) // 32)
-        parts = max(1, min(-(-rows // ROWS_OF_BLOCK), MOST_BLOCKS // tiles, MOST_PARTS))
-        partial, slopes = empty((parts, 2, width), wide, xp), empty((2, width), wide, xp)
-        args = (x, _or_null(mean), rstd, dy, partial, np.int64(rows), np.int32(width), np.int32(packs))
-        launch(xp, FILE, f"layer_norm_sums_{type_name(x.dtype)}", (tiles, parts), 256, args)
-        joined = (partial, slopes, np.int32(parts), np.int32(2 * width))
-        launch(xp, FILE, f"layer_norm_join_{type_name(wide)}", -(-2 * width // 256), 256, joined)
-        dgain, dbias = slopes
+        dgain, dbias = empty((2, len(gain)), rstd.dtype, xp)
+        join_sums(partial_sums_on_device(x, mean, rstd, len(gain), dy), dgain, dbias, (False, False))
     return Slopes(dx, dgain, dbias)
 
 
-def _launch_on_rows(xp: ModuleType, name: str, x: Array, args: tuple[Any, ...]) -> None:
-    """One of the kernels that give each row to a warp or, if it is too long, to a block."""
-    rows, width = x.shape
-    held = HELD // wide_type(x.dtype).itemsize
+class _Plan(NamedTuple):
+    """What the launches over some rows share. A row goes to a warp or, if it is too long, to a block."""
+
+    rows: int
+    wide: np.dtype[Any]
+    sizes: tuple[np.integer[Any], ...]  # the kernels' `Rows`
+    divisor: int  # of the width and the strides
+    blocks: int
+    threads: int
+    threads_of_row: np.int32
+
+
+@lru_cache(maxsize=256)
+def _plan(shape: tuple[int, ...], dtype: np.dtype[Any], width: int, *strides: tuple[int, ...]) -> _Plan:
+    """Plan the launches over an input and a result with these `strides`."""
+    rows, wide = math.prod(shape) // width, wide_type(dtype)
+    if len(shape) == 2:
+        group, steps = 1, [width, width]
+    else:
+        group, steps = shape[2] * shape[3] // width, [own[1] // dtype.itemsize for own in strides]
+    held = HELD // wide.itemsize
     if width <= 32 * held:
         of_row, blocks, threads = 32, -(-rows // WARPS), 32 * WARPS
     else:
         of_row = threads = min(MOST_THREADS, -(-width // (32 * held)) * 32)
         blocks = rows
-    launch(xp, FILE, f"layer_norm_{name}_{type_name(x.dtype)}", blocks, threads, (*args, np.int32(of_row)))
+    sizes = (np.int64(rows), *map(np.int32, (width, group, *steps)))
+    return _Plan(rows, wide, sizes, math.gcd(width, *steps), blocks, threads, np.int32(of_row))
 
 
 def _or_null(array: Array | None) -> Any:

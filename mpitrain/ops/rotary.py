@@ -18,7 +18,8 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.ops.cast import is_half
-from mpitrain.ops.launch import THREADS, blocks, launch, type_name
+from mpitrain.ops.gather import Origins
+from mpitrain.ops.launch import NULL, THREADS, blocks, launch, type_name
 
 SHARED_LENGTH = 128  # sequences whose lengths round up to the same multiple of it share their table of turns
 
@@ -44,15 +45,21 @@ class Rotary:
         if not self.frequencies or not all(map(math.isfinite, (*self.frequencies, factor))):
             raise ValueError(f"rotary positions: expected at least one frequency and only finite numbers, found {self}")
 
+    def __hash__(self) -> int:
+        return hash((len(self.frequencies), self.frequencies[-1], self.factor))  # each call asks, and all take long
+
     def __repr__(self) -> str:
         checksum = zlib.crc32(np.array(self.frequencies, "<f4").tobytes())  # the last bits depend on the machine
         return f"Rotary({len(self.frequencies)} frequencies with checksum {checksum:08x}, factor={self.factor:g})"
 
 
-def rotate(x: Array, rotary: float | Rotary, back: bool = False, start: int = 0) -> None:
+def rotate(
+    x: Array, rotary: float | Rotary, back: bool = False, start: int = 0, origins: Origins | None = None
+) -> None:
     """Turn x (batch, length, heads, width) in place, position p of `length` by `start` + p steps.
 
-    `rotary` may be the base of the usual frequencies. With `back`, turn a gradient the other way.
+    `rotary` may be the base of the usual frequencies. With `back`, turn a gradient the other way. On a
+    device, the `origins` of packed samples give the positions.
 
     x may be a view of an array (batch, length, ...) whose heads lie one behind the other. Raises ValueError for an odd
     width.
@@ -62,10 +69,12 @@ def rotate(x: Array, rotary: float | Rotary, back: bool = False, start: int = 0)
         raise ValueError(f"rotary positions need heads of even width, found {width}")
     if xp is not np:
         if x.size:
-            sizes = (np.int64(batch * length), np.int32(length), np.int32(heads), np.int32(width))
-            frequencies = _on_device(xp, x.device.id, rotary, width)
-            turning = (frequencies, np.int32(len(frequencies)), np.float64(_factor(rotary)))
-            args = (x, *sizes, np.int64(x.strides[1] // x.itemsize), *turning, np.int32(back), np.int64(start))
+            rows, length = (NULL, length) if origins is None else origins
+            args = (
+                x,
+                rows,
+                *_arguments(xp, x.device.id, x.shape, x.strides[1] // x.itemsize, length, rotary, back, start),
+            )
             launch(xp, "rotary.cu", f"rotary_{type_name(x.dtype)}", blocks(x, x.size // (2 * heads)), THREADS, args)
         return
     rows = x.reshape(batch, length, heads * width)
@@ -91,6 +100,25 @@ def _turns(start: int, length: int, heads: int, width: int, rotary: float | Rota
     turns = np.ones((length, width // 2), kind)
     turns[:, : angles.shape[1]] = _factor(rotary) * np.exp((-1j if back else 1j) * angles)
     return np.tile(turns, heads)
+
+
+@lru_cache(maxsize=64)
+def _arguments(
+    xp: ModuleType,
+    device: int,
+    shape: tuple[int, ...],
+    stride: int,
+    length: int,
+    rotary: float | Rotary,
+    back: bool,
+    start: int,
+) -> tuple[Any, ...]:
+    """Return the kernel's arguments from `rows` on. All blocks of a model have the same."""
+    batch, positions, heads, width = shape
+    frequencies = _on_device(xp, device, rotary, width)
+    sizes = (np.int64(batch * positions), np.int32(length), np.int32(heads), np.int32(width), np.int64(stride))
+    turning = (frequencies, np.int32(len(frequencies)), np.float64(_factor(rotary)))
+    return *sizes, *turning, np.int32(back), np.int64(start)
 
 
 @cache

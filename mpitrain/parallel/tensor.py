@@ -37,6 +37,7 @@ from mpitrain.nn.layers.lora import A, B
 from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.modules.recording import named
 from mpitrain.ops.cast import wide_type
+from mpitrain.ops.dropout import counters_on_device
 from mpitrain.ops.embedding import check_ids
 from mpitrain.ops.matmul import as_rows
 from mpitrain.world import World
@@ -200,12 +201,14 @@ class HeadParallelAttention(Attention):
         if call.mask is not None:
             call = call._replace(mask=self._group.gather(call.mask, call.counts))
         if call.training and self.dropout and call.samples is not None:
-            call = call._replace(samples=self._group.gather(namespace(x).asarray(call.samples, np.int64), call.counts))
+            xp, own = namespace(x), call.samples
+            own = np.asarray(own, np.int64) if xp is np else counters_on_device(xp, own, call.step)[1:]
+            call = call._replace(samples=self._group.gather(own, call.counts))
         return super().forward(x, call)
 
-    def _head_numbers(self, xp: Any) -> Array:
-        every = self._whole._head_numbers(xp).reshape(self.queries_a_key, -1)
-        return xp.ascontiguousarray(every[:, slice(*self._own)]).reshape(-1)
+    def _head_numbers(self) -> tuple[int, ...]:
+        firsts = range(0, self._whole.heads, self._whole.key_heads)
+        return tuple(first + own for first in firsts for own in range(*self._own))
 
 
 class ColumnParallelRMSNorm(Layer):

@@ -1,8 +1,10 @@
 """Multi-head self-attention (Vaswani et al. 2017): every position takes from those that it may see."""
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from copy import copy
+from functools import cache
+from types import ModuleType
 from typing import Any, NamedTuple, Self
 
 import numpy as np
@@ -11,12 +13,13 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Call, Layer, Parameter
+from mpitrain.nn.layers.layer_norm import LayerNorm, RMSNorm
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.notes import notes_on
 from mpitrain.nn.parts import bound_part, names_within, parameters_of_parts
 from mpitrain.nn.positions import Heads, Positions, spans
 from mpitrain.ops.attention import Variant, attention, attention_backward, band_of, pairs_seen
-from mpitrain.ops.dropout import LEVELS, WeightDropout, drop_level, philox_key
+from mpitrain.ops.dropout import LEVELS, WeightDropout, counters_on_device, drop_level, philox_key
 from mpitrain.ops.rotary import Rotary, rotate
 
 NORMS = ("q_norm", "k_norm")
@@ -163,11 +166,11 @@ class Attention(Layer):
             raise ValueError(f"expected an input (batch, length, {self.width}), found {x.shape}")
         contexts, mask = {}, call.mask
         qkv, contexts["qkv"] = bound_part(self, "qkv").forward(x, call)
-        q, k, v = self._split(qkv)
-        for name, heads in self._normalised(qkv):
-            y, contexts[name] = bound_part(self, name).forward(self._norm_rows(heads), call)
-            heads[...] = y.reshape(heads.shape)
-        self._rotate(qkv, call.positions, start=0 if call.cache is None else call.cache.length)
+        turned, v = self._turned_and_values(qkv)
+        if NORMS[0] in self.parts:
+            turned = self._normalised(turned, call, contexts)
+        self._rotate(turned, call.positions, start=0 if call.cache is None else call.cache.length)
+        heads = q, k, v = *self._queries_and_keys(turned), v
         variant = Variant(self.window, self.cap, self._weight_dropout(qkv, call))
         if call.cache is not None:
             k, v = call.cache.extended(self.path, self._repeated(k), self._repeated(v), self.window)
@@ -177,7 +180,7 @@ class Attention(Layer):
         else:
             mixed, logsumexp = call.positions.attend(self, (q, k, v), mask, variant)
         y, contexts["out"] = bound_part(self, "out").forward(mixed.reshape(*q.shape[:2], self.heads * self.each), call)
-        return y, (contexts, qkv, mixed, logsumexp, mask, variant, call.positions)
+        return y, (contexts, heads, mixed, logsumexp, mask, variant, call.positions)
 
     def attend(self, heads: Heads, mask: Array | None, causal: bool, variant: Variant) -> tuple[Array, Array]:
         """Let some queries attend to some keys.
@@ -209,9 +212,10 @@ class Attention(Layer):
         """
         (q, k, v), (dq, *shared) = heads, gradients
         k, v = self._repeated(k), self._repeated(v)
-        dk, dv = shared if self.queries_a_key == 1 else empty((2, *k.shape), k.dtype, namespace(k))
+        is_repeated = k is not heads[1]
+        dk, dv = empty((2, *k.shape), k.dtype) if is_repeated else shared
         attention_backward(q, k, v, *result, (dq, dk, dv), self.scale, causal, mask, variant)
-        if self.queries_a_key > 1:
+        if is_repeated:
             for total, repeated in zip(shared, (dk, dv), strict=True):
                 self._sum_repeats(repeated, total)
 
@@ -219,23 +223,21 @@ class Attention(Layer):
         """Go back as far as the gradients of queries, keys and values."""
         if isinstance(context, Prepared):
             return context, dy
-        contexts, qkv, mixed, logsumexp, mask, variant, positions = context
-        prepared = {}
-
-        def back_through(name: str, gradient: Array) -> Array:
-            part = bound_part(self, name)
-            prepared[name] = part.prepare_backward(contexts[name], gradient)
-            return part.backward_input(*prepared[name])
-
-        result = mixed, logsumexp, back_through("out", dy).reshape(mixed.shape)
-        dqkv = empty(qkv.shape, dy.dtype, namespace(dy))
+        contexts, heads, mixed, logsumexp, mask, variant, positions = context
+        out = bound_part(self, "out")
+        prepared = {"out": out.prepare_backward(contexts["out"], dy)}
+        result = mixed, logsumexp, out.backward_input(*prepared["out"]).reshape(mixed.shape)
+        dqkv = empty((*mixed.shape[:2], (self.heads + 2 * self.key_heads) * self.each), dy.dtype, namespace(dy))
+        turned, dv = self._turned_and_values(dqkv)
+        gradients = *self._queries_and_keys(turned), dv
         if positions is None:
-            self.attend_backward(self._split(qkv), mask, self.causal, variant, result, self._split(dqkv))
+            self.attend_backward(heads, mask, self.causal, variant, result, gradients)
         else:
-            positions.attend_backward(self, self._split(qkv), mask, variant, result, self._split(dqkv))
-        self._rotate(dqkv, positions, back=True)
-        for name, heads in self._normalised(dqkv):
-            heads[...] = back_through(name, self._norm_rows(heads)).reshape(heads.shape)
+            positions.attend_backward(self, heads, mask, variant, result, gradients)
+        self._rotate(turned, positions, back=True)
+        if NORMS[0] in self.parts:
+            for name, gradient in zip(NORMS, gradients, strict=False):
+                prepared[name] = self._back_through_norm(name, contexts[name], gradient)
         prepared["qkv"] = bound_part(self, "qkv").prepare_backward(contexts["qkv"], dqkv)
         return Prepared(prepared), dy
 
@@ -254,20 +256,50 @@ class Attention(Layer):
         qkv, mixed = ((*x_shape[:2], width) for width in (self.parts["qkv"].outputs, self.parts["out"].inputs))
         return {"qkv": (x_shape, qkv), "out": (mixed, x_shape)}
 
-    def _head_numbers(self, xp: Any) -> Array:
-        """Return the number that each head of the queries has in the whole layer."""
-        return xp.arange(self.heads, dtype=np.int64)
+    def _head_numbers(self) -> Sequence[int]:
+        """Return the number that each head of the queries has in the whole layer, as a range or a tuple."""
+        return range(self.heads)
 
     def _weight_dropout(self, qkv: Array, call: Call) -> WeightDropout | None:
-        if not (call.training and drop_level(self.dropout)):
+        if not (call.training and (level := drop_level(self.dropout))):
             return None
-        xp, key = namespace(qkv), philox_key(call.seed, self.path)
-        samples = xp.asarray(np.arange(len(qkv)) if call.samples is None else call.samples, np.int64)
-        return WeightDropout(drop_level(self.dropout), key, call.step, samples, self._head_numbers(xp))
+        xp, samples = namespace(qkv), np.arange(len(qkv)) if call.samples is None else call.samples
+        if xp is np:
+            samples, heads = np.asarray(samples, np.int64), np.array(self._head_numbers(), np.int64)
+        else:
+            samples = counters_on_device(xp, samples, call.step)
+            heads = _on_device(xp, qkv.device.id, self._head_numbers())
+        return WeightDropout(level, philox_key(call.seed, self.path), call.step, samples, heads)
 
-    def _normalised(self, qkv: Array) -> list[tuple[str, Array]]:
-        """Return the name of each norm with a view of its heads."""
-        return list(zip(NORMS, self._split(qkv), strict=False)) if NORMS[0] in self.parts else []
+    def _norms_take_views(self, heads: Array) -> bool:
+        """Return whether the norms read and write heads where they are. Else they get a copy."""
+        return namespace(heads) is not np and all(type(self.parts[name]) in (LayerNorm, RMSNorm) for name in NORMS)
+
+    def _normalised(self, raw: Array, call: Call, contexts: dict[str, Any]) -> Array:
+        """Return the heads of queries and keys after their norms, whose `contexts` are added.
+
+        The backward needs them as they were before, too. So either the result is new, or it replaces them once the
+        norms have a copy.
+        """
+        norms: list[Any] = [bound_part(self, name) for name in NORMS]
+        if not self._norms_take_views(raw):
+            for name, norm, heads in zip(NORMS, norms, self._queries_and_keys(raw), strict=True):
+                y, contexts[name] = norm.forward(self._norm_rows(heads), call)
+                heads[...] = y.reshape(heads.shape)
+            return raw
+        result = empty(raw.shape, raw.dtype, namespace(raw))
+        for name, norm, x, y in zip(NORMS, norms, *map(self._queries_and_keys, (raw, result)), strict=True):
+            contexts[name] = norm._forward_into(x, y)
+        return result
+
+    def _back_through_norm(self, name: str, context: Any, gradient: Array) -> tuple[Any, Array]:
+        """Overwrite the `gradient` of a norm's result with that of its input. Return what the norm has prepared."""
+        norm: Any = bound_part(self, name)
+        if self._norms_take_views(gradient):
+            return norm._backward_into(context, gradient, gradient), gradient
+        prepared: tuple[Any, Array] = norm.prepare_backward(context, self._norm_rows(gradient))
+        gradient[...] = norm.backward_input(*prepared).reshape(gradient.shape)
+        return prepared
 
     def _norm_rows(self, heads: Array) -> Array:
         """Return a contiguous copy of queries or keys, whose last axis has what is normalised together."""
@@ -275,22 +307,21 @@ class Attention(Layer):
         rows[...] = heads
         return rows.reshape(*heads.shape[:2], heads.shape[2] * self.each) if self.norm_all_heads else rows
 
-    def _heads(self, qkv: Array) -> Array:
-        """Return a view of the heads of queries, keys and values: (batch, length, all heads, width of a head)."""
-        return qkv.reshape(*qkv.shape[:2], self.heads + 2 * self.key_heads, self.each)
+    def _turned_and_values(self, qkv: Array) -> tuple[Array, Array]:
+        """Return views (batch, length, heads, width of a head): of queries and keys together, and of values."""
+        turned = self.heads + self.key_heads
+        heads = qkv.reshape(*qkv.shape[:2], turned + self.key_heads, self.each)
+        return heads[:, :, :turned], heads[:, :, turned:]
 
-    def _split(self, qkv: Array) -> tuple[Array, Array, Array]:
-        """Return views of queries, keys and values, (batch, length, heads, width of a head)."""
-        parts, values = self._heads(qkv), self.heads + self.key_heads
-        return parts[:, :, : self.heads], parts[:, :, self.heads : values], parts[:, :, values:]
+    def _queries_and_keys(self, turned: Array) -> tuple[Array, Array]:
+        return turned[:, :, : self.heads], turned[:, :, self.heads :]
 
-    def _rotate(self, qkv: Array, positions: Positions | None, start: int = 0, back: bool = False) -> None:
+    def _rotate(self, turned: Array, positions: Positions | None, start: int = 0, back: bool = False) -> None:
         """Turn queries and keys by their positions, if these are rotary. `start` is the first of a whole sequence."""
         if self.rotary is None:
             return
-        turned = self._heads(qkv)[:, :, : self.heads + self.key_heads]
-        if positions is None:
-            rotate(turned, self.rotary, back, start)
+        if positions is None or positions.origins is not None:
+            rotate(turned, self.rotary, back, start, None if positions is None else positions.origins)
             return
         for piece, span in spans(positions.pieces):
             part = turned[:, span].copy()
@@ -298,11 +329,11 @@ class Attention(Layer):
             turned[:, span] = part
 
     def _repeated(self, shared: Array) -> Array:
-        """Return keys or values with one head for each head of the queries."""
-        if shared.shape[2] == self.heads:
+        """Return keys or values with one head for each head of the queries. A device's kernels need no repeats."""
+        if shared.shape[2] == self.heads or namespace(shared) is not np:
             return shared
         batch, length, *head = shared.shape
-        repeated = empty((batch, length, self.queries_a_key, *head), shared.dtype, namespace(shared))
+        repeated = empty((batch, length, self.queries_a_key, *head), shared.dtype)
         repeated[...] = shared[:, :, None]
         return repeated.reshape(batch, length, self.heads, self.each)
 
@@ -311,6 +342,12 @@ class Attention(Layer):
         total[...] = repeated[:, :, : self.key_heads]
         for start in range(self.key_heads, self.heads, self.key_heads):
             total += repeated[:, :, start : start + self.key_heads]
+
+
+@cache
+def _on_device(xp: ModuleType, device: int, numbers: Sequence[int]) -> Array:
+    """Return the numbers of heads on a device. They stay there, since a CUDA graph may hold their address."""
+    return xp.asarray(np.array(numbers, np.int64))
 
 
 def _check_variant(

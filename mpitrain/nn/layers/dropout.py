@@ -41,6 +41,8 @@ class Dropout(Layer):
         y, key = empty(x.shape, x.dtype, namespace(x)), philox_key(call.seed, self.path)
         if call.positions is None:
             return y, dropout(x, self.level, key, samples, call.step, y)
+        if call.positions.origins is not None:
+            return y, dropout(x, self.level, key, samples, call.step, y, origins=call.positions.origins)
         kept = []
         for number, (piece, span) in enumerate(spans(call.positions.pieces)):
             first, lead = divmod(piece.start * math.prod(x.shape[2:]), BLOCK)

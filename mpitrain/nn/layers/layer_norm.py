@@ -2,13 +2,22 @@
 
 from typing import Any, NamedTuple
 
-from mpitrain.array import Array
+import numpy as np
+
+from mpitrain.array import Array, namespace
 from mpitrain.nn.initialise import ones, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter
-from mpitrain.nn.notes import notes_on
+from mpitrain.nn.notes import is_built_in, notes_on
 from mpitrain.ops.cast import widened
 from mpitrain.ops.matmul import as_rows
-from mpitrain.ops.normalise import normalise, normalise_backward
+from mpitrain.ops.normalise import (
+    input_gradient_on_device,
+    join_sums,
+    normalise,
+    normalise_backward,
+    normalise_on_device,
+    partial_sums_on_device,
+)
 
 
 class ParameterGradients(NamedTuple):
@@ -16,6 +25,12 @@ class ParameterGradients(NamedTuple):
 
     gain: Array
     bias: Array
+
+
+class _PartialSums(NamedTuple):
+    """The gradients of gain and bias on a device, before the launch that stores them. None if both are frozen."""
+
+    sums: Array | None
 
 
 class LayerNorm(Layer):
@@ -40,6 +55,12 @@ class LayerNorm(Layer):
         gain = Parameter("gain", (self.width,), zeros if self.offset else ones)
         return (gain, Parameter("bias", (self.width,), zeros)) if self.with_bias else (gain,)
 
+    def is_trainable(self) -> bool:
+        if not is_built_in(self):
+            return super().is_trainable()
+        frozen = notes_on(self).frozen  # each backward asks, and listing takes long
+        return "gain" not in frozen or (self.with_bias and "bias" not in frozen)
+
     def _gain(self, like: Array) -> Array:
         """Return the factor of each feature."""
         gain = self.values["gain"]
@@ -53,11 +74,26 @@ class LayerNorm(Layer):
         y, mean, rstd = normalise(rows, self._gain(x), bias, self.eps, self.centred)
         return y.reshape(x.shape), (rows, mean, rstd)
 
+    def _forward_into(self, x: Array, y: Array) -> Any:
+        """Write the result into `y`, and return the context. Both are views of heads on a device (ops/normalise.py)."""
+        bias = self.values["bias"] if self.with_bias else None
+        return x, *normalise_on_device(x, self._gain(x), bias, self.eps, self.centred, y)
+
+    def _backward_into(self, context: Any, dy: Array, dx: Array) -> _PartialSums:
+        """Write the input's gradient into `dx` on a device, and return the prepared context. `dx` may be `dy`."""
+        x, mean, rstd = context
+        sums = partial_sums_on_device(x, mean, rstd, self.width, dy) if self.is_trainable() else None
+        input_gradient_on_device(x, mean, rstd, self._gain(x), dy, dx)
+        return _PartialSums(sums)
+
     def prepare_backward(self, context: Any, dy: Array) -> tuple[Any, Array]:
         """Compute all gradients in one pass over the input. The halves only hand them on."""
-        if isinstance(context, ParameterGradients):
+        if isinstance(context, (ParameterGradients, _PartialSums)):
             return context, dy
         rows, mean, rstd = context
+        if (xp := namespace(dy)) is not np and is_built_in(self):  # a subclass may read or store the gradients
+            dx = xp.empty(dy.shape, rows.dtype)
+            return self._backward_into(context, as_rows(dy), dx), dx
         gain, learns = self._gain(rows), self.is_trainable()
         dx, *others = normalise_backward(rows, mean, rstd, gain, as_rows(dy), of_input=True, of_weights=learns)
         assert dx is not None
@@ -68,6 +104,12 @@ class LayerNorm(Layer):
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
         gradients, _ = self.prepare_backward(context, dy)
+        if isinstance(gradients, _PartialSums):
+            frozen = notes_on(self).frozen
+            dgain = None if "gain" in frozen else self.gradients["gain"]
+            dbias = None if "bias" in frozen or not self.with_bias else self.gradients["bias"]
+            join_sums(gradients.sums, dgain, dbias, (self.adds("gain", accumulate), self.adds("bias", accumulate)))
+            return
         for parameter, gradient in zip(self.parameters(), gradients, strict=False):
             if parameter.name not in notes_on(self).frozen:
                 self.store_gradient(parameter.name, gradient, accumulate)
