@@ -11,6 +11,9 @@
 //     queries     queries     keys        and dp = dy_own v_lane          dq  += ds k
 //     keys        keys        queries     s = k_own q_lane, dp likewise   dk  += ds^T q,  dv += p^T dy
 //
+// The kernel of the queries also computes delta, and so runs first. A block of the keys lets the query heads of its group
+// stream past one after the other.
+//
 // The products of tiles are attention_tile.cuh's. The softmax is online: when a larger score comes, what was summed so far
 // is scaled down.
 //
@@ -24,29 +27,31 @@
 #include "warp.cuh"
 
 template <int WIDTH, int OWN, typename T>
-__device__ void forward(const T *q, const T *k, const T *v, T *y, float *logsumexp, long long q_stride,
-                        long long k_stride, long long v_stride, Shape shape, float *room) {
+__device__ void forward(Forward<T> arrays, Shape shape, float *room) {
     const Tile<WIDTH> owned{room}, keys{owned.numbers + WARPS * OWN * owned.ROW}, values{keys.numbers + LANES * keys.ROW};
     const int lane = threadIdx.x % LANES, warp = threadIdx.x / LANES, mine = warp * OWN;
     float *turn = values.numbers + LANES * values.ROW + mine * LANES;
     const int first = blockIdx.x * WARPS * OWN, seen = shape.end_of_keys(first, WARPS * OWN);
-    load(owned, WARPS * OWN, q, q_stride, first, shape.queries, shape.width, shape.scale / LN2);
+    if (first >= shape.queries)
+        return;
+    const int head = blockIdx.y, key_head = head % shape.key_heads;
+    load(owned, WARPS * OWN, shape.of_queries(arrays.q, arrays.q_stride, head), first, shape.scale * LOG2E);
 
     float sums[OWN][WIDTH / LANES] = {}, largest[OWN], total[OWN] = {};  // the total of a row is spread over the lanes
     for (int r = 0; r < OWN; ++r)
         largest[r] = -infinity();
     for (int start = shape.first_key(first) / LANES * LANES; start < seen; start += LANES) {
         __syncthreads();  // the last tile is done with
-        load(keys, LANES, k, k_stride, start, shape.keys, shape.width);
-        load(values, LANES, v, v_stride, start, shape.keys, shape.width);
+        load(keys, LANES, shape.of_keys(arrays.k, arrays.k_stride, key_head), start);
+        load(values, LANES, shape.of_keys(arrays.v, arrays.v_stride, key_head), start);
         __syncthreads();
         const unsigned int kept =
-            shape.dropout.bits(OWN, [&](int r) { return shape.dropout.keeps(first + mine + r, start + lane); });
+            shape.dropout.bits(OWN, [&](int r) { return shape.dropout.keeps(head, first + mine + r, start + lane); });
         float scores[OWN];
         multiply(owned, keys, scores);
 #pragma unroll
         for (int r = 0; r < OWN; ++r) {
-            scores[r] = shape.sees(first + mine + r, start + lane) ? shape.capped(scores[r], 1 / LN2) : -infinity();
+            scores[r] = shape.sees(first + mine + r, start + lane) ? shape.capped(scores[r]) : -infinity();
             const float before = largest[r];
             largest[r] = max(before, over_warp<Max>(scores[r]));
             // As long as nothing is seen there is nothing to scale, and -inf less -inf would be NaN.
@@ -66,106 +71,110 @@ __device__ void forward(const T *q, const T *k, const T *v, T *y, float *logsume
         for (int c = 0; c < WIDTH / LANES; ++c)
             sums[r][c] /= total[r] > 0 ? total[r] : 1;
         if (lane == 0 && first + mine + r < shape.queries)
-            logsumexp[shape.of_queries() + first + mine + r] =
+            shape.per_query(arrays.logsumexp, head)[first + mine + r] =
                 total[r] > 0 ? (largest[r] + log2f(total[r])) * LN2 : infinity();
     }
-    store<WIDTH, OWN>(y, (long long)shape.heads * shape.width, first, shape.queries, shape.width, sums, 1);
+    store<WIDTH, OWN>(shape.of_results(arrays.y, head), first, sums, 1);
+}
+
+// Write delta for the queries of this warp, which are `count` from `first` on.
+template <typename T>
+__device__ void write_deltas(Rows<const T> y, Rows<const T> dy, float *delta, int first, int count) {
+    for (int row = first; row < min(first + count, y.length); ++row) {
+        float sum = 0;
+        for (int column = threadIdx.x % LANES; column < y.width; column += LANES)
+            sum += widen(*y.at(row, column)) * widen(*dy.at(row, column));
+        sum = over_warp<Sum>(sum);
+        if (threadIdx.x % LANES == 0)
+            delta[row] = sum;
+    }
 }
 
 // The gradient of the queries, or with KEYS those of the keys and values.
 template <bool KEYS, int WIDTH, int OWN, typename T>
-__device__ void backward(const T *q, const T *k, const T *v, const T *dy, const float *logsumexp, const float *delta,
-                         T *slope, T *dv, long long q_stride, long long k_stride, long long v_stride,
-                         long long slope_stride, long long dv_stride, Shape shape, float *room) {
-    const long long dy_stride = (long long)shape.heads * shape.width;
+__device__ void backward(Backward<T> arrays, Shape shape, float *room) {
     const Tile<WIDTH> owned{room}, owned_too{owned.numbers + WARPS * OWN * owned.ROW};
     const Tile<WIDTH> others{owned_too.numbers + WARPS * OWN * owned.ROW}, others_too{others.numbers + LANES * owned.ROW};
     const int lane = threadIdx.x % LANES, mine = threadIdx.x / LANES * OWN;
     float *turn = others_too.numbers + LANES * owned.ROW + mine * LANES;
-    const int own_length = KEYS ? shape.keys : shape.queries, length = KEYS ? shape.queries : shape.keys;
     const int first = blockIdx.x * WARPS * OWN;
+    if (first >= (KEYS ? shape.keys : shape.queries))
+        return;
     const int begin = (KEYS ? shape.first_query(first) : shape.first_key(first)) / LANES * LANES;
     const int end = KEYS ? shape.end_of_queries(first, WARPS * OWN) : shape.end_of_keys(first, WARPS * OWN);
-    const float factor = shape.scale / LN2;
-    const float *of_queries = logsumexp + shape.of_queries(), *deltas = delta + shape.of_queries();
-    load(owned, WARPS * OWN, KEYS ? k : q, KEYS ? k_stride : q_stride, first, own_length, shape.width, KEYS ? 1 : factor);
-    load(owned_too, WARPS * OWN, KEYS ? v : dy, KEYS ? v_stride : dy_stride, first, own_length, shape.width);
+    const int key_head = KEYS ? blockIdx.y : blockIdx.y % shape.key_heads;
+    int head = blockIdx.y;
+    const auto load_keys = [&](Tile<WIDTH> k, Tile<WIDTH> v, int rows, int start) {
+        load(k, rows, shape.of_keys(arrays.k, arrays.k_stride, key_head), start);
+        load(v, rows, shape.of_keys(arrays.v, arrays.v_stride, key_head), start);
+    };
+    const auto load_queries = [&](Tile<WIDTH> q, Tile<WIDTH> dy, int rows, int start) {
+        load(q, rows, shape.of_queries(arrays.q, arrays.q_stride, head), start, shape.scale * LOG2E);
+        load(dy, rows, shape.of_results(arrays.dy, head), start);
+    };
+    if constexpr (KEYS) {
+        load_keys(owned, owned_too, WARPS * OWN, first);
+    } else {
+        load_queries(owned, owned_too, WARPS * OWN, first);
+        write_deltas(shape.of_results(arrays.y, head), shape.of_results(arrays.dy, head),
+                     shape.per_query(arrays.delta, head), first + mine, OWN);
+    }
 
     float sums[OWN][WIDTH / LANES] = {}, value_sums[KEYS ? OWN : 1][KEYS ? WIDTH / LANES : 1] = {};
-    for (int start = begin; start < end; start += LANES) {
-        __syncthreads();  // the last tile is done with
-        load(others, LANES, KEYS ? q : k, KEYS ? q_stride : k_stride, start, length, shape.width, KEYS ? factor : 1);
-        load(others_too, LANES, KEYS ? dy : v, KEYS ? dy_stride : v_stride, start, length, shape.width);
-        __syncthreads();
-        const unsigned int kept = shape.dropout.bits(OWN, [&](int r) {
-            const int own = first + mine + r, other = start + lane;
-            return shape.dropout.keeps(KEYS ? other : own, KEYS ? own : other);
-        });
-        float chances[OWN], moves[OWN];
-        multiply(owned, others, chances);
-        multiply(owned_too, others_too, moves);
+    do {
+        const float *logsumexp = shape.per_query(arrays.logsumexp, head), *delta = shape.per_query(arrays.delta, head);
+        for (int start = begin; start < end; start += LANES) {
+            __syncthreads();  // the last tile is done with
+            if constexpr (KEYS)
+                load_queries(others, others_too, LANES, start);
+            else
+                load_keys(others, others_too, LANES, start);
+            __syncthreads();
+            const unsigned int kept = shape.dropout.bits(OWN, [&](int r) {
+                const int own = first + mine + r, other = start + lane;
+                return shape.dropout.keeps(head, KEYS ? other : own, KEYS ? own : other);
+            });
+            float chances[OWN], moves[OWN];
+            multiply(owned, others, chances);
+            multiply(owned_too, others_too, moves);
 #pragma unroll
-        for (int r = 0; r < OWN; ++r) {
-            const int own = first + mine + r, other = start + lane;
-            const int query = KEYS ? other : own, key = KEYS ? own : other;
-            const bool seen = shape.sees(query, key);
-            const float score = shape.capped(chances[r], 1 / LN2);
-            chances[r] = seen ? exp2f(score - of_queries[query] / LN2) : 0;
-            const float kept_factor = shape.dropout.factor(kept, r);
-            moves[r] = seen ? shape.slope(kept_factor, score * LN2, moves[r], deltas[query], chances[r]) : 0;
+            for (int r = 0; r < OWN; ++r) {
+                const int own = first + mine + r, other = start + lane;
+                const int query = KEYS ? other : own, key = KEYS ? own : other;
+                const bool seen = shape.sees(query, key);
+                const float score = shape.capped(chances[r]), factor = shape.dropout.factor(kept, r);
+                const float chance = seen ? exp2f(score - logsumexp[query] * LOG2E) : 0;
+                moves[r] = seen ? chance * (moves[r] * factor - delta[query]) * shape.cap_derivative(score) : 0;
+                chances[r] = chance * factor;
+            }
+            add_products(moves, turn, others, sums);
+            if constexpr (KEYS)
+                add_products(chances, turn, others_too, value_sums);
         }
-        add_products(moves, turn, others, sums);
-        if constexpr (KEYS)
-            add_products(chances, turn, others_too, value_sums);
+    } while (KEYS && (head += shape.key_heads) < shape.heads);
+    if constexpr (KEYS) {
+        store<WIDTH, OWN>(shape.of_keys(arrays.dk, arrays.dk_stride, key_head), first, sums, LN2);
+        store<WIDTH, OWN>(shape.of_keys(arrays.dv, arrays.dv_stride, key_head), first, value_sums, 1);
+    } else {
+        store<WIDTH, OWN>(shape.of_queries(arrays.dq, arrays.dq_stride, head), first, sums, shape.scale);
     }
-    store<WIDTH, OWN>(slope, slope_stride, first, own_length, shape.width, sums, KEYS ? LN2 : shape.scale);
-    if constexpr (KEYS)
-        store<WIDTH, OWN>(dv, dv_stride, first, own_length, shape.width, value_sums, 1);
-}
-
-// A warp for each (batch, query, head): delta is (batch, heads, queries).
-template <typename T>
-__device__ void deltas(const T *y, const T *dy, float *delta, long long rows, int queries, int heads, int width) {
-    const long long row = blockIdx.x * (long long)(blockDim.x / LANES) + threadIdx.x / LANES;
-    if (row >= rows)
-        return;
-    float sum = 0;
-    for (int column = threadIdx.x % LANES; column < width; column += LANES)
-        sum += widen(y[row * width + column]) * widen(dy[row * width + column]);
-    sum = over_warp<Sum>(sum);
-    const long long place = row / heads, batch = place / queries;
-    if (threadIdx.x % LANES == 0)
-        delta[(batch * heads + row % heads) * queries + place % queries] = sum;
 }
 
 #define ATTENTION(DTYPE, T, WIDTH, OWN)                                                                            \
-    ENTRY(attention_forward_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 4))(                                   \
-        const T *q, const T *k, const T *v, T *y, float *logsumexp, long long q_stride, long long k_stride,        \
-        long long v_stride, SHAPE) {                                                                               \
-        extern __shared__ __align__(16) float room[];                                                                            \
-        forward<WIDTH, OWN>(q, k, v, y, logsumexp, q_stride, k_stride, v_stride, SHAPED, room);                          \
+    ENTRY(attention_forward_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 4))(FORWARD(T)) {                   \
+        extern __shared__ __align__(16) float room[];                                                              \
+        forward<WIDTH, OWN>(FORWARD_ARGUMENTS(T), room);                                                           \
     }                                                                                                              \
-    ENTRY(attention_queries_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 4))(                                   \
-        const T *q, const T *k, const T *v, const T *dy, const float *logsumexp, const float *delta, T *dq,        \
-        long long q_stride, long long k_stride, long long v_stride, long long dq_stride, SHAPE) {                  \
-        extern __shared__ __align__(16) float room[];                                                                            \
-        backward<false, WIDTH, OWN>(q, k, v, dy, logsumexp, delta, dq, (T *)0, q_stride, k_stride, v_stride,       \
-                                    dq_stride, 0, SHAPED, room);                                                         \
+    ENTRY(attention_queries_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 4))(BACKWARD(T)) {                  \
+        extern __shared__ __align__(16) float room[];                                                              \
+        backward<false, WIDTH, OWN>(BACKWARD_ARGUMENTS(T), room);                                                  \
     }                                                                                                              \
-    ENTRY(attention_keys_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 3))(                                      \
-        const T *q, const T *k, const T *v, const T *dy, const float *logsumexp, const float *delta, T *dk, T *dv, \
-        long long q_stride, long long k_stride, long long v_stride, long long dk_stride, long long dv_stride,      \
-        SHAPE) {                                                                                                   \
-        extern __shared__ __align__(16) float room[];                                                                            \
-        backward<true, WIDTH, OWN>(q, k, v, dy, logsumexp, delta, dk, dv, q_stride, k_stride, v_stride, dk_stride, \
-                                   dv_stride, SHAPED, room);                                                             \
+    ENTRY(attention_keys_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 3))(BACKWARD(T)) {                     \
+        extern __shared__ __align__(16) float room[];                                                              \
+        backward<true, WIDTH, OWN>(BACKWARD_ARGUMENTS(T), room);                                                   \
     }
 
 #define ATTENTIONS(DTYPE, T)                                                                                       \
-    ENTRY(attention_deltas_##DTYPE)(const T *y, const T *dy, float *delta, long long rows,                         \
-                                    int queries, int heads, int width) {                                           \
-        deltas(y, dy, delta, rows, queries, heads, width);                                                         \
-    }                                                                                                              \
     ATTENTION(DTYPE, T, 32, 8)                                                                                     \
     ATTENTION(DTYPE, T, 64, 8)                                                                                     \
     ATTENTION(DTYPE, T, 128, 4)                                                                                    \

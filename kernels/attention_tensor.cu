@@ -1,262 +1,257 @@
 // The attention of attention.cu for half types, with the same blocks, rows owned and rows that stream past, but on tensor
-// cores: a warp owns 16 rows, and its products are 16 x 8 numbers each (tensor_core.cuh says who holds which).
+// cores: a warp owns 16 rows, and its products are 16 x 8 numbers each (attention_tensor_tile.cuh).
 //
 // Scores become probabilities where they are: the numbers of an owned row lie in four neighbouring lanes. Rounded to the
-// half type they are at once the left factor of the next product. Tiles stay in the half type in shared memory, their
-// rows padded by 16 bytes, so that the eight rows a warp reads at once lie in different banks.
+// half type they are at once the left factor of the next product.
+//
+// The cap, the masks and the dropout are passes of their own over a warp's scores, each behind one branch that all its
+// lanes take alike. So a tile pays only for what it needs: most tiles of a causal square need no mask.
 
 #include "attention_shape.cuh"
+#include "attention_tensor_tile.cuh"
 #include "entry.cuh"
 #include "numbers.cuh"
-#include "tensor_core.cuh"
 #include "warp.cuh"
 
-constexpr int WARPS = 4, OWN = 16, LANES = 32, STREAMED = 32;
-constexpr int OWNED = WARPS * OWN;
+constexpr unsigned int ALL = 0xffffffffu;
 
-template <typename T, int WIDTH>
-struct Tile {
-    static constexpr int ROW = WIDTH + 8;
-    T *numbers;
-
-    __device__ unsigned int along(int row, int column) const {  // two numbers of a row
-        return *(const unsigned int *)(numbers + row * ROW + column);
-    }
-    __device__ unsigned int down(int row, int column) const {  // two of a column
-        return two(numbers[row * ROW + column], numbers[(row + 1) * ROW + column]);
-    }
-    // Rows first, first + 1, ... of this block's head; zeros where there are none. By the whole block.
-    __device__ void load(int rows, const T *array, long long stride, int first, int length, int width) {
-        const T *start = array + (blockIdx.z * (long long)length + first) * stride + blockIdx.y * (long long)width;
-        if (aligned(start) && stride % 8 == 0 && width % 8 == 0) {
-            for (int i = threadIdx.x; i < rows * (WIDTH / 8); i += blockDim.x) {
-                const int row = i / (WIDTH / 8), column = i % (WIDTH / 8) * 8;
-                uint4 pack = {0, 0, 0, 0};
-                if (first + row < length && column < width)
-                    pack = *(const uint4 *)(start + row * stride + column);
-                *(uint4 *)(numbers + row * ROW + column) = pack;
-            }
-        } else {
-            for (int i = threadIdx.x; i < rows * WIDTH; i += blockDim.x) {
-                const int row = i / WIDTH, column = i % WIDTH;
-                const bool there = first + row < length && column < width;
-                numbers[row * ROW + column] = there ? start[row * stride + column] : narrow<T>(0.0f);
-            }
-        }
-    }
-};
-
-__device__ __forceinline__ int group() { return threadIdx.x % LANES / 4; }
-__device__ __forceinline__ int pair() { return threadIdx.x % 4 * 2; }
-// Of number `n` of a product: its row among those the block owns, and its column within the 8.
-__device__ __forceinline__ int row_of(int n) { return threadIdx.x / LANES * OWN + group() + n / 2 * 8; }
-__device__ __forceinline__ int column_of(int n) { return pair() + n % 2; }
-
-// products = the owned rows of this warp times all streamed rows.
-template <typename T, int WIDTH>
-__device__ void multiply(Tile<T, WIDTH> owned, Tile<T, WIDTH> streamed, float (&products)[STREAMED / 8][4]) {
-    for (int tile = 0; tile < STREAMED / 8; ++tile)
-        for (int n = 0; n < 4; ++n)
-            products[tile][n] = 0;
-#pragma unroll
-    for (int d = 0; d < WIDTH; d += 16) {
-        unsigned int a[4];
-#pragma unroll
-        for (int i = 0; i < 4; ++i)
-            a[i] = owned.along(row_of(i % 2 * 2), d + i / 2 * 8 + pair());
-#pragma unroll
-        for (int tile = 0; tile < STREAMED / 8; ++tile) {
-            const int row = tile * 8 + group();
-            const unsigned int b[2] = {streamed.along(row, d + pair()), streamed.along(row, d + 8 + pair())};
-            tensor_core<T>(products[tile], a, b);
-        }
-    }
-}
-
-// sums += factors (16 x STREAMED) times the streamed rows.
-template <typename T, int WIDTH>
-__device__ void add_products(const float (&factors)[STREAMED / 8][4], Tile<T, WIDTH> streamed,
-                             float (&sums)[WIDTH / 8][4]) {
-#pragma unroll
-    for (int row = 0; row < STREAMED; row += 16) {
-        unsigned int a[4];
-#pragma unroll
-        for (int i = 0; i < 4; ++i) {
-            const float *both = factors[row / 8 + i / 2] + i % 2 * 2;
-            a[i] = two(narrow<T>(both[0]), narrow<T>(both[1]));
-        }
-#pragma unroll
-        for (int tile = 0; tile < WIDTH / 8; ++tile) {
-            const int column = tile * 8 + group();
-            const unsigned int b[2] = {streamed.down(row + pair(), column), streamed.down(row + 8 + pair(), column)};
-            tensor_core<T>(sums[tile], a, b);
-        }
-    }
-}
-
-template <typename T, int TILES>
-__device__ void store(T *array, long long stride, int first, int length, int width, const float (&sums)[TILES][4],
-                      float factor) {
-#pragma unroll
-    for (int tile = 0; tile < TILES; ++tile)
-#pragma unroll
-        for (int n = 0; n < 4; ++n) {
-            const int row = first + row_of(n), column = tile * 8 + column_of(n);
-            if (row < length && column < width)
-                array[(blockIdx.z * (long long)length + row) * stride + blockIdx.y * (long long)width + column] =
-                    narrow<T>(sums[tile][n] * factor);
-        }
-}
-
-// Over the four lanes that share a row.
+// Join a value over the four lanes that share a row.
 template <typename Join>
 __device__ float over_row(float value) {
-    value = Join::join(value, __shfl_xor_sync(0xffffffffu, value, 1));
-    return Join::join(value, __shfl_xor_sync(0xffffffffu, value, 2));
+    value = Join::join(value, __shfl_xor_sync(ALL, value, 1));
+    return Join::join(value, __shfl_xor_sync(ALL, value, 2));
+}
+
+// Return a word with the bits 0 to count - 1 set, for any count.
+__device__ __forceinline__ unsigned int lowest_bits(int count) { return (1ull << min(max(count, 0), 32)) - 1; }
+
+// Call `hide(tile, n)` for each score of this thread whose query does not see its key. The warp's rows begin at `own`,
+// and are keys if KEYS; the streamed rows begin at `start`. Owned rows behind the end are never stored, and may stay.
+template <bool KEYS, typename Hide>
+__device__ __forceinline__ void hide_unseen(const Shape &shape, int own, int start, Hide hide) {
+    // Owned row r sees column c if low <= c - r <= high.
+    const int low = (KEYS ? -shape.high : shape.low) + own - start, high = (KEYS ? -shape.low : shape.high) + own - start;
+    const int columns = (KEYS ? shape.queries : shape.keys) - start;
+    const unsigned int real = shape.mask ? __ballot_sync(ALL, shape.is_real(KEYS ? own + lane() % OWN : start + lane())) : ALL;
+    if (low <= 1 - OWN && min(high + 1, columns) >= STREAMED && real == ALL)
+        return;
+    unsigned int seen[2];
+#pragma unroll
+    for (int half = 0; half < 2; ++half) {
+        const int row = group() + 8 * half;
+        const unsigned int band = lowest_bits(min(row + high + 1, columns)) & ~lowest_bits(row + low);
+        seen[half] = (band & (!KEYS ? real : real >> row & 1 ? ALL : 0)) >> pair();
+    }
+    each<STREAMED>([&](int tile, int n) {
+        if (!(seen[n / 2] >> (8 * tile + n % 2) & 1))
+            hide(tile, n);
+    });
+}
+
+// Call `apply(tile, n, factor)` for each score of this thread, with 0 or the dropout's scale; the rest as above. Each lane
+// draws for one query and 16 keys, and the lanes then exchange their bits.
+template <bool KEYS, typename Apply>
+__device__ __forceinline__ void drop(const WeightDropout &dropout, int head, int own, int start, Apply apply) {
+    const unsigned int drawn = KEYS ? dropout.keeps_of_16(head, start + lane(), own)
+                                    : dropout.keeps_of_16(head, own + lane() % 16, start + lane() / 16 * 16);
+    unsigned int kept[KEYS ? 8 : 4];
+#pragma unroll
+    for (int i = 0; i < (KEYS ? 8 : 4); ++i)
+        kept[i] = KEYS ? __shfl_sync(ALL, drawn, i / 2 * 8 + pair() + i % 2) >> group()
+                       : __shfl_sync(ALL, drawn, i * 8 + group()) >> pair();
+    each<STREAMED>([&](int tile, int n) {
+        apply(tile, n, KEYS ? dropout.factor(kept[tile * 2 + n % 2], n / 2 * 8)
+                            : dropout.factor(kept[tile / 2 * 2 + n / 2], tile % 2 * 8 + n % 2));
+    });
 }
 
 template <int WIDTH, typename T>
-__device__ void forward(const T *q, const T *k, const T *v, T *y, float *logsumexp, long long q_stride,
-                        long long k_stride, long long v_stride, Shape shape, T *room) {
-    Tile<T, WIDTH> owned{room}, keys{owned.numbers + OWNED * owned.ROW}, values{keys.numbers + STREAMED * keys.ROW};
-    const int first = blockIdx.x * OWNED, seen = shape.end_of_keys(first, OWNED);
-    owned.load(OWNED, q, q_stride, first, shape.queries, shape.width);
+__device__ void forward(Forward<T> arrays, Shape shape, T *room) {
+    const Tile<T, WIDTH, OWNED> owned{room};
+    const Tile<T, WIDTH, STREAMED> keys{owned.end()}, values{keys.end()};
+    const int first = blockIdx.x * OWNED, own = first + first_of_warp(), end = shape.end_of_keys(first, OWNED);
+    if (first >= shape.queries)
+        return;
+    const int head = blockIdx.y, key_head = head % shape.key_heads;
+    const auto k = shape.of_keys(arrays.k, arrays.k_stride, key_head), v = shape.of_keys(arrays.v, arrays.v_stride, key_head);
+    owned.load(shape.of_queries(arrays.q, arrays.q_stride, head), first);
 
     // Of rows `group` and `group` + 8; the totals are spread over the lanes of a row.
     float sums[WIDTH / 8][4] = {}, largest[2] = {-infinity(), -infinity()}, total[2] = {};
-    for (int start = shape.first_key(first) / STREAMED * STREAMED; start < seen; start += STREAMED) {
+    for (int start = shape.first_key(first) / STREAMED * STREAMED; start < end; start += STREAMED) {
         __syncthreads();  // the last tile is done with
-        keys.load(STREAMED, k, k_stride, start, shape.keys, shape.width);
-        values.load(STREAMED, v, v_stride, start, shape.keys, shape.width);
+        keys.load(k, start);
+        values.load(v, start);
         __syncthreads();
-        const unsigned int kept = shape.dropout.bits(STREAMED / 2, [&](int i) {
-            return shape.dropout.keeps(first + row_of(i % 4), start + i / 4 * 8 + column_of(i % 4));
-        });
-        float scores[STREAMED / 8][4], most[2] = {-infinity(), -infinity()}, shrunk[2];
+        float scores[STREAMED / 8][4] = {};
         multiply(owned, keys, scores);
-#pragma unroll
-        for (int tile = 0; tile < STREAMED / 8; ++tile)
-#pragma unroll
-            for (int n = 0; n < 4; ++n) {
-                const bool sees = shape.sees(first + row_of(n), start + tile * 8 + column_of(n));
-                scores[tile][n] = sees ? shape.capped(scores[tile][n] * (shape.scale / LN2), 1 / LN2) : -infinity();
-                most[n / 2] = max(most[n / 2], scores[tile][n]);
-            }
+        each<STREAMED>([&](int tile, int n) { scores[tile][n] *= shape.scale * LOG2E; });
+        if (shape.cap)
+            each<STREAMED>([&](int tile, int n) { scores[tile][n] = shape.capped(scores[tile][n]); });
+        hide_unseen<false>(shape, own, start, [&](int tile, int n) { scores[tile][n] = -infinity(); });
+
+        float most[2] = {largest[0], largest[1]}, shrunk[2];
+        each<STREAMED>([&](int tile, int n) { most[n / 2] = max(most[n / 2], scores[tile][n]); });
 #pragma unroll
         for (int half = 0; half < 2; ++half) {
-            most[half] = max(largest[half], over_row<Max>(most[half]));
-            // As long as nothing is seen there is nothing to scale, and -inf less -inf would be NaN.
-            shrunk[half] = most[half] == -infinity() ? 1 : exp2f(largest[half] - most[half]);
-            largest[half] = most[half];
+            const float before = largest[half];
+            largest[half] = over_row<Max>(most[half]);
+            most[half] = largest[half] == -infinity() ? 0 : largest[half];  // -inf less -inf would be NaN
+            shrunk[half] = exp2f(before - most[half]);
             total[half] *= shrunk[half];
         }
-#pragma unroll
-        for (int tile = 0; tile < STREAMED / 8; ++tile)
-#pragma unroll
-            for (int n = 0; n < 4; ++n) {
-                scores[tile][n] = most[n / 2] == -infinity() ? 0 : exp2f(scores[tile][n] - most[n / 2]);
-                total[n / 2] += scores[tile][n];
-                scores[tile][n] *= shape.dropout.factor(kept, tile * 4 + n);
-            }
-#pragma unroll
-        for (int tile = 0; tile < WIDTH / 8; ++tile)
-#pragma unroll
-            for (int n = 0; n < 4; ++n)
-                sums[tile][n] *= shrunk[n / 2];
+        each<WIDTH>([&](int tile, int n) { sums[tile][n] *= shrunk[n / 2]; });
+        each<STREAMED>([&](int tile, int n) {
+            scores[tile][n] = exp2f(scores[tile][n] - most[n / 2]);
+            total[n / 2] += scores[tile][n];
+        });
+        if (shape.dropout.level)
+            drop<false>(shape.dropout, head, own, start, [&](int tile, int n, float factor) { scores[tile][n] *= factor; });
         add_products(scores, values, sums);
     }
+    float share[2];
 #pragma unroll
     for (int half = 0; half < 2; ++half) {
         total[half] = over_row<Sum>(total[half]);
-        const int query = first + row_of(2 * half);
+        share[half] = total[half] > 0 ? 1 / total[half] : 1;
+        const int query = own + group() + 8 * half;
         if (pair() == 0 && query < shape.queries)
-            logsumexp[shape.of_queries() + query] =
+            shape.per_query(arrays.logsumexp, head)[query] =
                 total[half] > 0 ? (largest[half] + log2f(total[half])) * LN2 : infinity();
     }
-#pragma unroll
-    for (int tile = 0; tile < WIDTH / 8; ++tile)
-#pragma unroll
-        for (int n = 0; n < 4; ++n)
-            sums[tile][n] /= total[n / 2] > 0 ? total[n / 2] : 1;
-    store(y, (long long)shape.heads * shape.width, first, shape.queries, shape.width, sums, 1);
+    each<WIDTH>([&](int tile, int n) { sums[tile][n] *= share[n / 2]; });
+    store(sums, owned, shape.of_results(arrays.y, head), first);
 }
 
-// The gradient of the queries, or with KEYS those of the keys and values.
-template <bool KEYS, int WIDTH, typename T>
-__device__ void backward(const T *q, const T *k, const T *v, const T *dy, const float *logsumexp, const float *delta,
-                         T *slope, T *dv, long long q_stride, long long k_stride, long long v_stride,
-                         long long slope_stride, long long dv_stride, Shape shape, T *room) {
-    const long long dy_stride = (long long)shape.heads * shape.width;
-    Tile<T, WIDTH> owned{room}, owned_too{owned.numbers + OWNED * owned.ROW};
-    Tile<T, WIDTH> others{owned_too.numbers + OWNED * owned.ROW}, others_too{others.numbers + STREAMED * owned.ROW};
-    const int own_length = KEYS ? shape.keys : shape.queries, length = KEYS ? shape.queries : shape.keys;
-    const int first = blockIdx.x * OWNED;
-    const int begin = (KEYS ? shape.first_query(first) : shape.first_key(first)) / STREAMED * STREAMED;
-    const int end = KEYS ? shape.end_of_queries(first, OWNED) : shape.end_of_keys(first, OWNED);
-    owned.load(OWNED, KEYS ? k : q, KEYS ? k_stride : q_stride, first, own_length, shape.width);
-    owned_too.load(OWNED, KEYS ? v : dy, KEYS ? v_stride : dy_stride, first, own_length, shape.width);
-
-    float sums[WIDTH / 8][4] = {}, value_sums[KEYS ? WIDTH / 8 : 1][4] = {};
-    for (int start = begin; start < end; start += STREAMED) {
-        __syncthreads();  // the last tile is done with
-        others.load(STREAMED, KEYS ? q : k, KEYS ? q_stride : k_stride, start, length, shape.width);
-        others_too.load(STREAMED, KEYS ? dy : v, KEYS ? dy_stride : v_stride, start, length, shape.width);
-        __syncthreads();
-        const unsigned int kept = shape.dropout.bits(STREAMED / 2, [&](int i) {
-            const int own = first + row_of(i % 4), other = start + i / 4 * 8 + column_of(i % 4);
-            return shape.dropout.keeps(KEYS ? other : own, KEYS ? own : other);
+// Turn the products q k in `chances` into the weights after dropout, and the products dy v in `moves` into the gradients
+// of the scaled scores. `of_query(tile, n)` returns the logsumexp, times log2(e), and the delta of a score's query.
+template <bool KEYS, typename OfQuery>
+__device__ __forceinline__ void differentiate(const Shape &shape, int head, int own, int start, OfQuery of_query,
+                                              float (&chances)[STREAMED / 8][4], float (&moves)[STREAMED / 8][4]) {
+    const float unit = shape.scale * LOG2E;
+    unsigned int kept = 0;
+    if (shape.dropout.level)
+        drop<KEYS>(shape.dropout, head, own, start, [&](int tile, int n, float factor) {
+            moves[tile][n] *= factor;
+            kept |= (factor != 0) << (4 * tile + n);
         });
-        float chances[STREAMED / 8][4], moves[STREAMED / 8][4];
-        multiply(owned, others, chances);
-        multiply(owned_too, others_too, moves);
-#pragma unroll
-        for (int tile = 0; tile < STREAMED / 8; ++tile)
-#pragma unroll
-            for (int n = 0; n < 4; ++n) {
-                const int own = first + row_of(n), other = start + tile * 8 + column_of(n);
-                const int query = KEYS ? other : own, key = KEYS ? own : other;
-                const long long place = shape.of_queries() + query;
-                const bool seen = shape.sees(query, key);
-                const float score = shape.capped(chances[tile][n] * shape.scale, 1);
-                float &chance = chances[tile][n], &move = moves[tile][n];
-                chance = seen ? exp2f((score - logsumexp[place]) / LN2) : 0;
-                move = seen ? shape.slope(shape.dropout.factor(kept, tile * 4 + n), score, move, delta[place], chance) : 0;
-            }
-        add_products(moves, others, sums);
-        if constexpr (KEYS)
-            add_products(chances, others_too, value_sums);
-    }
-    store(slope, slope_stride, first, own_length, shape.width, sums, shape.scale);
-    if constexpr (KEYS)
-        store(dv, dv_stride, first, own_length, shape.width, value_sums, 1);
+    each<STREAMED>([&](int tile, int n) {
+        chances[tile][n] *= unit;
+        moves[tile][n] -= of_query(tile, n).y;
+    });
+    if (shape.cap)
+        each<STREAMED>([&](int tile, int n) {
+            chances[tile][n] = shape.capped(chances[tile][n]);
+            moves[tile][n] *= shape.cap_derivative(chances[tile][n]);
+        });
+    each<STREAMED>([&](int tile, int n) {
+        chances[tile][n] = exp2f(chances[tile][n] - of_query(tile, n).x);
+        moves[tile][n] *= chances[tile][n];
+    });
+    hide_unseen<KEYS>(shape, own, start, [&](int tile, int n) { chances[tile][n] = moves[tile][n] = 0; });
+    if (KEYS && shape.dropout.level)
+        each<STREAMED>([&](int tile, int n) { chances[tile][n] *= shape.dropout.factor(kept, 4 * tile + n); });
 }
 
-#define ATTENTION(DTYPE, T, WIDTH)                                                                                 \
-    ENTRY(attention_tensor_forward_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 2))(                         \
-        const T *q, const T *k, const T *v, T *y, float *logsumexp, long long q_stride, long long k_stride,        \
-        long long v_stride, SHAPE) {                                                                               \
+// Write the gradient of the queries, and their deltas.
+template <int WIDTH, typename T>
+__device__ void backward_queries(Backward<T> arrays, Shape shape, T *room) {
+    const Tile<T, WIDTH, OWNED> q{room}, dy{q.end()}, y{dy.end()};
+    const Tile<T, WIDTH, STREAMED> keys{dy.end()}, values{keys.end()};  // take the place of y
+    static_assert(OWNED <= 2 * STREAMED);
+    const int first = blockIdx.x * OWNED, own = first + first_of_warp(), end = shape.end_of_keys(first, OWNED);
+    if (first >= shape.queries)
+        return;
+    const int head = blockIdx.y, key_head = head % shape.key_heads;
+    const auto k = shape.of_keys(arrays.k, arrays.k_stride, key_head), v = shape.of_keys(arrays.v, arrays.v_stride, key_head);
+    q.load(shape.of_queries(arrays.q, arrays.q_stride, head), first);
+    dy.load(shape.of_results(arrays.dy, head), first);
+    y.load(shape.of_results(arrays.y, head), first);
+    __syncthreads();
+    float logsumexp[2], delta[2] = {};
+    multiply_rows(dy, y, delta);
+#pragma unroll
+    for (int half = 0; half < 2; ++half) {
+        const int query = own + group() + 8 * half;
+        delta[half] = over_row<Sum>(delta[half]);
+        logsumexp[half] = query < shape.queries ? shape.per_query(arrays.logsumexp, head)[query] * LOG2E : 0;
+        if (pair() == 0 && query < shape.queries)
+            shape.per_query(arrays.delta, head)[query] = delta[half];
+    }
+    const auto of_query = [&](int, int n) { return float2{logsumexp[n / 2], delta[n / 2]}; };
+
+    float dq[WIDTH / 8][4] = {};
+    for (int start = shape.first_key(first) / STREAMED * STREAMED; start < end; start += STREAMED) {
+        __syncthreads();  // the last tile is done with
+        keys.load(k, start);
+        values.load(v, start);
+        __syncthreads();
+        float chances[STREAMED / 8][4] = {}, moves[STREAMED / 8][4] = {};
+        multiply(q, keys, chances);
+        multiply(dy, values, moves);
+        differentiate<false>(shape, head, own, start, of_query, chances, moves);
+        add_products(moves, keys, dq);
+    }
+    each<WIDTH>([&](int tile, int n) { dq[tile][n] *= shape.scale; });
+    store(dq, q, shape.of_queries(arrays.dq, arrays.dq_stride, head), first);
+}
+
+// Write the gradients of the keys and values, summed over the query heads of their group.
+template <int WIDTH, typename T>
+__device__ void backward_keys(Backward<T> arrays, Shape shape, T *room) {
+    const Tile<T, WIDTH, OWNED> keys{room}, values{keys.end()};
+    const Tile<T, WIDTH, STREAMED> q{values.end()}, dy{q.end()};
+    float2 *of_queries = (float2 *)dy.end();
+    const int first = blockIdx.x * OWNED, own = first + first_of_warp(), end = shape.end_of_queries(first, OWNED);
+    if (first >= shape.keys)
+        return;
+    const int key_head = blockIdx.y;
+    keys.load(shape.of_keys(arrays.k, arrays.k_stride, key_head), first);
+    values.load(shape.of_keys(arrays.v, arrays.v_stride, key_head), first);
+    const auto of_query = [&](int tile, int n) { return of_queries[8 * tile + pair() + n % 2]; };
+
+    float dk[WIDTH / 8][4] = {}, dv[WIDTH / 8][4] = {};
+    for (int head = key_head; head < shape.heads; head += shape.key_heads)
+        for (int start = shape.first_query(first) / STREAMED * STREAMED; start < end; start += STREAMED) {
+            __syncthreads();  // the last tile is done with
+            q.load(shape.of_queries(arrays.q, arrays.q_stride, head), start);
+            dy.load(shape.of_results(arrays.dy, head), start);
+            if (threadIdx.x < STREAMED) {
+                const int query = min(start + lane(), shape.queries - 1);  // those behind the end are hidden
+                of_queries[lane()] = {shape.per_query(arrays.logsumexp, head)[query] * LOG2E,
+                                      shape.per_query(arrays.delta, head)[query]};
+            }
+            __syncthreads();
+            float chances[STREAMED / 8][4] = {}, moves[STREAMED / 8][4] = {};
+            multiply(keys, q, chances);
+            multiply(values, dy, moves);
+            differentiate<true>(shape, head, own, start, of_query, chances, moves);
+            add_products(moves, q, dk);
+            add_products(chances, dy, dv);
+        }
+    each<WIDTH>([&](int tile, int n) { dk[tile][n] *= shape.scale; });
+    store(dk, keys, shape.of_keys(arrays.dk, arrays.dk_stride, key_head), first);
+    store(dv, values, shape.of_keys(arrays.dv, arrays.dv_stride, key_head), first);
+}
+
+// BLOCKS of the forward fit the registers of a multiprocessor; one fewer of the backward.
+#define ATTENTION(DTYPE, T, WIDTH, BLOCKS)                                                                         \
+    ENTRY(attention_tensor_forward_##WIDTH##_##DTYPE, __launch_bounds__(THREADS, BLOCKS))(FORWARD(T)) {            \
         extern __shared__ __align__(16) unsigned char room[];                                                      \
-        forward<WIDTH>(q, k, v, y, logsumexp, q_stride, k_stride, v_stride, SHAPED, (T *)room);                    \
+        forward<WIDTH>(FORWARD_ARGUMENTS(T), (T *)room);                                                           \
     }                                                                                                              \
-    ENTRY(attention_tensor_queries_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 2))(                         \
-        const T *q, const T *k, const T *v, const T *dy, const float *logsumexp, const float *delta, T *dq,        \
-        long long q_stride, long long k_stride, long long v_stride, long long dq_stride, SHAPE) {                  \
+    ENTRY(attention_tensor_queries_##WIDTH##_##DTYPE, __launch_bounds__(THREADS, BLOCKS - 1))(BACKWARD(T)) {       \
         extern __shared__ __align__(16) unsigned char room[];                                                      \
-        backward<false, WIDTH>(q, k, v, dy, logsumexp, delta, dq, (T *)0, q_stride, k_stride, v_stride, dq_stride, \
-                               0, SHAPED, (T *)room);                                                              \
+        backward_queries<WIDTH>(BACKWARD_ARGUMENTS(T), (T *)room);                                                 \
     }                                                                                                              \
-    ENTRY(attention_tensor_keys_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 2))(                            \
-        const T *q, const T *k, const T *v, const T *dy, const float *logsumexp, const float *delta, T *dk, T *dv, \
-        long long q_stride, long long k_stride, long long v_stride, long long dk_stride, long long dv_stride,      \
-        SHAPE) {                                                                                                   \
+    ENTRY(attention_tensor_keys_##WIDTH##_##DTYPE, __launch_bounds__(THREADS, BLOCKS - 1))(BACKWARD(T)) {          \
         extern __shared__ __align__(16) unsigned char room[];                                                      \
-        backward<true, WIDTH>(q, k, v, dy, logsumexp, delta, dk, dv, q_stride, k_stride, v_stride, dk_stride,      \
-                              dv_stride, SHAPED, (T *)room);                                                       \
+        backward_keys<WIDTH>(BACKWARD_ARGUMENTS(T), (T *)room);                                                    \
     }
 
-ATTENTION(float16, __half, 32)
-ATTENTION(float16, __half, 64)
-ATTENTION(float16, __half, 128)
-ATTENTION(bfloat16, __nv_bfloat16, 32)
-ATTENTION(bfloat16, __nv_bfloat16, 64)
-ATTENTION(bfloat16, __nv_bfloat16, 128)
+ATTENTION(float16, __half, 32, 4)
+ATTENTION(float16, __half, 64, 4)
+ATTENTION(float16, __half, 128, 3)
+ATTENTION(bfloat16, __nv_bfloat16, 32, 4)
+ATTENTION(bfloat16, __nv_bfloat16, 64, 4)
+ATTENTION(bfloat16, __nv_bfloat16, 128, 3)

@@ -5,6 +5,7 @@
 // at a time (rows are padded by four, so lanes meet in no bank), and the owned rows as broadcasts. Between the products
 // the factors go through shared memory once, to turn them.
 
+#include "attention_shape.cuh"
 #include "numbers.cuh"
 
 constexpr int WARPS = 4, LANES = 32;
@@ -17,19 +18,17 @@ struct Tile {
     __device__ float at(int i, int column) const { return numbers[i * ROW + column]; }
 };
 
-// Rows first, first + 1, ... of this block's head, times `factor`; by the whole block, between barriers of the caller.
+// Rows first, first + 1, ... of a head, times `factor`; by the whole block, between barriers of the caller.
 template <int WIDTH, typename T>
-__device__ void load(Tile<WIDTH> tile, int rows, const T *array, long long stride, int first, int length, int width,
-                     float factor = 1) {
+__device__ void load(Tile<WIDTH> tile, int rows, Rows<const T> head, int first, float factor = 1) {
     constexpr int N = Pack<T>::length;
-    const T *start = array + (blockIdx.z * (long long)length + first) * stride + blockIdx.y * (long long)width;
-    if (aligned(start) && stride % N == 0 && width % N == 0) {
+    if (head.in_packs()) {
         for (int i = threadIdx.x; i < rows * (WIDTH / N); i += blockDim.x) {
             const int row = i / (WIDTH / N), column = i % (WIDTH / N) * N;
-            const bool there = first + row < length && column < width;
+            const bool there = head.has(first + row, column);
             Pack<T> pack;
             if (there)
-                pack = *(const Pack<T> *)(start + row * stride + column);
+                pack = *(const Pack<T> *)head.at(first + row, column);
 #pragma unroll
             for (int n = 0; n < N; ++n)
                 tile.numbers[row * tile.ROW + column + n] = there ? widen(pack.numbers[n]) * factor : 0;
@@ -37,8 +36,8 @@ __device__ void load(Tile<WIDTH> tile, int rows, const T *array, long long strid
     } else {
         for (int i = threadIdx.x; i < rows * WIDTH; i += blockDim.x) {
             const int row = i / WIDTH, column = i % WIDTH;
-            const bool there = first + row < length && column < width;
-            tile.numbers[row * tile.ROW + column] = there ? widen(start[row * stride + column]) * factor : 0;
+            const bool there = head.has(first + row, column);
+            tile.numbers[row * tile.ROW + column] = there ? widen(*head.at(first + row, column)) * factor : 0;
         }
     }
 }
@@ -91,12 +90,10 @@ __device__ void add_products(const float (&factors)[OWN], float *turn, Tile<WIDT
 }
 
 template <int WIDTH, int OWN, typename T>
-__device__ void store(T *array, long long stride, int first, int length, int width, const float (&sums)[OWN][WIDTH / LANES],
-                      float factor) {
+__device__ void store(Rows<T> head, int first, const float (&sums)[OWN][WIDTH / LANES], float factor) {
     const int lane = threadIdx.x % LANES, mine = first + threadIdx.x / LANES * OWN;
     for (int r = 0; r < OWN; ++r)
         for (int c = 0; c < WIDTH / LANES; ++c)
-            if (mine + r < length && lane + c * LANES < width)
-                array[(blockIdx.z * (long long)length + mine + r) * stride + blockIdx.y * (long long)width + lane +
-                      c * LANES] = narrow<T>(sums[r][c] * factor);
+            if (head.has(mine + r, lane + c * LANES))
+                *head.at(mine + r, lane + c * LANES) = narrow<T>(sums[r][c] * factor);
 }

@@ -35,6 +35,9 @@ struct dim3 {
     unsigned int x = 1, y = 1, z = 1;
 };
 
+struct alignas(8) float2 {
+    float x, y;
+};
 struct alignas(16) float4 {
     float x, y, z, w;
 };

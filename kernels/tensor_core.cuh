@@ -6,21 +6,44 @@
 //     b[0..1]   two numbers each, of column group and rows pair, pair + 1; then 8 rows on
 //     c[0..3]   columns pair, pair + 1 of row group; then of row group + 8
 //
-// So c, rounded, is an a again: two 16 x 8 of it side by side. On the CPU lanes show each other what they hold.
+// So c, rounded, is an a again: two 16 x 8 of it side by side.
+//
+// `load_matrices` (ldmatrix) reads four 8 x 8 matrices from shared memory. Lanes 8 i to 8 i + 7 name the rows of matrix i,
+// 16 bytes each. Word i of a lane gets columns pair, pair + 1 of row `group` of that matrix, or of its transpose.
+//
+// On the CPU lanes show each other what they hold.
 
 #include "numbers.cuh"
 
+// Return the first (0) or the second (1) of the two numbers in a word.
 template <typename T>
-__device__ __forceinline__ unsigned int two(T low, T high) {
-    return *(const unsigned short *)&low | (unsigned int)*(const unsigned short *)&high << 16;
+__device__ __forceinline__ float one_of(unsigned int both, int which) {
+    const unsigned short bits = both >> 16 * which;
+    return widen(*(const T *)&bits);
 }
 
 #ifdef CUDA_ON_CPU
 
+// Round two numbers to T, and return them in one word.
 template <typename T>
-inline float one_of(unsigned int both, int which) {
-    const unsigned short bits = both >> 16 * which;
-    return widen(*(const T *)&bits);
+inline unsigned int two(float low, float high) {
+    return narrow<T>(low).bits | (unsigned int)narrow<T>(high).bits << 16;
+}
+
+template <bool TRANSPOSED, typename T>
+inline void load_matrices(unsigned int (&words)[4], const T *row) {
+    __shared__ const T *shown[32][32];
+    const T *(&rows)[32] = shown[threadIdx.x / 32];
+    const int lane = threadIdx.x % 32, group = lane / 4, pair = lane % 4 * 2;
+    if (!aligned(row))
+        cuda_on_cpu::fail("ldmatrix is given a row that does not start on 16 bytes");
+    rows[lane] = row;
+    __syncwarp();
+    for (int i = 0; i < 4; ++i) {
+        const auto at = [&](int column) { return TRANSPOSED ? rows[8 * i + column][group] : rows[8 * i + group][column]; };
+        words[i] = at(pair).bits | (unsigned int)at(pair + 1).bits << 16;
+    }
+    __syncwarp();
 }
 
 template <typename T>
@@ -41,6 +64,33 @@ inline void tensor_core(float (&c)[4], const unsigned int (&a)[4], const unsigne
 }
 
 #else
+
+#define LOAD_MATRICES(HOW)                                                                                         \
+    asm volatile("ldmatrix.sync.aligned.m8n8.x4" HOW ".shared.b16 {%0, %1, %2, %3}, [%4];"                         \
+                 : "=r"(words[0]), "=r"(words[1]), "=r"(words[2]), "=r"(words[3])                                  \
+                 : "r"((unsigned int)__cvta_generic_to_shared(row))                                                \
+                 : "memory")
+
+template <bool TRANSPOSED, typename T>
+__device__ __forceinline__ void load_matrices(unsigned int (&words)[4], const T *row) {
+    if constexpr (TRANSPOSED)
+        LOAD_MATRICES(".trans");
+    else
+        LOAD_MATRICES("");
+}
+
+template <typename T>
+__device__ __forceinline__ unsigned int two(float low, float high);
+template <>
+__device__ __forceinline__ unsigned int two<__half>(float low, float high) {
+    const __half2 both = __floats2half2_rn(low, high);
+    return *(const unsigned int *)&both;
+}
+template <>
+__device__ __forceinline__ unsigned int two<__nv_bfloat16>(float low, float high) {
+    const __nv_bfloat162 both = __floats2bfloat162_rn(low, high);
+    return *(const unsigned int *)&both;
+}
 
 #if __CUDA_ARCH__ >= 800
 #define TENSOR_CORE(TYPE)                                                                                          \

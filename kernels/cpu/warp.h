@@ -33,6 +33,11 @@ inline T shuffle(unsigned int mask, T value, int source) {
 inline void __syncwarp(unsigned int mask = 0xffffffffu) { cuda_on_cpu::meet(mask, 0); }
 
 template <typename T>
+T __shfl_sync(unsigned int mask, T value, int source) {
+    return cuda_on_cpu::shuffle(mask, value, source % warpSize);
+}
+
+template <typename T>
 T __shfl_xor_sync(unsigned int mask, T value, int flipped, int width = 32) {
     const int lane = cuda_on_cpu::lane(), source = lane ^ flipped;
     return cuda_on_cpu::shuffle(mask, value, source < (lane | (width - 1)) + 1 ? source : lane);

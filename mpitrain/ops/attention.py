@@ -21,6 +21,7 @@ kernels/native/attention.c.
 
 import math
 from collections.abc import Iterator
+from functools import cache, lru_cache
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -30,8 +31,20 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
-from mpitrain.ops.dropout import WeightDropout
+from mpitrain.ops.dropout import LEVELS, WeightDropout
 from mpitrain.ops.launch import NULL, launch, type_name
+
+
+class Bounds(NamedTuple):
+    """Where the samples are in arrays that hold them one behind the other, as (1, all positions, heads, width).
+
+    Attributes:
+        starts: (samples + 1,) int32 on the device, from 0 to all positions. Sample s is rows starts[s]:starts[s + 1].
+        longest: No sample has more rows.
+    """
+
+    starts: Array
+    longest: int
 
 
 class Variant(NamedTuple):
@@ -42,12 +55,15 @@ class Variant(NamedTuple):
         cap: Scaled scores s become cap tanh(s / cap). None: they stay.
         dropout: Which weights are dropped. None: none.
         starts: The positions of the first query and the first key. None: the keys start at 0 and end with the queries.
+        bounds: The rows are packed samples, each of which attends to itself as if it were alone. The mask is then
+            (samples, `longest` or more). Only on a device.
     """
 
     window: int | None = None
     cap: float | None = None
     dropout: WeightDropout | None = None
     starts: tuple[int, int] | None = None
+    bounds: Bounds | None = None
 
 
 PLAIN = Variant()
@@ -88,12 +104,15 @@ def pairs_seen(queries: int, keys: int, band: Band) -> int:
 #
 # Queries, keys and values may be views of one array, as long as each batch's rows are evenly spaced and heads lie one
 # behind the other.
+#
+# All layers of a model launch with the same numbers, so these are checked and converted once.
 
 FILE, TENSOR_FILE = "attention.cu", "attention_tensor.cu"
 OWN = {32: 8, 64: 8, 128: 4, 256: 2}  # rows that a warp owns, by the width of a head, rounded up
 TENSOR_OWN, TENSOR_WIDEST = 16, 128
 WARPS, LANES = 4, 32  # of a block; as many rows as lanes stream past it at a time
 DTYPES = ("float32", "float16", "bfloat16")
+NO_DROPOUT = WeightDropout(0, (0, 0), 0, NULL, NULL)
 
 
 def forward(
@@ -101,9 +120,9 @@ def forward(
 ) -> tuple[Array, Array]:
     """As `attention`."""
     batch, queries, heads, _ = q.shape
-    y, logsumexp = empty(q.shape, q.dtype, xp), empty((batch, heads, queries), np.float32, xp)
-    args = (q, k, v, y, logsumexp, *map(_stride, (q, k, v)), *_shape(q, k, scale, causal, mask, variant))
-    _launch(xp, "forward", q, queries, 2, args)
+    y, logsumexp = xp.empty(q.shape, q.dtype), xp.empty((batch, heads, queries), np.float32)
+    args = (q, k, v, y, logsumexp, *_strides(q, k, v), *_shape(xp, q, k, scale, causal, mask, variant))
+    _launch(xp, "forward", q, variant.bounds, args)
     return y, logsumexp
 
 
@@ -112,63 +131,95 @@ def backward(
     slopes: tuple[Array, Array, Array], scale: float, causal: bool, mask: Array | None, variant: Variant,
 ) -> None:  # fmt: skip
     """As `attention_backward`; y and dy contiguous."""
-    (batch, queries, heads, width), keys = q.shape, k.shape[1]
-    dq, dk, dv = slopes
-    delta, rows = empty(logsumexp.shape, np.float32, xp), batch * queries * heads
-    sizes = (np.int64(rows), np.int32(queries), np.int32(heads), np.int32(width))
-    name = f"attention_deltas_{type_name(q.dtype)}"
-    launch(xp, FILE, name, -(-rows // WARPS), WARPS * LANES, (y, dy, delta, *sizes))
-    arrays, strides = (q, k, v, dy, logsumexp, delta), tuple(map(_stride, (q, k, v)))
-    shape = _shape(q, k, scale, causal, mask, variant)
-    _launch(xp, "keys", q, keys, 4, (*arrays, dk, dv, *strides, _stride(dk), _stride(dv), *shape))
-    _launch(xp, "queries", q, queries, 4, (*arrays, dq, *strides, _stride(dq), *shape))
+    delta = xp.empty(logsumexp.shape, np.float32)
+    shape = _shape(xp, q, k, scale, causal, mask, variant)
+    args = (q, k, v, y, dy, logsumexp, delta, *slopes, *_strides(q, k, v, *slopes), *shape)
+    _launch(xp, "queries", q, variant.bounds, args)  # writes delta, too
+    _launch(xp, "keys", k, variant.bounds, args)
 
 
-def _launch(xp: ModuleType, name: str, q: Array, rows: int, tiles: int, args: tuple[Any, ...]) -> None:
-    """Blocks that own `rows` rows of each head; `tiles` of owned and streamed rows together in shared memory."""
-    batch, _, heads, width = q.shape
-    if q.dtype.name not in DTYPES or width > max(OWN):
+def _launch(xp: ModuleType, name: str, owned: Array, bounds: Bounds | None, args: tuple[Any, ...]) -> None:
+    """Launch a kernel whose blocks each own some rows of one head of `owned`."""
+    samples, rows, heads, width = owned.shape
+    if bounds is not None:
+        samples, rows = len(bounds.starts) - 1, bounds.longest
+    file, kernel, each, shared = _kernel(name, owned.dtype, width, _has_tensor_cores(xp, owned.device.id))
+    launch(xp, file, kernel, (-(-rows // each), heads, samples), WARPS * LANES, args, shared)
+
+
+@cache
+def _has_tensor_cores(xp: ModuleType, device: int) -> bool:
+    return int(xp.cuda.Device(device).compute_capability) >= 80
+
+
+@cache
+def _kernel(name: str, dtype: np.dtype[Any], width: int, has_tensor_cores: bool) -> tuple[str, str, int, int]:
+    """Return a kernel's file and full name, the rows that a block owns, and its bytes of shared memory."""
+    if dtype.name not in DTYPES or width > max(OWN):
         raise ValueError(
             f"attention on a device supports heads of up to {max(OWN)} numbers in {', '.join(DTYPES)}, found "
-            f"{width} in {q.dtype}"
+            f"{width} in {dtype}"
         )
     wide = next(wide for wide in OWN if width <= wide)
-    tensor = q.dtype.itemsize == 2 and wide <= TENSOR_WIDEST and int(q.device.compute_capability) >= 80
+    tensor = dtype.itemsize == 2 and wide <= TENSOR_WIDEST and has_tensor_cores
     owned = WARPS * (TENSOR_OWN if tensor else OWN[wide])
     # Rows of tiles are padded. The forward owns one tile and streams two, the backward has two of each.
     row = 2 * (wide + 8) if tensor else 4 * (wide + 4)
-    shared = row * (tiles // 2 * owned + 2 * LANES) + (0 if tensor else 4 * owned * LANES)
+    tiles = row * ((1 if name == "forward" else 2) * owned + 2 * LANES)
+    floats = LANES * (2 if tensor else owned)  # logsumexp and delta of the streamed rows, or the transposed factors
     file, kind = (TENSOR_FILE, "attention_tensor") if tensor else (FILE, "attention")
-    grid = (-(-rows // owned), heads, batch)
-    launch(xp, file, f"{kind}_{name}_{wide}_{type_name(q.dtype)}", grid, WARPS * LANES, args, shared)
+    return file, f"{kind}_{name}_{wide}_{type_name(dtype)}", owned, tiles + 4 * floats
 
 
-def _shape(q: Array, k: Array, scale: float, causal: bool, mask: Array | None, variant: Variant) -> tuple[Any, ...]:
-    _, queries, heads, width = q.shape
-    band, dropout = (
-        band_of(queries, k.shape[1], causal, variant),
-        variant.dropout or WeightDropout(0, (0, 0), 0, NULL, NULL),
-    )
+def _shape(
+    xp: ModuleType, q: Array, k: Array, scale: float, causal: bool, mask: Array | None, variant: Variant
+) -> tuple[Any, ...]:
+    """Return the arguments that kernels/attention_shape.cuh calls SHAPE."""
+    window, cap, dropout, starts, bounds = variant
+    level, key, _, counters, heads = dropout or NO_DROPOUT
+    mask, mask_stride = (NULL, 0) if mask is None else (xp.ascontiguousarray(mask), mask.shape[1])
+    scalars = _scalars(mask_stride, q.shape, k.shape, scale, causal, window, cap, starts, level, *key)
+    return NULL if bounds is None else bounds.starts, mask, counters, heads, *scalars
+
+
+@lru_cache(maxsize=1024)
+def _scalars(
+    mask_stride: int,
+    q_shape: tuple[int, ...],
+    k_shape: tuple[int, ...],
+    scale: float,
+    causal: bool,
+    window: int | None,
+    cap: float | None,
+    starts: tuple[int, int] | None,
+    level: int,
+    *key: int,
+) -> tuple[Any, ...]:
+    (_, queries, heads, width), (_, keys, key_heads, _) = q_shape, k_shape
+    band = band_of(queries, keys, causal, Variant(window, starts=starts))
     return (
-        *map(np.int32, (queries, k.shape[1], heads, width, band.low, band.high)),
-        *map(np.float32, (scale, variant.cap or 0, 1 / (variant.cap or 1))),
-        NULL if mask is None else mask,
-        dropout.samples,
-        dropout.heads,
-        *(np.uint32(number % 2**32) for number in (dropout.level, *dropout.key, dropout.step, band.query, band.key)),
-        np.float32(dropout.scale),
+        np.int64(mask_stride),
+        *np.array((queries, keys, heads, key_heads, width, band.low, band.high), np.int32),
+        *np.array((scale, cap or 0, 1 / (cap or 1)), np.float32),
+        *np.array((level, *key, band.query, band.key), np.int64).astype(np.uint32),
+        np.float32(LEVELS / (LEVELS - level)),
     )
 
 
-def _stride(x: Array) -> Any:
-    """Elements from one position to the next. Raises ValueError unless heads lie one behind the other."""
-    _, length, _, width = x.shape
-    row = x.strides[1] // x.itemsize if length > 1 else x.strides[0] // x.itemsize
-    expected = tuple(x.itemsize * step for step in (length * row, row, width, 1))
+def _strides(*arrays: Array) -> list[np.int64]:
+    return [_stride(x.shape, x.strides, x.itemsize) for x in arrays]
+
+
+@lru_cache(maxsize=1024)
+def _stride(shape: tuple[int, ...], strides: tuple[int, ...], itemsize: int) -> np.int64:
+    """Return the elements from one position to the next. Raises ValueError unless heads lie one behind the other."""
+    _, length, _, width = shape
+    row = strides[1 if length > 1 else 0] // itemsize
+    expected = tuple(itemsize * step for step in (length * row, row, width, 1))
     # Where there is one thing there is no step to the next.
-    steps = zip(x.shape, x.strides, expected, strict=True)
-    if x.size and any(size > 1 and step != right for size, step, right in steps):
-        raise ValueError(f"expected evenly spaced rows of heads side by side, found strides {x.strides} of {x.shape}")
+    steps = zip(shape, strides, expected, strict=True)
+    if all(shape) and any(size > 1 and step != right for size, step, right in steps):
+        raise ValueError(f"expected evenly spaced rows of heads side by side, found strides {strides} of {shape}")
     return np.int64(row)
 
 
@@ -199,13 +250,17 @@ def attention(
 
     They may be views, as long as the last axis is contiguous. y is like q, contiguous; logsumexp (batch, heads,
     queries) in float32, or float64 if q is. `mask` (batch, keys) is true for keys that may be seen.
+
+    On a device k and v may have fewer heads, a divisor of q's: query head h uses head h mod their number. There the
+    `samples` of a dropout are the result of `counters_on_device`, and its `step` is not read.
     """
-    _check(q, k, v, causal, mask)
-    (batch, queries, heads, _), wide, xp = q.shape, wide_type(q.dtype), namespace(q)
+    xp = namespace(q)
+    _check(xp, q, k, v, causal, mask, variant)
+    if xp is not np and k.shape[1]:
+        return forward(xp, q, k, v, scale, causal, mask, variant)
+    (batch, queries, heads, _), wide = q.shape, wide_type(q.dtype)
     if not k.shape[1]:
         return xp.zeros(q.shape, q.dtype), xp.full((batch, heads, queries), np.inf, wide)
-    if xp is not np:
-        return forward(xp, q, k, v, scale, causal, mask, variant)
     if wide != q.dtype:
         q_wide, k_wide, v_wide = (x.astype(wide) for x in (q, k, v))
         y, logsumexp = attention(q_wide, k_wide, v_wide, scale, causal, mask, variant)
@@ -331,14 +386,25 @@ def _contiguous(array: Array | None) -> Array | None:
     return None if array is None else np.ascontiguousarray(array)
 
 
-def _check(q: Array, k: Array, v: Array, causal: bool, mask: Array | None) -> None:
-    queries, keys = q.shape[1], k.shape[1]
-    if k.shape != v.shape or k.shape != (len(q), keys, *q.shape[2:]):
-        raise ValueError(f"keys and values must be {(len(q), keys, *q.shape[2:])}, found {k.shape} and {v.shape}")
+def _check(xp: ModuleType, q: Array, k: Array, v: Array, causal: bool, mask: Array | None, variant: Variant) -> None:
+    (samples, queries, heads, width), keys = q.shape, k.shape[1]
+    if xp is not np and k.ndim == 4 and k.shape[2] and heads % k.shape[2] == 0:
+        heads = k.shape[2]
+    if not k.shape == v.shape == (samples, keys, heads, width):
+        raise ValueError(f"keys and values must be {(samples, keys, heads, width)}, found {k.shape} and {v.shape}")
     if causal and keys < queries:
         raise ValueError(f"causal attention of {queries} queries to {keys} keys: expected as many keys or more")
-    if mask is not None and (mask.shape != k.shape[:2] or mask.dtype != bool):
-        raise ValueError(f"the mask must be {k.shape[:2]} bool, found {mask.shape} {mask.dtype}")
+    if (bounds := variant.bounds) is not None:
+        if xp is np or samples != 1 or keys != queries or bounds.starts.dtype != np.int32:
+            raise ValueError(
+                f"packed samples need a device, a batch of 1, as many keys as queries and starts in int32: found "
+                f"{xp.__name__}, a batch of {samples}, {keys} keys, {queries} queries and {bounds.starts.dtype}"
+            )
+        samples, keys = len(bounds.starts) - 1, max(bounds.longest, 0 if mask is None else mask.shape[-1])
+    if mask is not None and (mask.shape != (samples, keys) or mask.dtype != bool):
+        raise ValueError(f"the mask must be {(samples, keys)} bool, found {mask.shape} {mask.dtype}")
+    if xp is not np and variant.dropout is not None and (found := len(variant.dropout.samples)) != 1 + samples:
+        raise ValueError(f"dropout on a device needs {1 + samples} counters, the step and the samples: found {found}")
 
 
 def _room(q: Array, k: Array) -> int:

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 from guarded_arrays import SEEDS, dtype_of, guarded, thread_order, unwritten
 
-from mpitrain.emulated.cuda import Device
-from mpitrain.ops.attention import PLAIN, Variant, attention, attention_backward
+from mpitrain.ops import attention as module
+from mpitrain.ops.attention import PLAIN, Bounds, Variant, attention, attention_backward
 from mpitrain.ops.dropout import WeightDropout
 
 pytestmark = pytest.mark.kernels
@@ -22,50 +22,61 @@ def close(found, expected, dtype):
     np.testing.assert_allclose(found.astype(float), wide, rtol=0, atol=tolerance)
 
 
-def compare(dtype, shape, seed, causal=True, masked=True, start=0, variant=PLAIN):
-    (batch, queries, keys, heads, width), kind = shape, dtype_of(dtype)
-    generator = np.random.default_rng(width)
-    q, k, v, dy = (
-        generator.standard_normal((batch, length, heads, width)).astype(kind)
-        for length in (queries, keys, keys, queries)
-    )
-    mask = generator.random((batch, keys)) < 0.6 if masked else None
-    scale = width**-0.5
+def on_host(q, k, v, dy, causal, mask, variant):
+    """Return y, logsumexp, dq, dk and dv in float64, with a copy of the keys and values for each head of the queries."""
+    repeats, scale = q.shape[2] // k.shape[2], q.shape[3] ** -0.5
+    q, dy = q.astype(float), dy.astype(float)
+    k, v = (np.tile(x.astype(float), (1, 1, repeats, 1)) for x in (k, v))
     y, logsumexp = attention(q, k, v, scale, causal, mask, variant)
-    slopes = tuple(np.empty_like(x) for x in (q, k, v))
-    attention_backward(q, k, v, y, logsumexp, dy, slopes, scale, causal, mask, variant)
+    dq, dk, dv = (np.empty_like(x) for x in (q, k, v))
+    attention_backward(q, k, v, y, logsumexp, dy, (dq, dk, dv), scale, causal, mask, variant)
+    return y, logsumexp, dq, *(sum(np.split(x, repeats, axis=2)) for x in (dk, dv))
 
-    given = [guarded(x, start) for x in (q, k, v, dy)]
+
+def on_device(q, k, v, dy, causal, mask, variant, seed=1, start=0):
+    """Return y, logsumexp, dq, dk and dv from the kernels, which must leave their inputs alone."""
+    scale, given = q.shape[3] ** -0.5, [guarded(x, start) for x in (q, k, v, dy)]
     on_q, on_k, on_v, on_dy = (x.array for x in given)
-    on_mask = guarded(mask).array if masked else None
-    written = [unwritten(x.shape, kind, start) for x in (q, k, v)]
+    on_mask = None if mask is None else guarded(mask).array
+    written = [unwritten(x.shape, x.dtype, start) for x in (q, k, v)]
     if dropout := variant.dropout:
-        numbers = {name: guarded(getattr(dropout, name)).array for name in ("samples", "heads")}
-        variant = variant._replace(dropout=dropout._replace(**numbers))
+        counters, heads = (guarded(x).array for x in (np.append(dropout.step, dropout.samples), dropout.heads))
+        variant = variant._replace(dropout=dropout._replace(step=-1, samples=counters, heads=heads))
     with thread_order(seed):
-        found, found_log = attention(on_q, on_k, on_v, scale, causal, on_mask, variant)
-        arrays = (on_q, on_k, on_v, found, found_log, on_dy, tuple(x.array for x in written))
+        y, logsumexp = attention(on_q, on_k, on_v, scale, causal, on_mask, variant)
+        arrays = (on_q, on_k, on_v, y, logsumexp, on_dy, tuple(x.array for x in written))
         attention_backward(*arrays, scale, causal, on_mask, variant)
-    assert (found.dtype, found_log.dtype) == (kind, np.float32)
-    close(found.get(), y, dtype)
-    np.testing.assert_allclose(found_log.get(), logsumexp, rtol=0, atol=1e-4)
-    for slope, expected in zip(written, slopes, strict=True):
-        close(slope.numbers(), expected, dtype)
+    assert (y.dtype, logsumexp.dtype) == (q.dtype, np.float32)
     for array, numbers in zip(given, (q, k, v, dy), strict=True):
-        np.testing.assert_array_equal(array.numbers(), numbers)
+        assert array.numbers().tobytes() == numbers.tobytes()
+    return y.get(), logsumexp.get(), *(x.numbers() for x in written)
+
+
+def inputs(dtype, shape, key_heads=None):
+    """Return random q, k, v and dy."""
+    batch, queries, keys, heads, width = shape
+    generator, of_keys = np.random.default_rng(width), (keys, key_heads or heads)
+    sizes = ((queries, heads), of_keys, of_keys, (queries, heads))
+    return [generator.standard_normal((batch, *size, width)).astype(dtype_of(dtype)) for size in sizes]
+
+
+def all_close(found, expected, dtype):
+    np.testing.assert_allclose(found[1], expected[1], rtol=0, atol=1e-4)
+    for i in (0, 2, 3, 4):
+        close(found[i], expected[i], dtype)
+
+
+def compare(dtype, shape, seed, causal=True, masked=True, start=0, variant=PLAIN, key_heads=None):
+    mask = np.random.default_rng(seed).random((shape[0], shape[2])) < 0.6 if masked else None
+    given = (*inputs(dtype, shape, key_heads), causal, mask, variant)
+    all_close(on_device(*given, seed, start), on_host(*given), dtype)
 
 
 @pytest.fixture(params=["tensor cores", "none"])
 def half_types(request, monkeypatch):
     """What half types go through."""
     if request.param == "none":
-        made = Device.__init__
-
-        def older(self, *args):
-            made(self, *args)
-            self.compute_capability = "75"
-
-        monkeypatch.setattr(Device, "__init__", older)
+        monkeypatch.setattr(module, "_has_tensor_cores", lambda xp, device: False)
     return request.param
 
 
@@ -99,6 +110,69 @@ def test_windows_caps_and_dropout(dtype, causal, variant):
     compare(dtype, (1, 75, 110, 2, 8), 1, causal, masked=not causal, variant=variant)
 
 
+@pytest.mark.parametrize("dtype", ["float32", "float16"])
+@pytest.mark.parametrize("key_heads", [1, 2])
+def test_grouped_queries_are_as_with_repeated_keys(dtype, key_heads):
+    dropout = DROPOUT._replace(samples=np.array([4, 9]), heads=np.array([5, 0, 3, 8]))
+    compare(dtype, (2, 20, 35, 4, 8), 2, variant=Variant(dropout=dropout), key_heads=key_heads)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float16"])
+@pytest.mark.parametrize("plain", [True, False])
+def test_packed_samples_have_the_bits_of_each_alone(dtype, plain):
+    starts = np.array([0, 3, 3, 73, 74], np.int32)
+    given, causal = inputs(dtype, (1, 74, 74, 2, 8), key_heads=1), plain
+    mask = None if plain else np.random.default_rng(0).random((4, 77)) < 0.7
+    variant = PLAIN if plain else Variant(9, 1.5, DROPOUT._replace(samples=np.array([7, 1, 2**33, 4])))
+    packed = on_device(*given, causal, mask, variant._replace(bounds=Bounds(guarded(starts).array, 70)))
+    for sample in (0, 2, 3):
+        rows, own_mask, own = slice(*starts[sample : sample + 2]), None, variant
+        if not plain:
+            own_mask = mask[sample : sample + 1, : rows.stop - rows.start]
+            own = variant._replace(dropout=DROPOUT._replace(samples=variant.dropout.samples[sample : sample + 1]))
+        alone = on_device(*(x[:, rows] for x in given), causal, own_mask, own)
+        for whole, part in zip(packed, alone, strict=True):
+            np.testing.assert_array_equal(whole[:, rows] if whole.ndim == 4 else whole[..., rows], part)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("window", [30, 31, 32, 33, 46, 47, 48, 49, 63, 64, 65])
+def test_the_edges_of_tiles_that_need_no_mask(window):
+    for causal, keys in [(False, 97), (True, 110), (True, 111), (True, 112)]:
+        compare("float16", (1, 97, keys, 1, 8), 1, causal, masked=False, variant=Variant(window))
+
+
+@pytest.mark.parametrize("dtype", ["float32", "float16"])
+@pytest.mark.parametrize("number", [np.nan, np.inf])
+def test_a_masked_key_may_hold_anything(dtype, number):
+    """Only dq multiplies it by 0. The key is the one masked key, and its tile is not the first."""
+    (q, k, v, dy), mask = inputs(dtype, (1, 16, 64, 1, 8)), np.arange(64)[None] != 40
+    expected = on_device(q, k, v, dy, False, mask, PLAIN)
+    k[0, 40] = number
+    found = on_device(q, k, v, dy, False, mask, PLAIN)
+    for i in (0, 1, 3, 4):
+        np.testing.assert_array_equal(found[i], expected[i])
+
+
+def test_what_grouped_and_packed_samples_refuse():
+    q, k = (guarded(np.zeros((1, 5, heads, 4), np.float32)).array for heads in (3, 2))
+    packed = Variant(bounds=Bounds(guarded(np.array([0, 2, 5], np.int32)).array, 3))
+    short_mask, no_step = guarded(np.ones((2, 2), bool)).array, Variant(dropout=DROPOUT)
+    needs = "packed samples need a device, a batch of 1, as many keys as queries and starts in int32: found "
+    for arguments, text in [
+        ((q, k, k, 1.0), "keys and values must be (1, 5, 3, 4), found (1, 5, 2, 4) and (1, 5, 2, 4)"),
+        ((q, q, q, 1.0, False, short_mask, packed), "the mask must be (2, 3) bool, found (2, 2) bool"),
+        ((*[q.get()] * 3, 1.0, False, None, packed), needs + "numpy, a batch of 1, 5 keys, 5 queries and int32"),
+        (
+            (q, q, q, 1.0, False, None, no_step),
+            "dropout on a device needs 2 counters, the step and the samples: found 1",
+        ),
+    ]:
+        with pytest.raises(ValueError) as error:
+            attention(*arguments)
+        assert str(error.value) == text
+
+
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
 def test_heads_as_wide_as_gemmas(dtype):
     compare(dtype, (1, 11, 35, 1, 256), seed=1)
@@ -112,13 +186,13 @@ def test_arrays_that_start_anywhere(dtype):
 def test_views_of_one_array():
     qkv = np.random.default_rng(0).standard_normal((2, 35, 3, 2, 8)).astype(np.float32)
     dy = np.random.default_rng(1).standard_normal((2, 35, 2, 8)).astype(np.float32)
-    on_host, on_device = np.empty_like(qkv), unwritten(qkv.shape, np.float32)
-    for array, slopes, slope in ((qkv, on_host, dy), (guarded(qkv).array, on_device.array, guarded(dy).array)):
+    expected, found = np.empty_like(qkv), unwritten(qkv.shape, np.float32)
+    for array, slopes, slope in ((qkv, expected, dy), (guarded(qkv).array, found.array, guarded(dy).array)):
         q, k, v = (array[:, :, i] for i in range(3))
         y, logsumexp = attention(q, k, v, 0.3, causal=True)
         parts = tuple(slopes[:, :, i] for i in range(3))
         attention_backward(q, k, v, y, logsumexp, slope, parts, 0.3, causal=True)
-    close(on_device.numbers(), on_host, "float32")
+    close(found.numbers(), expected, "float32")
 
 
 def test_large_scores_do_not_overflow():
