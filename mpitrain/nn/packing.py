@@ -10,17 +10,22 @@ sample begins. So samples never see each other, and the random numbers are those
 Only the padding behind a sample's last real position is skipped. Its results are zeros, so `skippable` allows this
 only where nothing reads them. Each block packs and unpacks by itself, so what is between blocks, such as the messages
 of a pipeline, keeps its shape.
+
+The host has calls for each sample. A device has one launch for all, which reads tables of indices. These are made once
+for a microbatch, from the host's copy of its mask, so the host never waits. Without `announce_mask` nothing is packed.
 """
 
 import math
+import weakref
 from collections.abc import Collection, Sequence
 from copy import copy
 from functools import cached_property
+from types import ModuleType
 from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.container import Branches, Identity, Sequential, Wrapper, descendants, joined, with_layers
 from mpitrain.nn.layer import Call, Layer
@@ -34,7 +39,8 @@ from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.modules.outline import Inlined
 from mpitrain.nn.notes import is_built_in
 from mpitrain.nn.positions import Heads, Positions, spans
-from mpitrain.ops.attention import Variant
+from mpitrain.ops.attention import Bounds, Variant
+from mpitrain.ops.gather import Origins, gather
 
 DIVISIBLE = (
     Activation, Attention, Branches, Dropout, Embedding, Identity, LayerNorm, LearnedPositions, Linear,
@@ -45,6 +51,12 @@ DIVISIBLE = (
 # Below either of these, packing costs more than it saves.
 LEAST_SHARE = 0.02  # of the positions that are skipped: the others are copied
 LEAST_SAVED = 1 << 20  # skipped positions of the mean sample, times parameters: each sample has its own calls
+
+# The same for a device, from data sheets: about 500 Tflop/s and 3 TB/s. A block of width w has 72 w^2 operations for a
+# position, and the four gathers move 16 w bytes: they take 5 % of its time at w = 768. Their launches take some 50
+# microseconds, as long as the 6 operations for each of 2^32 positions times parameters.
+LEAST_SHARE_ON_DEVICE = 0.05
+DEVICE_AS_SAMPLES = 1 << 12  # the launches for any batch count as the calls of so many samples
 
 
 class PackedSamples(Positions):
@@ -105,23 +117,85 @@ def _within(heads: Heads, span: slice) -> Heads:
     return q[:, span], k[:, span], v[:, span]
 
 
+class _PackedOnDevice(Positions):
+    """Does what `PackedSamples` does, with one launch for all samples. `has_holes`: some padding is left in them."""
+
+    origins: Origins
+
+    def __init__(self, xp: ModuleType, length: int, lengths: np.ndarray, has_holes: bool):
+        super().__init__(length, [range(own) for own in lengths.tolist()])
+        rows = np.flatnonzero(np.arange(length) < lengths[:, np.newaxis])
+        places = np.full(len(lengths) * length, -1)
+        places[rows] = np.arange(len(rows))
+        tables = xp.asarray(np.concatenate([rows, places, [0], np.cumsum(lengths)], dtype=np.int32))  # one copy
+        starts = len(rows) + len(places)
+        self.origins, self._places = Origins(tables[: len(rows)], length), tables[len(rows) : starts]
+        self._bounds, self._has_holes = Bounds(tables[starts:], int(lengths.max())), has_holes
+
+    def take(self, whole: Array) -> Array:
+        return gather(whole, self.origins.rows, (1, len(self.origins.rows)))
+
+    def padded(self, packed: Array) -> Array:
+        """Undo `take`, with zeros as padding."""
+        return gather(packed, self._places, (len(self.pieces), self.length))
+
+    def attend(self, layer: Attention, heads: Heads, mask: Array | None, variant: Variant) -> tuple[Array, Array]:
+        mask, variant = mask if self._has_holes else None, variant._replace(bounds=self._bounds)
+        return layer.attend(heads, mask, layer.causal, variant)
+
+    def attend_backward(
+        self, layer: Attention, heads: Heads, mask: Array | None, variant: Variant, result: Heads, gradients: Heads
+    ) -> None:
+        mask, variant = mask if self._has_holes else None, variant._replace(bounds=self._bounds)
+        layer.attend_backward(heads, mask, layer.causal, variant, result, gradients)
+
+
+class _Padding:
+    """What packing needs to know of a `mask` on the host. `xp` is the module of the arrays that are to be packed."""
+
+    def __init__(self, mask: np.ndarray, xp: ModuleType):
+        self._xp, (samples, self._length) = xp, mask.shape
+        self._lengths = (mask * np.arange(1, self._length + 1)).max(axis=1, initial=1)  # the first position stays
+        computed = int(self._lengths.sum())
+        self._skipped, self._has_holes = mask.size - computed, computed > np.count_nonzero(mask)
+        share, self._calls = (LEAST_SHARE, samples) if xp is np else (LEAST_SHARE_ON_DEVICE, DEVICE_AS_SAMPLES)
+        self._is_much = self._skipped > share * mask.size
+
+    def is_worth_skipping(self, parameters: int) -> bool:
+        """Return whether a layer with so many `parameters` is faster without the padding."""
+        return self._is_much and self._skipped * parameters >= LEAST_SAVED * self._calls
+
+    @cached_property
+    def positions(self) -> PackedSamples | _PackedOnDevice:
+        """The positions to compute."""
+        if self._xp is np:
+            return PackedSamples(self._length, self._lengths.tolist())
+        return _PackedOnDevice(self._xp, self._length, self._lengths, self._has_holes)
+
+
+_announced: dict[int, _Padding] = {}  # by the id of a mask on a device, as long as that exists
+
+
+def announce_mask(placed: Array, mask: np.ndarray) -> None:
+    """Let `Packed` layers skip the padding of `placed`, a copy of `mask` on a device. That must not change later."""
+    if (xp := namespace(placed)) is not np and mask.ndim == 2:
+        _announced[id(placed)] = _Padding(mask, xp)
+        weakref.finalize(placed, _announced.pop, id(placed), None)
+
+
 class Packed(Wrapper):
-    """Runs a layer that `is_packable` without the padding, on the host. Its result is zero there."""
+    """Runs a layer that `is_packable` without the padding. Its result is zero there."""
 
     @cached_property
     def _size(self) -> int:
         return sum(math.prod(parameter.shape) for parameter in self.parameters())
 
-    def _positions(self, x: Array, mask: Array | None) -> PackedSamples | None:
-        """Return the positions to compute, or None for all. A sample's first one is always among them."""
-        if mask is None or not isinstance(x, np.ndarray) or x.shape[:-1] != mask.shape or not mask.size:
+    def _positions(self, x: Array, mask: Array | None) -> PackedSamples | _PackedOnDevice | None:
+        """Return the positions to compute, or None for all."""
+        if mask is None or not isinstance(x, namespace(mask).ndarray) or x.shape[:-1] != mask.shape or not mask.size:
             return None
-        samples, length = mask.shape
-        lengths = (mask * np.arange(1, length + 1)).max(axis=1, initial=1).tolist()
-        skipped = mask.size - sum(lengths)
-        if skipped <= LEAST_SHARE * mask.size or skipped * self._size < LEAST_SAVED * samples:
-            return None
-        return PackedSamples(length, lengths)
+        padding = _Padding(mask, np) if isinstance(mask, np.ndarray) else _announced.get(id(mask))
+        return padding.positions if padding is not None and padding.is_worth_skipping(self._size) else None
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         if (positions := self._positions(x, call.mask)) is None:

@@ -6,6 +6,7 @@ from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, kernel, thread_orde
 
 import mpitrain.emulated as xp
 from mpitrain.ops.dropout import dropout, dropout_backward, philox
+from mpitrain.ops.gather import Origins
 from mpitrain.ops.launch import source
 
 pytestmark = pytest.mark.kernels
@@ -30,6 +31,19 @@ def test_kernel_is_its_numpy_twin(dtype, shape):
             dropout_backward(kept, guarded(dy).array, LEVEL, found_dx.array)
         for one, expected in ((given, x), (found, y), (found_dx, dx)):
             np.testing.assert_array_equal(one.numbers(), expected)
+
+
+@pytest.mark.parametrize(("dtype", "width"), [("float32", 12), ("float32", 7), ("bfloat16", 16), ("bfloat16", 3)])
+def test_packed_samples_get_the_numbers_of_the_padded_batch(dtype, width):
+    x, samples = np.ones((3, 5, width), dtype_of(dtype)), np.array([9, 1 << 35, 4])
+    real, expected = np.arange(5) < np.array([[4], [1], [5]]), np.empty_like(x)
+    dropout(x, LEVEL, KEY, samples, STEP, expected)
+    origins = Origins(xp.asarray(np.flatnonzero(real), np.int32), 5)
+    for seed in SEEDS:
+        found = unwritten((1, 10, width), x.dtype)
+        with thread_order(seed):
+            dropout(guarded(x[real][np.newaxis]).array, LEVEL, KEY, samples, STEP, found.array, origins=origins)
+        np.testing.assert_array_equal(found.numbers()[0], expected[real])
 
 
 def test_philox():

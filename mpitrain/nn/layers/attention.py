@@ -15,7 +15,7 @@ from mpitrain.nn.initialise import lecun_normal
 from mpitrain.nn.layer import Call, Layer, Parameter
 from mpitrain.nn.layers.layer_norm import LayerNorm, RMSNorm
 from mpitrain.nn.layers.linear import Linear
-from mpitrain.nn.notes import notes_on
+from mpitrain.nn.notes import is_built_in, notes_on
 from mpitrain.nn.parts import bound_part, names_within, parameters_of_parts
 from mpitrain.nn.positions import Heads, Positions, spans
 from mpitrain.ops.attention import Variant, attention, attention_backward, band_of, pairs_seen
@@ -137,7 +137,9 @@ class Attention(Layer):
         return tuple(sorted(every, key=lambda one: "lora_" in one.name))  # stored runs have the adapters last
 
     def is_trainable(self) -> bool:
-        return not notes_on(self).frozen or super().is_trainable()  # each backward asks, and listing takes long
+        if not (frozen := notes_on(self).frozen):  # each backward asks, and listing the parameters takes long
+            return True
+        return not frozen.issuperset(self.values) if is_built_in(self) else super().is_trainable()
 
     def flops(self, x_shape: tuple[int, ...], y_shape: tuple[int, ...]) -> float:
         projecting = sum(self.parts[name].flops(*shapes) for name, shapes in self._projected(x_shape).items())
