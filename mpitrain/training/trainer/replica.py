@@ -28,7 +28,7 @@ from mpitrain.nn.modules.outline import all_with_conditions, with_conditions
 from mpitrain.nn.modules.recompute import recomputed, recomputed_blocks
 from mpitrain.nn.modules.recording import in_a_loss
 from mpitrain.nn.notes import annotate, is_built_in, notes_on, rebind
-from mpitrain.nn.packing import packed, skippable
+from mpitrain.nn.packing import announce_mask, packed, skippable
 from mpitrain.nn.positions import Positions
 from mpitrain.ops.cross_entropy import check_labels
 from mpitrain.parallel.frozen import FrozenWeights
@@ -357,7 +357,11 @@ class Replica:
         if (group := self.partition.group).size > 1:
             length = int(group.allreduce(np.array([0 if mask is None else mask.shape[1]]), "max")[0])
             mask = np.ones((samples, length), bool) if mask is None and length else mask
-        return None if mask is None else self.device.array(np.ascontiguousarray(mask))
+        if mask is None:
+            return None
+        on_device = self.device.array(np.ascontiguousarray(mask))
+        announce_mask(on_device, mask)
+        return on_device
 
     def forget_below_lowest(self) -> None:
         """Keep no contexts of frozen layers that the backward does not reach."""
