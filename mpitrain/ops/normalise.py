@@ -26,7 +26,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
-from mpitrain.ops.launch import NULL, in_packs, launch, type_name, units_of
+from mpitrain.ops.launch import NULL, in_packs, int32s, launch, type_name, units_of
 
 FILE = "layer_norm.cu"
 TILE = 1 << 17  # elements: with the scratch, a second-level cache of float32; half as many take a tenth longer
@@ -156,7 +156,7 @@ def partial_sums_on_device(x: Array, mean: Array | None, rstd: Array, width: int
     tiles = -(-units_of(width, x, packs) // 32)
     parts = max(1, min(-(-plan.rows // ROWS_OF_BLOCK), MOST_BLOCKS // tiles, MOST_PARTS))
     partial = xp.empty((parts, 2, width), plan.wide)
-    args = (x, _or_null(mean), rstd, dy, partial, *plan.sizes, np.int32(packs))
+    args = (x, _or_null(mean), rstd, dy, partial, *plan.sizes, *int32s(packs))
     launch(xp, FILE, f"layer_norm_sums_{type_name(x.dtype)}", (tiles, parts), 256, args)
     return partial
 
@@ -167,7 +167,7 @@ def join_sums(partial: Array, dgain: Array | None, dbias: Array | None, adds: tu
         return
     parts, _, width = partial.shape
     partial = partial.astype(wide_type(some.dtype), copy=False)
-    args = (partial, _or_null(dgain), _or_null(dbias), *map(np.int32, (*adds, parts, width)))
+    args = (partial, _or_null(dgain), _or_null(dbias), *int32s(*adds, parts, width))
     launch(namespace(some), FILE, f"layer_norm_join_{type_name(some.dtype)}", (-(-width // 256), 2), 256, args)
 
 

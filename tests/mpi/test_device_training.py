@@ -1,11 +1,23 @@
 """Training on the emulated device, on real ranks."""
 
+from functools import partial
+
 import numpy as np
 import pytest
+from published import OneBatch, batch_for, write_model
+from skipping import compute_all, skip
 from suite_device import *  # noqa: F403
 from suite_device import SMALL, STEPS, device_trainer
 
+from mpitrain import Trainer
+from mpitrain.device import find
 from mpitrain.engines.devices.streams import DeviceWork
+from mpitrain.engines.devices.transport import reach_devices
+from mpitrain.models import NEXT_TOKEN, pretrained
+from mpitrain.nn import packing
+from mpitrain.optim import SGD
+from mpitrain.parallel import ShardedParameters
+from mpitrain.parallel.mesh import Mesh
 
 pytestmark = pytest.mark.mpi
 
@@ -22,3 +34,36 @@ def test_training_waits_for_what_it_uses(world, precision, monkeypatch):
     with device_trainer(world, **options) as late:
         assert [late.step().loss for _ in range(STEPS)] == losses
         np.testing.assert_array_equal(late.values.get(), values)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("side", "options"),
+    [
+        ("data", {"strategy": ShardedParameters, "recompute": True}),
+        ("pipeline", {"microbatches": 3, "pipeline": "zero_bubble"}),
+    ],
+)
+@pytest.mark.parametrize(
+    ("name", "architecture"), [("qwen3", "Qwen3ForCausalLM"), ("bert", "BertForSequenceClassification")]
+)
+def test_packed_samples_give_the_results_of_padded_ones_on_the_cpu(
+    world, name, architecture, side, options, tmp_path, monkeypatch
+):
+    make = partial(pretrained, write_model(tmp_path / f"model{world.rank}", name), dropout=0.2)
+    stages = world.size if side == "pipeline" and world.size <= 3 else 1
+
+    def results(ranks, **more):
+        mesh, samples = Mesh(ranks, data=world.size // stages, pipeline=stages), OneBatch(batch_for(architecture))
+        with Trainer(ranks, make(), NEXT_TOKEN, samples, SGD, lr=0.1, global_batch=6, epochs=2, mesh=mesh, **more) as t:
+            return {"losses": [t.step().loss, t.step().loss, t.evaluate().loss]} | dict(t.weights())
+
+    compute_all(monkeypatch)
+    expected, gathers, gather = results(world), [], packing.gather
+    skip(monkeypatch)
+    monkeypatch.setattr(packing, "gather", lambda *arguments: gathers.append(None) or gather(*arguments))
+    with reach_devices(world, device := find("emulated")) as reaching:
+        found = results(reaching, device=device, **options)
+    assert world.allreduce(np.array([len(gathers)]))[0]
+    for key, numbers in found.items():
+        np.testing.assert_allclose(numbers, expected[key], rtol=1e-3, atol=1e-4, err_msg=key)
