@@ -13,6 +13,7 @@ would depend on the number of threads, and its threads would spin on the cores t
 """
 
 import math
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -23,15 +24,30 @@ from mpitrain.native import compiled
 from mpitrain.ops import cublas
 from mpitrain.ops.bias_activation import activation_number, bias_activation
 from mpitrain.ops.cast import converted, copy_rounded, for_kernel, is_half, wide_type, widened
-from mpitrain.ops.launch import THREADS, blocks, in_packs, launch, type_name, units_of
+from mpitrain.ops.launch import PACK, THREADS, blocks, in_packs, int32s, int64s, launch, type_name, units_of
 
 # Arrays of any shape as matrices of rows, which is how layers and kernels see what has one last axis to work on.
 
 
 def as_rows(x: Array) -> Array:
     """(..., width) as a contiguous matrix (rows, width): a view, or a copy if `x` itself is a view with gaps."""
-    rows = x.reshape(math.prod(x.shape[:-1]), x.shape[-1])
-    return rows if rows.flags.c_contiguous else namespace(x).ascontiguousarray(rows)
+    shape = x.shape
+    if (xp := namespace(x)) is not np:  # there a view takes longer than anything else here
+        return xp.ascontiguousarray(x if len(shape) == 2 else x.reshape(math.prod(shape[:-1]), shape[-1]))
+    rows = x.reshape(math.prod(shape[:-1]), shape[-1])
+    return rows if rows.flags.c_contiguous else np.ascontiguousarray(rows)
+
+
+def as_matrix(x: Array) -> Array:
+    """Return `as_rows(x)` for a product. A matrix on a device stays as it is: cuBLAS takes gaps between rows."""
+    return x if x.ndim == 2 and not isinstance(x, np.ndarray) else as_rows(x)
+
+
+def empty_aligned(shape: tuple[int, ...], like: Array) -> Array:
+    """Return a new array of the type and device of `like`. On a device each row begins on 16 bytes, after a gap."""
+    xp, width = namespace(like), shape[-1]
+    gap = 0 if xp is np else -width % (PACK // like.itemsize)
+    return empty((*shape[:-1], width + gap), like.dtype, xp)[..., :width] if gap else empty(shape, like.dtype, xp)
 
 
 FEW_ROWS = 64  # up to which it is faster to transpose the rows and their result than a large weight
@@ -74,6 +90,16 @@ def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducibl
     return out
 
 
+def scaled_product(a: Array, b: Array, out: Array, scale: float) -> Array:
+    """Set out = scale (a @ b), and return it."""
+    if isinstance(out, np.ndarray):
+        matmul(a, b, out)
+        out *= scale
+    else:
+        cublas.product(a, b, out, False, scale)
+    return out
+
+
 def _times_half(a: Array, b: Array, out: Array, accumulate: bool, reproducible: bool) -> None:
     """Do the work of `matmul` for a matrix b of a half type."""
     if kernels := _compiled_for(a, b, out):
@@ -97,8 +123,10 @@ def linear(
 
     The compiled kernel applies bias and activation to each part of the product while that is in the cache.
     """
-    has_own_kernel = not is_half(weight.dtype) and (_has_one_row_or_column(x, weight) or _is_sparse(x, weight))
-    if not has_own_kernel and (kernels := _compiled_for(x, weight, out)) and compiled(bias, slope):
+    may_fuse = isinstance(out, np.ndarray) and (
+        is_half(weight.dtype) or not (_has_one_row_or_column(x, weight) or _is_sparse(x, weight))
+    )
+    if may_fuse and (kernels := _compiled_for(x, weight, out)) and compiled(bias, slope):
         stacks = _as_stacks(x, for_kernel(weight), out)
         kernels.matmul(*stacks, bias, slope, activation_number(activation), False, False)
         return out
@@ -191,18 +219,21 @@ def _on_gpu(matrix: Array, out: Array, accumulate: bool) -> None:
 
     columns, across, down = _block(groups)
     most = min(blocks(matrix, groups * max(rows, 1)) // max(columns, 1), PARTS)
-    parts = empty((max(min(-(-rows // down), most), 1), width), wide, xp)
-    sizes = (np.int64(rows), np.int64(width))
+    count = max(min(-(-rows // down), most), 1)
+    parts = empty((count, width), wide, xp)
     shared = THREADS * wide.itemsize * (width // groups if groups else 1)
-    begin, end = (f"row_sum_{stage}_{type_name(matrix.dtype)}" for stage in ("begin", "end"))
-    given = (matrix, parts, np.int32(packed), *sizes)
-    launch(xp, "row_sum.cu", begin, (columns, len(parts)), (across, down), given, shared)
+    given = (matrix, parts, *int32s(packed), *int64s(rows, width))
+    launch(
+        xp, "row_sum.cu", f"row_sum_begin_{type_name(matrix.dtype)}", (columns, count), (across, down), given, shared
+    )
 
     columns, across, down = _block(width)
-    given = (parts, out, np.int32(accumulate), np.int64(len(parts)), sizes[1])
-    launch(xp, "row_sum.cu", end, (columns, 1), (across, down), given, THREADS * wide.itemsize)
+    given = (parts, out, *int32s(accumulate), *int64s(count, width))
+    shared = THREADS * wide.itemsize
+    launch(xp, "row_sum.cu", f"row_sum_end_{type_name(out.dtype)}", columns, (across, down), given, shared)
 
 
+@lru_cache(maxsize=256)
 def _block(groups: int) -> tuple[int, int, int]:
     """Blocks beside each other over so many groups of columns, and the threads of one: across, and down the rows."""
     across = min(ACROSS, 1 << max(groups - 1, 0).bit_length())
