@@ -79,6 +79,9 @@ class Stream:
             raise RuntimeError("cannot capture on the default (legacy) stream")
         capture.begin()
 
+    def is_capturing(self) -> bool:
+        return capture.is_recording()
+
     def end_capture(self) -> capture.Graph:
         """What was recorded."""
         return capture.end()
