@@ -195,6 +195,7 @@ TEXT = """
     np.einsum("ijk,jk,k->ki", z, c, x) ||| np.einsum("ijk,jk,k->ki", z, c + 0j, x)
     np.einsum("j,k->kj", c[:, 0], v)
     np.linalg.solve(q, n) + np.linalg.solve(q, v)[:, None]
+    np.linalg.solve(q, np.stack([n, n * n])) + np.linalg.solve(np.stack([q, q.mT])[:, None], n)
     np.linalg.solve(q + 0.1j * q.mT, z.mT)
     np.linalg.inv(q) * np.linalg.det(q / 4)
     np.multiply(*np.linalg.slogdet(np.stack([q, -q])))

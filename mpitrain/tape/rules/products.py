@@ -225,8 +225,15 @@ def _solved_back(a: Array, dy: Array) -> Array:
     return _solve(matrix_transpose(a), dy)
 
 
+def _compute_solve(a: Array, b: Array) -> Array:
+    if (xp := namespace(a)) is not np:  # CuPy does not broadcast stacks of matrices
+        stack = np.broadcast_shapes(a.shape[:-2], b.shape[:-2])
+        a, b = (xp.broadcast_to(x, (*stack, *x.shape[-2:])) for x in (a, b))
+    return xp.linalg.solve(a, b)
+
+
 _solve = primitive(
-    lambda a, b: namespace(a).linalg.solve(a, b),
+    _compute_solve,
     (
         lambda y, a, b: lambda dy: negative(_matmul(_solved_back(a, dy), matrix_transpose(y))),
         lambda y, a, b: lambda dy: _solved_back(a, dy),
