@@ -1,7 +1,7 @@
 // Rows of a table by number, and the gradient of the table: each row's is the sum over all places that took it.
 //
 // gather: a thread takes 16 bytes of a row at a time where rows lie on such boundaries. An id that is not in the table
-// gives NaN: nobody waits here for an error, but a loss of NaN is seen.
+// gives NaN, and is noted for the host (indices.cuh).
 //
 // scatter: atomics would add in another order every time. The places come sorted by id instead, so that those of one id
 // lie side by side, and the sums come in two stages, each in one order:
@@ -13,11 +13,13 @@
 // The NumPy twin is mpitrain/ops/embedding.py.
 
 #include "entry.cuh"
+#include "indices.cuh"
 #include "numbers.cuh"
 #include "rows.cuh"
 
 template <typename T, int N>
-__device__ void gather(const T *table, const long long *ids, T *rows, long long places, long long count, int width) {
+__device__ void gather(const T *table, const long long *ids, T *rows, long long places, long long count, int width,
+                       long long *record, int site) {
     const int groups = width / N;
     const long long threads = gridDim.x * (long long)blockDim.x;
     for (long long i = blockIdx.x * (long long)blockDim.x + threadIdx.x; i < places * groups; i += threads) {
@@ -26,6 +28,7 @@ __device__ void gather(const T *table, const long long *ids, T *rows, long long 
         if (id >= 0 && id < count) {
             taken = ((const Group<T, N> *)(table + id * width))[i % groups];
         } else {
+            note_bad_index(record, site, id, count);
             for (int n = 0; n < N; ++n)
                 taken.numbers[n] = narrow<T>(wide<T>(__int_as_float(0x7fc00000)));
         }
@@ -89,11 +92,11 @@ __device__ void join(T *gradient, const long long *ids, const wide<T> *edges, lo
 
 #define EMBEDDING(DTYPE, T)                                                                                        \
     ENTRY(embedding_gather_##DTYPE)(const T *table, const long long *ids, T *rows,                                 \
-                                    long long places, long long count, int width) {                                \
+                                    long long places, long long count, int width, long long *record, int site) {   \
         if (width % Pack<T>::length == 0 && aligned(table) && aligned(rows))                                       \
-            gather<T, Pack<T>::length>(table, ids, rows, places, count, width);                                    \
+            gather<T, Pack<T>::length>(table, ids, rows, places, count, width, record, site);                      \
         else                                                                                                       \
-            gather<T, 1>(table, ids, rows, places, count, width);                                                  \
+            gather<T, 1>(table, ids, rows, places, count, width, record, site);                                    \
     }                                                                                                              \
     ENTRY(embedding_sums_##DTYPE)(T *gradient, const long long *ids, const long long *order,                       \
                                   const T *rows, wide<T> *edges, long long places,                                 \

@@ -328,7 +328,7 @@ def call(function: Callable[..., Any], name: str, args: tuple[Any, ...], options
         result = work()
     if isinstance(result, np.generic):
         result = np.asarray(result)
-    if out is None:
+    if out is None and result is not None:  # else it has written into an argument, as `maximum.at` does
         capture.record_result(result, work, host_args)
     else:
         capture.record(work)

@@ -12,6 +12,7 @@ from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layers.embedding import Embedding
 from mpitrain.nn.layers.shape import Flatten
 from mpitrain.nn.notes import as_stored, notes_on
+from mpitrain.ops.indices import raise_bad_index
 from mpitrain.tape.traced import flattened, mapped
 
 
@@ -20,7 +21,7 @@ def predict(model: Layer, inputs: Any, mask: Array | None, batch: int) -> Any:
     inputs, mask, count = checked_inputs(inputs, mask)
     if batch < 1:
         raise UsageError(f"predict: batch {batch}: expected 1 or more")
-    like, outputs = _some_parameter(model), []
+    like, outputs = some_parameter(model), []
     scaling = notes_on(model).scaling or getattr(model, "_scaling", None)  # the latter in a pickle of 0.3.0
     for start in range(0, max(1, count), batch):
         part = slice(start, start + batch)
@@ -35,6 +36,7 @@ def predict(model: Layer, inputs: Any, mask: Array | None, batch: int) -> Any:
             outputs.append(widened_copy(try_forward(model, x, call)))
         except InputMismatch as error:
             raise UsageError(f"predict: the network does not take these inputs: {error}") from error
+    raise_bad_index()
     joined = concatenated(outputs)
     return joined if scaling is None else scaling.outputs(joined)
 
@@ -78,7 +80,7 @@ def _on_host(array: Any) -> np.ndarray:
         raise UsageError("predict: the samples differ in shape, expected one; pad them, and give the mask") from None
 
 
-def _some_parameter(model: Layer) -> Array:
+def some_parameter(model: Layer) -> Array:
     """Return an array that shows the model's device and the type in which it computes."""
     for _, layer in descendants(model):
         for name in layer.values:

@@ -11,16 +11,18 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
+from mpitrain.ops.indices import Site, checked_indices, record_for
 from mpitrain.ops.launch import THREADS, blocks, launch, type_name
 
 FILE = "embedding.cu"
 PLACES = 32  # that a block of the kernel sums up
 
 
-def gather(table: Array, ids: Array) -> Array:
+def gather(table: Array, ids: Array, where: str = "a table") -> Array:
     """`table[ids]`: a table (count, width), integers of any shape; the result is (*ids.shape, width).
 
-    Raises ValueError for an id outside of the table; on a device, for which nobody waits, its row is NaN.
+    Raises ValueError for an id outside of the table. On a device its row is NaN, and `raise_bad_index` raises the
+    error later, which says `where` it was.
     """
     xp, (count, width) = namespace(table), table.shape
     rows = empty((*ids.shape, width), table.dtype, xp)
@@ -28,16 +30,19 @@ def gather(table: Array, ids: Array) -> Array:
         ids = xp.ascontiguousarray(ids, np.int64)
         grid = blocks(table, -(-rows.nbytes // 16))
         args = (table, ids, rows, np.int64(ids.size), np.int64(count), np.int32(width))
+        args += record_for(ids, Site(where))
         launch(xp, FILE, f"embedding_gather_{type_name(table.dtype)}", grid, THREADS, args)
         return rows
-    check_ids(ids, count)
+    check_ids(ids, count, where)
     # With mode "raise" NumPy would gather into a copy first.
     return np.take(table, ids, axis=0, out=rows, mode="clip")
 
 
-def check_ids(ids: np.ndarray, count: int) -> None:
-    """Raises ValueError for an id outside of a table of so many rows."""
-    if ids.size and not 0 <= ids.min() <= ids.max() < count:
+def check_ids(ids: Array, count: int, where: str) -> None:
+    """Raise ValueError for an id outside of a table of `count` rows; on a device later, as `gather` does."""
+    if (xp := namespace(ids)) is not np:
+        checked_indices(xp, ids, count, Site(where))
+    elif ids.size and not 0 <= ids.min() <= ids.max() < count:
         place = tuple(map(int, np.argwhere((ids < 0) | (ids >= count))[0]))
         raise ValueError(f"id {ids[place]} at place {place}: expected 0 to {count - 1}, for a table of {count} rows")
 

@@ -13,8 +13,9 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import check_ids
+from mpitrain.ops.indices import Site, checked_indices
 from mpitrain.tape.primitive import copied, primitive, record_first_order, snapshot, tapes_in
-from mpitrain.tape.refusals import refusal
+from mpitrain.tape.refusals import refusal, users_line
 from mpitrain.tape.rules.elementwise import exp, logistic, multiply, subtract
 from mpitrain.tape.rules.indexing import scatter
 from mpitrain.tape.rules.reductions import Axes, axes_of, kept_shape, sum_
@@ -148,15 +149,17 @@ def segment_sum(x: Array, segments: Array, count: int) -> Array:
         (count, ...). A segment without rows is 0.
 
     Raises:
-        ValueError: If the shapes do not fit, or, on the host, if a segment is out of range.
+        ValueError: If the shapes do not fit, or a segment is out of range. A device reports the latter at the end of
+            the pass.
     """
     x, ids = as_operand(x), plain(as_operand(segments))
     if ids.dtype.kind not in "iu" or ids.shape != x.shape[: ids.ndim] or not ids.ndim:
         raise ValueError(f"segment_sum: expected an integer for each row of {x.shape}, found {ids.dtype} {ids.shape}")
-    if namespace(ids) is np:
-        check_ids(ids, count)
-    xp = namespace(plain(x))
-    ids = xp.asarray(ids) if isinstance(segments, Operand) else xp.array(ids)
+    if (xp := namespace(plain(x))) is np:
+        check_ids(ids, count, "segment_sum")
+        ids = np.asarray(ids) if isinstance(segments, Operand) else np.array(ids)
+    else:
+        ids = checked_indices(xp, ids, count, Site(f"{users_line()}: segment_sum"))
     return scatter(x, index=(ids,), shape=(count, *x.shape[ids.ndim :]))
 
 

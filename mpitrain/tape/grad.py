@@ -7,10 +7,11 @@ from typing import Any
 import numpy as np
 
 from mpitrain.array import Array, namespace
+from mpitrain.ops.indices import raise_bad_index
 from mpitrain.tape.backward import Backward
 from mpitrain.tape.primitive import copied, zeros
 from mpitrain.tape.refusals import refusal
-from mpitrain.tape.tape import Tape
+from mpitrain.tape.tape import OPEN, Tape
 from mpitrain.tape.traced import (
     Operand,
     Traced,
@@ -67,6 +68,8 @@ def value_and_grad(
         if type(y) is Traced and y.tape is tape:
             backward.add(y.place, namespace(plain(y)).ones(y.shape, y.dtype))
         backward.run_to()
+        if not OPEN.get():  # else that is left to whoever has opened the outermost tape
+            raise_bad_index()
         gradients = nested(None if x is None else _finished(backward.take(x.place), x, wrapped) for x in inputs)
         return result, gradients[0] if isinstance(argnums, int | np.integer) else tuple(gradients)
 

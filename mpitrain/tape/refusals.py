@@ -2,7 +2,7 @@
 
 import sys
 import sysconfig
-from traceback import walk_stack
+from types import FrameType
 
 from mpitrain.errors import UsageError
 
@@ -17,13 +17,16 @@ SPARSE = (
 
 def users_line() -> str:
     """Return the file and the line that is running in the user's own code, such as `model.py:12`."""
-    frames = [
-        (frame.f_code.co_filename, line)
-        for frame, line in walk_stack(sys._getframe())
-        if frame.f_globals.get("__name__", "").partition(".")[0] not in ("mpitrain", "numpy", "cupy", "contextlib")
-    ]
-    own = [(name, line) for name, line in frames if not name.startswith((*_LIBRARIES, "<frozen"))]
-    return "{}:{}".format(*(own or frames or [("mpitrain", 0)])[0])
+    in_library = ""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_globals.get("__name__", "").partition(".")[0] not in ("mpitrain", "numpy", "cupy", "contextlib"):
+            line = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+            if not line.startswith((*_LIBRARIES, "<frozen")):
+                return line
+            in_library = in_library or line
+        frame = frame.f_back
+    return in_library or "mpitrain:0"
 
 
 def refusal(text: str) -> UsageError:

@@ -5,6 +5,7 @@ import pytest
 from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order
 
 from mpitrain.ops.embedding import PLACES, gather, scatter_add
+from mpitrain.ops.indices import raise_bad_index
 from mpitrain.ops.rotary import Rotary, rotate
 
 pytestmark = pytest.mark.kernels
@@ -28,10 +29,12 @@ def test_gather(dtype, width, start):
 
 
 @every_dtype
-def test_what_is_not_in_the_table_is_nan(dtype):
+def test_what_is_not_in_the_table_is_nan_and_is_reported(dtype):
     table = guarded(np.ones((5, 8), dtype_of(dtype))).array
     rows = gather(table, guarded(np.array([4, 5, -1, 0], np.int32)).array).get()
     np.testing.assert_array_equal(np.isnan(rows), [[False] * 8, [True] * 8, [True] * 8, [False] * 8])
+    with pytest.raises(ValueError, match=r"a table: index (5|-1) is out of range for size 5, expected 0 to 4"):
+        raise_bad_index()
 
 
 PLACES_OF = {

@@ -70,8 +70,8 @@ class Embedding(Layer):
     have no gradient: the backward returns None, so this layer comes first in a network.
 
     Args:
-        count: The number of rows. On the host, an id outside 0 to count - 1 raises ValueError. On a device, where a
-            check would make the host wait, it gives a row of NaN.
+        count: The number of rows. An id outside 0 to count - 1 raises ValueError: on the host at once, and on a device
+            at the end of the pass, before the update.
         width: The length of each row.
         initialise: Draws the initial `weight`. If omitted, it is normal with standard deviation 0.02.
         padding: An id whose lookups give its row no gradient, as PyTorch's `padding_idx`.
@@ -96,7 +96,7 @@ class Embedding(Layer):
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         if x.dtype.kind not in "iu":
             raise ValueError(f"an embedding takes integers, found {x.dtype}")
-        rows = gather(as_stored(self, "weight"), x)
+        rows = gather(as_stored(self, "weight"), x, f"embedding {self.path}".rstrip())
         return rows if (dtype := notes_on(self).dtype) is None else converted(rows, dtype), x
 
     def backward_input(self, context: Any, dy: Array) -> Array:

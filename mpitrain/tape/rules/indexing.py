@@ -16,7 +16,9 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.ops.cast import widened
 from mpitrain.ops.embedding import scatter_add
+from mpitrain.ops.indices import Site, checked_indices
 from mpitrain.tape.primitive import Function, bound, copied, holds_operands, implements, primitive, zeros
+from mpitrain.tape.refusals import users_line
 from mpitrain.tape.rows import RowOrders, report
 from mpitrain.tape.rules.elementwise import astype, where
 from mpitrain.tape.tape import Pull
@@ -106,13 +108,35 @@ def _as_index(given: Any, x: Any) -> Index:
         elif type(part) is slice:
             part = slice(*(at if at is None else operator.index(at) for at in (part.start, part.stop, part.step)))
         elif isinstance(part, Operand):
-            part = xp.asarray(plain(part))
+            part = plain(part) if xp is not np else np.asarray(plain(part))
         elif isinstance(part, list | tuple | range):
-            part = xp.asarray(np.array(part, None if len(part) else np.intp))
-        elif is_array(part):
+            part = np.array(part, None if len(part) else np.intp)
+        elif is_array(part) and (xp is np or not _is_integers(part)):
             part = xp.array(part) if isinstance(x, Operand) else xp.asarray(part)
         parts.append(part)
-    return tuple(parts)
+    return tuple(parts) if xp is np or not any(map(is_array, parts)) else _checked(parts, x.shape, xp)
+
+
+def _checked(parts: list[Any], shape: tuple[int, ...], xp: Any) -> Index:
+    """Return an index with its arrays on the device `xp`, and its integers checked. CuPy would wrap them around."""
+    counts = [_axes_taken(part) for part in parts]
+    if (spare := len(shape) - sum(counts)) < 0 or sum(part is Ellipsis for part in parts) > 1:
+        raise IndexError(f"too many indices for an array of shape {shape}")
+    site, axis, index = Site(users_line(), from_end=True), 0, []
+    for part, count in zip(parts, counts, strict=True):
+        if type(part) is int and not -shape[axis] <= part < shape[axis]:
+            raise site.error(part, shape[axis])
+        if is_array(part):
+            part = checked_indices(xp, part, shape[axis], site) if _is_integers(part) else xp.asarray(part)
+        index.append(part)
+        axis += spare if part is Ellipsis else count
+    return tuple(index)
+
+
+def _axes_taken(part: Any) -> int:
+    if is_array(part) and part.dtype == bool:
+        return part.ndim
+    return 0 if part is None or part is Ellipsis or type(part) is bool else 1
 
 
 def _compute_getitem(x: Array, index: Index) -> Array:
@@ -190,7 +214,7 @@ _replace: Function = primitive(
 
 
 def setitem(x: Traced, given: Any, values: Any) -> None:
-    """Do `x[given] = values`. Where integers repeat, the value that stays gets the gradient."""
+    """Do `x[given] = values`. Where integers repeat, the last value stays, and gets the gradient."""
     origin, tape = getattr(values, "origin", None), x.tape
     if type(tape) is Overwritten and tape.by is values and origin and origin[0]() is x and origin[1] is given:
         x.tape = tape.earlier  # the second half of `x[given] += ...`
@@ -201,21 +225,27 @@ def setitem(x: Traced, given: Any, values: Any) -> None:
         if x.dtype.kind in "biu" and values.dtype.kind not in "biu":
             values._numbers(f"a write of x into an array of {x.dtype}")
         values = astype(values, x.dtype, copy=False)
-        if _may_repeat(index, x.shape):
-            values, index = _without_repeats(x, index, values)
+    is_ambiguous = isinstance(values, Operand) or (namespace(plain(x)) is not np and getattr(values, "ndim", 0))
+    if is_ambiguous and _may_repeat(index, x.shape):
+        values = _last_values(x, index, values)
     overwrite(x, _replace(x, values, index=index))
 
 
-def _without_repeats(x: Traced, index: Index, values: Array) -> tuple[Array, Index]:
-    """Return the values and a mask as their index, for the same write with one value for each element."""
+def _last_values(x: Traced, index: Index, values: Array) -> Array:
+    """Return the values of a write, with the last value for an element in the place of all earlier ones for it.
+
+    So it does not matter which thread of a GPU writes last. These copies are constants, and get no gradient.
+    """
     xp = namespace(plain(x))
     positions = _positions(x.shape, index, xp)
-    source = xp.full(x.size, -1)
-    source[positions.reshape(-1)] = xp.arange(positions.size)
-    is_written = source >= 0
+    flat, turns = positions.reshape(-1), xp.arange(positions.size)
+    last = xp.zeros(x.size, turns.dtype)
+    xp.maximum.at(last, flat, turns)
+    last = last[flat]
+    values = values if isinstance(values, Operand) else constant(xp.asarray(values))
     lead = values.shape[: max(0, values.ndim - positions.ndim)]
     each = np.ravel(np.broadcast_to(values, (*lead, *positions.shape)))
-    return getitem(each, constant(source[is_written])), (is_written.reshape(x.shape),)
+    return np.reshape(where(last == turns, each, constant(xp.asarray(plain(each))[last])), positions.shape)
 
 
 @implements(np.take)
@@ -241,8 +271,10 @@ def take_along_axis(arr: Any, indices: Any, axis: int | None = -1) -> Array:
     if indices.ndim != arr.ndim or not _is_integers(indices):
         found = f"{indices.dtype} of shape {indices.shape}"
         raise ValueError(f"np.take_along_axis: expected integers with {arr.ndim} axes as indices, found {found}")
-    others = np.indices(arr.shape, sparse=True)
-    return getitem(_beside(arr, indices), (*others[:axis], indices, *others[axis + 1 :]))
+    arr = _beside(arr, indices)
+    xp = namespace(plain(arr))  # a CUDA graph takes no arrays from the host
+    others = [xp.arange(side).reshape(side, *(1,) * (arr.ndim - 1 - at)) for at, side in enumerate(arr.shape)]
+    return getitem(arr, (*others[:axis], indices, *others[axis + 1 :]))
 
 
 @implements(np.delete)

@@ -9,6 +9,7 @@ from mpitrain.data import Samples, Stream
 from mpitrain.engines.agreement import agreed
 from mpitrain.models.task import Task
 from mpitrain.nn.layer import Layer
+from mpitrain.ops.indices import raise_bad_index
 from mpitrain.optim import SGD, Optimiser
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.strategies.data_parallel import DataParallel
@@ -63,6 +64,8 @@ class Trainer(BaseTrainer):
     Raises:
         UsageError: The arguments do not fit together, or the ranks have different data.
     """
+
+    _graphs_check_indices = False
 
     def __init__(
         self,
@@ -139,9 +142,10 @@ class Trainer(BaseTrainer):
         return counted, counted
 
     def _end_passes(self) -> None:
-        """Wait until the device has done the passes."""
+        """Wait until the device has done the passes. Raise `IndexOutOfRange` if it has met such an index."""
         self.replica.check_bound()
         self.world.wait_for_compute()
+        self._graphs_check_indices = raise_bad_index(self._graphs_check_indices) and self.options.graphs
         self.passes.clock.lag()
 
     def _record(self, exchanged: Exchanged, updated: bool, batch: Totals, lr: float) -> StepDone:

@@ -22,6 +22,7 @@ from mpitrain.nn.logits import DeferredLogits
 from mpitrain.nn.loss import Scored
 from mpitrain.nn.positions import Positions, spans
 from mpitrain.nn.predict import checked_inputs, concatenated, rows_of, widened_copy
+from mpitrain.ops.indices import raise_bad_index
 from mpitrain.parallel.expert import mixtures
 from mpitrain.parallel.mesh import OWN_SAMPLES
 from mpitrain.parallel.pipeline import Microbatch
@@ -259,6 +260,7 @@ def _run(trainer: "BaseTrainer", microbatches: Dealt) -> list[tuple[int, list[fl
             sums.append((part, list(map(float, trainer.partition.stage.run([make()])))))
         for question in questions:
             question.wait()
+    raise_bad_index()
     trainer.partition.stage.raise_fault(trainer.world)
     if cut_short:
         trainer.replica.buffers[...] = statistics

@@ -29,6 +29,7 @@ from mpitrain.nn.layer import RECORDING, Call
 from mpitrain.nn.modules.outline import with_conditions
 from mpitrain.nn.modules.recording import ForeignLayer
 from mpitrain.ops.dropout import philox_key
+from mpitrain.ops.indices import raise_bad_index
 from mpitrain.parallel.lockstep import RanksDiffer
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.strategies.data_parallel import DataParallel
@@ -177,6 +178,7 @@ class StepTrainer(BaseTrainer):
         running = RunningStep(self, call, samples)
         returned = self._run_code(self._stepping, self._step, batch, call, running)
         self.world.wait_for_compute()
+        raise_bad_index()
         clock.lag()
         arrived = self.world.now()
         self._meet("the end of the step")
@@ -287,6 +289,7 @@ class StepTrainer(BaseTrainer):
                 batch = self._placed(batch)
                 call = Call(False, self.seed, self.done, own, mask=batch.mask, counts=(len(own),))
                 results.add_returned(self._run_code(runner, self._evaluate, batch, call), len(own))
+                raise_bad_index()
                 weights.written()
         if cut_short:
             for bound, kept in zip(self._each, statistics, strict=True):

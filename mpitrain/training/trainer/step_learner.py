@@ -22,6 +22,7 @@ from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.module import Module
 from mpitrain.nn.selection import frozen_parameters, select
 from mpitrain.ops.cast import cast
+from mpitrain.ops.indices import raise_bad_index
 from mpitrain.optim import Optimiser
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
@@ -157,6 +158,7 @@ class StepLearner(BoundLearner):
         accumulator.end()
         self.replica.check_bound()
         self.world.wait_for_compute()
+        raise_bad_index()
         exchanged, updated = strategy.step(lr)
         self.check_vectors()
         mean = exchanged.loss_sum / (samples or 1)
