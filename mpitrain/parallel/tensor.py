@@ -279,9 +279,8 @@ class VocabParallelEmbedding(Embedding):
         )
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
-        xp, every = namespace(x), self._group.gather(x, call.counts)
-        if xp is np:
-            check_ids(every, self._whole.count)
+        every = self._group.gather(x, call.counts)
+        check_ids(every, self._whole.count, f"embedding {self.path}")
         start, stop = self._own
         here = (every >= start) & (every < stop)
         ids = (every - start) * here
