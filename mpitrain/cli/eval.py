@@ -12,7 +12,7 @@ from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import NAMES, notes_of
 from mpitrain.errors import UsageError
 from mpitrain.training.command.config_file import configuration, options_of
-from mpitrain.training.command.flags import FileFlags
+from mpitrain.training.command.flags import DeviceName, FileFlags
 from mpitrain.training.description.options import DataOptions
 from mpitrain.training.store.run_folder import RunFolder
 
@@ -25,6 +25,7 @@ def eval(
     data: str | None = None,
     data_dir: Path | None = None,
     best: Annotated[bool, Parameter(negative="")] = False,
+    device: DeviceName = "cpu",
     options: Annotated[FileFlags, Parameter(name="*")] = DEFAULTS,
 ) -> int:
     """Evaluate the newest checkpoint of a run, on all ranks: mpitrain run -n 8 eval RUN --data next_year.csv
@@ -44,10 +45,12 @@ def eval(
         Folder or file, if the data are given by a name.
     best
         Use the weights of the run's best evaluation, not its last ones.
+    device
+        Where to compute, in float32, whichever device has trained the run. cuda (or gpu): one GPU for each rank.
     """
     from mpitrain.engines.agreement import agreed
     from mpitrain.engines.init import init
-    from mpitrain.training.command.build import build
+    from mpitrain.training.command.build import build, on_device
     from mpitrain.training.command.published import with_model
     from mpitrain.training.command.reading import samples_for, schema_of
     from mpitrain.training.command.trained import weights_of
@@ -58,10 +61,12 @@ def eval(
     if "--shard parameters" in stored.get("chosen", ""):
         stored["shard"] = "parameters"
     kept = {*KEPT, "shard"} if stored.get("shard") == "parameters" else KEPT  # perhaps no rank can hold all weights
-    own = configuration({key: value for key, value in stored.items() if key in kept}, folder.config)
+    own = configuration(
+        {key: value for key, value in stored.items() if key in kept} | {"device": device}, folder.config
+    )
     config = with_other_data(own, data, data_dir, options)
     whole = data is not None and data not in NAMES
-    with init() as world:
+    with init() as hosts, on_device(hosts, config) as (world, own_device):
         found = newest(world, folder)
         if found is None:
             raise UsageError(f"{run}: no checkpoint there, expected a run that has saved itself", agreed=True)
@@ -79,7 +84,7 @@ def eval(
         couples = schema is not None and schema.samples_in_row > 0  # then the score depends on the batch
         batch = found.origin.global_batch if couples else world.size
         trainer = build(
-            world, replace(config, global_batch=batch, optimiser="sgd", momentum=0.0), samples, initial=weights
+            world, replace(config, global_batch=batch, optimiser="sgd", momentum=0.0), samples, own_device, weights
         )
         held_out, score = trainer.evaluate(), trainer.task.score
         details = held_out.details(trainer)

@@ -17,7 +17,7 @@ from mpitrain.errors import UsageError
 from mpitrain.models import Pretrained
 from mpitrain.models import generate as draw_tokens
 from mpitrain.nn import Sequential
-from mpitrain.training.command.flags import Whole
+from mpitrain.training.command.flags import DeviceName, Whole
 from mpitrain.training.command.trained import trained
 from mpitrain.training.store.checkpoint import read_schema
 
@@ -32,6 +32,7 @@ def generate(
     seed: Whole = 0,
     tokenizer: str | None = None,
     best: Annotated[bool, Parameter(negative="")] = False,
+    device: DeviceName = "cpu",
 ) -> int:
     """Let a trained language model continue a text: python -m mpitrain generate runs/20261125-173837-gpt
 
@@ -54,6 +55,8 @@ def generate(
         Tokenizer of the token files that the run was trained on, if the run does not have it.
     best
         Use the weights of the run's best evaluation, not its last ones.
+    device
+        Where to compute, in float32, whichever device has trained the run. cuda (or gpu): on a GPU.
     """
     for name, value, least in (("nbytes", nbytes, 1), ("temperature", temperature, 0), ("top", top, 1)):
         if value is not None and value < least:
@@ -61,7 +64,7 @@ def generate(
     text = prompt.encode()
     if not text:
         raise UsageError("--prompt: expected some text, found none")
-    network = trained(run, best)
+    network = trained(run, best, device=device)
     model, schema = network.model, read_schema(network.checkpoint)
     published = model.published if isinstance(model, Pretrained) else None
     if network.config.model != "gpt" and (published is None or published.family.takes != "next token"):

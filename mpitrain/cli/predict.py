@@ -22,7 +22,7 @@ from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
 from mpitrain.escaping import one_line
 from mpitrain.files import check_writable, write_asked
-from mpitrain.training.command.flags import FileFlags
+from mpitrain.training.command.flags import DeviceName, FileFlags
 
 DEFAULTS = FileFlags()
 
@@ -33,6 +33,7 @@ def predict(
     *,
     output: Annotated[Path | None, Parameter(name=["--output", "-o"], negative="")] = None,
     best: Annotated[bool, Parameter(negative="")] = False,
+    device: DeviceName = "cpu",
     options: Annotated[FileFlags, Parameter(name="*")] = DEFAULTS,
 ) -> int:
     """Print a line for each sample: the name of its class, or the predicted numbers in their own unit.
@@ -55,6 +56,8 @@ def predict(
         outputs: for classes, one number for each.
     best
         Use the weights of the run's best evaluation, not its last ones.
+    device
+        Where to compute, in float32, whichever device has trained the run. cuda (or gpu): on a GPU.
     """
     from mpitrain.training.command.reading import samples_for, schema_of
     from mpitrain.training.command.trained import trained
@@ -63,7 +66,7 @@ def predict(
         check_writable("--output", output)
         if output.exists() and inputs.exists() and output.samefile(inputs):
             raise UsageError(f"--output {output}: expected another file than the inputs, which would be lost")
-    network, world = trained(run, best), SoloWorld()
+    network, world = trained(run, best, device=device), SoloWorld()
     schema = schema_of(world, network.config, run, network.checkpoint) or Schema.of_form(network.form)
     if network.form.kind == "text" and not schema.task:
         raise UsageError(

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 
 import numpy as np
 
+from mpitrain.array import namespace, to_host
 from mpitrain.errors import UsageError
 from mpitrain.models.published.model import Pretrained
 from mpitrain.models.published.reference import is_reference
@@ -13,6 +14,8 @@ from mpitrain.nn.layer import Call
 from mpitrain.nn.layers.activation import SoftCap
 from mpitrain.nn.layers.attention import Attention
 from mpitrain.nn.layers.embedding import LearnedPositions
+from mpitrain.nn.predict import some_parameter
+from mpitrain.ops.indices import raise_bad_index
 
 
 def generate(
@@ -24,7 +27,7 @@ def generate(
     frequencies serve. When these are used up, it forgets the oldest quarter of them.
 
     Args:
-        model: A gpt or a published decoder with its weights, in this process.
+        model: A gpt or a published decoder with its weights, in this process, on the host or on a device.
         ids: The tokens of the prompt, at least one.
         temperature: 1 draws each token with the probability that the model gives it, less than 1 prefers likely ones,
             and 0 always takes the most likely one.
@@ -49,15 +52,18 @@ def generate(
     seen = list(ids)[-longest:] if longest else list(ids)
     stack = [layer for name, layer in model.layers.items() if not is_reference(name)]
     head = len(stack) - 1 - isinstance(stack[-1], SoftCap)
+    xp = namespace(some_parameter(model))
     while True:
         if longest is not None and len(seen) > longest:
             seen, cache = seen[len(seen) - longest + longest // 4 :], KeyValueCache()
-        x = np.array([seen[cache.length :]], np.int64)
+        x = xp.asarray([seen[cache.length :]], np.int64)
         call = Call(False, samples=np.arange(1), forgetting=True, cache=cache)
         for number, layer in enumerate(stack):
             x = layer.forward(x[:, -1:] if number == head else x, call)[0]
+        if not cache.length:  # later ids are the model's own
+            raise_bad_index()
         cache.length = len(seen)
-        seen.append(_draw(x[0, 0].astype(np.float64), temperature, top, generator))
+        seen.append(_draw(to_host(x[0, 0]).astype(np.float64), temperature, top, generator))
         yield seen[-1]
 
 

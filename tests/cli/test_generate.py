@@ -34,6 +34,12 @@ def test_a_seed_is_a_text(run, capfdbinary):
     assert texts[0] == texts[1] != texts[2]
 
 
+@pytest.mark.kernels
+def test_a_device_draws_the_same_text(run, capfdbinary):
+    on_host, on_device = (generated(run, capfdbinary, "--nbytes", "7", "--device", one) for one in ("cpu", "emulated"))
+    assert on_device == on_host and on_host[0] == 0
+
+
 def test_the_likeliest_byte_is_the_only_one_of_the_top_one(run, capfdbinary):
     sure = [
         generated(run, capfdbinary, "--nbytes", "9", *options)[1]

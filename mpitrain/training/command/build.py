@@ -1,16 +1,19 @@
 """From a configuration to the trainer that it describes: names become networks, data, optimisers and schedules."""
 
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
+
+import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.compat.adapters import share_adapters
 from mpitrain.data.samples.protocols import DescribedSamples, Form
 from mpitrain.data.samples.schema import schema_in
-from mpitrain.device import Device
+from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.models import CLASSES, MODELS, NEXT_BYTE, NEXT_TOKEN, NUMBERS, Pretrained, Task, balanced_weights
@@ -74,6 +77,20 @@ def build(
         slowdown=1.0 if config.virtual else config.slowdowns.get(world.rank, 1.0),
     )
     return Trainer._of(world, replace(config, global_batch=global_batch).described(), given)
+
+
+@contextmanager
+def on_device(world: World, config: Config, node_rank: int | None = None) -> Iterator[tuple[World, Device]]:
+    """Yield a world that takes the arrays of this rank's device, and the device. Collective."""
+    with np.errstate(over="ignore", invalid="ignore"):  # as in `fit`
+        if config.device == "cpu":
+            yield world, find("cpu")
+            return
+        from mpitrain.engines.devices.transport import reach_devices
+
+        device = agreed(world, lambda: find(config.device, world.node_rank if node_rank is None else node_rank))
+        with reach_devices(world, device) as reaching:
+            yield reaching, device
 
 
 def fitting(kind: Callable[..., Any], **options: Any) -> Callable[..., Any]:

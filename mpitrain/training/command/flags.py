@@ -8,7 +8,7 @@ from typing import Annotated, Any, TypeVar, get_args, get_type_hints
 from cyclopts import Group, Parameter
 
 from mpitrain.training.description.fields import declarations
-from mpitrain.training.description.options import HEADINGS, DataOptions, FileOptions
+from mpitrain.training.description.options import HEADINGS, OPTIONS, DataOptions, FileOptions
 
 Kind = TypeVar("Kind", bound=type)
 
@@ -27,6 +27,9 @@ def _whole(kind: Any, tokens: Sequence[Any]) -> Any:
 
 Whole = Annotated[int, Parameter(converter=_whole)]
 """An integer option."""
+
+DeviceName = Annotated[str, Parameter(choices=OPTIONS["device"].choices)]
+"""The option `--device` of a command that uses a trained run."""
 
 
 def _seed(kind: Any, tokens: Sequence[Any]) -> int:

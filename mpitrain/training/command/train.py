@@ -1,17 +1,14 @@
 """A run of the command line: from its options to a trainer and callbacks, which it gives to `fit`."""
 
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
-
 from mpitrain.compat.editions import EDITION
 from mpitrain.data.catalogue import notes_of
-from mpitrain.device import Device, find
+from mpitrain.device import Device
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
 from mpitrain.launch.attempt import current_attempt
@@ -20,7 +17,7 @@ from mpitrain.log import logger
 from mpitrain.models import Pretrained
 from mpitrain.optim import SCALINGS
 from mpitrain.training.command.auto_mesh import global_batch_of, with_choice
-from mpitrain.training.command.build import build, check_suited
+from mpitrain.training.command.build import build, check_suited, on_device
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.published import PublishedConfig, with_model
 from mpitrain.training.command.reading import samples_for
@@ -58,30 +55,16 @@ def train(
 
     `UsageError` on every rank for what the user can mend, `Diverged` on every rank for a loss that is NaN.
     """
-    with _on_device(world, config, node_rank) as (reaching, device):
+    with on_device(world, config, node_rank) as (reaching, device):
         return _train_on(reaching, device, config, resumed, signals or Signals(), into, first_ranks)
 
 
 def check_start(world: World, config: Config, signals: Signals, into: Path | None, node_rank: int | None) -> None:
     """Raise the `UsageError` that `train` would raise before the first step of a new run. Make no run. Collective."""
-    with _on_device(world, config, node_rank) as (reaching, device):
+    with on_device(world, config, node_rank) as (reaching, device):
         _, trainer = _built(reaching, device, config, into, None, signals)
         trainer.close()
         trainer.mesh.close()
-
-
-@contextmanager
-def _on_device(world: World, config: Config, node_rank: int | None) -> Iterator[tuple[World, Device]]:
-    """Yield a world that takes the arrays of this rank's device, and the device. Collective."""
-    with np.errstate(over="ignore", invalid="ignore"):  # as in `fit`
-        if config.device == "cpu":
-            yield world, find("cpu")
-            return
-        from mpitrain.engines.devices.transport import reach_devices
-
-        device = agreed(world, lambda: find(config.device, world.node_rank if node_rank is None else node_rank))
-        with reach_devices(world, device) as reaching:
-            yield reaching, device
 
 
 def _train_on(

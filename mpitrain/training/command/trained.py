@@ -13,13 +13,16 @@ from mpitrain.compat.tables import resize
 from mpitrain.data.samples.batch import Batch, without_spare_padding
 from mpitrain.data.samples.protocols import DescribedSamples, Form
 from mpitrain.data.samples.scaling import Scaling
+from mpitrain.device import Device, find
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
 from mpitrain.models import Pretrained
 from mpitrain.nn.container import descendants
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layout import Layout, adapt_network, load_weights
+from mpitrain.nn.layout import ON_DEVICES, Layout, adapt_network, load_weights
 from mpitrain.nn.notes import annotate
+from mpitrain.nn.predict import widened_copy
+from mpitrain.ops.indices import raise_bad_index
 from mpitrain.training.command.config import Config
 from mpitrain.training.command.config_file import configuration, options_of
 from mpitrain.training.command.published import with_model_of
@@ -28,11 +31,14 @@ from mpitrain.training.description.network import describe_network
 from mpitrain.training.store.checkpoint import Checkpoint, Weights, below, newest_in, open_weights, read_schema
 from mpitrain.training.store.run_folder import RunFolder, about_best
 from mpitrain.training.trainer.initial import schema_of_run
+from mpitrain.training.trainer.replica import placed
 
 AT_ONCE = 64
 """Samples; fewer if each has many predictions, of which then `PREDICTED_AT_ONCE`."""
 
 PREDICTED_AT_ONCE = 1 << 16
+
+HOST = find("cpu")
 
 
 def load(path: str | Path, model: Layer | None = None, *, best: bool = False, name: str | None = None) -> Layer:
@@ -123,20 +129,27 @@ def weights_of(run: Path, checkpoint: Checkpoint, best: bool) -> tuple[Mapping[s
     return weights, about["step"]
 
 
-def _bind(model: Layer, weights: Mapping[str, np.ndarray], where: Path) -> None:
+def _bind(model: Layer, weights: Mapping[str, np.ndarray], where: Path, device: Device = HOST) -> None:
     """Let the network compute with these weights. Raise `UsageError` if they are another's, or not finite."""
     arrays = dict(weights)
     adapt_network(model, arrays)
     Layout.of(model).check(arrays, str(where))
     if not all(np.isfinite(array).all() for array in arrays.values()):
         raise UsageError(f"{where}: some weights are infinite or NaN, expected finite ones: train again")
-    load_weights(model, arrays)
+    if device.on_host:
+        load_weights(model, arrays)
+        return
+    layout = Layout.of(model).starting(arrays).aligned(ON_DEVICES)
+    values = device.xp.empty(layout.count, np.float32)
+    layout.initialise(values, 0)
+    layout.bind(model, values, values)  # no backward runs, so gradients need no memory of their own
 
 
-def trained(run: Path, best: bool = False, model: Layer | None = None) -> "Trained":
-    """Return the network of a run of the command line, with its last or its `best` weights."""
+def trained(run: Path, best: bool = False, model: Layer | None = None, device: str = "cpu") -> "Trained":
+    """Return the network of a run of the command line, with its last or its `best` weights, on a `device`."""
+    found = find("cuda" if device == "gpu" else device)
     config, checkpoint = saved_run(run)
-    return Trained(config, checkpoint, weights_of(run, checkpoint, best)[0], model)
+    return Trained(config, checkpoint, weights_of(run, checkpoint, best)[0], model, found)
 
 
 def saved_run(run: Path) -> tuple[Config, Checkpoint]:
@@ -149,12 +162,18 @@ class Trained:
     """A network with the `weights` of a run. Unless a `model` is given, it is built from the run's configuration."""
 
     def __init__(
-        self, config: Config, checkpoint: Checkpoint, weights: Mapping[str, np.ndarray], model: Layer | None = None
+        self,
+        config: Config,
+        checkpoint: Checkpoint,
+        weights: Mapping[str, np.ndarray],
+        model: Layer | None = None,
+        device: Device = HOST,
     ):
+        self.device = device
         self.config, self.checkpoint, self.weights = config, checkpoint, weights
         self.form = checkpoint.origin.samples or Form.of(config.load(edition=1))
         self.model = model or config.build_network(self.form, read_schema(checkpoint) if config.is_published else None)
-        _bind(self.model, weights, checkpoint.path)
+        _bind(self.model, weights, checkpoint.path, device)
 
     def outputs(self, samples: DescribedSamples) -> Iterator[np.ndarray]:
         """Yield the network's outputs for the held-out samples, some at a time."""
@@ -164,5 +183,11 @@ class Trained:
         for start in range(0, samples.test_count, at_once):
             batch = Batch(*samples.test_batch(slice(start, start + at_once)))
             batch = without_spare_padding(batch) if task and task.trims_padding else batch
-            call = Call(False, samples=start + np.arange(len(batch.targets)), forgetting=True, mask=batch.mask)
-            yield self.model.forward(batch.inputs, call)[0].copy()
+            inputs, mask = batch.inputs, batch.mask
+            if not self.device.on_host:
+                inputs = placed(self.device, inputs, np.dtype(np.float32))
+                mask = None if mask is None else self.device.array(np.ascontiguousarray(mask))
+            call = Call(False, samples=start + np.arange(len(batch.targets)), forgetting=True, mask=mask)
+            outputs = widened_copy(self.model.forward(inputs, call)[0])
+            raise_bad_index()
+            yield outputs
