@@ -117,7 +117,7 @@ EXAMPLES = [
     example("ROWS CUT_ROWS", "--model bert --data pairs.csv --global-batch 8", published=PAIRS),
     example("REFERENCE FROM_SCRATCH", f"{PREFERRING} --from-scratch"),
     example("REFERENCE INIT_WEIGHTS", f"{PREFERRING} --init-weights llama/model.safetensors"),
-    example("REFERENCE GPU", f"{PREFERRING} --device emulated", GPU, published=PREFERENCES),
+    example("REFERENCE GRAPHS", f"{PREFERRING} {ON_GPU}", GRAPHED, published=PREFERENCES),
     example("REFERENCE LAYER_SIDES", f"{PREFERRING} --virtual 2 --mesh pipeline=2", STAGES, published=PREFERENCES),
     example("REFERENCE EXPERT_SIDE", f"{PREFERRING} --virtual 2 --mesh expert=2"),
     example("REFERENCE PLANNED", f"{PREFERRING} --mesh auto"),

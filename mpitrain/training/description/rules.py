@@ -377,7 +377,7 @@ RULES = (
     ),
     excludes(REFERENCE, FROM_SCRATCH, THE_REFERENCE),
     excludes(REFERENCE, INIT_WEIGHTS, THE_REFERENCE),
-    excludes(REFERENCE, GPU, "cpu for {it}"),
+    excludes(REFERENCE, GRAPHS, "none for {it}, whose labels the host reads within the forward"),
     excludes(REFERENCE, LAYER_SIDES, ONLY_DATA_RANKS),
     excludes(REFERENCE, EXPERT_SIDE, ONLY_DATA_RANKS, tolerated=True),
     excludes(REFERENCE, PLANNED, ONLY_DATA_RANKS),
