@@ -92,6 +92,20 @@ def test_preferences_are_learnt_scored_and_predicted(command, lora):
 
 
 @thorough
+@pytest.mark.parametrize(
+    ("options", "tolerance"),
+    [("", 1e-3), ("--lora 2 --microbatches 2 --recompute", 1e-3), ("--lora 2 --precision bf16", 0.1)],
+)
+def test_preferences_on_a_device_have_the_losses_of_the_host(command, options, tolerance):
+    losses = []
+    for device in ("cpu", "emulated"):
+        train(command, "preferences", f"--steps 3 --name {device} --device {device} {options}")
+        lines = map(json.loads, (run_folder(device) / "metrics.jsonl").read_text().splitlines())
+        losses.append([line["loss"] for line in lines if line["kind"] == "step"])
+    assert losses[1] == pytest.approx(losses[0], rel=tolerance) and losses[1][-1] < 0.69
+
+
+@thorough
 def test_sounds_are_transcribed(command):
     train(command, "transcription", "--steps 2")
     assert f"wer {summary()['test_wer']:.4f}" in command(f"eval {run_folder()}")

@@ -63,6 +63,7 @@ def assert_same_text(command, line):
         ("bert", "reviews.csv --target stars --inputs text --lora 2 --precision bf16", DEVICE),
         ("bert", "tags.conll", "cpu"),
         ("bert", "pairs.csv", "cpu"),
+        ("llama", "preferences.jsonl --target chosen,rejected", DEVICE),
         ("resnet", "photos", "cpu"),
         ("vit", "photos", "cpu"),
         ("wav2vec2, large", "speech", "cpu"),

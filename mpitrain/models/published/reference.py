@@ -10,12 +10,12 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.array import Array
+from mpitrain.array import Array, namespace, to_host
 from mpitrain.data.samples.batch import IGNORED
 from mpitrain.nn.container import Sequential, with_layers
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.logits import DeferredHead
-from mpitrain.nn.packing import Packed, is_packable
+from mpitrain.nn.packing import Packed, announce_mask, is_packable
 
 REFERENCE = "reference"
 
@@ -42,13 +42,15 @@ class Likelihood(Sequential):
             decoder = with_layers(self, layers)
             logits, contexts = Sequential.forward(decoder, x, call)
             return logits, (decoder, contexts, None)
-        ids, labels = (array.reshape(-1, array.shape[-1]) for array in x)
+        ids, labels = (array.reshape(-1, array.shape[-1]) for array in (x[0], to_host(x[1])))
         layers |= {name: Packed(layers[name]) for name in self._blocks}
         layers["head"] = DeferredHead(layers["head"], self._vocabulary, layers.pop("cap", None))
         decoder, texts = with_layers(self, layers), x[0].shape[1]
         real = np.logical_or.accumulate(labels[:, ::-1] != IGNORED, axis=1)[:, ::-1].copy()
         samples = None if call.samples is None else (texts * call.samples[:, np.newaxis] + np.arange(texts)).ravel()
-        call = call._replace(mask=real, samples=samples, counts=(len(ids),))
+        mask = namespace(ids).asarray(real)
+        announce_mask(mask, real)
+        call = call._replace(mask=mask, samples=samples, counts=(len(ids),))
         logits, contexts = Sequential.forward(decoder, ids, call)
         each = logits.log_probabilities(labels, IGNORED)
         return each.sum(axis=1, dtype=np.float64).reshape(-1, texts), (decoder, contexts, each)
@@ -56,7 +58,7 @@ class Likelihood(Sequential):
     def backward(self, context: Any, dy: Array, *how: Any, **options: Any) -> Array | None:
         decoder, contexts, each = context
         if each is not None:
-            dy = np.repeat(dy.reshape(-1, 1).astype(each.dtype), each.shape[1], axis=1)
+            dy = namespace(dy).repeat(dy.reshape(-1, 1).astype(each.dtype), each.shape[1], axis=1)
         return Sequential.backward(decoder, contexts, dy, *how, **options)
 
 
@@ -66,6 +68,7 @@ class AgainstReference(Likelihood):
     def forward(self, x: Any, call: Call) -> tuple[Array, Any]:
         if not isinstance(x, tuple):
             return super().forward(x, call)
+        x = x[0], to_host(x[1])  # the host chooses the rows of logits; it waits once, before both passes
         reference = self.layers[REFERENCE].forward(x, call._replace(training=False, forgetting=True, loads=None))[0]
         own, context = super().forward(x, call)
         return (own - reference).astype(np.float32), context
