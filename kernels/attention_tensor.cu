@@ -28,11 +28,13 @@ __device__ __forceinline__ unsigned int lowest_bits(int count) { return (1ull <<
 // Call `hide(tile, n)` for each score of this thread whose query does not see its key. The warp's rows begin at `own`,
 // and are keys if KEYS; the streamed rows begin at `start`. Owned rows behind the end are never stored, and may stay.
 template <bool KEYS, typename Hide>
-__device__ __forceinline__ void hide_unseen(const Shape &shape, int own, int start, Hide hide) {
+__device__ void hide_unseen(const Shape &shape, int own, int start, Hide hide) {
     // Owned row r sees column c if low <= c - r <= high.
-    const int low = (KEYS ? -shape.high : shape.low) + own - start, high = (KEYS ? -shape.low : shape.high) + own - start;
+    const int low = (KEYS ? -shape.high : shape.low) + own - start;
+    const int high = (KEYS ? -shape.low : shape.high) + own - start;
     const int columns = (KEYS ? shape.queries : shape.keys) - start;
-    const unsigned int real = shape.mask ? __ballot_sync(ALL, shape.is_real(KEYS ? own + lane() % OWN : start + lane())) : ALL;
+    const int key = KEYS ? own + lane() % OWN : start + lane();
+    const unsigned int real = shape.mask ? __ballot_sync(ALL, shape.is_real(key)) : ALL;
     if (low <= 1 - OWN && min(high + 1, columns) >= STREAMED && real == ALL)
         return;
     unsigned int seen[2];
@@ -51,7 +53,7 @@ __device__ __forceinline__ void hide_unseen(const Shape &shape, int own, int sta
 // Call `apply(tile, n, factor)` for each score of this thread, with 0 or the dropout's scale; the rest as above. Each lane
 // draws for one query and 16 keys, and the lanes then exchange their bits.
 template <bool KEYS, typename Apply>
-__device__ __forceinline__ void drop(const WeightDropout &dropout, int head, int own, int start, Apply apply) {
+__device__ void drop(const WeightDropout &dropout, int head, int own, int start, Apply apply) {
     const unsigned int drawn = KEYS ? dropout.keeps_of_16(head, start + lane(), own)
                                     : dropout.keeps_of_16(head, own + lane() % 16, start + lane() / 16 * 16);
     unsigned int kept[KEYS ? 8 : 4];
@@ -68,30 +70,35 @@ __device__ __forceinline__ void drop(const WeightDropout &dropout, int head, int
 template <int WIDTH, typename T>
 __device__ void forward(Forward<T> arrays, Shape shape, T *room) {
     const Tile<T, WIDTH, OWNED> owned{room};
-    const Tile<T, WIDTH, STREAMED> keys{owned.end()}, values{keys.end()};
+    // Where registers and shared memory allow it, twice as many keys share one rescaling of the sums.
+    constexpr int ROWS = WIDTH <= 64 ? 2 * STREAMED : STREAMED;
+    const Tile<T, WIDTH, ROWS> keys{owned.end()}, values{keys.end()};
     const int first = blockIdx.x * OWNED, own = first + first_of_warp(), end = shape.end_of_keys(first, OWNED);
     if (first >= shape.queries)
         return;
     const int head = blockIdx.y, key_head = head % shape.key_heads;
-    const auto k = shape.of_keys(arrays.k, arrays.k_stride, key_head), v = shape.of_keys(arrays.v, arrays.v_stride, key_head);
-    owned.load(shape.of_queries(arrays.q, arrays.q_stride, head), first);
+    const auto k = shape.of_keys(arrays.k, arrays.k_stride, key_head);
+    const auto v = shape.of_keys(arrays.v, arrays.v_stride, key_head);
+    load(owned, {shape.of_queries(arrays.q, arrays.q_stride, head)}, first);
 
     // Of rows `group` and `group` + 8; the totals are spread over the lanes of a row.
     float sums[WIDTH / 8][4] = {}, largest[2] = {-infinity(), -infinity()}, total[2] = {};
-    for (int start = shape.first_key(first) / STREAMED * STREAMED; start < end; start += STREAMED) {
+    for (int start = shape.first_key(first) / ROWS * ROWS; start < end; start += ROWS) {
         __syncthreads();  // the last tile is done with
-        keys.load(k, start);
-        values.load(v, start);
+        load(keys, {k, v}, start);
         __syncthreads();
-        float scores[STREAMED / 8][4] = {};
+        float scores[ROWS / 8][4] = {};
         multiply(owned, keys, scores);
-        each<STREAMED>([&](int tile, int n) { scores[tile][n] *= shape.scale * LOG2E; });
+        each<ROWS>([&](int tile, int n) { scores[tile][n] *= shape.scale * LOG2E; });
         if (shape.cap)
-            each<STREAMED>([&](int tile, int n) { scores[tile][n] = shape.capped(scores[tile][n]); });
-        hide_unseen<false>(shape, own, start, [&](int tile, int n) { scores[tile][n] = -infinity(); });
+            each<ROWS>([&](int tile, int n) { scores[tile][n] = shape.capped(scores[tile][n]); });
+#pragma unroll
+        for (int part = 0; part < ROWS; part += STREAMED)
+            hide_unseen<false>(shape, own, start + part,
+                               [&](int tile, int n) { scores[part / 8 + tile][n] = -infinity(); });
 
         float most[2] = {largest[0], largest[1]}, shrunk[2];
-        each<STREAMED>([&](int tile, int n) { most[n / 2] = max(most[n / 2], scores[tile][n]); });
+        each<ROWS>([&](int tile, int n) { most[n / 2] = max(most[n / 2], scores[tile][n]); });
 #pragma unroll
         for (int half = 0; half < 2; ++half) {
             const float before = largest[half];
@@ -101,12 +108,15 @@ __device__ void forward(Forward<T> arrays, Shape shape, T *room) {
             total[half] *= shrunk[half];
         }
         each<WIDTH>([&](int tile, int n) { sums[tile][n] *= shrunk[n / 2]; });
-        each<STREAMED>([&](int tile, int n) {
+        each<ROWS>([&](int tile, int n) {
             scores[tile][n] = exp2f(scores[tile][n] - most[n / 2]);
             total[n / 2] += scores[tile][n];
         });
-        if (shape.dropout.level)
-            drop<false>(shape.dropout, head, own, start, [&](int tile, int n, float factor) { scores[tile][n] *= factor; });
+#pragma unroll
+        for (int part = 0; part < ROWS; part += STREAMED)
+            if (shape.dropout.level)
+                drop<false>(shape.dropout, head, own, start + part,
+                            [&](int tile, int n, float factor) { scores[part / 8 + tile][n] *= factor; });
         add_products(scores, values, sums);
     }
     float share[2];
@@ -126,8 +136,8 @@ __device__ void forward(Forward<T> arrays, Shape shape, T *room) {
 // Turn the products q k in `chances` into the weights after dropout, and the products dy v in `moves` into the gradients
 // of the scaled scores. `of_query(tile, n)` returns the logsumexp, times log2(e), and the delta of a score's query.
 template <bool KEYS, typename OfQuery>
-__device__ __forceinline__ void differentiate(const Shape &shape, int head, int own, int start, OfQuery of_query,
-                                              float (&chances)[STREAMED / 8][4], float (&moves)[STREAMED / 8][4]) {
+__device__ void differentiate(const Shape &shape, int head, int own, int start, OfQuery of_query,
+                              float (&chances)[STREAMED / 8][4], float (&moves)[STREAMED / 8][4]) {
     const float unit = shape.scale * LOG2E;
     unsigned int kept = 0;
     if (shape.dropout.level)
@@ -163,10 +173,10 @@ __device__ void backward_queries(Backward<T> arrays, Shape shape, T *room) {
     if (first >= shape.queries)
         return;
     const int head = blockIdx.y, key_head = head % shape.key_heads;
-    const auto k = shape.of_keys(arrays.k, arrays.k_stride, key_head), v = shape.of_keys(arrays.v, arrays.v_stride, key_head);
-    q.load(shape.of_queries(arrays.q, arrays.q_stride, head), first);
-    dy.load(shape.of_results(arrays.dy, head), first);
-    y.load(shape.of_results(arrays.y, head), first);
+    const auto k = shape.of_keys(arrays.k, arrays.k_stride, key_head);
+    const auto v = shape.of_keys(arrays.v, arrays.v_stride, key_head);
+    const auto results = shape.of_results(arrays.y, head), gradients = shape.of_results(arrays.dy, head);
+    load(q, {shape.of_queries(arrays.q, arrays.q_stride, head), gradients, results}, first);
     __syncthreads();
     float logsumexp[2], delta[2] = {};
     multiply_rows(dy, y, delta);
@@ -183,8 +193,7 @@ __device__ void backward_queries(Backward<T> arrays, Shape shape, T *room) {
     float dq[WIDTH / 8][4] = {};
     for (int start = shape.first_key(first) / STREAMED * STREAMED; start < end; start += STREAMED) {
         __syncthreads();  // the last tile is done with
-        keys.load(k, start);
-        values.load(v, start);
+        load(keys, {k, v}, start);
         __syncthreads();
         float chances[STREAMED / 8][4] = {}, moves[STREAMED / 8][4] = {};
         multiply(q, keys, chances);
@@ -206,16 +215,16 @@ __device__ void backward_keys(Backward<T> arrays, Shape shape, T *room) {
     if (first >= shape.keys)
         return;
     const int key_head = blockIdx.y;
-    keys.load(shape.of_keys(arrays.k, arrays.k_stride, key_head), first);
-    values.load(shape.of_keys(arrays.v, arrays.v_stride, key_head), first);
+    const auto k = shape.of_keys(arrays.k, arrays.k_stride, key_head);
+    const auto v = shape.of_keys(arrays.v, arrays.v_stride, key_head);
+    load(keys, {k, v}, first);
     const auto of_query = [&](int tile, int n) { return of_queries[8 * tile + pair() + n % 2]; };
 
     float dk[WIDTH / 8][4] = {}, dv[WIDTH / 8][4] = {};
     for (int head = key_head; head < shape.heads; head += shape.key_heads)
         for (int start = shape.first_query(first) / STREAMED * STREAMED; start < end; start += STREAMED) {
             __syncthreads();  // the last tile is done with
-            q.load(shape.of_queries(arrays.q, arrays.q_stride, head), start);
-            dy.load(shape.of_results(arrays.dy, head), start);
+            load(q, {shape.of_queries(arrays.q, arrays.q_stride, head), shape.of_results(arrays.dy, head)}, start);
             if (threadIdx.x < STREAMED) {
                 const int query = min(start + lane(), shape.queries - 1);  // those behind the end are hidden
                 of_queries[lane()] = {shape.per_query(arrays.logsumexp, head)[query] * LOG2E,
@@ -234,7 +243,7 @@ __device__ void backward_keys(Backward<T> arrays, Shape shape, T *room) {
     store(dv, values, shape.of_keys(arrays.dv, arrays.dv_stride, key_head), first);
 }
 
-// BLOCKS of the forward fit the registers of a multiprocessor; one fewer of the backward.
+// A multiprocessor has registers for BLOCKS blocks of the forward, and for one fewer of the backward.
 #define ATTENTION(DTYPE, T, WIDTH, BLOCKS)                                                                         \
     ENTRY(attention_tensor_forward_##WIDTH##_##DTYPE, __launch_bounds__(THREADS, BLOCKS))(FORWARD(T)) {            \
         extern __shared__ __align__(16) unsigned char room[];                                                      \

@@ -42,30 +42,7 @@ struct Tile {
         return PACKS >= 8 ? row : row / 8 * 8 + row % 2 * 4 + row % 8 / 2;
     }
 
-    // Read rows first, first + 1, ... of a head, and zeros where it has none. By the whole block, between barriers.
-    __device__ void load(Rows<const T> head, int first) const {
-        if (head.in_packs()) {
-            const int row = pack_row(), column = pack_column();
-            const int rows_left = column < head.width ? head.length - first - row : 0;
-            const T *from = head.at(first + row, column);
-            uint4 packs[ROWS / AT_ONCE] = {};
-#pragma unroll
-            for (int i = 0; i < ROWS / AT_ONCE; ++i, from += AT_ONCE * head.stride)
-                if (i * AT_ONCE < rows_left)
-                    packs[i] = *(const uint4 *)from;
-#pragma unroll
-            for (int i = 0; i < ROWS / AT_ONCE; ++i)
-                *(uint4 *)at(row + i * AT_ONCE, column) = packs[i];
-        } else {
-#pragma unroll 1
-            for (unsigned int i = threadIdx.x; i < ROWS * WIDTH; i += THREADS) {
-                const int row = i / WIDTH, column = i % WIDTH;
-                *at(row, column) = head.has(first + row, column) ? *head.at(first + row, column) : narrow<T>(0.0f);
-            }
-        }
-    }
-
-    // Write the rows back, as far as the head has them.
+    // Write the rows to rows first, first + 1, ... of a head, as far as it has them. By the whole block.
     __device__ void save(Rows<T> head, int first) const {
         if (head.in_packs()) {
 #pragma unroll 1
@@ -86,16 +63,56 @@ struct Tile {
     }
 };
 
+// Read rows first, first + 1, ... of N heads of one shape into `tile` and the tiles behind it, with zeros where there are
+// none. By the whole block, between barriers. All reads start before the first write waits for one of them.
+template <int N, typename T, int WIDTH, int ROWS>
+__device__ void load(Tile<T, WIDTH, ROWS> tile, const Rows<const T> (&heads)[N], int first) {
+    constexpr int AT_ONCE = Tile<T, WIDTH, ROWS>::AT_ONCE, TURNS = ROWS / AT_ONCE;
+    bool in_packs = true;
+#pragma unroll
+    for (int h = 0; h < N; ++h)
+        in_packs &= heads[h].in_packs();
+    if (!in_packs) {
+#pragma unroll 1
+        for (unsigned int i = threadIdx.x; i < ROWS * WIDTH; i += THREADS) {
+            const int row = i / WIDTH, column = i % WIDTH;
+            const bool there = heads[0].has(first + row, column);
+#pragma unroll
+            for (int h = 0; h < N; ++h)
+                *tile.at(h * ROWS + row, column) = there ? *heads[h].at(first + row, column) : narrow<T>(0.0f);
+        }
+        return;
+    }
+    const int row = tile.pack_row(), column = tile.pack_column();
+    const auto copy = [&](auto is_there) {
+        uint4 packs[N][TURNS] = {};
+#pragma unroll
+        for (int h = 0; h < N; ++h) {
+            const T *from = heads[h].at(first + row, column);
+#pragma unroll
+            for (int i = 0; i < TURNS; ++i, from += AT_ONCE * heads[h].stride)
+                if (is_there(i))
+                    packs[h][i] = *(const uint4 *)from;
+        }
+#pragma unroll
+        for (int i = 0; i < N * TURNS; ++i)
+            *(uint4 *)(tile.at(row, column) + i * AT_ONCE * tile.ROW) = packs[i / TURNS][i % TURNS];
+    };
+    if (heads[0].has(first + ROWS - 1, WIDTH - 1))
+        copy([](int) { return true; });
+    else
+        copy([&](int i) { return heads[0].has(first + row + i * AT_ONCE, column); });
+}
+
 // products += the owned rows of this warp times all streamed rows.
-template <typename T, int WIDTH>
-__device__ __forceinline__ void multiply(Tile<T, WIDTH, OWNED> owned, Tile<T, WIDTH, STREAMED> streamed,
-                                         float (&products)[STREAMED / 8][4]) {
+template <typename T, int WIDTH, int ROWS>
+__device__ void multiply(Tile<T, WIDTH, OWNED> owned, Tile<T, WIDTH, ROWS> streamed, float (&products)[ROWS / 8][4]) {
 #pragma unroll
     for (int column = 0; column < WIDTH; column += 16) {
         unsigned int a[4], b[4];
         owned.square(a, first_of_warp(), column);
 #pragma unroll
-        for (int row = 0; row < STREAMED; row += 16) {
+        for (int row = 0; row < ROWS; row += 16) {
             streamed.square(b, row, column);
             tensor_core<T>(products[row / 8], a, {b[0], b[2]});
             tensor_core<T>(products[row / 8 + 1], a, {b[1], b[3]});
@@ -103,12 +120,12 @@ __device__ __forceinline__ void multiply(Tile<T, WIDTH, OWNED> owned, Tile<T, WI
     }
 }
 
-// sums += factors (16 x STREAMED) times the streamed rows.
-template <typename T, int WIDTH>
-__device__ __forceinline__ void add_products(const float (&factors)[STREAMED / 8][4], Tile<T, WIDTH, STREAMED> streamed,
-                                             float (&sums)[WIDTH / 8][4]) {
+// sums += factors (16 x ROWS) times the streamed rows.
+template <typename T, int WIDTH, int ROWS>
+__device__ void add_products(const float (&factors)[ROWS / 8][4], Tile<T, WIDTH, ROWS> streamed,
+                             float (&sums)[WIDTH / 8][4]) {
 #pragma unroll
-    for (int row = 0; row < STREAMED; row += 16) {
+    for (int row = 0; row < ROWS; row += 16) {
         unsigned int a[4], b[4];
 #pragma unroll
         for (int i = 0; i < 4; ++i) {
@@ -126,7 +143,7 @@ __device__ __forceinline__ void add_products(const float (&factors)[STREAMED / 8
 
 // sums += this lane's part of the products of a row of `one` and the same row of `other`: rows `group` and `group` + 8.
 template <typename T, int WIDTH>
-__device__ __forceinline__ void multiply_rows(Tile<T, WIDTH, OWNED> one, Tile<T, WIDTH, OWNED> other, float (&sums)[2]) {
+__device__ void multiply_rows(Tile<T, WIDTH, OWNED> one, Tile<T, WIDTH, OWNED> other, float (&sums)[2]) {
 #pragma unroll 1
     for (int column = 0; column < WIDTH; column += 16) {
         unsigned int a[4], b[4];
@@ -138,11 +155,10 @@ __device__ __forceinline__ void multiply_rows(Tile<T, WIDTH, OWNED> one, Tile<T,
     }
 }
 
-// Write the block's sums to rows first, first + 1, ... of a head. They overwrite `buffer`, to leave it in whole packs.
+// Write the block's sums to rows first, first + 1, ... of a head. They pass through `buffer`, to become packs.
 template <typename T, int WIDTH>
-__device__ __forceinline__ void store(const float (&sums)[WIDTH / 8][4], Tile<T, WIDTH, OWNED> buffer, Rows<T> head,
-                                      int first) {
-    __syncthreads();
+__device__ void store(const float (&sums)[WIDTH / 8][4], Tile<T, WIDTH, OWNED> buffer, Rows<T> head, int first) {
+    __syncthreads();  // if nothing has streamed past, others may still be loading the buffer
     T *mine = buffer.at(first_of_warp() + group(), pair());
     each<WIDTH>([&](int tile, int n) {
         if (n % 2 == 0)

@@ -11,7 +11,7 @@
 // `load_matrices` (ldmatrix) reads four 8 x 8 matrices from shared memory. Lanes 8 i to 8 i + 7 name the rows of matrix i,
 // 16 bytes each. Word i of a lane gets columns pair, pair + 1 of row `group` of that matrix, or of its transpose.
 //
-// On the CPU lanes show each other what they hold.
+// On the CPU lanes show each other what they hold. There the functions are not inlined, which saves g++ much time.
 
 #include "numbers.cuh"
 
@@ -26,12 +26,12 @@ __device__ __forceinline__ float one_of(unsigned int both, int which) {
 
 // Round two numbers to T, and return them in one word.
 template <typename T>
-inline unsigned int two(float low, float high) {
+__attribute__((noinline)) unsigned int two(float low, float high) {
     return narrow<T>(low).bits | (unsigned int)narrow<T>(high).bits << 16;
 }
 
 template <bool TRANSPOSED, typename T>
-inline void load_matrices(unsigned int (&words)[4], const T *row) {
+__attribute__((noinline)) void load_matrices(unsigned int (&words)[4], const T *row) {
     __shared__ const T *shown[32][32];
     const T *(&rows)[32] = shown[threadIdx.x / 32];
     const int lane = threadIdx.x % 32, group = lane / 4, pair = lane % 4 * 2;
@@ -47,7 +47,7 @@ inline void load_matrices(unsigned int (&words)[4], const T *row) {
 }
 
 template <typename T>
-inline void tensor_core(float (&c)[4], const unsigned int (&a)[4], const unsigned int (&b)[2]) {
+__attribute__((noinline)) void tensor_core(float (&c)[4], const unsigned int (&a)[4], const unsigned int (&b)[2]) {
     __shared__ unsigned int shown[32][32][6];
     unsigned int(&warp)[32][6] = shown[threadIdx.x / 32];
     const int lane = threadIdx.x % 32;

@@ -165,7 +165,8 @@ def _kernel(name: str, dtype: np.dtype[Any], width: int, has_tensor_cores: bool)
     owned = WARPS * (TENSOR_OWN if tensor else OWN[wide])
     # Rows of tiles are padded. The forward owns one tile and streams two, the backward has two of each.
     row = 2 * (wide + 8) if tensor else 4 * (wide + 4)
-    tiles = row * ((1 if name == "forward" else 2) * owned + 2 * LANES)
+    streamed = 2 * LANES if tensor and name == "forward" and wide <= 64 else LANES
+    tiles = row * ((1 if name == "forward" else 2) * owned + 2 * streamed)
     floats = LANES * (2 if tensor else owned)  # logsumexp and delta of the streamed rows, or the transposed factors
     file, kind = (TENSOR_FILE, "attention_tensor") if tensor else (FILE, "attention")
     return file, f"{kind}_{name}_{wide}_{type_name(dtype)}", owned, tiles + 4 * floats

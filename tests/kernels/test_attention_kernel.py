@@ -23,7 +23,7 @@ def close(found, expected, dtype):
 
 
 def on_host(q, k, v, dy, causal, mask, variant):
-    """Return y, logsumexp, dq, dk and dv in float64, with a copy of the keys and values for each head of the queries."""
+    """Return y, logsumexp, dq, dk and dv in float64, with keys and values repeated for each query head."""
     repeats, scale = q.shape[2] // k.shape[2], q.shape[3] ** -0.5
     q, dy = q.astype(float), dy.astype(float)
     k, v = (np.tile(x.astype(float), (1, 1, repeats, 1)) for x in (k, v))
