@@ -10,9 +10,9 @@ from skipping import skip
 import mpitrain.emulated as xp
 from mpitrain import nn
 from mpitrain.array import to_host
-from mpitrain.emulated.module import Function
 from mpitrain.nn import packing
 from mpitrain.nn.container import mark_frozen
+from mpitrain.ops import launch
 
 pytestmark = pytest.mark.kernels
 
@@ -61,8 +61,8 @@ def assert_as_on_host(make, **options):
 @pytest.fixture
 def work(monkeypatch):
     """Count the launches of each kernel, and the assignments to parts of arrays."""
-    counts, launch, assign = Counter(), Function.__call__, xp.ndarray.__setitem__
-    monkeypatch.setattr(Function, "__call__", lambda *a, **k: (counts.update([a[0].name]), launch(*a, **k)))
+    counts, function, assign = Counter(), launch._function, xp.ndarray.__setitem__
+    monkeypatch.setattr(launch, "_function", lambda xp, file, name: counts.update([name]) or function(xp, file, name))
     monkeypatch.setattr(xp.ndarray, "__setitem__", lambda *a: (counts.update(["copy"]), assign(*a)))
     return counts
 
