@@ -19,6 +19,8 @@ from mpitrain.ops.convolution import Window, add_columns, columns, direct, direc
 from mpitrain.ops.cross_entropy import cross_entropy
 from mpitrain.ops.dropout import drop_level, dropout, dropout_backward
 from mpitrain.ops.embedding import gather, scatter_add
+from mpitrain.ops.gather import gather as gather_rows
+from mpitrain.ops.indices import Site, checked_indices
 from mpitrain.ops.matmul import matmul, row_sum
 from mpitrain.ops.max_pool import max_pool, max_pool_gradient
 from mpitrain.ops.norm import clip_factor, sum_of_squares
@@ -207,6 +209,16 @@ def _embedding_of_a_column(table: Array, ids: Array, dy: Array) -> tuple[Array, 
     return rows, gradient
 
 
+def _packed_rows(x: Array, ids: Array) -> Array:
+    if namespace(x) is np:
+        return x[ids] * (ids >= 0)[:, None]
+    return gather_rows(x, ids, ids.shape)
+
+
+def _checked(ids: Array) -> Array:
+    return checked_indices(namespace(ids), ids, 50, Site("a case")) if namespace(ids) is not np else ids
+
+
 def _matmul(a: Array, b: Array) -> Array:
     return matmul(a, b, namespace(a).empty((a.shape[0], b.shape[1]), a.dtype))
 
@@ -259,6 +271,8 @@ CASES = (
     Case("rotary positions", ALL, lambda n: (n(2, 37, 3, 5, 16),), _rotate),
     Case("embedding", ALL, lambda n: (n(50, 33), n.whole(50, 4, 9)), _embedding),
     Case("embedding of a column", ALL, lambda n: (n(50, 33), n.whole(50, 40, 9), n(40, 3, 33)), _embedding_of_a_column),
+    Case("packed rows", ALL, lambda n: (n(50, 33), n.whole(51, 70).astype(np.int32) - 1), _packed_rows),
+    Case("checked indices", ("float32",), lambda n: (n.whole(50, 4, 9),), _checked),
     Case("dropout", ALL, lambda n: (n(ROWS, WIDTH), n(ROWS, WIDTH)), _dropout),
     Case("im2col, col2im", ALL, lambda n: (n(*IMAGES),), _columns),
     Case("depthwise convolution", ALL, lambda n: (n(*IMAGES), n(3, 3, 1, IMAGES[-1])), _direct),

@@ -48,12 +48,18 @@ def test_every_kernel(passes):
         ("tape/test_grad.py tape/test_no_lost_gradient.py optim/test_on_a_device.py ops/test_cublas.py", ""),
         ("nn/test_contract.py nn/test_activation_and_shape.py nn/test_everyday_layers.py", ""),
         ("nn/test_layer.py nn/test_loss.py nn/test_padding.py nn/test_gradient_check.py", ""),
+        ("tape/test_device_indices.py nn/test_blocks_on_device.py training/test_cuda_graph.py", ""),
+        ("cli/test_use_on_devices.py", "not test_generate or llama or gpt2"),
         ("parallel/test_modules_as_layers.py", "emulated"),
         ("models/test_published_on_a_device.py", ""),
     ],
 )
 def test_one_process(passes, paths, chosen):
     passes(paths, "-k", chosen)
+
+
+def test_packed_samples_on_two_ranks(passes):
+    passes("mpi/test_device_training.py", "--with-mpi", "-k", "packed_samples", ranks=2)
 
 
 def test_collectives_by_every_transport(passes):

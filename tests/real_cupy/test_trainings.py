@@ -44,6 +44,7 @@ STRATEGIES = ("sync", "local(every=2)", "diloco(every=2)", "dpsgd", "sgp", "medi
 ON_ONE_RANK = {
     **{name: [f"{MODEL[name]} --precision {kind}" for kind in ("fp32", "bf16", "fp16", "tf32")] for name in MODELS},
     "graphs": [f"{MODEL[name]} --precision bf16 --graphs" for name in ("mlp", "cnn", "gpt", "wav", "dlrm")],
+    "more in graphs": [f"{GPT} --graphs --dropout 0.1 --microbatches 2 --recompute"],
     "optimisers": [f"{MLP.replace('sgd', name)} --average 0.9 --clip 1" for name in OPTIMISERS],
 }
 ON_TWO_RANKS = {
@@ -57,7 +58,7 @@ ON_TWO_RANKS = {
         for what in ("optimiser", "gradients", "parameters")
         for kind in ("fp32", "bf16")
     ],
-    "pipelines": [f"{GPT} --mesh pipeline=2 --microbatches 2 --pipeline {name}" for name in SCHEDULES],
+    "pipelines": [f"{GPT} --size small --mesh pipeline=2 --microbatches 2 --pipeline {name}" for name in SCHEDULES],
     "others": [
         f"{GPT} --mesh tensor=2 --precision bf16 --recompute",
         f"{WAV} --batch-norm sync",
@@ -97,7 +98,7 @@ def tiny_data(tmp_path):
     np.savez(tmp_path / "angles.npz", images=images, angles=random.standard_normal(count, np.float32))
     np.savez(tmp_path / "masks.npz", images=images, masks=images.argmax(-1))
     np.savez(tmp_path / "series.npz", series=images.reshape(count, -1, 6), labels=labels)
-    (tmp_path / "text.txt").write_text("All work and no play makes Jack a dull boy.\n" * 9)
+    (tmp_path / "text.txt").write_text("All work and no play makes Jack a dull boy.\n" * 24)
     rows = (f"user{n % 7},item{n % 5},{1 + n * n % 5}\n" for n in range(count))
     (tmp_path / "ratings.csv").write_text("".join(["user,item,rating\n", *rows]))
     write_data(tmp_path)
@@ -110,7 +111,7 @@ def check(python):
     def run(ranks, every, transport="nccl", mock="", **environment):
         mock = f"{TRANSPORTS[transport]} {mock}"
         code, out, errors = python(ranks, "-m", "mock_cuda", PROGRAM, *every, MOCK_CUDA=mock, **environment)
-        assert code == 0 and "Traceback" not in errors, errors[-6000:]
+        assert code == 0 and "Traceback" not in errors, errors[:4000] + errors[4000:][-4000:]
         results, wrong = [json.loads(line) for line in out.splitlines() if line.startswith("{")], []
         for options, found in zip(every, results, strict=True):
             print(options, found)
@@ -198,4 +199,5 @@ def test_tasks_of_pretrained_models(check, tmp_path, task):
     write_model(tmp_path / "tiny", name)
     write_task_data(tmp_path)
     write_photos(tmp_path / "photos")
-    check(0, [f"--model tiny --data {data} --optimiser sgd --lr 0.05"])
+    options = f"--model tiny --data {data} --optimiser sgd --lr 0.05"
+    check(0, [options, f"{options} --graphs"] if task in ("chats", "classes") else [options])  # graphs with masks

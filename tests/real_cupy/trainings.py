@@ -25,7 +25,8 @@ from mpitrain.training.command.train import train
 
 COMMON = "--device cuda --progress none --global-batch 8 --warmup-steps 0"
 WORLD = mpitrain.init()
-SIZES["nano"] = Size(layers=4 if WORLD.size > 1 else 2, width=32, heads=2, sequence=8)
+SIZES["nano"] = Size(layers=2, width=32, heads=2, sequence=24)  # more positions than one mma has
+SIZES["small"] = SIZES["nano"]._replace(layers=4, sequence=8)  # for pipelines
 
 
 def replace_in_kernels(file, old, new):

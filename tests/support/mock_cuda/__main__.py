@@ -6,7 +6,6 @@ The processes that it starts by `sys.executable` run over the mock, too.
 import os
 import runpy
 import sys
-import traceback
 from pathlib import Path
 
 import mock_cuda
@@ -29,6 +28,6 @@ except SystemExit as ending:
         print(ending.code, file=sys.stderr)
     mock_cuda.leave(1 if isinstance(ending.code, str) else int(ending.code or 0))
 except BaseException:
-    traceback.print_exc()
+    sys.excepthook(*sys.exc_info())  # mpitrain's ends the other ranks, too
     mock_cuda.leave(1)
 mock_cuda.leave()

@@ -6,6 +6,7 @@ kernels that were launched.
 
 import contextlib
 import sys
+from itertools import groupby
 
 import pytest
 
@@ -17,10 +18,9 @@ LAUNCHED = "launched: "
 GPUS = mock_cuda.install()
 cupy = sys.modules["cupy"]
 cupy.thread_order = lambda seed: contextlib.nullcontext()  # the interpreter finds races in any order
-cupy.synchronisations = lambda: sum(what == "host waits" for what, _ in GPUS.log)
+cupy.synchronisations = lambda: sum(what == "host waits" for what, _ in groupby(what for what, _ in GPUS.log))
 cupy.module = mpitrain.emulated.module  # which files import for their tests of the emulated device
 mpitrain.emulated = sys.modules["mpitrain.emulated"] = cupy
-sys.modules["mpitrain.emulated.cuda"] = cupy.cuda
 
 
 def pytest_collection_modifyitems(config, items):

@@ -46,8 +46,9 @@ class Runtime:
         put(out, self._attributes.get(as_int(attribute), 0), c_int)
 
     def cudaGetDeviceProperties(self, out, device):
-        uuid, warp = bytes([1 + as_int(device)] * 16), 32
-        ctypes.memmove(out, struct.pack("256s16s16xQ12xi360x", b"Mock", uuid, self._memory.size, warp), 672)
+        uuid, warp, capability = bytes([1 + as_int(device)] * 16), 32, (self._attributes[75], self._attributes[76])
+        properties = struct.pack("256s16s16xQ12xi48xii304x", b"Mock", uuid, self._memory.size, warp, *capability)
+        ctypes.memmove(out, properties, len(properties))
 
     def cudaDeviceGetPCIBusId(self, out, length, device):
         ctypes.memmove(out, b"0000:0%d:00.0\0" % as_int(device), 13)
