@@ -173,7 +173,9 @@ __device__ void row(const T *logits, const long long *labels, T *gradient, doubl
 #define KERNEL(NAME, T)                                                                                               \
     ENTRY(cross_entropy_##NAME, __launch_bounds__(1024))(                                                             \
         const T *logits, const long long *labels, T *gradient, double *results, int classes, int stride,              \
-        wide<T> scale, wide<T> smoothing, long long ignore, int has_ignore, int packed, int held) {                   \
+        const double *stored_scale, wide<T> scale, wide<T> smoothing, long long ignore, int has_ignore, int packed,   \
+        int held) {                                                                                                   \
+        scale = stored_scale ? *stored_scale : scale;                                                                 \
         row(logits, labels, gradient, results, classes, stride, scale, smoothing, ignore, has_ignore, packed, held);  \
     }
 

@@ -24,7 +24,7 @@ from mpitrain.nn.container import Sequential, Wrapper, with_layers
 from mpitrain.nn.layer import Call, Finished, Later, Layer
 from mpitrain.nn.layers.activation import SoftCap
 from mpitrain.nn.layers.linear import Linear, VocabularyHead
-from mpitrain.nn.loss import Scored, check_label_shape, softmax_cross_entropy
+from mpitrain.nn.loss import Scored, check_label_shape, softmax_cross_entropy, total
 from mpitrain.nn.notes import is_built_in, notes_on
 from mpitrain.ops.cast import cast, is_half, wide_type, widened
 from mpitrain.ops.cross_entropy import check_labels
@@ -156,7 +156,6 @@ class DeferredLogits:
     """The logits of a `head` for the input `x`, which are not computed yet. On tensor ranks all methods are collective.
 
     Attributes:
-        head: The layer that has returned them.
         shape: That of the whole logits.
         accumulate: The argument of the backward, if that follows the loss at once. Else None.
     """
@@ -164,29 +163,21 @@ class DeferredLogits:
     def __init__(self, head: DeferredHead, x: Array, call: Call):
         self.shape = (*x.shape[:-1], head.vocabulary)
         self.accumulate: bool | None = None
-        self.head, self._x, self._call = head, x, call
+        self._head, self._x, self._call = head, x, call
         self._xp = namespace(x)
         self._is_done = False  # the loss has run the head's backward
         self._dx: Array | None = None
         self._kept: list[tuple[slice, Any, Array]] = []  # the only chunk: its place, context and gradient
 
-    def anew(self) -> "DeferredLogits":
-        """Return the logits of what `x` holds now, for a forward that is repeated in the same memory."""
-        return DeferredLogits(self.head, self._x, self._call)
-
-    def skip_backward(self, dx: Array | None) -> None:
-        """Let the head's backward only return `dx`, since other logits of the same `x` have done its work."""
-        self._dx, self._is_done = dx, True
-
     def whole(self) -> Array:
         """Return all logits, for a pass without a backward."""
-        y = self.head.layer.forward(self._x, self._call)[0]
-        return y if self.head.cap is None else self.head.cap.forward(y, self._call)[0]
+        y = self._head.layer.forward(self._x, self._call)[0]
+        return y if self._head.cap is None else self._head.cap.forward(y, self._call)[0]
 
     def scored(self, loss: Callable[..., Scored], labels: np.ndarray, scale: float, ignore: int | None) -> Scored:
         """Return the sums of a `loss` like `softmax_cross_entropy` over the labels that are not `ignore`.
 
-        The gradient stays here, for the head's backward.
+        The gradient stays here, for the head's backward. If the labels are on a device, no row is skipped.
         """
         self._choose(labels, ignore)
         own = self._labels  # a closure over `self` would keep the arrays until the garbage collector runs
@@ -194,14 +185,14 @@ class DeferredLogits:
         sums: list[Scored] = []
         if self._call.forgetting:
             self._forward(sums)
-        elif self.accumulate is not None or not self.head.is_trainable():
-            self._dx = self._back(self._chunks(sums), bool(self.accumulate), self.head.input_gradient)
+        elif self.accumulate is not None or not self._head.is_trainable():
+            self._dx = self._back(self._chunks(sums), bool(self.accumulate), self._head.input_gradient)
             self._is_done = True
         elif len(self._turns) == 1:
             self._kept = list(self._chunks(sums))
         else:
             self._forward(sums)
-        loss_sum, score_sum = (_total([one[at] for one in sums]) for at in range(2))
+        loss_sum, score_sum = (total([one[at] for one in sums]) for at in range(2))
         return Scored(loss_sum, score_sum, None)
 
     def log_probabilities(self, labels: np.ndarray, ignore: int | None) -> Array:
@@ -238,7 +229,7 @@ class DeferredLogits:
         self, accumulate: bool, finished: Finished | None, input_gradient: bool, later: Later | None
     ) -> Array | None:
         """Do the head's backward, unless the loss has done it. Arguments: see `Layer.backward`."""
-        learns = self.head.is_trainable()
+        learns = self._head.is_trainable()
         if self._is_done:
             dx = self._dx
         elif later is None or not learns:
@@ -256,9 +247,12 @@ class DeferredLogits:
     def _choose(self, labels: np.ndarray, ignore: int | None) -> None:
         """Find the rows that count, and cut them into chunks: equally many on all ranks that share the head."""
         check_label_shape(self.shape, labels.shape)
-        flat, head = labels.reshape(-1), self.head
-        rows = None if ignore is None or ignore not in flat else np.flatnonzero(flat != ignore)
-        check_labels(own := flat if rows is None else flat[rows], head.vocabulary)
+        flat, head = labels.reshape(-1), self._head
+        rows, own = None, flat
+        if namespace(labels) is np:
+            if ignore is not None and ignore in flat:
+                own = flat[rows := np.flatnonzero(flat != ignore)]
+            check_labels(own, head.vocabulary)
         self._rows = None if rows is None else self._xp.asarray(rows)
         self._labels, count = self._xp.asarray(own), len(own)
         counts, copies = ([count], 1) if head.group_counts is None else (head.group_counts(count), 3)
@@ -286,9 +280,9 @@ class DeferredLogits:
             yield rows, *self._chunk(x[self._place(rows)], rows, counts, sums)
 
     def _chunk(self, x: Array, rows: slice, counts: tuple[int, ...], sums: list[Scored]) -> tuple[Any, Array]:
-        with _having(self.head.linear, "_aligns_rows", True):
-            logits, context = self.head.layer.forward(x, self._call._replace(counts=counts))
-        if (cap := self.head.cap) is None:
+        with _having(self._head.linear, "_aligns_rows", True):
+            logits, context = self._head.layer.forward(x, self._call._replace(counts=counts))
+        if (cap := self._head.cap) is None:
             scored = self._loss(logits, rows)
             sums.append(scored._replace(gradient=None))
             return context, scored.gradient
@@ -314,12 +308,12 @@ class DeferredLogits:
         self, chunks: Iterator[tuple[slice, Any, Array]], accumulate: bool, input_gradient: bool, weights: bool = True
     ) -> Array | None:
         """Run the head's backward for each chunk, and return the gradient of the whole input."""
-        head, shape = self.head.layer, self._x.shape
+        head, shape = self._head.layer, self._x.shape
         dx = empty(shape, self._x.dtype, self._xp) if input_gradient else None
         if dx is not None and self._rows is not None:
             dx[...] = 0
         sums_wide = weights and len(self._turns) > 1 and is_half(self._x.dtype)
-        with _summing_in_float32(self.head.linear, accumulate) if sums_wide else nullcontext():
+        with _summing_in_float32(self._head.linear, accumulate) if sums_wide else nullcontext():
             for rows, context, gradient in chunks:
                 own = head.backward(context, gradient, accumulate, None, input_gradient, None if weights else [])
                 if dx is not None:
@@ -327,11 +321,6 @@ class DeferredLogits:
                 accumulate = True
                 del context, gradient  # before the next chunk is made
         return dx
-
-
-def _total(numbers: list[Any]) -> Any:
-    """Return the sum of numbers, or of arrays on a device. There an added 0 would cost a launch."""
-    return sum(numbers[1:], numbers[0]) if numbers else 0
 
 
 @contextmanager

@@ -5,6 +5,7 @@ Half types are computed in float32, and the gradient is rounded to them once.
 """
 
 import math
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -30,6 +31,11 @@ class Scored(NamedTuple):
     loss_sum: Any
     score_sum: Any
     gradient: Array
+
+
+def total(sums: Sequence[Any]) -> Any:
+    """Add up some `loss_sum`s or `score_sum`s. It does not start from 0, which on a device would cost a launch."""
+    return sum(sums[1:], sums[0]) if sums else 0
 
 
 def softmax_cross_entropy(

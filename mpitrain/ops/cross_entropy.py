@@ -21,7 +21,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import is_half, wide_type, widened
-from mpitrain.ops.launch import attribute, in_packs, int32s, launch, type_name, units_of
+from mpitrain.ops.launch import NULL, attribute, in_packs, int32s, launch, type_name, units_of
 from mpitrain.ops.matmul import matmul
 from mpitrain.ops.norm import add_partial
 
@@ -57,6 +57,7 @@ def cross_entropy(
     labels that are no class; on a device the loss is NaN then.
     `in_place`: the gradient may overwrite the logits.
     `weights` (classes,): a row's loss and gradient are multiplied by the weight of its label.
+    On a device, `scale` may be an array there, float64 (1,): a CUDA graph can change that.
     """
     if namespace(logits) is not np:
         return _on_gpu(logits, labels, scale, smoothing, ignore, in_place, weights)
@@ -139,7 +140,8 @@ def _on_gpu(
     pieces = units_of(classes, logits, packed)
     threads = min(max(-(-pieces // (32 * PIECES)), 1) * 32, 1024)
     held = classes * logits.itemsize <= min(attribute(logits, "MaxSharedMemoryPerBlockOptin"), MOST_HELD)
-    target = (wide.type(scale), wide.type(smoothing), np.int64(ignore or 0), np.int32(ignore is not None))
+    scales = (NULL, wide.type(scale)) if namespace(scale) is np else (scale, wide.type(0))
+    target = (*scales, wide.type(smoothing), np.int64(ignore or 0), np.int32(ignore is not None))
     launch(
         xp,
         "cross_entropy.cu",

@@ -74,5 +74,4 @@ class GradientAccumulator:
         """The units that wait have all gradients of this replica."""
         units, self._waiting = self._waiting, []
         self.partition.sum_gradients(units, self.strategy.gradients)
-        for unit in units:
-            self.strategy.finished(unit)
+        self.strategy._finished_units(units)

@@ -12,7 +12,7 @@ from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
 from mpitrain.errors import UsageError
-from mpitrain.models import CLASSES, NEXT_TOKEN, NUMBERS, Task, pretrained
+from mpitrain.models import CLASSES, NEXT_TOKEN, NUMBERS, pretrained
 from mpitrain.nn import logits
 from mpitrain.training.trainer import cuda_graph
 
@@ -62,10 +62,6 @@ class Penalised(nn.Module):
         return self.last(hidden)
 
 
-def squared_error(output, labels):
-    return (output[:, 0] - labels) ** 2
-
-
 TEXT = Batch(IDS[:, :-1].copy(), IDS[:, 1:].copy())
 
 
@@ -74,7 +70,7 @@ TEXT = Batch(IDS[:, :-1].copy(), IDS[:, 1:].copy())
     [
         (perceptron, CLASSES, Batch(POINTS, LABELS), {"microbatches": 3}),
         (perceptron, CLASSES, Batch(POINTS, LABELS), {"microbatches": 2, "precision": "bf16"}),
-        (perceptron, Task.from_function(squared_error), Batch(POINTS, LABELS.astype(np.float32)), {}),
+        (perceptron, NUMBERS, Batch(POINTS, POINTS[:, :3].copy()), {}),
         (Penalised, CLASSES, Batch(POINTS, LABELS), {"microbatches": 3}),
         (transformer, NEXT_TOKEN, TEXT, {"microbatches": 2, "recompute": True}),
         (transformer, NEXT_TOKEN, TEXT, {"precision": "fp16"}),
@@ -130,5 +126,22 @@ def test_a_layer_that_reads_the_device_is_refused():
         def backward_input(self, context, dy):
             return dy
 
-    with pytest.raises(UsageError, match=r"graphs: a layer cannot be recorded \(.*captur.*\): expected layers that"):
+    with pytest.raises(UsageError, match=r"graphs: the pass cannot be recorded \(.*captur.*\): expected layers and"):
         trained(lambda: nn.Sequential(nn.Linear(6, 3), Peeking()), CLASSES, Batch(POINTS, LABELS), graphs=True)
+
+
+@pytest.mark.parametrize("graphs", [False, True])
+def test_a_label_that_is_no_class_is_an_error_in_any_step(graphs):
+    class Spoiling(OneBatch):
+        def __init__(self):
+            super().__init__(Batch(POINTS, LABELS))
+            self.batch, self.wrong = lambda rows: Batch(POINTS[rows], LABELS[rows] + self.wrong), 0
+
+    device, samples = find("emulated"), Spoiling()
+    options = {"lr": 0.1, "global_batch": 7, "epochs": 9, "device": device, "graphs": graphs}
+    with reach_devices(SoloWorld(), device) as world, Trainer(world, perceptron(), CLASSES, samples, **options) as one:
+        for _ in range(3):
+            one.step()
+        samples.wrong = 3
+        with pytest.raises(UsageError, match=r"labels must be 0 to 2, found [345]"):
+            one.step(), one.step()

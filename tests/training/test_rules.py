@@ -134,6 +134,8 @@ EXAMPLES = [
     example("GRAPHS CPU", "--graphs", graphs=True),
     example("GRAPHS EXPERTS", f"{ON_GPU} --model gpt --experts 2", GRAPHED, layer=MIXTURE),
     example("GRAPHS DYNAMIC_MODULE", "", GRAPHED, layer=Holding),
+    example("GRAPHS FUNCTION_LOSS", "", GRAPHED, task=FUNCTION),
+    example("GRAPHS WHOLE_BATCH", "", GRAPHED, COUPLED),
     example("GRAPHS MODEL_SIDES", f"{ON_GPU} --mesh tensor=2", GRAPHED, mesh="tensor=2", ranks=2),
     example("GRAPHS PLANNED", f"{ON_GPU} --mesh auto"),
     example("GRAPHS SHARDED_GRADIENTS", f"{ON_GPU} --shard gradients", GRAPHED, strategy=SHARDED["gradients"]),

@@ -92,6 +92,12 @@ class BucketedStrategy(Strategy):
             self._under_way.append(self.plans[waiting].start())
         self.overlapped += self.world.now() - entered
 
+    def _finished_units(self, units: Sequence[str]) -> None:
+        """Pass over the units that complete no bucket, after a graph's whole backward. A subclass may want all."""
+        if len(units) == len(self.layout.units) and type(self).finished is BucketedStrategy.finished:
+            units = [bucket.last_unit for bucket in self.buckets]
+        super()._finished_units(units)
+
     def finish(self) -> Exchanged:
         """Wait for all buckets: `gradients` are the global batch's then."""
         if len(self._under_way) < len(self.buckets):

@@ -159,6 +159,11 @@ class Strategy:
     def begin(self, step: int) -> None:
         """Prepare for the step with the number `step`, from 0. Called before any layer computes."""
 
+    def _finished_units(self, units: Sequence[str]) -> None:
+        """Call `finished` for several units whose gradients were complete at the same time."""
+        for unit in units:
+            self.finished(unit)
+
     def scored(self, loss_sum: Any, score_sum: Any) -> None:
         """Take this rank's totals, after the forward. By default they are stored in `self.sums`.
 

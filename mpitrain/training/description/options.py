@@ -411,8 +411,8 @@ class Options(DataOptions, Subject):
     graphs: bool = option(
         COMPUTATION,
         False,
-        "Record the forward and the backward as CUDA graphs, and launch each with one call, so that the GPU does not "
-        "wait for Python. Gradients are exchanged after the backward, not during it.",
+        "Record the pass over a microbatch as a CUDA graph, and launch it with one call, so that the GPU does not wait "
+        "for Python. Gradients are exchanged after it, not during it.",
         resume=FREE,
         keyword=True,
     )

@@ -224,6 +224,7 @@ LOSS_OF_WHOLE_SEQUENCES = Trait(
 WHOLE_BATCH = Trait(
     "a task `with_whole_batch()`", None, lambda run: run.task.whole_batch, lambda run: "a loss of the whole batch"
 )
+FUNCTION_LOSS = Trait("`Task.from_function`", None, lambda run: run.task.is_taped, lambda run: "Task.from_function")
 REFERENCE = Trait("preferences", None, lambda run: run.task.has_reference)
 BUILT_FOR = Trait(
     "a pretrained network", None, lambda run: run.task.built_for, lambda run: f"a network for {run.task.built_for}"
@@ -401,6 +402,8 @@ RULES = (
         "none with {it}, since a graph repeats one pass; if its code never branches on data, draws random numbers or "
         "takes arrays from the host, say so by static=True in its class",
     ),
+    needs(GRAPHS, FUNCTION_LOSS, "none with {it}, whose code a graph would not run again; or a Task(loss)"),
+    needs(GRAPHS, WHOLE_BATCH, "none with {it}: a graph cannot gather the outputs between its layers"),
     excludes(GRAPHS, MODEL_SIDES, "data parallel ranks alone with {it}"),
     excludes(GRAPHS, PLANNED, "none with {it}"),
     excludes(GRAPHS, SHARDED_GRADIENTS, "{none or optimiser} with {it}"),

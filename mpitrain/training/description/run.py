@@ -96,6 +96,7 @@ class TaskTraits(NamedTuple):
         global_batch: The samples of a step, once they are cut to the number of all; 0 if that is not known.
         positionwise: Its loss is a sum over the positions of a sequence.
         whole_batch: Its loss couples samples, and sees the whole global batch.
+        is_taped: It comes from `Task.from_function`.
     """
 
     name: str = ""
@@ -106,6 +107,7 @@ class TaskTraits(NamedTuple):
     global_batch: int = 0
     positionwise: bool = True
     whole_batch: bool = False
+    is_taped: bool = False
 
     @classmethod
     def of(cls, task: Task, model: Layer, samples: Any, global_batch: int) -> "TaskTraits":
@@ -120,6 +122,7 @@ class TaskTraits(NamedTuple):
             global_batch=min(global_batch, getattr(samples, "count", 0)),
             positionwise=task.positionwise or loss.is_built_in,
             whole_batch=loss.sees_whole_batch,
+            is_taped=loss.is_taped,
         )
 
 

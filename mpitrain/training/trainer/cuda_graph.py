@@ -1,205 +1,197 @@
-"""The network's forward and backward as CUDA graphs: each is recorded once, and then launched with one call.
+"""A microbatch's forward, loss and backward as one CUDA graph: recorded once, then launched with one call.
 
 A small network is done with its kernels sooner than Python can launch them one by one. A graph works on the memory of
 when it was recorded, and its kernels keep their arguments. So all that differs from step to step is copied into place
-first: the inputs, the mask, and the step and samples from which dropout draws. All memory in between comes from a pool
-that only the graphs use.
-
-    inputs -> forward graph -> output -> loss, launched as usual -> gradient -> backward graph -> exchange
-
-The loss stays outside, so it may have another scale and other labels in each step. A batch of another shape, or a
-microbatch that adds to the gradients, has its own pair of graphs.
+first: the batch, its masks, the step and samples from which dropout draws, and the scale of a masked loss. All other
+memory comes from a pool that only the graphs use. A batch of another shape, another scale of an unmasked loss, or a
+microbatch that adds to the gradients has its own graph.
 
     CUDA C++ Programming Guide, "CUDA Graphs"
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field
-from typing import Any
+from functools import partial
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from mpitrain.array import namespace
+from mpitrain.array import Array, namespace
+from mpitrain.data.samples.batch import Batch
 from mpitrain.device import Device
 from mpitrain.errors import UsageError
-from mpitrain.nn.container import Wrapper
-from mpitrain.nn.layer import Call, Finished, Layer
-from mpitrain.nn.logits import DeferredLogits
-from mpitrain.ops.dropout import counters_on_device, counting_from
+from mpitrain.nn.layer import Call
+from mpitrain.nn.loss import Scored, total
+from mpitrain.ops.dropout import counting_from
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.batches import Batches, Totals
 from mpitrain.training.trainer.passes import Passes
-from mpitrain.training.trainer.terms import Summands, Terms
+from mpitrain.training.trainer.replica import Replica, check_outputs
+from mpitrain.training.trainer.terms import Summands
 
 KEPT = 16
-"""Kinds of batches at most. Usual are two shapes, in an epoch's last step and before, each of two microbatches."""
+"""Graphs at most. Usual are those of the first and of later microbatches, in an epoch's last step and in the others."""
+
+
+class Given(NamedTuple):
+    """The arrays that a graph reads.
+
+    Attributes:
+        counters: The step and the samples; see `counters_on_device`.
+        scale: With a mask of the targets, the factor of the loss's gradient, float64 (1,). Else None.
+    """
+
+    batch: Batch
+    counters: Array
+    scale: Array | None
 
 
 class GraphedPasses(Passes):
-    """Passes whose forward and backward are graphs. Buckets go out after the backward."""
+    """Passes of which each microbatch is one launch. Buckets go out after the last."""
 
     def __init__(self, *arguments: Any):
         super().__init__(*arguments)
-        self.graphs = Graphed(self.partition.stage.parts[0], self.replica.device, self.replica.terms)
+        self.graphs = Graphs(self.replica.device)
+        self._classes = 0  # of the network's output, if the loss takes labels
 
     def deal(self, samples: Any, ignored: int | None) -> Batches:
         batches = super().deal(samples, ignored)
         batches.keep_padding()  # else nearly every batch would have another shape
         return batches
 
-    def _run(self, microbatches: list[Microbatch], counted: Totals) -> None:
-        stage = self.partition.stage
-        self.graphs.begin(one.accumulate for one in microbatches)
-        parts, stage.parts = stage.parts, [self.graphs]
-        try:
-            super()._run(microbatches, counted)
-        finally:
-            stage.parts = parts
+    def forward_and_backward(self, batches: Batches, step: int, counted: Totals) -> None:
+        scale, weight = (self.strategy.update.scale / (count or 1) for count in (counted.targets, counted.samples))
+        sums, summands = [], Summands()
+        for number in range(batches.microbatches):
+            batch, (samples, counts) = batches.take(step, number), batches.dealt(step, number)
+            if batch.targets.dtype.names:
+                raise UsageError("graphs: expected batches with one array of targets; omit graphs")
+            is_masked, accumulate = batch.target_mask is not None, self.gradients.accumulate(number)
+            given = Given(batch, np.append(step, samples).astype(np.int64), np.array([scale]) if is_masked else None)
+            call = Call(True, self.options.seed, step, samples, counts=counts, sample_weight=weight)
+            work = partial(self._pass, call, scale, accumulate)
+            results = self.graphs.run(work, given, (None if is_masked else scale, weight, accumulate))
+            if number + 1 < batches.microbatches:  # the next one may overwrite them
+                results = mapped(lambda one: one if namespace(one) is np else one.copy(), results)
+            sums.append(results[0])
+            summands += results[1]
+            self.replica.check_labels(batch, self._classes)
+            self._count_pass(batch, number)
+        self.replica.terms.summands = summands
+        self.own_sums = total([loss for loss, _ in sums]), total([score for _, score in sums])
+        self.strategy.scored(*self.own_sums)
+        self.gradients.end()
 
-    def _finished(self, samples: float, number: int, unit: str) -> None:
-        """Take note that a microbatch's whole backward is done, which `Graphed` reports once."""
-        self.computed(sum(self.replica.unit_flops.values()) * samples)
+    def _count_pass(self, batch: Batch, number: int) -> None:
+        """Take note that a microbatch is done."""
+        replica, length = self.replica, 0 if batch.mask is None else batch.mask.shape[1]
+        work = len(batch.targets) * (length / self._counted_length if length and self._counted_length else 1)
+        self.computed((replica.flops(0, back=False) + sum(replica.unit_flops.values())) * work)
         self.gradients.all_finished(number)
 
+    def _pass(self, call: Call, scale: float, accumulate: bool, given: Given) -> tuple[tuple[Any, Any], Summands]:
+        """Do all that happens on the device between a batch and its gradients. Return its sums, and its terms."""
+        replica, batch = self.replica, given.batch
 
-@dataclass
-class Recorded:
-    """The graphs of one kind of batch, the arrays that they read, and what they leave.
+        def loss(output: Any) -> Scored:
+            if replica.objective.takes_labels:
+                scored = replica.loss(output, batch, scale if given.scale is None else given.scale)
+                self._classes = output.shape[-1]
+                return scored
+            if given.scale is None:
+                return replica.loss(output, batch, scale)
+            return _masked_loss(replica, output, batch, given.scale)
 
-    Attributes:
-        given: The inputs, the mask, and the result of `counters_on_device`.
-        call: The one with which they were recorded.
-        summands: What modules add to the loss.
-        context: That of the forward, until the backward is recorded.
-        dy: The gradient of the output; for `DeferredLogits`, that of the head's input.
+        replica.terms.begin()
+        inputs, call = partial(replica.place, batch.inputs), call._replace(mask=batch.mask)
+        microbatch = Microbatch(len(batch.targets), inputs, call, loss, lambda part, back: None, None, accumulate)
+        with counting_from(given.counters, call.samples, call.step):
+            return self.partition.stage.run([microbatch], lambda *sums: None), replica.terms.summands
+
+
+def _masked_loss(replica: Replica, output: Any, batch: Batch, scale: Array) -> Scored:
+    """Return the loss of the predictions that count, in arrays whose shapes do not depend on the mask.
+
+    The first prediction that counts takes the place of each that does not. Its share of the sums is then subtracted.
     """
+    xp, counted, (outputs, nested) = namespace(scale), batch.target_mask, flattened(output)
+    assert counted is not None
+    for one in outputs:
+        check_outputs(one.shape, counted)
+    *rows, targets = (one.reshape(counted.size, *one.shape[counted.ndim :]) for one in (*outputs, batch.targets))
+    counts = counted.reshape(-1)
+    first = counts.argmax().reshape(1)
+    every, stand_in = (
+        replica.objective(nested(one[chosen] for one in rows), targets[chosen], 1.0)
+        for chosen in (xp.where(counts, xp.arange(counts.size), first), first)
+    )
+    others = counts.size - counts.sum()
+    sums = (xp.where(counts.any(), every[at] - others * stand_in[at], 0) for at in range(2))
+    gradients = []
+    for one, found in zip(outputs, flattened(every.gradient)[0], strict=True):
+        is_counted = counts.reshape(-1, *(1,) * (one.ndim - counted.ndim))
+        scaled = xp.zeros_like(one) if found is None else xp.where(is_counted, found.astype(np.float64) * scale, 0)
+        gradients.append(scaled.astype(one.dtype).reshape(one.shape))
+    return Scored(next(sums), next(sums), nested(gradients))
 
-    given: Any
-    call: Call
-    forward: Any = None
-    output: Any = None
-    summands: Summands = field(default_factory=list)
-    context: Any = None
-    dy: Any = None
-    backward: Any = None
+
+class Recorded(NamedTuple):
+    """A graph, the arrays that it reads, and its results."""
+
+    graph: Any
+    arrays: list[Array | None]
+    results: Any
 
 
-class Graphed(Wrapper):
-    """Runs a whole network in training. The first batch of a kind runs as it is, which compiles the kernels and fills
-    their caches. The second is recorded."""
+class Graphs:
+    """The graphs of a device. They share their memory, so the results of one last only until another is launched."""
 
-    def __init__(self, layer: Layer, device: Device, terms: Terms):
-        super().__init__(layer)
-        self._device, self._terms = device, terms
+    def __init__(self, device: Device):
+        self._device = device
         self._pool, self._stream = device.xp.cuda.MemoryPool(), device.xp.cuda.Stream(non_blocking=True)
-        self._kinds: dict[Any, Recorded | None] = {}
-        self.begin(iter(()))
+        self._recorded: dict[Any, Recorded | None] = {}
 
-    def begin(self, accumulating: Iterator[bool]) -> None:
-        """Prepare for the microbatches of a step. `accumulating` says for each whether it adds to the gradients."""
-        self._accumulating, self._is_in_use = accumulating, False
+    def run(self, work: Callable[[Any], Any], given: Any, constants: tuple[Any, ...]) -> Any:
+        """Return `work(given)`, with these nested arrays of the host on the device. Any of them may be None.
 
-    def forward(self, x: Any, call: Call) -> tuple[Any, Any]:
-        kind = _kind((x, call.mask)), call.sample_weight, next(self._accumulating)
-        if self._is_in_use or kind not in self._kinds:  # the graphs share their memory: one microbatch at a time
-            self._kinds.setdefault(kind, None)
-            if len(self._kinds) > KEPT:
-                del self._kinds[next(iter(self._kinds))]
-            # No padding is skipped by a copy of the mask, as in a graph. So a resumed run has the same bits.
-            y, context = self.layer.forward(x, call._replace(mask=_copied(call.mask)))
-            return y, (None, context)
-        self._is_in_use = True
-        counters = counters_on_device(self._device.xp, call.samples, call.step)
-        if (recorded := self._kinds[kind]) is None or recorded.backward is None:
-            given = _copied((x, call.mask, counters))
-            recorded = self._kinds[kind] = Recorded(given, call._replace(mask=given[1]))
-            self._record_forward(recorded)
-        else:
-            _copy_into(recorded.given, (x, call.mask, counters))
-            recorded.forward.launch()
-        self._terms.summands += [(name, _copied(total)) for name, total in recorded.summands]
-        y = recorded.output.anew() if isinstance(recorded.output, DeferredLogits) else _copied(recorded.output)
-        return y, (recorded, y if isinstance(y, DeferredLogits) else None)
+        Calls with the same shapes, types and `constants` must launch the same kernels. The first of them runs as it is,
+        which compiles the kernels and fills their caches. The second is recorded.
+        """
+        arrays, nested = flattened(given)
+        kind = (*constants, *(None if one is None else (one.shape, one.dtype) for one in arrays))
+        if (recorded := self._recorded.get(kind)) is not None:
+            for place, host in zip(recorded.arrays, arrays, strict=True):
+                if place is not None:
+                    place.set(np.ascontiguousarray(host))
+            recorded.graph.launch()
+            return recorded.results
+        placed = [None if one is None else self._device.array(np.ascontiguousarray(one)) for one in arrays]
+        if kind in self._recorded:
+            graph, results = self._record(partial(work, nested(placed)))
+            self._recorded[kind] = Recorded(graph, placed, results)
+            return results
+        if len(self._recorded) >= KEPT:
+            del self._recorded[next(iter(self._recorded))]
+        self._recorded[kind] = None
+        return work(nested(placed))
 
-    def backward(
-        self,
-        context: Any,
-        dy: Any,
-        accumulate: bool = False,
-        finished: Finished | None = None,
-        input_gradient: bool = True,
-        later: Any = None,
-    ) -> None:
-        """Write the gradients of the parameters, and then call `finished("")`. Arguments: see `Layer.backward`."""
-        recorded, own = context
-        if recorded is None:
-            self.layer.backward(own, dy, accumulate, None, False)
-        else:
-            self._launch_backward(recorded, own, dy, accumulate)
-        if finished is not None:
-            finished("")
-
-    def _launch_backward(self, recorded: Recorded, own: DeferredLogits | None, dy: Any, accumulate: bool) -> None:
-        if own is not None:
-            dy = own.backward(accumulate, None, own.head.input_gradient, None)
-        if recorded.backward is None:
-            self._record_backward(recorded, dy, accumulate)
-        elif _kind(dy) == _kind(recorded.dy):
-            _copy_into(recorded.dy, dy)
-            recorded.backward.launch()
-        else:
-            raise UsageError("graphs: the loss reads other outputs than before, expected the same in each step")
-        self._is_in_use = False
-
-    def _record_forward(self, recorded: Recorded) -> None:
-        before = len(self._terms.summands)
-        recorded.forward, result = self._record(recorded, self.layer.forward, recorded.given[0], recorded.call)
-        recorded.output, recorded.context = result
-        recorded.summands, self._terms.summands = self._terms.summands[before:], self._terms.summands[:before]
-
-    def _record_backward(self, recorded: Recorded, dy: Any, accumulate: bool) -> None:
-        recorded.dy = dy = _copied(dy)
-        if isinstance(recorded.output, DeferredLogits):
-            recorded.output.skip_backward(dy)
-            dy = None
-        context, recorded.context = recorded.context, None
-        arguments = context, dy, accumulate, None, False
-        recorded.backward, _ = self._record(recorded, self.layer.backward, *arguments)
-
-    def _record(self, recorded: Recorded, work: Callable[..., Any], *arguments: Any) -> tuple[Any, Any]:
-        """Record `work(*arguments)`, and launch it. Return the graph, and the work's result."""
-        counting = counting_from(recorded.given[2], recorded.call.samples, recorded.call.step)
-        with counting, self._device.xp.cuda.using_allocator(self._pool.malloc), self._stream:
-            self._stream.begin_capture()
+    def _record(self, work: Callable[[], Any]) -> tuple[Any, Any]:
+        """Record some work, and launch it. Return the graph, and the work's result."""
+        with self._device.xp.cuda.using_allocator(self._pool.malloc), self._stream:
+            self._stream.begin_capture()  # in CuPy's default mode, in which the pool may grow
             try:
-                result = work(*arguments)
+                results = work()
             except BaseException as error:
                 with suppress(RuntimeError):  # a refused call spoils the capture
                     self._stream.end_capture()
                 if not isinstance(error, RuntimeError):
                     raise
                 raise UsageError(
-                    f"graphs: a layer cannot be recorded ({' '.join(str(error).split())}): expected layers that "
-                    f"neither read numbers from the device nor take arrays from the host; omit graphs"
+                    f"graphs: the pass cannot be recorded ({' '.join(str(error).split())}): expected layers and a loss "
+                    f"that neither read numbers from the device nor take arrays from the host; omit graphs"
                 ) from error
             graph = self._stream.end_capture()
         if self._device.name != "emulated":  # which does the work while it records
             graph.launch()
-        return graph, result
-
-
-def _kind(arrays: Any) -> tuple[Any, ...]:
-    """Return the shapes and types of nested arrays, any of which may be None."""
-    return tuple(None if one is None else (one.shape, one.dtype) for one in flattened(arrays)[0])
-
-
-def _copied(arrays: Any) -> Any:
-    return mapped(lambda one: one if namespace(one) is np else one.copy(), arrays)
-
-
-def _copy_into(targets: Any, sources: Any) -> None:
-    for target, source in zip(flattened(targets)[0], flattened(sources)[0], strict=True):
-        if target is not None:
-            target[...] = source
+        return graph, results

@@ -87,7 +87,7 @@ class Computation:
     Attributes:
         device: The CPU by default. For another device, the trainer's world must give memory of that device.
         precision: The type of the network's numbers: "fp32", "tf32", "bf16", "fp16" or "fp64".
-        graphs: Record the forward and the backward as CUDA graphs.
+        graphs: Record the pass over a microbatch as one CUDA graph.
     """
 
     device: Device | None = None

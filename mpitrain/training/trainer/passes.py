@@ -2,7 +2,7 @@
 
 `Passes` is the plain way, and the interface of the others:
 
-    cuda_graph.py      records forward and backward once, and launches each as a whole
+    cuda_graph.py      records the pass once, and launches it as a whole
     reproducible.py    sums a fixed number of parts in a fixed order
     balance.py         deals the samples by the speed of the replicas
     own_pace.py        each rank takes the next batch when it is ready

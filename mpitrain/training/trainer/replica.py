@@ -261,12 +261,13 @@ class Replica:
         return self.input_flops[part] if back else self.costs[part].forward
 
     def loss(
-        self, output: Any, batch: Batch, scale: float, training: bool = True, predictions: int | None = None
+        self, output: Any, batch: Batch, scale: Any, training: bool = True, predictions: int | None = None
     ) -> Scored:
         """Return the task's loss for the targets that count. Its gradient is multiplied by `scale`.
 
         Outside of `training` class weights do not count, and the gradient may be missing. `predictions` is as for
         `count_targets`. Raise `UsageError` if the last layer does not fit the targets.
+        For a CUDA graph the batch is on the device, and so may be the scale of a loss that takes labels.
         """
         loss, targets, counted = self.objective, batch.targets, batch.target_mask
         if loss.is_taped:
@@ -291,9 +292,7 @@ class Replica:
                 targets = np.where(counted, targets.astype(np.int64, copy=False), options["ignore"])
             if isinstance(output, DeferredLogits):
                 return output.scored(partial(loss, **options), targets, scale, options.get("ignore"))
-            if not self.device.on_host:  # a kernel cannot raise an error
-                ignore = options.get("ignore", loss.ignored)
-                check_labels(targets.ravel() if ignore is None else targets[targets != ignore], output.shape[-1])
+            self.check_labels(batch, output.shape[-1])
             options |= {"in_place": True} if self._may_overwrite else {}
             return loss(output, self.device.array(targets), scale, **options)
         except ValueError as error:
@@ -304,6 +303,17 @@ class Replica:
                     f"a batch has the ignored label {self.task.ignored_label}, expected none: its samples have a fixed "
                     f"number of `predictions`; set that attribute to None"
                 ) from error
+            raise UsageError(f"the last layer does not fit the data: {error}") from error
+
+    def check_labels(self, batch: Batch, classes: int) -> None:
+        """Raise `UsageError` if a batch on the host has a label that is no class: a device's kernel cannot do that."""
+        labels, loss = batch.targets, self.objective
+        if self.device.on_host or not loss.takes_labels or namespace(labels) is not np:
+            return
+        labels = labels.ravel() if batch.target_mask is None else labels[batch.target_mask].ravel()
+        try:
+            check_labels(labels if loss.ignored is None else labels[labels != loss.ignored], classes)
+        except ValueError as error:
             raise UsageError(f"the last layer does not fit the data: {error}") from error
 
     def _placed_targets(self, targets: np.ndarray) -> Any:
