@@ -131,6 +131,8 @@ def count(trainer: Any, gpus: Any) -> dict[str, float]:
         moved += product.sizes[3] * sum(rows * columns * size for (rows, columns), size in shapes)
         operations += (own := int(np.prod(product.sizes)))
         aligned += own * product.is_aligned
+    pools = [trainer.device.xp.get_default_memory_pool()]
+    pools += [trainer.passes.graphs._pool] if hasattr(trainer.passes, "graphs") else []
     names = [what for what, _ in gpus.log if not what.startswith("waits for")]
     return {
         "launches": sum(name not in ("transfer", "host waits") for name in names),
@@ -138,7 +140,7 @@ def count(trainer: Any, gpus: Any) -> dict[str, float]:
         "moved": moved / 1e9,
         "waits": sum(name == "host waits" for name, _ in groupby(names)),
         "aligned": 100 * aligned / operations if operations else 100,
-        "memory": gpus.memory.allocated / 1e9,
+        "memory": sum(pool.total_bytes() for pool in pools) / 1e9,
     }
 
 

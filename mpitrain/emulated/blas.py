@@ -10,8 +10,8 @@ from mpitrain.emulated import capture
 def gemm(gemm: Any, a: Any, b: Any, c: Any, scale: float, accumulate: bool) -> None:
     """Do what `mpitrain.ops.cublas.Handle.gemm` does. Half types are summed in float32, and rounded once."""
     rows, columns, inner, count = gemm.sizes
-    left, right = _read(a, gemm.a, count, rows, inner), _read(b, gemm.b, count, inner, columns)
-    out = _read(c, gemm.c, count, rows, columns)
+    shapes = (count, rows, inner), (count, inner, columns), (count, rows, columns)
+    left, right, out = map(_read, (a, b, c), (gemm.a, gemm.b, gemm.c), gemm.offsets, shapes)
     wide = np.float64 if out.itemsize == 8 else np.float32
 
     def work() -> None:
@@ -23,12 +23,12 @@ def gemm(gemm: Any, a: Any, b: Any, c: Any, scale: float, accumulate: bool) -> N
     capture.record(work)
 
 
-def _read(array: Any, operand: Any, count: int, rows: int, columns: int) -> np.ndarray:
+def _read(array: Any, operand: Any, offset: int, shape: tuple[int, int, int]) -> np.ndarray:
     """Return a view of the matrices as cuBLAS reads them: by columns, unless they are transposed."""
-    if operand.leading < (columns if operand.transposed else rows):
+    if operand.leading < shape[2 if operand.transposed else 1]:
         raise RuntimeError("CUBLAS_STATUS_INVALID_VALUE: a leading dimension is too small")
-    host = array._host
+    host = array._host[..., offset // array._host.strides[-1] :] if offset else array._host
     steps = (operand.leading, 1) if operand.transposed else (1, operand.leading)
     bits = host.view(f"u{host.itemsize}")  # as_strided loses bfloat16
     strides = [step * host.itemsize for step in (operand.stride, *steps)]
-    return np.lib.stride_tricks.as_strided(bits, (count, rows, columns), strides).view(host.dtype)
+    return np.lib.stride_tricks.as_strided(bits, shape, strides).view(host.dtype)

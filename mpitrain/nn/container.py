@@ -143,7 +143,7 @@ class Container(Layer):
         return None if finished is None else partial(self._report, finished, name)
 
     def _report(self, finished: Finished, name: str, unit: str) -> None:
-        path = joined(name, unit)
+        path = f"{name}.{unit}" if name and unit else name or unit  # as `joined`, for each unit at each depth
         if not self.ties or path in self._own_units:
             finished(path)
 

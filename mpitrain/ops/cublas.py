@@ -13,6 +13,7 @@ there but end elsewhere, as logits may, their last few numbers get a product of 
 """
 
 import ctypes
+import math
 import threading
 from ctypes import c_int, c_longlong, c_size_t, c_void_p
 from functools import cache, lru_cache
@@ -52,15 +53,18 @@ class Gemm:
     """The arguments of c = a b, read by columns, but for its addresses.
 
     `sizes` are the rows and columns of c, the inner dimension, and the number of matrices in the stack.
+    `offsets` are the bytes from the start of each array to that of its matrix.
 
     Raises:
         TypeError: cuBLAS has no product of such numbers.
     """
 
-    def __init__(self, a: Operand, b: Operand, c: Operand, sizes: tuple[int, int, int, int]):
+    def __init__(
+        self, a: Operand, b: Operand, c: Operand, sizes: tuple[int, int, int, int], offsets: tuple[int, ...] = (0, 0, 0)
+    ):
         if type_name(c.dtype) not in TYPES:
             raise TypeError(f"matmul of {c.dtype} on a GPU: expected {', '.join(TYPES)}")
-        self.a, self.b, self.c, self.sizes = a, b, c, sizes
+        self.a, self.b, self.c, self.sizes, self.offsets = a, b, c, sizes, offsets
         self.compute = IN_FLOAT64 if a.dtype.itemsize == 8 else IN_FLOAT32
         # As ctypes passes them fastest: without `argtypes`, Python's integers are C's int.
         self.front = tuple(map(int, (a.transposed, b.transposed, *sizes[:3])))
@@ -76,6 +80,9 @@ class Cut(NamedTuple):
 
 Described = tuple[tuple[int, ...], tuple[int, ...], np.dtype[Any]]
 """The shape, strides and type of an array."""
+
+Span = tuple[int, int] | None
+"""The first of some columns and the one behind their last; None for all."""
 
 
 def product(a: Array, b: Array, out: Array, accumulate: bool, scale: float = 1.0) -> None:
@@ -94,6 +101,46 @@ def product(a: Array, b: Array, out: Array, accumulate: bool, scale: float = 1.0
                 product(a, b[:, part], out[:, part], accumulate, scale)
             else:
                 product(a[:, part], b[part], out, accumulate or number > 0, scale)
+
+
+def product_of_rows(
+    a: Array, b: Array, out: Array, turned: tuple[bool, bool], accumulate: bool, scale: float = 1.0,
+    columns: tuple[Span, Span, Span] = (None, None, None),
+) -> None:  # fmt: skip
+    """Do the `product` of three arrays as matrices, with one row for each index of all axes but the last.
+
+    Of each only some `columns` are taken, and then a and b may be `turned`, that is, transposed. No view is made for
+    that, since CuPy takes as long for one as for half a launch.
+    """
+    described = (a.shape, a.strides, a.dtype), (b.shape, b.strides, b.dtype), (out.shape, out.strides, out.dtype)
+    if (gemm := _plan_of_rows(described, turned, columns)) is not None:
+        _blas(namespace(out)).gemm(gemm, b, a, out, scale, accumulate)
+        return
+    a, b, out = (matrix_of(x, own) for x, own in zip((a, b, out), columns, strict=True))
+    product(a.T if turned[0] else a, b.T if turned[1] else b, out, accumulate, scale)
+
+
+def matrix_of(x: Array, columns: Span) -> Array:
+    """Return some columns of an array as a matrix of its rows: a view, if its gaps allow that."""
+    rows = x if x.ndim == 2 else x.reshape(math.prod(x.shape[:-1]), x.shape[-1])
+    return rows if columns is None else rows[:, columns[0] : columns[1]]
+
+
+@lru_cache(maxsize=4096)
+def _plan_of_rows(
+    described: tuple[Described, ...], turned: tuple[bool, bool], columns: tuple[Span, ...]
+) -> Gemm | None:
+    """Return the one call for a `product_of_rows`; None if it needs views."""
+    matrices, offsets = [], []
+    for (shape, strides, dtype), is_turned, own in zip(described, (*turned, False), columns, strict=True):
+        if len(shape) < 2 or any(strides[at] != shape[at + 1] * strides[at + 1] for at in range(len(shape) - 2)):
+            return None
+        (start, stop), order = own or (0, shape[-1]), -1 if is_turned else 1
+        matrices.append(((math.prod(shape[:-1]), stop - start)[::order], strides[-2:][::order], dtype))
+        offsets.append(start * strides[-1])
+    if not isinstance(plan := _plan(*matrices), Gemm):
+        return None
+    return Gemm(plan.a, plan.b, plan.c, plan.sizes, (offsets[1], offsets[0], offsets[2]))
 
 
 @lru_cache(maxsize=4096)
@@ -225,13 +272,13 @@ class Handle:
     def gemm(self, gemm: Gemm, a: Array, b: Array, c: Array, scale: float, accumulate: bool) -> None:
         """Set c = scale a b, or add that to c."""
         self._follow_stream()
-        compute, (of_a, of_b, of_c) = gemm.compute, gemm.layouts
+        compute, (of_a, of_b, of_c), (in_a, in_b, in_c) = gemm.compute, gemm.layouts, gemm.offsets
         if WITH_TF32 and a.itemsize == 4 and c.device.id in WITH_TF32:
             compute = IN_TF32
         self._call(
             "cublasGemmStridedBatchedEx", self._handle, *gemm.front, _factor(scale, compute),
-            c_void_p(a.data.ptr), *of_a, c_void_p(b.data.ptr), *of_b, _factor(accumulate, compute),
-            c_void_p(c.data.ptr), *of_c, gemm.sizes[3], compute, ANY_ALGORITHM,
+            c_void_p(a.data.ptr + in_a), *of_a, c_void_p(b.data.ptr + in_b), *of_b, _factor(accumulate, compute),
+            c_void_p(c.data.ptr + in_c), *of_c, gemm.sizes[3], compute, ANY_ALGORITHM,
         )  # fmt: skip
 
     def _follow_stream(self) -> None:

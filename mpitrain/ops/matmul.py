@@ -24,6 +24,7 @@ from mpitrain.native import compiled
 from mpitrain.ops import cublas
 from mpitrain.ops.bias_activation import activation_number, bias_activation
 from mpitrain.ops.cast import converted, copy_rounded, for_kernel, is_half, wide_type, widened
+from mpitrain.ops.cublas import Span
 from mpitrain.ops.launch import PACK, THREADS, blocks, in_packs, int32s, int64s, launch, type_name, units_of
 
 # Arrays of any shape as matrices of rows, which is how layers and kernels see what has one last axis to work on.
@@ -36,11 +37,6 @@ def as_rows(x: Array) -> Array:
         return xp.ascontiguousarray(x if len(shape) == 2 else x.reshape(math.prod(shape[:-1]), shape[-1]))
     rows = x.reshape(math.prod(shape[:-1]), shape[-1])
     return rows if rows.flags.c_contiguous else np.ascontiguousarray(rows)
-
-
-def as_matrix(x: Array) -> Array:
-    """Return `as_rows(x)` for a product. A matrix on a device stays as it is: cuBLAS takes gaps between rows."""
-    return x if x.ndim == 2 and not isinstance(x, np.ndarray) else as_rows(x)
 
 
 def empty_aligned(shape: tuple[int, ...], like: Array) -> Array:
@@ -90,14 +86,24 @@ def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducibl
     return out
 
 
-def scaled_product(a: Array, b: Array, out: Array, scale: float) -> Array:
-    """Set out = scale (a @ b), and return it."""
-    if isinstance(out, np.ndarray):
-        matmul(a, b, out)
+def rows_product(
+    a: Array, b: Array, out: Array, turned: tuple[bool, bool] = (False, False), accumulate: bool = False,
+    scale: float = 1.0, columns: tuple[Span, Span, Span] = (None, None, None),
+) -> None:  # fmt: skip
+    """Do `matmul` with the rows of three arrays (..., width) as matrices. `out` must have evenly spaced rows.
+
+    Args:
+        turned: Whether a, and whether b, is transposed then.
+        scale: A factor of the product, if it is not added.
+        columns: For each array, the only columns that are taken.
+    """
+    if not isinstance(out, np.ndarray):
+        cublas.product_of_rows(a, b, out, turned, accumulate, scale, columns)
+        return
+    a, b = (cublas.matrix_of(x if x.ndim == 2 else as_rows(x), own) for x, own in zip((a, b), columns, strict=False))
+    out = matmul(a.T if turned[0] else a, b.T if turned[1] else b, cublas.matrix_of(out, columns[2]), accumulate)
+    if scale != 1:
         out *= scale
-    else:
-        cublas.product(a, b, out, False, scale)
-    return out
 
 
 def _times_half(a: Array, b: Array, out: Array, accumulate: bool, reproducible: bool) -> None:
@@ -123,10 +129,8 @@ def linear(
 
     The compiled kernel applies bias and activation to each part of the product while that is in the cache.
     """
-    may_fuse = isinstance(out, np.ndarray) and (
-        is_half(weight.dtype) or not (_has_one_row_or_column(x, weight) or _is_sparse(x, weight))
-    )
-    if may_fuse and (kernels := _compiled_for(x, weight, out)) and compiled(bias, slope):
+    has_own_kernel = not is_half(weight.dtype) and (_has_one_row_or_column(x, weight) or _is_sparse(x, weight))
+    if not has_own_kernel and (kernels := _compiled_for(x, weight, out)) and compiled(bias, slope):
         stacks = _as_stacks(x, for_kernel(weight), out)
         kernels.matmul(*stacks, bias, slope, activation_number(activation), False, False)
         return out
@@ -194,12 +198,12 @@ PARTS = 256  # sums that the first launch leaves for each column, at most
 
 
 def row_sum(matrix: Array, out: Array, accumulate: bool = False) -> None:
-    """out = the sum over the rows of `matrix` (rows, width), or out += that. Half types are summed in float32."""
+    """out = the sum over the rows of `matrix` (..., width), or out += that. Half types are summed in float32."""
     xp = namespace(matrix)
     if xp is not np:
         _on_gpu(matrix, out, accumulate)
         return
-    matrix = widened(matrix)
+    matrix = widened(matrix if matrix.ndim == 2 else as_rows(matrix))
     if kernels := compiled(matrix):
         sums = np.empty((1, matrix.shape[1]))
         kernels.column_sums(matrix, None, None, sums)
@@ -211,26 +215,22 @@ def row_sum(matrix: Array, out: Array, accumulate: bool = False) -> None:
 
 
 def _on_gpu(matrix: Array, out: Array, accumulate: bool) -> None:
-    xp, (rows, width) = namespace(matrix), matrix.shape
-    matrix = xp.ascontiguousarray(matrix)
-    wide = wide_type(matrix.dtype)
-    packed = in_packs(width, matrix)
+    xp, width = namespace(matrix), matrix.shape[-1]
+    matrix, rows = xp.ascontiguousarray(matrix), math.prod(matrix.shape[:-1])
+    packed, wide = in_packs(width, matrix), wide_type(matrix.dtype)
     groups = units_of(width, matrix, packed)
 
     columns, across, down = _block(groups)
     most = min(blocks(matrix, groups * max(rows, 1)) // max(columns, 1), PARTS)
     count = max(min(-(-rows // down), most), 1)
-    parts = empty((count, width), wide, xp)
+    parts, name = empty((count, width), wide, xp), f"row_sum_begin_{type_name(matrix.dtype)}"
     shared = THREADS * wide.itemsize * (width // groups if groups else 1)
     given = (matrix, parts, *int32s(packed), *int64s(rows, width))
-    launch(
-        xp, "row_sum.cu", f"row_sum_begin_{type_name(matrix.dtype)}", (columns, count), (across, down), given, shared
-    )
+    launch(xp, "row_sum.cu", name, (columns, count), (across, down), given, shared)
 
     columns, across, down = _block(width)
-    given = (parts, out, *int32s(accumulate), *int64s(count, width))
-    shared = THREADS * wide.itemsize
-    launch(xp, "row_sum.cu", f"row_sum_end_{type_name(out.dtype)}", columns, (across, down), given, shared)
+    given, name = (parts, out, *int32s(accumulate), *int64s(count, width)), f"row_sum_end_{type_name(out.dtype)}"
+    launch(xp, "row_sum.cu", name, columns, (across, down), given, THREADS * wide.itemsize)
 
 
 @lru_cache(maxsize=256)

@@ -25,10 +25,9 @@ LENGTHS = np.arange(5) < RANDOM.integers(1, 6, size=(14, 1))
 
 def trained(network, task, batch, **options):
     """Return the losses and terms of three epochs of 3 steps, of which the last is smaller, and the weights."""
-    device = find("emulated")
-    options = {"lr": 0.1, "global_batch": 6, "epochs": 3, "device": device} | options
+    options = {"lr": 0.1, "global_batch": 6, "epochs": 3, "device": find("emulated")} | options
     with (
-        reach_devices(SoloWorld(), device) as world,
+        SoloWorld() if options["device"].on_host else reach_devices(SoloWorld(), options["device"]) as world,
         Trainer(world, network(), task, OneBatch(batch), **options) as trainer,
     ):
         steps = [trainer.step() for _ in range(trainer.steps_an_epoch * 3)]

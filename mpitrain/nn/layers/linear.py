@@ -4,14 +4,16 @@ import math
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
+
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import he_normal, zeros
-from mpitrain.nn.layer import Call, Layer, Parameter, take_product, take_row_sum
+from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
 from mpitrain.nn.layers.lora import Adapter
 from mpitrain.nn.notes import as_stored, kept_for_weight, notes_on
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, check_activation, keeps_slope
-from mpitrain.ops.matmul import as_matrix, as_rows, empty_aligned, linear, matmul
+from mpitrain.ops.matmul import as_rows, empty_aligned, linear, rows_product
 
 
 class Linear(Layer):
@@ -69,18 +71,17 @@ class Linear(Layer):
             )
         shape = (*x.shape[:-1], self.outputs)
         y = empty_aligned(shape, x) if self._aligns_rows else empty(shape, x.dtype, namespace(x))
-        weight = self._weight()
         bias = self.values["bias"] if self.bias else None
         has_slope = keeps_slope(self.activation) and (call.training or not call.forgetting)
-        slope = empty(y.shape, y.dtype, namespace(y)) if has_slope else None
-        rows, slopes = as_matrix(y), None if slope is None else as_rows(slope)
-        if self.adapter is None:
-            linear(as_rows(x), weight, bias, self.activation, rows, slopes)
+        slope = empty(shape, x.dtype, namespace(x)) if has_slope else None
+        if self.adapter is None and isinstance(x, np.ndarray):
+            slopes = None if slope is None else as_rows(slope)
+            linear(as_rows(x), self._weight(), bias, self.activation, as_rows(y), slopes)
             kept = kept_for_weight(self, x)
         else:
-            kept = self._product(x, rows)
+            kept = self._product(x, y)
             if bias is not None or self.activation != "identity":
-                bias_activation(rows, bias, self.activation, rows, slopes)
+                bias_activation(y, bias, self.activation, y, slope)
         return y, (kept, slope if self.activation == "identity" or keeps_slope(self.activation) else y)
 
     def prepare_backward(self, context: Any, dy: Array) -> tuple[Any, Array]:
@@ -90,10 +91,10 @@ class Linear(Layer):
 
     def backward_input(self, context: Any, dy: Array) -> Array:
         dx = empty(context[0].shape, dy.dtype, namespace(dy))
-        dz, rows = as_matrix(self._before_activation(context[1], dy)), as_matrix(dx)
-        matmul(dz, self._weight().T, out=rows)
+        dz = self._before_activation(context[1], dy)
+        rows_product(dz, as_stored(self, "weight"), dx, (False, not self.transposed))
         if self.adapter is not None:
-            self.adapter.add_input_gradient(self, context[0], dz, rows)
+            self.adapter.add_input_gradient(self, context[0], dz, dx)
         return dx
 
     def backward_weights(self, context: Any, dy: Array, accumulate: bool = False) -> None:
@@ -103,23 +104,23 @@ class Linear(Layer):
 
     def _prepared_input(self, kept: Any, dz: Array) -> Any:
         """Return what was `kept` of the input, with the adapter's work that both halves of the backward share."""
-        return kept if self.adapter is None else self.adapter.prepared(self, kept, as_matrix(dz))
+        return kept if self.adapter is None else self.adapter.prepared(self, kept, dz)
 
     def _store_weight_gradient(self, kept: Any, dz: Array, accumulate: bool) -> None:
         if "weight" not in notes_on(self).frozen:
             x = kept if self.adapter is None else kept.x
             a, b = (dz, x) if self.transposed else (x, dz)
-            take_product(self.gradients["weight"], as_matrix(a).T, as_matrix(b), self.adds("weight", accumulate))
+            rows_product(a, b, self.gradients["weight"], (True, False), self.adds("weight", accumulate))
         if self.adapter is not None:
-            self.adapter.store_gradients(self, kept, as_matrix(dz), accumulate)
+            self.adapter.store_gradients(self, kept, dz, accumulate)
 
     def _store_bias_gradient(self, dz: Array, accumulate: bool) -> None:
         if self.bias and "bias" not in notes_on(self).frozen:
-            take_row_sum(self.gradients["bias"], as_rows(dz), self.adds("bias", accumulate))
+            take_row_sum(self.gradients["bias"], dz, self.adds("bias", accumulate))
 
     def _product(self, x: Array, out: Array) -> Any:
-        """Write x times the weight into the matrix `out`, with the adapter's share. Return what the backward needs."""
-        matmul(as_rows(x), self._weight(), out=out)
+        """Write x times the weight into `out`, with the adapter's share. Return what the backward needs."""
+        rows_product(x, as_stored(self, "weight"), out, (False, self.transposed))
         return kept_for_weight(self, x) if self.adapter is None else self.adapter.add_forward(self, x, out)
 
     def _weight(self) -> Array:

@@ -23,8 +23,9 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.container import joined, leaves
 from mpitrain.nn.initialise import uniform, zeros
-from mpitrain.nn.layer import Cut, Layer, Parameter, take_product
-from mpitrain.ops.matmul import as_rows, matmul, scaled_product
+from mpitrain.nn.layer import Cut, Layer, Parameter
+from mpitrain.ops.cublas import Span
+from mpitrain.ops.matmul import rows_product
 
 A, B = "lora_a", "lora_b"
 """The names of an adapter's parameters, beside the `weight` that they adapt."""
@@ -82,9 +83,14 @@ class Adapter(NamedTuple):
         """Return the cut of B, given that of the weight's `columns`. Each projection is some of its groups."""
         return columns._replace(groups=self._adapted_part(columns.groups))
 
-    def columns(self, outputs: int) -> tuple[Columns, ...]:
-        """Return the columns of each adapted projection, for a weight with so many `outputs`."""
-        return _columns(self, outputs)
+    def columns(self, outputs: int) -> Iterator[Columns]:
+        """Yield the columns of each adapted projection, for a weight with so many `outputs`."""
+        in_b, total = 0, sum(self.shares)
+        for place, number in enumerate(self.adapted):
+            start, width = outputs * sum(self.shares[:number]) // total, outputs * self.shares[number] // total
+            in_a = slice(place * self.rank, (place + 1) * self.rank)
+            yield Columns(slice(start, start + width), in_a, slice(in_b, in_b + width))
+            in_b += width
 
     def merged(self, weight: np.ndarray, a: np.ndarray, b: np.ndarray) -> np.ndarray:
         """Return a copy of the `weight` (inputs, outputs) with the adapters added to it."""
@@ -94,33 +100,34 @@ class Adapter(NamedTuple):
         return merged
 
     def add_forward(self, layer: Layer, x: Array, product: Array) -> AdaptedInput:
-        """Add the adapter's share to the matrix `product`, which is the rows of `x` times the weight."""
+        """Add the adapter's share to the `product` of `x` and the weight."""
         a, b = layer.values[A], layer.values[B]
-        thin = scaled_product(as_rows(x), a, empty((len(product), a.shape[1]), x.dtype, namespace(x)), self.scale)
-        for own in self.columns(product.shape[1]):
-            matmul(thin[:, own.a], b[:, own.b], product[:, own.weight], accumulate=True)
+        thin = empty((math.prod(x.shape[:-1]), a.shape[1]), x.dtype, namespace(x))
+        rows_product(x, a, thin, scale=self.scale)
+        for in_weight, in_a, in_b in _spans(self, product.shape[-1]):
+            rows_product(thin, b, product, accumulate=True, columns=(in_a, in_b, in_weight))
         return AdaptedInput(x, thin)
 
     def prepared(self, layer: Layer, kept: AdaptedInput, dy: Array) -> AdaptedInput:
-        """Return `kept` with the gradient of x A, given the gradient `dy` of the product, a matrix."""
+        """Return `kept` with the gradient of x A, given the gradient `dy` of the product."""
         if kept.thin_gradient is not None:
             return kept
         gradient, b = empty(kept.thin.shape, dy.dtype, namespace(dy)), layer.values[B]
-        for own in self.columns(dy.shape[1]):
-            scaled_product(dy[:, own.weight], b[:, own.b].T, gradient[:, own.a], self.scale)
+        for in_weight, in_a, in_b in _spans(self, dy.shape[-1]):
+            rows_product(dy, b, gradient, (False, True), scale=self.scale, columns=(in_weight, in_b, in_a))
         return AdaptedInput(kept.x, kept.thin, gradient)
 
     def add_input_gradient(self, layer: Layer, kept: AdaptedInput, dy: Array, dx: Array) -> None:
-        """Add the adapter's share to `dx`, given the gradient `dy` of the product. Both are matrices."""
-        matmul(self.prepared(layer, kept, dy).thin_gradient, layer.values[A].T, dx, accumulate=True)
+        """Add the adapter's share to `dx`, given the gradient `dy` of the product."""
+        rows_product(self.prepared(layer, kept, dy).thin_gradient, layer.values[A], dx, (False, True), accumulate=True)
 
     def store_gradients(self, layer: Layer, kept: AdaptedInput, dy: Array, accumulate: bool) -> None:
-        """Compute the gradients of A and B, given the gradient `dy` of the product, a matrix."""
+        """Compute the gradients of A and B, given the gradient `dy` of the product."""
         x, thin, thin_gradient = self.prepared(layer, kept, dy)
-        take_product(layer.gradients[A], as_rows(x).T, thin_gradient, layer.adds(A, accumulate))
-        db = layer.gradients[B]
-        for own in self.columns(dy.shape[1]):
-            take_product(db[:, own.b], thin[:, own.a].T, dy[:, own.weight], layer.adds(B, accumulate))
+        rows_product(x, thin_gradient, layer.gradients[A], (True, False), layer.adds(A, accumulate))
+        db, adds = layer.gradients[B], layer.adds(B, accumulate)
+        for in_weight, in_a, in_b in _spans(self, dy.shape[-1]):
+            rows_product(thin, dy, db, (True, False), adds, columns=(in_a, in_weight, in_b))
 
     def _adapted_part(self, count: int) -> int:
         """Return how many of `count` columns or groups belong to the adapted projections."""
@@ -128,14 +135,9 @@ class Adapter(NamedTuple):
 
 
 @cache
-def _columns(adapter: Adapter, outputs: int) -> tuple[Columns, ...]:
-    found, in_b, (rank, _, shares, adapted) = [], 0, adapter
-    for place, number in enumerate(adapted):
-        start, width = outputs * sum(shares[:number]) // sum(shares), outputs * shares[number] // sum(shares)
-        in_a = slice(place * rank, (place + 1) * rank)
-        found.append(Columns(slice(start, start + width), in_a, slice(in_b, in_b + width)))
-        in_b += width
-    return tuple(found)
+def _spans(adapter: Adapter, outputs: int) -> list[list[Span]]:
+    """Return the adapter's `columns` as `rows_product` takes them."""
+    return [[(part.start, part.stop) for part in own] for own in adapter.columns(outputs)]
 
 
 def layers_and_parts(model: Layer) -> Iterator[tuple[str, Any, Any]]:

@@ -5,11 +5,13 @@ rank without samples adds zeros.
 """
 
 import math
+import sys
 from collections.abc import Callable
 from typing import Any
 
 import numpy as np
 
+from mpitrain.array import namespace
 from mpitrain.nn.layout import Layout
 from mpitrain.parallel.strategies.buckets import BucketedStrategy, cut_buckets
 from mpitrain.parallel.strategies.strategy import Exchanged
@@ -47,6 +49,8 @@ class DataParallel(BucketedStrategy):
     ):
         super().__init__(world, layout)
         dtype = np.dtype(dtype)
+        if world.size == 1 and namespace(world.empty(0, dtype)) is not np:
+            bucket_bytes = sys.maxsize  # nothing travels, and each bucket would cost the host some events
         self.exchange_by(cut_buckets(layout.units, bucket_bytes, dtype.itemsize), algorithm, dtype)
         self.hold(updating, seed, dtype)
 

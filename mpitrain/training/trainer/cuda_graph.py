@@ -178,6 +178,7 @@ class Graphs:
 
     def _record(self, work: Callable[[], Any]) -> tuple[Any, Any]:
         """Record some work, and launch it. Return the graph, and the work's result."""
+        self._device.xp.get_default_memory_pool().free_all_blocks()  # the pass that ran as it is has left them
         with self._device.xp.cuda.using_allocator(self._pool.malloc), self._stream:
             self._stream.begin_capture()  # in CuPy's default mode, in which the pool may grow
             try:

@@ -48,10 +48,6 @@ class Memory:
         self._edges = [self.start]  # of allocations, which are never used again
         self._pinned = []
 
-    @property
-    def allocated(self):
-        return self._edges[-1] - self.start
-
     def allocate(self, nbytes):
         self._edges.append(self._edges[-1] + -(-nbytes // 512) * 512)
         return self._edges[-2]
