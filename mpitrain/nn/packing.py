@@ -154,12 +154,13 @@ class _Padding:
     """What packing needs to know of a `mask` on the host. `xp` is the module of the arrays that are to be packed."""
 
     def __init__(self, mask: np.ndarray, xp: ModuleType):
-        self._xp, (samples, self._length) = xp, mask.shape
+        self._xp, self._length = xp, mask.shape[1]
         self._lengths = (mask * np.arange(1, self._length + 1)).max(axis=1, initial=1)  # the first position stays
         computed = int(self._lengths.sum())
-        self._skipped, self._has_holes = mask.size - computed, computed > np.count_nonzero(mask)
-        share, self._calls = (LEAST_SHARE, samples) if xp is np else (LEAST_SHARE_ON_DEVICE, DEVICE_AS_SAMPLES)
-        self._is_much = self._skipped > share * mask.size
+        self._skipped = mask.size - computed
+        self._has_holes = computed > int(np.count_nonzero(mask))
+        self._is_much = self._skipped > (LEAST_SHARE if xp is np else LEAST_SHARE_ON_DEVICE) * mask.size
+        self._calls = len(mask) if xp is np else DEVICE_AS_SAMPLES
 
     def is_worth_skipping(self, parameters: int) -> bool:
         """Return whether a layer with so many `parameters` is faster without the padding."""

@@ -190,7 +190,7 @@ class _Plan(NamedTuple):
 
     rows: int
     wide: np.dtype[Any]
-    sizes: tuple[np.integer[Any], ...]  # the kernels' `Rows`
+    sizes: tuple[Any, ...]  # the kernels' `Rows`
     divisor: int  # of the width and the strides
     blocks: int
     threads: int
@@ -204,14 +204,15 @@ def _plan(shape: tuple[int, ...], dtype: np.dtype[Any], width: int, *strides: tu
     if len(shape) == 2:
         group, steps = 1, [width, width]
     else:
-        group, steps = shape[2] * shape[3] // width, [own[1] // dtype.itemsize for own in strides]
+        axis = 1 if shape[1] > 1 else 0  # an axis of length 1 may have any stride
+        group, steps = shape[2] * shape[3] // width, [own[axis] // dtype.itemsize for own in strides]
     held = HELD // wide.itemsize
     if width <= 32 * held:
         of_row, blocks, threads = 32, -(-rows // WARPS), 32 * WARPS
     else:
         of_row = threads = min(MOST_THREADS, -(-width // (32 * held)) * 32)
         blocks = rows
-    sizes = (np.int64(rows), *map(np.int32, (width, group, *steps)))
+    sizes = (np.int64(rows), *int32s(width, group, *steps))
     return _Plan(rows, wide, sizes, math.gcd(width, *steps), blocks, threads, np.int32(of_row))
 
 

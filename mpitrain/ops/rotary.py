@@ -58,8 +58,8 @@ def rotate(
 ) -> None:
     """Turn x (batch, length, heads, width) in place, position p of `length` by `start` + p steps.
 
-    `rotary` may be the base of the usual frequencies. With `back`, turn a gradient the other way. On a
-    device, the `origins` of packed samples give the positions.
+    `rotary` may be the base of the usual frequencies. With `back`, turn a gradient the other way. On a device,
+    the `origins` of packed samples give the positions.
 
     x may be a view of an array (batch, length, ...) whose heads lie one behind the other. Raises ValueError for an odd
     width.
@@ -70,11 +70,8 @@ def rotate(
     if xp is not np:
         if x.size:
             rows, length = (NULL, length) if origins is None else origins
-            args = (
-                x,
-                rows,
-                *_arguments(xp, x.device.id, x.shape, x.strides[1] // x.itemsize, length, rotary, back, start),
-            )
+            stride = x.strides[1] // x.itemsize
+            args = (x, rows, *_arguments(xp, x.device.id, x.shape, stride, length, rotary, back, start))
             launch(xp, "rotary.cu", f"rotary_{type_name(x.dtype)}", blocks(x, x.size // (2 * heads)), THREADS, args)
         return
     rows = x.reshape(batch, length, heads * width)

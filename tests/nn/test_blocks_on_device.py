@@ -77,6 +77,11 @@ def test_norms_of_heads_need_no_copy(options, work):
     assert (work["copy"], work["rotary_float32"]) == (0, 4)
 
 
+@pytest.mark.parametrize("shape", [(3, 1), (0, 5)])
+def test_one_position_and_no_sample(shape):
+    assert_as_on_host(block, mask=np.ones(shape, bool))
+
+
 def test_a_users_norm_computes_its_own_way():
     assert_as_on_host(partial(block, Doubled))
 
