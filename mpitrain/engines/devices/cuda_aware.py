@@ -12,7 +12,7 @@ from typing import Any
 from mpitrain.collectives.algorithm import Algorithm
 from mpitrain.engines.binding import Stage
 from mpitrain.engines.call import Call
-from mpitrain.engines.devices.streams import DeviceQueue, Mark, StreamWorld
+from mpitrain.engines.devices.streams import DeviceQueue, Mark, StreamWorld, is_reached
 from mpitrain.engines.execute import BoundStep, Messages, Messenger, Requests, StagedPlan, StagedWork
 from mpitrain.engines.mpi.world import MPIWorld
 from mpitrain.engines.plan import EnginePlan
@@ -62,7 +62,8 @@ class AwareMessenger:
         return Parcels(self._queue, self._through.prepare(stage, tag, kept))
 
     def test(self, requests: Requests) -> bool:
-        return all(parcel.mark.done and self._through.test(parcel.requests()) for parcel in requests)
+        xp = self._queue.xp
+        return all(is_reached(xp, parcel.mark) and self._through.test(parcel.requests()) for parcel in requests)
 
     def wait(self, requests: Requests) -> None:
         if self.progress.works.all_busy:

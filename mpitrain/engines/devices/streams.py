@@ -39,6 +39,19 @@ TRIES = 5
 
 Mark = Any
 
+NOT_READY = 600
+"""cudaErrorNotReady."""
+
+
+def is_reached(xp: ModuleType, mark: Mark) -> bool:
+    """Return whether the device has passed a mark. Raise CUDA's error if it has failed: `done` would never be true."""
+    if mark.done:
+        return True
+    if xp.cuda.runtime.eventQuery(mark.ptr) == NOT_READY:
+        return False
+    mark.synchronize()
+    return True
+
 
 class DeviceClock:
     """`now` is the world's clock on the host."""

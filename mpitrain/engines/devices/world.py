@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias
 from mpitrain.array import as_array, is_traced, namespace
 from mpitrain.engines.devices.messages import DeviceMessages
 from mpitrain.engines.devices.pinned import PinnedWorld
-from mpitrain.engines.devices.streams import StreamWorld
+from mpitrain.engines.devices.streams import StreamWorld, is_reached
 from mpitrain.world import AlgorithmLike, Array, Envelope, Event, Window, Work, World
 
 if TYPE_CHECKING:
@@ -106,7 +106,7 @@ class DeviceWorld(World):
 
     def wait_for_compute(self) -> None:
         mark, works = self.xp.cuda.get_current_stream().record(), self.devices.progress.works
-        while works.under_way and not self.orders_messages and not mark.done:  # NCCL needs no host
+        while works.under_way and not self.orders_messages and not is_reached(self.xp, mark):  # NCCL needs no host
             works.move_on()
             os.sched_yield()
         mark.synchronize()
