@@ -1,4 +1,4 @@
-"""Tests of the mock itself. test_suites_on_cupy.py runs them in a process that has it: pytest -p mock_cuda.plugin."""
+"""Tests of the mock itself. test_suites_on_cupy.py runs them in a process that has the mock in place."""
 
 import math
 

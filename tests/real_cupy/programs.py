@@ -161,6 +161,14 @@ def hang(how):
     time.sleep(60)
 
 
+def fault(transport):
+    """A kernel fails while an exchange is under way, and the host waits for the GPU."""
+    world, x = reach_devices(WORLD, DEVICE, transport), cupy.zeros(3)
+    cupy.RawKernel('extern "C" __global__ void k() { __trap(); }', "k")((1,), (1,), ())
+    world.start_allreduce(x)
+    world.wait_for_compute()
+
+
 def message_with_gaps():
     world, x = reach_devices(WORLD, DEVICE), cupy.asarray(np.arange(9.0).reshape(3, 3) + 10 * WORLD.rank)
     sending = world.start_send(x.copy()[:, :2], 1 - WORLD.rank)

@@ -78,6 +78,12 @@ def test_an_error_of_nccl_ends_the_job(on_cupy):
     assert "mpitrain: rank 0 of 2: NCCL has failed: NCCL_ERROR_REMOTE_ERROR: remote process exited" in errors
 
 
+@pytest.mark.parametrize(("ranks", "transport"), [(0, "device"), (2, "staged"), (2, "cuda_aware")])
+def test_a_failed_kernel_ends_the_job(on_cupy, ranks, transport):
+    code, _, errors = on_cupy(ranks, "fault", transport, MOCK_CUDA="aware=1")
+    assert code == 1 and "cudaErrorLaunchFailure" in errors, errors
+
+
 @gate
 @pytest.mark.parametrize(("nccl", "found"), [(True, (22707, "")), (False, (None, "libnccl.so.2 cannot be loaded"))])
 def test_doctor_asks_the_real_cupy(python, nccl, found):

@@ -8,6 +8,7 @@ import pytest
 pytestmark = pytest.mark.cuda
 
 TESTS = Path(__file__).parents[1]
+PYTEST = ("-m", "mock_cuda", "-m", "pytest", "-p", "mock_cuda.plugin")
 UNUSED_PLUGINS = [f"-pno:{name}" for name in ("cacheprovider", "xdist")]
 
 
@@ -17,7 +18,7 @@ def passes(python):
 
     def run(paths, *options, ranks=0, **environment):
         arguments = (*(TESTS / path for path in paths.split()), "-q", "--tb=short", *UNUSED_PLUGINS, *options)
-        code, out, errors = python(ranks, "-m", "pytest", "-p", "mock_cuda.plugin", *arguments, **environment)
+        code, out, errors = python(ranks, *PYTEST, *arguments, **environment)
         assert code == 0, out[-6000:] + errors[-3000:]
         return out
 

@@ -147,8 +147,8 @@ def test_a_gpt_on_tensor_cores_and_two_ranks(check):
     [
         ("mma", "differs from the CPU"),
         ("barrier", "a race for byte"),
-        ("wait for gradients", "differs from the CPU|Diverged"),
-        ("wait for sums", "differs from the CPU|Diverged"),
+        ("wait for gradients", "differ from each other"),
+        ("wait for sums", "differ from each other"),
     ],
 )
 def test_a_planted_fault_fails_the_gate(check, fault, sign):

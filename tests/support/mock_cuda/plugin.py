@@ -1,26 +1,31 @@
-"""Run tests of the emulated device on the real CuPy: `pytest -p mock_cuda.plugin FILE`, also under mpirun.
+"""Run tests of the emulated device on the real CuPy: `python -m mock_cuda -m pytest -p mock_cuda.plugin FILE`.
 
-CuPy takes the name `mpitrain.emulated`. Tests with the marker `emulated_only` are left out. The summary names the
-kernels that were launched.
+CuPy takes the name `mpitrain.emulated`, and `find("emulated")` gives a GPU. Tests with the marker `emulated_only` are
+left out. The summary names the kernels that were launched.
 """
 
 import contextlib
+import os
 import sys
 from itertools import groupby
 
+import cupy
 import pytest
 
 import mock_cuda
+import mpitrain.device
 import mpitrain.emulated
 
 LAUNCHED = "launched: "
 
-GPUS = mock_cuda.install()
-cupy = sys.modules["cupy"]
+GPUS, find = mock_cuda.gpus, mpitrain.device.find
+
 cupy.thread_order = lambda seed: contextlib.nullcontext()  # the interpreter finds races in any order
 cupy.synchronisations = lambda: sum(what == "host waits" for what, _ in groupby(what for what, _ in GPUS.log))
 cupy.module = mpitrain.emulated.module  # which files import for their tests of the emulated device
 mpitrain.emulated = sys.modules["mpitrain.emulated"] = cupy
+mpitrain.device.find = lambda name, local_rank=0: find("cuda" if name == "emulated" else name, local_rank)
+os.environ["MPITRAIN_SHARE_GPU"] = "1"  # those tests ask for GPU 0 on all ranks
 
 
 def pytest_collection_modifyitems(config, items):
@@ -40,8 +45,3 @@ def no_fault_on_the_gpu():
 
 def pytest_terminal_summary(terminalreporter):
     terminalreporter.line(LAUNCHED + " ".join(sorted({kernel for kernel, _ in GPUS.counters})))
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_cmdline_main():
-    mock_cuda.leave(int((yield)))
