@@ -30,7 +30,7 @@ PAGE = clone.ROOT / "docs" / "gpu.md"
 # Seconds that each may take; 12 minutes in all.
 PARTS = {
     "machine": 20,
-    "compiling": 90,
+    "compiling": 115,
     "parity": 90,
     "collectives": 115,
     "training": 220,

@@ -101,12 +101,12 @@ def many_classes():
 
 
 def recording():
-    """What the stream of a graph does first."""
+    """The streams of a step's graphs, of which the default one orders them behind the last update."""
     trainer = trainer_of("--graphs")
     trainer.step()
     GPUS.log.clear()
     trainer.step()
-    say(next(what for what, stream in GPUS.log if stream))
+    say(sorted({stream for what, stream in GPUS.log if what == "graph"}))
 
 
 def thread_moves():

@@ -5,6 +5,7 @@ import hashlib
 import os
 import re
 import subprocess
+import threading
 from pathlib import Path
 
 HERE = Path(__file__).parent
@@ -27,7 +28,7 @@ class Compiler:
         sources = [path.read_text() for path in sorted(HERE.iterdir()) if path.suffix in (".h", ".cpp")]
         self._folder = Path(cache) / f"interpreter-{_digest(sources, COMMAND[:8], COMMAND[9:])}"
         self._folder.mkdir(parents=True, exist_ok=True)
-        self._addresses = {}
+        self._addresses, self._lock = {}, threading.Lock()
         if not (library := self._folder / "machine.so").exists():
             _build((HERE / "machine.cpp").read_text(), library)
         self.scheduler = ctypes.CDLL(str(library), ctypes.RTLD_GLOBAL)
@@ -36,7 +37,8 @@ class Compiler:
         """Return the address of the function of each opcode. Raise `UnknownInstruction` if one has none."""
         new = sorted(set(opcodes) - set(self._addresses))
         if missing := [opcode for opcode in new if not (self._folder / opcode).exists()]:
-            self._build_instructions(missing)
+            with self._lock:  # drafts are named by the process
+                self._build_instructions(missing)
         for opcode in new:
             library = ctypes.CDLL(str(self._folder / opcode))
             self._addresses[opcode] = ctypes.c_void_p.in_dll(library, _symbol(opcode)).value
