@@ -180,7 +180,7 @@ def _columns(x: Array) -> tuple[Array, ...]:
     window, dx, matrices = Window.of(3, stride=2, padding=1), like(x), []
     for part, matrix in columns(x, window):
         matrices.append(matrix.copy())
-        add_columns(matrix, dx[part], window)
+        add_columns(matrix[np.newaxis], dx[part], window)
     return namespace(x).concatenate(matrices), dx
 
 

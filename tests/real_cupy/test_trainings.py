@@ -21,7 +21,7 @@ gate = pytest.mark.gate
 
 PROGRAM = Path(__file__).with_name("trainings.py")
 
-TOLERANCES = {"fp32": (2e-5, 2e-3), "tf32": (2e-3, 0.05), "fp16": (2e-3, 0.05), "bf16": (2e-2, 0.2)}
+TOLERANCES = {"fp32": (2e-5, 2e-3), "tf32": (1e-3, 0.02), "fp16": (1e-3, 0.02), "bf16": (5e-3, 0.1)}
 """Of a loss, and of the change of a weight. The last three types round to 2^-11, 2^-11 and 2^-8."""
 
 # With SGD, the change of a weight is a sum of its gradients. Adam would hide a wrong factor, and magnify rounding.
@@ -104,6 +104,11 @@ def tiny_data(tmp_path):
     write_data(tmp_path)
 
 
+def is_close(found, precision):
+    """Deep models with ReLU and batch norm magnify rounding. They may differ by twice its effect on the CPU."""
+    return all(np.less(found["differences"], np.maximum(TOLERANCES[precision], np.multiply(2, found["rounding"]))))
+
+
 @pytest.fixture
 def check(python):
     """Trains with each of some options, and fails if one differs from the CPU. Gives what trainings.py has printed."""
@@ -118,8 +123,7 @@ def check(python):
             precision = re.search(r"--precision (\w+)|$", options)[1] or "fp32"
             assert (found["steps"], found["engine"]) == (4, transport if ranks else "device"), options
             assert found["tf32"] == (precision == "tf32"), options
-            loss, change = TOLERANCES[precision]
-            if "computes=0" not in mock and not (found["loss"] < loss and found["change"] < change):
+            if "computes=0" not in mock and not is_close(found, precision):
                 wrong.append(f"{options}: {found}")
         assert not wrong, "\n".join(["differs from the CPU:", *wrong])
         return results

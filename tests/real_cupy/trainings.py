@@ -9,6 +9,7 @@ import os
 import shlex
 import sys
 from dataclasses import replace
+from functools import cache
 from pathlib import Path
 
 import mock_cuda
@@ -64,20 +65,30 @@ def run(config, folder):
     return summary, np.array([*losses, summary["test_loss"]], float), change
 
 
+def differences(found, expected):
+    """Return for two runs the largest relative difference of a loss, and that of the change of a weight."""
+    (_, losses, change), (_, expected_losses, expected_change) = found, expected
+    sizes = {name: np.linalg.norm(one) for name, one in expected_change.items()}
+    least = max(sizes.values()) / 100  # a smaller change may be all rounding, as that of a bias before a norm
+    apart = [np.linalg.norm(change[name] - expected_change[name]) / max(sizes[name], least) for name in sizes]
+    return np.abs(losses / expected_losses - 1).max(), np.max(apart)
+
+
 def compare(options, number):
-    """Return the largest relative differences of a loss, and of the change of a weight."""
+    """Return a run's `differences` to the CPU, and those that `rounding` to its precision makes on the CPU."""
     config = train_options(shlex.split(f"{COMMON} {options}")).config
-    summary, losses, change = run(config, Path(f"gpu{number}"))
+    summary, *_ = on_gpu = run(config, Path(f"gpu{number}"))
     found = {"steps": summary["steps"], "engine": summary["engine"].partition(",")[0]}
     if not mock_cuda.gpus.computes:
         return found
-    on_cpu = replace(config, device="cpu", graphs=False, precision=config.precision.replace("tf32", "fp32"))
-    _, expected_losses, expected = run(on_cpu, Path(f"cpu{number}"))
-    sizes = {name: np.linalg.norm(one) for name, one in expected.items()}
-    least = max(sizes.values()) / 100  # a smaller change may be all rounding, as that of a bias before a norm
+
+    @cache
+    def on_cpu(precision):
+        return run(replace(config, device="cpu", graphs=False, precision=precision), Path(f"{precision}-{number}"))
+
     return found | {
-        "loss": np.abs(losses / expected_losses - 1).max(),
-        "change": np.max([np.linalg.norm(change[name] - expected[name]) / max(sizes[name], least) for name in sizes]),
+        "differences": differences(on_gpu, on_cpu(config.precision.replace("tf32", "fp32"))),
+        "rounding": differences(on_cpu(config.precision.replace("tf32", "fp16")), on_cpu("fp32")),  # both keep 11 bits
     }
 
 
