@@ -29,8 +29,8 @@ def gather(table: Array, ids: Array, where: str = "a table") -> Array:
     if xp is not np:
         ids = xp.ascontiguousarray(ids, np.int64)
         grid = blocks(table, -(-rows.nbytes // 16))
-        args = (table, ids, rows, np.int64(ids.size), np.int64(count), np.int32(width))
-        args += record_for(ids, Site(where))
+        sizes = np.int64(ids.size), np.int64(count), np.int32(width)
+        args = (table, ids, rows, *sizes, *record_for(ids, Site(where)))
         launch(xp, FILE, f"embedding_gather_{type_name(table.dtype)}", grid, THREADS, args)
         return rows
     check_ids(ids, count, where)

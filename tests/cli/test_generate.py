@@ -34,7 +34,7 @@ def test_a_seed_is_a_text(run, capfdbinary):
     assert texts[0] == texts[1] != texts[2]
 
 
-@pytest.mark.kernels
+@pytest.mark.thorough
 def test_a_device_draws_the_same_text(run, capfdbinary):
     on_host, on_device = (generated(run, capfdbinary, "--nbytes", "7", "--device", one) for one in ("cpu", "emulated"))
     assert on_device == on_host and on_host[0] == 0

@@ -225,7 +225,7 @@ def setitem(x: Traced, given: Any, values: Any) -> None:
         if x.dtype.kind in "biu" and values.dtype.kind not in "biu":
             values._numbers(f"a write of x into an array of {x.dtype}")
         values = astype(values, x.dtype, copy=False)
-    is_ambiguous = isinstance(values, Operand) or (namespace(plain(x)) is not np and getattr(values, "ndim", 0))
+    is_ambiguous = isinstance(values, Operand) or (namespace(plain(x)) is not np and np.ndim(values) > 0)
     if is_ambiguous and _may_repeat(index, x.shape):
         values = _last_values(x, index, values)
     overwrite(x, _replace(x, values, index=index))
