@@ -234,18 +234,28 @@ def setitem(x: Traced, given: Any, values: Any) -> None:
 def _last_values(x: Traced, index: Index, values: Array) -> Array:
     """Return the values of a write, with the last value for an element in the place of all earlier ones for it.
 
-    So it does not matter which thread of a GPU writes last. These copies are constants, and get no gradient.
+    So it does not matter which thread of a GPU writes last. Only that last value gets a gradient.
     """
     xp = namespace(plain(x))
     positions = _positions(x.shape, index, xp)
-    flat, turns = positions.reshape(-1), xp.arange(positions.size)
+    turns = xp.arange(positions.size)
     last = xp.zeros(x.size, turns.dtype)
-    xp.maximum.at(last, flat, turns)
-    last = last[flat]
+    if xp is np:  # which writes in order, and faster so
+        last[positions.reshape(-1)] = turns
+    else:
+        xp.maximum.at(last, positions.reshape(-1), turns)
     values = values if isinstance(values, Operand) else constant(xp.asarray(values))
     lead = values.shape[: max(0, values.ndim - positions.ndim)]
     each = np.ravel(np.broadcast_to(values, (*lead, *positions.shape)))
-    return np.reshape(where(last == turns, each, constant(xp.asarray(plain(each))[last])), positions.shape)
+    return _take_last(each, last=last[positions], turns=turns)
+
+
+def _take_last_rule(y: Array, each: Array, last: Array, turns: Array) -> Pull:
+    is_last = last.reshape(-1) == turns
+    return lambda dy: where(is_last, np.ravel(dy), 0)
+
+
+_take_last = primitive(lambda each, last, turns: each[last], (_take_last_rule,))
 
 
 @implements(np.take)
