@@ -4,6 +4,7 @@ A path is all kernels, compiled for one instruction set. A process takes the fas
 MPITRAIN_KERNELS names another. The path `numpy` has no kernels: every operation then runs its definition in NumPy.
 """
 
+import ctypes
 import os
 from collections.abc import Callable, Sequence
 from functools import cache
@@ -114,3 +115,26 @@ def set_kernel_threads(threads: int) -> None:
     """Let kernels use so many threads from now on. Their results have the same bits for any number."""
     if (module := extension()) is not None:
         module.set_threads(threads)
+
+
+# The library that multiplies matrices on a GPU, in the place of these kernels.
+
+
+@cache
+def load_cublas() -> ctypes.CDLL:
+    """Load cuBLAS from where CuPy would. Raise `UsageError` if there is none."""
+    finder = import_module("cuda.pathfinder")
+    try:
+        return ctypes.CDLL(finder.load_nvidia_dynamic_lib("cublas").abs_path)
+    except finder.DynamicLibNotFoundError:
+        raise UsageError(
+            "device cuda finds no cuBLAS: load the cluster's CUDA module, or install CuPy with its extra [ctk]"
+        ) from None
+
+
+def cublas_version() -> str:
+    """Return the version of cuBLAS, such as "13.1.0". It need not be that of CUDA's runtime, which CuPy brings."""
+    parts = [ctypes.c_int() for _ in range(3)]
+    for kind, part in enumerate(parts):  # libraryPropertyType
+        load_cublas().cublasGetProperty(kind, ctypes.byref(part))
+    return ".".join(str(part.value) for part in parts)

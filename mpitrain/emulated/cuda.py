@@ -136,6 +136,7 @@ def _properties(device: int) -> dict[str, Any]:
 
 
 runtime = SimpleNamespace(
+    getDevice=lambda: 0,
     getDeviceCount=lambda: 1,
     getDeviceProperties=_properties,
     driverGetVersion=lambda: 0,

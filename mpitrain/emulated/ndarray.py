@@ -175,7 +175,7 @@ class ndarray(NDArrayOperatorsMixin):
     @property
     def data(self) -> Any:
         """`data.ptr` is the address of the first number."""
-        return SimpleNamespace(ptr=self._host.ctypes.data, mem=self._host, device=self.device)
+        return SimpleNamespace(ptr=self._host.ctypes.data, mem=self._host, device=self.device, device_id=0)
 
     @property
     def device(self) -> Any:

@@ -19,7 +19,7 @@ import numpy as np
 from mpitrain.allowance import cores, hardware_threads, physical_cores, quotas
 from mpitrain.engines.agreement import different_texts, texts
 from mpitrain.errors import UsageError
-from mpitrain.native import kernel_path, kernel_threads, set_kernel_threads
+from mpitrain.native import cublas_version, kernel_path, kernel_threads, set_kernel_threads
 from mpitrain.world import World
 
 
@@ -71,10 +71,8 @@ def check_same_products(world: World, option: str, xp: ModuleType = np) -> None:
 def _product_arithmetic(xp: ModuleType) -> str:
     """Return what the bits of a reproducible product depend on here. All compiled paths give the same."""
     if xp is not np:  # cuBLAS repeats its bits on one kind of GPU, with one version
-        from mpitrain.ops import cublas
-
         name = xp.cuda.runtime.getDeviceProperties(xp.cuda.Device().id)["name"].decode()
-        return f"{name} with cuBLAS {cublas.version()}" if xp.__name__ == "cupy" else str(name)
+        return f"{name} with cuBLAS {cublas_version()}" if xp.__name__ == "cupy" else str(name)
     if kernel_path().kernels is not None:
         return "compiled kernels"
     pools = _blas_pools()

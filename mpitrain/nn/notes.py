@@ -78,9 +78,10 @@ class Converting(Mapping[str, Array]):
 
 def as_stored(layer: HasValues, name: str) -> Array:
     """Return a parameter without converting it: a frozen matrix may be of a half type, which `matmul` takes as b."""
-    notes = notes_on(layer)
+    values = layer.values
+    notes = getattr(values, "notes", NO_NOTES)
     stored = notes.as_stored
-    return stored[name] if stored is not None and name in notes.frozen and name in stored else layer.values[name]
+    return stored[name] if stored is not None and name in notes.frozen and name in stored else values[name]
 
 
 class ShapeOnly(NamedTuple):

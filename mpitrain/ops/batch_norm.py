@@ -21,6 +21,7 @@ from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.launch import NULL, THREADS, in_packs, int32s, launch, over_rows, type_name, units_of
+from mpitrain.ops.matmul import as_rows
 
 FILE = "batch_norm.cu"
 TILE = 1 << 16  # elements that go through all passes while they are in the cache
@@ -42,11 +43,16 @@ class Running(NamedTuple):
     variance: Array
 
 
+def as_taken(x: Array) -> Array:
+    """Return (..., width) as the functions here take it: contiguous, and on the host as (rows, width)."""
+    return as_rows(x) if isinstance(x, np.ndarray) else namespace(x).ascontiguousarray(x)
+
+
 def column_sums(x: Array) -> Array:
     """The vector (count, sums of x, sums of x^2) of float64, for (rows, width)."""
-    rows, width = x.shape
     if namespace(x) is not np:
-        return _sums_on_device("column_sums", (x,), (), (1 + 2 * width,))
+        return _sums_on_device("column_sums", (x,), (), (1 + 2 * x.shape[-1],))
+    rows, width = x.shape
     shift = x[:SAMPLE].mean(axis=0, dtype=np.float64).astype(_wide(x)) if rows else np.zeros(width)
     first, second = sums = np.zeros((2, width))
     if kernels := compiled(x, shift):
@@ -111,7 +117,7 @@ def normalise(x: Array, by: Moments, gain: Array, bias: Array, out: Array | None
 
 def slope_sums(x: Array, dy: Array, by: Moments) -> Array:
     """(2, width) of float64: sums of dy and of dy * xhat."""
-    width = x.shape[1]
+    width = x.shape[-1]
     if namespace(x) is not np:
         return _sums_on_device("slope_sums", (x, dy), by, (2, width))
     first, second = sums = np.zeros((2, width))
@@ -175,7 +181,8 @@ def gradient(
 
 def _over(arrays: tuple[Array, ...]) -> tuple[tuple[int, int], tuple[int, int], tuple[Any, ...]]:
     """Return the grid and the block over arrays of (rows, width), and the last arguments of a kernel for them."""
-    rows, width = arrays[0].shape
+    width = arrays[0].shape[-1]
+    rows = arrays[0].size // width
     packed = in_packs(width, *arrays)
     return *over_rows(arrays[0], units_of(width, arrays[0], packed), rows), (np.uint32(rows), *int32s(width, packed))
 
@@ -188,7 +195,7 @@ def _start(kernel: str, arrays: tuple[Array, ...], *others: Any) -> None:
 
 def _sums_on_device(kernel: str, arrays: tuple[Array, ...], others: tuple[Array, ...], shape: tuple[int, ...]) -> Array:
     """Return two float64 sums for each column, in an array of this `shape`. A vector has the row count first."""
-    xp, width, (grid, block, sizes) = namespace(arrays[0]), arrays[0].shape[1], _over(arrays)
+    xp, width, (grid, block, sizes) = namespace(arrays[0]), arrays[0].shape[-1], _over(arrays)
     parts, totals = empty((grid[1], 2, width), np.float64, xp), empty(shape, np.float64, xp)
     launch(xp, FILE, f"{kernel}_{type_name(arrays[0].dtype)}", grid, block, (*arrays, *others, parts, *sizes))
     launch(xp, FILE, "add_parts", 2 * width, THREADS, (parts, totals, *int32s(grid[1], len(shape) == 1), sizes[0]))

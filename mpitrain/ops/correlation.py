@@ -23,7 +23,7 @@ from mpitrain.ops.convolution import (
     images_at_once,
     part_of,
 )
-from mpitrain.ops.matmul import matmul
+from mpitrain.ops.matmul import matmul, rows_product
 
 FEW = 8  # channels of a group, whose products are too thin for a GPU's matrix product
 
@@ -42,9 +42,12 @@ def correlate(x: Array, weight: Array, window: Window, groups: int = 1, bias: Ar
     y = empty((len(x), height, width, outputs), x.dtype, xp)
     # For a row of pixels at once: added pixel by pixel it would be many short loops.
     row = None if bias is None or xp is not np else np.tile(bias, width)
-    factors = _matrices(weight, groups)
+    factors = weight if groups == 1 and weight.flags.c_contiguous else _matrices(weight, groups)
     for images, matrices in columns(x, window, groups):
-        matmul(matrices, factors, _matrices(part_of(y, images), groups))
+        if groups == 1:
+            rows_product(matrices, factors, part_of(y, images))
+        else:
+            matmul(matrices, factors, _matrices(y[images], groups))
         if row is not None:
             rows = y[images].reshape(-1, width * outputs)
             rows += row
@@ -88,8 +91,11 @@ def add_weight_gradient(x: Array, dy: Array, gradient: Array, window: Window, gr
         direct_weight_gradient(x, dy, gradient, window, accumulate)
         return
     for images, matrices in columns(x, window, groups):
-        rows = _matrices(part_of(dy, images), groups)
-        matmul(matrices.swapaxes(-1, -2), rows, _matrices(gradient, groups), accumulate or images.start > 0)
+        adds = accumulate or images.start > 0
+        if groups == 1:
+            rows_product(matrices, part_of(dy, images), gradient, (True, False), adds)
+        else:
+            matmul(matrices.swapaxes(1, 2), _matrices(dy[images], groups), _matrices(gradient, groups), adds)
 
 
 def swapped(weight: Array, groups: int) -> Array:

@@ -17,15 +17,14 @@ import math
 import threading
 from ctypes import c_int, c_longlong, c_size_t, c_void_p
 from functools import cache, lru_cache
-from importlib import import_module
 from types import ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from mpitrain.array import WITH_TF32, Array, namespace
-from mpitrain.errors import UsageError
 from mpitrain.memory import empty
+from mpitrain.native import load_cublas
 from mpitrain.ops.launch import PACK, type_name
 
 TYPES = {"float32": 0, "float64": 1, "float16": 2, "bfloat16": 14}
@@ -230,27 +229,13 @@ def _blas(xp: ModuleType) -> Any:
 
 @cache
 def library() -> ctypes.CDLL:
-    """Load cuBLAS from where CuPy would. `UsageError` if there is none."""
-    finder = import_module("cuda.pathfinder")
-    try:
-        found = ctypes.CDLL(finder.load_nvidia_dynamic_lib("cublas").abs_path)
-    except finder.DynamicLibNotFoundError:
-        raise UsageError(
-            "device cuda finds no cuBLAS: load the cluster's CUDA module, or install CuPy with its extra [ctk]"
-        ) from None
+    """Return cuBLAS, with the types of the functions that need them."""
+    found = load_cublas()
     found.cublasSetMathMode.argtypes = c_void_p, c_int
     found.cublasSetStream_v2.argtypes = c_void_p, c_void_p
     found.cublasSetWorkspace_v2.argtypes = c_void_p, c_void_p, c_size_t
     found.cublasGetStatusString.restype = ctypes.c_char_p
     return found
-
-
-def version() -> str:
-    """Return the version of cuBLAS, such as "13.1.0"."""
-    parts = [c_int() for _ in range(3)]
-    for kind, part in enumerate(parts):  # libraryPropertyType
-        library().cublasGetProperty(kind, ctypes.byref(part))
-    return ".".join(str(part.value) for part in parts)
 
 
 @lru_cache(maxsize=64)

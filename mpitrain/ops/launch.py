@@ -96,7 +96,7 @@ def int64s(*numbers: int) -> tuple[np.int64, ...]:
     return tuple(map(np.int64, numbers))
 
 
-_granted: dict[Any, int] = {}  # by kernel: dynamic shared memory that it may have; to ask the driver takes time
+_granted: dict[Any, int] = {}  # by kernel and device: dynamic shared memory that it may have, without asking the driver
 
 
 def launch(
@@ -119,21 +119,24 @@ def launch(
     block = (threads,) if isinstance(threads, int) else threads
     if 0 in grid:
         return
-    function = _function(xp, file, name)
-    if shared_bytes and shared_bytes > _granted.get(function, 0):
-        if shared_bytes > function.max_dynamic_shared_size_bytes:  # at first 48 KiB, less the kernel's static memory
-            function.max_dynamic_shared_size_bytes = shared_bytes
-        _granted[function] = shared_bytes
     for first in args:
         if isinstance(first, xp.ndarray):
             break
-    with first.device:
-        function(grid, block, args, shared_mem=shared_bytes)
+    if (device := first.data.device_id) != xp.cuda.runtime.getDevice():
+        with first.device:
+            launch(xp, file, name, grid, block, args, shared_bytes)
+        return
+    function = _function(xp, file, name)
+    if shared_bytes and shared_bytes > _granted.get((function, device), 0):
+        if shared_bytes > function.max_dynamic_shared_size_bytes:  # at first 48 KiB, less the kernel's static memory
+            function.max_dynamic_shared_size_bytes = shared_bytes
+        _granted[function, device] = shared_bytes
+    function(grid, block, args, shared_mem=shared_bytes)
 
 
 def blocks(array: Array, count: int, threads: int = THREADS) -> int:
     """Blocks for a grid-stride loop over `count` things: a thread each, but no more than the array's device holds."""
-    return _blocks(namespace(array), array.device.id, count, threads)
+    return _blocks(namespace(array), array.data.device_id, count, threads)
 
 
 def _blocks(xp: ModuleType, device: int, count: int, threads: int) -> int:
@@ -143,7 +146,7 @@ def _blocks(xp: ModuleType, device: int, count: int, threads: int) -> int:
 
 def attribute(array: Array, name: str) -> int:
     """Return an attribute of the array's device, by its name in CuPy."""
-    return _attributes(namespace(array), array.device.id)[name]
+    return _attributes(namespace(array), array.data.device_id)[name]
 
 
 @cache
@@ -206,7 +209,7 @@ def units_of(width: int, array: Array, packed: bool) -> int:
 
 def over_rows(array: Array, units: int, rows: int, widest: int = WIDEST) -> tuple[tuple[int, int], tuple[int, int]]:
     """Grid and block for `rows` of so many units; a thread has one unit, and may have several rows."""
-    return _over_rows(namespace(array), array.device.id, units, rows, widest)
+    return _over_rows(namespace(array), array.data.device_id, units, rows, widest)
 
 
 @lru_cache(maxsize=4096)

@@ -8,11 +8,12 @@ import math
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from mpitrain.array import Array
 from mpitrain.nn.initialise import ones, zeros
 from mpitrain.nn.layer import Buffer, Call, Layer, Parameter, Reduce, Transfer
 from mpitrain.ops import batch_norm as ops
-from mpitrain.ops.matmul import as_rows
 
 
 class Kept(NamedTuple):
@@ -52,18 +53,18 @@ class BatchNorm(Layer):
         return 5 * math.prod(y_shape)  # a subtraction, a square and two sums for the moments, and a multiply-add
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
-        rows, running = as_rows(x), ops.Running(self.running["mean"], self.running["variance"])
+        rows, running = ops.as_taken(x), ops.Running(self.running["mean"], self.running["variance"])
         count, reduce = None, self._reduce(call)
         if call.training:
             sums = ops.column_sums(rows)
             if reduce is not None:
                 sums = reduce(sums)
             by = ops.moments(sums, self.epsilon, None if call.recomputing else running, self.momentum)
-            count = sums[:1]
+            count = sums[:1] if isinstance(sums, np.ndarray) else sums  # a kernel reads its first number
         else:
             by = ops.running_moments(running, self.epsilon)
         y = ops.normalise(rows, by, self.values["gain"], self.values["bias"])
-        return y.reshape(x.shape), Kept(x, by, count, reduce)
+        return y if rows is x else y.reshape(x.shape), Kept(x, by, count, reduce)
 
     def _reduce(self, call: Call) -> Reduce | None:
         """How to sum over the ranks whose rows are normalised together, if they are several."""
@@ -72,7 +73,7 @@ class BatchNorm(Layer):
     def prepare_backward(self, context: Kept, dy: Array) -> tuple[Any, Array]:
         """Sum the gradient over the rows."""
         if context.sums is None:
-            context = context._replace(sums=ops.slope_sums(as_rows(context.x), as_rows(dy), context.by))
+            context = Kept(*context[:-1], ops.slope_sums(ops.as_taken(context.x), ops.as_taken(dy), context.by))
         return context, dy
 
     def backward_weights(self, context: Kept, dy: Array, accumulate: bool = False) -> None:
@@ -84,9 +85,9 @@ class BatchNorm(Layer):
         if context.rows is not None and context.reduce is not None:
             # Into memory of its own: a half that was put off may still want this rank's.
             sums = context.reduce(sums.reshape(-1).copy()).reshape(sums.shape)
-        rows = as_rows(context.x), as_rows(dy)
+        rows = ops.as_taken(context.x), ops.as_taken(dy)
         dx = ops.gradient(*rows, context.by, self.values["gain"], sums, context.rows)
-        return dx.reshape(dy.shape)
+        return dx if rows[0].shape == dy.shape else dx.reshape(dy.shape)
 
 
 class SyncBatchNorm(BatchNorm):

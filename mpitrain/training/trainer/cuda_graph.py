@@ -103,6 +103,7 @@ class GraphedPasses(Passes):
                 return replica.loss(output, batch, scale)
             return _masked_loss(replica, output, batch, given.scale)
 
+        assert call.samples is not None
         replica.terms.begin()
         inputs, call = partial(replica.place, batch.inputs), call._replace(mask=batch.mask)
         microbatch = Microbatch(len(batch.targets), inputs, call, loss, lambda part, back: None, None, accumulate)
