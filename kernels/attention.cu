@@ -160,12 +160,16 @@ __device__ void backward(Backward<T> arrays, Shape shape, float *room) {
     }
 }
 
+// The blocks for which a multiprocessor keeps registers. Half types come here only with heads so wide, or on devices so
+// old, that shared memory holds no more than three.
+#define BLOCKS(T) (sizeof(T) == 2 ? 3 : 4)
+
 #define ATTENTION(DTYPE, T, WIDTH, OWN)                                                                            \
-    ENTRY(attention_forward_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 4))(FORWARD(T)) {                   \
+    ENTRY(attention_forward_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, BLOCKS(T)))(FORWARD(T)) {           \
         extern __shared__ __align__(16) float room[];                                                              \
         forward<WIDTH, OWN>(FORWARD_ARGUMENTS(T), room);                                                           \
     }                                                                                                              \
-    ENTRY(attention_queries_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, 4))(BACKWARD(T)) {                  \
+    ENTRY(attention_queries_##WIDTH##_##DTYPE, __launch_bounds__(WARPS *LANES, BLOCKS(T)))(BACKWARD(T)) {          \
         extern __shared__ __align__(16) float room[];                                                              \
         backward<false, WIDTH, OWN>(BACKWARD_ARGUMENTS(T), room);                                                  \
     }                                                                                                              \

@@ -23,6 +23,7 @@ template <int WIDTH, typename T>
 __device__ void load(Tile<WIDTH> tile, int rows, Rows<const T> head, int first, float factor = 1) {
     constexpr int N = Pack<T>::length;
     if (head.in_packs()) {
+#pragma unroll 1  // unrolled, these loops make the forward spill registers
         for (int i = threadIdx.x; i < rows * (WIDTH / N); i += WARPS * LANES) {
             const int row = i / (WIDTH / N), column = i % (WIDTH / N) * N;
             const bool there = head.has(first + row, column);
@@ -34,7 +35,7 @@ __device__ void load(Tile<WIDTH> tile, int rows, Rows<const T> head, int first, 
                 tile.numbers[row * tile.ROW + column + n] = there ? widen(pack.numbers[n]) * factor : 0;
         }
     } else {
-#pragma unroll 1  // unrolled, this rare case would take registers from all
+#pragma unroll 1
         for (int i = threadIdx.x; i < rows * WIDTH; i += WARPS * LANES) {
             const int row = i / WIDTH, column = i % WIDTH;
             const bool there = head.has(first + row, column);
