@@ -70,4 +70,4 @@ def test_parts_of_a_batch(monkeypatch):
     monkeypatch.setattr(columns, "DEVICE_SCRATCH", 2 * 16 * 27)
     parts = [(images, matrix.get()) for images, matrix in columns.columns(guarded(x).array, window)]
     assert [images for images, _ in parts] == [slice(0, 2), slice(2, 4), slice(4, 5)]
-    np.testing.assert_array_equal(np.concatenate([matrix for _, matrix in parts], axis=1), expected)
+    np.testing.assert_array_equal(np.concatenate([matrix for _, matrix in parts], axis=0), expected)
