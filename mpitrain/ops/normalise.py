@@ -26,7 +26,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
 from mpitrain.ops.cast import wide_type
-from mpitrain.ops.launch import NULL, in_packs, launch, type_name, units_of
+from mpitrain.ops.launch import NULL, in_packs, int32s, launch, type_name, units_of
 
 FILE = "layer_norm.cu"
 TILE = 1 << 17  # elements: with the scratch, a second-level cache of float32; half as many take a tenth longer
@@ -156,7 +156,7 @@ def partial_sums_on_device(x: Array, mean: Array | None, rstd: Array, width: int
     tiles = -(-units_of(width, x, packs) // 32)
     parts = max(1, min(-(-plan.rows // ROWS_OF_BLOCK), MOST_BLOCKS // tiles, MOST_PARTS))
     partial = xp.empty((parts, 2, width), plan.wide)
-    args = (x, _or_null(mean), rstd, dy, partial, *plan.sizes, np.int32(packs))
+    args = (x, _or_null(mean), rstd, dy, partial, *plan.sizes, *int32s(packs))
     launch(xp, FILE, f"layer_norm_sums_{type_name(x.dtype)}", (tiles, parts), 256, args)
     return partial
 
@@ -167,7 +167,7 @@ def join_sums(partial: Array, dgain: Array | None, dbias: Array | None, adds: tu
         return
     parts, _, width = partial.shape
     partial = partial.astype(wide_type(some.dtype), copy=False)
-    args = (partial, _or_null(dgain), _or_null(dbias), *map(np.int32, (*adds, parts, width)))
+    args = (partial, _or_null(dgain), _or_null(dbias), *int32s(*adds, parts, width))
     launch(namespace(some), FILE, f"layer_norm_join_{type_name(some.dtype)}", (-(-width // 256), 2), 256, args)
 
 
@@ -190,7 +190,7 @@ class _Plan(NamedTuple):
 
     rows: int
     wide: np.dtype[Any]
-    sizes: tuple[np.integer[Any], ...]  # the kernels' `Rows`
+    sizes: tuple[Any, ...]  # the kernels' `Rows`
     divisor: int  # of the width and the strides
     blocks: int
     threads: int
@@ -204,14 +204,15 @@ def _plan(shape: tuple[int, ...], dtype: np.dtype[Any], width: int, *strides: tu
     if len(shape) == 2:
         group, steps = 1, [width, width]
     else:
-        group, steps = shape[2] * shape[3] // width, [own[1] // dtype.itemsize for own in strides]
+        axis = 1 if shape[1] > 1 else 0  # an axis of length 1 may have any stride
+        group, steps = shape[2] * shape[3] // width, [own[axis] // dtype.itemsize for own in strides]
     held = HELD // wide.itemsize
     if width <= 32 * held:
         of_row, blocks, threads = 32, -(-rows // WARPS), 32 * WARPS
     else:
         of_row = threads = min(MOST_THREADS, -(-width // (32 * held)) * 32)
         blocks = rows
-    sizes = (np.int64(rows), *map(np.int32, (width, group, *steps)))
+    sizes = (np.int64(rows), *int32s(width, group, *steps))
     return _Plan(rows, wide, sizes, math.gcd(width, *steps), blocks, threads, np.int32(of_row))
 
 
