@@ -57,6 +57,16 @@ def close(found, expected, tolerance):
     np.testing.assert_allclose(found, expected, rtol=tolerance, atol=tolerance * np.abs(expected).max(initial=1))
 
 
+@pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.parametrize("adds", [(True, False), (False, True)])
+def test_sums_are_stored_or_added(dtype, adds):
+    sums, before = np.random.default_rng(0).integers(-50, 50, (2, 2, 259)).astype(float)
+    bias, gain = (guarded(row.astype(dtype_of(dtype))) for row in before)
+    batch_norm.store_sums(guarded(sums).array, bias.array, gain.array, adds)
+    found = np.array([bias.numbers(), gain.numbers()], float)
+    np.testing.assert_array_equal(found, sums + before * np.array(adds)[:, None])
+
+
 def test_a_large_mean_leaves_the_variance():
     """Of float32 numbers beside which the deviation is small; their squares in float32 would lose it."""
     x = (np.random.default_rng(0).standard_normal((500, 5)) + 1e4).astype(np.float32)
