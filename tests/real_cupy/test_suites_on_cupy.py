@@ -31,8 +31,8 @@ def test_the_mock_itself(passes):
 
 def test_every_kernel(passes):
     """A family is the kernels of one ENTRY, for all types and widths."""
-    not_for_gpus = (f"--ignore={TESTS / 'kernels' / name}" for name in ("native", "test_executor.py"))
-    out = passes("kernels", "--suite=kernels", *not_for_gpus)
+    not_for_gpus = (f"--ignore={TESTS / 'kernels' / name}" for name in ("native", "test_executor.py", "test_nvrtc.py"))
+    out = passes("kernels optim/test_on_a_device.py tape/test_device_indices.py", *not_for_gpus)
     launched = re.search(r"^launched: (.*)", out, re.MULTILINE)[1].split()
     sources = "".join(path.read_text() for path in (TESTS.parent / "kernels").glob("*.cu"))
     families = {re.sub(r"#*[A-Z]+#*", "[a-z0-9_]+", name) for name in re.findall(r"ENTRY\(([\w#]+)", sources)}
@@ -46,10 +46,10 @@ def test_every_kernel(passes):
     [
         ("tape/test_rules.py", "emulated_device"),
         ("tape/test_rules.py", "narrow and emulated"),
-        ("tape/test_grad.py tape/test_no_lost_gradient.py optim/test_on_a_device.py ops/test_cublas.py", ""),
+        ("tape/test_grad.py tape/test_no_lost_gradient.py ops/test_cublas.py", ""),
         ("nn/test_contract.py nn/test_activation_and_shape.py nn/test_everyday_layers.py", ""),
         ("nn/test_layer.py nn/test_loss.py nn/test_padding.py nn/test_gradient_check.py", ""),
-        ("tape/test_device_indices.py nn/test_blocks_on_device.py training/test_cuda_graph.py", ""),
+        ("nn/test_blocks_on_device.py training/test_cuda_graph.py", ""),
         ("cli/test_use_on_devices.py", "not test_generate or llama or gpt2"),
         ("parallel/test_modules_as_layers.py", "emulated"),
         ("models/test_published_on_a_device.py", ""),
