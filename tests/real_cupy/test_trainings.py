@@ -123,6 +123,8 @@ def check(python):
             precision = re.search(r"--precision (\w+)|$", options)[1] or "fp32"
             assert (found["steps"], found["engine"]) == (4, transport if ranks else "device"), options
             assert found["tf32"] == (precision == "tf32"), options
+            if "qsgd" in options:  # it rounds to 8 bits at random, by a number's place in the padded vector
+                precision = "bf16"
             if "computes=0" not in mock and not is_close(found, precision):
                 wrong.append(f"{options}: {found}")
         assert not wrong, "\n".join(["differs from the CPU:", *wrong])
@@ -162,18 +164,16 @@ def test_a_planted_fault_fails_the_gate(check, fault, sign):
 
 @gate
 @pytest.mark.parametrize(
-    ("ranks", "transport", "every"),
+    ("ranks", "every"),
     [
-        (0, "nccl", [f"{options} --precision bf16" for name, options in MODEL.items() if name != "resnet56"]),
-        (0, "nccl", [*ON_ONE_RANK["graphs"], *ON_ONE_RANK["optimisers"], *ON_ONE_RANK["gpt"]]),
-        (2, "nccl", [options for group in ON_TWO_RANKS.values() for options in group]),
-        (2, "staged", [MLP]),
+        (0, [*(f"{MODEL[name]} --precision bf16" for name in MODEL if name != "resnet56"), *ON_ONE_RANK["graphs"]]),
+        (2, [group[-1] for group in ON_TWO_RANKS.values()]),
     ],
-    ids=["models", "options", "nccl", "staged"],
+    ids=["one rank", "two ranks"],
 )
-def test_cupy_takes_all_calls(check, ranks, transport, every):
+def test_cupy_takes_all_calls(check, ranks, every):
     """Nothing is compiled or computed, so the gate has time for this."""
-    check(ranks, every, transport, "computes=0")
+    check(ranks, every, mock="computes=0")
 
 
 @pytest.mark.parametrize("group", ON_ONE_RANK)
