@@ -154,6 +154,7 @@ def test_records_tell_when(worlds, transport):
     assert [event for event in heard if event.operation.count == 100] == [work.event for work in works]
 
 
+@pytest.mark.emulated_only
 def test_nccl_s_stand_in_looks_at_both_sides(worlds):
     """Neighbours that mean different things by a message."""
     from mpitrain.engines.devices.emulated_nccl import NcclError
