@@ -1,5 +1,7 @@
 // A vector in another type, rounded to nearest, ties to even; what is too large becomes infinite. As many elements at a
 // time as are 16 bytes in the wider of the two types. From double to a half type it goes by float, and so rounds twice.
+//
+// And the sum of two vectors, for residual connections: CuPy's own takes the host twice as long to launch.
 
 #include "entry.cuh"
 #include "flat.cuh"
@@ -36,3 +38,27 @@ CAST(bfloat16_float64, __nv_bfloat16, double)
 CAST(float64_float32, double, float)
 CAST(float64_float16, double, __half)
 CAST(float64_bfloat16, double, __nv_bfloat16)
+
+template <typename T>
+struct Add {
+    const T *a, *b;
+    T *out;
+
+    template <int N>
+    __device__ __forceinline__ void at(long long i) const {
+        const Group<T, N> first = read<N>(a, i), second = read<N>(b, i);
+        Group<T, N> sum;
+        for (int k = 0; k < N; ++k)
+            sum[k] = narrow<T>(widen(first[k]) + widen(second[k]));
+        write<N>(out, i, sum);
+    }
+};
+
+#define ADD(NAME, T)                                                                                       \
+    ENTRY(add_##NAME)(const T *a, const T *b, T *out, long long count) {                                   \
+        constexpr int N = Pack<T>::length;                                                                 \
+        walk_all<N>(Add<T>{a, b, out}, fits<N>(a) && fits<N>(b) && fits<N>(out), count);                   \
+    }
+ADD(float32, float)
+ADD(float16, __half)
+ADD(bfloat16, __nv_bfloat16)

@@ -33,13 +33,13 @@ from mpitrain.ops.matmul import as_rows
 CHUNK_BYTES = 128 << 20
 """The most bytes of logits in one chunk. Each chunk reads all of the head's weight, so smaller ones are slower."""
 
-DEVICE_FACTOR = 4
+DEVICE_FACTOR = 8
 """Chunks on a device are so many times larger. There each costs launches, and a pass over the head's gradient."""
 
 TILE_BYTES = 4 << 20
 """The most bytes of logits that a `SoftCap` takes at a time. It makes several arrays of that size."""
 
-DEVICE_TILES = 8
+DEVICE_TILES = 16
 """On a device a `SoftCap` takes a whole chunk in so many parts instead."""
 
 LEAST_VOCABULARY = 1000

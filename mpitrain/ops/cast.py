@@ -10,7 +10,7 @@ import numpy as np
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.native import compiled
-from mpitrain.ops.launch import PACK, THREADS, blocks, launch, type_name
+from mpitrain.ops.launch import PACK, THREADS, blocks, int64s, launch, type_name
 
 TILE = 1 << 14  # elements that go from float64 to float32 at a time
 
@@ -80,10 +80,19 @@ def cast(x: Array, out: Array) -> Array:
 
 def add(a: Array, b: Array, out: Array) -> Array:
     """Set out = a + b, and return it. `out` may be a or b."""
-    if (kernels := compiled(a, b, out)) and a.shape == b.shape == out.shape:
-        kernels.add(a.ravel(), b.ravel(), out.ravel())
+    if (xp := namespace(out)) is np:
+        if (kernels := compiled(a, b, out)) and a.shape == b.shape == out.shape:
+            kernels.add(a.ravel(), b.ravel(), out.ravel())
+            return out
+    elif (
+        (a.dtype, a.shape, a.strides) == (b.dtype, b.shape, b.strides) == (out.dtype, out.shape, out.strides)
+        and out.flags.c_contiguous
+        and (name := type_name(out.dtype)) in ("float32", "float16", "bfloat16")
+    ):
+        grid = blocks(out, -(-out.nbytes // PACK))
+        launch(xp, "cast.cu", f"add_{name}", grid, THREADS, (a, b, out, *int64s(out.size)))
         return out
-    return namespace(out).add(a, b, out=out)
+    return xp.add(a, b, out=out)
 
 
 def add_up(part: Array, total: Array, first: bool) -> None:

@@ -1,10 +1,12 @@
 """Casts on the device and on the host: the same bits, and those that IEEE 754 wants."""
 
+import ml_dtypes
 import numpy as np
 import pytest
 from guarded_arrays import DTYPES, SEEDS, dtype_of, guarded, thread_order, unwritten
 
-from mpitrain.ops.cast import cast
+from mpitrain import emulated as xp
+from mpitrain.ops.cast import add, cast
 
 pytestmark = pytest.mark.kernels
 
@@ -60,3 +62,11 @@ def test_any_shape_but_one():
     with pytest.raises(ValueError) as error:
         cast(x.T, np.empty((3, 2), np.float32))
     assert str(error.value) == "a cast needs contiguous arrays, found strides (8, 24) and (8, 4)"
+
+
+@pytest.mark.parametrize("dtype", [np.float32, np.float16, ml_dtypes.bfloat16, np.float64])
+@pytest.mark.parametrize(("start", "count"), [(0, 0), (0, 1003), (1, 37)])
+def test_a_sum_has_the_bits_of_numpys(dtype, start, count):
+    a, b = np.random.default_rng(0).standard_normal((2, start + count)).astype(dtype)
+    first, second = xp.asarray(a)[start:], xp.asarray(b)[start:]
+    np.testing.assert_array_equal(add(first, second, first).get(), (a + b)[start:])

@@ -77,7 +77,7 @@ TEXT = Batch(IDS[:, :-1].copy(), IDS[:, 1:].copy())
     ],
 )
 def test_graphs_have_the_bits_of_plain_steps(monkeypatch, network, task, batch, options):
-    monkeypatch.setattr(logits, "CHUNK_BYTES", 50)
+    monkeypatch.setattr(logits, "CHUNK_BYTES", 25)
     found, expected = (trained(network, task, batch, graphs=graphs, **options) for graphs in (True, False))
     np.testing.assert_array_equal(found[0], expected[0])
     np.testing.assert_array_equal(found[1], expected[1])
