@@ -117,6 +117,13 @@ def get_current_stream() -> Stream:
 class MemoryPool:
     """Another pool than the default one; here all memory is the process's."""
 
+    def __init__(self, allocator: Any = None):
+        """Take no notice of the `allocator`."""
+
+    def total_bytes(self) -> int:
+        """Return 0: it holds no memory."""
+        return 0
+
     def malloc(self, size: int) -> None:
         """For `using_allocator`."""
 
@@ -140,6 +147,7 @@ def _properties(device: int) -> dict[str, Any]:
 
 runtime = SimpleNamespace(
     getDevice=lambda: 0,
+    memGetInfo=lambda: (1 << 30, 1 << 30),
     getDeviceCount=lambda: 1,
     getDeviceProperties=_properties,
     driverGetVersion=lambda: 0,

@@ -102,21 +102,21 @@ def product(a: Array, b: Array, out: Array, accumulate: bool, scale: float = 1.0
                 product(a[:, part], b[part], out, accumulate or number > 0, scale)
 
 
-def product_of_rows(
-    a: Array, b: Array, out: Array, turned: tuple[bool, bool], accumulate: bool, scale: float = 1.0,
+def rows_product(
+    a: Array, b: Array, out: Array, transposed: tuple[bool, bool], accumulate: bool, scale: float = 1.0,
     columns: tuple[Span, Span, Span] = (None, None, None),
 ) -> None:  # fmt: skip
     """Do the `product` of three arrays as matrices, with one row for each index of all axes but the last.
 
-    Of each only some `columns` are taken, and then a and b may be `turned`, that is, transposed. No view is made for
+    Of each only some `columns` are taken, and then a and b may be `transposed`. No view is made for
     that, since CuPy takes as long for one as for half a launch.
     """
     described = (a.shape, a.strides, a.dtype), (b.shape, b.strides, b.dtype), (out.shape, out.strides, out.dtype)
-    if (gemm := _plan_of_rows(described, turned, columns)) is not None:
+    if (gemm := _plan_of_rows(described, transposed, columns)) is not None:
         _blas(namespace(out)).gemm(gemm, b, a, out, scale, accumulate)
         return
     a, b, out = (matrix_of(x, own) for x, own in zip((a, b, out), columns, strict=True))
-    product(a.T if turned[0] else a, b.T if turned[1] else b, out, accumulate, scale)
+    product(a.T if transposed[0] else a, b.T if transposed[1] else b, out, accumulate, scale)
 
 
 def matrix_of(x: Array, columns: Span) -> Array:
@@ -127,14 +127,14 @@ def matrix_of(x: Array, columns: Span) -> Array:
 
 @lru_cache(maxsize=4096)
 def _plan_of_rows(
-    described: tuple[Described, ...], turned: tuple[bool, bool], columns: tuple[Span, ...]
+    described: tuple[Described, ...], transposed: tuple[bool, bool], columns: tuple[Span, ...]
 ) -> Gemm | None:
-    """Return the one call for a `product_of_rows`; None if it needs views."""
+    """Return the one call for a `rows_product`; None if it needs views."""
     matrices, offsets = [], []
-    for (shape, strides, dtype), is_turned, own in zip(described, (*turned, False), columns, strict=True):
+    for (shape, strides, dtype), is_transposed, own in zip(described, (*transposed, False), columns, strict=True):
         if len(shape) < 2 or any(strides[at] != shape[at + 1] * strides[at + 1] for at in range(len(shape) - 2)):
             return None
-        (start, stop), order = own or (0, shape[-1]), -1 if is_turned else 1
+        (start, stop), order = own or (0, shape[-1]), -1 if is_transposed else 1
         matrices.append(((math.prod(shape[:-1]), stop - start)[::order], strides[-2:][::order], dtype))
         offsets.append(start * strides[-1])
     if not isinstance(plan := _plan(*matrices), Gemm):

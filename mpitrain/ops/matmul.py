@@ -39,6 +39,11 @@ def as_rows(x: Array) -> Array:
     return rows if rows.flags.c_contiguous else np.ascontiguousarray(rows)
 
 
+def host_rows(x: Array) -> Array:
+    """Return `as_rows(x)` on the host, where the bits of a sum depend on gaps. A device takes `x` as it is."""
+    return as_rows(x) if isinstance(x, np.ndarray) else x
+
+
 def empty_aligned(shape: tuple[int, ...], like: Array) -> Array:
     """Return a new array of the type and device of `like`. On a device each row begins on 16 bytes, after a gap."""
     xp, width = namespace(like), shape[-1]
@@ -87,21 +92,23 @@ def matmul(a: Array, b: Array, out: Array, accumulate: bool = False, reproducibl
 
 
 def rows_product(
-    a: Array, b: Array, out: Array, turned: tuple[bool, bool] = (False, False), accumulate: bool = False,
+    a: Array, b: Array, out: Array, transposed: tuple[bool, bool] = (False, False), accumulate: bool = False,
     scale: float = 1.0, columns: tuple[Span, Span, Span] = (None, None, None),
 ) -> None:  # fmt: skip
     """Do `matmul` with the rows of three arrays (..., width) as matrices. `out` must have evenly spaced rows.
 
     Args:
-        turned: Whether a, and whether b, is transposed then.
+        transposed: Whether a, and whether b, is transposed then.
         scale: A factor of the product, if it is not added.
         columns: For each array, the only columns that are taken.
     """
     if not isinstance(out, np.ndarray):
-        cublas.product_of_rows(a, b, out, turned, accumulate, scale, columns)
+        cublas.rows_product(a, b, out, transposed, accumulate, scale, columns)
         return
-    a, b = (cublas.matrix_of(x if x.ndim == 2 else as_rows(x), own) for x, own in zip((a, b), columns, strict=False))
-    out = matmul(a.T if turned[0] else a, b.T if turned[1] else b, cublas.matrix_of(out, columns[2]), accumulate)
+    a, b = cublas.matrix_of(a, columns[0]), cublas.matrix_of(b, columns[1])
+    out = matmul(
+        a.T if transposed[0] else a, b.T if transposed[1] else b, cublas.matrix_of(out, columns[2]), accumulate
+    )
     if scale != 1:
         out *= scale
 
@@ -198,12 +205,15 @@ PARTS = 256  # sums that the first launch leaves for each column, at most
 
 
 def row_sum(matrix: Array, out: Array, accumulate: bool = False) -> None:
-    """out = the sum over the rows of `matrix` (..., width), or out += that. Half types are summed in float32."""
+    """out = the sum over the rows of `matrix`, or out += that. It is as `host_rows` returns it.
+
+    Half types are summed in float32.
+    """
     xp = namespace(matrix)
     if xp is not np:
         _on_gpu(matrix, out, accumulate)
         return
-    matrix = widened(matrix if matrix.ndim == 2 else as_rows(matrix))
+    matrix = widened(matrix)
     if kernels := compiled(matrix):
         sums = np.empty((1, matrix.shape[1]))
         kernels.column_sums(matrix, None, None, sums)

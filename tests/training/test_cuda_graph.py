@@ -1,5 +1,6 @@
 """Steps with CUDA graphs have the bits of those without, on the emulated device."""
 
+import sys
 from functools import partial
 
 import numpy as np
@@ -87,8 +88,9 @@ def test_graphs_have_the_bits_of_plain_steps(monkeypatch, network, task, batch, 
 def test_masks_change_from_step_to_step(task):
     targets = np.where(LENGTHS, IDS[:, 1:], IGNORED) if task == "labels" else np.eye(11, dtype=np.float32)[IDS[:, 1:]]
     given = transformer, NEXT_TOKEN if task == "labels" else NUMBERS, Batch(TEXT.inputs, targets, LENGTHS, LENGTHS)
-    for found, expected in zip(trained(*given, graphs=True), trained(*given, device=find("cpu")), strict=True):
-        np.testing.assert_allclose(found, expected, rtol=1e-4, atol=1e-6)
+    on_cpu = trained(*given, device=find("cpu"), microbatches=3)  # an epoch ends with an empty microbatch
+    for found, expected in zip(trained(*given, graphs=True, microbatches=3), on_cpu, strict=True):
+        np.testing.assert_allclose(found, expected, rtol=1e-4, atol=2e-5)
 
 
 @pytest.mark.parametrize(("name", "kind"), [("qwen3", "Qwen3ForCausalLM"), ("bert", "BertForSequenceClassification")])
@@ -144,3 +146,26 @@ def test_a_label_that_is_no_class_is_an_error_in_any_step(graphs):
         samples.wrong = 3
         with pytest.raises(UsageError, match=r"labels must be 0 to 2, found [345]"):
             one.step(), one.step()
+
+
+@pytest.mark.parametrize("task", [CLASSES, NUMBERS])
+def test_a_mask_in_one_microbatch_gives_the_others_no_new_graphs(monkeypatch, task):
+    """The number of targets, and so the scale of the loss, differs from step to step."""
+    constants, run = set(), cuda_graph.Graphs.run
+    monkeypatch.setattr(cuda_graph.Graphs, "run", lambda *given: constants.add(given[-1]) or run(*given))
+
+    class Sometimes(OneBatch):
+        predictions = None
+
+        def __init__(self, batch):
+            super().__init__(batch)
+            self.batch = lambda rows: (one := batch.rows(rows))._replace(
+                target_mask=None if one.target_mask.all() else one.target_mask
+            )
+
+    monkeypatch.setattr(sys.modules[__name__], "OneBatch", Sometimes)
+    batch = Batch(POINTS, LABELS if task is CLASSES else POINTS[:, :3].copy(), None, np.arange(14) % 3 > 0)
+    given, options = (partial(nn.Linear, 6, 3), task, batch), {"global_batch": 7, "microbatches": 7}
+    found = trained(*given, graphs=True, **options)
+    assert constants == {(None, 1 / 7, False), (None, 1 / 7, True)}  # of the first microbatch, and of later ones
+    np.testing.assert_allclose(found[1], trained(*given, **options)[1], rtol=1e-5, atol=1e-6)

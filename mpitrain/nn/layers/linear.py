@@ -13,7 +13,7 @@ from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
 from mpitrain.nn.layers.lora import Adapter
 from mpitrain.nn.notes import as_stored, kept_for_weight, notes_on
 from mpitrain.ops.bias_activation import activation_backward, bias_activation, check_activation, keeps_slope
-from mpitrain.ops.matmul import as_rows, empty_aligned, linear, rows_product
+from mpitrain.ops.matmul import as_rows, empty_aligned, host_rows, linear, rows_product
 
 
 class Linear(Layer):
@@ -91,7 +91,7 @@ class Linear(Layer):
 
     def backward_input(self, context: Any, dy: Array) -> Array:
         dx = empty(context[0].shape, dy.dtype, namespace(dy))
-        dz = self._before_activation(context[1], dy)
+        dz = host_rows(self._before_activation(context[1], dy))
         rows_product(dz, as_stored(self, "weight"), dx, (False, not self.transposed))
         if self.adapter is not None:
             self.adapter.add_input_gradient(self, context[0], dz, dx)
@@ -104,23 +104,25 @@ class Linear(Layer):
 
     def _prepared_input(self, kept: Any, dz: Array) -> Any:
         """Return what was `kept` of the input, with the adapter's work that both halves of the backward share."""
-        return kept if self.adapter is None else self.adapter.prepared(self, kept, dz)
+        return kept if self.adapter is None else self.adapter.prepared(self, kept, host_rows(dz))
 
     def _store_weight_gradient(self, kept: Any, dz: Array, accumulate: bool) -> None:
         if "weight" not in notes_on(self).frozen:
             x = kept if self.adapter is None else kept.x
             a, b = (dz, x) if self.transposed else (x, dz)
-            rows_product(a, b, self.gradients["weight"], (True, False), self.adds("weight", accumulate))
+            rows_product(
+                host_rows(a), host_rows(b), self.gradients["weight"], (True, False), self.adds("weight", accumulate)
+            )
         if self.adapter is not None:
-            self.adapter.store_gradients(self, kept, dz, accumulate)
+            self.adapter.store_gradients(self, kept, host_rows(dz), accumulate)
 
     def _store_bias_gradient(self, dz: Array, accumulate: bool) -> None:
         if self.bias and "bias" not in notes_on(self).frozen:
-            take_row_sum(self.gradients["bias"], dz, self.adds("bias", accumulate))
+            take_row_sum(self.gradients["bias"], host_rows(dz), self.adds("bias", accumulate))
 
     def _product(self, x: Array, out: Array) -> Any:
         """Write x times the weight into `out`, with the adapter's share. Return what the backward needs."""
-        rows_product(x, as_stored(self, "weight"), out, (False, self.transposed))
+        rows_product(host_rows(x), as_stored(self, "weight"), out, (False, self.transposed))
         return kept_for_weight(self, x) if self.adapter is None else self.adapter.add_forward(self, x, out)
 
     def _weight(self) -> Array:

@@ -25,7 +25,7 @@ from mpitrain.nn.container import joined, leaves
 from mpitrain.nn.initialise import uniform, zeros
 from mpitrain.nn.layer import Cut, Layer, Parameter
 from mpitrain.ops.cublas import Span
-from mpitrain.ops.matmul import rows_product
+from mpitrain.ops.matmul import host_rows, rows_product
 
 A, B = "lora_a", "lora_b"
 """The names of an adapter's parameters, beside the `weight` that they adapt."""
@@ -103,7 +103,7 @@ class Adapter(NamedTuple):
         """Add the adapter's share to the `product` of `x` and the weight."""
         a, b = layer.values[A], layer.values[B]
         thin = empty((math.prod(x.shape[:-1]), a.shape[1]), x.dtype, namespace(x))
-        rows_product(x, a, thin, scale=self.scale)
+        rows_product(host_rows(x), a, thin, scale=self.scale)
         for in_weight, in_a, in_b in _spans(self, product.shape[-1]):
             rows_product(thin, b, product, accumulate=True, columns=(in_a, in_b, in_weight))
         return AdaptedInput(x, thin)
@@ -124,7 +124,7 @@ class Adapter(NamedTuple):
     def store_gradients(self, layer: Layer, kept: AdaptedInput, dy: Array, accumulate: bool) -> None:
         """Compute the gradients of A and B, given the gradient `dy` of the product."""
         x, thin, thin_gradient = self.prepared(layer, kept, dy)
-        rows_product(x, thin_gradient, layer.gradients[A], (True, False), layer.adds(A, accumulate))
+        rows_product(host_rows(x), thin_gradient, layer.gradients[A], (True, False), layer.adds(A, accumulate))
         db, adds = layer.gradients[B], layer.adds(B, accumulate)
         for in_weight, in_a, in_b in _spans(self, dy.shape[-1]):
             rows_product(thin, dy, db, (True, False), adds, columns=(in_a, in_weight, in_b))

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array, namespace
-from mpitrain.data.samples.batch import Batch
+from mpitrain.data.samples.batch import Batch, count_targets
 from mpitrain.device import Device
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Call
@@ -39,7 +39,7 @@ class Given(NamedTuple):
 
     Attributes:
         counters: The step and the samples; see `counters_on_device`.
-        scale: With a mask of the targets, the factor of the loss's gradient, float64 (1,). Else None.
+        scale: If targets may be masked, the factor of the loss's gradient, float64 (1,). Else None.
     """
 
     batch: Batch
@@ -67,7 +67,8 @@ class GraphedPasses(Passes):
             batch, (samples, counts) = batches.take(step, number), batches.dealt(step, number)
             if batch.targets.dtype.names:
                 raise UsageError("graphs: expected batches with one array of targets; omit graphs")
-            is_masked, accumulate = batch.target_mask is not None, self.gradients.accumulate(number)
+            is_masked = not batches.fixed and _has_masked_scale(batch, counted, batches.predictions)
+            accumulate = self.gradients.accumulate(number)
             given = Given(batch, np.append(step, samples).astype(np.int64), np.array([scale]) if is_masked else None)
             call = Call(True, self.options.seed, step, samples, counts=counts, sample_weight=weight)
             work = partial(self._pass, call, scale, accumulate)
@@ -99,8 +100,8 @@ class GraphedPasses(Passes):
                 scored = replica.loss(output, batch, scale if given.scale is None else given.scale)
                 self._classes = output.shape[-1]
                 return scored
-            if given.scale is None:
-                return replica.loss(output, batch, scale)
+            if given.scale is None or not batch.targets.size:
+                return replica.loss(output, batch._replace(target_mask=None), scale)
             return _masked_loss(replica, output, batch, given.scale)
 
         assert call.samples is not None
@@ -111,13 +112,20 @@ class GraphedPasses(Passes):
             return self.partition.stage.run([microbatch], lambda *sums: None), replica.terms.summands
 
 
+def _has_masked_scale(batch: Batch, counted: Totals, predictions: int | None) -> bool:
+    """Return whether the scale of a microbatch's loss depends on a mask: its own, or that of another in its step."""
+    if batch.target_mask is not None or not len(batch.targets):
+        return True
+    return count_targets(batch, predictions) * counted.samples != counted.targets * len(batch.targets)
+
+
 def _masked_loss(replica: Replica, output: Any, batch: Batch, scale: Array) -> Scored:
     """Return the loss of the predictions that count, in arrays whose shapes do not depend on the mask.
 
     The first prediction that counts takes the place of each that does not. Its share of the sums is then subtracted.
     """
-    xp, counted, (outputs, nested) = namespace(scale), batch.target_mask, flattened(output)
-    assert counted is not None
+    xp, (outputs, nested) = namespace(scale), flattened(output)
+    counted = xp.ones(len(batch.targets), bool) if batch.target_mask is None else batch.target_mask
     for one in outputs:
         check_outputs(one.shape, counted)
     *rows, targets = (one.reshape(counted.size, *one.shape[counted.ndim :]) for one in (*outputs, batch.targets))
@@ -150,8 +158,21 @@ class Graphs:
 
     def __init__(self, device: Device):
         self._device = device
-        self._pool, self._stream = device.xp.cuda.MemoryPool(), device.xp.cuda.Stream(non_blocking=True)
-        self._recorded: dict[Any, Recorded | None] = {}
+        self._stream = device.xp.cuda.Stream(non_blocking=True)
+        self._recorded: dict[Any, Recorded | None] = {}  # the one that was used longest ago comes first
+        self._forget()
+
+    def _forget(self) -> None:
+        """Drop all graphs and their memory. Each is recorded again when it is needed."""
+        self._recorded = dict.fromkeys(self._recorded)
+        # A pool that runs out of memory frees its unused blocks, on which recorded graphs still work. So keep them.
+        cuda, blocks = self._device.xp.cuda, list[Any]()
+
+        def allocate(nbytes: int) -> Any:
+            blocks.append(cuda.Memory(nbytes))
+            return cuda.MemoryPointer(blocks[-1], 0)
+
+        self._pool = cuda.MemoryPool(allocate)
 
     def run(self, work: Callable[[Any], Any], given: Any, constants: tuple[Any, ...]) -> Any:
         """Return `work(given)`, with these nested arrays of the host on the device. Any of them may be None.
@@ -162,6 +183,7 @@ class Graphs:
         arrays, nested = flattened(given)
         kind = (*constants, *(None if one is None else (one.shape, one.dtype) for one in arrays))
         if (recorded := self._recorded.get(kind)) is not None:
+            self._recorded[kind] = self._recorded.pop(kind)
             for place, host in zip(recorded.arrays, arrays, strict=True):
                 if place is not None:
                     place.set(np.ascontiguousarray(host))
@@ -174,7 +196,10 @@ class Graphs:
             return results
         if len(self._recorded) >= KEPT:
             del self._recorded[next(iter(self._recorded))]
-        self._recorded[kind] = None
+        self._recorded[kind], xp = None, self._device.xp
+        free = xp.cuda.runtime.memGetInfo()[0] + xp.get_default_memory_pool().free_bytes()
+        if free < self._pool.total_bytes():  # the work that runs as it is may need as much again
+            self._forget()
         return work(nested(placed))
 
     def _record(self, work: Callable[[], Any]) -> tuple[Any, Any]:
@@ -191,7 +216,8 @@ class Graphs:
                     raise
                 raise UsageError(
                     f"graphs: the pass cannot be recorded ({' '.join(str(error).split())}): expected layers and a loss "
-                    f"that neither read numbers from the device nor take arrays from the host; omit graphs"
+                    f"that neither read numbers from the device nor take arrays from the host, as a Dropout does whose "
+                    f"rows are not the samples; omit graphs"
                 ) from error
             graph = self._stream.end_capture()
         if self._device.name != "emulated":  # which does the work while it records
