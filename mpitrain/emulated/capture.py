@@ -75,7 +75,9 @@ def record_result(result: Any, work: Work, arguments: tuple[Any, ...]) -> None:
 def _is_new(result: Any, arguments: tuple[Any, ...]) -> bool:
     """Whether it is memory of its own, not a view of an argument's."""
     arrays = [argument for argument in arguments if isinstance(argument, np.ndarray)]
-    return isinstance(result, np.ndarray) and not any(np.may_share_memory(result, array) for array in arrays)
+    if not isinstance(result, np.ndarray) or not result.size:
+        return False
+    return not any(np.may_share_memory(result, array) for array in arrays)
 
 
 class Graph:

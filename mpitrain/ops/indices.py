@@ -71,14 +71,22 @@ def checked_indices(xp: ModuleType, ids: Array, size: int, site: Site) -> Array:
     return checked
 
 
-def raise_bad_index(replayed: bool = False) -> bool:
+def unread_checks() -> frozenset[Any]:
+    """Return the devices that have checked indices since the last `raise_bad_index`."""
+    return frozenset(_unread)
+
+
+def note_checks(devices: frozenset[Any]) -> None:
+    """Take note that a CUDA graph has checked indices on these devices: Python does not see its kernels."""
+    _unread.update(devices)
+
+
+def raise_bad_index() -> None:
     """Raise `IndexOutOfRange` if a kernel has met such an index since the last call.
 
-    It waits for a device only if that has checked indices, and returns whether one has. Python does not see the
-    kernels of a CUDA graph: say if a graph with such checks was `replayed`. While a graph is recorded, it does nothing.
+    It waits for a device only if that has checked indices. While a graph is recorded, it does nothing.
     """
-    devices = list(_records if replayed else _unread)
-    for device in devices:
+    for device in list(_unread):
         record = _records[device]
         with record.device:
             if namespace(record).cuda.get_current_stream().is_capturing():
@@ -88,4 +96,3 @@ def raise_bad_index(replayed: bool = False) -> bool:
             if taken:
                 record.fill(0)
                 raise list(_sites)[site].error(index, size)
-    return bool(devices)

@@ -99,7 +99,7 @@ def survey(network: Layer, inputs: Any, itemsize: int, frozen: Collection[str] =
         for array in arrays_of(context):
             if not array.size and _owner(array) not in counted:
                 counted.add(_owner(array))
-                array = max(array, _memory_of(array), key=np.ndim)  # rows may be a view that has lost an axis
+                array = max(array, _memory_of(array), key=size)  # a view may be a part, or rows that lack an axis
                 is_rows = array.ndim <= 2 and array.dtype != np.uint8  # dropout has a row of bits for each sample
                 kept += sizes.get(_owner(array)) or size(array, positions if is_rows else 1)
         fresh = all(_owner(array) != _owner(y) for array in arrays_of(x))

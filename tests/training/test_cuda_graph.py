@@ -169,3 +169,32 @@ def test_a_mask_in_one_microbatch_gives_the_others_no_new_graphs(monkeypatch, ta
     found = trained(*given, graphs=True, **options)
     assert constants == {(None, 1 / 7, False), (None, 1 / 7, True)}  # of the first microbatch, and of later ones
     np.testing.assert_allclose(found[1], trained(*given, **options)[1], rtol=1e-5, atol=1e-6)
+
+
+@pytest.mark.parametrize("graphs", [False, True])
+def test_each_step_with_a_bad_id_fails_and_no_other(graphs):
+    """The first of them is the one that is recorded. In the last, the labels are wrong, too."""
+
+    class Spoiling:
+        count, test_count, predictions, wrong = 60, 0, 1, (0, 0)
+
+        def batch(self, rows):
+            return Batch(np.full(len(rows), 1 + self.wrong[0]), np.full(len(rows), 2 + self.wrong[1]))
+
+        def test_batch(self, rows):
+            return self.batch(range(0))
+
+    device, samples, failed = find("emulated"), Spoiling(), []
+    options = {"lr": 0.1, "global_batch": 4, "device": device, "graphs": graphs, "precision": "bf16"}
+    pattern = [(0, 0), (9, 0), (0, 0), (9, 0), (0, 0), (9, 9), (0, 0)]
+    with (
+        reach_devices(SoloWorld(), device) as world,
+        Trainer(world, nn.Embedding(5, 3), CLASSES, samples, **options) as trainer,
+    ):
+        for samples.wrong in pattern:
+            trainer.batches.close()  # forget the batch that was read ahead
+            try:
+                failed.append(not np.isfinite(trainer.step().loss))
+            except UsageError as error:
+                failed.append(" 10 is out of range for size 5" in str(error))
+    assert failed == [bool(ids) for ids, _ in pattern]

@@ -9,7 +9,6 @@ from mpitrain.data import Samples, Stream
 from mpitrain.engines.agreement import agreed
 from mpitrain.models.task import Task
 from mpitrain.nn.layer import Layer
-from mpitrain.ops.indices import raise_bad_index
 from mpitrain.optim import SGD, Optimiser
 from mpitrain.parallel.strategies.catalogue import strategy_named
 from mpitrain.parallel.strategies.data_parallel import DataParallel
@@ -23,7 +22,7 @@ from mpitrain.training.trainer.bound_learner import BoundLearner
 from mpitrain.training.trainer.evaluation import Evaluation, evaluate, predict
 from mpitrain.training.trainer.initial import Initial
 from mpitrain.training.trainer.keywords import Computation, Optimisation, Parallelism, translated
-from mpitrain.training.trainer.passes import Meeting
+from mpitrain.training.trainer.passes import Meeting, wait_for_passes
 from mpitrain.world import World
 
 UPDATE_FLOPS = 6
@@ -64,8 +63,6 @@ class Trainer(BaseTrainer):
     Raises:
         UsageError: The arguments do not fit together, or the ranks have different data.
     """
-
-    _graphs_check_indices = False
 
     def __init__(
         self,
@@ -144,8 +141,7 @@ class Trainer(BaseTrainer):
     def _end_passes(self) -> None:
         """Wait until the device has done the passes. Raise `IndexOutOfRange` if it has met such an index."""
         self.replica.check_bound()
-        self.world.wait_for_compute()
-        self._graphs_check_indices = raise_bad_index(self._graphs_check_indices) and self.options.graphs
+        wait_for_passes(self.world)
         self.passes.clock.lag()
 
     def _record(self, exchanged: Exchanged, updated: bool, batch: Totals, lr: float) -> StepDone:

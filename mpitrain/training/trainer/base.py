@@ -241,8 +241,6 @@ class BaseTrainer(ABC):
         """
         for learner in self._learners.values():
             learner.batches.close()
-        if not self.device.on_host:  # a step that has raised an error may have left its exchange under way
-            self.world.settle()  # type: ignore[attr-defined]
         self.resources.close()
 
     def __enter__(self) -> Self:

@@ -23,6 +23,7 @@ from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored, total
 from mpitrain.ops.dropout import counting_from
+from mpitrain.ops.indices import note_checks, unread_checks
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.tape.traced import flattened, mapped
 from mpitrain.training.batches import Batches, Totals
@@ -146,11 +147,12 @@ def _masked_loss(replica: Replica, output: Any, batch: Batch, scale: Array) -> S
 
 
 class Recorded(NamedTuple):
-    """A graph, the arrays that it reads, and its results."""
+    """A graph, the arrays that it reads, and its results. `checks` are the devices on which it checks indices."""
 
     graph: Any
     arrays: list[Array | None]
     results: Any
+    checks: frozenset[Any]
 
 
 class Graphs:
@@ -188,11 +190,12 @@ class Graphs:
                 if place is not None:
                     place.set(np.ascontiguousarray(host))
             recorded.graph.launch()
+            note_checks(recorded.checks)
             return recorded.results
         placed = [None if one is None else self._device.array(np.ascontiguousarray(one)) for one in arrays]
         if kind in self._recorded:
             graph, results = self._record(partial(work, nested(placed)))
-            self._recorded[kind] = Recorded(graph, placed, results)
+            self._recorded[kind] = Recorded(graph, placed, results, unread_checks())
             return results
         if len(self._recorded) >= KEPT:
             del self._recorded[next(iter(self._recorded))]

@@ -19,6 +19,7 @@ from mpitrain.data import Stream
 from mpitrain.data.samples.batch import Batch
 from mpitrain.nn.layer import Call
 from mpitrain.nn.loss import Scored
+from mpitrain.ops.indices import IndexOutOfRange, raise_bad_index
 from mpitrain.parallel.gradients import GradientAccumulator
 from mpitrain.parallel.mesh import OWN_PARAMETERS, OWN_SAMPLES, Mesh
 from mpitrain.parallel.pipeline import Microbatch
@@ -212,6 +213,17 @@ class Passes:
             self.partition.stage.raise_fault(summing)
         exchanged = exchanged._replace(loss_sum=loss, score_sum=score)
         return exchanged._replace(asked=tuple(answered)) if strategy.alike else exchanged
+
+
+def wait_for_passes(world: Any) -> None:
+    """Wait until a device has done a step's passes. Raise `IndexOutOfRange` if it has met such an index."""
+    world.wait_for_compute()
+    try:
+        raise_bad_index()
+    except IndexOutOfRange:
+        if hasattr(world, "settle"):  # it reaches devices
+            world.settle()  # the exchange has begun, and its plans must be free for the next step
+        raise
 
 
 def _copy_of(inputs: Callable[[], Any]) -> Any:

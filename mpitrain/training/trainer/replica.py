@@ -31,6 +31,7 @@ from mpitrain.nn.notes import annotate, is_built_in, notes_on, rebind
 from mpitrain.nn.packing import announce_mask, packed, skippable
 from mpitrain.nn.positions import Positions
 from mpitrain.ops.cross_entropy import check_labels
+from mpitrain.ops.indices import raise_bad_index
 from mpitrain.parallel.frozen import FrozenWeights
 from mpitrain.parallel.mesh import Mesh
 from mpitrain.parallel.partition import ModelPartition
@@ -296,8 +297,9 @@ class Replica:
             options |= {"in_place": True} if self._may_overwrite else {}
             return loss(output, self.device.array(targets), scale, **options)
         except ValueError as error:
-            if not loss.is_built_in:
+            if not loss.is_built_in or isinstance(error, UsageError):
                 raise
+            raise_bad_index()  # which came first, and must not be left to the next step
             if counted is None and targets.dtype.kind == "i" and (targets == self.task.ignored_label).any():
                 raise UsageError(
                     f"a batch has the ignored label {self.task.ignored_label}, expected none: its samples have a fixed "
@@ -314,6 +316,7 @@ class Replica:
         try:
             check_labels(labels if loss.ignored is None else labels[labels != loss.ignored], classes)
         except ValueError as error:
+            raise_bad_index()  # which came first, and must not be left to the next step
             raise UsageError(f"the last layer does not fit the data: {error}") from error
 
     def _placed_targets(self, targets: np.ndarray) -> Any:

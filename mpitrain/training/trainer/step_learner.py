@@ -22,7 +22,6 @@ from mpitrain.nn.layout import Layout
 from mpitrain.nn.modules.module import Module
 from mpitrain.nn.selection import frozen_parameters, select
 from mpitrain.ops.cast import cast
-from mpitrain.ops.indices import raise_bad_index
 from mpitrain.optim import Optimiser
 from mpitrain.parallel.strategies.strategy import Exchanged, Strategy
 from mpitrain.parallel.update import Update
@@ -35,6 +34,7 @@ from mpitrain.training.trainer.bound_learner import BoundLearner
 from mpitrain.training.trainer.initial import Initial, Start, start_of
 from mpitrain.training.trainer.keywords import translated
 from mpitrain.training.trainer.learner import Learner
+from mpitrain.training.trainer.passes import wait_for_passes
 from mpitrain.world import World
 
 
@@ -157,8 +157,7 @@ class StepLearner(BoundLearner):
         objective.backward(recording, None, finished=partial(accumulator.finished, 0), input_gradient=False)
         accumulator.end()
         self.replica.check_bound()
-        self.world.wait_for_compute()
-        raise_bad_index()
+        wait_for_passes(self.world)
         exchanged, updated = strategy.step(lr)
         self.check_vectors()
         mean = exchanged.loss_sum / (samples or 1)
