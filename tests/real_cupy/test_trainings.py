@@ -43,6 +43,7 @@ MLP, GPT, WAV = MODEL["mlp"], MODEL["gpt"], MODEL["wav"]
 STRATEGIES = ("sync", "local(every=2)", "diloco(every=2)", "dpsgd", "sgp", "median", "trimmed_mean")
 ON_ONE_RANK = {
     **{name: [f"{MODEL[name]} --precision {kind}" for kind in ("fp32", "bf16", "fp16", "tf32")] for name in MODELS},
+    "resnet56": [f"{MODEL['resnet56']} --lr 0.001"],  # so deep that it magnifies rounding; resnet20 has its layers
     "graphs": [f"{MODEL[name]} --precision bf16 --graphs" for name in ("mlp", "cnn", "gpt", "wav", "dlrm")],
     "more in graphs": [f"{GPT} --graphs --dropout 0.1 --microbatches 2 --recompute"],
     "optimisers": [f"{MLP.replace('sgd', name)} --average 0.9 --clip 1" for name in OPTIMISERS],

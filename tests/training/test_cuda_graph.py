@@ -176,13 +176,13 @@ def test_each_step_with_a_bad_id_fails_and_no_other(graphs):
     """The first of them is the one that is recorded. In the last, the labels are wrong, too."""
 
     class Spoiling:
-        count, test_count, predictions, wrong = 60, 0, 1, (0, 0)
+        count, test_count, predictions, wrong = 60, 1, 1, (0, 0)
 
         def batch(self, rows):
             return Batch(np.full(len(rows), 1 + self.wrong[0]), np.full(len(rows), 2 + self.wrong[1]))
 
         def test_batch(self, rows):
-            return self.batch(range(0))
+            return self.batch(range(1))
 
     device, samples, failed = find("emulated"), Spoiling(), []
     options = {"lr": 0.1, "global_batch": 4, "device": device, "graphs": graphs, "precision": "bf16"}
