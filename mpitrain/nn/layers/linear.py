@@ -71,12 +71,13 @@ class Linear(Layer):
             )
         shape = (*x.shape[:-1], self.outputs)
         y = empty_aligned(shape, x) if self._aligns_rows else empty(shape, x.dtype, namespace(x))
+        weight = as_stored(self, "weight")  # a frozen one may be of a half type
         bias = self.values["bias"] if self.bias else None
         has_slope = keeps_slope(self.activation) and (call.training or not call.forgetting)
         slope = empty(shape, x.dtype, namespace(x)) if has_slope else None
         if self.adapter is None and isinstance(x, np.ndarray):
             slopes = None if slope is None else as_rows(slope)
-            linear(as_rows(x), self._weight(), bias, self.activation, as_rows(y), slopes)
+            linear(as_rows(x), weight.T if self.transposed else weight, bias, self.activation, as_rows(y), slopes)
             kept = kept_for_weight(self, x)
         else:
             kept = self._product(x, y)
@@ -124,11 +125,6 @@ class Linear(Layer):
         """Write x times the weight into `out`, with the adapter's share. Return what the backward needs."""
         rows_product(host_rows(x), as_stored(self, "weight"), out, (False, self.transposed))
         return kept_for_weight(self, x) if self.adapter is None else self.adapter.add_forward(self, x, out)
-
-    def _weight(self) -> Array:
-        """Return the weight as (inputs, outputs). A frozen one may be of a half type."""
-        weight = as_stored(self, "weight")
-        return weight.T if self.transposed else weight
 
     def _before_activation(self, kept: Array | None, dy: Array) -> Array:
         """Return the gradient of x W + b, given that of the result and what the activation has kept."""
