@@ -151,7 +151,7 @@ def test_trimmed_memory_is_the_systems_again_and_lent_memory_stays():
 
 
 def test_other_modules_have_their_own_memory():
-    cupy = SimpleNamespace(empty=lambda shape, dtype: ("of CuPy", shape, dtype))
+    cupy = SimpleNamespace(ndarray=lambda shape, dtype: ("of CuPy", shape, dtype))
     assert empty((1000, 1000), np.float32, cupy) == ("of CuPy", (1000, 1000), np.float32)
 
 

@@ -205,12 +205,23 @@ def _type_of(nbytes: int, each: int) -> MPI.Datatype:
     return whole
 
 
+class _DeviceBytes:
+    """Shows NumPy the address of an array on a device, which only MPI may then read.
+
+    So a request keeps the array, as it does one of the host. Else a pool could lend its memory while it is being sent.
+    """
+
+    def __init__(self, array: Array):
+        self._array, data = array, (address(array), False)
+        self.__array_interface__ = {"version": 3, "shape": (array.nbytes,), "typestr": "|u1", "data": data}
+
+
 def as_bytes(array: Array) -> Any:
     """Return the same memory, on the host or on a device, as mpi4py takes it without a look at its type."""
     if type(array) is np.ndarray or namespace(array) is np:
         memory = MPI.buffer.frombuffer(array, readonly=not array.flags.writeable)
     else:
-        memory = MPI.buffer.fromaddress(address(array), array.nbytes)
+        memory = MPI.buffer.frombuffer(np.asarray(_DeviceBytes(array)))
     return [memory, MPI.BYTE] if array.nbytes <= MOST_BYTES else [memory, *counted(array.nbytes)]
 
 
