@@ -50,6 +50,13 @@ def products():
     say([[*product[:-2], product.compute] for product in GPUS.products])
 
 
+def arithmetic():
+    """What ranks compare, if they must round products identically."""
+    from mpitrain.engines.cores import _product_arithmetic
+
+    say(_product_arithmetic(cupy))
+
+
 def refusals():
     """Whether CuPy, and the emulated device, take each of these."""
 

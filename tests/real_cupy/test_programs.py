@@ -47,6 +47,7 @@ def test_the_emulated_device_refuses_what_cupy_refuses(on_cupy):
     [
         (0, "many_classes", {}, [True] * 5),
         pytest.param(0, "recording", COUNTING, [0], marks=gate),
+        (0, "arithmetic", COUNTING, "Mock with cuBLAS 13.1.0"),  # the mock's runtime is 13.0
         pytest.param(0, "alignment", COUNTING, [0, True], marks=gate),
         pytest.param(2, "thread_moves", {}, [True, True], marks=gate),
         (4, "mesh", COUNTING, [1, True, 4]),

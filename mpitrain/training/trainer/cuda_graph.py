@@ -105,10 +105,10 @@ class GraphedPasses(Passes):
                 return replica.loss(output, batch._replace(target_mask=None), scale)
             return _masked_loss(replica, output, batch, given.scale)
 
-        assert call.samples is not None
         replica.terms.begin()
         inputs, call = partial(replica.place, batch.inputs), call._replace(mask=batch.mask)
         microbatch = Microbatch(len(batch.targets), inputs, call, loss, lambda part, back: None, None, accumulate)
+        assert call.samples is not None
         with counting_from(given.counters, call.samples, call.step):
             return self.partition.stage.run([microbatch], lambda *sums: None), replica.terms.summands
 
