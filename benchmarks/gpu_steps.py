@@ -8,7 +8,8 @@ in tests/support, which here only counts. So this says nothing about the GPU's o
 - waits: how often the host waits for the GPU.
 - aligned: the share of the products' operations that meet cuBLAS's conditions for its fastest kernels.
 - host: the CPU time of a step, with C functions that do nothing in the place of CUDA's. A real driver adds its own time
-  for each launch. It is the least of the medians of some rounds, in which the versions take turns.
+  for each launch. It is the median of some rounds, in which the versions take turns.
+- ratio: the median over the rounds of that time, divided by the first version's.
 - memory: what CuPy's pools have reserved.
 
 With --compile it measures the first step of GPT-2 instead: the CPU time in NVRTC, for sm_90 and with an empty cache.
@@ -37,7 +38,17 @@ GPT2 = {
     "n_layer": 12, "n_positions": 1024,
 }  # fmt: skip
 STEPS = {"gpt2": "GPT-2 124M, 16 x 1,024", "resnet20": "resnet20, batch 128", "qwen3": "Qwen3-0.6B, LoRA, 4 x 1,024"}
-ROUNDS, STEPS_A_ROUND = 7, 7
+COLUMNS = {
+    "launches": "{launches}",
+    "copies": "{copies}",
+    "moved, GB": "{moved:.1f}",
+    "waits": "{waits}",
+    "aligned": "{aligned:.1f} %",
+    "memory, GB": "{memory:.1f}",
+    "host, ms": "{host:.1f}",
+    "ratio": "{ratio:.2f}",
+}
+ROUNDS, STEPS_A_ROUND = 31, 3
 
 IDLE = """
 #include <string.h>
@@ -213,11 +224,14 @@ def measure(name: str, folder: Path, mode: str, versions: dict[str, Path]) -> di
         for version, root in versions.items()
     }  # fmt: skip
     pipes: dict[str, Any] = {version: (worker.stdin, worker.stdout) for version, worker in workers.items()}
-    found = {version: json.loads(answers.readline()) | {"host": np.inf} for version, (_, answers) in pipes.items()}
-    for _ in range(ROUNDS):
-        for version, (requests, answers) in pipes.items():
+    found = {version: json.loads(answers.readline()) for version, (_, answers) in pipes.items()}
+    times = np.empty((len(pipes), ROUNDS))
+    for turn in range(ROUNDS):
+        for number, (requests, answers) in enumerate(pipes.values()):
             print(file=requests)
-            found[version]["host"] = min(found[version]["host"], float(answers.readline()))
+            times[number, turn] = float(answers.readline())
+    for figures, own in zip(found.values(), times, strict=True):
+        figures |= {"host": np.median(own), "ratio": np.median(own / times[0])}
     for worker in workers.values():
         worker.communicate()
     return found
@@ -251,12 +265,12 @@ def main() -> None:
             for version, found in measure("gpt2", with_files("gpt2", folder), "compile", versions).items():
                 print(f"{version}: {found['compilations']} compilations, {found['compiling']:.1f} s")
             return
-        print("| step | graphs | version | launches | copies | moved, GB | waits | aligned | memory, GB | host, ms |")
-        print("| --- " * 10 + "|")
+        print("| step | graphs | version |", " | ".join(COLUMNS), "|")
+        print("| --- " * (3 + len(COLUMNS)) + "|")
         for name in options.steps:
             for mode in ("plain", "graphs"):
                 for version, found in measure(name, with_files(name, folder), mode, versions).items():
-                    row = "{launches} | {copies} | {moved:.1f} | {waits} | {aligned:.1f} % | {memory:.1f} | {host:.2f}"
+                    row = " | ".join(COLUMNS.values())
                     graphs = "yes" if mode == "graphs" else "no"
                     print(f"| {STEPS[name]} | {graphs} | {version} | {row.format_map(found)} |", flush=True)
 

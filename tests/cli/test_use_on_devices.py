@@ -9,7 +9,7 @@ from own_files import write_photos
 from published import TINY_DECODERS, write_data, write_model
 from task_data import write_task_data
 
-from mpitrain.device import find
+from mpitrain.ops import launch
 
 pytestmark = pytest.mark.kernels
 thorough = pytest.mark.thorough
@@ -40,13 +40,12 @@ def train(command, model, data, device="cpu"):
 
 
 def assert_same_text(command, line):
-    """The words must be equal, and the numbers close. Only `--device` may use the device's memory."""
-    pool, texts = find(DEVICE).xp.get_default_memory_pool(), []
+    """The words must be equal, and the numbers close. Only with `--device` are kernels launched."""
+    texts = []
     for option in ("", f"--device {DEVICE}"):
-        pool.free_all_blocks()
-        before = pool.total_bytes()
+        before = launch._function.cache_info()  # each launch looks up its kernel
         texts.append(re.split(r"(-?\d+\.\d+(?:e-?\d+)?)", command(f"{line} {option}")))
-        assert (pool.total_bytes() > before) == bool(option)
+        assert (launch._function.cache_info() != before) == bool(option)
     on_host, on_device = texts
     assert on_device[::2] == on_host[::2]
     np.testing.assert_allclose(*(np.array(one[1::2], float) for one in texts), rtol=1e-3, atol=2e-4)

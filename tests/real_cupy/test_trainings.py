@@ -85,7 +85,7 @@ PRETRAINED = {
     "images": ("resnet", "photos"),
     "audio": ("wav2vec2", "sounds"),
     "tags": ("bert", "tags.conll"),
-    "embeddings": ("bert", "pairs.csv"),
+    "embeddings": ("bert", "pairs.csv --global-batch 6"),
     "preferences": ("llama", "preferences.jsonl --target chosen,rejected"),
     "transcription": ("wav2vec2, large", "speech"),
 }

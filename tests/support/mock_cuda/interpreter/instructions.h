@@ -412,15 +412,16 @@ INSTRUCTION(ldmatrix, _sync | _aligned | _m8n8 | _x1 | _x2 | _x4 | _trans | _sha
     if (find<M>(naming, LENGTH<M>, 16, Access::read, rows))
         for (int matrix = 0; matrix < LENGTH<M>; ++matrix) {
             const auto number = [&](int row, int column) {
-                return load<type_b16>(rows[8 * matrix + (HAS(_trans) ? column : row)] + 2 * (HAS(_trans) ? row : column));
+                const int stored_row = HAS(_trans) ? column : row, stored_column = HAS(_trans) ? row : column;
+                return load<type_b16>(rows[8 * matrix + stored_row] + 2 * stored_column);
             };
             for (int lane = 0; lane < WARP; ++lane)
                 x(matrix, lane) = number(lane / 4, lane % 4 * 2) | number(lane / 4, lane % 4 * 2 + 1) << 16;
         }
 }
 
-// d (16 x 8) = a (16 x 16) b (16 x 8) + c, by "Matrix Fragments for mma.m16n8k16 with floating point type": element i of
-// a lane's fragment is at the row and column below. CUTLASS's MMA_Traits<SM80_16x8x16_F32F16F16F32_TN> agree.
+// d (16 x 8) = a (16 x 16) b (16 x 8) + c, by "Matrix Fragments for mma.m16n8k16 with floating point type": element i
+// of a lane's fragment is at the row and column below. CUTLASS's MMA_Traits<SM80_16x8x16_F32F16F16F32_TN> agree.
 INSTRUCTION(mma, _sync | _aligned | _m16n8k16 | _row | _col) {
     static_assert(HAS(_m16n8k16) && HAS(_row) && HAS(_col) && __is_same(T, type_f32) && S::bits == 16);
     constexpr int D = 0, A = 4, B = 8, C = 10;  // the first operand of each
