@@ -111,6 +111,8 @@ __device__ void cross_entropy(const T *logits, T *gradient, double *loss, double
     const int pieces = classes / length, single = pieces * length + threadIdx.x;
 
     Tally<W> tally = {-W(infinity()), 0, 0, classes};
+    if (length > 1 && single < classes)  // before the loops, or registers would spill
+        count(tally, Group<T, 1>{{logits[single]}}, single, of_label, smoothing);
 #pragma unroll 2
     for (int i = threadIdx.x; i < pieces; i += blockDim.x) {
         const Piece piece = row[i];
@@ -118,12 +120,12 @@ __device__ void cross_entropy(const T *logits, T *gradient, double *loss, double
             kept[i] = piece;
         count(tally, piece, i * length, of_label, smoothing);
     }
-    if (single < classes)
-        count(tally, Group<T, 1>{{logits[single]}}, single, of_label, smoothing);
     tally = over_block(tally);
 
     const W even = smoothing / classes, factor = scale / tally.sum;
     const auto slope = [&](W x, W target) { return narrow<T>(power<T>(x, tally.largest) * factor - target); };
+    if (length > 1 && single < classes)
+        gradient[single] = slope(widen(logits[single]), scale * even);
 #pragma unroll 2
     for (int i = threadIdx.x; i < pieces; i += blockDim.x) {
         Piece piece = held ? kept[i] : row[i];
@@ -131,8 +133,6 @@ __device__ void cross_entropy(const T *logits, T *gradient, double *loss, double
             piece.numbers[k] = slope(widen(piece.numbers[k]), scale * even);
         ((Piece *)gradient)[i] = piece;
     }
-    if (single < classes)
-        gradient[single] = slope(widen(logits[single]), scale * even);
     // The label's own gradient once more, by the thread that has just written it.
     if (label < pieces * length ? threadIdx.x == label / length % blockDim.x : label == single) {
         gradient[label] = slope(of_label, scale * even + scale * (1 - smoothing));

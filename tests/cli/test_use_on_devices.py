@@ -44,7 +44,7 @@ def assert_same_text(command, line):
     texts = []
     for option in ("", f"--device {DEVICE}"):
         before = launch._function.cache_info()  # each launch looks up its kernel
-        texts.append(re.split(r"(-?\d+\.\d+(?:e-?\d+)?)", command(f"{line} {option}")))
+        texts.append(re.split(r"(-?\d+(?:\.\d+)?(?:e-?\d+)?)", command(f"{line} {option}")))
         assert (launch._function.cache_info() != before) == bool(option)
     on_host, on_device = texts
     assert on_device[::2] == on_host[::2]

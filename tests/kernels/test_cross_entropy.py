@@ -106,3 +106,16 @@ def test_a_row_that_just_fills_the_shared_memory(classes):
     logits, labels = draw(3, classes, "float32", ignored=False)
     loss, right, gradient = cross_entropy(xp.asarray(logits), xp.asarray(labels), 1.0)
     check((loss, right, gradient.get()), cross_entropy(logits, labels, 1.0), logits.dtype)
+
+
+@pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
+@pytest.mark.parametrize("classes", [3, 1003])
+def test_aligned_rows_of_any_length_are_overwritten_but_not_their_gaps(classes, dtype):
+    logits = np.random.default_rng(0).standard_normal((4, classes)).astype(dtype_of(dtype))
+    labels, stored = np.array([0, classes - 1, classes - 2, 1]), np.full((4, classes + 5), 7, logits.dtype)
+    stored[:, :classes] = logits
+    placed, expected = xp.asarray(stored), cross_entropy(logits.astype(float), labels, 0.5, 0.1)
+    found = cross_entropy(placed[:, :classes], xp.asarray(labels), xp.asarray(np.array([0.5])), 0.1, in_place=True)
+    assert float(found.loss_sum) == pytest.approx(expected.loss_sum, rel=1e-5) and int(found.right) == expected.right
+    np.testing.assert_allclose(placed.get()[:, :classes].astype(float), expected.gradient, rtol=2**-8, atol=1e-7)
+    assert (placed.get()[:, classes:] == 7).all()
