@@ -198,3 +198,14 @@ def test_each_step_with_a_bad_id_fails_and_no_other(graphs):
             except UsageError as error:
                 failed.append(" 10 is out of range for size 5" in str(error))
     assert failed == [bool(ids) for ids, _ in pattern]
+
+
+@pytest.mark.thorough
+@pytest.mark.emulated_only
+def test_graphs_are_dropped_if_a_new_kind_of_batch_needs_their_memory(monkeypatch):
+    recordings, record = [], cuda_graph.Graphs._record
+    monkeypatch.setattr(cuda_graph.Graphs, "_record", lambda *given: recordings.append(1) or record(*given))
+    monkeypatch.setattr(find("emulated").xp.cuda.MemoryPool, "total_bytes", lambda pool: 1 << 60)
+    given = perceptron, CLASSES, Batch(POINTS, LABELS)
+    np.testing.assert_array_equal(trained(*given, graphs=True)[1], trained(*given)[1])
+    assert len(recordings) == 3  # the usual batch's graph again, after the first epoch's last one
