@@ -4,6 +4,7 @@ What they keep for the backward is their input as it came, which the layer befor
 would be nine times as large for a 3 x 3 kernel. The arithmetic is in ops/correlation.py.
 """
 
+import copy
 import math
 from collections.abc import Callable, Iterator
 from numbers import Integral
@@ -13,7 +14,7 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.initialise import he_normal, normal, zeros
 from mpitrain.nn.layer import Call, Layer, Parameter, take_row_sum
-from mpitrain.nn.layers.shape import AsImage
+from mpitrain.nn.layers.shape import AsImage, AxisWindow, Windowed
 from mpitrain.nn.notes import kept_for_weight, notes_on
 from mpitrain.ops.cast import wide_type, widened
 from mpitrain.ops.convolution import Pair, Window, pair
@@ -22,7 +23,7 @@ from mpitrain.ops.correlation import add_weight_gradient, correlate, input_gradi
 Triple = tuple[int, int, int]
 
 
-class Convolution(Layer):
+class Convolution(Windowed):
     """What all convolutions have: a kernel for each pair of an input and an output of one group, and a bias."""
 
     def __init__(
@@ -217,6 +218,14 @@ class Conv3d(Convolution):
         by_place = gradient.reshape(down, across, deep, inputs, outputs).transpose(2, 0, 1, 3, 4)
         self.store_gradient("weight", by_place, accumulate)
         self.take_bias(dy, accumulate)
+
+    def _first_axis(self) -> AxisWindow:
+        return AxisWindow(self.dilation[0] * (self.kernel[0] - 1) + 1, self.stride[0], self.padding[0])
+
+    def _unpadded_first(self) -> Windowed:
+        unpadded = copy.copy(self)
+        unpadded.padding = (0, *self.padding[1:])
+        return unpadded
 
     def _sides(self, shape: tuple[int, ...]) -> list[int]:
         """Return the sides of the result for an input of this shape."""
@@ -435,6 +444,14 @@ class ConvTranspose2d(Convolution):
         else:
             gradient[...] = product
         self.take_bias(dy, accumulate)
+
+    def _first_axis(self) -> AxisWindow:
+        return super()._first_axis()._replace(is_transposed=True, output_padding=self.output_padding[0])
+
+    def _unpadded_first(self) -> Windowed:
+        unpadded: Any = super()._unpadded_first()
+        unpadded.output_padding = (0, *self.output_padding[1:])
+        return unpadded
 
     def _sides(self, image: Pair) -> Pair:
         """Of the result; ValueError if nothing is left."""

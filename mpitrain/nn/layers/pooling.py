@@ -6,14 +6,14 @@ from typing import Any
 from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.layer import Call, Layer
-from mpitrain.nn.layers.shape import AsImage
+from mpitrain.nn.layers.shape import AsImage, AxisWindow, Windowed
 from mpitrain.ops.average_pool import average_pool, average_pool_gradient
 from mpitrain.ops.convolution import Pair, Window, pair
 from mpitrain.ops.matmul import matmul
 from mpitrain.ops.max_pool import max_pool, max_pool_gradient
 
 
-class MaxPool2d(Layer):
+class MaxPool2d(Windowed):
     """Max pooling of images: the largest element of each window, by channel.
 
     It takes (batch, height, width, channels) to (batch, out height, out width, channels). Each argument is a number or
@@ -45,6 +45,9 @@ class MaxPool2d(Layer):
         shape, winner = context
         return max_pool_gradient(dy, winner, self.window, shape)
 
+    def _first_axis(self) -> AxisWindow:
+        return super()._first_axis()._replace(mode="lowest")
+
 
 class MaxPool1d(AsImage, MaxPool2d):
     """Max pooling of series: the largest element of each window, by channel.
@@ -65,7 +68,7 @@ class MaxPool1d(AsImage, MaxPool2d):
         super().__init__((1, window), (1, window if stride is None else stride), (0, padding))
 
 
-class AveragePool2d(Layer):
+class AveragePool2d(Windowed):
     """Average pooling of images: the mean of each window, by channel.
 
     It takes (batch, height, width, channels) to (batch, out height, out width, channels). Each argument is a number or

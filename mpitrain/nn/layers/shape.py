@@ -1,10 +1,52 @@
-"""Layers that only look at the same numbers in another shape."""
+"""Layers that only look at the same numbers in another shape, and the base of those that slide a window."""
 
+import copy
 import math
-from typing import Any
+from typing import Any, NamedTuple
 
 from mpitrain.array import Array
 from mpitrain.nn.layer import Call, Layer
+from mpitrain.ops.convolution import Window
+
+
+class AxisWindow(NamedTuple):
+    """How a layer's window slides along one axis.
+
+    Attributes:
+        reach: Positions from the first to the last of a window, both included, so with the dilation.
+        stride: The distance between two windows.
+        padding: Positions added at each end; those removed from the result, if the layer is transposed.
+        mode: What the padding holds: "zeros", "periodic", "reflect", or "lowest" for max pooling.
+        is_transposed: The windows lie in the result, one for each position of the input.
+        output_padding: Positions that a transposed layer adds at the far end.
+    """
+
+    reach: int
+    stride: int
+    padding: int
+    mode: str = "zeros"
+    is_transposed: bool = False
+    output_padding: int = 0
+
+
+class Windowed(Layer):
+    """A layer that slides a window over its input: a convolution or a pooling."""
+
+    window: Window
+    _axis = 0  # the axis of `window` that slides along axis 1 of the input
+
+    def _first_axis(self) -> AxisWindow:
+        """Return how the window slides along axis 1 of the input."""
+        window, axis = self.window, self._axis
+        return AxisWindow(window.reach[axis], window.stride[axis], window.padding[axis])
+
+    def _unpadded_first(self) -> "Windowed":
+        """Return a copy without padding along axis 1 of the input. It shares the arrays that are bound now."""
+        unpadded = copy.copy(self)
+        down, across = self.window.padding
+        unpadded.window = self.window._replace(padding=(down, 0) if self._axis else (0, across))
+        return unpadded
+
 
 # Layers on images as layers on series: a series is an image one pixel high.
 
@@ -12,6 +54,8 @@ from mpitrain.nn.layer import Call, Layer
 class AsImage(Layer):
     """Stands before a layer on images among the bases of a class: (batch, length, channels) goes through that layer as
     (batch, 1, length, channels), and its result back."""
+
+    _axis = 1
 
     def forward(self, x: Array, call: Call) -> tuple[Array, Any]:
         y, context = super().forward(x[:, None], call)
