@@ -237,9 +237,9 @@ def record_first_order(
 def _guarded(name: str, line: str, pull: Function, depends: Sequence[Tape]) -> StepPull:
     def refuse(gradients: list[Array], sink: Any) -> Any:
         raise UsageError(
-            f"{line}: {name} has no second derivative: expected NumPy's functions, Linear and activations in a "
-            f"function whose gradient is differentiated again; to treat that gradient as a constant, use "
-            f"nn.stop_gradient"
+            f"{line}: {name} has no second derivative: expected NumPy's functions, or the layers that "
+            f"docs/modules.md lists, in a function whose gradient is differentiated again; to treat that gradient as a "
+            f"constant, use nn.stop_gradient"
         )
 
     def guarded(gradients: list[Array], sink: Any) -> list[Array | None]:

@@ -384,9 +384,9 @@ def test_second_derivatives_through_layers_are_differentiated_once_more(layer):
 
 
 def test_other_layers_refuse_a_second_derivative_by_name():
-    model = Curvature(nn.LayerNorm(3))
+    model = Curvature(nn.BatchNorm(3))
     nn.init_weights(model, dtype=np.float64)
-    with pytest.raises(UsageError, match=rf"{__file__}:\d+: net.1 \(LayerNorm\) has no second derivative"):
+    with pytest.raises(UsageError, match=rf"{__file__}:\d+: net.1 \(BatchNorm\) has no second derivative"):
         input_gradient(model)
 
 

@@ -14,9 +14,13 @@ from mpitrain.array import Array, namespace
 from mpitrain.memory import empty
 from mpitrain.nn.container import Branches, Identity
 from mpitrain.nn.layers.activation import Activation, LeakyReLU
+from mpitrain.nn.layers.dropout import Dropout
+from mpitrain.nn.layers.group_norm import GroupNorm
+from mpitrain.nn.layers.layer_norm import LayerNorm
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.layers.shape import Flatten
 from mpitrain.ops.bias_activation import CUBIC, STEEPNESS, bias_activation
+from mpitrain.ops.cast import wide_type
 from mpitrain.tape.functions import sigmoid
 from mpitrain.tape.primitive import copied, primitive
 from mpitrain.tape.rules.elementwise import relu
@@ -64,11 +68,42 @@ def _branches(layer: Branches, x: Array) -> Array:
     return reduce(np.add, results) if layer.join == "sum" else np.concatenate(results, axis=-1)
 
 
+def _normalised(x: Array, axes: tuple[int, ...], eps: float, centred: bool = True) -> Array:
+    """Return `x` with a mean square of 1 over some axes, and a mean of 0 if `centred`; in float32 at least."""
+    x = x.astype(wide_type(x.dtype), copy=False)
+    x = x - x.mean(axis=axes, keepdims=True) if centred else x
+    return x / np.sqrt((x * x).mean(axis=axes, keepdims=True) + eps)
+
+
+def _layer_norm(layer: LayerNorm, x: Array) -> Array | None:
+    if x.shape[-1:] != (layer.width,):
+        return None
+    gain = layer.values["gain"]
+    y = _normalised(x, (-1,), layer.eps, layer.centred) * (gain.astype(wide_type(gain.dtype)) + layer.offset)
+    return (y + layer.values["bias"] if layer.with_bias else y).astype(gain.dtype, copy=False)
+
+
+def _group_norm(layer: GroupNorm, x: Array) -> Array | None:
+    if x.ndim < 2 or x.shape[-1] != layer.channels:
+        return None
+    gain, groups = layer.values["gain"], x.reshape(*x.shape[:-1], layer.groups, layer.channels // layer.groups)
+    y = _normalised(groups, (*range(1, x.ndim - 1), x.ndim), layer.eps).reshape(x.shape)
+    return (y * gain + layer.values["bias"]).astype(gain.dtype, copy=False)
+
+
+def _dropout(layer: Dropout, x: Array) -> Array:
+    """Multiply by the layer's own mask: what it makes of ones, which have no gradient."""
+    return x * layer(np.ones_like(x))
+
+
 DEFINITIONS: dict[Any, Callable[[Any, Array], Array | None]] = {
     Activation.forward: lambda layer, x: ACTIVATIONS[layer.function](x),
     Branches.forward: _branches,
+    Dropout.forward: _dropout,
     Flatten.forward: lambda layer, x: x.reshape(len(x), math.prod(x.shape[1:])),
+    GroupNorm.forward: _group_norm,
     Identity.forward: lambda layer, x: x,
+    LayerNorm.forward: _layer_norm,
     LeakyReLU.forward: lambda layer, x: np.where(x > 0, x, layer.negative_slope * x),
     Linear.forward: _linear,
 }
