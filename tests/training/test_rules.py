@@ -18,7 +18,7 @@ from task_data import write_task_data
 
 from mpitrain import Learner, Network, StepTrainer, Trainer, fit, nn, virtual
 from mpitrain.cli.options import train_options
-from mpitrain.data import Features, Stream, load
+from mpitrain.data import Features, Graph, Stream, from_dataset, load
 from mpitrain.device import find
 from mpitrain.engines.devices.transport import reach_devices
 from mpitrain.engines.solo import SoloWorld
@@ -50,6 +50,7 @@ GPU = {"device": "emulated"}
 GRAPHED = GPU | {"graphs": True}
 SAME_BITS = {"reproducible": True}
 STREAM = {"samples": Stream(lambda step: (POINTS, LABELS), 2, held_out=(POINTS, LABELS)), "global_batch": None}
+OF_GRAPHS = {"samples": from_dataset([(Graph(POINTS[:count], []), 0) for count in range(1, 12)])}
 OWN_LOSS = CLASSES._replace(loss=lambda *arguments, **options: CLASSES.loss(*arguments, **options))
 SUMMED = partial(nn.SyncBatchNorm, 4)
 MIXTURE = partial(nn.MixtureOfExperts, 4, 4, 2)
@@ -129,6 +130,10 @@ EXAMPLES = [
     example("OWN_STEP REPRODUCIBLE", "", SAME_BITS, own_step=True),
     example("OWN_STEP BALANCE", balance=True, own_step=True),
     example("STREAM GLOBAL_BATCH", "", STREAM, global_batch=8),
+    example("GRAPH_SAMPLES MODEL_SIDES", "", OF_GRAPHS, STAGES),
+    example("GRAPH_SAMPLES GRAPHS", "", OF_GRAPHS, GRAPHED),
+    example("GRAPH_SAMPLES WHOLE_BATCH", "", OF_GRAPHS, COUPLED),
+    example("GRAPH_SAMPLES OWN_STEP", "", OF_GRAPHS, own_step=True),
     example("MICROBATCHES SMALLER_BATCH", "--global-batch 8 --microbatches 9", microbatches=9),
     example("TF32 NO_CUDA", "--precision tf32", precision="tf32"),
     example("GRAPHS CPU", "--graphs", graphs=True),

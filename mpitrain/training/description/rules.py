@@ -218,6 +218,9 @@ WHOLE_MATRICES = Trait(
 )
 
 STREAM = Trait("a `Stream`", None, lambda run: run.stream, lambda run: "a Stream")
+GRAPH_SAMPLES = Trait(
+    "samples that are a `Graph`", None, lambda run: run.graph_samples, lambda run: "batches of graphs"
+)
 LOSS_OF_WHOLE_SEQUENCES = Trait(
     "a loss of your own that is not `positionwise`", None, lambda run: not run.task.positionwise, lambda run: "the task"
 )
@@ -392,6 +395,10 @@ RULES = (
     excludes(OWN_STEP, REPRODUCIBLE, "none with {it}, which cannot be cut into fixed parts"),
     excludes(OWN_STEP, BALANCE, "none with {it}, in which ranks wait for each other at each update"),
     excludes(STREAM, GLOBAL_BATCH, "none with {it}, which has its own batches"),
+    excludes(GRAPH_SAMPLES, MODEL_SIDES, "data parallel ranks alone with {it}; sharding and microbatches save memory"),
+    excludes(GRAPH_SAMPLES, GRAPHS, "none with {it}, whose sizes differ: a CUDA graph repeats one pass"),
+    excludes(GRAPH_SAMPLES, WHOLE_BATCH, "a loss of each graph, node or edge alone with {it}"),
+    excludes(GRAPH_SAMPLES, OWN_STEP, "a Trainer with {it}"),
     needs(MICROBATCHES, SMALLER_BATCH, lambda run: f"at most the {run.options.global_batch} samples of a step"),
     excludes(TF32, NO_CUDA, "cuda with {it}, a mode of its tensor cores", tolerated=True),
     excludes(GRAPHS, CPU, "cuda with {it}"),

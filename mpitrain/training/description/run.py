@@ -146,6 +146,7 @@ class Description:
         steps: The steps of all its epochs; None until its data are read.
         own_step: Whether a program has written its step.
         stream: Whether each rank brings batches of its own.
+        graph_samples: Whether its samples are `Graph`s; False until one is read.
         task: What it learns.
     """
 
@@ -157,6 +158,7 @@ class Description:
     steps: int | None = None
     own_step: bool = False
     stream: bool = False
+    graph_samples: bool = False
     task: TaskTraits = field(default_factory=TaskTraits)
 
     def named(self, name: str) -> str:
