@@ -10,6 +10,7 @@ from mpitrain.data.samples.preprocessing import Preprocessing, preprocessing_of
 from mpitrain.data.samples.protocols import DescribedSamples, Form, Indices, Inputs, SampleKind, Samples
 from mpitrain.data.samples.schema import Schema
 from mpitrain.data.samples.shuffle import epoch_order, share
+from mpitrain.graph import Graph
 
 __all__ = [
     "IGNORED",
@@ -18,6 +19,7 @@ __all__ = [
     "DescribedSamples",
     "Features",
     "Form",
+    "Graph",
     "Images",
     "Indices",
     "Inputs",

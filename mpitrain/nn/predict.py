@@ -1,16 +1,20 @@
 """Inference in one process: from a user's arrays, through the network, to outputs on the host."""
 
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.errors import UsageError
+from mpitrain.graph import Graph, as_graph, map_arrays
 from mpitrain.nn.container import Identity, Sequential, descendants
 from mpitrain.nn.cost import InputMismatch, try_forward
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.layers.embedding import Embedding
 from mpitrain.nn.layers.shape import Flatten
+from mpitrain.nn.modules.graph_rows import check_takes_graphs, find_row_kinds
+from mpitrain.nn.modules.outline import all_with_conditions
 from mpitrain.nn.notes import as_stored, notes_on
 from mpitrain.ops.indices import raise_bad_index
 from mpitrain.tape.traced import flattened, mapped
@@ -23,11 +27,15 @@ def predict(model: Layer, inputs: Any, mask: Array | None, batch: int) -> Any:
         raise UsageError(f"predict: batch {batch}: expected 1 or more")
     like, outputs = some_parameter(model), []
     scaling = notes_on(model).scaling or getattr(model, "_scaling", None)  # the latter in a pickle of 0.3.0
+    if isinstance(inputs, Graph):
+        check_takes_graphs(model)
+        kinds = find_row_kinds(model, inputs[:1], partial(_placed, like=like), training=False)
+        model = all_with_conditions(model, row_kinds=kinds)
     for start in range(0, max(1, count), batch):
         part = slice(start, start + batch)
         x = rows_of(inputs, part)
         x = x if scaling is None else scaling.inputs(x)
-        if not isinstance(x, tuple) and x.dtype.kind in "biu" and _needs_floats(model):
+        if isinstance(x, np.ndarray) and x.dtype.kind in "biu" and _needs_floats(model):
             x = x.astype(like.dtype)
         x = _placed(x, like)
         real = None if mask is None else namespace(like).asarray(mask[part])
@@ -43,6 +51,10 @@ def predict(model: Layer, inputs: Any, mask: Array | None, batch: int) -> Any:
 
 def checked_inputs(inputs: Any, mask: Any) -> tuple[Any, np.ndarray | None, int]:
     """Return inputs and mask as arrays, and the number of samples. Raise `UsageError` if their lengths differ."""
+    if (graph := as_graph(inputs, "predict")) is not None:
+        if mask is not None:
+            raise UsageError("predict: graphs have a mask, expected none: they are not padded")
+        return graph, None, len(graph)
     inputs = tuple(map(_on_host, inputs)) if isinstance(inputs, tuple) else _on_host(inputs)
     mask = None if mask is None else _on_host(mask).astype(bool)
     arrays = [*(inputs if isinstance(inputs, tuple) else (inputs,)), *(() if mask is None else (mask,))]
@@ -54,6 +66,8 @@ def checked_inputs(inputs: Any, mask: Any) -> tuple[Any, np.ndarray | None, int]
 
 def rows_of(inputs: Any, part: slice) -> Any:
     """Return a copy of some rows of an array, or of each array of a tuple: layers may work in place."""
+    if isinstance(inputs, Graph):
+        return inputs[part]
     return tuple(array[part].copy() for array in inputs) if isinstance(inputs, tuple) else inputs[part].copy()
 
 
@@ -101,6 +115,8 @@ def _needs_floats(layer: Layer) -> bool:
 
 
 def _placed(inputs: Any, like: Array) -> Any:
+    if isinstance(inputs, Graph):
+        return map_arrays(partial(_placed, like=like), inputs)
     if isinstance(inputs, tuple):
         return tuple(_placed(array, like) for array in inputs)
     return namespace(like).asarray(inputs.astype(like.dtype, copy=False) if inputs.dtype.kind == "f" else inputs)

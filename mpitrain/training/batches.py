@@ -8,7 +8,7 @@ import math
 import zlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -18,20 +18,26 @@ from mpitrain.data.samples.batch import (
     IGNORED,
     Batch,
     as_batch,
+    count_samples,
     count_targets,
     numbers_in_prediction,
     packed_targets,
     with_target_mask,
     without_spare_padding,
 )
+from mpitrain.data.samples.graph_targets import count_named_rows, is_named, with_weights
 from mpitrain.data.samples.protocols import Samples, has_targets_per_position
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.data.samples.shuffle import Order
 from mpitrain.engines.agreement import rows
 from mpitrain.errors import UsageError
+from mpitrain.graph import Graph
 from mpitrain.parallel.fixed_tree import Turns
 from mpitrain.parallel.mesh import OWN_SAMPLES, Mesh
 from mpitrain.world import World
+
+COUNTED_AT_ONCE = 64
+"""Held-out graphs that are read together to count their rows."""
 
 
 class Prefetch:
@@ -140,14 +146,18 @@ class Batches:
         self.global_batch, self.steps_an_epoch = self._sizes(global_batch)
         self.steps = self.steps_an_epoch * epochs
         self.last = min(self.steps, most or self.steps)
-        self.predictions: int | None = getattr(samples, "predictions", None)
+        self._of_step: list[Batch] = []
+        self._held_out: list[Batch] = []
+        if samples.test_count:
+            self._held_out.append(self._masked(self.samples.test_batch(slice(0, 1))))
+        has_graphs = any(isinstance(batch.inputs, Graph) for batch in self._held_out)
+        self.predictions: int | None = None if has_graphs else getattr(samples, "predictions", None)
         self.fixed = self.predictions is not None and ignored in (None, IGNORED) and not self._begins_with_masks()
         # Ranks that exchange activations need one length.
         self._trims = getattr(type(samples), "trimmable", False) and sides["pipeline"] == sides["tensor"] == 1
         self._shuffled: tuple[int, Order] = (-1, np.empty(0, np.int64))  # an epoch and its order
         self._last: tuple[Any, Dealt] = (None, Dealt(np.empty(0, np.int64), ()))  # what was asked for last
-        self._of_step: list[Batch] = []
-        self._held_out = [self._masked(self.samples.test_batch(slice(0, 1)))] if samples.test_count else []
+        self._named_rows: np.ndarray | None = None  # of the step that has begun; see `count_named_rows`
         self._ahead: Prefetch | None = None
         if getattr(samples, "streamed", False):
             self._ahead = Prefetch(world.background, self._read, self.last * microbatches)
@@ -181,6 +191,10 @@ class Batches:
         self._trims = False
 
     def _masked(self, found: Any) -> Batch:
+        if isinstance(found, tuple | list) and found and isinstance(found[0], list) and not found[0]:
+            seen = (self._held_out or self._of_step)[:1]  # an empty list of graphs does not show their shapes
+            if seen and isinstance(seen[0].inputs, Graph):
+                return seen[0].rows(slice(0))
         return with_target_mask(as_batch(found, self.name), self.ignored)
 
     def checked(self, found: Any) -> Batch:
@@ -197,8 +211,26 @@ class Batches:
             )
         return Batch(found[0], packed_targets(found[1], found[0], self.name))
 
+    def held_out_reader(self) -> Callable[[slice], Batch]:
+        """Return a function that reads some held-out samples, for a mean over all of them. Collective."""
+        totals = self._held_out_rows
+        return lambda part: _weighted(self.checked(self.samples.test_batch(part)), totals)
+
+    @cached_property
+    def _held_out_rows(self) -> np.ndarray | None:
+        """The sums of `count_named_rows` over the held-out graphs; None for other targets. Collective."""
+        if not is_named(self._held_out[0].targets):
+            return None
+        own = share(self.samples.test_count, self.mesh.place(OWN_SAMPLES), self.ranks)
+        counts = count_named_rows(self._held_out[0].targets[:0])
+        for start in own[::COUNTED_AT_ONCE]:
+            batch = self._masked(self.samples.test_batch(slice(start, min(start + COUNTED_AT_ONCE, own.stop))))
+            counts += count_named_rows(batch.targets)
+        return np.asarray(self.mesh[OWN_SAMPLES].allreduce(counts))
+
     def begin(self, step: int) -> None:
         """Read this rank's microbatches of a step, if their targets have to be counted first."""
+        self._named_rows = None
         if not self.fixed:
             self._of_step = [self._take(step, number) for number in range(self.microbatches)]
 
@@ -208,9 +240,19 @@ class Batches:
             assert self.predictions is not None
             samples = self.own(step) if of_replica else self.count(step)
             return Totals(samples, samples * self.predictions)
-        own = np.sum([(len(one.targets), count_targets(one, self.predictions)) for one in self._of_step], axis=0)
-        count, targets = self.mesh[OWN_SAMPLES[1:] if of_replica else OWN_SAMPLES].allreduce(own.astype(float)).tolist()
+        together = self.mesh[OWN_SAMPLES[1:] if of_replica else OWN_SAMPLES]
+        if is_named(self._of_step[0].targets):
+            return self._totals_of_graphs(together)
+        own = np.sum([(count_samples(one), count_targets(one, self.predictions)) for one in self._of_step], axis=0)
+        count, targets = together.allreduce(own.astype(float)).tolist()
         return Totals(round(count), targets)
+
+    def _totals_of_graphs(self, together: World) -> Totals:
+        """Count graphs with named targets, and their rows. The first count of a step is that for its gradient."""
+        totals = together.allreduce(np.sum([count_named_rows(one.targets) for one in self._of_step], axis=0))
+        if self._named_rows is None:
+            self._named_rows = totals
+        return Totals(int(totals[0]), int(totals[0]))
 
     def count(self, step: int) -> int:
         """Return the samples of all ranks in a step: fewer in the last of an epoch."""
@@ -264,7 +306,7 @@ class Batches:
 
     def take(self, step: int, number: int) -> Batch:
         """Return the arrays of that share, for a step that has begun."""
-        return self._take(step, number) if self.fixed else self._of_step[number]
+        return self._take(step, number) if self.fixed else _weighted(self._of_step[number], self._named_rows)
 
     def _take(self, step: int, number: int) -> Batch:
         place = step * self.microbatches + number
@@ -282,9 +324,9 @@ class Batches:
         epoch = step // self.steps_an_epoch
         drawn = hasattr(type(samples), "batch_of_epoch")  # such as masked words, which are new in each epoch
         batch = self.checked(samples.batch_of_epoch(own, self.seed, epoch) if drawn else samples.batch(own))
-        if len(batch.targets) != len(own):
+        if count_samples(batch) != len(own):
             raise UsageError(
-                f"{self.name}: a batch has {len(batch.targets)} samples, expected the {len(own)} asked for"
+                f"{self.name}: a batch has {count_samples(batch)} samples, expected the {len(own)} asked for"
             )
         if isinstance(samples, Images) and samples.augment:
             batch = samples.augmented(batch, own, self.seed, epoch)
@@ -319,7 +361,7 @@ class PartBatches(Batches):
         return Dealt(own, (len(own),))
 
     def totals(self, step: int, of_replica: bool) -> Totals:
-        if self.fixed:
+        if self.fixed or is_named(self._of_step[0].targets):  # sums of integers have no order
             return super().totals(step, of_replica)
         own = zip(self.turns.own, self._of_step, strict=True)
         counts = {part: count_targets(batch, self.predictions) for part, batch in own if part is not None}
@@ -346,8 +388,8 @@ class StreamBatches(Batches):
     def begin(self, step: int) -> None:
         """Ask for this rank's batch, and learn the sizes of those that go through the same network. Collective."""
         batch = self._masked(self.samples.next_batch(step))
-        count, together = len(batch.targets), self.mesh["pipeline", "sequence", "tensor"]
-        self._counts = [count]
+        count, together = count_samples(batch), self.mesh["pipeline", "sequence", "tensor"]
+        self._counts, self._named_rows = [count], None
         if together.size > 1:
             own = np.array([count, zlib.crc32(batch.targets.tobytes())])
             stages = rows(together, own).reshape(-1, len(self.group), 2)
@@ -369,6 +411,10 @@ class StreamBatches(Batches):
         parts = [share(count, number, self.microbatches) for count in self._counts]
         own = _indices(parts[self.place - self.group.start])
         return Dealt(own * self.ranks + self.place, tuple(map(len, parts)))
+
+
+def _weighted(batch: Batch, named_rows: np.ndarray | None) -> Batch:
+    return batch if named_rows is None else batch._replace(targets=with_weights(batch.targets, named_rows))
 
 
 def name_of(samples: object) -> str:

@@ -7,10 +7,11 @@ from typing import Any
 
 import numpy as np
 
-from mpitrain.data.samples.batch import Batch, as_batch
+from mpitrain.data.samples.batch import Batch, as_batch, count_samples
 from mpitrain.data.samples.protocols import Indices, Samples, positions
 from mpitrain.data.samples.shuffle import epoch_order
 from mpitrain.errors import UsageError
+from mpitrain.graph import Graph
 
 
 def from_dataset(
@@ -28,7 +29,7 @@ def from_dataset(
 
     Args:
         dataset: The items to train on. Each is `(input, target)` or `(input, target, mask)`: arrays, numbers, or what
-            NumPy can convert. An input may be a tuple of arrays.
+            NumPy can convert. An input may be a tuple of arrays, or a `Graph`.
         held_out: A second data set to evaluate with; or the share of `dataset` to hold out, always the same items.
         length: Pad the first axis of each input with zeros to this length, and make the mask. Targets with a label or
             a row for each position are padded, too, and do not count there.
@@ -99,7 +100,12 @@ class DatasetSamples:
             return self._batch(self.train, slice(1)).rows(slice(0))
         if self.collate is not None:
             return as_batch(self.collate([items.dataset[number] for number in numbers]), self.name)
-        rows = [self._arrays(items.dataset[number], number) for number in numbers]
+        found = [items.dataset[number] for number in numbers]
+        if all(isinstance(item, tuple | list) and len(item) == 2 and isinstance(item[0], Graph) for item in found):
+            if self.length is not None:
+                raise UsageError(f"{self.name}: length {self.length}: expected none for graphs, which are not padded")
+            return as_batch([list(column) for column in zip(*found, strict=True)], self.name)
+        rows = [self._arrays(item, number) for item, number in zip(found, numbers, strict=True)]
         for number, row in zip(numbers, rows, strict=True):
             if _shapes(row) != self._first_shapes:
                 remedy = "to pad sequences, give from_dataset a length"
@@ -126,6 +132,8 @@ class DatasetSamples:
                 f"{self.name}: item {number} is {type(item).__name__}, expected (input, target) or (input, target, "
                 f"mask); for other items, give from_dataset a collate function"
             )
+        if isinstance(item[0], Graph):
+            raise UsageError(f"{self.name}: item {number} has a Graph, expected (graph, target) for all items")
         several = isinstance(item[0], tuple)
         inputs = [np.asarray(part) for part in (item[0] if several else item[:1])]
         target, *masks = (np.asarray(part) for part in item[1:])
@@ -195,8 +203,14 @@ class Stream:
     @property
     def test_count(self) -> int:
         """The number of held-out samples."""
-        return 0 if self.held_out is None else len(self.test_batch(slice(None)).targets)
+        return 0 if self.held_out is None else count_samples(self.test_batch(slice(None)))
 
     def test_batch(self, indices: Indices) -> Batch:
         """Return the held-out samples at these `indices`."""
-        return as_batch(self.held_out, self.name).rows(indices)
+        return (self._graphs or as_batch(self.held_out, self.name)).rows(indices)
+
+    @cached_property
+    def _graphs(self) -> Batch | None:
+        """The held-out samples if they are graphs, which take long to join."""
+        batch = as_batch(self.held_out, self.name)
+        return batch if isinstance(batch.inputs, Graph) else None

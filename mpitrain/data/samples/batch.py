@@ -5,7 +5,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from mpitrain.data.samples.graph_targets import is_named, join_targets, named_rows
 from mpitrain.errors import UsageError
+from mpitrain.graph import Graph, as_graph, row_counts, rows_of_graphs
 
 IGNORED = -100
 """The label of a target that does not count, as in PyTorch."""
@@ -18,7 +20,7 @@ class Batch(NamedTuple):
     """Some samples as arrays on the host, one row for each. A plain tuple of the first two or three fields works, too.
 
     Attributes:
-        inputs: An array, or a tuple of arrays.
+        inputs: An array, or a tuple of arrays. Or a list of `Graph`s: then `targets` is a list, too, and has no masks.
         targets: Integers, each of which is one prediction's label; or floats, whose last axis belongs to one
             prediction. For a loss of your own also a dict of arrays, or None: then each sample is one prediction.
         mask: For padded sequences, (samples, length): True at the real positions. Layers get it as `Call.mask`. If
@@ -36,8 +38,20 @@ class Batch(NamedTuple):
     def rows(self, part: slice | np.ndarray) -> "Batch":
         """Return a batch of the samples that `part` chooses, a slice or an array of positions."""
         inputs = tuple(array[part] for array in self.inputs) if isinstance(self.inputs, tuple) else self.inputs[part]
+        if has_target_rows(self):
+            part = rows_of_graphs(self.inputs, "targets", part)
         masks = (None if mask is None else mask[part] for mask in (self.mask, self.target_mask))
         return Batch(inputs, self.targets[part], *masks)
+
+
+def has_target_rows(batch: Batch) -> bool:
+    """Return whether the targets are one array of which each graph may have many rows."""
+    return isinstance(batch.inputs, Graph) and "targets" in row_counts(batch.inputs)
+
+
+def count_samples(batch: Batch) -> int:
+    """Return the number of samples in a batch."""
+    return len(batch.inputs if isinstance(batch.inputs, Graph) else batch.targets)
 
 
 def as_batch(found: Any, name: str) -> Batch:
@@ -45,6 +59,10 @@ def as_batch(found: Any, name: str) -> Batch:
     if not isinstance(found, tuple | list) or not 2 <= len(found) <= 4:
         raise UsageError(f"{name}: a batch is {type(found).__name__}, expected (inputs, targets) or a Batch")
     inputs, targets, *masks = found
+    if (graph := as_graph(inputs, name)) is not None:
+        if any(mask is not None for mask in masks):
+            raise UsageError(f"{name}: graphs have a mask, expected none; a label that does not count is IGNORED")
+        return Batch(*join_targets(graph, targets, name))
     inputs = tuple(map(np.asarray, inputs)) if isinstance(inputs, tuple) else np.asarray(inputs)
     targets = packed_targets(targets, inputs, name)
     batch = Batch(inputs, targets, *(None if mask is None else _as_bool(mask, name) for mask in masks))
@@ -91,6 +109,8 @@ def unpacked_targets(targets: np.ndarray) -> Any:
     """Return targets as the samples gave them to `packed_targets`."""
     if targets.dtype.names is None:
         return targets
+    if is_named(targets):
+        return named_rows(targets)
     return None if targets.dtype == NO_TARGETS else {key: targets[key].copy() for key in targets.dtype.names}
 
 

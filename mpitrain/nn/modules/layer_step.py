@@ -15,6 +15,7 @@ from mpitrain.array import Array
 from mpitrain.errors import UsageError
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.modules.exchanges import ALONE, Exchanges
+from mpitrain.nn.modules.graph_rows import NO_KIND
 from mpitrain.nn.modules.outline import Member
 from mpitrain.nn.modules.recording import Paused, Recording, fitted, like_parameter, named
 from mpitrain.tape.counting import LISTENER
@@ -28,6 +29,11 @@ SEED_STEP = 0x9E3779B97F4A7C15
 UNKNOWN_ROWS = (
     "cannot tell the sample of each row, so its dropout depends on the ranks and microbatches: expected the samples in "
     "their order on the first axis; call it before you rearrange the batch, or once for each part"
+)
+
+UNKNOWN_GRAPHS = (
+    f"cannot tell the graph of each row, so its dropout depends on the ranks and microbatches: expected {NO_KIND}; "
+    f"call it before you select or join rows"
 )
 
 Nested = Callable[[Any], Any]
@@ -168,7 +174,12 @@ def _call_for(recording: Recording, member: Member, x: Any, is_step: bool, is_ne
     if earlier:
         call = call._replace(seed=(call.seed + earlier * SEED_STEP) % (1 << 63))
     drops = member.drops and call.training
-    if call.samples is not None and shape and (drops or shape[0] != len(call.samples)):
+    if recording.graph_rows is not None and call.samples is not None and shape:
+        numbers = recording.graph_rows.numbers((layer.path, earlier), shape[0], warns=drops)
+        if numbers is None and drops and recording.conditions.warns:
+            warnings.warn(f"{users_line()}: {named(layer)} {UNKNOWN_GRAPHS}", stacklevel=1)
+        call = call._replace(samples=_samples_of_rows(call.samples, shape[0], None) if numbers is None else numbers)
+    elif call.samples is not None and shape and (drops or shape[0] != len(call.samples)):
         order = None if recording.orders is None else recording.orders.of(shape[0])
         if drops and order is None and recording.orders is not None and recording.conditions.warns:
             warnings.warn(f"{users_line()}: {named(layer)} {UNKNOWN_ROWS}", stacklevel=1)

@@ -53,6 +53,7 @@ class Conditions(NamedTuple):
         beside: Other networks that its code may call. Gradients pass through them, but their parameters get none.
         resting: Layers that compute as in an evaluation, with all layers in them, such as a teacher.
         watch: Is called in place of the code of each module, with the module's path, the tape, the code and its input.
+        row_kinds: For batches of graphs: whether each draw of random numbers is for nodes, edges or graphs.
     """
 
     input_gradient: bool = True
@@ -67,6 +68,7 @@ class Conditions(NamedTuple):
     beside: tuple[Layer, ...] = ()
     resting: frozenset[str] = frozenset()
     watch: Callable[[str, Any, Callable[[Any], Any], Any], Any] | None = None
+    row_kinds: dict[Any, set[str]] | None = None
 
     @property
     def concern_calls(self) -> bool:

@@ -12,6 +12,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.nn.layer import RECORDING, Call
+from mpitrain.nn.modules.graph_rows import NO_KIND, GraphRows
 from mpitrain.ops.cast import wide_type
 from mpitrain.ops.dropout import philox_key, random_words
 from mpitrain.tape.refusals import refusal
@@ -20,14 +21,14 @@ from mpitrain.tape.traced import constant
 
 
 class RandomNumbers:
-    """What `Module.random` is. The first axis of each shape counts the samples of the batch.
+    """What `Module.random` is. The first axis of each shape counts the batch's samples, or its nodes or edges.
 
     A sample gets the same numbers on any rank. Each draw gives new ones, and so does each training step. An evaluation
     and `predict` repeat theirs; a module that is called by itself goes on to new ones.
     """
 
-    def __init__(self, call: Call, next_name: Callable[[], str], like: Array | None):
-        self._call, self._next_name = call, next_name
+    def __init__(self, call: Call, next_name: Callable[[], str], like: Array | None, graph: GraphRows | None = None):
+        self._call, self._next_name, self._graph = call, next_name, graph
         self._like = np.empty(0, np.float32) if like is None else like
 
     def uniform(self, shape: Any) -> Array:
@@ -73,20 +74,30 @@ class RandomNumbers:
         bits = min(32, np.finfo(dtype).nmant)
         return ((words >> np.uint64(32 - bits)).astype(dtype) + 0.5) * 2.0**-bits
 
+    def _samples(self, shape: tuple[int, ...], name: str) -> np.ndarray:
+        """Return the number from which each row of the draw `name` counts. Raise `UsageError` for other rows."""
+        rows, samples = shape[0] if shape else 0, self._call.samples
+        if self._graph is not None:
+            samples, expected = self._graph.numbers(name, rows), NO_KIND
+        else:
+            samples = np.arange(rows) if samples is None else samples
+            expected = f"the batch's {len(samples)} samples on the first axis"
+        if samples is None or shape[:1] != (len(samples),):
+            raise refusal(
+                f"random numbers of shape {shape}: expected {expected}; for numbers that all samples share, use "
+                f"self.random.shared()"
+            )
+        return samples
+
     def _drawn(self, shape: Any, convert: Callable[[np.ndarray], np.ndarray]) -> Array:
         """Return an array of this shape. `convert` makes numbers of words, both (4, n)."""
-        shape, call = as_shape(shape), self._call
-        samples = np.arange(shape[0] if shape else 0) if call.samples is None else call.samples
-        if shape[:1] != (len(samples),):
-            raise refusal(
-                f"random numbers of shape {shape}: expected the batch's {len(samples)} samples on the first axis; for "
-                f"numbers that all samples share, use self.random.shared()"
-            )
+        shape, call, name = as_shape(shape), self._call, self._next_name()
+        samples = self._samples(shape, name)
         is_part = call.positions is not None and shape[1:2] == (sum(map(len, call.positions.pieces)),)
         whole = (len(samples), call.positions.length, *shape[2:]) if call.positions and is_part else shape
         each = math.prod(whole[1:])
         blocks = -(-each // 4)
-        words = random_words(samples, blocks, philox_key(call.seed, self._next_name()), call.step)
+        words = random_words(samples, blocks, philox_key(call.seed, name), call.step)
         numbers = convert(words.reshape(4, -1))
         numbers = numbers.T.reshape(len(samples), 4 * blocks)[:, :each].reshape(whole)
         numbers = call.positions.take(numbers) if call.positions and is_part else numbers

@@ -15,9 +15,11 @@ import numpy as np
 
 from mpitrain.array import Array, namespace
 from mpitrain.errors import UsageError
+from mpitrain.graph import Graph, arrays_of, map_arrays
 from mpitrain.nn.container import joined
 from mpitrain.nn.layer import RECORDING, UNBOUND, Call, Layer
 from mpitrain.nn.modules.exchanges import Exchanges
+from mpitrain.nn.modules.graph_rows import GraphRows
 from mpitrain.nn.modules.outline import Conditions, Holder, Member, Outline
 from mpitrain.nn.modules.random_numbers import RandomNumbers
 from mpitrain.nn.notes import NO_NOTES, notes_on
@@ -29,6 +31,7 @@ from mpitrain.tape.rows import ORDERS, RowOrders
 from mpitrain.tape.rules.shapes import as_operand
 from mpitrain.tape.tape import OPEN, Tape
 from mpitrain.tape.traced import (
+    Operand,
     Overwritten,
     Traced,
     alias,
@@ -76,6 +79,7 @@ class Recording:
         like: An array with the device and the type of the network.
         rows: The number of samples.
         orders: In training on several samples: how the code has moved their rows. Else None.
+        graph_rows: For a batch of graphs: the numbers of its nodes, edges and graphs. Else None.
         learning: In a loss: the addresses of the layers of the network that is trained.
     """
 
@@ -93,6 +97,7 @@ class Recording:
         self.like: Array | None = None
         self.rows = 0
         self.orders: RowOrders | None = None
+        self.graph_rows: GraphRows | None = None
         self.learning: Collection[int] = ()
         self._read: dict[tuple[int, str], Traced] = {}  # the parameters that the code has read
         self._given: list[tuple[Traced, Array, Layer, str]] = []  # what it has got for them, each with its value
@@ -106,7 +111,13 @@ class Recording:
         given, recording.nested_inputs = flattened(x)
         arrays = [one for one in given if is_array(one)]
         recording.rows = len(call.samples) if call.samples is not None else len(arrays[0]) if arrays else 0
-        if call.training and call.samples is not None and recording.rows > 1:
+        if isinstance(x, Graph):
+            arrays, recording.rows, recording.graph_rows = (
+                arrays_of(x),
+                len(x),
+                GraphRows(x, call, conditions.row_kinds),
+            )
+        elif call.training and call.samples is not None and recording.rows > 1:
             recording.orders = RowOrders(recording.rows)
         known = [*map(like_parameter, outline.whole.holders[:1]), *(one for one in arrays if is_inexact(one.dtype))]
         if known or arrays:
@@ -153,6 +164,8 @@ class Recording:
                 tape.waiting = True
 
     def _as_input(self, x: Any, is_watched: bool) -> Any:
+        if isinstance(x, Graph):
+            return map_arrays(lambda array: array if isinstance(array, Operand) else constant(array), x)
         if not is_array(x):
             return x
         return watch(x, self.tape) if self.tape is not None and is_watched and is_inexact(x.dtype) else constant(x)
@@ -161,7 +174,7 @@ class Recording:
         """Return a recording that goes on from here, on another tape."""
         other = Recording(self.outline, call, conditions, tape)
         other.counts, other.like, other.rows = dict(self.counts), self.like, self.rows
-        other.orders = copy(self.orders)
+        other.orders, other.graph_rows = copy(self.orders), self.graph_rows
         return other
 
     # For the layers that its code calls
@@ -319,7 +332,7 @@ class Recording:
         if self.outline is None:  # called by itself, as to draw samples: no call may repeat the numbers of another
             return RandomNumbers(self.call, partial(_next_draw, module), self.like)
         path = self.member(module).layer.path
-        return RandomNumbers(self.call, lambda: f"{path} draw {self.count(f'{path} draw')}", self.like)
+        return RandomNumbers(self.call, lambda: f"{path} draw {self.count(f'{path} draw')}", self.like, self.graph_rows)
 
     def add_loss(self, module: Layer, name: str, term: Any) -> None:
         """Do the work of `Module.add_loss`. The terms of a network beside this one belong to another loss."""

@@ -16,6 +16,7 @@ from mpitrain.data.samples.schema import schema_in
 from mpitrain.device import Device, find
 from mpitrain.engines.agreement import agreed
 from mpitrain.errors import UsageError
+from mpitrain.graph import Graph
 from mpitrain.log import logger
 from mpitrain.models.loss import Loss
 from mpitrain.models.task import Task
@@ -23,6 +24,7 @@ from mpitrain.native import kernel_path
 from mpitrain.nn.cost import InputMismatch
 from mpitrain.nn.layer import Layer
 from mpitrain.nn.layout import ON_DEVICES
+from mpitrain.nn.modules.graph_rows import check_takes_graphs
 from mpitrain.nn.predict import checked_inputs, rows_of
 from mpitrain.nn.selection import frozen_parameters, select
 from mpitrain.optim import Optimiser
@@ -138,6 +140,10 @@ def assemble(world: World, run: Description, given: Ingredients) -> Assembly:
     shown = known_by(world, samples)
     try:
         first = _first_sample(samples, options, mesh, given.task)
+        if isinstance(first.inputs, Graph):
+            run = replace(run, graph_samples=True)
+            agreed(world, lambda: rules.check(run))
+            check_takes_graphs(model)
         partition = _partition(run, given, mesh, device, first.inputs, start.weights)
         making = given.strategy
         if options.reproducible:

@@ -16,6 +16,7 @@ import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data.samples.batch import Batch
+from mpitrain.data.samples.graph_targets import is_named
 from mpitrain.engines.agreement import first_rank, rows
 from mpitrain.errors import UsageError
 from mpitrain.log import logger
@@ -184,7 +185,8 @@ class CouplingProbe(Pieces):
     def watch(self, place: int, output: Any, batch: Batch) -> None:
         """Keep samples of a microbatch, until there are enough."""
         arrays = flattened(output)[0]
-        if all(array.shape[:1] == batch.targets.shape[:1] for array in arrays) and len(batch.targets):
+        has_rows = all(array.shape[:1] == batch.targets.shape[:1] for array in arrays) and not is_named(batch.targets)
+        if has_rows and len(batch.targets):
             numbers = sum(array[0].size for array in arrays)
             self._most = min(PROBED_SAMPLES, max(2, PROBED_NUMBERS // max(1, numbers)))
             self.keep(place, output, batch, max(0, self._most - sum(piece.samples for piece in self.own.values())))

@@ -12,10 +12,11 @@ import numpy as np
 
 from mpitrain.array import Array
 from mpitrain.data import share
-from mpitrain.data.samples.batch import IGNORED, Batch, count_targets, unpacked_targets
+from mpitrain.data.samples.batch import IGNORED, Batch, count_targets, has_target_rows, unpacked_targets
 from mpitrain.data.samples.schema import schema_in
 from mpitrain.engines.agreement import different_texts, rows, text_of, texts
 from mpitrain.errors import UsageError
+from mpitrain.graph import Graph, arrays_of, number_rows, row_counts
 from mpitrain.models.task import Metric, SequenceMetric
 from mpitrain.nn.layer import Call
 from mpitrain.nn.logits import DeferredLogits
@@ -120,6 +121,9 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
     def score(read: Callable[[], Batch], part: int, call: Call, output: Array) -> Scored:
         batch = read()
         predictions = batches.predictions if call.positions is None else None
+        if has_target_rows(batch):  # tallies know each row by a number
+            counts = row_counts(batch.inputs)["targets"]
+            call = call._replace(samples=number_rows(counts, np.asarray(call.samples), samples.test_count))
         totals[part][2] += count_targets(batch, predictions)
         if isinstance(output, DeferredLogits) and (task.metrics or tallies.reads_outputs):
             output = output.whole()
@@ -132,8 +136,7 @@ def evaluate(trainer: "BaseTrainer") -> Evaluation:
             tallies.add(output, batch, call, part)
         return trainer.replica.loss(output, batch, 1.0, training=False, predictions=predictions)
 
-    def read(part: slice) -> Batch:
-        return batches.checked(samples.test_batch(part))
+    read = batches.held_out_reader()
 
     def in_whole_batches() -> Dealt:
         """Yield the microbatches of one batch after another. When one is through, the first replica scores it."""
@@ -210,7 +213,8 @@ def predict(trainer: "BaseTrainer", inputs: Any, mask: Any) -> Any:
     arrays = [array[: 0 if trainer.mesh.at["sequence"] else None] for array in flattened(outputs)[0] if own]
     sketch = text_of(world, repr(_sketch(outputs)), world.size - 1)
     others, nested = flattened(outputs if own else ast.literal_eval(sketch))
-    whole = [_gathered(world, arrays[number] if own else None, count) for number in range(len(others))]
+    expected = None if isinstance(inputs, Graph) else count
+    whole = [_gathered(world, arrays[number] if own else None, expected) for number in range(len(others))]
     return trainer.scaling.outputs(nested(whole))
 
 
@@ -223,19 +227,19 @@ def _sketch(outputs: Any) -> Any:
     return None
 
 
-def _gathered(world: World, outputs: np.ndarray | None, count: int) -> np.ndarray:
-    """Return the `count` rows of all ranks, given this rank's. The last rank has an array. Collective."""
+def _gathered(world: World, outputs: np.ndarray | None, count: int | None) -> np.ndarray:
+    """Return the rows of all ranks, `count` if known, given this rank's. The last rank has an array. Collective."""
     kind = None if outputs is None else (outputs.dtype.str, outputs.shape)
     dtype, (_, *shape) = json.loads(text_of(world, json.dumps(kind), world.size - 1))
     counts = rows(world, np.array([0 if outputs is None else len(outputs)]))[:, 0]
-    if (found := int(counts.sum())) != count:
+    if (found := int(counts.sum())) != count and count is not None:
         raise UsageError(f"predict: an output has {found} rows, expected one for each of {count} samples", agreed=True)
     sizes = (counts * math.prod(shape)).tolist()
     every = np.empty(sum(sizes), dtype)
     if outputs is not None:
         every[sum(sizes[: world.rank]) :][: outputs.size] = outputs.ravel()
     world.allgather(every, sizes)
-    return every.reshape(count, *shape)
+    return every.reshape(found, *shape)
 
 
 def _run(trainer: "BaseTrainer", microbatches: Dealt) -> list[tuple[int, list[float]]]:
@@ -278,6 +282,7 @@ def _joined(positions: Positions, own: np.ndarray) -> np.ndarray:
 
 def _checksum(inputs: Any, mask: np.ndarray | None) -> str:
     """Return the shapes of some arrays, and the sums of some of their rows, as text."""
+    inputs = tuple(arrays_of(inputs)) if isinstance(inputs, Graph) else inputs
     arrays = [*(inputs if isinstance(inputs, tuple) else (inputs,)), *(() if mask is None else (mask,))]
     return " ".join(f"{one.shape} {np.nansum(np.abs(one[:: len(one) // 64 + 1], dtype=float)):.4g}" for one in arrays)
 

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import numpy as np
 
 from mpitrain.array import Array, to_host
-from mpitrain.data.samples.batch import Batch
+from mpitrain.data.samples.batch import Batch, count_samples
 from mpitrain.engines.agreement import from_rank_0, gathered_values
 from mpitrain.engines.cores import blas_threads, instruction_set
 from mpitrain.launch.environment import environment_rank
@@ -33,10 +33,11 @@ from mpitrain.nn.boxes import BLOCK
 from mpitrain.nn.container import Wrapper
 from mpitrain.nn.layer import Call, Layer
 from mpitrain.nn.loss import Scored
+from mpitrain.nn.predict import rows_of
 from mpitrain.parallel.mesh import OWN_SAMPLES, REPLICAS, SIDES
 from mpitrain.parallel.pipeline import Microbatch
 from mpitrain.rank_names import numbered
-from mpitrain.tape.traced import flattened, is_array, mapped
+from mpitrain.tape.traced import flattened, is_array
 
 if TYPE_CHECKING:
     from mpitrain.training.trainer.base import BaseTrainer
@@ -213,7 +214,7 @@ class Comparisons:
 
     def _microbatch(self, note_loss: Callable[[Any], None], note_gradients: Callable[[Any], None]) -> Microbatch:
         trainer, replica, layout = self.trainer, self.trainer.replica, self.trainer.partition.layout
-        count, others = len(self._batch.targets), trainer.mesh[OWN_SAMPLES[1:]]
+        count, others = count_samples(self._batch), trainer.mesh[OWN_SAMPLES[1:]]
         mask = None if trainer.batches.fixed else replica.place_mask(self._batch.mask, count)
         positions, taken = replica.own_positions(lambda: self._batch, lambda flops: None)
         call = Call(True, trainer.seed, trainer.done, np.arange(count), others.allreduce if others.size > 1 else None)
@@ -232,7 +233,7 @@ class Comparisons:
             note_gradients([trainer.strategy.gradients[span] for span in slots.get(unit, ())])
 
         def inputs() -> Any:
-            return replica.place(mapped(np.copy, taken().inputs))
+            return replica.place(rows_of(taken().inputs, slice(None)))
 
         return Microbatch(count, inputs, call, loss, lambda part, back: None, finished)
 

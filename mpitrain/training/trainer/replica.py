@@ -11,11 +11,14 @@ import numpy as np
 
 from mpitrain.array import Array, namespace, to_host
 from mpitrain.data.samples.batch import IGNORED, Batch, count_targets, unpacked_targets
+from mpitrain.data.samples.graph_targets import is_named, weights_of
 from mpitrain.data.samples.protocols import Inputs
 from mpitrain.data.samples.scaling import Scaling
 from mpitrain.device import Device
 from mpitrain.engines.agreement import rows as rows_of_ranks
 from mpitrain.errors import UsageError
+from mpitrain.graph import Graph, map_arrays
+from mpitrain.models.graph_loss import sum_of_terms
 from mpitrain.models.task import Task
 from mpitrain.nn.container import Identity, Sequential, Wrapper, descendants, mark_frozen, with_layers
 from mpitrain.nn.cost import cost
@@ -23,6 +26,7 @@ from mpitrain.nn.layer import Call, Guarded, Layer
 from mpitrain.nn.layers.linear import Linear
 from mpitrain.nn.logits import DeferredHead, DeferredLogits, final_layers, has_large_head
 from mpitrain.nn.loss import Scored
+from mpitrain.nn.modules.graph_rows import find_row_kinds
 from mpitrain.nn.modules.module import Module
 from mpitrain.nn.modules.outline import all_with_conditions, with_conditions
 from mpitrain.nn.modules.recompute import recomputed, recomputed_blocks
@@ -58,6 +62,8 @@ class LayerBinding(NamedTuple):
 
 def placed(device: Device, inputs: Inputs, dtype: np.dtype) -> Any:
     """A batch on the host as a network of that type takes it on the device: ids stay as they are."""
+    if isinstance(inputs, Graph):
+        return map_arrays(lambda array: placed(device, array, dtype), inputs)
     if isinstance(inputs, tuple):
         return tuple(placed(device, part, dtype) for part in inputs)
     return _cast(device.array(inputs), dtype)
@@ -65,8 +71,8 @@ def placed(device: Device, inputs: Inputs, dtype: np.dtype) -> Any:
 
 def own_part(inputs: Inputs, mesh: Mesh, first: bool = False) -> Any:
     """Return this rank's part of the sequences in some inputs, or that of the `first` rank of the sequence side."""
-    size, length = mesh.sides["sequence"], _length(inputs)
-    if size == 1 or length is None:
+    size = mesh.sides["sequence"]
+    if size == 1 or (length := _length(inputs)) is None:
         return inputs
     return Positions(length, pieces_of(0 if first else mesh.at["sequence"], size, length)).take(inputs)
 
@@ -189,6 +195,9 @@ class Replica:
             comes = stage.learn_shapes(comes[0], call)
         flops_of = None if self.partition.ring is None else flops_beside_ring
         self.costs = [cost(part, x, ranks, flops_of) for part, x in zip(stage.parts, comes, strict=True)]
+        if isinstance(inputs, Graph):
+            find_kinds = partial(find_row_kinds, stage.parts[0], inputs, self.place)
+            self.supervise(row_kinds=find_kinds(training=True) | find_kinds(training=False))
         self.unit_flops, self.input_flops = dict[str, float](), [0.0] * len(self.costs)
         for number, found in enumerate(self.costs):
             units = dict(found.backward)
@@ -274,6 +283,9 @@ class Replica:
         if loss.is_taped:
             count = count_targets(batch, predictions)
             with in_a_loss(self._addresses):
+                if is_named(targets):
+                    rows, weights = self._placed_targets(targets), weights_of(targets)
+                    return sum_of_terms(loss.function, output, rows, weights, scale if training else None)
                 return loss(output, self._placed_targets(targets), scale if training else None, counted, count)
         if loss.is_built_in and (isinstance(output, tuple | list | dict) or targets.dtype.names):
             found = (

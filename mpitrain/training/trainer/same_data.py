@@ -10,6 +10,7 @@ from mpitrain.data.samples.batch import NO_TARGETS, SAME_TEXT, as_batch, packed_
 from mpitrain.data.samples.labelled import Labelled
 from mpitrain.engines.agreement import TREE, first_rank, rows
 from mpitrain.errors import UsageError
+from mpitrain.graph import Graph, arrays_of, as_graph
 from mpitrain.rank_names import numbered
 from mpitrain.tape.traced import flattened
 from mpitrain.training.batches import name_of
@@ -24,6 +25,7 @@ def _stated(targets: np.ndarray) -> np.ndarray:
 def _sums(batch: Any, name: str, by_place: bool = False) -> list[float]:
     """Return the sum of the absolute values of each array of a batch; `by_place`, later samples weigh more."""
     inputs, targets, *_ = as_batch(batch, name)
+    inputs = arrays_of(inputs) if isinstance(inputs, Graph) else inputs
     arrays = [
         np.abs(array) for array in flattened((inputs, unpacked_targets(_stated(targets))))[0] if array is not None
     ]
@@ -62,7 +64,11 @@ def fingerprint(samples: Any, shown: tuple[float, ...]) -> str:
         spread = np.arange(0, samples.count, -(-samples.count // 256))
         for start in range(0, len(spread), 16):  # inputs may be large
             inputs, targets, *_ = samples.batch(spread[start : start + 16])
-            digest.update(_stated(packed_targets(targets, inputs, name_of(samples))).tobytes())
+            if (graph := as_graph(inputs, name_of(samples))) is None:
+                arrays = [_stated(packed_targets(targets, inputs, name_of(samples)))]
+            else:
+                arrays = flattened(unpacked_targets(as_batch((graph, targets), name_of(samples)).targets))[0]
+            digest.update(b"".join(array.tobytes() for array in arrays))
     return digest.hexdigest()[:8]
 
 
