@@ -149,9 +149,13 @@ PROMISED = {
     "two_towers.py": (r"recall@1 among 500 items: ([\d.]+)%; loss: (1\.9|2\.0)", 72, 75),
     "fourier_operator.py": (r"relative error on a grid four times as fine: ([\d.]+)%", 0, 2),
     "graph_network.py": (r"nodes of new graphs that are judged rightly: ([\d.]+)%", 99.5, 100),
+    "molecules.py": (r"forces of new molecules, RMSE over the standard deviation: ([\d.]+)%", 0, 10),
     "heat_physics.py": (r"relative error against the closed form: ([\d.]+)%", 0, 1),
 }
 """What the examples of the library print, and between which numbers that lies."""
+
+LONGER = {"heat_surrogate.py": 64, "molecules.py": 75}
+"""The lines of those that compute their data from a physical model."""
 
 IN_THE_GATE = ("gated_layer.py", "two_towers.py")
 
@@ -174,7 +178,7 @@ def test_the_examples_of_the_library_learn(tmp_path, launcher, example):
 @pytest.mark.parametrize("example", PROMISED)
 def test_they_are_short_and_use_public_names(example):
     text = (ROOT / "examples" / example).read_text()
-    assert len(text.splitlines()) <= (64 if example == "heat_surrogate.py" else 60) and not re.search(r"\._[a-z]", text)
+    assert len(text.splitlines()) <= LONGER.get(example, 60) and not re.search(r"\._[a-z]", text)
     used = [(module, names.split(", ")) for module, names in re.findall(r"from (mpitrain\S*) import (.*)", text)]
     for module, names in [*used, ("mpitrain", re.findall(r"\bmpitrain\.(\w+)\(", text))]:
         assert set(names) - {"nn"} <= set(importlib.import_module(module).__all__)
